@@ -28,27 +28,27 @@ use crate::{
     env::{Tasks, Tcp, state::brittle::BrittleState},
 };
 
-const NODE: NodeId = NodeId::new(1);
+pub(super) const NODE: NodeId = NodeId::new(1);
 
-struct World {
-    engine: LogEngine,
+pub(super) struct World {
+    pub(super) engine: LogEngine,
     store: Arc<BrittleState>,
     tasks: Tasks,
     lazy: bool,
 }
 
 impl World {
-    fn new(drive: Drive) -> Self {
+    pub(super) fn new(drive: Drive) -> Self {
         let options = LogOptions { file_bytes: 1 << 20, drive, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
         Self { engine, store: Arc::default(), tasks: Tasks::new(), lazy: false }
     }
 
-    fn log(&self) -> GroupLog {
+    pub(super) fn log(&self) -> GroupLog {
         self.engine.group(busbar_storage::GroupId(7)).unwrap()
     }
 
-    async fn start(&self) -> Group<PartitionMachine> {
+    pub(super) async fn start(&self) -> Group<PartitionMachine> {
         let identity = Arc::new(Identity::new("test".into(), String::new(), NODE));
         let (addresses, deadline) = (Arc::new(AddressBook::default()), Duration::from_secs(1));
         let options = GroupOptions {
@@ -65,14 +65,14 @@ impl World {
         Group::start(options, PartitionMachine::new()).await.unwrap()
     }
 
-    async fn end(self, group: Group<PartitionMachine>) {
+    pub(super) async fn end(self, group: Group<PartitionMachine>) {
         group.stop().await;
         self.tasks.shutdown(Duration::from_secs(5)).await;
         self.engine.close();
     }
 }
 
-async fn leads(group: &Group<PartitionMachine>) {
+pub(super) async fn leads(group: &Group<PartitionMachine>) {
     let mut leadership = group.watch_leadership();
     while !leadership.current().is_self {
         assert!(leadership.changed().await);
@@ -174,12 +174,12 @@ async fn takes(group: &Group<PartitionMachine>, request: AppendEntriesRequest<Ty
     }
 }
 
-fn blank(term: u64, index: u64) -> RaftEntry {
+pub(super) fn blank(term: u64, index: u64) -> RaftEntry {
     RaftEntry::new(convert::log_id(term, index), EntryPayload::Blank)
 }
 
 /// The group has entries 0 to 5 of its first leader, and has applied them.
-async fn follow(group: &Group<PartitionMachine>) {
+pub(super) async fn follow(group: &Group<PartitionMachine>) {
     let nodes: BTreeMap<u64, EmptyNode> = [1, 2, 3].map(|id| (id, EmptyNode {})).into();
     let membership = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();
     let mut entries = vec![RaftEntry::new(convert::log_id(1, 0), EntryPayload::Membership(membership))];

@@ -103,8 +103,13 @@ impl<M: Machine> Group<M> {
         let config = config.map_err(|error| failed(error.to_string()))?;
         let shared = Arc::new(Shared::new(machine));
         let floor = Arc::new(AtomicU64::new(0));
-        let parts =
-            StateMachineParts { group: id, store: store.clone(), log: log.clone(), tasks, shared: shared.clone() };
+        let parts = StateMachineParts {
+            group: id,
+            store: store.clone(),
+            log: log.clone(),
+            tasks: tasks.clone(),
+            shared: shared.clone(),
+        };
         let machine = StateMachine::open(parts, floor.clone()).await.map_err(|error| failed(error.to_string()))?;
         let patience = Patience::none();
         let log_store = LogStore::new(log.clone(), floor, lazy, patience.clone());
@@ -142,6 +147,8 @@ impl<M: Machine> Group<M> {
             patience,
             ended,
             failure,
+            tasks,
+            stopped: OnceLock::new(),
         };
         Ok(Self { handle, shared })
     }

@@ -1,8 +1,8 @@
-//! A raft group on this node, whatever its machine: propose, follow its leader, change its members, stop. What moves,
+//! A raft group on this node, whatever its machine: propose, follow its leader, stop. What moves,
 //! reports and reconciliation need, they find here for partitions and other groups alike.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     sync::{Arc, OnceLock},
     time::Duration,
 };
@@ -10,7 +10,7 @@ use std::{
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Term, peer as wire};
 use busbar_storage::GroupLog;
 use openraft::{
-    ChangeMembers, Instant as _,
+    Instant as _,
     async_runtime::watch::WatchReceiver as _,
     errors::{ClientWriteError, ForwardReason, InitializeError, RaftError},
     impls::{EmptyNode, OneshotResponder},
@@ -32,10 +32,10 @@ use super::{
     state_machine::Checkpoints,
     types::{Proposal, TypeConfig},
 };
-use crate::env::StateStore;
+use crate::env::{StateStore, Tasks};
 
 /// How long what is being applied may take to end after the core.
-const APPLYING_MAX: Duration = Duration::from_secs(2);
+pub(super) const APPLYING_MAX: Duration = Duration::from_secs(2);
 
 /// Why a proposal has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -82,7 +82,7 @@ impl Proposed {
     }
 }
 
-fn position(id: &super::types::LogId) -> LogPosition {
+pub(super) fn position(id: &super::types::LogId) -> LogPosition {
     let at = convert::position(id);
     LogPosition::new(at.term, at.index)
 }
@@ -192,6 +192,9 @@ pub struct GroupHandle {
     pub(super) ended: CancellationToken,
     /// Why, once somebody has asked.
     pub(super) failure: OnceLock<String>,
+    pub(super) tasks: Tasks,
+    /// There from the first [`GroupHandle::stop`] on; cancelled once the core has stopped.
+    pub(super) stopped: OnceLock<CancellationToken>,
 }
 
 impl GroupHandle {
@@ -235,7 +238,7 @@ impl GroupHandle {
         self.raft.is_initialized().await.unwrap_or(false)
     }
 
-    fn failed(&self, error: &impl std::fmt::Display) -> GroupError {
+    pub(super) fn failed(&self, error: &impl std::fmt::Display) -> GroupError {
         GroupError { group: self.id, message: error.to_string() }
     }
 
@@ -266,44 +269,6 @@ impl GroupHandle {
         let request = self.raft.write(proposal).responder(responder);
         request.await.map_err(|fatal| ProposeError::Stopped(fatal.to_string()))?;
         Proposed(result).outcome().await.map(|(_, applied)| applied)
-    }
-
-    /// Voters and learners as last agreed here.
-    pub fn members(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
-        let voters = membership.voter_ids().map(NodeId::new).collect();
-        let learners = membership.membership().learner_ids().map(NodeId::new).collect();
-        (voters, learners)
-    }
-
-    /// The log index at which the members were last agreed on here.
-    pub fn members_at(&self) -> LogIndex {
-        let metrics = self.raft.server_metrics();
-        let at = metrics.borrow_watched().membership_config.log_id().as_ref().map_or(0, |id| id.index());
-        LogIndex::new(at)
-    }
-
-    /// The entry with which they were; `None` in a group that is not founded.
-    pub fn members_entry(&self) -> Option<LogPosition> {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.log_id().as_ref().map(position)
-    }
-
-    /// Whether the last change of members is committed, as far as is known here. Before that there can't be another.
-    pub fn members_committed(&self) -> bool {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.committed_membership_config.log_id() == metrics.membership_config.log_id()
-    }
-
-    /// Whether a change of voters has stopped half-way, with its leader: until [`GroupHandle::set_voters`] ends it, both
-    /// a majority of the old ones and one of the new ones are needed.
-    pub fn is_half_changed(&self) -> bool {
-        let metrics = self.raft.server_metrics();
-        let metrics = metrics.borrow_watched();
-        metrics.membership_config.membership().get_joint_config().len() > 1
     }
 
     /// How far the group has come here.
@@ -344,26 +309,6 @@ impl GroupHandle {
                 Lag { node: NodeId::new(node), has: has.map(LogIndex::new), entries, silent: silent(&node) }
             })
             .collect()
-    }
-
-    /// Adds a learner, and does not wait until it has caught up. Only on the leader.
-    pub async fn add_learner(&self, node: NodeId) -> Result<(), GroupError> {
-        self.pulse.wake_to_write().await;
-        self.raft.add_learner(node.get(), EmptyNode {}, false).await.map(drop).map_err(|error| self.failed(&error))
-    }
-
-    /// Makes exactly these the voters (each a member already); others leave. Only on the leader.
-    pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), GroupError> {
-        self.pulse.wake_to_write().await;
-        let voters: BTreeSet<u64> = voters.into_iter().map(NodeId::get).collect();
-        self.raft.change_membership(voters, false).await.map(drop).map_err(|error| self.failed(&error))
-    }
-
-    /// Removes learners. Only on the leader.
-    pub async fn remove_learners(&self, nodes: BTreeSet<NodeId>) -> Result<(), GroupError> {
-        self.pulse.wake_to_write().await;
-        let nodes = ChangeMembers::RemoveNodes(nodes.into_iter().map(NodeId::get).collect());
-        self.raft.change_membership(nodes, false).await.map(drop).map_err(|error| self.failed(&error))
     }
 
     /// Asks `to` to take over. Only on the leader; returns before it has happened.
@@ -408,14 +353,12 @@ impl GroupHandle {
         self.checkpoints.fell_short()
     }
 
-    /// Leaves the group's tasks; the log stays.
+    /// Leaves the group's tasks; the log stays. Cancel safe: whoever calls it again waits for the same end.
     pub async fn stop(&self) {
         self.registry.remove(self.id);
         self.patience.end();
         self.pulse.stopping().cancel();
-        if let Err(error) = self.raft.shutdown().await {
-            tracing::warn!(group = %self.id, %error, "the group's core did not end cleanly");
-        }
+        self.stopped.get_or_init(|| self.shut_down()).cancelled().await;
         // What is being applied ends a little later, and must not meet those who start the group again.
         let _ = tokio::time::timeout(APPLYING_MAX, self.ended.cancelled()).await;
         // The next core may know less as committed, and has to be able to drop the rest.
@@ -427,6 +370,20 @@ impl GroupHandle {
         {
             tracing::warn!(group = %self.id, %error, "checkpoints of what is given up stay");
         }
+    }
+
+    /// In a task of its own. Once anybody has given up waiting for that, openraft tells the next one that the core has ended while it
+    /// still writes, and panics at any later call.
+    fn shut_down(&self) -> CancellationToken {
+        let (group, raft, stopped) = (self.id, self.raft.clone(), CancellationToken::new());
+        let done = stopped.clone();
+        self.tasks.spawn_until_done(async move {
+            if let Err(error) = raft.shutdown().await {
+                tracing::warn!(%group, %error, "the group's core did not end cleanly");
+            }
+            done.cancel();
+        });
+        stopped
     }
 
     /// Deletes the group's checkpoints. After [`GroupHandle::stop`], when its log is removed too.
@@ -447,6 +404,8 @@ impl GroupHandle {
 
 #[cfg(test)]
 mod tests {
+    use std::collections::BTreeSet;
+
     use openraft::{ServerState, errors::ForwardToLeader, metrics::RaftServerMetrics, type_config::TypeConfigExt as _};
 
     use super::*;

@@ -18,11 +18,15 @@ mod ending_tests;
 pub mod group;
 pub mod handle;
 #[cfg(test)]
+mod hazard_tests;
+#[cfg(test)]
 mod heir_tests;
 pub mod hibernation;
+mod installing;
 pub mod liveness;
 pub mod log_store;
 pub mod machine;
+mod members;
 pub mod network;
 mod overruled;
 pub mod pace;

@@ -69,7 +69,7 @@ impl Broker {
 
     async fn advance_move(&self, replica: &Hosted, step: Move) -> Result<(), GroupError> {
         let group = replica.group();
-        if !group.members_committed() {
+        if !group.may_change_members() {
             return Ok(()); // what is in force may yet be taken back
         }
         let target: BTreeSet<NodeId> = step.to.iter().copied().collect();

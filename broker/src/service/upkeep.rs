@@ -166,7 +166,7 @@ impl Broker {
         let group = self.cluster().group();
         let nodes: BTreeMap<NodeId, bool> =
             self.cluster().read(|catalog| catalog.nodes().map(|node| (node.id, node.draining)).collect());
-        if nodes.is_empty() || !group.members_committed() {
+        if nodes.is_empty() || !group.may_change_members() {
             return Ok(()); // nobody has registered yet, or a change is under way
         }
         let (voters, learners) = group.members();

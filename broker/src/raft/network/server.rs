@@ -37,7 +37,7 @@ use crate::{
         pulse::Pulse,
         registry::Registry,
         succession::News,
-        types::{SnapshotMeta, TypeConfig},
+        types::TypeConfig,
     },
     telemetry::Seldom,
 };
@@ -364,13 +364,11 @@ async fn handle(group: GroupId, pulse: &Pulse, watch: &PeerWatch, body: Body) ->
         Body::Checkpoint(message) => {
             let vote = convert::vote_from_wire(message.vote).map_err(|error| error.to_string())?;
             let row = Checkpoint::from_wire(message, true).map_err(|error| error.to_string())?;
-            if pulse.is_overruled_by(&row.at) {
-                return Err("the group is stopping on this node".to_owned());
+            if !vote.is_committed() {
+                return Err("only who was elected sends checkpoints".to_owned());
             }
-            let meta = SnapshotMeta { last_log_id: Some(row.at), last_membership: row.membership };
-            let snapshot = openraft::Snapshot { meta, snapshot: row.state };
-            let answer = raft.install_full_snapshot(vote, snapshot).await.map_err(|fatal| fatal.to_string())?;
-            Ok(Body::CheckpointReply(wire::CheckpointReply { vote: Some(convert::vote_to_wire(&answer.vote)) }))
+            let vote = pulse.install(vote, row).await?;
+            Ok(Body::CheckpointReply(wire::CheckpointReply { vote: Some(convert::vote_to_wire(&vote)) }))
         }
         Body::TransferLeader(message) => {
             pulse.rouse();
