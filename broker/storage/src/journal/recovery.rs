@@ -263,9 +263,11 @@ impl Recovery<'_> {
             if let Found::Frame(read, _) | Found::BadPayload(read) = &found {
                 synced = synced.max(read.synced);
             }
+            // An older file that was cut short right behind a frame ends here, and has not ended so.
+            let was_durable = pos < durable || !is_newest;
             let torn = match &found {
                 Found::Frame(..) => false,
-                _ if pos < durable => false,
+                _ if was_durable => false,
                 // Perhaps it was damaged before. The file that it comes from is kept until later frames prove this one.
                 Found::BadPayload(read) if read.head.kind == Kind::Carried => false,
                 Found::BadPayload(read) if rotted(c, pos, read)? => false,
@@ -281,7 +283,7 @@ impl Recovery<'_> {
             bad.extend(matches!(found, Found::BadPayload(_)).then(|| pos..scanner.pos()));
             let kind = match self.take(c, file, pos, found) {
                 Ok(kind) => kind,
-                Err(OpenError::Corrupt { .. }) if pos < durable => {
+                Err(OpenError::Corrupt { .. }) if was_durable => {
                     self.replay.lose();
                     file.cut.lock().take();
                     let mut behind = Search::new(&*c.file, place, pos + ALIGN as u64, durable);

@@ -89,6 +89,31 @@ fn a_lost_journal_file_costs_its_entries_and_nothing_else() {
     assert!(lost > 30, "{lost}");
 }
 
+/// Found by fuzzing: cut right behind a frame, it was taken for the newest and left out of the ring, and reads never ended.
+#[test]
+fn an_older_journal_file_that_was_cut_short_keeps_what_is_left() {
+    let whole = SimVfs::new();
+    let (engine, _) = open(&whole);
+    // Not committed, so that they stay in the journal.
+    let entries = &intact()[..70];
+    engine.group(GROUP).unwrap().append(entries.to_vec(), Box::new(drop)).unwrap();
+    engine.drive();
+    engine.close();
+    let path = &journals(&whole)[0];
+    for len in (30_000..31_200).step_by(crate::frame::ALIGN) {
+        let vfs = whole.fork();
+        vfs.set_content(path, whole.content(path).unwrap()[..len].to_vec());
+        let (engine, report) = open(&vfs);
+        assert!(report.damaged.first().is_some_and(|damaged| damaged.index > 10), "cut at {len}");
+        engine.mend_from(peer());
+        let log = engine.group(GROUP).unwrap();
+        for want in entries {
+            let got = driven(&engine, log.read(want.index, want.index + 1, 0, ReadMode::Full));
+            assert!(got.unwrap()[0] == *want, "entry {}, cut at {len}", want.index);
+        }
+    }
+}
+
 /// Entries 1 to 20 of two terms, the first 7 of them committed; the frames of some are wiped out.
 fn without(lost: RangeInclusive<usize>) -> (SimVfs, Vec<Entry>) {
     let vfs = SimVfs::new();
