@@ -22,11 +22,12 @@ build: ## build busbar and busbar-bench
 demo: build ## three brokers, a killed leader, every acknowledged record checked
 	@$(ENV); "$$CARGO_TARGET_DIR/release/busbar" demo
 
-verify: deps ## format, lints and documentation; never writes to the tree
+verify: deps ## format, lints, documentation, and that the fuzz targets compile; never writes to the tree
 	$(CARGO) fmt --all --check
 	$(CARGO) clippy --release --locked --workspace --all-targets -- -D warnings
 	$(CARGO) clippy --release --locked -p busbar-client --features tracing -- -D warnings
 	$(CARGO) clippy --release --locked -p busbar-client --all-features --all-targets -- -D warnings
+	$(CARGO) check --release --locked --manifest-path tests/fuzz/Cargo.toml
 	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps
 	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --release --locked -p busbar-client --all-features --no-deps
 
@@ -46,7 +47,7 @@ fix: ## format and apply clippy's suggestions
 bench: build ## a local three-node cluster under full load for 10 s (ARGS: options of busbar-bench)
 	@$(ENV); benches/local.sh $(ARGS)
 
-soak: deps ## HOURS=8 of simulated and real clusters under faults; the report goes to soak.md
+soak: deps ## HOURS=8 of simulated and real clusters under faults, then planted bugs, overload and fuzzing; writes soak.md
 	$(CARGO) build --release --locked --workspace --bins
 	@$(ENV); tests/soak.sh $(or $(HOURS),8)
 

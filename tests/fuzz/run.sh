@@ -1,6 +1,7 @@
 #!/bin/sh
-# Runs each fuzz target for SECONDS (60) on one core, or only those that are named: tests/fuzz/run.sh 600 log batch
-# What it finds is kept in artifacts/TARGET; a corpus grows in corpus/TARGET, and begins with seeds/TARGET.
+# Runs each fuzz target for SECONDS (60), or only those that are named: tests/fuzz/run.sh 600 log batch
+# As many at once as there are cores, or JOBS. Prints a line for each, and ends with 1 when one has found something.
+# That is kept in artifacts/TARGET, beside TARGET.log; a corpus grows in corpus/TARGET, and begins with seeds/TARGET.
 set -eu
 
 seconds="${1:-60}"
@@ -13,12 +14,22 @@ if ! cargo fuzz --version >/dev/null 2>&1; then
 fi
 
 # No sanitizer: there is no unsafe code to watch, and so the project's own stable compiler will do.
-[ $# -gt 0 ] || set -- batch config frames log messages
-for target; do
-    mkdir -p "corpus/$target"
-    seeds="seeds/$target"
-    [ -d "$seeds" ] || seeds=""
-    echo "fuzz: $target for $seconds s"
-    cargo fuzz run --fuzz-dir . --sanitizer none "$target" "corpus/$target" $seeds -- \
-        -max_total_time="$seconds" -timeout=20 -rss_limit_mb=2048 -max_len=4096 -print_final_stats=1 -verbosity=0
-done
+cargo fuzz build --fuzz-dir . --sanitizer none
+programs="${CARGO_TARGET_DIR:-target}/$(rustc --print host-tuple)/release"
+export seconds programs
+
+[ $# -gt 0 ] || set -- $(cargo fuzz list --fuzz-dir .)
+# shellcheck disable=SC2016 # for the inner shell
+printf '%s\n' "$@" | xargs -n 1 -P "${JOBS:-$(nproc)}" sh -c '
+    mkdir -p "corpus/$0" "seeds/$0" "artifacts/$0"
+    log="artifacts/$0.log"
+    if "$programs/$0" "corpus/$0" "seeds/$0" -artifact_prefix="artifacts/$0/" \
+        -max_total_time="$seconds" -timeout=20 -rss_limit_mb=2048 -max_len=4096 -len_control=10 >"$log" 2>&1; then
+        times >>"$log"
+        tried=$(sed -n "s/^#\([0-9]*\).DONE *cov: \([0-9]*\).*/\1 inputs, \2 edges/p" "$log")
+        echo "$0: clean after $seconds s, $tried; user and system time $(tail -n 1 "$log")"
+    else
+        tail -n 40 "$log"
+        echo "$0: FAILED"
+        exit 1
+    fi' || exit 1

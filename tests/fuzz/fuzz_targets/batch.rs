@@ -4,16 +4,21 @@
 
 use busbar_proto::{
     Offset,
-    batch::{self, HEADER_BYTES},
+    batch::{self, HEADER_BYTES, Pieces},
 };
-use bytes::Bytes;
+use bytes::{Buf as _, Bytes};
 use libfuzzer_sys::fuzz_target;
 
 const BATCH_BYTES_MAX: usize = 1 << 20;
 const RECORDS_BYTES_MAX: usize = 4 << 20;
 
 fn read(bytes: &[u8]) {
-    let Ok(header) = batch::verify(bytes, BATCH_BYTES_MAX) else { return };
+    let verdict = batch::verify(bytes, BATCH_BYTES_MAX);
+    // Where it is cut says a byte of the base offset, which may be any.
+    let (front, back) = bytes.split_at(bytes.get(7).map_or(0, |at| usize::from(*at).min(bytes.len())));
+    let pieces = Pieces::take(&mut front.chain(back), bytes.len());
+    assert_eq!(pieces.verify(BATCH_BYTES_MAX), verdict, "in pieces, as a broker gets it");
+    let Ok(header) = verdict else { return };
     let records = batch::records_within(Bytes::copy_from_slice(bytes), RECORDS_BYTES_MAX);
     if let Ok(records) = records {
         let count = records.take_while(Result::is_ok).count();

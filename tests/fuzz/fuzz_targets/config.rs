@@ -2,7 +2,10 @@
 //! same when it is written out.
 #![no_main]
 
+use std::{fs::File, io::Write as _, os::fd::AsRawFd as _};
+
 use libfuzzer_sys::fuzz_target;
+use rustix::fs::{MemfdFlags, memfd_create};
 
 #[allow(dead_code, unreachable_pub, unused_imports)]
 #[path = "../../../broker/src/config/mod.rs"]
@@ -10,10 +13,11 @@ mod config;
 
 use config::Config;
 
+/// From a file in memory: a disk would take most of the time.
 fn load(text: &str) -> Result<Config, config::ConfigErrors> {
-    let path = std::env::temp_dir().join(format!("busbar-fuzz-{}.toml", std::process::id()));
-    std::fs::write(&path, text).expect("a temporary file");
-    Config::load(Some(&path), std::iter::empty(), &[])
+    let mut file = File::from(memfd_create("config", MemfdFlags::CLOEXEC).expect("a file in memory"));
+    file.write_all(text.as_bytes()).expect("memory takes all");
+    Config::load(Some(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref()), std::iter::empty(), &[])
 }
 
 fuzz_target!(|text: &str| {

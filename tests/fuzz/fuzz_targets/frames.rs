@@ -12,6 +12,14 @@ use libfuzzer_sys::fuzz_target;
 #[path = "../../../broker/src/channel.rs"]
 mod channel;
 #[allow(dead_code, unreachable_pub)]
+#[path = "../../../broker/src/convoy.rs"]
+mod convoy;
+#[allow(dead_code, unreachable_pub)]
+#[path = "../../../broker/src/env"]
+mod env {
+    pub mod clock;
+}
+#[allow(dead_code, unreachable_pub)]
 #[path = "../../../broker/src/raft/network/frames.rs"]
 mod frames;
 
