@@ -23,7 +23,7 @@ const SEGMENT_BYTES: u64 = 64 << 10;
 /// Of nodes on which journal files may become segments as they are.
 const LONG_SEGMENT_BYTES: u64 = JOURNAL_FILE_BYTES;
 /// What is older is read from the disk, where it may not be as it was.
-const TAIL_CACHE_BYTES: usize = 128 << 10;
+pub(crate) const TAIL_CACHE_BYTES: usize = 128 << 10;
 /// Below this much free disk publishes are refused.
 const RESERVE_BYTES: u64 = 512 << 10;
 /// So many more recorded changes, and those are forgotten that are durable.

@@ -55,6 +55,9 @@ struct Args {
     /// Processes at one time; as many as there are cores if not set
     #[arg(long)]
     jobs: Option<usize>,
+    /// Do not look for the faults that a failing seed does without
+    #[arg(long, conflicts_with = "seed")]
+    no_shrink: bool,
     #[command(flatten)]
     run: RunArgs,
     /// List the bugs that can be planted
@@ -230,9 +233,13 @@ fn many(args: &Args) -> anyhow::Result<u8> {
     let mut total = Summary::default();
     done.iter().for_each(|summary| total.add(summary));
     if let Some(failed) = done.iter().find(|summary| summary.exit_code == 1) {
-        let kept = shrink(failed, &arguments)?;
+        let mut replay = arguments.clone();
+        // A run that panicked has not told its plan.
+        if !args.no_shrink && failed.planned > 0 {
+            replay.push(only(&shrink(failed, &arguments)?));
+        }
         println!("{}\n", failed.story);
-        println!("replay       busbar-sim --seed {} {} {}\n", failed.seed, arguments.join(" "), only(&kept));
+        println!("replay       busbar-sim --seed {} {}\n", failed.seed, replay.join(" "));
     }
     println!("seeds        {} from {} with {}", done.len(), args.from, arguments.join(" "));
     println!("build        commit {}, program {}", commit(), program_hash()?);

@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Term};
 
-use super::{Invariant, Seen};
-
-/// Positions remembered of a group; older ones go.
-const REMEMBERED: usize = 10_000;
+use super::{Invariant, Seen, forget_oldest};
 
 #[derive(Default)]
 pub(super) struct CommittedStays(BTreeMap<GroupId, BTreeMap<LogIndex, (Term, NodeId)>>);
@@ -26,9 +23,7 @@ impl Invariant for CommittedStays {
                 ));
             }
         }
-        while known.len() > REMEMBERED {
-            known.pop_first();
-        }
+        forget_oldest(known);
         Ok(())
     }
 }

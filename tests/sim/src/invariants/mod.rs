@@ -1,12 +1,16 @@
 //! What must hold in every moment, looked at from outside of the nodes. One file each; each says where it comes from. An
 //! invariant remembers what it has seen, so that it also finds what two nodes do one after the other.
 
+mod cache_within_budget;
 mod committed_is_durable;
 mod committed_stays;
 mod election_safety;
 mod groups_go_forward;
+mod leader_completeness;
+mod log_matching;
 mod no_damage_by_itself;
 mod order_of_positions;
+mod producers_as_replayed;
 mod terms_go_forward;
 mod watermarks_go_forward;
 
@@ -22,6 +26,9 @@ use busbar_proto::{GroupId, NodeId};
 use busbar_storage::LogEngine;
 
 use crate::{machine::Machine, net::Place};
+
+/// Entries of a group that an invariant remembers.
+const REMEMBERED: usize = 10_000;
 
 /// One raft group on one node, now.
 pub struct Seen<'a> {
@@ -92,6 +99,10 @@ impl Invariants {
     pub fn new(may_rot: bool) -> Self {
         let all: Vec<Box<dyn Invariant>> = vec![
             Box::new(election_safety::ElectionSafety::default()),
+            Box::new(log_matching::LogMatching::default()),
+            Box::new(leader_completeness::LeaderCompleteness::default()),
+            Box::new(producers_as_replayed::ProducersAsReplayed::default()),
+            Box::new(cache_within_budget::CacheWithinBudget),
             Box::new(terms_go_forward::TermsGoForward::default()),
             Box::new(order_of_positions::OrderOfPositions),
             Box::new(committed_stays::CommittedStays::default()),
@@ -143,6 +154,13 @@ impl Invariants {
             }
         }
         self.all.iter_mut().try_for_each(|invariant| invariant.world())
+    }
+}
+
+/// Keeps what is known of a group's entries from growing with the hours.
+fn forget_oldest<K: Ord, V>(known: &mut BTreeMap<K, V>) {
+    while known.len() > REMEMBERED {
+        known.pop_first();
     }
 }
 

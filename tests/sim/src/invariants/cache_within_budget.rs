@@ -1,0 +1,18 @@
+//! A node keeps no more entries in memory than its tail cache may hold, besides those that wait for the disk. From the log
+//! engine's `cache.rs`.
+
+use super::{Invariant, SeenNode};
+use crate::disk::TAIL_CACHE_BYTES;
+
+pub(super) struct CacheWithinBudget;
+
+impl Invariant for CacheWithinBudget {
+    fn node(&mut self, seen: &SeenNode<'_>) -> Result<(), String> {
+        let stats = seen.machine.disk.engine().map(|engine| engine.stats()).unwrap_or_default();
+        let (node, cached, queued) = (seen.node.id(), stats.cache_bytes, stats.queue_bytes);
+        if cached <= TAIL_CACHE_BYTES as u64 + queued {
+            return Ok(());
+        }
+        Err(format!("node {node} has {cached} bytes of entries in memory, and only {queued} wait for the disk"))
+    }
+}

@@ -1,0 +1,32 @@
+//! Leader completeness: a leader has all that leaders of earlier terms have committed. From the raft paper, figure 3.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{GroupId, LogPosition, Term};
+use busbar_storage::ReadMode;
+
+use super::{Invariant, Seen};
+
+/// The last entry that the leader of each term knew as committed.
+#[derive(Default)]
+pub(super) struct LeaderCompleteness(BTreeMap<GroupId, BTreeMap<Term, LogPosition>>);
+
+impl Invariant for LeaderCompleteness {
+    fn group(&mut self, seen: &Seen<'_>) -> Result<(), String> {
+        let (group, node, term) = (seen.group.id(), seen.node, seen.leadership.term);
+        if !seen.leadership.is_self {
+            return Ok(());
+        }
+        let reigns = self.0.entry(group).or_default();
+        reigns.extend(seen.progress.committed.map(|at| (term, at)));
+        // Not the last reign's: a leader that was just started knows less than is so.
+        let Some(needed) = reigns.range(..term).map(|(_, at)| *at).max() else { return Ok(()) };
+        let index = needed.index.get();
+        let held = seen.group.log().try_read_cached(index, index + 1, 0, ReadMode::Full).unwrap_or_default();
+        let reaches = seen.progress.last.is_some_and(|last| last.index >= needed.index);
+        if reaches && held.iter().all(|entry| entry.term == needed.term.get()) {
+            return Ok(());
+        }
+        Err(format!("node {node} leads group {group} in term {term} without entry {needed}, which is committed"))
+    }
+}

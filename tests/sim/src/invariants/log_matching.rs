@@ -1,0 +1,84 @@
+//! Log matching: a term and an index name one entry, behind one other entry, on whichever node and whether it is committed
+//! or not. By induction two logs that share an entry are equal up to it. From the raft paper, figure 3.
+//!
+//! Entries are seen while they are in memory: to read a disk would change what happens.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::GroupId;
+use busbar_storage::{Entry, ReadMode};
+use twox_hash::XxHash3_128;
+
+use super::{GroupOnNode, Invariant, Seen, forget_oldest};
+
+#[derive(Default)]
+pub(super) struct LogMatching {
+    groups: BTreeMap<GroupId, Entries>,
+    /// Committed there at the last look: what lies before can't have been replaced since.
+    settled: BTreeMap<GroupOnNode, u64>,
+}
+
+/// By index and term: a hash of the payload, and the term of the entry before once that has been seen.
+#[derive(Default)]
+struct Entries(BTreeMap<(u64, u64), (u128, Option<u64>)>);
+
+impl Entries {
+    /// Takes note of entries that follow each other in one log; the first that is not as it was seen elsewhere.
+    fn mismatch<'a>(&mut self, run: &'a [Entry]) -> Option<&'a Entry> {
+        forget_oldest(&mut self.0);
+        let mut before = None;
+        run.iter().find(|entry| {
+            let (hash, follows) = (XxHash3_128::oneshot(&entry.payload), before.replace(entry.term));
+            let (known, followed) = self.0.entry((entry.index, entry.term)).or_insert((hash, None));
+            *known != hash || follows.is_some_and(|term| *followed.get_or_insert(term) != term)
+        })
+    }
+}
+
+impl Invariant for LogMatching {
+    fn group(&mut self, seen: &Seen<'_>) -> Result<(), String> {
+        let (group, node, log) = (seen.group.id(), seen.node, seen.group.log());
+        let committed = seen.progress.committed.map_or(0, |at| at.index.get());
+        let from = self.settled.insert((group, node), committed).unwrap_or(0);
+        let end = log.state().last.map_or(0, |last| last.index + 1);
+        let run = (from..end).find_map(|from| log.try_read_cached(from, end, usize::MAX, ReadMode::Full));
+        match self.groups.entry(group).or_default().mismatch(&run.unwrap_or_default()) {
+            Some(Entry { term, index, .. }) => {
+                Err(format!("group {group} on node {node} has another log up to entry {index} of term {term}"))
+            }
+            None => Ok(()),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_entry_has_one_content_and_one_past() {
+        let log = |entries: [(u64, &'static str); 2]| -> Vec<Entry> {
+            let entry = |(index, (term, text)): (u64, (u64, &'static str))| Entry {
+                term,
+                index,
+                kind: 1,
+                mark: 0,
+                time_ms: 0,
+                head_len: 0,
+                payload: text.into(),
+            };
+            (0..).zip(entries).map(entry).collect()
+        };
+        let cases = [
+            ([(1, "a"), (3, "b")], None),
+            ([(1, "a"), (2, "of another leader")], None),
+            ([(1, "a"), (3, "other content")], Some(1)),
+            ([(2, "another past"), (3, "b")], Some(1)),
+        ];
+        for (other, want) in cases {
+            let mut known = Entries::default();
+            assert_eq!(known.mismatch(&log([(1, "a"), (3, "b")])), None);
+            assert_eq!(known.mismatch(&log(other)).map(|entry| entry.index), want, "{other:?}");
+        }
+    }
+}
