@@ -1,16 +1,14 @@
 #!/bin/sh
 # soak.sh HOURS [FILE]: half of the time simulated clusters, some of which live for hours, half of it real processes, all of
-# them under faults; writes a report.
+# them under faults. Then, in a quarter of an hour more: planted bugs, overload, a minute of each fuzz target. Writes a report.
 # Ends with 0 when all was clean, 1 after an anomaly, 2 when a part proved nothing. `make soak HOURS=8` builds and runs it.
 set -eu
 
 hours="${1:?how many hours}"
 out="${2:-soak.md}"
 bin="${CARGO_TARGET_DIR:-target}/release"
-# Without the simulator all the time is for real processes.
-parts=1
-[ ! -x "$bin/busbar-sim" ] || parts=2
-minutes=$(awk "BEGIN { print $hours * 60 / $parts }")
+here=$(dirname "$0")
+minutes=$(awk "BEGIN { print $hours * 30 }")
 # Real clusters begin anew every ten minutes at most, so that many are young and many are not.
 runs=$(awk "BEGIN { print int(($minutes + 9.99) / 10) }")
 each=$(awk "BEGIN { print $minutes / $runs }")
@@ -30,11 +28,12 @@ note() {
 }
 
 printf '# Soak: %s hours\n\n%s, %s, %s cores\n' "$hours" "$("$bin/busbar" --version)" "$(date -u +%F)" "$(nproc)" >"$out"
-if [ "$parts" = 2 ]; then
-    half=$(awk "BEGIN { print $minutes / 2 }")
-    note "Simulated clusters" "$bin/busbar-sim" --minutes "$half"
-    note "Simulated clusters that live for hours" "$bin/busbar-sim" --hours 4 --minutes "$half"
-fi
+half=$(awk "BEGIN { print $minutes / 2 }")
+note "Simulated clusters" "$bin/busbar-sim" --minutes "$half"
+note "Simulated clusters that live for hours" "$bin/busbar-sim" --hours 4 --minutes "$half"
 note "Real processes" "$bin/busbar-chaos" --minutes "$each" --runs "$runs"
+note "Planted bugs" "$here/sim/planted.sh"
+note "Overload" "$bin/busbar-bench" overload
+note "Fuzzing" "$here/fuzz/run.sh" 60
 echo "the report is in $out"
 exit "$worst"

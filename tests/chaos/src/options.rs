@@ -37,6 +37,9 @@ pub struct Options {
     /// notice
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub stretch: u32,
+    /// One fault at a time, never two: to see what a lost leader costs while a majority is there
+    #[arg(long)]
+    pub single: bool,
     /// Nodes
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=7))]
     pub nodes: u64,

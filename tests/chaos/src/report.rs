@@ -56,6 +56,7 @@ impl Outcome {
             ("records read, by all readers", polled.to_string()),
             ("processes killed (kill -9)", self.kills().to_string()),
             ("faults", faults),
+            ("at one time", if self.options.single { "one" } else { "one or two" }.to_owned()),
             ("they hold", format!("{stretch} times as long as usual")),
             ("no new record accepted after a leader was killed", unavailable.to_string()),
             ("anomalies", found),

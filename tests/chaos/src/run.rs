@@ -112,7 +112,11 @@ async fn trouble(
     let mut plan = Plan::new(seed, &options.faults());
     let (begun, mut kills, mut told) = (Instant::now(), 0, Instant::now());
     while begun.elapsed() < options.lasting() || kills < options.kills {
-        kills += faults::play(&plan.next().stretched(options.stretch), nodes, recorder).await?;
+        let mut step = plan.next().stretched(options.stretch);
+        if options.single {
+            step.faults.truncate(1);
+        }
+        kills += faults::play(&step, nodes, recorder).await?;
         if told.elapsed() >= TELL_EVERY {
             told = Instant::now();
             let (seconds, acknowledged) = (begun.elapsed().as_secs(), recorder.acknowledged());
