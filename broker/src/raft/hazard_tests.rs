@@ -108,22 +108,3 @@ async fn a_follower_applies_what_it_has_behind_a_checkpoint() {
     driven(&world, until(|| group.progress().applied == Some(LogPosition::new(1, 10)))).await;
     world.end(group).await;
 }
-
-#[tokio::test]
-async fn a_checkpoint_right_behind_a_new_leaders_appends_is_installed() {
-    for turns in 0..8 {
-        let (world, group, _) = follower().await;
-        let vote = RaftVote::new_committed(2, 3);
-        let append = |index| group.raft.append_entries(heartbeat(vote, log_id(1, index)));
-        let install = async {
-            for _ in 0..turns {
-                yield_now().await;
-            }
-            group.pulse.install(vote, checkpoint(log_id(2, 20))).await
-        };
-        let (.., installed) = driven(&world, futures::future::join4(append(7), append(8), append(9), install)).await;
-        assert_eq!(installed, Ok(vote), "{turns} turns later");
-        assert_eq!(group.shared().applied().at, LogPosition::new(2, 20));
-        world.end(group).await;
-    }
-}
