@@ -265,16 +265,7 @@ impl Recovery<'_> {
             }
             // An older file that was cut short right behind a frame ends here, and has not ended so.
             let was_durable = pos < durable || !is_newest;
-            let torn = match &found {
-                Found::Frame(..) => false,
-                _ if was_durable => false,
-                // Perhaps it was damaged before. The file that it comes from is kept until later frames prove this one.
-                Found::BadPayload(read) if read.head.kind == Kind::Carried => false,
-                Found::BadPayload(read) if rotted(c, pos, read)? => false,
-                Found::BadPayload(_) => self.is_torn(c, &place, pos, scanner.pos(), end)?,
-                Found::Bad => self.is_torn(c, &place, pos, pos, end)?,
-            };
-            if torn {
+            if !was_durable && self.is_tail(c, file, pos..scanner.pos(), &found)? {
                 self.report.bytes += scanner.read_bytes();
                 write_again(c, synced.max(durable), pos, &bad)?;
                 let (file, header) = (Arc::clone(file), *header);
@@ -303,6 +294,25 @@ impl Recovery<'_> {
                 return Ok(None);
             }
         }
+    }
+
+    /// Whether the journal ends with what was found in `span`, which is not known to have been durable.
+    fn is_tail(
+        &mut self,
+        c: &Candidate,
+        file: &JournalFile,
+        span: Range<u64>,
+        found: &Found,
+    ) -> Result<bool, OpenError> {
+        let behind = match found {
+            Found::Frame(..) => return Ok(false),
+            // Perhaps it was damaged before. The file that it comes from is kept until later frames prove this one.
+            Found::BadPayload(read) if read.head.kind == Kind::Carried => return Ok(false),
+            Found::BadPayload(read) if rotted(c, span.start, read)? => return Ok(false),
+            Found::BadPayload(_) => span.end,
+            Found::Bad => span.start,
+        };
+        self.is_torn(c, &file.place(), span.start, behind, file.bytes)
     }
 
     /// Replays what was found at `pos`; says what kind of frame it was.
