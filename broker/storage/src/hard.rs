@@ -4,7 +4,8 @@
 //! encodes and by recovery for each frame it reads, so both arrive at the same state, and recovery checks that they
 //! did. Every journal file begins with the hard state of all groups, which is why older files can be recycled.
 //!
-//! Invariants: `first <= next`; `purged < next`; a segment end at or below `purged` is forgotten.
+//! Invariants: `first <= next`; `purged < next`; a segment end at or below `purged` is forgotten; a log that has not
+//! started is empty.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -150,7 +151,8 @@ impl HardState {
         let history = self.segment.is_none_or(|end| {
             end.first <= end.last.index && end.last.index < self.next && (START..SEGMENT_MAX).contains(&end.bytes)
         });
-        ends && history && self.first <= self.next && self.next < u64::MAX
+        let start = self.started || (self.next == 0 && self.purged.is_none());
+        start && ends && history && self.first <= self.next && self.next < u64::MAX
     }
 
     fn purge(&mut self, upto: Position) -> Option<()> {

@@ -8,6 +8,7 @@ use proptest::prelude::*;
 
 use super::basic::{DIR, entry, options};
 use super::mend::{driven, filled};
+use crate::journal::header::SNAPSHOT_AT;
 use crate::sim::{SimVfs, forge};
 use crate::*;
 
@@ -76,6 +77,31 @@ fn sealing_changes_nothing_that_is_right() {
         let mut sealed = right.clone();
         forge::seal(&path, &mut sealed);
         assert!(sealed == right, "{}", path.display());
+    }
+}
+
+/// A log with entries that was said not to have started began anew with its next entry, and the journal's writer panicked.
+#[test]
+fn no_flag_of_a_state_is_believed_against_its_entries() {
+    let folder = SimVfs::new();
+    let (engine, _) = LogEngine::open(Arc::new(folder.clone()), Path::new(DIR), options()).unwrap();
+    // The second group fills a file, so that the next one begins with a state of the first which no frame changes.
+    for (group, count) in [(1, 5), (2, options().file_bytes / 700)] {
+        for index in 1..=count {
+            engine.group(GroupId(group)).unwrap().append(vec![entry(index, 1, 700)], Box::new(|_| ())).unwrap();
+            engine.drive();
+        }
+    }
+    engine.close();
+    let flags = SNAPSHOT_AT as usize + 24; // behind the counts and the first group's id
+    for path in folder.paths().iter().filter(|path| path.extension().is_some_and(|kind| kind == "journal")) {
+        for bit in 0..8 {
+            let (vfs, mut bytes) = (folder.fork(), folder.content(path).unwrap());
+            bytes[flags] ^= 1 << bit;
+            forge::seal(path, &mut bytes);
+            vfs.set_content(path, bytes);
+            work(&vfs);
+        }
     }
 }
 
