@@ -98,7 +98,7 @@ impl LogEngine {
         if let Some(active) = &found.active {
             ring.set_active(Arc::clone(&active.file), active.pos);
         }
-        let (drive, opened) = (options.drive, found.opened + 1);
+        let (drive, opened) = (options.drive, found.opened.saturating_add(1));
         let core = Arc::new(Core::new(vfs, dir, options, ring, &found.written));
         core.restore(found.groups, &found.written);
         let known = (found.written, found.witness_turn);

@@ -70,7 +70,7 @@ impl OpenError {
 /// Why something was not taken into the log. Nothing was changed, and the callback will not be called.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum AppendError {
-    /// Entries do not follow on the log's end, or on each other.
+    /// Entries do not follow on the log's end, or on each other; or an index is 2^63 or more.
     #[error("group {group}: entry {found} does not follow the log, which continues at {expected}")]
     NotContiguous {
         /// Group.

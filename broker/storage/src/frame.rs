@@ -28,7 +28,7 @@
 
 use bytes::Bytes;
 
-use crate::types::{Entry, GroupId};
+use crate::types::{COUNT_END, Entry, GroupId};
 
 pub(crate) mod correct;
 
@@ -242,6 +242,9 @@ pub(crate) fn decode(bytes: &[u8], place: &Place, pos: u64) -> Option<Read> {
         mark: u64_at(b, 56),
         time_ms: u64_at(b, 64) as i64,
     };
+    if matches!(head.kind, Kind::Entry | Kind::Carried) && head.index >= COUNT_END {
+        return None;
+    }
     Some(Read { head, crc: u32_at(b, 0), prev: u32_at(b, 4), synced: u64::from(u32_at(b, 12)) * ALIGN as u64 })
 }
 

@@ -23,7 +23,7 @@ use crate::error::AppendError;
 use crate::frame::size_of;
 use crate::hard::{HardState, SegmentEnd};
 use crate::pledge::Pledge;
-use crate::types::{Entry, GroupId, LogState, Position};
+use crate::types::{COUNT_END, Entry, GroupId, LogState, Position};
 
 mod damage;
 
@@ -293,7 +293,7 @@ impl Inner {
         let mut before = if self.is_empty() { 0 } else { self.now.last_mark };
         for entry in entries {
             let (index, bytes) = (entry.index, entry.payload.len());
-            if index != expected || index == u64::MAX {
+            if index != expected || index >= COUNT_END {
                 return Err(AppendError::NotContiguous { group, expected, found: index });
             }
             if entry.mark < before {
@@ -363,7 +363,7 @@ impl Inner {
 
     /// Moves the start; returns freed cache bytes, or `None` when it already was there.
     pub(crate) fn purge(&mut self, upto: Position) -> Option<usize> {
-        let first = upto.index.checked_add(1)?;
+        let first = upto.index.checked_add(1).filter(|first| *first <= COUNT_END)?;
         if self.now.started && (first < self.now.first || (first == self.now.first && self.now.purged.is_some())) {
             return None;
         }

@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::frame::{Head, Kind, u32_at, u64_at};
 use crate::pledge::{PLEDGE, Pledge, Pledges};
 use crate::segment::file::START;
-use crate::types::{GroupId, Position, Vote};
+use crate::types::{COUNT_END, GroupId, Position, Vote};
 
 /// Bytes of one group in a snapshot.
 const RECORD: usize = 160;
@@ -67,7 +67,7 @@ impl SegmentEnd {
     }
 
     pub(crate) fn decode(b: &[u8]) -> Option<SegmentEnd> {
-        let b = b.get(..SEGMENT_END)?;
+        let b = b.get(..SEGMENT_END).filter(|b| u64_at(b, 24) < COUNT_END)?;
         Some(SegmentEnd {
             first: u64_at(b, 0),
             bytes: u64_at(b, 8),
@@ -152,7 +152,7 @@ impl HardState {
             end.first <= end.last.index && end.last.index < self.next && (START..SEGMENT_MAX).contains(&end.bytes)
         });
         let start = self.started || (self.next == 0 && self.purged.is_none());
-        start && ends && history && self.first <= self.next && self.next < u64::MAX
+        start && ends && history && self.first <= self.next && self.next <= COUNT_END
     }
 
     fn purge(&mut self, upto: Position) -> Option<()> {

@@ -198,7 +198,7 @@ impl GroupLog {
 
     /// Moves the log's start behind `upto`. Beyond the log's end the log becomes empty and goes on at `upto.index + 1`.
     /// What is purged counts as committed. Durable within about `flush_interval`; segments that lie wholly below are
-    /// unlinked after that. Going back is ignored.
+    /// unlinked after that. Going back is ignored, and so is an index that no entry can have: 2^63 or more.
     pub fn purge(&self, upto: Position) {
         let mut inner = self.group.inner.lock();
         if self.check_alive(inner.removed).is_err() {

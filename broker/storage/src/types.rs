@@ -5,6 +5,10 @@
 
 use bytes::Bytes;
 
+/// Indexes of entries and generations of files are below this. No log gets there, and a file that says so is damaged: so
+/// counting on from what was read never overflows.
+pub(crate) const COUNT_END: u64 = 1 << 63;
+
 /// One replicated log on this node. Ids are chosen by the caller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupId(pub u64);

@@ -41,7 +41,7 @@ fn options() -> LogOptions {
 
 fn entry(index: u64, term: u64, bytes: usize) -> Entry {
     let payload = Bytes::from(vec![index as u8; bytes]);
-    Entry { term, index, kind: 1, mark: index * 10, time_ms: index as i64, head_len: 4, payload }
+    Entry { term, index, kind: 1, mark: index.saturating_mul(10), time_ms: index as i64, head_len: 4, payload }
 }
 
 /// Three groups: one with history, one with little, one that was cut, purged and voted in.

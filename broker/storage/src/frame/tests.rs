@@ -74,7 +74,7 @@ proptest! {
     fn round_trip(term: u64, index: u64, mark: u64, time_ms: i64, flavour: u8, group: u64, kind in 1u8..=14, prev: u32, pos: u64) {
         let head = Head {
             kind: Kind::from_byte(kind).unwrap(), flavour, len: 12, payload_crc: 5, head_len: 3,
-            group: GroupId(group), term, index, mark, time_ms,
+            group: GroupId(group), term, index: index % COUNT_END, mark, time_ms,
         };
         let here = Place::journal(0, 1);
         let read = decode(&head.encode(&here, pos, prev, 64), &here, pos).unwrap();

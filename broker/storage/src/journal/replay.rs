@@ -292,7 +292,7 @@ mod tests {
 
     #[test]
     fn nothing_is_allocated_by_an_index_that_is_only_declared() {
-        let far = u64::MAX - 5;
+        let far = crate::types::COUNT_END - 5;
         let hard = HardState { started: true, next: far, ..HardState::default() };
         let snapshot = Snapshot { groups: [(GroupId(1), hard)].into(), ..Snapshot::default() };
         let mut replay = Replay::default();

@@ -11,7 +11,7 @@ use std::io;
 use bytes::Bytes;
 
 use crate::frame::{ALIGN, HEADER, Head, Kind, Place, Read, correct::correct_header, decode, u32_at};
-use crate::types::GroupId;
+use crate::types::{COUNT_END, GroupId};
 use crate::vfs::{VfsFile, read_behind, read_vec};
 
 /// Bytes of one read.
@@ -178,7 +178,7 @@ impl<'a> Scanner<'a> {
         let mut search = Search::new(self.file, self.place, self.pos + ALIGN as u64, self.end);
         let found = loop {
             match search.next()? {
-                Some((_, read)) if self.is_foreign(&read.head) => {}
+                Some((_, read)) if self.is_foreign(&read.head) || read.head.index >= COUNT_END => {}
                 found => break found,
             }
         };

@@ -216,7 +216,7 @@ impl Segment {
             false => SegmentEnd::decode(&correct_few(payload, read.head.payload_crc)?),
         };
         let fits = |end: &SegmentEnd| end.first == self.first && end.bytes == at && end.chain == read.prev;
-        end.filter(|end| fits(end) && (end.first..u64::MAX).contains(&end.last.index))
+        end.filter(|end| fits(end) && end.first <= end.last.index)
     }
 
     pub(crate) fn set_end(&self, end: SegmentEnd) {

@@ -297,7 +297,7 @@ impl Rewriting {
     /// The copies for what can't be read here, and the scanner behind it.
     fn copied(&mut self, scanner: &mut Scanner<'_>, damaged: &Found) -> Result<Vec<(Head, Bytes)>, RewriteError> {
         let next = match damaged {
-            Found::Frame(read, _) | Found::BadPayload(read) => read.head.index + 1,
+            Found::Frame(read, _) | Found::BadPayload(read) => read.head.index.saturating_add(1),
             Found::Bad => {
                 let next = scanner.resync().map_err(|source| self.failed(source))?;
                 self.prev = Some(next.map_or(self.end.chain, |read| read.prev));

@@ -7,8 +7,10 @@ use std::sync::{Arc, LazyLock};
 use proptest::prelude::*;
 
 use super::basic::{DIR, entry, options};
-use super::mend::{driven, filled};
+use super::mend::{GROUP, driven, filled};
+use crate::frame::{ALIGN, HEADER, Kind, u64_at};
 use crate::journal::header::SNAPSHOT_AT;
+use crate::segment::file::START;
 use crate::sim::{SimVfs, forge};
 use crate::*;
 
@@ -60,7 +62,7 @@ fn work(vfs: &SimVfs) -> bool {
         }
         let _ = driven(&engine, log.find_mark(state.last_mark.unwrap_or(0) / 2));
         let _ = driven(&engine, log.scrub(None, 1 << 20));
-        let next = Entry { mark: u64::MAX, ..entry(last.saturating_add(1) % u64::MAX, 99, 700) };
+        let next = Entry { index: last.saturating_add(1), mark: u64::MAX, ..entry(0, 99, 700) };
         if log.append(vec![next], Box::new(|_| ())).is_ok() {
             log.save_committed(log.state().last);
         }
@@ -102,6 +104,22 @@ fn no_flag_of_a_state_is_believed_against_its_entries() {
             vfs.set_content(path, bytes);
             work(&vfs);
         }
+    }
+}
+
+/// Behind a frame that does not follow no state says which indexes there can be, and the largest one overflowed.
+#[test]
+fn no_index_is_too_large_to_count_on_from() {
+    for path in FOLDER.paths() {
+        let (vfs, mut bytes) = (FOLDER.fork(), FOLDER.content(&path).unwrap());
+        for at in (0..bytes.len().saturating_sub(HEADER)).step_by(ALIGN) {
+            if u64_at(&bytes, at + 32) == GROUP.0 && bytes[at + 24] == Kind::Entry as u8 && at >= START as usize {
+                bytes[at + 48..at + 56].fill(0xff);
+            }
+        }
+        forge::seal(&path, &mut bytes);
+        vfs.set_content(&path, bytes);
+        work(&vfs);
     }
 }
 
