@@ -29,6 +29,8 @@ use crate::vfs::read_vec;
 const RUN_MAX: u64 = 4 << 20;
 /// A run may read over so many bytes of other groups between two of its entries.
 const GAP_MAX: u64 = 16 << 10;
+/// With so many entries a read comes back from the blocking pool, where it can't be cancelled.
+const VISIT_ENTRIES: usize = 64;
 
 /// Consecutive entries in one journal file.
 #[derive(Debug)]
@@ -149,6 +151,47 @@ fn cached(inner: &Inner, want: Want) -> Vec<Entry> {
     entries
 }
 
+/// One read, part by part.
+struct Reading {
+    rest: Want,
+    entries: Vec<Entry>,
+    is_over: bool,
+}
+
+impl Reading {
+    fn new(want: Want) -> Reading {
+        Reading { rest: want, entries: Vec::new(), is_over: want.from >= want.to }
+    }
+
+    /// A failure behind the first part only ends the result.
+    fn add(&mut self, part: Result<Vec<Entry>, ReadError>) -> Result<(), ReadError> {
+        self.is_over = true;
+        let part = match part {
+            Err(_) if !self.entries.is_empty() => return Ok(()),
+            part => part?,
+        };
+        let size: usize = part.iter().map(|entry| entry.payload.len()).sum();
+        if !self.entries.is_empty() && size > self.rest.bytes {
+            return Ok(()); // its first entry alone is more than what is left of the budget
+        }
+        self.rest.from += part.len() as u64;
+        self.rest.bytes = self.rest.bytes.saturating_sub(size);
+        self.entries.extend(part);
+        self.is_over = self.rest.bytes == 0 || self.rest.from >= self.rest.to;
+        Ok(())
+    }
+
+    /// Where many groups write, each entry is a run of its own, and the way to another thread and back takes longer than
+    /// reading it. So one visit reads many.
+    fn go_on_disk(mut self, core: &Arc<Core>, group: &Arc<Group>) -> Result<Reading, ReadError> {
+        let enough = self.entries.len() + VISIT_ENTRIES;
+        while !self.is_over && self.entries.len() < enough {
+            self.add(read_disk(core, group, self.rest))?;
+        }
+        Ok(self)
+    }
+}
+
 impl GroupLog {
     /// Entries `from..to_exclusive`, contiguous from `from`: as many as exist and as their payloads (heads, for
     /// [`ReadMode::HeadOnly`]) fit into `max_bytes`, but at least one. Uncommitted and not yet durable entries are
@@ -206,34 +249,18 @@ impl GroupLog {
         max_bytes: usize,
         mode: ReadMode,
     ) -> Result<Vec<Entry>, ReadError> {
-        let mut want = Want { from, to: to_exclusive, bytes: max_bytes, mode };
-        let mut entries: Vec<Entry> = Vec::new();
-        while want.from < want.to {
-            let part = match plan(&self.core, &self.group, want) {
-                Ok(Plan::Memory(part)) => Ok(part),
+        let mut reading = Reading::new(Want { from, to: to_exclusive, bytes: max_bytes, mode });
+        while !reading.is_over {
+            match plan(&self.core, &self.group, reading.rest) {
+                Ok(Plan::Memory(part)) => reading.add(Ok(part))?,
                 Ok(_) => {
                     let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-                    self.off_thread(move || read_disk(&core, &group, want)).await
+                    reading = self.off_thread(move || reading.go_on_disk(&core, &group)).await?;
                 }
-                Err(error) => Err(error),
-            };
-            let part = match part {
-                Ok(part) => part,
-                Err(_) if !entries.is_empty() => break,
-                Err(error) => return Err(error),
-            };
-            let size: usize = part.iter().map(|entry| entry.payload.len()).sum();
-            want.from += part.len() as u64;
-            if !entries.is_empty() && size > want.bytes {
-                break; // its first entry alone is more than what is left of the budget
-            }
-            want.bytes = want.bytes.saturating_sub(size);
-            entries.extend(part);
-            if want.bytes == 0 {
-                break;
+                Err(error) => reading.add(Err(error))?,
             }
         }
-        Ok(entries)
+        Ok(reading.entries)
     }
 
     /// As [`GroupLog::read`], but only from memory; `None` when the entry at `from` is not there.

@@ -236,3 +236,31 @@ fn the_last_batch_is_proved_when_nothing_follows() {
         assert_eq!((report.torn.is_some(), report.damaged.len()), (!is_known, usize::from(is_known)));
     }
 }
+
+/// A node that had been killed took seconds to open its replicas: each of their entries went to another thread and back.
+#[tokio::test]
+async fn scattered_entries_are_read_in_few_visits_to_the_blocking_pool() {
+    let folder = tempfile::tempdir().unwrap();
+    let options = || LogOptions { file_bytes: 8 << 20, ..LogOptions::default() };
+    let open = || LogEngine::open(Arc::new(RealVfs::default()), folder.path(), options()).unwrap().0;
+    let engine = open();
+    for index in 1..=100 {
+        for (group, bytes) in [(1, 100), (2, 20 << 10)] {
+            let log = engine.group(GroupId(group)).unwrap();
+            log.append(vec![entry(index, 1, bytes)], Box::new(|_| ())).unwrap();
+            log.wait_durable(index).await.unwrap();
+        }
+    }
+    engine.close();
+    drop(engine);
+
+    let engine = open();
+    let log = engine.group(GroupId(1)).unwrap();
+    let (mut read, mut polls) = (std::pin::pin!(log.read(1, 101, 1 << 20, ReadMode::Full)), 0);
+    let counted = std::future::poll_fn(|cx| {
+        polls += 1;
+        read.as_mut().poll(cx)
+    });
+    assert_eq!(counted.await.unwrap(), (1..=100).map(|index| entry(index, 1, 100)).collect::<Vec<_>>());
+    assert!(polls <= 5, "{polls}");
+}
