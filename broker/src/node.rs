@@ -308,7 +308,7 @@ fn watch_peers(
         });
         tasks.spawn("hibernation", hibernation.run());
     }
-    PeerWatch { liveness, news, clock: clock.clone() }
+    PeerWatch { liveness, news, links: links.clone(), clock: clock.clone() }
 }
 
 /// Fits what the configuration allows into the files that this process may open; also how many segments stay open.

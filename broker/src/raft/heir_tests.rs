@@ -105,7 +105,7 @@ impl World {
             node: NODE,
             log,
             store: Arc::new(MemoryState::default()),
-            links,
+            links: links.clone(),
             registry,
             // Its own timers are out of the game.
             timing: RaftTiming { heartbeat_ms: 10_000, election_min_ms: 60_000, election_max_ms: 90_000 },
@@ -113,7 +113,7 @@ impl World {
             lazy: false,
         };
         let group = Group::start(options, PartitionMachine::new()).await.unwrap();
-        (Self { _folder: folder, engine, tasks, watch: PeerWatch { liveness, news, clock }, group }, succession)
+        (Self { _folder: folder, engine, tasks, watch: PeerWatch { liveness, news, links, clock }, group }, succession)
     }
 
     /// The leader sends entries, or a heartbeat; whether this node takes them.

@@ -24,7 +24,7 @@ use busbar_proto::{
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncWriteExt as _, ReadHalf, WriteHalf},
-    sync::oneshot,
+    sync::{Notify, oneshot},
 };
 
 use super::{
@@ -89,6 +89,8 @@ struct Inner {
     pending: Pending,
     sequence: AtomicU64,
     up: AtomicBool,
+    /// Ends the pause between two attempts to connect.
+    redial: Notify,
     /// Which other node has answered at the peer's address; 0 = none.
     stranger: AtomicU64,
     /// Append streams that are over, and the peer has not been told: at most those that were opened on this connection.
@@ -127,6 +129,7 @@ impl Link {
             pending: Pending::default(),
             sequence: AtomicU64::new(1),
             up: AtomicBool::new(false),
+            redial: Notify::new(),
             stranger: AtomicU64::new(0),
             over: Mutex::default(),
         }));
@@ -137,6 +140,11 @@ impl Link {
 
     pub(crate) fn is_up(&self) -> bool {
         self.0.up.load(Ordering::Acquire)
+    }
+
+    /// The pause that it is in, or else the next one, is left out.
+    pub(super) fn redial(&self) {
+        self.0.redial.notify_one();
     }
 
     pub(crate) fn peer(&self) -> NodeId {
@@ -236,8 +244,10 @@ impl Link {
             while frames.try_recv().is_ok() {}
             self.0.pending.lock().clear();
             self.0.over.lock().clear();
-            tokio::time::sleep(backoff).await;
-            backoff = (backoff * 2).min(BACKOFF_MAX);
+            backoff = match tokio::time::timeout(backoff, self.0.redial.notified()).await {
+                Ok(()) => BACKOFF_MIN,
+                Err(_) => (backoff * 2).min(BACKOFF_MAX),
+            };
         }
     }
 

@@ -207,6 +207,12 @@ impl Links {
         }
     }
 
+    /// A new process of `peer` has said hello. Links to it connect at once: their pauses have grown longer than it waits for a
+    /// beat, so it would take this node for lost, and could not be asked for its vote.
+    pub(crate) fn redial(&self, peer: NodeId) {
+        self.open.lock().values().filter(|link| link.peer() == peer).for_each(Link::redial);
+    }
+
     /// Those to whom there are links.
     pub(crate) fn peers(&self) -> BTreeSet<NodeId> {
         self.open.lock().keys().map(|(node, _)| *node).collect()

@@ -22,7 +22,7 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
-    Identity, NODE_REMOVED, PROTOCOL, WINDOW_REQUESTS,
+    Identity, Links, NODE_REMOVED, PROTOCOL, WINDOW_REQUESTS,
     feed::{append_stream, refuse_stream},
     frames::{Incoming, write_frame, write_queued},
     grpc::PeerHooks,
@@ -74,6 +74,8 @@ pub struct PeerWatch {
     pub liveness: Arc<Liveness>,
     /// Of new processes, and of groups that are given away.
     pub news: News,
+    /// Of new processes, which can be reached now.
+    pub links: Arc<Links>,
     /// Time.
     pub clock: Arc<dyn Clock>,
 }
@@ -256,13 +258,14 @@ impl<H: PeerHooks> PeerServer<H> {
     /// A peer has connected. One whose process is new leads nothing any more, and has heard of no leader yet: those here
     /// that sleep tell it.
     fn greeted(&self, hello: &wire::Hello) {
-        let PeerWatch { liveness, news, clock } = &self.watch;
+        let PeerWatch { liveness, news, links, clock } = &self.watch;
         let node = NodeId::new(hello.node);
         match liveness.greeted(node, Boot::new(hello.boot), clock.now()) {
             Greeting::Again => return,
             Greeting::First => {}
             Greeting::Restarted => news.restarted(node),
         }
+        links.redial(node);
         let registry = self.registry.clone();
         self.tasks.spawn("wake groups", async move {
             for (_, pulse) in registry.all() {

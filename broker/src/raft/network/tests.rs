@@ -12,7 +12,7 @@ use busbar_proto::{
     GroupId, NodeId,
     peer::{self as wire, Frame, Hello, append_reply, frame::Body},
 };
-use futures::{StreamExt as _, stream};
+use futures::{StreamExt as _, future::BoxFuture, stream};
 use openraft::{
     EntryPayload,
     entry::RaftEntry as _,
@@ -31,7 +31,10 @@ use super::{
 };
 use crate::{
     channel::channel,
-    env::{Tasks, Tcp},
+    env::{
+        Net, Tasks, Tcp,
+        net::{Listener, Stream},
+    },
     raft::{
         convert,
         types::{RaftEntry, RaftVote, TypeConfig},
@@ -113,6 +116,37 @@ async fn another_node_at_a_peer_s_address_is_not_taken_for_it() {
     };
     tokio::time::timeout(Duration::from_secs(20), again).await.expect("it gives up the first connection");
     assert!(!link.is_up());
+}
+
+/// Refuses every connection, and tells of each attempt.
+#[derive(Debug, Default)]
+struct Refusing(tokio::sync::Notify);
+
+impl Net for Refusing {
+    fn listen(&self, _: &str) -> std::io::Result<Box<dyn Listener>> {
+        Err(std::io::ErrorKind::Unsupported.into())
+    }
+
+    fn dial(&self, _: &str) -> BoxFuture<'static, std::io::Result<Stream>> {
+        self.0.notify_one();
+        Box::pin(async { Err(std::io::ErrorKind::ConnectionRefused.into()) })
+    }
+}
+
+#[tokio::test]
+async fn a_peer_that_is_back_is_dialled_without_a_pause() {
+    let (identity, addresses) = (Identity::new("test".into(), String::new(), NodeId::new(1)), AddressBook::default());
+    addresses.insert(PEER, "peer:1".into());
+    let net = Arc::new(Refusing::default());
+    let links = Links::new(Arc::new(identity), Arc::new(addresses), net.clone(), Tasks::new(), Duration::from_secs(5));
+    links.get(PEER, Lane::Control);
+    let dialled = async {
+        for _ in 0..30 {
+            net.0.notified().await;
+            links.redial(PEER);
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(10), dialled).await.expect("with its pauses that takes 25 s");
 }
 
 fn append(previous: Option<u64>) -> AppendEntriesRequest<TypeConfig> {
