@@ -17,7 +17,6 @@ while [ $# -gt 0 ]; do
         *) sed -n '2,6s/^# //p' "$0" >&2; exit 2 ;;
     esac
 done
-bin="${CARGO_TARGET_DIR:-target}/release"
 nats="${NATS_SERVER:-nats-server}"
 command -v "$nats" >/dev/null || nats=""
 if [ -z "$nats$kafka" ]; then
@@ -25,20 +24,10 @@ if [ -z "$nats$kafka" ]; then
     exit 1
 fi
 
-dir=$(mktemp -d)
+. "$(dirname "$0")/cluster.sh"
 started=""
-finish() {
-    for pid in $started; do kill "$pid" 2>/dev/null || true; done
-    wait
-    rm -rf "$dir"
-}
-trap finish EXIT
-trap 'exit 1' INT TERM
-
-busbar_port=17700 # and 17800 for the peers
-"$bin/busbar" dev up -n 3 --dir "$dir/busbar" --base-port "$busbar_port" >"$dir/busbar.out" 2>&1 &
-busbar=$!
-started="$started $busbar"
+trap 'for pid in $started; do kill "$pid" 2>/dev/null || true; done; finish' EXIT
+cluster_up
 
 # start_nats NAME FIRST_PORT SYNC_INTERVAL: a JetStream cluster of three.
 start_nats() {
@@ -60,10 +49,6 @@ if [ -n "$nats" ]; then
     start_nats nats-sync 18100 always
 fi
 
-until grep -q '^ready$' "$dir/busbar.out"; do
-    kill -0 "$busbar" 2>/dev/null || { cat "$dir/busbar.out" >&2; exit 1; }
-    sleep 0.2
-done
 for name in ${nats:+nats nats-sync}; do
     until grep -qh 'JetStream cluster new metadata leader' "$dir/$name"-*.log; do sleep 0.2; done
 done
@@ -78,16 +63,6 @@ bench() { # OUT TARGET SERVERS DURABILITY OPTIONS..: one run, its JSON appended 
         echo "busbar-bench --target $target --durability $durability $*: $(tail -n 1 "$dir/errors")" >&2
 }
 servers() { echo "127.0.0.1:$(($1 + 1)),127.0.0.1:$(($1 + 2)),127.0.0.1:$(($1 + 3))"; }
-
-# Deleted files are given back to some disks block by block, long after: no run may share that.
-discards() { awk '{sum += $15} END {print sum + 0}' /proc/diskstats 2>/dev/null || echo 0; }
-wait_for_discards() {
-    before=none
-    until [ "$before" = "$(discards)" ]; do
-        before=$(discards)
-        sleep 3
-    done
-}
 
 # Topics of Kafka live longer than this script: their names must be new.
 run=$(date +%s)
@@ -108,7 +83,7 @@ for round in $(seq "$rounds"); do
         topic="$load-$run-$round"
         # shellcheck disable=SC2086 # several words on purpose
         {
-            bench "$dir/$load-busbar" busbar "127.0.0.1:$busbar_port" fsync --topic "$topic" $options
+            bench "$dir/$load-busbar" busbar "$server" fsync --topic "$topic" $options
             if [ -n "$nats" ]; then
                 bench "$dir/$load-nats" nats "$(servers 18000)" replicated --topic "$topic" $options
                 bench "$dir/$load-nats-sync" nats "$(servers 18100)" fsync --topic "$topic" $options
@@ -121,11 +96,10 @@ for round in $(seq "$rounds"); do
         echo "round $round, $load: done" >&2
     done
     for load in full paced small large larger; do
-        "$bin/busbar" topic delete "$load-$run-$round" --server "127.0.0.1:$busbar_port" >>"$dir/errors" 2>&1 ||
+        "$bin/busbar" topic delete "$load-$run-$round" --server "$server" >>"$dir/errors" 2>&1 ||
             tail -n 1 "$dir/errors" >&2
     done
     sleep 5 # replicas are removed in the background
-    sync -f "$dir"
     wait_for_discards
 done
 

@@ -16,34 +16,22 @@ while [ $# -gt 0 ]; do
         *) sed -n '2,7s/^# //p' "$0" >&2; exit 2 ;;
     esac
 done
-bin="${CARGO_TARGET_DIR:-target}/release"
-dir=$(mktemp -d)
-port=17700 # and 17800 for the peers
-server=127.0.0.1:$port
-up=""
+. "$(dirname "$0")/cluster.sh"
 slowed=""
 blkio=""
-finish() {
+release() {
     # The slowed node may have ended: that must not keep the others running.
     [ -z "$slowed" ] || unslow 2>/dev/null || true
-    [ -z "$up" ] || kill "$up" 2>/dev/null || true
-    wait
+    finish
     # Left behind, it would keep the next run from slowing anything.
     [ -z "$blkio" ] || rmdir "$cgroup/busbar-slow" 2>/dev/null || true
-    rm -rf "$dir"
 }
-trap finish EXIT
-trap 'exit 1' INT TERM
+trap release EXIT
 
 # Compaction begins as soon as there is something for it: in segments, and a large journal would keep all of it.
 export BUSBAR_COMPACTION__CHECK_INTERVAL_MS=200 BUSBAR_COMPACTION__DIRTY_PERCENT=20 BUSBAR_LOG__SEGMENT_BYTES=16MiB
 export BUSBAR_LOG__JOURNAL_FILE_BYTES=16MiB BUSBAR_LOG__JOURNAL_FILES_MAX=4
-"$bin/busbar" dev up -n 3 --dir "$dir/cluster" --base-port "$port" >"$dir/up.out" 2>&1 &
-up=$!
-until grep -q '^ready$' "$dir/up.out"; do
-    kill -0 "$up" 2>/dev/null || { cat "$dir/up.out" >&2; exit 1; }
-    sleep 0.2
-done
+cluster_up
 
 # Without a variable of its own: it would be the caller's.
 load() { # TOPIC OPTIONS..
@@ -69,7 +57,7 @@ for root in /sys/fs/cgroup/blkio /sys/fs/cgroup; do
     fi
 done
 slow() {
-    slowed=$(sed -n "s/^$1 .* \([0-9][0-9]*\) *\/.*$/\1/p" "$dir/up.out")
+    slowed=$(node "$1")
     echo "$limit" >"$cgroup/busbar-slow/$blkio"
     echo "$slowed" >"$cgroup/busbar-slow/cgroup.procs"
 }

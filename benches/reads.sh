@@ -15,30 +15,10 @@ while [ $# -gt 0 ]; do
         *) sed -n '2,7s/^# //p' "$0" >&2; exit 2 ;;
     esac
 done
-bin="${CARGO_TARGET_DIR:-target}/release"
-dir=$(mktemp -d)
-port=17700 # and 17800 for the peers
-server=127.0.0.1:$port
-up=""
-finish() {
-    [ -z "$up" ] || kill "$up" 2>/dev/null || true
-    wait
-    rm -rf "$dir"
-}
-trap finish EXIT
-trap 'exit 1' INT TERM
+. "$(dirname "$0")/cluster.sh"
+cluster_up
 
-"$bin/busbar" dev up -n 3 --dir "$dir/cluster" --base-port "$port" >"$dir/up.out" 2>&1 &
-up=$!
-until grep -q '^ready$' "$dir/up.out"; do
-    kill -0 "$up" 2>/dev/null || { cat "$dir/up.out" >&2; exit 1; }
-    sleep 0.2
-done
-
-# As JSON: values that are no text cost several times as much to print otherwise, and that would be measured.
-nodes() { sed -n 's/^[0-9].* \([0-9][0-9]*\) *\/.*$/\1/p' "$dir/up.out"; }
 from_disk() { for pid in $(nodes); do sed -n 's/^read_bytes: //p' "/proc/$pid/io"; done | tr '\n' ' '; }
-memory() { for pid in $(nodes); do awk '/VmHWM/ {printf "%d ", $2 / 1024}' "/proc/$pid/status" 2>/dev/null; done; }
 load() { # TOPIC OPTIONS..
     topic=$1
     shift
@@ -51,6 +31,7 @@ for count in 1 10; do
     "$bin/busbar" topic create "tail$count" --partitions 1 --replicas 3 --server "$server" >"$dir/create.out"
     before=$(from_disk)
     readers=""
+    # As JSON: values that are no text cost several times as much to print otherwise, and that would be measured.
     for reader in $(seq "$count"); do
         timeout $((seconds + 4)) "$bin/busbar" sub "tail$count" --from latest -o json --server "$server" 2>"$dir/sub.err" |
             wc -l >"$dir/tail$count-$reader" &

@@ -1,0 +1,96 @@
+#!/bin/sh
+# What partitions cost. Three processes on this machine, new ones for each measurement; prints figures, judges nothing.
+#   benches/partitions.sh [full] [idle] [busy] [restart]
+#     full     1,024 partitions against one at full load, three rounds in turn
+#     idle     creating 1,024, and their CPU and memory while nobody writes
+#     busy     memory while 1,024 are written to for three minutes
+#     restart  a node with 4,096 replicas after kill -9
+# All four if none is named. Needs busbar and busbar-bench in the target folder.
+set -eu
+
+[ $# -gt 0 ] || set -- full idle busy restart
+for part; do
+    case $part in
+        full | idle | busy | restart) ;;
+        *) sed -n '2,8s/^# //p' "$0" >&2; exit 2 ;;
+    esac
+done
+. "$(dirname "$0")/cluster.sh"
+
+now_ms() { date +%s%3N; }
+load() { "$bin/busbar-bench" --server "$server" --topic many --replicas 3 "$@" 2>"$dir/errors" || { cat "$dir/errors" >&2; exit 1; }; }
+create() {
+    began=$(now_ms)
+    "$bin/busbar" topic create many --partitions "$1" --replicas 3 --server "$server" >"$dir/create.out"
+    echo "$1 partitions created in $(($(now_ms) - began)) ms"
+}
+in_sync() { "$bin/busbar" topic describe many --server "$server" -o json | grep -o '"in_sync":\[.,.,.\]' | wc -l; }
+# Means of the nodes.
+resident_kib() { for pid in $(nodes); do cat "/proc/$pid/status"; done | awk '/VmRSS/ {sum += $2} END {print int(sum / 3)}'; }
+cpu_ms() {
+    for pid in $(nodes); do cat "/proc/$pid/stat"; done |
+        awk -v hz="$(getconf CLK_TCK)" '{sum += $14 + $15} END {print int(sum * 1000 / hz / 3)}'
+}
+
+full() {
+    for _ in 1 2 3; do
+        for partitions in 1 1024 "1024 --even"; do
+            cluster_up
+            wait_for_discards
+            # shellcheck disable=SC2086 # several words on purpose
+            load --partitions $partitions --size 1024 --producers 2 --warmup 8 --duration 8 -o json >>"$dir/$partitions"
+            memory >>"$dir/$partitions.memory"
+        done
+    done
+    python3 - "$dir" 1 1024 "1024 --even" <<'PYTHON'
+import json, statistics, sys
+
+base = None
+for name in sys.argv[2:]:
+    path = f"{sys.argv[1]}/{name}"
+    runs = [json.loads(line) for line in open(path)]
+    rates = [round(run["publish"]["records_per_second"]) for run in runs]
+    rate, p99 = statistics.median(rates), statistics.median(run["ack_ms"]["p99"] for run in runs)
+    base = base or (rate, p99)
+    memory = max(map(int, open(f"{path}.memory").read().split()))
+    print(f"--partitions {name:12} {rate:8,} records/s {rates}, {rate / base[0]:.0%}; "
+          f"p99 {p99:.0f} ms, {p99 / base[1]:.1f} times; {memory} MiB; errors {sum(run['errors'] for run in runs)}")
+PYTHON
+}
+
+idle() {
+    cluster_up
+    empty=$(resident_kib)
+    create 1024
+    sleep 25 # they fall asleep
+    used=$(cpu_ms)
+    sleep 20
+    echo "$((($(cpu_ms) - used) / 20)) ms of CPU a second in each node; $((($(resident_kib) - empty) / 1024)) KiB a replica"
+}
+
+# Small records, each in an entry of its own: what grows does so by entries, not by bytes.
+busy() {
+    cluster_up
+    for seconds in 30 60 90 120 150 180; do
+        load --partitions 1024 --even --size 100 --rate 5000 --consumers 0 --warmup 0s --duration 30 >"$dir/busy.out"
+        echo "after $seconds s: $(($(resident_kib) / 1024)) MiB resident in each node"
+    done
+}
+
+restart() {
+    cluster_up
+    create 4096
+    until [ "$(in_sync)" = 4096 ]; do sleep 1; done
+    "$bin/busbar" dev stop 2 --kill --dir "$dir/cluster" >"$dir/stop.out"
+    until [ "$(in_sync)" = 0 ]; do sleep 1; done
+    began=$(now_ms)
+    "$bin/busbar" dev start 2 --dir "$dir/cluster" >"$dir/start.out"
+    echo "answers after $(($(now_ms) - began)) ms"
+    until [ "$(in_sync)" = 4096 ]; do sleep 1; done
+    echo "all in sync after $(($(now_ms) - began)) ms"
+}
+
+for part; do
+    echo "== $part"
+    "$part"
+done
