@@ -128,8 +128,10 @@ async fn run(seed: u64) {
         }
     }
     let all = STEPS * PARTITIONS as usize * 20;
+    // What a lost member acknowledged may not be committed: it comes again, and somebody must still be there for it.
+    let committed = || cluster.edit_all(|state| state.group(GROUP).committed.values().map(|at| at.offset).sum::<u64>());
     soon(&format!("seed {seed}: everything"), async {
-        while acks.lock().expect("no panic").len() < all {
+        while acks.lock().expect("no panic").len() < all || committed() < all as u64 {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })
