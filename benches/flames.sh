@@ -15,32 +15,14 @@ while [ $# -gt 0 ]; do
         *) break ;;
     esac
 done
-bin="${CARGO_TARGET_DIR:-target}/release"
-dir=$(mktemp -d)
-port=17700 # and 17800 for the peers
-server=127.0.0.1:$port
-up=""
+. "$(dirname "$0")/cluster.sh"
 load=""
-finish() {
-    [ -z "$load" ] || kill "$load" 2>/dev/null || true
-    [ -z "$up" ] || kill "$up" 2>/dev/null || true
-    wait
-    rm -rf "$dir"
-}
-trap finish EXIT
-trap 'exit 1' INT TERM
+trap '[ -z "$load" ] || kill "$load" 2>/dev/null || true; finish' EXIT
 for tool in perf inferno-collapse-perf inferno-flamegraph; do
     command -v "$tool" >/dev/null || { echo "flames: no $tool on PATH" >&2; exit 2; }
 done
 
-"$bin/busbar" dev up -n 3 --dir "$dir/cluster" --base-port "$port" >"$dir/up.out" 2>&1 &
-up=$!
-until grep -q '^ready$' "$dir/up.out"; do
-    kill -0 "$up" 2>/dev/null || { cat "$dir/up.out" >&2; exit 1; }
-    sleep 0.2
-done
-node() { sed -n "s/^$1 .* \([0-9][0-9]*\) *\/.*$/\1/p" "$dir/up.out"; }
-
+cluster_up
 "$bin/busbar" topic create flames --partitions 1 --replicas 3 --server "$server" >"$dir/create.out"
 "$bin/busbar-bench" --server "$server" --topic flames --partitions 1 --replicas 3 --warmup 1s --duration "$((seconds + 14))s" \
     "$@" >"$dir/load.out" 2>&1 &
