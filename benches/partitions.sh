@@ -3,7 +3,7 @@
 #   benches/partitions.sh [full] [idle] [busy] [restart]
 #     full     1,024 partitions against one at full load, three rounds in turn
 #     idle     creating 1,024, and their CPU and memory while nobody writes
-#     busy     memory while 1,024 are written to for three minutes
+#     busy     memory while 1,024 are written to for ten minutes
 #     restart  a node with 4,096 replicas after kill -9
 # All four if none is named. Needs busbar and busbar-bench in the target folder.
 set -eu
@@ -25,6 +25,13 @@ create() {
     echo "$1 partitions created in $(($(now_ms) - began)) ms"
 }
 in_sync() { "$bin/busbar" topic describe many --server "$server" -o json | grep -o '"in_sync":\[.,.,.\]' | wc -l; }
+await_in_sync() {
+    deadline=$(($(now_ms) + 120000))
+    until [ "$(in_sync)" = "$1" ]; do
+        [ "$(now_ms)" -lt "$deadline" ] || { echo "$(in_sync) partitions in sync after two minutes, not $1" >&2; exit 1; }
+        sleep 1
+    done
+}
 # Means of the nodes.
 resident_kib() { for pid in $(nodes); do cat "/proc/$pid/status"; done | awk '/VmRSS/ {sum += $2} END {print int(sum / 3)}'; }
 cpu_ms() {
@@ -71,22 +78,22 @@ idle() {
 # Small records, each in an entry of its own: what grows does so by entries, not by bytes.
 busy() {
     cluster_up
-    for seconds in 30 60 90 120 150 180; do
-        load --partitions 1024 --even --size 100 --rate 5000 --consumers 0 --warmup 0s --duration 30 >"$dir/busy.out"
-        echo "after $seconds s: $(($(resident_kib) / 1024)) MiB resident in each node"
+    for minutes in $(seq 10); do
+        load --partitions 1024 --even --size 100 --rate 10000 --consumers 0 --warmup 0s --duration 60 >"$dir/busy.out"
+        echo "after $minutes min: $(($(resident_kib) / 1024)) MiB resident in each node"
     done
 }
 
 restart() {
     cluster_up
     create 4096
-    until [ "$(in_sync)" = 4096 ]; do sleep 1; done
+    await_in_sync 4096
     "$bin/busbar" dev stop 2 --kill --dir "$dir/cluster" >"$dir/stop.out"
-    until [ "$(in_sync)" = 0 ]; do sleep 1; done
+    await_in_sync 0
     began=$(now_ms)
     "$bin/busbar" dev start 2 --dir "$dir/cluster" >"$dir/start.out"
     echo "answers after $(($(now_ms) - began)) ms"
-    until [ "$(in_sync)" = 4096 ]; do sleep 1; done
+    await_in_sync 4096
     echo "all in sync after $(($(now_ms) - began)) ms"
 }
 
