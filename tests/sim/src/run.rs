@@ -233,10 +233,10 @@ impl Run {
         self.timeline.note("healed");
         self.world.network.heal();
         self.bench.open(true);
-        let (partitions, producers) = (self.bench.load.partitions, self.bench.load.producers);
-        let wanted = self.bench.acknowledged() + u64::from(producers) * 5;
-        let works =
-            |run: &Self| run.bench.acknowledged() >= wanted && replicas::are_whole(&run.world.machines, partitions);
+        let (partitions, healed) = (self.bench.load.partitions, self.bench.progress.sent());
+        let works = |run: &Self| {
+            run.bench.progress.is_everywhere_past(healed) && replicas::are_whole(&run.world.machines, partitions)
+        };
         self.until(HEAL_LIMIT, "every partition has its replicas and a leader, and takes records", works)
     }
 

@@ -6,6 +6,7 @@ mod final_read;
 mod member;
 mod operator;
 mod producer;
+mod progress;
 
 use std::{
     collections::BTreeSet,
@@ -25,7 +26,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub use self::final_read::read_all;
+pub use self::{final_read::read_all, progress::Progress};
 use crate::{
     dice::Dice,
     history::History,
@@ -76,6 +77,8 @@ pub struct Bench {
     pub history: History,
     /// How much of what.
     pub load: Load,
+    /// What was sent, and taken.
+    pub progress: Arc<Progress>,
     /// Set when no new record will ever be sent.
     pub stop: CancellationToken,
     /// Whether records are sent now.
@@ -84,8 +87,6 @@ pub struct Bench {
     roster: Arc<Mutex<Roster>>,
     dice: Arc<Mutex<Dice>>,
     processes: Arc<AtomicU32>,
-    values: Arc<AtomicU64>,
-    acknowledged: Arc<AtomicU64>,
     unanswered: Arc<AtomicU64>,
 }
 
@@ -95,14 +96,13 @@ impl Bench {
         let bench = Self {
             history,
             load,
+            progress: Arc::new(Progress::new(load.partitions)),
             stop: CancellationToken::new(),
             open: watch::Sender::new(false),
             network,
             roster: Arc::default(),
             dice: Arc::new(Mutex::new(dice)),
             processes: Arc::default(),
-            values: Arc::default(),
-            acknowledged: Arc::default(),
             unanswered: Arc::default(),
         };
         bench.tell(machines);
@@ -121,11 +121,6 @@ impl Bench {
         self.open.send_replace(is_open);
     }
 
-    /// Records acknowledged so far.
-    pub fn acknowledged(&self) -> u64 {
-        self.acknowledged.load(Ordering::Relaxed)
-    }
-
     /// Records whose fate is not known yet.
     pub fn unanswered(&self) -> u64 {
         self.unanswered.load(Ordering::Relaxed)
@@ -140,10 +135,6 @@ impl Bench {
 
     fn next_process(&self) -> u32 {
         self.processes.fetch_add(1, Ordering::Relaxed)
-    }
-
-    fn next_value(&self) -> u64 {
-        self.values.fetch_add(1, Ordering::Relaxed)
     }
 
     fn dice(&self) -> Dice {

@@ -44,7 +44,7 @@ async fn live(bench: &Bench, dice: &mut Dice, producer: &Producer, window: &Arc<
         };
         let Some(Ok(room)) = bench.stop.run_until_cancelled(ready).await else { return };
         let partition = dice.within(0..bench.load.partitions.into()) as u32;
-        let value = bench.next_value();
+        let value = bench.progress.next_value();
         let record = Record::new(format!("{value} {}", ".".repeat(filler_bytes as usize))).partition(partition);
         let told =
             |kind, offset| bench.history.note(process, kind, Op::Send { key: Bench::key(partition), value, offset });
@@ -76,7 +76,7 @@ async fn settle(
 ) {
     let (kind, offset) = match delivery.await {
         Ok(delivered) => {
-            bench.acknowledged.fetch_add(1, Ordering::Relaxed);
+            bench.progress.acknowledge(partition, value);
             (Kind::Ok, Some(delivered.offset))
         }
         Err(error) if error.has_no_side_effects() => (Kind::Fail, None),

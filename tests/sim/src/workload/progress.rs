@@ -1,0 +1,54 @@
+//! Numbers the records that are sent, and knows the latest that each partition has acknowledged. That tells whether the
+//! cluster is live; whether it is right is for the checker to say.
+
+use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+
+/// See the module.
+#[derive(Debug)]
+pub struct Progress {
+    sent: AtomicU64,
+    /// By partition: one more than the largest value acknowledged.
+    reached: Vec<AtomicU64>,
+}
+
+impl Progress {
+    pub(super) fn new(partitions: u32) -> Self {
+        Self { sent: AtomicU64::new(0), reached: (0..partitions).map(|_| AtomicU64::new(0)).collect() }
+    }
+
+    pub(super) fn next_value(&self) -> u64 {
+        self.sent.fetch_add(1, Relaxed)
+    }
+
+    pub(super) fn acknowledge(&self, partition: u32, value: u64) {
+        self.reached[partition as usize].fetch_max(value + 1, Relaxed);
+    }
+
+    /// Records sent so far.
+    pub fn sent(&self) -> u64 {
+        self.sent.load(Relaxed)
+    }
+
+    /// Whether every partition has acknowledged a record that came after the first `sent`. An older one proves nothing: its
+    /// answer may only have been late.
+    pub fn is_everywhere_past(&self, sent: u64) -> bool {
+        self.reached.iter().all(|reached| reached.load(Relaxed) > sent)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neither_a_busy_neighbour_nor_a_late_answer_hides_a_stuck_partition() {
+        let progress = Progress::new(2);
+        let (old, healed) = (progress.next_value(), progress.sent());
+        let new = progress.next_value();
+        (0..100).for_each(|_| progress.acknowledge(0, progress.next_value()));
+        progress.acknowledge(1, old);
+        assert!(!progress.is_everywhere_past(healed));
+        progress.acknowledge(1, new);
+        assert!(progress.is_everywhere_past(healed));
+    }
+}
