@@ -6,10 +6,10 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
-use busbar_proto::{GroupId, LogIndex};
+use busbar_proto::{GroupId, LogIndex, NodeId};
 use busbar_storage::{GroupLog, ReadError};
 
-use super::{broker::Broker, offline::Offsets};
+use super::{broker::Broker, moves::answers, offline::Offsets};
 
 /// How often known damage is looked after.
 const MEND_EVERY: Duration = Duration::from_secs(5);
@@ -24,6 +24,15 @@ struct Pass {
     bytes: u64,
     mended: u64,
     missing: u64,
+}
+
+/// Who waits for a leader that can't read some of its log. The same in two rounds running means that nothing moves.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Waiting {
+    /// Nothing is committed behind this entry.
+    Majority(LogIndex),
+    /// The group goes on, but without this replica.
+    Replica { node: NodeId, has: Option<LogIndex> },
 }
 
 impl Broker {
@@ -56,21 +65,31 @@ impl Broker {
                     self.tell_missing(group, &log, &missing).await;
                     told.insert(group, missing.clone());
                 }
-                let stands_at = self.stands_for(group, &missing);
-                let stood_at = std::mem::replace(standing.entry(group).or_default(), stands_at);
-                if stands_at.is_some() && stands_at == stood_at {
+                let waits = self.who_waits(group, &missing).await;
+                let waited = std::mem::replace(standing.entry(group).or_default(), waits);
+                if waits.is_some() && waits == waited {
                     self.clone().leave_to_others(group);
                 }
             }
         }
     }
 
-    /// Where a group stands that is led here, has entries which nobody has intact, and can't store more now. openraft's leader looks
-    /// for where its followers' logs part from its own by sending them entries from far back: what it can't read, and they have
-    /// removed, it would try to send for ever.
-    fn stands_for(&self, group: GroupId, missing: &[Range<u64>]) -> Option<LogIndex> {
-        let replica = self.replicas.read().get(&group).cloned().filter(|_| !missing.is_empty())?;
-        replica.is_fsynced().then(|| replica.group().stands_at())?
+    /// Who waits in a group that is led here and has entries which nobody has intact. openraft's leader sends entries from far
+    /// back to a replica that is behind, and to find where a follower's log parts from its own: what it can't read, and the
+    /// others have removed, it would try to send for ever.
+    async fn who_waits(&self, group: GroupId, missing: &[Range<u64>]) -> Option<Waiting> {
+        let replica = self.replicas.read().get(&group).cloned();
+        let replica = replica.filter(|replica| !missing.is_empty() && replica.is_fsynced())?;
+        if let Some(applied) = replica.group().stands_at() {
+            return Some(Waiting::Majority(applied));
+        }
+        let last = replica.group().lags().into_iter().filter(answers).min_by_key(|lag| lag.has)?;
+        let purged = replica.group().progress().purged.map(|purged| purged.index);
+        let next = last.has.max(purged).map_or(0, |index| index.next().get());
+        let needed = missing.iter().filter(|lost| next < lost.end).map(|lost| lost.start.max(next)).min()?;
+        // Where all still keep the entry no other leader could do better, and this one at least takes records.
+        let can_be_helped = self.is_removed_elsewhere(group, LogIndex::new(needed)).await;
+        can_be_helped.then_some(Waiting::Replica { node: last.node, has: last.has })
     }
 
     fn leave_to_others(self: Arc<Self>, group: GroupId) {

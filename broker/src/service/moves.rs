@@ -190,7 +190,7 @@ impl Broker {
 
 /// Whether the replica itself has answered lately. That its node lives says little: it may have thousands of others to
 /// open first, or can't open this one.
-fn answers(lag: &Lag) -> bool {
+pub(super) fn answers(lag: &Lag) -> bool {
     lag.silent.is_some_and(|silent| silent <= SILENCE_MAX)
 }
 

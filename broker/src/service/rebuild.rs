@@ -44,11 +44,23 @@ impl Broker {
         false
     }
 
-    async fn begin_as(&self, stored: &Stored, peer: &str) -> Result<bool, Refusal> {
+    /// Whether retention has removed an entry from another replica that answers.
+    pub(super) async fn is_removed_elsewhere(&self, group: GroupId, entry: LogIndex) -> bool {
+        let peers = self.parts.addresses.others(self.node());
+        let told = futures::future::join_all(peers.iter().map(|peer| self.removed_at(group, peer))).await;
+        told.into_iter().any(|removed| removed.is_ok_and(|removed| removed >= Some(entry)))
+    }
+
+    /// The last entry that a peer's log has removed.
+    async fn removed_at(&self, group: GroupId, peer: &str) -> Result<Option<LogIndex>, Refusal> {
         let hello = Some(self.identity().hello());
-        let request = FetchEntriesRequest { hello, group: stored.id.get(), ..FetchEntriesRequest::default() };
+        let request = FetchEntriesRequest { hello, group: group.get(), ..FetchEntriesRequest::default() };
         let told = self.parts.calls.fetch_entries(peer, request).await?;
-        let Some(removed) = told.first_index.checked_sub(1).map(LogIndex::new) else { return Ok(false) };
+        Ok(told.first_index.checked_sub(1).map(LogIndex::new))
+    }
+
+    async fn begin_as(&self, stored: &Stored, peer: &str) -> Result<bool, Refusal> {
+        let Some(removed) = self.removed_at(stored.id, peer).await? else { return Ok(false) };
         let Some(offered) = self.parts.calls.fetch_checkpoint(peer, stored.id, removed).await? else {
             return Ok(false);
         };

@@ -97,7 +97,7 @@ impl Broker {
     }
 
     async fn begin_anew_with_others(&self, group: GroupId, replica: &Hosted) {
-        tracing::warn!(%group, "{}: stands still, as some of the log can't be read here; another replica is to lead", self.name_of(group));
+        tracing::warn!(%group, "{}: others wait for a part of the log that can't be read here; another replica is to lead", self.name_of(group));
         replica.group().hand_on(&self.parts.links);
         stop_running(replica).await;
         self.begins_later(group).await;
