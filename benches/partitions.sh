@@ -75,7 +75,7 @@ idle() {
     echo "$((($(cpu_ms) - used) / 20)) ms of CPU a second in each node; $((($(resident_kib) - empty) / 1024)) KiB a replica"
 }
 
-# Small records, each in an entry of its own: what grows does so by entries, not by bytes.
+# Small records, for many entries: what grows does so by entries, not by bytes.
 busy() {
     cluster_up
     for minutes in $(seq 10); do
