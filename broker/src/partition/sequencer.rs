@@ -383,8 +383,8 @@ fn admit(
     }
 }
 
-/// One payload out of the summary, the stamped batches and what was told of them: but for small pieces that had to wait
-/// for the rest of their message, the only time that the leader copies records between the client's connection and the journal.
+/// One payload out of the summary, the stamped batches and what was told of them: but for small pieces of a
+/// message that was late, the only time that the leader copies records between the client's connection and the journal.
 fn assemble(
     head: &[u8],
     body: &[Accepted],

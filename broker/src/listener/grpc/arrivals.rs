@@ -6,9 +6,16 @@
 //!                                            └─ first ──┘└ more ┘
 //! ```
 //! Bound: a message is refused by its length before it comes. A piece keeps the buffer that it was read into, which may be
-//! twice the largest frame: so small ones are copied where the rest of their message is not there yet.
+//! twice the largest frame: so small ones are copied where the rest of their message is late, or comes in crumbs.
 
-use std::{collections::VecDeque, future::poll_fn, pin::Pin, sync::Arc};
+use std::{
+    collections::VecDeque,
+    future::poll_fn,
+    pin::Pin,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
+};
 
 use busbar_proto::{batch::Pieces, limits::MESSAGE_BYTES_MAX, v1::PublishRequest};
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
@@ -19,16 +26,22 @@ use prost::{
     DecodeError, Message as _,
     encoding::{DecodeContext, WireType, decode_key, decode_varint},
 };
+use tokio::time::Sleep;
 use tonic::{Code, Status, codegen::StdError};
 
 use super::bodies::Arriving;
+use crate::env::clock::deadline_after;
 
 /// A flag and the message's length.
 const PREFIX_BYTES: usize = 5;
-/// Of an unfinished message, shorter pieces are copied. An eighth of the buffer that they may have been read into.
+/// Of a message that is late, shorter pieces are copied. An eighth of the buffer that they may have been read into.
 const PIECE_BYTES_MIN: usize = 64 << 10;
-/// So many pieces of an unfinished message are left as they are, if all of them are there.
-const FRESH_MAX: usize = 64;
+/// A message is late that is not whole so long after it was first waited for. A megabyte has the time at 200 Mbit/s.
+const LATE_AFTER: Duration = Duration::from_millis(50);
+/// Pieces that are shorter on average are crumbs: half of the frames that HTTP/2 begins with.
+const CRUMB_BYTES: usize = 8 << 10;
+/// So many are none whatever their length: a message begins anywhere in a frame, and a window ends anywhere in a message.
+const ODD_PIECES: usize = 2;
 /// The number of `PublishRequest.batch`.
 const BATCH: u32 = 4;
 
@@ -52,7 +65,11 @@ impl Buffered {
         }
     }
 
-    /// To be called when what is here has to wait for more: keeps no large buffer for a few bytes.
+    fn is_crumbled(&self) -> bool {
+        self.fresh > ODD_PIECES + self.bytes / CRUMB_BYTES
+    }
+
+    /// To be called when what is here has to wait for long: keeps no large buffer for a few bytes.
     fn settle(&mut self) {
         let settled = self.pieces.len().saturating_sub(std::mem::take(&mut self.fresh));
         for piece in self.pieces.split_off(settled) {
@@ -149,11 +166,14 @@ pub(super) struct Arrivals<B = Incoming> {
     buffered: Buffered,
     /// Bytes of the message that comes next, once its prefix was read.
     expected: Option<usize>,
+    /// Rings when that message is late. Kept for the next one: a timer costs less to move than to make.
+    alarm: Option<Pin<Box<Sleep>>>,
+    is_alarm_set: bool,
 }
 
 impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Arrivals<B> {
     fn new(body: Arriving<B>) -> Self {
-        Self { body, buffered: Buffered::default(), expected: None }
+        Self { body, buffered: Buffered::default(), expected: None, alarm: None, is_alarm_set: false }
     }
 
     /// The next request; `None` when the client has no more. Cancel safe.
@@ -167,7 +187,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Arrivals<B> {
             }
             let arriving = poll_fn(|cx| {
                 let frame = Pin::new(&mut self.body).poll_frame(cx);
-                if frame.is_pending() || self.buffered.fresh >= FRESH_MAX {
+                if self.buffered.is_crumbled() || (frame.is_pending() && self.poll_late(cx).is_ready()) {
                     self.buffered.settle();
                 }
                 frame
@@ -181,6 +201,18 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Arrivals<B> {
                 None => return Err(Status::internal("the stream ended inside a message")),
             }
         }
+    }
+
+    /// Ready while a message that has begun is late.
+    fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.buffered.has_remaining() {
+            return Poll::Pending;
+        }
+        let alarm = self.alarm.get_or_insert_with(|| Box::pin(tokio::time::sleep(LATE_AFTER)));
+        if !std::mem::replace(&mut self.is_alarm_set, true) {
+            alarm.as_mut().reset(deadline_after(LATE_AFTER));
+        }
+        alarm.as_mut().poll(cx)
     }
 
     /// The next request, if all of it has come.
@@ -205,8 +237,9 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Arrivals<B> {
         if self.buffered.remaining() < expected {
             return Ok(None);
         }
-        self.expected = None;
+        (self.expected, self.is_alarm_set) = (None, false);
         let arrival = Arrival::decode((&mut self.buffered).take(expected));
+        self.buffered.fresh = self.buffered.fresh.min(self.buffered.pieces.len());
         arrival.map(Some).map_err(|fault| Status::internal(format!("a message is no publish request: {fault}")))
     }
 }
@@ -228,11 +261,7 @@ impl Handover {
 
 #[cfg(test)]
 mod tests {
-    use std::{
-        convert::Infallible,
-        task::{Context, Poll},
-        time::Duration,
-    };
+    use std::convert::Infallible;
 
     use busbar_proto::v1::Envelope;
     use futures::FutureExt as _;
@@ -241,28 +270,38 @@ mod tests {
 
     use super::*;
     use crate::{
+        channel::{Receiver, channel},
         env::clock::SystemClock,
         listener::guests::{GuestCaps, Guests},
     };
 
-    /// Gives its pieces, and ends.
-    struct Cut(VecDeque<Bytes>);
+    /// Gives the pieces that are sent to it, and ends with their sender.
+    struct Cut(Receiver<Bytes>);
 
     impl Body for Cut {
         type Data = Bytes;
         type Error = Infallible;
 
-        fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            Poll::Ready(self.0.pop_front().map(|piece| Ok(Frame::data(piece))))
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            cx: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+            self.0.poll_recv(cx).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
         }
+    }
+
+    fn stream() -> (impl Fn(Bytes), Arrivals<Cut>) {
+        let caps = GuestCaps { places: 1, unfinished_bytes: 64 << 20, untaken_bytes: 1_000 };
+        let place = Guests::new(caps, Arc::new(SystemClock)).enter("a test".to_owned()).expect("a place");
+        let (pieces, body) = channel(1 << 20);
+        let body = Arriving::new(Cut(body), place.guest().clone(), false, Duration::from_secs(9));
+        (move |piece| assert!(pieces.try_send(piece).is_ok()), Arrivals::new(body))
     }
 
     /// What is read of these bytes, cut into pieces of that size: the requests, and how it ended.
     fn read(bytes: &[u8], cut: usize) -> (Vec<Arrival>, Result<(), Status>) {
-        let caps = GuestCaps { places: 1, unfinished_bytes: 64 << 20, untaken_bytes: 1_000 };
-        let place = Guests::new(caps, Arc::new(SystemClock)).enter("a test".to_owned()).expect("a place");
-        let body = Cut(bytes.chunks(cut).map(Bytes::copy_from_slice).collect());
-        let mut arrivals = Arrivals::new(Arriving::new(body, place.guest().clone(), false, Duration::from_secs(9)));
+        let (send, mut arrivals) = stream();
+        bytes.chunks(cut).map(Bytes::copy_from_slice).for_each(send);
         let mut found = Vec::new();
         loop {
             match arrivals.next().now_or_never().expect("the body never waits") {
@@ -330,6 +369,45 @@ mod tests {
             let (found, ended) = read(&bytes, 3);
             assert_eq!((found.len(), ended.map_err(|status| status.code())), (0, Err(code)));
         }
+    }
+
+    fn message_of(batch_bytes: usize) -> Bytes {
+        framed(&PublishRequest { batch: vec![7; batch_bytes].into(), ..PublishRequest::default() }.encode_to_vec())
+            .into()
+    }
+
+    /// As clients send that keep to HTTP/2's smallest frames.
+    #[tokio::test(start_paused = true)]
+    async fn batches_that_come_in_good_time_are_not_copied_however_often_they_are_waited_for() {
+        let (send, mut arrivals) = stream();
+        let message = message_of(2 << 20);
+        // More time in all than one message has.
+        for _ in 0..10 {
+            for frame in message.chunks(16 << 10) {
+                assert!(arrivals.next().now_or_never().is_none());
+                tokio::time::advance(LATE_AFTER / 200).await;
+                send(message.slice_ref(frame));
+            }
+            let Arrival { batch, .. } = arrivals.next().await.expect("sound").expect("a request");
+            assert_eq!(batch.len(), 2 << 20);
+            assert!(batch.iter().all(|piece| message.as_ptr_range().contains(&piece.as_ptr())));
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_message_that_is_late_or_comes_in_crumbs_keeps_no_buffer() {
+        let (send, mut arrivals) = stream();
+        let message = message_of(10_000);
+        send(message.slice(..100));
+        assert!(tokio::time::timeout(2 * LATE_AFTER, arrivals.next()).await.is_err());
+        assert!(message.is_unique());
+        send(message.slice(100..200));
+        assert!(arrivals.next().now_or_never().is_none() && message.is_unique(), "it is late for good");
+
+        let (send, mut arrivals) = stream();
+        (0..message.len()).for_each(|at| send(message.slice(at..=at)));
+        let Arrival { batch, .. } = arrivals.next().await.expect("sound").expect("a request");
+        assert!(batch.len() == 10_000 && batch.iter().count() <= ODD_PIECES + 3);
     }
 
     #[test]
