@@ -20,6 +20,7 @@ use crate::{
         core::Core,
         link::Correlation,
         shard::{Finished, Shard},
+        turns::Turns,
         window::{AttemptId, Deadlines, LinkId},
     },
 };
@@ -36,6 +37,8 @@ impl Core {
             return;
         };
         let now = self.cluster.env.now();
+        // Such an answer waits for no disk, and says nothing of how long the others should take.
+        let is_duplicate = matches!(&answer.outcome, Some(Answer::Acknowledged(stored)) if stored.duplicate);
         let finished = match answer.outcome {
             Some(Answer::Acknowledged(stored)) => {
                 self.destinations.succeeded(node, now);
@@ -54,6 +57,8 @@ impl Core {
                 self.refused(shard, node, attempt, nonsense, now)
             }
         };
+        let took = finished.as_ref().and_then(|finished| finished.answered_within).filter(|_| !is_duplicate);
+        self.end_turn(node, partition, took, now);
         self.announce(finished);
     }
 
@@ -147,5 +152,6 @@ impl Core {
         for shard in lost {
             self.pump(&mut shard.lock(), now);
         }
+        self.change_turns(node, now, Turns::begin_anew);
     }
 }

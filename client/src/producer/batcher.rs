@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  push --> [ open ] --full--> [ full ][ full ] --take--> window
-//!              `------- take: window idle, linger over, or flush --^
+//!              `------- take: its turn after the linger, or flush -^
 //! ```
 //! Invariants: batches leave in the order in which they were begun; a batch has at least one record; deadlines
 //! never decrease from front to back; the records of a batch may be sent until about the same time; `held_bytes` is the
@@ -156,10 +156,14 @@ impl Batcher {
 
     /// Whether [`Self::take`] has something to send while `in_flight` batches are under way.
     pub(crate) fn is_ready(&self, in_flight: usize, now: Instant) -> bool {
-        let Some(open) = &self.open else { return !self.full.is_empty() };
-        let company = open.builder.estimated_bytes() >= self.options.batch_bytes || open.is_full();
-        let idle = in_flight < self.options.eager_batches && now >= open.begun + self.options.linger;
-        !self.full.is_empty() || company || self.expedite || idle
+        let has_lingered = |open: &Gathered| now >= open.begun + self.options.linger;
+        self.is_pressing() || (in_flight < self.options.eager_batches && self.open.as_ref().is_some_and(has_lingered))
+    }
+
+    /// Whether the oldest batch has nothing to wait for: it can't grow any more, or somebody flushes.
+    pub(crate) fn is_pressing(&self) -> bool {
+        let is_full = |open: &Gathered| open.builder.estimated_bytes() >= self.options.batch_bytes || open.is_full();
+        !self.full.is_empty() || self.expedite || self.open.as_ref().is_some_and(is_full)
     }
 
     /// The oldest batch.

@@ -131,7 +131,8 @@ impl ProducerBuilder {
     }
 
     /// A batch that is not full is sent while fewer than this many are in flight. Default 1: wait for the answer,
-    /// gathering. More = lower latency at middling rates, smaller batches.
+    /// gathering. More = lower latency at middling rates, smaller batches. In a topic with more than 32 partitions such batches
+    /// also take turns, once a broker has as many under way as keep it at work.
     pub fn eager_batches(mut self, batches: usize) -> Self {
         self.eager_batches = batches;
         self

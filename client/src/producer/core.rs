@@ -7,11 +7,11 @@
 //! ```
 //! Whoever changes a shard pumps it: there is no task between a record and its stream.
 //!
-//! Invariants: locks are taken in the order shard, links, never two shards at once; outcomes are announced
-//! outside all locks; buffer permits held = bytes held by unfinished records (`room`).
+//! Invariants: locks are taken in the order shard, then links or turns, never two shards at once; outcomes are
+//! announced outside all locks; buffer permits held = bytes held by unfinished records (`room`).
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeMap, HashMap},
     sync::{
         Arc, OnceLock,
         atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
@@ -38,6 +38,7 @@ use crate::{
         shard::{Clock, Ending, Finished, Shard},
         stats::Counters,
         ticket::Delivery,
+        turns::Turns,
         window::LinkId,
     },
     task::Tasks,
@@ -79,6 +80,8 @@ pub(crate) struct Core {
     /// Bytes that a batch of the topic may have, as the shards go by it.
     batch_bytes_max: AtomicUsize,
     pub(super) links: Mutex<HashMap<NodeId, Arc<Link>>>,
+    /// Of each node that has led a partition.
+    pub(super) turns: Mutex<BTreeMap<NodeId, Turns>>,
     /// The client's, or our own with guards of our own.
     pub(crate) destinations: Arc<Destinations>,
     next_link: AtomicU64,
@@ -117,6 +120,7 @@ impl Core {
             shards: (0..partitions).map(|partition| Mutex::new(shard(PartitionId::new(partition)))).collect(),
             batch_bytes_max: AtomicUsize::new(options.batch_bytes_max),
             links: Mutex::default(),
+            turns: Mutex::default(),
             destinations: match options.guards == cluster.destinations.guards() {
                 true => cluster.destinations.clone(),
                 false => Arc::new(Destinations::new(options.guards)),
@@ -200,10 +204,11 @@ impl Core {
             self.weigh(shard, now);
             return;
         }
-        shard.fill_window(now);
+        self.fill_window(shard, now);
         while let Some((node, again)) = shard.destination(now) {
             if let Err(Hold { obstacle, until }) = self.destinations.admit(node, shard.breaker.as_mut(), again, now) {
                 self.hold(shard, obstacle, now);
+                self.give_up_turn(node, shard.partition);
                 self.alarm.set(Some(until));
                 break;
             }
@@ -218,7 +223,7 @@ impl Core {
                 shard.link = None;
                 shard.link_lost(link.id, &link.closed(), self.clock(now));
             }
-            shard.fill_window(now);
+            self.fill_window(shard, now);
         }
         if shard.wants_identity() {
             match shard.heir {
@@ -229,8 +234,7 @@ impl Core {
         self.weigh(shard, now);
         self.alarm.set(shard.window.wake_at(self.options.answer_timeout));
         self.alarm.set(shard.window.sent_at().map(|sent| (sent + DOUBT_AFTER).max(now + DOUBT_AGAIN)));
-        // A window that is closed now is opened by news, not by time: only the deadline matters then.
-        self.alarm.set(shard.batcher.wake_at(if shard.window.may_admit() { shard.window.len() } else { usize::MAX }));
+        self.alarm.set(shard.batcher.wake_at(shard.ahead()));
     }
 
     /// Notes whether a partition gets anything done, and what its records count for if it does not. After whatever
@@ -336,6 +340,7 @@ impl Core {
             }
             self.announce(finished);
         }
+        self.call_all(now);
     }
 
     /// Sends all that waits for company, and returns a receipt for each unfinished batch.

@@ -8,6 +8,7 @@
 //! | `window` | batches under way: sequences, retries, order (pure) |
 //! | `shard` | one partition: batcher + window + leader |
 //! | `taking`, `room` | who waits for room; the buffer, and the share of it that stuck partitions may have |
+//! | `turns`, `line` | whose turn it is to send a batch that could still grow (pure); who asks and who is called |
 //! | `core` | all partitions, the links; who calls whom |
 //! | `link`, `departure`, `answers` | one Publish stream; whether a request has left on it; what comes back |
 //! | `identity` | the producer id and its epochs |
@@ -20,6 +21,7 @@ mod builder;
 mod core;
 mod departure;
 mod identity;
+mod line;
 mod link;
 mod report;
 mod room;
@@ -29,6 +31,7 @@ mod stats;
 pub(crate) mod story;
 mod taking;
 mod ticket;
+mod turns;
 mod window;
 
 use std::{future::IntoFuture, sync::Arc};

@@ -18,6 +18,7 @@ use crate::{
         sealed::SealedBatch,
         story::{Diary, Epilogue},
         ticket::{Outcome, Stored, Ticket},
+        turns::Turn,
         window::{AttemptId, Deadlines, Flight, Identity, LinkId, Verdict, Window},
     },
     retry::BackoffPolicy,
@@ -39,6 +40,7 @@ pub(crate) struct Shard {
     /// When we heard that batches may be larger than before, if they ever were not.
     larger_since: Option<Instant>,
     pub(crate) window: Window<SealedBatch>,
+    pub(crate) turn: Turn,
     /// The last known leader; kept while none is known.
     pub(crate) leader: Option<NodeId>,
     pub(crate) link: Option<Arc<Link>>,
@@ -127,6 +129,7 @@ impl Shard {
             batcher: Batcher::new(batching),
             larger_since: limit_changed.then_some(now),
             window: Window::new(in_flight_max, BackoffPolicy::default()),
+            turn: Turn::Unasked,
             leader: None,
             epoch: 0,
             breaker: circuit_breaker.map(|policy| Breaker::new(policy, now)),
@@ -250,21 +253,23 @@ impl Shard {
         finished
     }
 
-    /// Moves batches into the window while it has room and they are due.
-    pub(crate) fn fill_window(&mut self, now: Instant) {
-        self.renew();
-        while self.may_fill(now) {
-            let Some(gathered) = self.batcher.take() else { return };
-            let &Gathered { deadline: delivery, send_before, .. } = &gathered;
-            let records = gathered.builder.record_count();
-            self.window
-                .admit(records, Deadlines { delivery, send_before }, |producer| SealedBatch::seal(gathered, producer));
-        }
+    /// Moves the oldest batch into the window. Only when [`Self::may_fill`].
+    pub(crate) fn admit_oldest(&mut self) {
+        let Some(gathered) = self.batcher.take() else { return };
+        let deadlines = Deadlines { delivery: gathered.deadline, send_before: gathered.send_before };
+        let records = gathered.builder.record_count();
+        self.window.admit(records, deadlines, |producer| SealedBatch::seal(gathered, producer));
     }
 
     /// Whether a batch is due that the window has room for.
     pub(crate) fn may_fill(&self, now: Instant) -> bool {
-        self.window.may_admit() && self.batcher.is_ready(self.window.len(), now)
+        self.window.may_admit() && self.batcher.is_ready(self.ahead(), now)
+    }
+
+    /// Batches that are before the open one: countless while it waits for news, of room in the window or of its turn.
+    pub(crate) fn ahead(&self) -> usize {
+        let waits = !self.window.may_admit() || matches!(self.turn, Turn::Waiting(_));
+        if waits { usize::MAX } else { self.window.len() }
     }
 
     /// Whether there is anything that an identity would help.

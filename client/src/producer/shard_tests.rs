@@ -38,7 +38,7 @@ fn a_full_batch_is_no_reason_to_look_at_a_window_without_room() {
     shard.window.identify(identity(0));
     push(&mut shard, now);
     assert!(shard.may_fill(now));
-    shard.fill_window(now);
+    shard.admit_oldest();
     for _ in 0..3 {
         push(&mut shard, now);
     }

@@ -20,6 +20,7 @@ mod producer;
 mod requests;
 mod responders;
 mod sick;
+mod wide;
 
 use std::{future::Future, time::Duration};
 
