@@ -1,56 +1,76 @@
-//! Which groups do without ticks because they are busy. Where entries flow, they and the answers to them tell each member all
-//! that heartbeats would; with a thousand busy partitions ticks were more than half of all that their cores had to do.
+//! Which groups do without ticks because their members are in contact. All that a tick does is to look whether a heartbeat or an
+//! election is due, six times a second in each replica; neither is while the leader has each member's word, and each member its
+//! leader's. A thousand partitions that get a record every few seconds spent most of a core on finding that out.
 //!
+//! ```text
+//!   leader:     all have answered ───── patience ─────▶ ticks ─▶ heartbeat ─▶ all have answered
+//!   follower:   leader was heard ────── patience + grace ──────▶ ticks, until it is heard again or an election is due
+//! ```
 //! Owns that decision, and takes it anew a few times a second; the ticks themselves are the `rest`'s. An election never waits for
-//! it: whoever stands has ticks at once (`Pulse::rouse`).
+//! it: whoever stands has ticks at once (`Pulse::rouse`), and timers go by the time that has passed, not by ticks.
 //!
-//! Invariant: a leader is busy only while each other member, learners too, has answered lately. One that gets nothing, or can't
-//! answer, needs heartbeats however busy the others are.
+//! Invariant: a leader is in contact only while each other member, learners too, has answered lately. One that gets nothing, or
+//! can't answer, needs heartbeats however busy the others are.
 
-use std::{
-    sync::{
-        Arc,
-        atomic::{AtomicU8, AtomicU64, Ordering},
-    },
-    time::Duration,
-};
+use std::{sync::Arc, time::Duration};
 
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
+use parking_lot::Mutex;
+use tokio::time::Instant;
 
 use super::{pulse::Pulse, registry::Registry};
+use crate::env::clock::deadline_after;
 
 /// How often groups are looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// Looks for which a log counts as growing after it has grown.
-const GROWING_LOOKS: u8 = 6;
 /// A member has answered lately if it did within this part of its leader's lease.
 const LEASE_PART: u32 = 3;
+/// However long the lease: after 3 s without an answer a replica does not count as in sync, and two heartbeats must fit in before.
+const PATIENCE_MAX: Duration = Duration::from_millis(1400);
+/// What a follower gives its leader beyond that: for its next look, its first tick, and the way.
+const GRACE: Duration = LOOK_EVERY.saturating_mul(3);
 
-/// Whether a replica's log grows.
+/// What a replica knows of its contact with the others, beyond what its core tells.
 #[derive(Debug, Default)]
-pub(super) struct Growth {
-    end: AtomicU64,
-    looks_left: AtomicU8,
+pub(super) struct Contact(Mutex<Times>);
+
+#[derive(Debug, Default)]
+struct Times {
+    /// When it has last taken a request of a leader.
+    heard: Option<Instant>,
+    /// Words from before do not count.
+    doubted: Option<Instant>,
 }
 
-impl Growth {
-    /// A look at the log, which ends there; whether it has grown lately.
-    fn look(&self, end: u64) -> bool {
-        let has_grown = self.end.swap(end, Ordering::Relaxed) != end;
-        let left = if has_grown { GROWING_LOOKS } else { self.looks_left.load(Ordering::Relaxed) };
-        self.looks_left.store(left.saturating_sub(1), Ordering::Relaxed);
-        left > 0
+impl Contact {
+    /// A leader's request was taken.
+    pub(super) fn note_heard(&self) {
+        self.0.lock().heard = Some(deadline_after(Duration::ZERO));
     }
 
-    /// What was so far does not count.
-    pub(super) fn forget(&self) {
-        self.looks_left.store(0, Ordering::Relaxed);
+    /// What was said so far does not count.
+    pub(super) fn doubt(&self) {
+        self.0.lock().doubted = Some(deadline_after(Duration::ZERO));
+    }
+
+    /// Of a leader, whose other members have last answered so long ago, if ever.
+    fn holds_with_all(&self, mut answered: impl Iterator<Item = Option<Duration>>, patience: Duration) -> bool {
+        let patience = self.0.lock().since_doubt(patience);
+        answered.all(|ago| ago.is_some_and(|ago| ago < patience))
+    }
+
+    /// Of any other replica.
+    fn holds_with_leader(&self, patience: Duration) -> bool {
+        let times = self.0.lock();
+        times.heard.is_some_and(|at| at.elapsed() < times.since_doubt(patience + GRACE))
     }
 }
 
-/// Whether each of the others has answered lately; how long ago each did, if ever.
-fn all_answer(mut answered: impl Iterator<Item = Option<Duration>>, patience: Duration) -> bool {
-    answered.all(|ago| ago.is_some_and(|ago| ago < patience))
+impl Times {
+    /// How old a word may be.
+    fn since_doubt(&self, patience: Duration) -> Duration {
+        self.doubted.map_or(patience, |at| at.elapsed().min(patience))
+    }
 }
 
 /// Looks at all groups for as long as the node lives. A task of its own: a core that needs its ticks back waits for nobody.
@@ -59,37 +79,40 @@ pub async fn pace_ticks(registry: Arc<Registry>) {
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     loop {
         looks.tick().await;
-        registry.all().iter().for_each(|(_, pulse)| pulse.pace_ticks());
+        registry.all().iter().filter(|(_, pulse)| !pulse.is_asleep()).for_each(|(_, pulse)| pulse.pace_ticks());
     }
 }
 
 impl Pulse {
     fn pace_ticks(&self) {
-        let patience = self.lease() / LEASE_PART;
-        let id = self.id();
-        let (end, all_answer) = {
-            let metrics = self.raft().data_metrics();
-            let metrics = metrics.borrow_watched();
+        let (id, patience) = (self.id(), PATIENCE_MAX.min(self.lease() / LEASE_PART));
+        let holds = match &self.raft().data_metrics().borrow_watched().heartbeat {
             // Only a leader has this.
-            let others = metrics.heartbeat.iter().flatten().filter(|(member, _)| **member != id);
-            let answered = others.map(|(_, heard)| heard.as_ref().map(|at| at.into_inner().elapsed()));
-            (metrics.last_log.map_or(0, |last| last.index() + 1), all_answer(answered, patience))
+            Some(members) => {
+                let others = members.iter().filter(|(member, _)| **member != id);
+                let answered = others.map(|(_, heard)| heard.as_ref().map(|at| at.into_inner().elapsed()));
+                self.contact().holds_with_all(answered, patience)
+            }
+            None => self.contact().holds_with_leader(patience),
         };
-        let grows = self.growth().look(end);
-        // With quick timers it would be noticed too late that it is not busy any more.
-        self.note_busy(grows && all_answer && patience > LOOK_EVERY);
+        // With quick timers it would be noticed too late that contact is lost.
+        self.note_contact(holds && patience > LOOK_EVERY);
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use tokio::time::advance;
+
     use super::*;
+
+    const PATIENCE: Duration = Duration::from_secs(1);
+    const MOMENT: Duration = Duration::from_millis(1);
 
     /// A majority does not do: whoever gets no entries would hear of nobody.
     #[test]
     fn a_leader_needs_its_ticks_for_one_member_that_does_not_answer() {
-        let patience = Duration::from_secs(1);
-        let (lately, late) = (Some(patience / 2), Some(patience));
+        let (lately, late) = (Some(PATIENCE / 2), Some(PATIENCE));
         let cases: [(&[Option<Duration>], bool); 5] = [
             (&[], true),
             (&[lately, lately], true),
@@ -98,19 +121,31 @@ mod tests {
             (&[lately, lately, None], false),
         ];
         for (answered, want) in cases {
-            assert_eq!(all_answer(answered.iter().copied(), patience), want, "{answered:?}");
+            assert_eq!(Contact::default().holds_with_all(answered.iter().copied(), PATIENCE), want, "{answered:?}");
         }
     }
 
-    #[test]
-    fn a_log_that_has_grown_counts_as_growing_for_some_looks() {
-        let growth = Growth::default();
-        assert!(!growth.look(0), "it is empty");
-        assert!(growth.look(7));
-        let looks = (0..100).take_while(|_| growth.look(7)).count();
-        assert_eq!(looks, usize::from(GROWING_LOOKS) - 1);
-        assert!(growth.look(5), "cut, for a new leader's entries");
-        growth.forget();
-        assert!(!growth.look(5));
+    #[tokio::test(start_paused = true)]
+    async fn a_follower_waits_for_longer_than_its_leader_does() {
+        let contact = Contact::default();
+        assert!(!contact.holds_with_leader(PATIENCE), "it has heard of nobody");
+        contact.note_heard();
+        advance(PATIENCE + GRACE - MOMENT).await;
+        assert!(contact.holds_with_leader(PATIENCE));
+        advance(MOMENT).await;
+        assert!(!contact.holds_with_leader(PATIENCE));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn after_a_doubt_only_newer_words_count() {
+        let contact = Contact::default();
+        let holds =
+            |ago| (contact.holds_with_leader(PATIENCE), contact.holds_with_all([Some(ago)].into_iter(), PATIENCE));
+        contact.note_heard();
+        contact.doubt();
+        advance(MOMENT).await;
+        assert_eq!(holds(MOMENT), (false, false));
+        contact.note_heard();
+        assert_eq!(holds(Duration::ZERO), (true, true));
     }
 }

@@ -1,6 +1,6 @@
 //! Whether a group's raft core ticks. A group in which nothing happens sleeps: no ticks, no heartbeats, no elections; its
-//! members' nodes are watched instead ([`super::liveness`]). Owns falling asleep and waking of one replica. Nor does one tick in
-//! which much happens, see [`super::pace`].
+//! members' nodes are watched instead ([`super::liveness`]). Owns falling asleep and waking of one replica. Nor does one tick
+//! whose members are in contact, see [`super::pace`].
 //!
 //! ```text
 //!  awake --- leader: quiet, all members have everything --> asks the followers to sleep --> all do --> asleep
@@ -33,7 +33,7 @@ use super::{
     convert,
     group::RaftHandle,
     overruled::Overruled,
-    pace::Growth,
+    pace::Contact,
     rest::Rest,
     types::{LogId, RaftVote, TypeConfig},
 };
@@ -70,7 +70,7 @@ pub(crate) struct Pulse {
     /// See [`super::pledge`].
     pledge: Option<Position>,
     audience: Audience,
-    growth: Growth,
+    contact: Contact,
 }
 
 /// A leader's state when it may sleep: what its followers must have, too.
@@ -88,7 +88,7 @@ impl Pulse {
         overruled: Overruled,
         pledge: Option<Position>,
     ) -> Self {
-        let (given_away, doubted, called, reign, audience, growth) = Default::default();
+        let (given_away, doubted, called, reign, audience, contact) = Default::default();
         let (stopping, rest, slept_at) = (CancellationToken::new(), Rest::new(), AtomicU64::new(0));
         Self {
             raft,
@@ -103,7 +103,7 @@ impl Pulse {
             overruled,
             pledge,
             audience,
-            growth,
+            contact,
         }
     }
 
@@ -144,20 +144,20 @@ impl Pulse {
         self.called.lock().is_some_and(|at| at.elapsed() < CALLED_BACK_WITHIN)
     }
 
-    /// It ticks from now on, whatever happens in it: there is to be an election.
+    /// It ticks until the others are heard anew: there is to be an election, or a member knows of no leader.
     pub(crate) fn rouse(&self) {
-        self.growth.forget();
-        self.note_busy(false);
+        self.contact.doubt();
+        self.note_contact(false);
         self.wake();
     }
 
-    /// Whether enough happens in it to do without ticks.
-    pub(super) fn note_busy(&self, is_busy: bool) {
-        self.rest.note_busy(is_busy, |on| self.raft.runtime_config().tick(on));
+    /// Whether it has heard enough of the others to do without ticks.
+    pub(super) fn note_contact(&self, is_in_contact: bool) {
+        self.rest.note_contact(is_in_contact, |on| self.raft.runtime_config().tick(on));
     }
 
-    pub(super) fn growth(&self) -> &Growth {
-        &self.growth
+    pub(super) fn contact(&self) -> &Contact {
+        &self.contact
     }
 
     /// As [`Pulse::wake`]; a leader tells its followers at once that it lives.
@@ -170,10 +170,11 @@ impl Pulse {
         slept
     }
 
-    /// The same for one that leads; others sleep on.
+    /// A peer's process is a new one: a leader calls its members until each has answered; others sleep on.
     pub(crate) async fn wake_if_leading(&self) {
-        if self.is_asleep() && self.leads() {
+        if self.leads() {
             self.wake_and_tell().await;
+            self.rouse();
         }
     }
 

@@ -1,8 +1,8 @@
 //! Whether a group sleeps: the state, and the ticks of its core, which follow it. Knows nothing else of the group.
 //!
-//! A core needs no ticks either while its group is busy, see [`super::pace`].
+//! A core needs no ticks either while it is in contact with the others, see [`super::pace`].
 //!
-//! Invariant: a core ticks unless its group sleeps or is busy, also when somebody wakes it in the moment in which it falls
+//! Invariant: a core ticks unless its group sleeps or it is in contact, also when somebody wakes it in the moment in which it falls
 //! asleep.
 
 use std::{
@@ -23,15 +23,15 @@ const ASLEEP: u8 = 2;
 /// See the module.
 pub(super) struct Rest {
     state: AtomicU8,
-    is_busy: AtomicBool,
-    /// When it last woke. Held while it falls asleep, wakes or is busy or not: state and ticks change together.
+    is_in_contact: AtomicBool,
+    /// When it last woke. Held while it falls asleep, wakes or is in contact or not: state and ticks change together.
     woken: Mutex<Option<Instant>>,
 }
 
 impl Rest {
     /// Awake.
     pub(super) fn new() -> Self {
-        Self { state: AtomicU8::new(AWAKE), is_busy: AtomicBool::new(false), woken: Mutex::default() }
+        Self { state: AtomicU8::new(AWAKE), is_in_contact: AtomicBool::new(false), woken: Mutex::default() }
     }
 
     pub(super) fn is_asleep(&self) -> bool {
@@ -73,20 +73,20 @@ impl Rest {
         // The time first: whoever finds it unconfirmed waits for words that came after it.
         *woken = Some(deadline_after(Duration::ZERO));
         self.state.store(UNCONFIRMED, Ordering::Release);
-        self.is_busy.store(false, Ordering::Release);
+        self.is_in_contact.store(false, Ordering::Release);
         tick(true);
         true
     }
 
-    /// Whether enough is going on in it to do without ticks.
-    pub(super) fn note_busy(&self, is_busy: bool, tick: impl FnOnce(bool)) {
-        if self.is_busy.load(Ordering::Acquire) == is_busy {
+    /// Whether it has heard enough of the others to do without ticks.
+    pub(super) fn note_contact(&self, is_in_contact: bool, tick: impl FnOnce(bool)) {
+        if self.is_in_contact.load(Ordering::Acquire) == is_in_contact {
             return;
         }
         let _woken = self.woken.lock();
-        let changes = self.is_busy.swap(is_busy, Ordering::AcqRel) != is_busy;
+        let changes = self.is_in_contact.swap(is_in_contact, Ordering::AcqRel) != is_in_contact;
         if changes && !self.is_asleep() {
-            tick(!is_busy);
+            tick(!is_in_contact);
         }
     }
 }
@@ -124,22 +124,22 @@ mod tests {
     }
 
     #[test]
-    fn a_busy_group_does_not_tick_until_it_is_not_busy_or_has_slept() {
+    fn a_core_in_contact_does_not_tick_until_that_is_lost_or_it_has_slept() {
         let (rest, ticks) = (Rest::new(), AtomicBool::new(true));
         let tick = |on| ticks.store(on, Ordering::SeqCst);
         let ticks = || ticks.load(Ordering::SeqCst);
-        rest.note_busy(true, tick);
+        rest.note_contact(true, tick);
         assert!(!ticks() && !rest.is_asleep());
-        rest.note_busy(true, |_| unreachable!("it is known"));
-        rest.note_busy(false, tick);
+        rest.note_contact(true, |_| unreachable!("it is known"));
+        rest.note_contact(false, tick);
         assert!(ticks());
 
-        rest.note_busy(true, tick);
+        rest.note_contact(true, tick);
         rest.fall_asleep(tick);
-        rest.note_busy(false, |_| unreachable!("it sleeps"));
-        rest.note_busy(true, |_| unreachable!("it sleeps"));
+        rest.note_contact(false, |_| unreachable!("it sleeps"));
+        rest.note_contact(true, |_| unreachable!("it sleeps"));
         assert!(rest.wake(tick) && ticks(), "whoever wakes it wants ticks");
-        rest.note_busy(true, tick);
+        rest.note_contact(true, tick);
         assert!(!ticks());
     }
 }

@@ -124,6 +124,7 @@ async fn is_welcome(pulse: &Pulse, request: &Request) -> bool {
 fn answer(group: GroupId, pulse: &Pulse, outcome: Outcome) -> Body {
     let result = match outcome {
         Ok(Ok(matched)) => {
+            pulse.contact().note_heard();
             append_reply::Result::Matched(wire::LogIdOrNone { log_id: matched.as_ref().map(convert::id_to_wire) })
         }
         Ok(Err(StreamAppendError::Conflict(at))) => append_reply::Result::Conflict(convert::id_to_wire(&at)),

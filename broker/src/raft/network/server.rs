@@ -256,7 +256,7 @@ impl<H: PeerHooks> PeerServer<H> {
     }
 
     /// A peer has connected. One whose process is new leads nothing any more, and has heard of no leader yet: those here
-    /// that sleep tell it.
+    /// tell it.
     fn greeted(&self, hello: &wire::Hello) {
         let PeerWatch { liveness, news, links, clock } = &self.watch;
         let node = NodeId::new(hello.node);
