@@ -31,6 +31,8 @@ finish() {
 trap finish EXIT
 trap 'exit 1' INT TERM
 
+now_ms() { date +%s%3N; }
+
 # Process ids, as they were when the cluster began: of one node, of all.
 node() { sed -n "s/^$1 .* \([0-9][0-9]*\) *\/.*$/\1/p" "$dir/up.out"; }
 nodes() { node '[0-9]'; }

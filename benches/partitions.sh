@@ -1,23 +1,24 @@
 #!/bin/sh
 # What partitions cost. Three processes on this machine, new ones for each measurement; prints figures, judges nothing.
-#   benches/partitions.sh [full] [idle] [busy] [restart]
+#   benches/partitions.sh [full] [idle] [trickle] [busy] [restart] [most]
 #     full     1,024 partitions against one at full load, three rounds in turn
 #     idle     creating 1,024, and their CPU and memory while nobody writes
-#     busy     memory while 1,024 are written to for ten minutes
+#     trickle  the CPU of 1,024 that get 200 records a second together: too few to be busy, too many to sleep
+#     busy     the memory of a replica that is written to, until it grows no more
 #     restart  a node with 4,096 replicas after kill -9
-# All four if none is named. Needs busbar and busbar-bench in the target folder.
+#     most     10,000 partitions, the most that a topic may have: creation, rest and full load
+# All of them if none is named. Needs busbar and busbar-bench in the target folder.
 set -eu
 
-[ $# -gt 0 ] || set -- full idle busy restart
+[ $# -gt 0 ] || set -- full idle trickle busy restart most
 for part; do
     case $part in
-        full | idle | busy | restart) ;;
-        *) sed -n '2,8s/^# //p' "$0" >&2; exit 2 ;;
+        full | idle | trickle | busy | restart | most) ;;
+        *) sed -n '2,10s/^# //p' "$0" >&2; exit 2 ;;
     esac
 done
 . "$(dirname "$0")/cluster.sh"
 
-now_ms() { date +%s%3N; }
 load() { "$bin/busbar-bench" --server "$server" --topic many --replicas 3 "$@" 2>"$dir/errors" || { cat "$dir/errors" >&2; exit 1; }; }
 create() {
     began=$(now_ms)
@@ -65,22 +66,39 @@ for name in sys.argv[2:]:
 PYTHON
 }
 
-idle() {
+idle() { # [PARTITIONS]
+    count=${1:-1024}
     cluster_up
     empty=$(resident_kib)
-    create 1024
-    sleep 25 # they fall asleep
+    create "$count"
+    await_in_sync "$count"
+    sleep $((25 + count / 400)) # they fall asleep, some hundred a second
     used=$(cpu_ms)
     sleep 20
-    echo "$((($(cpu_ms) - used) / 20)) ms of CPU a second in each node; $((($(resident_kib) - empty) / 1024)) KiB a replica"
+    echo "$((($(cpu_ms) - used) / 20)) ms of CPU a second in each node; $((($(resident_kib) - empty) / count)) KiB a replica"
 }
 
-# Small records, for many entries: what grows does so by entries, not by bytes.
+trickle() {
+    cluster_up
+    create 1024
+    await_in_sync 1024
+    for _ in 1 2 3; do
+        used=$(cpu_ms) began=$(now_ms)
+        ack=$(load --even --size 1024 --rate 200 --consumers 0 --warmup 0s --duration 10 | grep '^ack ')
+        echo "$((($(cpu_ms) - used) * 1000 / ($(now_ms) - began))) ms of CPU a second in each node; $ack"
+    done
+}
+
+# What grows does so by entries, not by bytes: small records, and few enough partitions for each to get thousands of entries.
+# The caches are filled before, so that they do not count.
 busy() {
     cluster_up
-    for minutes in $(seq 10); do
-        load --partitions 1024 --even --size 100 --rate 10000 --consumers 0 --warmup 0s --duration 60 >"$dir/busy.out"
-        echo "after $minutes min: $(($(resident_kib) / 1024)) MiB resident in each node"
+    "$bin/busbar-bench" --server "$server" --topic caches --size 100 --consumers 0 --duration 5 >"$dir/busy.out"
+    sleep 12 # what is free goes back to the system
+    before=$(resident_kib)
+    for step in $(seq 8); do
+        load --partitions 256 --even --size 100 --rate 5000 --consumers 0 --warmup 0s --duration 20 >"$dir/busy.out"
+        echo "after $((step * 20)) s: $(($(resident_kib) / 1024)) MiB in each node, $((($(resident_kib) - before) / 256)) KiB a replica"
     done
 }
 
@@ -95,6 +113,17 @@ restart() {
     echo "answers after $(($(now_ms) - began)) ms"
     await_in_sync 4096
     echo "all in sync after $(($(now_ms) - began)) ms"
+}
+
+most() {
+    export BUSBAR_LIMITS__REPLICAS_MAX=10000
+    idle 10000
+    for spread in "" --even; do
+        echo "--partitions 10000 $spread"
+        # shellcheck disable=SC2086 # may be no word
+        load $spread --size 1024 --producers 2 --warmup 8 --duration 16 --drain 60 | grep -E '^publish|^ack |^checks'
+    done
+    echo "largest resident memory by node: $(memory)MiB"
 }
 
 for part; do

@@ -1,77 +1,122 @@
 #!/bin/sh
-# What reading costs: ten tail subscribers beside one; a cold backlog read beside a live producer; a restart with much on
-# the disk. One cluster of three processes on this machine; prints figures, judges nothing.
-#   benches/reads.sh [--backlog GIB] [--seconds N]
-# Needs busbar and busbar-bench in the target folder, and about seven times the backlog of free disk. As root the page
-# cache is dropped before the backlog is read and before the restart; else it says that it was not.
+# What reading costs. Three processes on this machine, new ones for each part; prints figures, judges nothing.
+#   benches/reads.sh [--backlog GIB] [--stored GIB] [--seconds N] [tail] [cold] [restart]
+#     tail     ten tail subscribers beside one, three rounds of 10 s in turn
+#     cold     a backlog (5 GiB) read from the disk beside a live producer, three rounds of --seconds (150)
+#     restart  a node with much on its disk (--stored, 20 GiB) after kill -9, three times
+# All three if none is named. Needs busbar and busbar-bench in the target folder, and 30 GiB of free disk. As root the page
+# cache is dropped before the backlog is read and before each restart; else it says that it was not.
 set -eu
 
 backlog=5
-seconds=10
+stored=20
+seconds=150
+parts=""
 while [ $# -gt 0 ]; do
     case $1 in
         --backlog) backlog=$2; shift 2 ;;
+        --stored) stored=$2; shift 2 ;;
         --seconds) seconds=$2; shift 2 ;;
-        *) sed -n '2,7s/^# //p' "$0" >&2; exit 2 ;;
+        tail | cold | restart) parts="$parts $1"; shift ;;
+        *) sed -n '2,8s/^# //p' "$0" >&2; exit 2 ;;
     esac
 done
 . "$(dirname "$0")/cluster.sh"
-cluster_up
 
-from_disk() { for pid in $(nodes); do sed -n 's/^read_bytes: //p' "/proc/$pid/io"; done | tr '\n' ' '; }
-load() { # TOPIC OPTIONS..
-    topic=$1
-    shift
-    "$bin/busbar-bench" --server "$server" --topic "$topic" --partitions 1 --replicas 3 "$@"
-}
+size=16384
+busbar() { "$bin/busbar" "$@" --server "$server"; }
+load() { "$bin/busbar-bench" --server "$server" --topic "$@"; }
+from_disk() { for pid in $(nodes); do cat "/proc/$pid/io"; done | awk '/^read_bytes/ {sum += $2} END {printf "%.0f", sum}'; }
 drop_cache() { sync; echo 1 >/proc/sys/vm/drop_caches 2>/dev/null || echo "(the page cache could not be dropped)"; }
+megabytes() { awk -v size="$size" '{sum += $1 * size} END {printf "%.0f MB", sum / 1e6}'; }
 
-echo "== tail subscribers: 16 KiB records, 1,000 a second, $seconds s; bytes that each got"
-for count in 1 10; do
-    "$bin/busbar" topic create "tail$count" --partitions 1 --replicas 3 --server "$server" >"$dir/create.out"
-    before=$(from_disk)
-    readers=""
-    # As JSON: values that are no text cost several times as much to print otherwise, and that would be measured.
-    for reader in $(seq "$count"); do
-        timeout $((seconds + 4)) "$bin/busbar" sub "tail$count" --from latest -o json --server "$server" 2>"$dir/sub.err" |
-            wc -l >"$dir/tail$count-$reader" &
-        readers="$readers $!"
+# fill TOPIC REPLICAS GIB: one partition with at least so much; sets `records`.
+fill() {
+    records=0
+    while [ $((records * size)) -lt $(($3 << 30)) ]; do
+        load "$1" --replicas "$2" --size "$size" --consumers 0 --warmup 0s --duration 3s >"$dir/fill.out" 2>&1 ||
+            { cat "$dir/fill.out" >&2; exit 1; }
+        records=$((records + $(sed -n 's/^publish .*(\([0-9,]*\) records.*/\1/p' "$dir/fill.out" | tr -d ,)))
     done
-    load "tail$count" --size 16384 --rate 1000 --warmup 1s --duration "${seconds}s" 2>&1 | grep -E '^ack |^checks'
-    # shellcheck disable=SC2086 # several words on purpose
-    wait $readers
-    cat "$dir/tail$count"-* | awk -v n="$count" '{sum += $1 * 16384} END {printf "%d readers: %.1f MB in all\n", n, sum / 1e6}'
-    echo "read from the disk, bytes by node: before $before after $(from_disk)"
-done
+    echo "$(echo "$records" | megabytes) stored; largest resident memory by node: $(memory)MiB"
+}
 
-echo "== a backlog of $backlog GiB, read cold beside a producer of 1,000 records a second"
-written=0
-while [ "$written" -lt $((backlog * 1073741824)) ]; do
-    load backlog --size 16384 --consumers 0 --warmup 0s --duration 10s >"$dir/fill.out" 2>&1
-    records=$(sed -n 's/^publish .*(\([0-9,]*\) records.*/\1/p' "$dir/fill.out" | tr -d ,)
-    written=$((written + records * 16384))
-done
-echo "$((written / 1000000)) MB stored; largest resident memory by node: $(memory)MiB"
-sleep 20 # the journal is retired
-drop_cache
-for round in 1 2 3; do
-    echo "alone:   $(load "alone$round" --size 1024 --rate 1000 --duration "${seconds}s" 2>&1 | grep '^ack ')"
-    drop_cache
-    # Reading and printing give way to the brokers where the cores are short: elsewhere it would be another machine.
-    timeout $((seconds + 2)) nice -n 19 "$bin/busbar" sub backlog --from earliest -o json --server "$server" 2>"$dir/sub.err" |
-        nice -n 19 wc -l >"$dir/caught" &
-    reader=$!
-    echo "beside:  $(load "beside$round" --size 1024 --rate 1000 --duration "${seconds}s" 2>&1 | grep '^ack ')"
-    wait "$reader" || true
-    echo "         the reader got $(awk '{printf "%.0f MB", $1 * 16384 / 1e6}' "$dir/caught")"
-done
+part_tail() {
+    for _ in 1 2 3; do
+        for count in 1 10; do
+            cluster_up # a new one does not scrub yet, which reads from the disk
+            busbar topic create tail --partitions 1 --replicas 3 >"$dir/create.out"
+            before=$(from_disk)
+            readers=""
+            # As JSON: values that are no text cost several times as much to print otherwise, and that would be measured.
+            for reader in $(seq "$count"); do
+                timeout 14 "$bin/busbar" sub tail --from latest -o json --server "$server" 2>"$dir/sub.err" |
+                    wc -l >"$dir/tail$count-$reader" &
+                readers="$readers $!"
+            done
+            ack=$(load tail --size "$size" --rate 1000 --warmup 1s --duration 10s 2>&1 | grep '^ack ')
+            # shellcheck disable=SC2086 # several words on purpose
+            wait $readers
+            echo "$count readers got $(cat "$dir/tail$count"-* | megabytes); the nodes read $(($(from_disk) - before)) bytes from disk; $ack"
+        done
+    done
+}
 
-echo "== restart of a node with $(du -sh "$dir/cluster/node-2" | cut -f1) on the disk, after kill -9"
-"$bin/busbar" dev stop 2 --kill --dir "$dir/cluster" >"$dir/stop.out"
-drop_cache
-before=$(date +%s%N)
-"$bin/busbar" dev start 2 --dir "$dir/cluster" >"$dir/start.out"
-echo "answers after $((($(date +%s%N) - before) / 1000000)) ms"
-until "$bin/busbar" topic describe backlog --server "$server" -o json | grep -q '"in_sync":\[1,2,3\]'; do sleep 0.05; done
-echo "in sync after $((($(date +%s%N) - before) / 1000000)) ms"
-echo "largest resident memory by node: $(memory)MiB"
+# The backlog, again and again until it is ended: a line for each time, with its records and seconds.
+read_backlog() {
+    until [ -e "$dir/enough" ]; do
+        began=$(date +%s)
+        # Reading and printing give way to the brokers where the cores are short: elsewhere it would be another machine.
+        got=$(timeout $((until - began > 0 ? until - began : 1)) nice -n 19 "$bin/busbar" sub backlog --count "$1" -o json \
+            --server "$server" 2>"$dir/sub.err" | nice -n 19 wc -l)
+        echo "$got $(($(date +%s) - began))"
+    done
+}
+
+part_cold() {
+    cluster_up
+    fill backlog 3 "$backlog"
+    wanted=$(((backlog << 30) / size))
+    sleep 20 # the journal is retired
+    for _ in 1 2 3; do
+        drop_cache
+        echo "alone:  $(load live --size 1024 --rate 1000 --duration "$((seconds / 3))s" 2>&1 | grep '^ack ')"
+        drop_cache
+        rm -f "$dir/enough"
+        before=$(from_disk) until=$(($(date +%s) + seconds + 2))
+        read_backlog "$wanted" >"$dir/caught" &
+        reader=$!
+        echo "beside: $(load live --size 1024 --rate 1000 --duration "${seconds}s" 2>&1 | grep '^ack ')"
+        : >"$dir/enough"
+        wait "$reader"
+        whole=$(awk -v wanted="$wanted" 'NR == 1 {print $1 == wanted ? "all of it in " $2 " s" : "NOT all: raise --seconds"}' "$dir/caught")
+        echo "        the reader got $(megabytes <"$dir/caught"), $whole; the nodes read $((($(from_disk) - before) / 1000000)) MB from disk"
+    done
+    echo "largest resident memory by node: $(memory)MiB"
+}
+
+# With one replica: so no other node can answer in its place, and the disk needs room for one copy.
+part_restart() {
+    cluster_up
+    fill stored 1 "$stored"
+    holder=$(busbar topic describe stored -o json | sed 's/.*"leader":\([0-9]*\).*/\1/')
+    server=127.0.0.1:$((port + holder % 3))
+    echo "node $holder has $(du -sh "$dir/cluster/node-$holder" | cut -f1) on the disk"
+    for _ in 1 2 3; do
+        "$bin/busbar" dev stop "$holder" --kill --dir "$dir/cluster" >"$dir/stop.out"
+        drop_cache
+        began=$(now_ms)
+        "$bin/busbar" dev start "$holder" --dir "$dir/cluster" >"$dir/start.out"
+        answers=$(($(now_ms) - began))
+        busbar pub stored new >"$dir/pub.out" 2>&1
+        takes=$(($(now_ms) - began))
+        timeout 60 "$bin/busbar" sub stored --count 1 --server "$server" >"$dir/oldest.out"
+        echo "answers after $answers ms, has stored a record after $takes ms, and given its oldest after $(($(now_ms) - began)) ms"
+    done
+    server=127.0.0.1:$port
+}
+
+for part in ${parts:-tail cold restart}; do
+    echo "== $part"
+    "part_$part"
+done
