@@ -25,10 +25,13 @@ use tokio::time::Instant;
 pub(super) const PLACES_MIN: usize = 32;
 /// An answer that takes up to so many times as long as the quickest has not stood in a queue.
 const QUICK_TIMES: u32 = 2;
-/// A batch that is not answered for so long waits for a lost replica rather than for the node, and gives up its place.
-const HELD_MAX: Duration = Duration::from_millis(250);
-/// The same on a long way, in quickest answers.
-const HELD_TIMES_MAX: u32 = 4;
+/// A batch that takes so many times as long as the slower ones of late waits for a lost replica rather than for the node, and
+/// gives up its place. A fixed time would not do: a node that is slower than that would be sent more for it.
+const PATIENCE_TIMES: u32 = 4;
+const PATIENCE_MIN: Duration = Duration::from_millis(250);
+const PATIENCE_MAX: Duration = Duration::from_secs(2);
+/// Quicker answers make up for a slow one by this part each: a round of them does not quite.
+const FORGOTTEN_PART: u32 = PLACES_MIN as u32;
 
 /// Where a partition stands.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -51,6 +54,8 @@ pub(super) struct Turns {
     /// Places beyond [`PLACES_MIN`], in halves: a round of quick answers doubles the places, a round of slow ones halves them.
     more_halves: usize,
     quickest: Option<Duration>,
+    /// How long the slower answers have taken of late.
+    slower: Duration,
     /// Places that have ended by themselves since a late answer has shown that the node is only slow.
     unanswered: usize,
 }
@@ -90,9 +95,10 @@ impl Turns {
 
     /// The node has stored a batch, and said so after so long.
     pub(super) fn stored(&mut self, took: Duration) {
-        if took >= self.held_max() {
+        if took >= PATIENCE_MIN {
             self.unanswered = 0;
         }
+        self.slower = took.max(self.slower - self.slower / FORGOTTEN_PART);
         let quickest = *self.quickest.insert(self.quickest.map_or(took, |quickest| quickest.min(took)));
         if took > quickest * QUICK_TIMES {
             self.more_halves = self.more_halves.saturating_sub(1);
@@ -104,19 +110,19 @@ impl Turns {
     /// When a place ends by itself, if somebody waits for that.
     pub(super) fn wake_at(&self) -> Option<Instant> {
         let (_, since) = self.under_way.front().filter(|_| !self.line.is_empty())?;
-        Some(*since + self.held_max())
+        Some(*since + self.patience())
     }
 
     fn has_room(&mut self, now: Instant) -> bool {
-        let held_max = self.held_max();
-        while self.under_way.pop_front_if(|(_, since)| *since + held_max <= now).is_some() {
+        let patience = self.patience();
+        while self.under_way.pop_front_if(|(_, since)| *since + patience <= now).is_some() {
             self.unanswered += 1;
         }
         self.under_way.len() < PLACES_MIN + self.more_halves / 2 + self.unanswered
     }
 
-    fn held_max(&self) -> Duration {
-        HELD_MAX.max(self.quickest.unwrap_or_default() * HELD_TIMES_MAX)
+    fn patience(&self) -> Duration {
+        (self.slower * PATIENCE_TIMES).clamp(PATIENCE_MIN, PATIENCE_MAX)
     }
 }
 
@@ -170,13 +176,27 @@ mod tests {
     fn places_that_get_no_answer_end_and_double_until_the_node_turns_out_to_be_slow() {
         let now = Instant::now();
         let mut turns = asked(10_000, now);
-        assert_eq!(turns.wake_at(), Some(now + HELD_MAX));
-        assert!(called(&mut turns, now + HELD_MAX - MS).is_empty());
-        assert_eq!([1, 2, 3].map(|times| called(&mut turns, now + HELD_MAX * times).len()), [64, 128, 256]);
+        assert_eq!(turns.wake_at(), Some(now + PATIENCE_MIN));
+        assert!(called(&mut turns, now + PATIENCE_MIN - MS).is_empty());
+        assert_eq!([1, 2, 3].map(|times| called(&mut turns, now + PATIENCE_MIN * times).len()), [64, 128, 256]);
         turns.stored(MS);
-        turns.stored(HELD_MAX);
+        turns.stored(PATIENCE_MIN);
         turns.under_way.clear();
-        assert_eq!(called(&mut turns, now + HELD_MAX * 3).len(), PLACES_MIN);
+        assert_eq!(called(&mut turns, now + PATIENCE_MIN * 3).len(), PLACES_MIN);
+    }
+
+    /// Or the slower a node is, the more small batches it would get.
+    #[test]
+    fn a_node_that_is_slow_is_waited_for() {
+        let mut now = Instant::now();
+        let mut turns = asked(10_000, now);
+        turns.stored(MS);
+        turns.more_halves = 0;
+        for took in [200 * MS, 600 * MS, 1500 * MS, 1500 * MS] {
+            assert!(called(&mut turns, now + took - MS).is_empty(), "{took:?}");
+            assert_eq!(round(&mut turns, &mut now, took), PLACES_MIN, "{took:?}");
+        }
+        assert_eq!(turns.wake_at(), Some(now + PATIENCE_MAX));
     }
 
     #[test]
@@ -189,7 +209,7 @@ mod tests {
 
     #[test]
     fn a_long_way_is_filled_and_a_queue_is_not() {
-        for way in [50 * MS, 600 * MS] {
+        for way in [50 * MS, 300 * MS] {
             let mut now = Instant::now();
             let mut turns = asked(10_000, now);
             let grown: Vec<_> = (0..4).map(|_| round(&mut turns, &mut now, way)).collect();
