@@ -96,9 +96,9 @@ busy() {
     "$bin/busbar-bench" --server "$server" --topic caches --size 100 --consumers 0 --duration 5 >"$dir/busy.out"
     sleep 12 # what is free goes back to the system
     before=$(resident_kib)
-    for step in $(seq 8); do
-        load --partitions 256 --even --size 100 --rate 5000 --consumers 0 --warmup 0s --duration 20 >"$dir/busy.out"
-        echo "after $((step * 20)) s: $(($(resident_kib) / 1024)) MiB in each node, $((($(resident_kib) - before) / 256)) KiB a replica"
+    for step in $(seq 7); do
+        load --partitions 128 --even --size 100 --rate 5000 --consumers 0 --warmup 0s --duration 20 >"$dir/busy.out"
+        echo "after $((step * 20)) s: $(($(resident_kib) / 1024)) MiB in each node, $((($(resident_kib) - before) / 128)) KiB a replica"
     done
 }
 
