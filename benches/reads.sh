@@ -2,7 +2,7 @@
 # What reading costs. Three processes on this machine, new ones for each part; prints figures, judges nothing.
 #   benches/reads.sh [--backlog GIB] [--stored GIB] [--seconds N] [tail] [cold] [restart]
 #     tail     ten tail subscribers beside one, three rounds of 10 s in turn
-#     cold     a backlog (5 GiB) read from the disk beside a live producer, three rounds of --seconds (150)
+#     cold     a backlog (5 GiB) read from the disk beside a live producer, three rounds of --seconds (300)
 #     restart  a node with much on its disk (--stored, 20 GiB) after kill -9, three times
 # All three if none is named. Needs busbar and busbar-bench in the target folder, and 30 GiB of free disk. As root the page
 # cache is dropped before the backlog is read and before each restart; else it says that it was not.
@@ -10,7 +10,7 @@ set -eu
 
 backlog=5
 stored=20
-seconds=150
+seconds=300
 parts=""
 while [ $# -gt 0 ]; do
     case $1 in
