@@ -7,10 +7,10 @@
 #     busy     the memory of a replica that is written to, until it grows no more
 #     restart  a node with 4,096 replicas after kill -9
 #     most     10,000 partitions, the most that a topic may have: creation, rest and full load
-# All of them if none is named. Needs busbar and busbar-bench in the target folder.
+# All but most, which two cores do not get through, if none is named. Needs busbar and busbar-bench in the target folder.
 set -eu
 
-[ $# -gt 0 ] || set -- full idle trickle busy restart most
+[ $# -gt 0 ] || set -- full idle trickle busy restart
 for part; do
     case $part in
         full | idle | trickle | busy | restart | most) ;;

@@ -1,6 +1,6 @@
 //! Whose turn it is to send a batch that is not full to one node. Pure: the time is given.
 //!
-//! A batch costs three brokers about the same whatever its size, and it grows only while it is here. A producer that had one
+//! A batch costs three raft cores the same whatever its size, and it grows only while it is here. A producer that had one
 //! under way for each of a thousand partitions would keep most of its buffer in the brokers' queues, in small batches. So only
 //! as many are under way as keep the node at work; the other partitions wait in line, and gather.
 //!
