@@ -241,6 +241,10 @@ impl Recovery<'_> {
     ) -> Result<Option<Active>, OpenError> {
         let (place, start, end) = (file.place(), file.start, header.file_bytes);
         let mut witness = self.witness.take_if(|_| is_newest && !planted(Bug::CutAtDamage));
+        if let Some(witness) = witness.as_ref().filter(|witness| !(start..=end).contains(&witness.pos)) {
+            let detail = format!("durable frames are said to end here, and its header has them in {start}..{end}");
+            return Err(damage(&c.path, witness.pos, detail));
+        }
         // Up to here everything was durable once.
         let durable = if is_newest { witness.as_ref().map_or(0, |witness| witness.pos) } else { end };
         let mut scanner = Scanner::new(&*c.file, place, start, end, Some(header.chain()));

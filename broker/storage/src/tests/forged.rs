@@ -8,8 +8,8 @@ use proptest::prelude::*;
 
 use super::basic::{DIR, entry, options};
 use super::mend::{GROUP, driven, filled};
-use crate::frame::{ALIGN, HEADER, Kind, u64_at};
-use crate::journal::header::SNAPSHOT_AT;
+use crate::frame::{ALIGN, HEADER, Kind, u32_at, u64_at};
+use crate::journal::header::{FileHeader, SNAPSHOT_AT};
 use crate::segment::file::START;
 use crate::sim::{SimVfs, forge};
 use crate::*;
@@ -121,6 +121,21 @@ fn no_index_is_too_large_to_count_on_from() {
         vfs.set_content(&path, bytes);
         work(&vfs);
     }
+}
+
+/// The witness was held against its own copy of the header only, and reading went on behind the file's end.
+#[test]
+fn no_witness_is_believed_beyond_the_end_of_its_file() {
+    let is_journal = |path: &PathBuf| path.extension().is_some_and(|kind| kind == "journal");
+    let generation = |path: &PathBuf| u64_at(&FOLDER.content(path).unwrap(), 16);
+    let newest = FOLDER.paths().into_iter().filter(is_journal).max_by_key(generation).unwrap();
+    let (vfs, mut bytes) = (FOLDER.fork(), FOLDER.content(&newest).unwrap());
+    let first_frame = FileHeader::data_start(u32_at(&bytes, 48).into());
+    bytes[24..32].copy_from_slice(&first_frame.to_le_bytes()); // the file's size
+    forge::seal(&newest, &mut bytes);
+    vfs.set_content(&newest, bytes);
+    let opened = LogEngine::open(Arc::new(vfs), Path::new(DIR), options());
+    assert!(matches!(opened, Err(OpenError::Corrupt { .. })), "acknowledged frames would be cut off");
 }
 
 proptest! {
