@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  push --> [ open ] --full--> [ full ][ full ] --take--> window
-//!              `------- take: its turn after the linger, or flush -^
+//!              `---- take: its turn, after the linger or a flush ---^
 //! ```
 //! Invariants: batches leave in the order in which they were begun; a batch has at least one record; deadlines
 //! never decrease from front to back; the records of a batch may be sent until about the same time; `held_bytes` is the
@@ -157,13 +157,14 @@ impl Batcher {
     /// Whether [`Self::take`] has something to send while `in_flight` batches are under way.
     pub(crate) fn is_ready(&self, in_flight: usize, now: Instant) -> bool {
         let has_lingered = |open: &Gathered| now >= open.begun + self.options.linger;
-        self.is_pressing() || (in_flight < self.options.eager_batches && self.open.as_ref().is_some_and(has_lingered))
+        let is_eager = in_flight < self.options.eager_batches && self.open.as_ref().is_some_and(has_lingered);
+        self.has_full() || self.expedite || is_eager
     }
 
-    /// Whether the oldest batch has nothing to wait for: it can't grow any more, or somebody flushes.
-    pub(crate) fn is_pressing(&self) -> bool {
+    /// Whether the oldest batch can't grow any more.
+    pub(crate) fn has_full(&self) -> bool {
         let is_full = |open: &Gathered| open.builder.estimated_bytes() >= self.options.batch_bytes || open.is_full();
-        !self.full.is_empty() || self.expedite || self.open.as_ref().is_some_and(is_full)
+        !self.full.is_empty() || self.open.as_ref().is_some_and(is_full)
     }
 
     /// The oldest batch.
@@ -186,7 +187,7 @@ impl Batcher {
         expired.into()
     }
 
-    /// The open batch is sent as soon as the window has room.
+    /// The open batch is sent as soon as the window has room, and it has its turn.
     pub(crate) fn expedite(&mut self) {
         self.expedite = self.open.is_some();
     }

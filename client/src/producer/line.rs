@@ -18,14 +18,18 @@ impl Core {
     /// Moves batches into a shard's window while it has room, they are due, and those that could still grow have their turn.
     pub(super) fn fill_window(&self, shard: &mut Shard, now: Instant) {
         shard.renew();
-        while shard.may_fill(now) && (shard.batcher.is_pressing() || self.take_turn(shard, now)) {
+        while shard.may_fill(now) && (shard.batcher.has_full() || self.take_turn(shard, now)) {
             shard.admit_oldest();
         }
     }
 
-    /// Whether it may send now; else it is in line.
+    /// Whether it may send now; else it is in line. A flush waits, too: thousands of batches at once would hold up the node's
+    /// heartbeats until it refuses them, and be stored no sooner.
     fn take_turn(&self, shard: &mut Shard, now: Instant) -> bool {
         let Some(node) = shard.leader.filter(|_| self.takes_turns()) else { return true };
+        if matches!(shard.turn, Turn::Waiting(_)) {
+            return false;
+        }
         let mut turns = self.turns.lock();
         let turns = turns.entry(node).or_default();
         if std::mem::take(&mut shard.turn) == Turn::Called {

@@ -159,7 +159,7 @@ impl Producer {
     }
 
     /// Sends what was taken so far without waiting for company, and waits until the fate of all of it is known.
-    /// Cancel safe.
+    /// Batches of a topic with many partitions still take turns. Cancel safe.
     ///
     /// # Errors
     /// The first failure among them; the others are reported by their own receipts.

@@ -1,5 +1,4 @@
 //! Topics with more partitions than a producer has small batches under way: they take turns, and none is left waiting.
-//! Nothing here flushes, as that passes the line.
 
 use std::time::Duration;
 
@@ -35,6 +34,20 @@ async fn records_gather_while_their_partition_waits_for_its_turn() {
     // The first ones went with one record, and then with the other nine; without turns all of them would.
     assert_eq!(producer.stats().batches, u64::from(300 + 2 * PLACES));
     assert!((0..300).all(|partition| cluster.values(partition) == numbers(10)));
+}
+
+#[tokio::test]
+async fn a_flush_does_not_pass_the_line() {
+    let (cluster, producer) = wide(300).await;
+    send(&producer, 0..300, 0);
+    let mut flush = std::pin::pin!(producer.flush());
+    assert!(futures::poll!(&mut flush).is_pending());
+    // Whoever is still in line takes this one along.
+    let later = send(&producer, 0..300, 1);
+    soon("the flush", flush).await.expect("stored");
+    stored(later).await;
+    assert_eq!(producer.stats().batches, u64::from(300 + 2 * PLACES));
+    assert!((0..300).all(|partition| cluster.values(partition) == numbers(2)));
 }
 
 #[tokio::test]
