@@ -12,7 +12,7 @@ use busbar_storage::LogEngine;
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::{Notify, Semaphore, watch};
 
-use super::{cluster::Cluster, disks::Relief, hosted::Hosted, leaders::Leaders, revival::Pauses};
+use super::{cluster::Cluster, disks::Relief, founding::Places, hosted::Hosted, leaders::Leaders, revival::Pauses};
 use crate::{
     config::Config,
     env::{Clock, StateStore, Tasks, clock::deadline_after},
@@ -69,6 +69,8 @@ pub struct Broker {
     history: HistoryPace,
     /// Replicas that are being opened.
     pub(super) opening: Mutex<BTreeSet<GroupId>>,
+    /// For those of them that are new.
+    pub(super) places: Places,
     /// Replicas that should be here and can't be opened, and why.
     pub(super) held_back: Mutex<BTreeMap<GroupId, String>>,
     /// Until when replicas that have ended by themselves are left alone.
@@ -104,6 +106,7 @@ impl Broker {
             leads_changed: Notify::new(),
             history: HistoryPace::default(),
             opening: Mutex::default(),
+            places: Places::new(),
             held_back: Mutex::default(),
             pauses: Mutex::default(),
             relief: Mutex::default(),

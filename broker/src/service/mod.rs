@@ -7,6 +7,7 @@
 //! | [`broker`] | the use-cases |
 //! | [`leaders`] | who leads what, gathered from all nodes |
 //! | [`reconcile`] | replicas on this node against the catalog |
+//! | `founding` | new groups: how many at a time, who founds them |
 //! | `revival` | replicas whose raft core has ended |
 //! | [`rebuild`] | checkpoints from peers, where the own one is lost |
 //! | `hosted` | what this node hosts: partitions and shards of consumer groups alike |
@@ -29,6 +30,7 @@ pub mod cluster;
 pub mod describe;
 mod disks;
 mod former;
+mod founding;
 pub mod groups;
 mod hosted;
 mod inspect;

@@ -13,14 +13,20 @@ use std::{
 };
 
 use busbar_machine::{
-    catalog::{Durability, Partition, TopicConfig, TopicKind},
+    catalog::{Catalog, Durability, Partition, TopicConfig, TopicKind},
     group::GroupShard,
     partition::PartitionMachine,
 };
 use busbar_proto::{GroupId, NodeId, PartitionId, TopicId};
 use futures::{StreamExt as _, stream};
 
-use super::{broker::Broker, hosted::Hosted, producers::CatalogClaims, rebuild};
+use super::{
+    broker::Broker,
+    founding::{Place, found},
+    hosted::Hosted,
+    producers::CatalogClaims,
+    rebuild,
+};
 use crate::{
     groups::{Shard, ShardOptions},
     partition::{Replica, ReplicaOptions},
@@ -29,10 +35,6 @@ use crate::{
 
 /// How long a group that the catalog does not want here is kept when its own membership can't confirm it.
 const ORPHAN_AFTER: Duration = Duration::from_secs(30);
-/// How long the preferred leader has to found a new group before the others do.
-const FOUNDING_GRACE: Duration = Duration::from_secs(2);
-/// How long a founder that others have voted for has to send the group's first entry.
-const FOUNDED_WITHIN: Duration = Duration::from_secs(15);
 /// How often a node that waits for the catalog says so.
 const RECOVERY_REPORT_EVERY: Duration = Duration::from_secs(5);
 /// Replicas that are opened, and that are stopped and deleted, side by side.
@@ -57,6 +59,22 @@ struct Wanted {
     replicas: Vec<NodeId>,
     /// The group is new: whoever is in `replicas` may found it.
     founding: bool,
+}
+
+impl Wanted {
+    fn of(catalog: &Catalog, partition: &Partition, node: NodeId) -> Option<Self> {
+        let topic = catalog.topic_by_id(partition.topic)?;
+        Some(Self {
+            group: partition.group,
+            topic: partition.topic,
+            partition: partition.partition,
+            kind: topic.kind,
+            config: topic.config,
+            config_changed: topic.changes.count() > 0,
+            founding: partition.has_founders() && partition.replicas.contains(&node),
+            replicas: partition.replicas.clone(),
+        })
+    }
 }
 
 impl Broker {
@@ -86,7 +104,12 @@ impl Broker {
         self.learn_addresses();
         let missing = self.begin_opening(&wanted);
         if !missing.is_empty() {
-            self.tasks().spawn("open replicas", self.clone().open_replicas(missing));
+            // Apart, so that no replica with a log waits behind new ones for their places.
+            let logs = self.parts.engine.groups();
+            let has_log = |want: &Wanted| logs.binary_search(&busbar_storage::GroupId(want.group.get())).is_ok();
+            let (new, others) = missing.into_iter().partition(|want| want.founding && !has_log(want));
+            self.tasks().spawn("open replicas", self.clone().open_replicas(others, false));
+            self.tasks().spawn("open new replicas", self.clone().open_replicas(new, true));
         }
         self.held_back.lock().retain(|group, _| wanted.contains_key(group));
         self.delete_unwanted(&wanted, orphans).await;
@@ -110,15 +133,16 @@ impl Broker {
     }
 
     /// Opens these replicas, beside all else: one that can't be opened may take seconds to find out.
-    async fn open_replicas(self: Arc<Self>, missing: Vec<Wanted>) {
+    async fn open_replicas(self: Arc<Self>, missing: Vec<Wanted>, are_new: bool) {
+        if missing.is_empty() {
+            return;
+        }
         let (began, count) = (self.clock().now(), missing.len());
         let opened = stream::iter(&missing).for_each_concurrent(OPENED_AT_ONCE, |want| async {
-            let mut opened = self.open_replica(want).await;
-            let is_fsynced = want.config.durability == Durability::Fsync;
-            if opened.is_err() && is_fsynced && self.begins_later(want.group).await {
-                opened = self.open_replica(want).await;
+            match are_new {
+                true => self.open_new(want.group).await,
+                false => self.try_to_open(want, None).await,
             }
-            self.note_opened(want, opened);
             self.opening.lock().remove(&want.group);
         });
         opened.await;
@@ -126,6 +150,27 @@ impl Broker {
         if count >= MANY {
             let took = self.clock().now().saturating_duration_since(began);
             tracing::info!(count, ?took, "replicas are open");
+        }
+    }
+
+    async fn try_to_open(self: &Arc<Self>, want: &Wanted, place: Option<Place>) {
+        let mut opened = self.open_replica(want, place).await;
+        let is_fsynced = want.config.durability == Durability::Fsync;
+        if opened.is_err() && is_fsynced && self.begins_later(want.group).await {
+            opened = self.open_replica(want, None).await;
+        }
+        self.note_opened(want, opened);
+    }
+
+    /// Opens a new replica once it has a place, as the catalog has it then: its topic may be changed meanwhile, or deleted.
+    async fn open_new(self: &Arc<Self>, group: GroupId) {
+        let (place, node) = (self.places.take().await, self.node());
+        let want = self.cluster().read(|catalog| {
+            let partition = catalog.partition(group).filter(|partition| partition.involves(node))?;
+            Wanted::of(catalog, partition, node)
+        });
+        if let Some(want) = want {
+            self.try_to_open(&want, Some(place)).await;
         }
     }
 
@@ -151,23 +196,8 @@ impl Broker {
     fn wanted(&self) -> BTreeMap<GroupId, Wanted> {
         let node = self.node();
         self.cluster().read(|catalog| {
-            let mine = catalog.partitions_of_node(node).filter_map(|partition| {
-                let topic = catalog.topic_by_id(partition.topic)?;
-                Some((
-                    partition.group,
-                    Wanted {
-                        group: partition.group,
-                        topic: partition.topic,
-                        partition: partition.partition,
-                        kind: topic.kind,
-                        config: topic.config,
-                        config_changed: topic.changes.count() > 0,
-                        founding: partition.has_founders() && partition.replicas.contains(&node),
-                        replicas: partition.replicas.clone(),
-                    },
-                ))
-            });
-            mine.collect()
+            let mine = catalog.partitions_of_node(node).filter_map(|partition| Wanted::of(catalog, partition, node));
+            mine.map(|want| (want.group, want)).collect()
         })
     }
 
@@ -186,7 +216,7 @@ impl Broker {
         });
     }
 
-    async fn open_replica(self: &Arc<Self>, want: &Wanted) -> Result<(), GroupError> {
+    async fn open_replica(self: &Arc<Self>, want: &Wanted, place: Option<Place>) -> Result<(), GroupError> {
         let failed = |message: String| GroupError { group: want.group, message };
         let log = pledge::open_log(&self.parts.engine, &*self.parts.store, want.group);
         let log = log.map_err(|error| failed(error.to_string()))?;
@@ -237,10 +267,9 @@ impl Broker {
         };
         self.replicas.write().insert(want.group, replica.clone());
         if want.founding {
-            let (voters, first) = (want.replicas.clone(), want.replicas.first() == Some(&self.node()));
-            let (broker, replica) = (self.clone(), replica.clone());
+            let (broker, replica, voters) = (self.clone(), replica.clone(), want.replicas.clone());
             tasks.spawn("found group", async move {
-                if !found(&replica, voters, first).await {
+                if !found(replica.group(), voters, place).await {
                     broker.tasks().spawn("found group again", broker.clone().open_again(replica));
                 }
             });
@@ -382,32 +411,4 @@ impl Broker {
             }
         }
     }
-}
-
-/// Founds a new group: the preferred leader at once, the others when it has not done so in time. All of them write the
-/// same first entry, so it does not matter who was first or whether several were.
-///
-/// `false` when this replica has voted for another founder and has not heard of it since. Then the group can be founded when it is
-/// opened: see [`Stored::found`].
-async fn found(replica: &Hosted, voters: Vec<NodeId>, first: bool) -> bool {
-    let group = replica.group();
-    if !first {
-        let mut leadership = group.watch_leadership();
-        let contacted = async { while leadership.current().leader.is_none() && leadership.changed().await {} };
-        let _ = tokio::time::timeout(FOUNDING_GRACE, contacted).await;
-    }
-    if group.is_stopped() || group.is_pledged() {
-        return true;
-    }
-    if !group.is_initialized().await
-        && let Err(error) = group.initialize(voters).await
-    {
-        tracing::error!(%error, "a new partition could not be founded");
-    }
-    let founded = async {
-        while group.members_entry().is_none() && !group.is_stopped() {
-            tokio::time::sleep(TICK).await;
-        }
-    };
-    tokio::time::timeout(FOUNDED_WITHIN, founded).await.is_ok()
 }
