@@ -298,7 +298,10 @@ fn watch_peers(
     });
     tasks.spawn("beats", links.clone().keep_beating(Duration::from_millis(raft.heartbeat_ms.get())));
     tasks.spawn("succession", succession.run());
-    tasks.spawn("ticks", pace_ticks(registry.clone()));
+    let (heard, reached, time) = (liveness.clone(), links.clone(), clock.clone());
+    // One that can't connect to this node is silent, and may still answer it.
+    let is_away = move |peer| heard.is_suspect(peer, time.now()) && !reached.is_up(peer);
+    tasks.spawn("ticks", pace_ticks(registry.clone(), is_away));
     if raft.hibernate_after_ms.get() > 0 {
         let hibernation = Hibernation::new(HibernationOptions {
             registry: registry.clone(),

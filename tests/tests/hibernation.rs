@@ -160,3 +160,21 @@ async fn a_partition_without_other_replicas_waits_for_nobody_when_it_wakes() -> 
     ensure!(quickest < Duration::from_millis(900), "the quickest of three took {quickest:?}");
     cluster.finish().await
 }
+
+/// More than 1,200 replicas are awake on the node, and more than are founded at one time.
+#[tokio::test(flavor = "multi_thread")]
+async fn partitions_of_a_crowded_node_sleep_without_waiting_for_their_time() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[("raft.hibernate_after_ms", "1h")]).await?;
+    let client = cluster.client().await?;
+    let options = TopicOptions { partitions: 1_500, replicas: 1, ..TopicOptions::default() };
+    client.admin().create_topic(TOPIC, options).await?;
+    let is_calm = || async {
+        let states = partitions(&client).await?;
+        let (leaderless, awake) = (states.iter().filter(|s| s.leader == 0), states.iter().filter(|s| !s.asleep));
+        let (leaderless, awake) = (leaderless.count(), awake.count());
+        ensure!(leaderless == 0 && awake <= 1_200, "{leaderless} have no leader, {awake} are awake");
+        Ok(())
+    };
+    eventually(LIMIT, "the crowd is gone", is_calm).await?;
+    cluster.finish().await
+}

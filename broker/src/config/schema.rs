@@ -72,7 +72,7 @@ schema! {
         /// Longest time, times eight, until a partition is missed by its replicas themselves; they begin at eight times the
         /// least.
         election_max_ms: Millis = Millis::new(650), min Millis::new(50);
-        /// Quiet time after which a partition costs nothing until something happens in it; 0 = never.
+        /// Quiet time after which a partition costs nothing until it is needed (1 s at most among thousands); 0 = never.
         hibernate_after_ms: Millis = Millis::new(10_000);
     }
 

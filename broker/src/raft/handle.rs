@@ -128,7 +128,7 @@ impl LeadershipWatch {
 
     /// Whether this replica hears of new records, by which nodes live: its leader's, or, where it leads itself, those of a
     /// majority.
-    pub fn is_in_contact(&self, is_alive: impl Fn(NodeId) -> bool) -> bool {
+    pub fn hears_of_records(&self, is_alive: impl Fn(NodeId) -> bool) -> bool {
         let now = self.current();
         if !now.is_self {
             return now.leader.is_some_and(is_alive);
@@ -428,10 +428,10 @@ mod tests {
         let cases: [(&[u64], bool); 3] = [(&[2, 3], true), (&[3], true), (&[], false)];
         for (alive, want) in cases {
             let is_alive = |node: NodeId| alive.contains(&node.get());
-            assert_eq!(watch.is_in_contact(is_alive), want, "{alive:?}");
+            assert_eq!(watch.hears_of_records(is_alive), want, "{alive:?}");
         }
         watch.ended.cancel();
-        assert!(!watch.is_in_contact(|_| true), "it leads no more");
+        assert!(!watch.hears_of_records(|_| true), "it leads no more");
     }
 
     /// OPENRAFT.md, chapter 5: a leader that has just been elected or woken refuses writes until a majority has answered.

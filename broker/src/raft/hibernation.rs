@@ -3,6 +3,9 @@
 //!
 //! On each leader: once a group has been quiet for long enough, its followers are asked to sleep; when all of them do, the
 //! leader does. One that does not (it lags, its node is away) keeps the group awake.
+//!
+//! Being awake spares a group one round trip when its next record comes, and costs heartbeats until then. Thousands of groups can't
+//! afford that: where a node has so many awake, they sleep as soon as they can.
 
 use std::{
     collections::BTreeMap,
@@ -20,16 +23,18 @@ use super::{
     convert,
     network::{Links, link::Lane},
     pulse::{Pulse, Quiet},
-    registry::Registry,
+    registry::{CROWD, Registry},
 };
 use crate::env::Clock;
 
 /// How often groups are looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// Groups put to sleep at the same time, and in one look: the rest has the next one.
-const AT_ONCE: usize = 16;
-const EACH_LOOK: usize = 256;
-const ANSWER_MAX: Duration = Duration::from_secs(1);
+/// Groups put to sleep in one look, side by side: the rest has the next one.
+const EACH_LOOK: usize = 768;
+/// In a [`CROWD`] a group need not be quiet for longer than this.
+const AFTER_IN_CROWD: Duration = Duration::from_secs(1);
+/// Long, as a node that answers late is the one that most needs its groups to sleep.
+const ANSWER_MAX: Duration = Duration::from_secs(3);
 
 /// What a [`Hibernation`] needs.
 pub struct HibernationOptions {
@@ -46,7 +51,7 @@ pub struct HibernationOptions {
 /// See the module.
 pub struct Hibernation {
     options: HibernationOptions,
-    /// Since when each group that is led here is as it is now.
+    /// Since when each group that is led here is as it is now, and has not been asked to sleep.
     quiet: BTreeMap<GroupId, (Quiet, Instant)>,
 }
 
@@ -60,21 +65,22 @@ impl Hibernation {
     pub async fn run(mut self) {
         let mut looks = tokio::time::interval(LOOK_EVERY);
         looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        loop {
+        for look in 0.. {
             looks.tick().await;
-            let sleepy = self.look();
+            let sleepy = self.look(look);
             let links = &self.options.links;
             let ask = |(group, pulse, quiet)| put_to_sleep(links, group, pulse, quiet);
-            stream::iter(sleepy).for_each_concurrent(AT_ONCE, ask).await;
+            stream::iter(sleepy).for_each_concurrent(None, ask).await;
         }
     }
 
     /// The groups whose time has come.
-    fn look(&mut self) -> Vec<(GroupId, Arc<Pulse>, Quiet)> {
+    fn look(&mut self, look: u64) -> Vec<(GroupId, Arc<Pulse>, Quiet)> {
         let now = self.options.clock.now();
         let mut before = std::mem::take(&mut self.quiet);
-        let mut sleepy = Vec::new();
-        for (group, pulse) in self.options.registry.all() {
+        let (mut sleepy, groups) = (Vec::new(), self.options.registry.due_at(look));
+        let after = quiet_time(self.options.after, groups.iter().filter(|(_, pulse)| !pulse.is_asleep()).count());
+        for (group, pulse) in groups {
             pulse.wake_if_grown();
             // The catalog is one group, and every node's news.
             let Some(quiet) = pulse.quiet().filter(|_| group != GroupId::CATALOG) else { continue };
@@ -82,13 +88,24 @@ impl Hibernation {
                 Some((known, since)) if known == quiet => since,
                 _ => now,
             };
-            if now.saturating_duration_since(since) >= self.options.after && sleepy.len() < EACH_LOOK {
+            if now.saturating_duration_since(since) >= after {
                 sleepy.push((group, pulse, quiet.clone()));
             }
             self.quiet.insert(group, (quiet, since));
         }
+        // Who is asked goes to the end: groups that can't sleep, as a member is away, must not keep the others awake.
+        sleepy.sort_by_key(|(group, ..)| self.quiet.get(group).map(|(_, since)| *since));
+        sleepy.truncate(EACH_LOOK);
+        for (group, _, quiet) in &sleepy {
+            self.quiet.insert(*group, (quiet.clone(), now));
+        }
         sleepy
     }
+}
+
+/// How long a group must have been quiet while so many replicas are awake on its leader's node.
+fn quiet_time(configured: Duration, awake: usize) -> Duration {
+    if awake > CROWD { configured.min(AFTER_IN_CROWD) } else { configured }
 }
 
 async fn put_to_sleep(links: &Links, group: GroupId, pulse: Arc<Pulse>, quiet: Quiet) {

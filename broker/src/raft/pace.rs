@@ -4,31 +4,37 @@
 //!
 //! ```text
 //!   leader:     all have answered ───── patience ─────▶ ticks ─▶ heartbeat ─▶ all have answered
-//!   follower:   leader was heard ────── patience + grace ──────▶ ticks, until it is heard again or an election is due
+//!   follower:   leader was heard ────── its lease ──────▶ ticks, until it is heard again or an election is due
 //! ```
 //! Owns that decision, and takes it anew a few times a second; the ticks themselves are the `rest`'s. An election never waits for
 //! it: whoever stands has ticks at once (`Pulse::rouse`), and timers go by the time that has passed, not by ticks.
 //!
 //! Invariant: a leader is in contact only while each other member, learners too, has answered lately. One that gets nothing, or
-//! can't answer, needs heartbeats however busy the others are.
+//! can't answer, needs heartbeats however busy the others are; but not while its whole node is out of reach, and in a crowd only now
+//! and then.
 
 use std::{sync::Arc, time::Duration};
 
+use busbar_proto::NodeId;
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::{pulse::Pulse, registry::Registry};
+use super::{
+    pulse::Pulse,
+    registry::{CROWD, Registry},
+};
 use crate::env::clock::deadline_after;
 
 /// How often groups are looked at.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// A member has answered lately if it did within this part of its leader's lease.
-const LEASE_PART: u32 = 3;
 /// However long the lease: after 3 s without an answer a replica does not count as in sync, and two heartbeats must fit in before.
 const PATIENCE_MAX: Duration = Duration::from_millis(1400);
-/// What a follower gives its leader beyond that: for its next look, its first tick, and the way.
-const GRACE: Duration = LOOK_EVERY.saturating_mul(3);
+/// In a [`CROWD`] one has to do. Most quiet groups are asleep by then, and need none.
+const PATIENCE_MAX_IN_CROWD: Duration = Duration::from_secs(2);
+/// There a member that has not answered for so long is called in one of so many looks only, and the others with it.
+const CALLED_IN_VAIN_AFTER: Duration = Duration::from_secs(3);
+const CALLS_EVERY: u64 = 8;
 
 /// What a replica knows of its contact with the others, beyond what its core tells.
 #[derive(Debug, Default)]
@@ -59,10 +65,10 @@ impl Contact {
         answered.all(|ago| ago.is_some_and(|ago| ago < patience))
     }
 
-    /// Of any other replica.
-    fn holds_with_leader(&self, patience: Duration) -> bool {
+    /// Of any other replica: its own timer begins only when the lease has ended.
+    fn holds_with_leader(&self, lease: Duration) -> bool {
         let times = self.0.lock();
-        times.heard.is_some_and(|at| at.elapsed() < times.since_doubt(patience + GRACE))
+        times.heard.is_some_and(|at| at.elapsed() < times.since_doubt(lease))
     }
 }
 
@@ -73,27 +79,59 @@ impl Times {
     }
 }
 
-/// Looks at all groups for as long as the node lives. A task of its own: a core that needs its ticks back waits for nobody.
-pub async fn pace_ticks(registry: Arc<Registry>) {
+/// Looks at the groups that are awake for as long as the node lives. A task of its own: a core that needs its ticks back waits for
+/// nobody. `is_away`: whether a node is known to be out of reach.
+pub async fn pace_ticks(registry: Arc<Registry>, is_away: impl Fn(NodeId) -> bool) {
     let mut looks = tokio::time::interval(LOOK_EVERY);
     looks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-    loop {
+    for look in 0.. {
         looks.tick().await;
-        registry.all().iter().filter(|(_, pulse)| !pulse.is_asleep()).for_each(|(_, pulse)| pulse.pace_ticks());
+        let awake = registry.awake();
+        for (group, pulse) in &awake {
+            let has_turn = group.get() % CALLS_EVERY == look % CALLS_EVERY;
+            pulse.pace_ticks(if awake.len() > CROWD { Company::Crowd { has_turn } } else { Company::Few }, &is_away);
+        }
+    }
+}
+
+/// Among how many a group is awake on this node.
+#[derive(Clone, Copy, Debug)]
+enum Company {
+    Few,
+    /// `has_turn`: it may call in this look whoever has not answered for long.
+    Crowd {
+        has_turn: bool,
+    },
+}
+
+impl Company {
+    /// How lately a member must have answered its leader.
+    fn patience(self, lease: Duration) -> Duration {
+        match self {
+            Self::Few => PATIENCE_MAX.min(lease / 3),
+            Self::Crowd { .. } => PATIENCE_MAX_IN_CROWD.min(lease / 2),
+        }
+    }
+
+    /// Whether a leader does without ticks for now, though a member has not answered for so long, if ever. Heartbeats that take
+    /// longer than their interval count as lost: were all called again at once, none would ever be answered in time.
+    fn waits_for_turn(self, unheard: Option<Duration>) -> bool {
+        matches!(self, Self::Crowd { has_turn: false }) && unheard.is_none_or(|ago| ago > CALLED_IN_VAIN_AFTER)
     }
 }
 
 impl Pulse {
-    fn pace_ticks(&self) {
-        let (id, patience) = (self.id(), PATIENCE_MAX.min(self.lease() / LEASE_PART));
+    fn pace_ticks(&self, company: Company, is_away: impl Fn(NodeId) -> bool) {
+        let (id, patience) = (self.id(), company.patience(self.lease()));
         let holds = match &self.raft().data_metrics().borrow_watched().heartbeat {
             // Only a leader has this.
             Some(members) => {
-                let others = members.iter().filter(|(member, _)| **member != id);
-                let answered = others.map(|(_, heard)| heard.as_ref().map(|at| at.into_inner().elapsed()));
-                self.contact().holds_with_all(answered, patience)
+                let others = members.iter().filter(|(member, _)| **member != id && !is_away(NodeId::new(**member)));
+                let mut answered = others.map(|(_, heard)| heard.as_ref().map(|at| at.into_inner().elapsed()));
+                self.contact().holds_with_all(answered.clone(), patience)
+                    || answered.any(|ago| company.waits_for_turn(ago))
             }
-            None => self.contact().holds_with_leader(patience),
+            None => self.contact().holds_with_leader(self.lease()),
         };
         // With quick timers it would be noticed too late that contact is lost.
         self.note_contact(holds && patience > LOOK_EVERY);
@@ -102,9 +140,11 @@ impl Pulse {
 
 #[cfg(test)]
 mod tests {
+    use busbar_storage::Drive;
     use tokio::time::advance;
 
     use super::*;
+    use crate::raft::ending_tests::{World, follow};
 
     const PATIENCE: Duration = Duration::from_secs(1);
     const MOMENT: Duration = Duration::from_millis(1);
@@ -125,15 +165,35 @@ mod tests {
         }
     }
 
+    #[test]
+    fn only_in_a_crowd_and_after_calls_in_vain_does_a_leader_wait_for_its_turn() {
+        let (called_once, in_vain) = (Some(PATIENCE_MAX_IN_CROWD + LOOK_EVERY * 2), Some(CALLED_IN_VAIN_AFTER * 2));
+        let (waiting, next) = (Company::Crowd { has_turn: false }, Company::Crowd { has_turn: true });
+        assert!(waiting.waits_for_turn(in_vain) && waiting.waits_for_turn(None));
+        assert!(!waiting.waits_for_turn(called_once));
+        assert!(!next.waits_for_turn(in_vain) && !Company::Few.waits_for_turn(in_vain));
+    }
+
     #[tokio::test(start_paused = true)]
-    async fn a_follower_waits_for_longer_than_its_leader_does() {
+    async fn a_follower_needs_no_ticks_while_the_lease_holds() {
         let contact = Contact::default();
         assert!(!contact.holds_with_leader(PATIENCE), "it has heard of nobody");
         contact.note_heard();
-        advance(PATIENCE + GRACE - MOMENT).await;
+        advance(PATIENCE - MOMENT).await;
         assert!(contact.holds_with_leader(PATIENCE));
         advance(MOMENT).await;
         assert!(!contact.holds_with_leader(PATIENCE));
+    }
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+    async fn entries_that_a_follower_takes_are_its_leaders_word() {
+        let world = World::new(Drive::Threads);
+        let group = world.start().await;
+        let has_heard = || group.pulse.contact().holds_with_leader(Duration::from_secs(3_600));
+        assert!(!has_heard());
+        follow(&group).await;
+        assert!(has_heard());
+        world.end(group).await;
     }
 
     #[tokio::test(start_paused = true)]

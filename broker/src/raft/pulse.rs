@@ -171,8 +171,10 @@ impl Pulse {
     }
 
     /// A peer's process is a new one: a leader calls its members until each has answered; others sleep on.
-    pub(crate) async fn wake_if_leading(&self) {
+    pub(crate) async fn wake_if_leading(&self, peer: NodeId) {
         if self.leads() {
+            // An error means that the group has stopped.
+            let _ = self.raft.trigger().reset_backoff([peer.get()]).await;
             self.wake_and_tell().await;
             self.rouse();
         }
@@ -242,6 +244,8 @@ impl Pulse {
     /// Stops ticking, unless the log has grown meanwhile.
     pub(crate) fn sleep(&self, last: &LogId) {
         self.slept_at.store(last.index(), Ordering::Release);
+        // It may be woken before `pace_heartbeats` has seen it asleep.
+        self.raft.runtime_config().heartbeat(true);
         self.rest.fall_asleep(|on| self.raft.runtime_config().tick(on));
         self.wake_if_grown();
     }
@@ -308,15 +312,15 @@ impl Pulse {
         self.raft.server_metrics().borrow_watched().current_leader.is_some()
     }
 
-    /// This node's place among the voters that may follow `lost`; `None` when it is none of them.
-    pub(crate) fn rank(&self, lost: Option<NodeId>) -> Option<u32> {
+    /// This node's place among the voters that may follow `lost`, and how many they are; `None` when it is none of them.
+    pub(crate) fn place_among_heirs(&self, lost: Option<NodeId>) -> Option<(usize, usize)> {
         let metrics = self.raft.server_metrics();
         let (id, membership) = {
             let metrics = metrics.borrow_watched();
             (metrics.id, metrics.membership_config.clone())
         };
         let heirs: Vec<u64> = membership.voter_ids().filter(|voter| lost != Some(NodeId::new(*voter))).collect();
-        heirs.iter().position(|heir| *heir == id).and_then(|place| u32::try_from(place).ok())
+        heirs.iter().position(|heir| *heir == id).map(|place| (place, heirs.len()))
     }
 
     /// The leader of this vote is lost: its lease does not hold votes up any more. Nothing happens when another leads.

@@ -8,6 +8,13 @@ use parking_lot::RwLock;
 
 use super::pulse::Pulse;
 
+/// So many replicas that are awake take about a quarter of a core for their heartbeats and ticks. More on one node are a crowd, in
+/// which leaders call their followers later and quiet groups sleep sooner: the heartbeats of thousands would leave no time to answer
+/// them.
+pub(super) const CROWD: usize = 1_200;
+/// A group that sleeps is looked at in one of so many looks.
+const SLEEPERS_EVERY: u64 = 8;
+
 /// All groups on this node.
 #[derive(Default)]
 pub struct Registry(RwLock<BTreeMap<GroupId, Arc<Pulse>>>);
@@ -27,7 +34,24 @@ impl Registry {
 
     /// All of them, as of now.
     pub(crate) fn all(&self) -> Vec<(GroupId, Arc<Pulse>)> {
-        self.0.read().iter().map(|(group, pulse)| (*group, pulse.clone())).collect()
+        self.such_as(|_, _| true)
+    }
+
+    /// Those that are awake.
+    pub(super) fn awake(&self) -> Vec<(GroupId, Arc<Pulse>)> {
+        self.such_as(|_, pulse| !pulse.is_asleep())
+    }
+
+    /// For the look with this number, of one who looks again and again: those that are awake, and some of the others, each in its
+    /// turn. Little can happen to a group without waking it, and looking at all would be most of what an idle node does.
+    pub(super) fn due_at(&self, look: u64) -> Vec<(GroupId, Arc<Pulse>)> {
+        self.such_as(|group, pulse| group.get() % SLEEPERS_EVERY == look % SLEEPERS_EVERY || !pulse.is_asleep())
+    }
+
+    fn such_as(&self, is_wanted: impl Fn(GroupId, &Pulse) -> bool) -> Vec<(GroupId, Arc<Pulse>)> {
+        let groups = self.0.read();
+        let wanted = groups.iter().filter(|(group, pulse)| is_wanted(**group, pulse));
+        wanted.map(|(group, pulse)| (*group, pulse.clone())).collect()
     }
 
     /// How many sleep, of how many.

@@ -148,18 +148,20 @@ impl Vacancy {
     }
 }
 
-/// When all groups are looked at.
+/// When groups are looked at.
 struct Looks {
     at: Instant,
     /// Later than this by itself no look is.
     late: Duration,
     /// Before that nobody's silence counts: this node has stood still, and what it would have heard was held up with it.
     counts_from: Instant,
+    /// How many there were.
+    count: u64,
 }
 
 impl Looks {
     fn new(now: Instant, beat: Duration) -> Self {
-        Self { at: now + LOOK_EVERY, late: LOOK_EVERY.max(beat), counts_from: now }
+        Self { at: now + LOOK_EVERY, late: LOOK_EVERY.max(beat), counts_from: now, count: 0 }
     }
 
     /// Whether it is time; the next time is later.
@@ -172,6 +174,7 @@ impl Looks {
             self.counts_from = now + late; // as much time as was missed
         }
         self.at = now + LOOK_EVERY;
+        self.count += 1;
         true
     }
 }
@@ -247,10 +250,10 @@ impl Succession {
         self.options.liveness.looked(self.options.beat, now);
         let mut peers = self.options.links.peers();
         peers.extend(&self.suspects);
-        let looks_at_all = self.looks.is_due(now);
+        let looks_at_groups = self.looks.is_due(now);
         // Of thousands of groups not even the list is made for each beat.
-        let groups = if looks_at_all { self.options.registry.all() } else { Vec::new() };
-        if looks_at_all {
+        let groups = if looks_at_groups { self.options.registry.due_at(self.looks.count) } else { Vec::new() };
+        if looks_at_groups {
             peers.extend(groups.iter().filter_map(|(_, pulse)| pulse.leader()));
         }
         let silent = |node: &NodeId| *node != self.options.node && self.options.liveness.is_suspect(*node, now);
@@ -261,7 +264,7 @@ impl Succession {
             tracing::warn!(%node, "a peer is silent: its groups elect");
             self.vacate(node, Cause::Silent(node));
         }
-        if looks_at_all {
+        if looks_at_groups {
             let counts = now >= self.looks.counts_from;
             for (_, pulse) in &groups {
                 pulse.pace_heartbeats(counts);
@@ -275,7 +278,9 @@ impl Succession {
             }
             let leaderless: BTreeSet<GroupId> =
                 groups.iter().filter(|(_, pulse)| !pulse.is_led()).map(|(group, _)| *group).collect();
-            let lost: Vec<_> = leaderless.intersection(&self.leaderless).copied().collect();
+            // Or the next look would pass it by.
+            groups.iter().filter(|(group, _)| leaderless.contains(group)).for_each(|(_, pulse)| _ = pulse.wake());
+            let lost: BTreeSet<GroupId> = &leaderless & &self.leaderless;
             for (group, pulse) in groups.iter().filter(|(group, _)| lost.contains(group)) {
                 self.open(*group, pulse, Cause::Leaderless);
             }
@@ -302,9 +307,9 @@ impl Succession {
     }
 
     fn open(&mut self, group: GroupId, pulse: &Pulse, cause: Cause) {
-        let Some(rank) = pulse.rank(cause.lost()) else { return };
+        let Some((place, heirs)) = pulse.place_among_heirs(cause.lost()) else { return };
         let patience = if cause == Cause::GivenAway { HEIR_PATIENCE } else { Duration::ZERO };
-        let pause = patience + RANK_STEP * rank + jitter(RANK_STEP / 4);
+        let pause = patience + RANK_STEP * rank(group, place, heirs) + jitter(RANK_STEP / 4);
         let stand_at = self.options.clock.now() + pause;
         let vote = pulse.vote();
         let vacancy = Vacancy { cause, vote, stand_at, again: AGAIN, stood: None };
@@ -385,6 +390,14 @@ impl Succession {
     }
 }
 
+/// How many of a group's heirs stand before the one at `place`. Which one begins differs from group to group, or one node would get
+/// all that another has led.
+fn rank(group: GroupId, place: usize, heirs: usize) -> u32 {
+    // The groups of one leader have ids at equal steps. Fibonacci hashing (Knuth, TAOCP 6.4) spreads those whatever the step.
+    let first = (group.get().wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 48) as usize;
+    u32::try_from((place + first) % heirs).unwrap_or_default()
+}
+
 fn jitter(up_to: Duration) -> Duration {
     up_to.mul_f64(rand::random::<f64>())
 }
@@ -393,6 +406,19 @@ fn jitter(up_to: Duration) -> Duration {
 mod tests {
     use super::*;
     use crate::env::SystemClock;
+
+    #[test]
+    fn the_groups_of_a_lost_node_are_shared_among_its_heirs() {
+        for (step, heirs) in [(3, 2), (4, 2), (6, 3), (5, 4), (8, 4)] {
+            let mut firsts = vec![0; heirs];
+            for group in (1..).step_by(step).take(300 * heirs).map(GroupId::new) {
+                let ranks: Vec<u32> = (0..heirs).map(|place| rank(group, place, heirs)).collect();
+                assert_eq!(ranks.iter().collect::<BTreeSet<_>>().len(), heirs, "no two stand at once: {ranks:?}");
+                firsts[ranks.iter().position(|rank| *rank == 0).unwrap()] += 1;
+            }
+            assert!(firsts.iter().all(|count| (250..350).contains(count)), "{firsts:?} at steps of {step}");
+        }
+    }
 
     /// A leader that was taken for one without a majority would not call its followers for seconds, though all are there.
     #[test]

@@ -84,6 +84,11 @@ impl Leaders {
         self.state.lock().led.get(&group).map(|&(term, node)| (node, term))
     }
 
+    /// The groups that a node leads.
+    pub fn led_by(&self, node: NodeId) -> Vec<GroupId> {
+        self.state.lock().led.iter().filter(|(_, (_, leader))| *leader == node).map(|(group, _)| *group).collect()
+    }
+
     /// Whether a node has reported lately.
     pub fn is_alive(&self, node: NodeId, now: Instant) -> bool {
         self.state.lock().heard.get(&node).is_some_and(|last| now.duration_since(*last) <= SILENCE_MAX)

@@ -35,9 +35,9 @@ impl Broker {
         let under_way = Arc::new(Mutex::new(BTreeSet::new()));
         loop {
             tokio::time::sleep(TICK).await;
-            for step in self.moves_led_here() {
+            for step in self.moves_here() {
                 let Some(replica) = self.replicas.read().get(&step.group).cloned() else { continue };
-                if !under_way.lock().insert(step.group) {
+                if !replica.group().leadership().is_self || !under_way.lock().insert(step.group) {
                     continue;
                 }
                 let (broker, under_way) = (self.clone(), under_way.clone());
@@ -55,15 +55,13 @@ impl Broker {
         }
     }
 
-    fn moves_led_here(&self) -> Vec<Move> {
-        let led: BTreeSet<GroupId> = self.led_groups().into_iter().map(|(group, _)| group).collect();
+    fn moves_here(&self) -> Vec<Move> {
         self.cluster().read(|catalog| {
-            let mine = catalog.partitions_of_node(self.node()).filter(|partition| led.contains(&partition.group));
-            mine.filter_map(|partition| {
+            let mine = catalog.partitions_of_node(self.node()).filter_map(|partition| {
                 let to = partition.moving_to.clone()?;
                 Some(Move { group: partition.group, move_id: partition.move_id, to })
-            })
-            .collect()
+            });
+            mine.collect()
         })
     }
 
@@ -136,10 +134,10 @@ impl Broker {
 
     /// Gives leadership of partitions back to their preferred replica when that has caught up.
     async fn hand_back_leadership(&self) {
-        let led: BTreeSet<GroupId> = self.led_groups().into_iter().map(|(group, _)| group).collect();
-        let now = self.clock().now();
+        // As of this node's last report, which spares a look into each group: one that leads no more knows of no lags.
+        let (led, now) = (self.leaders().led_by(self.node()), self.clock().now());
         let wanted: Vec<(GroupId, NodeId)> = self.cluster().read(|catalog| {
-            let mine = catalog.partitions_of_node(self.node()).filter(|partition| led.contains(&partition.group));
+            let mine = led.iter().filter_map(|group| catalog.partition(*group));
             let settled = mine.filter(|partition| partition.moving_to.is_none());
             settled.filter_map(|partition| Some((partition.group, *partition.replicas.first()?))).collect()
         });

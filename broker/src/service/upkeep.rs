@@ -17,8 +17,10 @@ use super::{broker::Broker, hosted::Hosted, moves::can_lead};
 use crate::{partition::Replica, raft::network::link::Lane};
 
 const REPORT_EVERY: Duration = Duration::from_millis(1000);
-/// Between two reports at least.
+/// Between two reports at least,
 const REPORT_GAP: Duration = Duration::from_millis(10);
+/// and for each replica on this node: all are looked at for one.
+const REPORT_GAP_EACH: Duration = Duration::from_micros(20);
 const REGISTER_RETRY: Duration = Duration::from_millis(200);
 const MEMBERS_EVERY: Duration = Duration::from_millis(500);
 /// Voters of the catalog, in clusters large enough.
@@ -61,7 +63,7 @@ impl Broker {
     }
 
     /// The groups led here, with their terms.
-    pub(super) fn led_groups(&self) -> Vec<(GroupId, Term)> {
+    fn led_groups(&self) -> Vec<(GroupId, Term)> {
         let local = self.local();
         let led = local.iter().map(|replica| (replica.group_id(), replica.group().leadership()));
         led.filter(|(_, now)| now.is_self).map(|(group, now)| (group, now.term)).collect()
@@ -90,7 +92,8 @@ impl Broker {
             self.leaders().expire(self.clock().now());
             // A report names every group that is led here: what changes in one go, as when a node is lost or a topic of a
             // thousand partitions is made, is told in one.
-            tokio::time::sleep(REPORT_GAP).await;
+            let replicas = u32::try_from(self.replicas.read().len()).unwrap_or(u32::MAX);
+            tokio::time::sleep((REPORT_GAP_EACH * replicas).clamp(REPORT_GAP, REPORT_EVERY / 2)).await;
             tokio::select! {
                 () = self.leads_changed.notified() => {}
                 // A change of the catalog is news for watchers, and new nodes want a report.

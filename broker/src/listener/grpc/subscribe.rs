@@ -392,7 +392,7 @@ async fn open(broker: &Broker, wanted: &Open) -> Result<(Reader, Arc<Replica>), 
 /// are better served elsewhere.
 fn require_contact(broker: &Broker, leadership: &LeadershipWatch) -> Result<(), Refusal> {
     let is_alive = |node| broker.leaders().is_alive(node, broker.clock().now());
-    if leadership.is_in_contact(is_alive) { Ok(()) } else { Err(no_leader()) }
+    if leadership.hears_of_records(is_alive) { Ok(()) } else { Err(no_leader()) }
 }
 
 fn gone() -> Refusal {

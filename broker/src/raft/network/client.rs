@@ -125,7 +125,7 @@ impl Network {
 
 impl NetBackoff<TypeConfig> for Network {
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(std::iter::repeat(Duration::from_millis(100))))
+        Some(Backoff::new(self.link.backoffs().pauses()))
     }
 }
 

@@ -29,6 +29,7 @@ use tokio::{
 
 use super::{
     AddressBook, Identity, PROTOCOL,
+    backoff::Backoffs,
     frames::{Incoming, PREAMBLE, write_frame, write_queued},
 };
 use crate::{
@@ -95,6 +96,7 @@ struct Inner {
     stranger: AtomicU64,
     /// Append streams that are over, and the peer has not been told: at most those that were opened on this connection.
     over: Mutex<Vec<(GroupId, u64)>>,
+    backoffs: Backoffs,
 }
 
 /// An open connection, the peer's hello taken.
@@ -132,6 +134,7 @@ impl Link {
             redial: Notify::new(),
             stranger: AtomicU64::new(0),
             over: Mutex::default(),
+            backoffs: Backoffs::default(),
         }));
         let run = link.clone();
         tasks.spawn("peer link", async move { run.run(frames).await });
@@ -153,6 +156,11 @@ impl Link {
 
     pub(crate) fn reply_deadline(&self) -> Duration {
         self.0.options.reply_deadline
+    }
+
+    /// The groups whose replication fails on this link.
+    pub(super) fn backoffs(&self) -> &Backoffs {
+        &self.0.backoffs
     }
 
     /// Requests that wait for a reply.

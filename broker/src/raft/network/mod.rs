@@ -6,6 +6,7 @@
 //! leader's retention for ever: [`client`] fails a stream whose oldest request stays unanswered too long. Its default
 //! pre-vote grants everything: ours asks the peer.
 
+mod backoff;
 pub mod calls;
 pub mod client;
 pub(crate) mod feed;

@@ -269,7 +269,7 @@ impl<H: PeerHooks> PeerServer<H> {
         let registry = self.registry.clone();
         self.tasks.spawn("wake groups", async move {
             for (_, pulse) in registry.all() {
-                pulse.wake_if_leading().await;
+                pulse.wake_if_leading(node).await;
             }
         });
     }
