@@ -6,11 +6,11 @@
 #     trickle  the CPU of 1,024 that get 200 records a second together: too few to be busy, too many to sleep
 #     busy     the memory of a replica that is written to, until it grows no more
 #     restart  a node with 4,096 replicas after kill -9
-#     most     10,000 partitions, the most that a topic may have: creation, rest and full load
-# All but most, which two cores do not get through, if none is named. Needs busbar and busbar-bench in the target folder.
+#     most     10,000 partitions, the most that a topic may have: creation, rest, full load and a restart
+# All of them if none is named. Needs busbar and busbar-bench in the target folder.
 set -eu
 
-[ $# -gt 0 ] || set -- full idle trickle busy restart
+[ $# -gt 0 ] || set -- full idle trickle busy restart most
 for part; do
     case $part in
         full | idle | trickle | busy | restart | most) ;;
@@ -25,14 +25,16 @@ create() {
     "$bin/busbar" topic create many --partitions "$1" --replicas 3 --server "$server" >"$dir/create.out"
     echo "$1 partitions created in $(($(now_ms) - began)) ms"
 }
-in_sync() { "$bin/busbar" topic describe many --server "$server" -o json | grep -o '"in_sync":\[.,.,.\]' | wc -l; }
-await_in_sync() {
+await() { # LEAST MOST PATTERN WHAT: until the topic's description has that so often
     deadline=$(($(now_ms) + 120000))
-    until [ "$(in_sync)" = "$1" ]; do
-        [ "$(now_ms)" -lt "$deadline" ] || { echo "$(in_sync) partitions in sync after two minutes, not $1" >&2; exit 1; }
+    while :; do
+        found=$("$bin/busbar" topic describe many --server "$server" -o json | grep -o "$3" | wc -l)
+        [ "$found" -lt "$1" ] || [ "$found" -gt "$2" ] || return 0
+        [ "$(now_ms)" -lt "$deadline" ] || { echo "$found partitions $4 after two minutes, not $1" >&2; exit 1; }
         sleep 1
     done
 }
+await_in_sync() { await "$1" "${2:-$1}" '"in_sync":\[.,.,.\]' "in sync"; }
 # Means of the nodes.
 resident_kib() { for pid in $(nodes); do cat "/proc/$pid/status"; done | awk '/VmRSS/ {sum += $2} END {print int(sum / 3)}'; }
 cpu_ms() {
@@ -72,7 +74,8 @@ idle() { # [PARTITIONS]
     empty=$(resident_kib)
     create "$count"
     await_in_sync "$count"
-    sleep $((25 + count / 400)) # they fall asleep, some hundred a second
+    echo "all in sync after $(($(now_ms) - began)) ms"
+    sleep 25 # they fall asleep
     used=$(cpu_ms)
     sleep 20
     echo "$((($(cpu_ms) - used) / 20)) ms of CPU a second in each node; $((($(resident_kib) - empty) / count)) KiB a replica"
@@ -106,13 +109,21 @@ restart() {
     cluster_up
     create 4096
     await_in_sync 4096
+    lose_a_node 4096
+}
+
+lose_a_node() { # PARTITIONS
+    began=$(now_ms)
     "$bin/busbar" dev stop 2 --kill --dir "$dir/cluster" >"$dir/stop.out"
+    await "$1" "$1" '"leader":[13],' "led by the others"
+    echo "node 2 killed: all led by the others after $(($(now_ms) - began)) ms"
     await_in_sync 0
     began=$(now_ms)
     "$bin/busbar" dev start 2 --dir "$dir/cluster" >"$dir/start.out"
     echo "answers after $(($(now_ms) - began)) ms"
-    await_in_sync 4096
-    echo "all in sync after $(($(now_ms) - began)) ms"
+    # Not all: for minutes from now on a few are on their way back to their preferred leader.
+    await_in_sync $(($1 * 99 / 100)) "$1"
+    echo "99 % in sync after $(($(now_ms) - began)) ms"
 }
 
 most() {
@@ -121,9 +132,11 @@ most() {
     for spread in "" --even; do
         echo "--partitions 10000 $spread"
         # shellcheck disable=SC2086 # may be no word
-        load $spread --size 1024 --producers 2 --warmup 8 --duration 16 --drain 60 | grep -E '^publish|^ack |^checks'
+        load $spread --size 1024 --producers 2 --warmup 8 --duration 16 --drain 60 | grep -E '^publish|^ack |^checks|^faults'
     done
     echo "largest resident memory by node: $(memory)MiB"
+    await_in_sync 10000
+    lose_a_node 10000
 }
 
 for part; do
