@@ -28,19 +28,27 @@ const READY_LIMIT: Duration = Duration::from_secs(60);
 /// From SIGTERM to the end of the process.
 const STOP_LIMIT: Duration = Duration::from_secs(40);
 /// Below the ports that systems give to outgoing connections: a dead node's port must not be taken by one of them.
-const PORTS: std::ops::Range<u16> = 20_000..32_000;
+/// Also below the fixed ports of the released fixtures.
+const PORTS: std::ops::Range<u16> = 15_000..27_000;
 /// Lines of a node's log that are shown when a test fails.
 const LOG_LINES_SHOWN: usize = 40;
 
-/// The `busbar` binary that was built beside this program, a test or not.
+/// The `busbar` binary to test: the one that `TEST_BUSBAR` names, or else the release build in this target directory.
 ///
 /// # Panics
 /// When it was not built.
 pub fn busbar() -> PathBuf {
+    std::env::var_os("TEST_BUSBAR").map_or_else(|| release_binary("busbar"), PathBuf::from)
+}
+
+/// The release build of a program in the target directory that holds this one, whatever profile this one has.
+///
+/// # Panics
+/// When it was not built.
+pub fn release_binary(name: &str) -> PathBuf {
     let exe = std::env::current_exe().unwrap_or_else(|error| panic!("can't find our own program file: {error}"));
-    // Tests lie one folder below the binaries.
-    let found = exe.ancestors().skip(1).take(2).map(|folder| folder.join("busbar")).find(|path| path.is_file());
-    found.unwrap_or_else(|| panic!("the busbar binary is missing beside {}: run `make test`", exe.display()))
+    let found = exe.ancestors().skip(2).take(2).map(|dir| dir.join("release").join(name)).find(|path| path.is_file());
+    found.unwrap_or_else(|| panic!("no release build of {name} near {}: run `make build`", exe.display()))
 }
 
 /// Two free ports of 127.0.0.1 that this process has not given out before, so that a dead node keeps its own. Nobody else

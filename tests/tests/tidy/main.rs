@@ -4,11 +4,8 @@
 //!
 //! An exception list may only shrink: a new entry needs a reason in the commit, a stale one fails.
 
-#[path = "tidy/layers.rs"]
 mod layers;
-#[path = "tidy/shape.rs"]
 mod shape;
-#[path = "tidy/source.rs"]
 mod source;
 
 use std::path::Path;
