@@ -110,12 +110,7 @@ struct Listeners {
 
 impl Node {
     /// Starts a node. It serves as soon as this returns, as far as the rest of the cluster lets it.
-    pub async fn start(config: Config) -> Result<Self, StartError> {
-        Self::start_in(config, Seams::system()).await
-    }
-
-    /// The same in a world of the caller's.
-    pub async fn start_in(config: Config, seams: Seams) -> Result<Self, StartError> {
+    pub async fn start(config: Config, seams: Seams) -> Result<Self, StartError> {
         let Seams { clock, disk, net, blocking } = seams;
         let (config, segments_max) = within_descriptors(config)?;
         let tasks = Tasks::with_blocking(blocking);

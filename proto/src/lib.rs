@@ -14,6 +14,7 @@
 //! | [`filter`] | what subscriptions select by, and the digests that it is decided on |
 //! | [`v1`], [`peer`] | generated gRPC code |
 
+pub mod backoff;
 pub mod batch;
 pub mod codec;
 pub mod compaction;

@@ -1,9 +1,10 @@
 //! `busbar log verify | dump`: what is on the disk of a node that does not run. Changes nothing.
 
-use std::{path::PathBuf, process::ExitCode};
+use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
 use anyhow::{Context, ensure};
 use busbar_broker::service::offline::{Finding, Offline, Owner};
+use busbar_rocks::RocksState;
 use busbar_storage::{Entry, InspectedLog};
 use clap::Subcommand;
 use serde::Serialize;
@@ -98,7 +99,8 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 fn open(dir: &std::path::Path) -> anyhow::Result<Offline> {
-    Offline::open(dir).with_context(|| format!("can't read {} as a node's data folder", dir.display()))
+    Offline::open(dir, |dir| Ok(Arc::new(RocksState::open_read_only(dir)?)))
+        .with_context(|| format!("can't read {} as a node's data folder", dir.display()))
 }
 
 fn verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {

@@ -1,10 +1,15 @@
 //! `busbar serve`: one node in the foreground. Prints `ready node=N address=.. peer=..` on stdout once it serves; ends
 //! gracefully on the first signal, at once on the second, and with 1 when the node says that it can't go on.
 
-use std::{io::IsTerminal, process::ExitCode, time::Duration};
+use std::{io::IsTerminal, process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::Context;
-use busbar_broker::{config::Config, node::Node};
+use busbar_broker::{
+    config::Config,
+    env::{Seams, SystemDisk},
+    node::Node,
+};
+use busbar_rocks::RocksState;
 use tracing_subscriber::{EnvFilter, fmt};
 
 use crate::{config_flags::ConfigArgs, output, signals::EndSignals};
@@ -16,6 +21,7 @@ const LOG_VARIABLE: &str = "BUSBAR_LOG";
 const LOG_DEFAULT: &str = "info,openraft=error";
 /// How long leftover tasks may take to end after the node has shut down.
 const LEFTOVERS_TIMEOUT: Duration = Duration::from_secs(2);
+const DISK: SystemDisk = SystemDisk { open_state: |dir| Ok(Arc::new(RocksState::open(dir)?)) };
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -68,7 +74,7 @@ async fn serve(config: Config) -> anyhow::Result<End> {
     let node = tokio::select! {
         biased;
         () = signals.next() => return Ok(End::Asked),
-        started = Node::start(config) => started?,
+        started = Node::start(config, Seams::system(DISK)) => started?,
     };
     output::line(format_args!("ready node={} address={} peer={}", node.id(), node.address(), node.peer_address()))?;
     tokio::select! {

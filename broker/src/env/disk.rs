@@ -8,10 +8,7 @@ use busbar_storage::{
     vfs::{Vfs, real::RealVfs},
 };
 
-use super::{
-    rocks::RocksState,
-    state::{StateError, StateStore},
-};
+use super::state::{StateError, StateStore};
 
 /// A disk, with what is opened on it.
 pub trait Disk: Send + Sync {
@@ -23,9 +20,15 @@ pub trait Disk: Send + Sync {
     fn open_state(&self, folder: &Path) -> Result<Arc<dyn StateStore>, StateError>;
 }
 
-/// The machine's.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct SystemDisk;
+/// Opens a state store in a directory. The binary supplies it, because this crate does not link RocksDB.
+pub type OpenState = fn(&Path) -> Result<Arc<dyn StateStore>, StateError>;
+
+/// The real file system.
+#[derive(Clone, Copy, Debug)]
+pub struct SystemDisk {
+    /// Opens the state store.
+    pub open_state: OpenState,
+}
 
 impl Disk for SystemDisk {
     fn files(&self) -> Arc<dyn Vfs> {
@@ -37,6 +40,6 @@ impl Disk for SystemDisk {
     }
 
     fn open_state(&self, folder: &Path) -> Result<Arc<dyn StateStore>, StateError> {
-        Ok(Arc::new(RocksState::open(folder)?))
+        (self.open_state)(folder)
     }
 }

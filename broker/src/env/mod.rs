@@ -8,12 +8,11 @@ pub mod clock;
 pub mod descriptors;
 pub mod disk;
 pub mod net;
-pub mod rocks;
 pub mod state;
 pub mod task;
 
 pub use clock::{Clock, SystemClock};
-pub use disk::{Disk, SystemDisk};
+pub use disk::{Disk, OpenState, SystemDisk};
 pub use net::{Net, Tcp};
 pub use state::{StateError, StateStore};
 pub use task::{Blocking, Tasks};
@@ -32,13 +31,8 @@ pub struct Seams {
 }
 
 impl Seams {
-    /// The machine's own.
-    pub fn system() -> Self {
-        Self {
-            clock: Arc::new(SystemClock),
-            disk: Arc::new(SystemDisk),
-            net: Arc::new(Tcp),
-            blocking: Blocking::Threads,
-        }
+    /// The real clock and network, with this disk.
+    pub fn system(disk: impl Disk + 'static) -> Self {
+        Self { clock: Arc::new(SystemClock), disk: Arc::new(disk), net: Arc::new(Tcp), blocking: Blocking::Threads }
     }
 }

@@ -81,7 +81,11 @@ mod tests {
     use busbar_storage::{LogEngine, LogOptions, Vote, vfs::real::RealVfs};
 
     use super::*;
-    use crate::{config::HostPort, env::Seams, node::Node};
+    use crate::{
+        config::HostPort,
+        env::{Seams, SystemDisk, state::MemoryState},
+        node::Node,
+    };
 
     /// It got this node's vote, and was lost before it could send the catalog's first entry.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -99,7 +103,8 @@ mod tests {
         engine.close();
         drop((log, engine));
 
-        let node = Node::start_in(config, Seams::system()).await.unwrap();
+        let disk = SystemDisk { open_state: |_| Ok(Arc::new(MemoryState::default())) };
+        let node = Node::start(config, Seams::system(disk)).await.unwrap();
         let is_founded =
             node.broker().cluster().applied(Duration::from_secs(60), |catalog| catalog.incarnation().is_some());
         assert!(is_founded.await);

@@ -8,7 +8,7 @@ use busbar_proto::{GroupId, LogPosition};
 use busbar_storage::{Entry, InspectedLog, Inspection, OpenError, vfs::real::RealVfs};
 
 use crate::{
-    env::rocks::RocksState,
+    env::OpenState,
     folder::DataFolder,
     raft::{Machine as _, checkpoint, convert},
 };
@@ -81,7 +81,7 @@ impl Offline {
     ///
     /// # Errors
     /// A node runs on it, there is no log in it, or it is damaged in a way that keeps a node from starting.
-    pub fn open(data: &Path) -> Result<Self, OpenError> {
+    pub fn open(data: &Path, open_state: OpenState) -> Result<Self, OpenError> {
         let io = |source| OpenError::Io { action: "open", path: data.to_owned(), source };
         if !data.is_dir() {
             return Err(io(std::io::ErrorKind::NotFound.into()));
@@ -89,7 +89,7 @@ impl Offline {
         let files = Arc::new(RealVfs::default());
         let folder = DataFolder::open(files.clone(), data).map_err(io)?;
         let inspection = Inspection::open(files, &folder.log())?;
-        let catalog = catalog(&folder, &inspection);
+        let catalog = catalog(&folder, &inspection, open_state);
         Ok(Self { inspection, catalog })
     }
 
@@ -121,13 +121,13 @@ impl Offline {
 }
 
 /// The catalog as far as it can be read: the newest checkpoint, and what was committed since.
-fn catalog(folder: &DataFolder, inspection: &Inspection) -> Option<Catalog> {
+fn catalog(folder: &DataFolder, inspection: &Inspection, open_state: OpenState) -> Option<Catalog> {
     let log = inspection.groups().into_iter().find(|log| log.id().0 == GroupId::CATALOG.get())?;
     let (state, committed) = (log.state(), log.committed()?.index);
     let mut catalog = Catalog::new();
     let mut next = state.first?;
-    if let Ok(store) = RocksState::open_read_only(&folder.state()) {
-        let newest = checkpoint::newest(&store, GroupId::CATALOG, state.last.map(|at| at.index));
+    if let Ok(store) = open_state(&folder.state()) {
+        let newest = checkpoint::newest(&*store, GroupId::CATALOG, state.last.map(|at| at.index));
         if let Some(row) = newest.unwrap_or_default() {
             catalog.restore(&row.state, false).ok()?;
             next = row.at.index() + 1;

@@ -72,7 +72,7 @@ pub(super) async fn start(disk: &TestDisk, ports: Ports, other: Option<&Node>) -
     config.listen.address = HostPort::new("127.0.0.1", ports.0);
     config.listen.peer_address = HostPort::new("127.0.0.1", ports.1);
     config.cluster.join = other.map(|other| HostPort::new("127.0.0.1", ports_of(other).1)).into_iter().collect();
-    Node::start_in(config, Seams { disk: Arc::new(disk.clone()), ..Seams::system() }).await.unwrap()
+    Node::start(config, Seams::system(disk.clone())).await.unwrap()
 }
 
 /// A topic of one partition.

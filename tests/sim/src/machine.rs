@@ -160,7 +160,7 @@ impl Machine {
         let named = id.clone();
         let (stop, stopped) = oneshot::channel();
         tasks.spawn(async move {
-            let reason = match Node::start_in(config, seams).await {
+            let reason = match Node::start(config, seams).await {
                 Err(error) => error.to_string(),
                 Ok(node) => {
                     named.get_or_init(|| node.id());

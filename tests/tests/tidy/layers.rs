@@ -22,7 +22,7 @@ const RULES: &[Rule] = &[
     Rule {
         names: &["rocksdb"],
         within: PRODUCT,
-        except: &["broker/src/env/rocks"],
+        except: &["broker/rocks/"],
         why: "the state store is a seam: only its real form knows RocksDB",
     },
     Rule {
@@ -180,7 +180,7 @@ mod tests {
     fn misplaced_words_are_found() {
         for (path, code, count) in [
             ("broker/src/partition/replica.rs", "use rocksdb::DB;", 1),
-            ("broker/src/env/rocks.rs", "use rocksdb::DB;", 0),
+            ("broker/rocks/src/lib.rs", "use rocksdb::DB;", 0),
             ("broker/src/env/clock.rs", "type D = rocksdb::DB;", 1),
             ("broker/src/service/produce.rs", "use openraft::Raft;", 1),
             ("broker/src/raft/types.rs", "use openraft::Raft;", 0),

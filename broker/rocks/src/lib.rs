@@ -1,13 +1,13 @@
-//! The state store on RocksDB: the only file that names it. Every write is synced (RocksDB's default is not).
+//! The state store on RocksDB: the only crate that links it, so that the broker builds and tests without it.
+//! Every write is synced (RocksDB's default is not).
 //!
 //! RocksDB waits for room on a full disk and goes on by itself. After any other write that failed it takes none until it is
 //! opened again, however well the disk is by then: that is told ([`StateStore::on_lost`]).
 
 use std::{ops::RangeInclusive, path::Path, sync::OnceLock};
 
+use busbar_broker::env::state::{LostHook, Pair, StateError, StateStore};
 use rocksdb::{DB, Direction, IteratorMode, Options, WriteBatch, WriteOptions};
-
-use super::state::{LostHook, Pair, StateError, StateStore};
 
 /// How RocksDB says that the disk is full.
 const FULL: &str = "No space left on device";
