@@ -7,11 +7,10 @@
 //! Imports go downward only. `rocksdb` is named in [`mod@env`] alone, `openraft` in [`mod@raft`] alone, `tonic` in
 //! [`listener`] and `raft::network` alone; `tests/tests/tidy.rs` checks it.
 
-pub mod channel;
+pub mod admission;
 pub mod config;
-pub mod convoy;
+pub mod data_dir;
 pub mod env;
-pub mod folder;
 pub mod groups;
 pub mod listener;
 pub mod node;
@@ -19,5 +18,6 @@ pub mod partition;
 pub mod raft;
 pub mod service;
 pub mod telemetry;
+pub mod util;
 
 pub use node::{Node, StartError};

@@ -10,7 +10,7 @@ const EVERY: Duration = Duration::from_secs(10);
 
 /// One kind of such things.
 #[derive(Debug, Default)]
-pub struct Seldom(Mutex<State>);
+pub struct LogRateLimiter(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
@@ -19,7 +19,7 @@ struct State {
     untold: u64,
 }
 
-impl Seldom {
+impl LogRateLimiter {
     /// Notes that it has happened; how often since the last line, if it is time for another one.
     pub fn note(&self, now: Instant) -> Option<u64> {
         let mut state = self.0.lock();
@@ -38,7 +38,7 @@ mod tests {
 
     #[test]
     fn a_flood_is_a_line_in_a_while_that_counts_all_of_it() {
-        let (seldom, zero) = (Seldom::default(), Instant::now());
+        let (seldom, zero) = (LogRateLimiter::default(), Instant::now());
         let told: Vec<u64> =
             (0..25_000).filter_map(|number| seldom.note(zero + Duration::from_millis(number))).collect();
         assert_eq!(told, [1, 10_000, 10_000]);

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_client::{Client, LetterSelection};
+use busbar_client::{Client, DeadLetterFilter};
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
@@ -21,14 +21,14 @@ async fn main() -> anyhow::Result<()> {
     let dead = client.dead_letters("orders.dlq");
 
     let mut reasons: BTreeMap<String, u64> = BTreeMap::new();
-    let mut letters = dead.read(LetterSelection::waiting().of_group("billing")).await?;
+    let mut letters = dead.read(DeadLetterFilter::waiting().of_group("billing")).await?;
     while let Some(letter) = letters.next().await? {
         println!("{}: {}", letter.place(), letter.story());
         *reasons.entry(letter.story().reason.clone()).or_default() += 1;
     }
     println!("why: {reasons:?}");
 
-    let report = dead.replay(LetterSelection::waiting().of_group("billing"), None).await?;
+    let report = dead.replay(DeadLetterFilter::waiting().of_group("billing"), None).await?;
     println!("{} letters replayed to {:?}", report.replayed(), report.to.keys());
     Ok(())
 }

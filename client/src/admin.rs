@@ -7,9 +7,8 @@ use busbar_proto::{NodeId, TopicId, v1};
 use bytes::Bytes;
 
 use crate::{
-    cluster::{Call, Cluster, Repeat},
+    cluster::{Call, Cluster, Repeat, pool},
     error::ClientError,
-    pool,
 };
 
 /// Time allowed to a change, which the catalog's leader must replicate first.

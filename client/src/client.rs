@@ -5,19 +5,21 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::v1;
 
 use crate::{
-    address,
     admin::Admin,
-    cluster::{Call, Cluster, Repeat},
+    cluster::{Call, Cluster, Repeat, address, pool},
     consumer::ConsumerBuilder,
-    dead_letters::DeadLetters,
-    env::{Env, FAR},
     error::ClientError,
     group::GroupBuilder,
-    outbox::{OutboxStore, RelayBuilder},
-    pool,
+    patterns::{
+        dead_letters::DeadLetters,
+        outbox::{OutboxStore, RelayBuilder},
+        request::{Replier, RequesterBuilder, ResponderBuilder},
+    },
     producer::ProducerBuilder,
-    request::{Replier, RequesterBuilder, ResponderBuilder},
-    task::Tasks,
+    runtime::{
+        env::{Env, FAR},
+        task::Tasks,
+    },
 };
 
 /// A connection to a cluster: through the nodes it was given, and all others that it learns of.

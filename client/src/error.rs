@@ -10,7 +10,7 @@ use busbar_proto::{
 use tonic::Status;
 
 use crate::{
-    address::{Address, InvalidAddress},
+    cluster::address::{Address, InvalidAddress},
     producer::DeliveryReport,
     record::Record,
 };
@@ -448,7 +448,7 @@ fn join(addresses: &[Address]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::producer::story::{Diary, Epilogue};
+    use crate::producer::attempt_log::{AttemptLog, ReportContext};
 
     #[test]
     fn unreachable_says_what_where_and_what_to_do() {
@@ -472,7 +472,7 @@ mod tests {
     #[test]
     fn certainty_follows_the_reason() {
         let now = tokio::time::Instant::now();
-        let report = Diary::new(now).failed(Epilogue { topic: "t".into(), partition: 0, now, now_ms: 0 });
+        let report = AttemptLog::new(now).failed(ReportContext { topic: "t".into(), partition: 0, now, now_ms: 0 });
         let refusal = Refusal::new(Reason::CorruptBatch, "x");
         let rejected = DeliveryError::Rejected { refusal, report: report.clone() };
         assert!(rejected.has_no_side_effects() && !rejected.is_retryable());

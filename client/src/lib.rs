@@ -82,36 +82,22 @@
 //            window, batcher, subscription, partitioner, retry, budget, breaker: pure state machines, no I/O, no clock
 //            env: clock and randomness · task: the only place that spawns
 
-mod address;
 mod admin;
-mod alarm;
-mod breaker;
-mod budget;
 mod client;
 mod cluster;
 mod consumer;
 mod context;
-mod courier;
-mod dead_letters;
-mod destinations;
-pub mod env;
 mod error;
 #[cfg(feature = "cloudevents")]
 mod events;
 mod group;
-mod outbox;
 mod partitioner;
-mod pool;
+mod patterns;
 mod producer;
 mod record;
-mod request;
-mod retry;
+mod resilience;
+mod runtime;
 mod schedule;
-mod sliding;
-mod task;
-mod timekeeper;
-mod topic;
-mod watch;
 
 #[cfg(feature = "cloudevents")]
 pub use cloudevents;
@@ -124,32 +110,49 @@ pub use busbar_proto::{
 };
 
 pub use self::{
-    address::{Address, DEFAULT_PORT, InvalidAddress},
     admin::{Admin, Cleanup, Durability, TopicChanges, TopicOptions, UnknownDurability},
-    breaker::{BreakerState, CircuitBreaker},
-    budget::RetryBudget,
     client::{Client, ClientBuilder},
+    cluster::address::{Address, DEFAULT_PORT, InvalidAddress},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt},
     context::{MalformedTraceParent, TraceParent, malformed_contexts},
-    dead_letters::{DeadLetterError, DeadLetters, Letter, LetterSelection, LetterStory, Letters, ReplayReport},
-    destinations::BrokerStats,
     error::{ClientError, ConsumeError, DeliveryError, SendError, TransportError, TrySendError},
-    group::{DeadLetter, Dedup, Expired, GroupBuilder, GroupConsumer, GroupError, GroupStats, Received, SettleError},
-    outbox::{
-        MemoryOutbox, OUTBOX_SEQUENCE_HEADER, OutboxFull, OutboxRow, OutboxStore, Relay, RelayBuilder, RelayError,
-        RelayHandle, RelayStats,
+    group::{
+        DeadLetterPolicy, Dedup, Expired, GroupBuilder, GroupConsumer, GroupError, GroupStats, Received, SettleError,
+    },
+    patterns::{
+        dead_letters::{
+            DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,
+            ReplayReport,
+        },
+        outbox::{
+            MemoryOutbox, OUTBOX_SEQUENCE_HEADER, OutboxFull, OutboxRow, OutboxStore, Relay, RelayBuilder, RelayError,
+            RelayHandle, RelayStats,
+        },
+        request::{
+            Replier, ReplierStats, ReplyError, Request, RequestError, RequestReport, RequestStatus, Requester,
+            RequesterBuilder, RequesterStats, Responder, ResponderBuilder, ResponderError,
+        },
     },
     producer::{
-        Attempt, Delivered, Delivery, DeliveryReport, LastStored, NextStep, Producer, ProducerBuilder, ProducerStats,
-        Verdict,
+        Attempt, Delivered, Delivery, DeliveryReport, LastStored, Producer, ProducerBuilder, ProducerStats,
+        RetryDecision, Verdict,
     },
     record::Record,
-    request::{
-        Replier, ReplierStats, ReplyError, Request, RequestError, RequestFate, RequestReport, Requester,
-        RequesterBuilder, RequesterStats, Responder, ResponderBuilder, ResponderError,
+    resilience::{
+        breaker::{BreakerState, CircuitBreaker},
+        broker_health::BrokerStats,
+        budget::RetryBudget,
     },
-    schedule::Moment,
+    schedule::ScheduleTime,
 };
 
 #[cfg(feature = "cloudevents")]
 pub use self::events::EventError;
+pub use self::runtime::env;
+
+// The first release's names for these types. Programs that use them keep compiling.
+pub use self::{
+    DeadLetterFilter as LetterSelection, DeadLetterMetadata as LetterStory, DeadLetterPolicy as DeadLetter,
+    DeadLetterReader as Letters, DeadLetterRecord as Letter, RequestStatus as RequestFate, RetryDecision as NextStep,
+    ScheduleTime as Moment,
+};

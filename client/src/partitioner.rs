@@ -130,7 +130,7 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::env::{Entropy, SeededEntropy};
+    use crate::runtime::env::{Entropy, SeededEntropy};
 
     #[test]
     fn sticks_for_some_batches_and_avoids_partitions_without_leader() {

@@ -4,7 +4,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 
-use crate::schedule::{DELIVER_AT, EXPIRES_AT, Moment};
+use crate::schedule::{DELIVER_AT, EXPIRES_AT, ScheduleTime};
 
 /// Most bytes that a record's own framing takes in a batch: length, attributes, deltas, key and value length,
 /// header count, each a varint at its longest.
@@ -38,9 +38,9 @@ pub struct Record {
     /// delivery timeout counts.
     pub send_before_ms: Option<i64>,
     /// Consumer groups do not deliver it before this.
-    pub deliver_at: Option<Moment>,
+    pub deliver_at: Option<ScheduleTime>,
     /// Consumer groups do not deliver it from this on.
-    pub expires_at: Option<Moment>,
+    pub expires_at: Option<ScheduleTime>,
 }
 
 impl Record {
@@ -120,14 +120,14 @@ impl Record {
     /// ```
     #[must_use]
     pub fn deliver_after(mut self, delay: Duration) -> Self {
-        self.deliver_at = Some(Moment::In(delay));
+        self.deliver_at = Some(ScheduleTime::In(delay));
         self
     }
 
     /// As [`Self::deliver_after`], at this time.
     #[must_use]
     pub fn deliver_at(mut self, time: SystemTime) -> Self {
-        self.deliver_at = Some(Moment::at(time));
+        self.deliver_at = Some(ScheduleTime::at(time));
         self
     }
 
@@ -136,14 +136,14 @@ impl Record {
     /// `busbar-expires-at`. One that is delivered in time may be acknowledged later.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
-        self.expires_at = Some(Moment::In(ttl));
+        self.expires_at = Some(ScheduleTime::In(ttl));
         self
     }
 
     /// As [`Self::ttl`], from this time on.
     #[must_use]
     pub fn expires_at(mut self, time: SystemTime) -> Self {
-        self.expires_at = Some(Moment::at(time));
+        self.expires_at = Some(ScheduleTime::at(time));
         self
     }
 

@@ -19,14 +19,14 @@ pub(crate) const EXPIRES_AT: &str = "busbar-expires-at";
 
 /// A moment that a record names.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Moment {
+pub enum ScheduleTime {
     /// At this time, in milliseconds since the Unix epoch.
     AtMs(i64),
     /// So long after the call that sends the record.
     In(Duration),
 }
 
-impl Moment {
+impl ScheduleTime {
     /// At this time; one before the Unix epoch counts as the epoch.
     pub fn at(time: SystemTime) -> Self {
         let since_epoch = time.duration_since(UNIX_EPOCH).unwrap_or(Duration::ZERO);
@@ -136,10 +136,10 @@ mod tests {
 
     #[test]
     fn moments_become_times() {
-        assert_eq!(Moment::at(UNIX_EPOCH + Duration::from_millis(17)), Moment::AtMs(17));
-        assert_eq!(Moment::at(UNIX_EPOCH - Duration::from_secs(1)), Moment::AtMs(0));
-        assert_eq!(Moment::AtMs(-5).unix_ms(9), 0);
-        assert_eq!(Moment::In(Duration::from_secs(1)).unix_ms(9), 1009);
-        assert_eq!(Moment::In(Duration::MAX).unix_ms(9), i64::MAX);
+        assert_eq!(ScheduleTime::at(UNIX_EPOCH + Duration::from_millis(17)), ScheduleTime::AtMs(17));
+        assert_eq!(ScheduleTime::at(UNIX_EPOCH - Duration::from_secs(1)), ScheduleTime::AtMs(0));
+        assert_eq!(ScheduleTime::AtMs(-5).unix_ms(9), 0);
+        assert_eq!(ScheduleTime::In(Duration::from_secs(1)).unix_ms(9), 1009);
+        assert_eq!(ScheduleTime::In(Duration::MAX).unix_ms(9), i64::MAX);
     }
 }

@@ -7,7 +7,7 @@ mod fake;
 
 use std::{future::Future, time::Duration};
 
-use busbar_client::{Client, Consumer, DeadLetter, Producer, Reason, Record, TrySendError};
+use busbar_client::{Client, Consumer, DeadLetterPolicy, Producer, Reason, Record, TrySendError};
 use opentelemetry::{
     KeyValue, Value, global,
     propagation::TextMapCompositePropagator,
@@ -209,7 +209,7 @@ async fn failures(telemetry: &Telemetry, cluster: &Cluster, client: &Client, pro
 async fn settling(telemetry: &Telemetry, cluster: &Cluster, client: &Client) {
     cluster.create("g", 1);
     let producer = client.producer("g").build().await.expect("a producer");
-    let builder = client.group("billing").topics(["g"]).dead_letter(DeadLetter::Off);
+    let builder = client.group("billing").topics(["g"]).dead_letter(DeadLetterPolicy::Off);
     let mut consumer = soon("joined", builder.build()).await.expect("a member");
     for operation in ["ack", "nack", "reject"] {
         soon("stored", producer.send("x").await.expect("taken")).await.expect("stored");

@@ -3,7 +3,7 @@
 use std::{env, error::Error, fs, path::Path};
 
 const SHIPPED: [&str; 12] = [
-    "broker/src/channel.rs",
+    "broker/src/util/channel.rs",
     "broker/storage/src/cache.rs",
     "broker/storage/src/error.rs",
     "broker/storage/src/frame.rs",
@@ -11,10 +11,10 @@ const SHIPPED: [&str; 12] = [
     "broker/storage/src/group.rs",
     "broker/storage/src/group/damage.rs",
     "broker/storage/src/hard.rs",
-    "broker/storage/src/pledge.rs",
+    "broker/storage/src/replica_tombstone.rs",
     "broker/storage/src/queue.rs",
     "broker/storage/src/types.rs",
-    "client/src/producer/room.rs",
+    "client/src/producer/buffer_pool.rs",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::ensure;
-use busbar_client::{Letter, LetterSelection, LetterStory, ReplayReport};
+use busbar_client::{DeadLetterFilter, DeadLetterMetadata, DeadLetterRecord, ReplayReport};
 use busbar_proto::{GroupName, TopicName};
 use clap::Subcommand;
 use serde::Serialize;
@@ -109,7 +109,7 @@ struct ReplayArgs {
 }
 
 impl SelectionArgs {
-    fn narrow(&self, mut selection: LetterSelection) -> LetterSelection {
+    fn narrow(&self, mut selection: DeadLetterFilter) -> DeadLetterFilter {
         if let Some(group) = &self.group {
             selection = selection.of_group(group.as_str());
         }
@@ -158,7 +158,7 @@ struct GroupView {
 }
 
 impl GroupView {
-    fn count(&mut self, letter: &Letter) {
+    fn count(&mut self, letter: &DeadLetterRecord) {
         self.letters += 1;
         self.replayed += u64::from(letter.was_replayed());
         self.oldest = self.oldest.min(letter.timestamp_ms());
@@ -177,10 +177,10 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
     };
     let mut topics = Vec::new();
     for topic in names {
-        let mut letters = client.dead_letters(&topic).read(LetterSelection::all().newest(args.newest)).await?;
+        let mut letters = client.dead_letters(&topic).read(DeadLetterFilter::all().newest(args.newest)).await?;
         let mut groups: BTreeMap<(String, String), GroupView> = BTreeMap::new();
         while let Some(letter) = letters.next().await? {
-            let LetterStory { group, topic, .. } = letter.story();
+            let DeadLetterMetadata { group, topic, .. } = letter.story();
             let (oldest, newest) = (i64::MAX, i64::MIN);
             let fresh =
                 || GroupView { group: group.clone(), topic: topic.clone(), letters: 0, replayed: 0, oldest, newest };
@@ -247,7 +247,7 @@ struct StoryView<'a> {
 }
 
 impl<'a> LetterView<'a> {
-    fn of(letter: &'a Letter) -> Self {
+    fn of(letter: &'a DeadLetterRecord) -> Self {
         let story = letter.story();
         Self {
             record: RecordView { headers: letter.own_headers().collect(), ..RecordView::of(letter) },
@@ -268,7 +268,7 @@ impl<'a> LetterView<'a> {
     }
 
     /// The place, the story, the record; each line of it one line whatever is in it.
-    fn text(&self, letter: &Letter) -> String {
+    fn text(&self, letter: &DeadLetterRecord) -> String {
         let StoryView { first, last, left_out_bytes, .. } = self.story;
         let replayed = if self.replayed { " (replayed)" } else { "" };
         let mut text = format!("{}{replayed}\n  {}", letter.place(), line_of(letter.story().to_string().as_bytes()));
@@ -293,7 +293,7 @@ impl<'a> LetterView<'a> {
 }
 
 async fn show(args: ShowArgs) -> anyhow::Result<()> {
-    let selection = if args.waiting { LetterSelection::waiting() } else { LetterSelection::all() };
+    let selection = if args.waiting { DeadLetterFilter::waiting() } else { DeadLetterFilter::all() };
     let client = args.common.server.connect().await?;
     let dead = client.dead_letters(args.selection.topic.as_str());
     let mut letters = dead.read(args.selection.narrow(selection)).await?;
@@ -332,7 +332,7 @@ struct Target<'a> {
 }
 
 async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
-    let selection = if args.all { LetterSelection::all() } else { LetterSelection::waiting() };
+    let selection = if args.all { DeadLetterFilter::all() } else { DeadLetterFilter::waiting() };
     let selection = args.selection.narrow(selection);
     let topic = args.selection.topic.as_str();
     let client = args.common.server.connect().await?;

@@ -13,7 +13,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use busbar_client::{Compression, Delivery, Moment, Producer, Record};
+use busbar_client::{Compression, Delivery, Producer, Record, ScheduleTime};
 use busbar_proto::{TopicName, limits};
 use bytes::Bytes;
 use serde::Serialize;
@@ -146,8 +146,8 @@ impl Publishing {
             value: Bytes::new(),
             tombstone: args.tombstone,
             headers: args.headers.iter().map(|(name, value)| (name.clone(), Bytes::from(value.clone()))).collect(),
-            deliver_at: args.deliver_after.map(Moment::In),
-            expires_at: args.ttl.map(Moment::In),
+            deliver_at: args.deliver_after.map(ScheduleTime::In),
+            expires_at: args.ttl.map(ScheduleTime::In),
             ..Record::default()
         };
         Self { producer, template, unanswered: VecDeque::new(), summary: Summary::default() }

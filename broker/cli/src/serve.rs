@@ -6,7 +6,7 @@ use std::{io::IsTerminal, process::ExitCode, sync::Arc, time::Duration};
 use anyhow::Context;
 use busbar_broker::{
     config::Config,
-    env::{Seams, SystemDisk},
+    env::{Env, SystemDisk},
     node::Node,
 };
 use busbar_rocks::RocksState;
@@ -74,7 +74,7 @@ async fn serve(config: Config) -> anyhow::Result<End> {
     let node = tokio::select! {
         biased;
         () = signals.next() => return Ok(End::Asked),
-        started = Node::start(config, Seams::system(DISK)) => started?,
+        started = Node::start(config, Env::system(DISK)) => started?,
     };
     output::line(format_args!("ready node={} address={} peer={}", node.id(), node.address(), node.peer_address()))?;
     tokio::select! {

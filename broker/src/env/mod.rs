@@ -1,4 +1,4 @@
-//! The seams: everything through which a node touches the outside world. It takes them by injection ([`Seams`]), so that
+//! The seams: everything through which a node touches the outside world. It takes them by injection ([`Env`]), so that
 //! a simulation can stand in for each. Random numbers are the exception: openraft asks for them without a way to hand
 //! anything in, so a simulation has to own the process's source of them (`getrandom`) anyway.
 
@@ -19,7 +19,7 @@ pub use task::{Blocking, Tasks};
 
 /// What one node is given of the world.
 #[derive(Clone)]
-pub struct Seams {
+pub struct Env {
     /// What time it is.
     pub clock: Arc<dyn Clock>,
     /// Where its data is.
@@ -30,7 +30,7 @@ pub struct Seams {
     pub blocking: Blocking,
 }
 
-impl Seams {
+impl Env {
     /// The real clock and network, with this disk.
     pub fn system(disk: impl Disk + 'static) -> Self {
         Self { clock: Arc::new(SystemClock), disk: Arc::new(disk), net: Arc::new(Tcp), blocking: Blocking::Threads }

@@ -80,20 +80,20 @@ pub(crate) mod brittle {
 
     /// See the module.
     #[derive(Debug, Default)]
-    pub(crate) struct BrittleState {
+    pub(crate) struct FaultyState {
         kept: MemoryState,
         fails: AtomicBool,
         stands_still: Mutex<Option<mpsc::Receiver<()>>>,
     }
 
-    impl BrittleState {
+    impl FaultyState {
         /// The next look for checkpoints fails.
         pub(crate) fn fail_once(&self) {
             self.fails.store(true, Ordering::Relaxed);
         }
 
         /// The next look for checkpoints takes until what is returned is dropped.
-        pub(crate) fn stand_still_once(&self) -> mpsc::Sender<()> {
+        pub(crate) fn stall_once(&self) -> mpsc::Sender<()> {
             let (held, until) = mpsc::channel();
             *self.stands_still.lock() = Some(until);
             held
@@ -105,7 +105,7 @@ pub(crate) mod brittle {
         }
     }
 
-    impl StateStore for BrittleState {
+    impl StateStore for FaultyState {
         fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
             self.kept.get(key)
         }

@@ -6,7 +6,7 @@
 //!                  └──▶ newer records of these keys, up to the end of the sealed segments
 //!                          └▶ each segment with candidates is rewritten; then the next candidates
 //! ```
-//! Each replica does so for itself; what they must agree on is which tombstones may go ([`Settled`]): each tells the
+//! Each replica does so for itself; what they must agree on is which tombstones may go ([`TombstoneHorizon`]): each tells the
 //! leader what it found, and the leader says in the log what holds for all of them.
 //!
 //! Invariants: only sealed segments are looked at, so committed and durable entries; what is told of a log is told only
@@ -19,8 +19,8 @@ use std::{
 };
 
 use busbar_machine::partition::{
-    EntryHead, Settled,
-    compaction::{Findings, Judge, KeyedEntry, NewestKeys},
+    EntryHead, TombstoneHorizon,
+    compaction::{CompactionFilter, Findings, KeyedEntry, NewestKeys},
 };
 use busbar_proto::{LogIndex, NodeId, Offset, Reason, Refusal, peer};
 use busbar_storage::{Entry, NewPayload, ReadError, RewriteError, SegmentInfo};
@@ -28,7 +28,7 @@ use bytes::BytesMut;
 use parking_lot::{Mutex, MutexGuard};
 
 use super::Replica;
-use crate::raft::{Proposal, convert, group::Logged};
+use crate::raft::{Proposal, adapter::convert, group::Logged};
 
 /// Read at once when keys are looked for.
 const READ_BYTES: usize = 1 << 20;
@@ -54,11 +54,11 @@ pub struct Cleaning {
     /// The last entry that was gone over.
     cleaned_to: Option<u64>,
     /// What holds for this replica; `None` = not known.
-    told: Option<Settled>,
+    told: Option<TombstoneHorizon>,
     findings: Findings,
     /// What holds for the others, as they said, and when: the log index of the members then. A node that was a member
     /// before and is one again has another copy, of which it has said nothing yet.
-    heard: BTreeMap<NodeId, (LogIndex, Settled)>,
+    heard: BTreeMap<NodeId, (LogIndex, TombstoneHorizon)>,
 }
 
 /// What a cleaning did.
@@ -93,7 +93,7 @@ struct Stretch {
     segments: Vec<SegmentInfo>,
     first: u64,
     last: u64,
-    voids: Arc<BTreeSet<LogIndex>>,
+    rejected_entries: Arc<BTreeSet<LogIndex>>,
 }
 
 /// What one pass decides on.
@@ -149,9 +149,9 @@ impl Replica {
         while from <= stretch.last {
             let Candidates { keys, to, end } = self.candidates(&stretch, from, options).await?;
             examined = examined.max(end);
-            let judge = Arc::new(Mutex::new(Judge::new(keys, settled.clone(), mature, findings)));
+            let judge = Arc::new(Mutex::new(CompactionFilter::new(keys, settled.clone(), mature, findings)));
             for segment in stretch.segments.iter().filter(|s| s.last_index >= from && s.first_index < to) {
-                match self.rewrite(segment, from..to, &stretch.voids, &judge).await {
+                match self.rewrite(segment, from..to, &stretch.rejected_entries, &judge).await {
                     Ok(done) => {
                         cleaned.bytes_before += done.bytes_before;
                         cleaned.bytes_after += done.bytes_after;
@@ -168,7 +168,7 @@ impl Replica {
                     Err(error) => return Err(error.into()),
                 }
             }
-            findings = std::mem::replace(&mut *judge.lock(), Judge::idle()).into_findings();
+            findings = std::mem::replace(&mut *judge.lock(), CompactionFilter::idle()).into_findings();
             cleaned.passes += 1;
             from = to;
         }
@@ -185,8 +185,8 @@ impl Replica {
     async fn is_mended(&self, segment: &SegmentInfo) -> bool {
         let log = self.group().log();
         let first = log.state().first.unwrap_or_default(); // the segment may begin before the log
-        let mended = log.mend(segment.first_index.max(first)).await;
-        mended.is_ok_and(|mended| mended.missing.is_empty())
+        let repaired = log.repair(segment.first_index.max(first)).await;
+        repaired.is_ok_and(|repaired| repaired.missing.is_empty())
     }
 
     /// The sealed segments whose entries are applied here; `None` when there are none.
@@ -196,8 +196,8 @@ impl Replica {
         let segments: Vec<_> = self.group().log().segments().await.into_iter().take_while(is_ready).collect();
         let (first, last) = (segments.first()?.first_index, segments.last()?);
         let first = first.max(self.group().log().state().first?);
-        let voids = self.group().shared().read().voids().collect();
-        Some(Stretch { first, last: last.last_index, voids: Arc::new(voids), segments })
+        let rejected_entries = self.group().shared().read().rejected_entries().collect();
+        Some(Stretch { first, last: last.last_index, rejected_entries: Arc::new(rejected_entries), segments })
     }
 
     /// The keys from entry `from` on, as many as there is memory for, each with its newest record in the stretch.
@@ -224,7 +224,7 @@ impl Replica {
             let mut bytes = 0;
             for entry in entries.iter().take_while(|entry| entry.index.get() <= stretch.last) {
                 bytes += entry.head.len() + entry.body.len();
-                if stretch.voids.contains(&entry.index) {
+                if stretch.rejected_entries.contains(&entry.index) {
                     continue;
                 }
                 if next_candidate.is_none() && keys.is_full() {
@@ -245,13 +245,13 @@ impl Replica {
         &self,
         segment: &SegmentInfo,
         candidates: std::ops::Range<u64>,
-        voids: &Arc<BTreeSet<LogIndex>>,
-        judge: &Arc<Mutex<Judge>>,
+        rejected_entries: &Arc<BTreeSet<LogIndex>>,
+        judge: &Arc<Mutex<CompactionFilter>>,
     ) -> Result<busbar_storage::Rewritten, RewriteError> {
-        let (voids, judge) = (voids.clone(), judge.clone());
+        let (rejected_entries, judge) = (rejected_entries.clone(), judge.clone());
         let decide = move |entry: &Entry| {
             let counts = candidates.contains(&entry.index) && convert::is_normal(entry.kind);
-            if !counts || voids.contains(&LogIndex::new(entry.index)) {
+            if !counts || rejected_entries.contains(&LogIndex::new(entry.index)) {
                 return None;
             }
             let (head, body) = entry.payload.split_at_checked(entry.head_len as usize)?;
@@ -271,23 +271,23 @@ impl Replica {
     }
 
     /// What this replica's leader is to know, if that is another node: who leads, and what holds here.
-    pub fn tells_of_tombstones(&self) -> Option<(NodeId, peer::Cleaned)> {
+    pub fn tombstone_report(&self) -> Option<(NodeId, peer::Cleaned)> {
         let leader = self.group().leadership();
         let leader = leader.leader.filter(|_| !leader.is_self)?;
         let cleaning = self.cleaning();
-        let Settled { offset, blocked, .. } = cleaning.told.as_ref()?;
+        let TombstoneHorizon { offset, blocked, .. } = cleaning.told.as_ref()?;
         let told =
             peer::Cleaned { examined: offset.get(), blocked: blocked.iter().map(|offset| offset.get()).collect() };
         Some((leader, told))
     }
 
     /// Another replica has told what holds for it.
-    pub fn hears_of_tombstones(&self, node: NodeId, told: peer::Cleaned) {
+    pub fn record_tombstone_report(&self, node: NodeId, told: peer::Cleaned) {
         let peer::Cleaned { examined, blocked } = told;
         let blocked = blocked.into_iter().map(Offset::new).collect();
-        let told = Settled { offset: Offset::new(examined), stamped_ms: 0, blocked };
+        let told = TombstoneHorizon { offset: Offset::new(examined), stamped_ms: 0, blocked };
         // As one would be agreed on: in order and within its bounds, whatever was sent.
-        if let Some(told) = Settled::agreed([&told], 0) {
+        if let Some(told) = TombstoneHorizon::agreed([&told], 0) {
             let members_at = self.group().members_at();
             self.cleaning.lock().heard.insert(node, (members_at, told));
         }
@@ -298,27 +298,27 @@ impl Replica {
     ///
     /// # Errors
     /// As any proposal.
-    pub async fn settle_tombstones(&self, options: &CleaningOptions, now_ms: i64) -> Result<(), Refusal> {
+    pub async fn advance_tombstone_horizon(&self, options: &CleaningOptions, now_ms: i64) -> Result<(), Refusal> {
         if !self.group().leadership().is_self {
             self.cleaning.lock().heard.clear();
             return Ok(());
         }
         let Some(agreed) = self.agreed(options, now_ms) else { return Ok(()) };
-        let head = EntryHead::Settled(agreed).encode();
+        let head = EntryHead::TombstoneHorizon(agreed).encode();
         let head_len = u32::try_from(head.len()).unwrap_or(u32::MAX);
         let proposal = Proposal { mark: self.group().mark(), time_ms: Proposal::NO_TIME, head_len, payload: head };
         let proposed = self.group().propose(proposal).await;
         proposed.map(drop).map_err(|error| Refusal::new(Reason::NotLeader, error.to_string()))
     }
 
-    fn agreed(&self, options: &CleaningOptions, now_ms: i64) -> Option<Settled> {
+    fn agreed(&self, options: &CleaningOptions, now_ms: i64) -> Option<TombstoneHorizon> {
         let (voters, learners) = self.group().members();
         let cleaning = self.cleaning();
         let (own, members_at) = (self.group().node(), self.group().members_at());
         let heard = |node: &NodeId| cleaning.heard.get(node).filter(|(at, _)| *at == members_at).map(|(_, told)| told);
         let told_by = |node: &NodeId| if *node == own { cleaning.told.as_ref() } else { heard(node) };
-        let told: Vec<&Settled> = voters.iter().chain(&learners).map(told_by).collect::<Option<_>>()?;
-        let agreed = Settled::agreed(told, now_ms)?;
+        let told: Vec<&TombstoneHorizon> = voters.iter().chain(&learners).map(told_by).collect::<Option<_>>()?;
+        let agreed = TombstoneHorizon::agreed(told, now_ms)?;
         let machine = self.group().shared().read();
         let before = machine.settled();
         let is_news = cleaning.findings.gain_by(&agreed, before);

@@ -6,22 +6,19 @@
 //!                                                                                      └▶ readers woken
 //! ```
 
+pub mod catch_up;
 pub mod claims;
 pub mod cleaner;
-pub mod disk;
-pub mod history;
 pub mod machine;
 pub mod reader;
 pub mod replica;
 pub mod retention;
-mod room;
 pub mod sequencer;
 mod settings;
 #[cfg(test)]
 mod tests;
-pub mod traffic;
 
+pub use crate::admission::inflight::InflightLimiter;
 pub use claims::Claims;
-pub use replica::{Offered, Replica, ReplicaOptions};
+pub use replica::{PublishBatch, Replica, ReplicaOptions};
 pub use sequencer::{Publish, PublishResult, Stored};
-pub use traffic::Traffic;

@@ -16,7 +16,7 @@ use busbar_storage::ReadError;
 use bytes::Bytes;
 
 use super::Replica;
-use crate::raft::{AppliedState, Seat, group::Logged};
+use crate::raft::{AppliedState, ReaderGuard, group::Logged};
 
 /// Batches are handed out in runs of about this size, so that a client that stops reading keeps little waiting.
 const RUN_BYTES: usize = 256 << 10;
@@ -31,7 +31,7 @@ pub struct Reader {
     /// Bytes that the last read took from the disk: memory did not hold them any more.
     history_bytes: u64,
     applied: tokio::sync::watch::Receiver<AppliedState>,
-    _seat: Seat,
+    _seat: ReaderGuard,
 }
 
 /// Batches that follow one another.
@@ -53,13 +53,21 @@ struct View {
     /// Entries below are committed.
     end: LogIndex,
     /// Those that readers must skip, from the reader's position on.
-    voids: Vec<LogIndex>,
+    rejected_entries: Vec<LogIndex>,
 }
 
 impl Reader {
     pub(super) fn new(replica: Arc<Replica>, from: Offset) -> Self {
-        let (applied, seat) = (replica.group().shared().watch(), replica.group().seat());
-        Self { replica, next_offset: from, next_index: None, filter: None, history_bytes: 0, applied, _seat: seat }
+        let (applied, register_reader) = (replica.group().shared().watch(), replica.group().register_reader());
+        Self {
+            replica,
+            next_offset: from,
+            next_index: None,
+            filter: None,
+            history_bytes: 0,
+            applied,
+            _seat: register_reader,
+        }
     }
 
     /// The same, without batches in which no record can match.
@@ -97,7 +105,7 @@ impl Reader {
     pub async fn next(&mut self, max_bytes: usize) -> Result<Vec<Run>, Refusal> {
         self.history_bytes = 0;
         loop {
-            let View { log_start, high_watermark, end, voids } = self.view();
+            let View { log_start, high_watermark, end, rejected_entries } = self.view();
             if self.next_offset < log_start {
                 return Err(out_of_range(self.next_offset, log_start, high_watermark));
             }
@@ -130,7 +138,7 @@ impl Reader {
             }
             let mut runs = Vec::with_capacity(entries.len());
             let mut next_offset = self.next_offset;
-            for entry in entries.iter().filter(|entry| !voids.contains(&entry.index)) {
+            for entry in entries.iter().filter(|entry| !rejected_entries.contains(&entry.index)) {
                 self.wanted(entry, &mut next_offset, &mut runs)?;
             }
             let moved = next_index > index;
@@ -148,8 +156,8 @@ impl Reader {
         // Before the machine is looked at: it may be ahead of that, never behind.
         let end = shared.applied().at.index.next();
         let machine = shared.read();
-        let voids = machine.voids_from(self.next_index.unwrap_or_default()).collect();
-        View { log_start: machine.log_start(), high_watermark: machine.high_watermark(), end, voids }
+        let rejected_entries = machine.rejected_entries_from(self.next_index.unwrap_or_default()).collect();
+        View { log_start: machine.log_start(), high_watermark: machine.high_watermark(), end, rejected_entries }
     }
 
     /// Waits until there is something to read. Cancel safe.
@@ -184,7 +192,7 @@ impl Reader {
             let bytes = at..at + batch.bytes as usize;
             let digest = digest_at..digest_at + batch.digest_bytes as usize;
             (at, digest_at) = (bytes.end, digest.end);
-            let is_left = batch.next_offset() > *next_offset && !batch.is_hollow();
+            let is_left = batch.next_offset() > *next_offset && !batch.is_compacted();
             let is_wanted = is_left && self.may_match(&entry.body[digest]);
             match &mut open {
                 Some((offsets, run)) if is_wanted && bytes.end - run.start <= RUN_BYTES => {

@@ -28,17 +28,19 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::{
     Claims,
     cleaner::Cleaning,
-    disk::DiskRoom,
     reader::{Reader, out_of_range},
-    room::{Room, overloaded, stopping},
     sequencer::{Publish, PublishResult, SequencerTask, no_leader, not_leader},
     settings::Settings,
-    traffic::Traffic,
 };
 use crate::{
-    channel::{Closed, Sender, channel},
+    admission::{
+        budget::{ByteBudget, overloaded, stopping},
+        disk_space::DiskSpace,
+        inflight::InflightLimiter,
+    },
     env::{Clock, Tasks},
     raft::{Group, Proposal, ProposeError},
+    util::channel::{Closed, Sender, channel},
 };
 
 /// Publishes queued before the sequencer; their bytes are bounded by the budgets.
@@ -61,7 +63,7 @@ pub struct ReplicaOptions {
     /// Whether that was ever changed.
     pub config_changed: bool,
     /// The node's disk.
-    pub disk: Arc<DiskRoom>,
+    pub disk: Arc<DiskSpace>,
     /// Time.
     pub clock: Arc<dyn Clock>,
     /// What the cluster knows of named producers.
@@ -71,13 +73,13 @@ pub struct ReplicaOptions {
     /// The node's budget of publish bytes under way.
     pub node_budget: Arc<Semaphore>,
     /// The node's entries under way.
-    pub traffic: Traffic,
+    pub inflight: InflightLimiter,
     /// The partition's budget, in bytes.
     pub partition_bytes: usize,
 }
 
 /// What a client wants stored.
-pub struct Offered {
+pub struct PublishBatch {
     /// The whole batch, not verified.
     pub batch: Pieces,
     /// What its producer told of its records' headers; sound, or empty.
@@ -87,7 +89,7 @@ pub struct Offered {
     /// Refuse instead of store after this time, milliseconds since the Unix epoch.
     pub deadline_unix_ms: Option<i64>,
     /// Whether publishes for other partitions wait until this one is taken.
-    pub holds_up_others: bool,
+    pub blocks_other_partitions: bool,
 }
 
 /// See the module.
@@ -99,13 +101,13 @@ pub struct Replica {
     pub(super) cleaning: Mutex<Cleaning>,
     /// The last entry of the segment that retention has looked at last, and when its records were taken.
     pub(super) last_dated: Mutex<Option<(u64, i64)>>,
-    disk: Arc<DiskRoom>,
+    disk: Arc<DiskSpace>,
     /// Too few of its replicas have room on their disks.
     is_short_of_disks: AtomicBool,
     clock: Arc<dyn Clock>,
     tasks: Tasks,
     node_budget: Arc<Semaphore>,
-    room: Room,
+    room: ByteBudget,
     queue: Sender<Publish>,
 }
 
@@ -113,13 +115,13 @@ impl Replica {
     /// Starts the sequencer over a started group.
     pub fn start(options: ReplicaOptions) -> Arc<Self> {
         let ReplicaOptions { topic, partition, group, config, disk, clock, claims, tasks, .. } = options;
-        let ReplicaOptions { node_budget, partition_bytes, config_changed, traffic, .. } = options;
+        let ReplicaOptions { node_budget, partition_bytes, config_changed, inflight, .. } = options;
         let group = Arc::new(group);
         let (queue, publishes) = channel(QUEUE_PUBLISHES);
-        let sequencer = SequencerTask { group: group.clone(), clock: clock.clone(), claims, traffic, publishes };
+        let sequencer = SequencerTask { group: group.clone(), clock: clock.clone(), claims, inflight, publishes };
         tasks.spawn_until_done(sequencer.run(tasks.clone()));
         // The largest batch allowed has room with all that may be told beside it: else it would wait in vain.
-        let room = Room::new(partition_bytes + BESIDE_BYTES_MAX, clock.clone());
+        let room = ByteBudget::new(partition_bytes + BESIDE_BYTES_MAX, clock.clone());
         let settings = RwLock::new(Settings::new(config, config_changed, clock.now()));
         Arc::new(Self {
             topic,
@@ -176,8 +178,8 @@ impl Replica {
 
     /// Verifies a batch, waits for room and queues it; `answer` is called once with the outcome, also on refusal.
     /// Not cancel safe: a cancelled call may have queued it.
-    pub async fn publish(&self, offered: Offered, answer: Box<dyn FnOnce(PublishResult) + Send>) {
-        let Offered { batch, digest, keys, deadline_unix_ms, holds_up_others } = offered;
+    pub async fn publish(&self, offered: PublishBatch, answer: Box<dyn FnOnce(PublishResult) + Send>) {
+        let PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions } = offered;
         let leadership = self.group.leadership();
         if !leadership.is_self && leadership.leader.is_some() {
             return answer(Err(not_leader(leadership)));
@@ -188,7 +190,7 @@ impl Replica {
             Err(refusal) => return answer(Err(refusal)),
         };
         let bytes = u32::try_from(batch.len() + digest.len() + keys.len()).unwrap_or(u32::MAX);
-        let permits = match tokio::time::timeout(ADMISSION_WAIT, self.admitted(bytes, holds_up_others)).await {
+        let permits = match tokio::time::timeout(ADMISSION_WAIT, self.admitted(bytes, blocks_other_partitions)).await {
             Ok(Ok(permits)) => permits,
             Ok(Err(refusal)) => return answer(Err(refusal)),
             Err(_) => return answer(Err(overloaded())),
@@ -200,8 +202,8 @@ impl Replica {
     }
 
     /// Takes so many bytes out of the partition's and the node's budget, once they are there. Cancel safe.
-    async fn admitted(&self, bytes: u32, holds_up_others: bool) -> Result<[OwnedSemaphorePermit; 2], Refusal> {
-        let partition = self.room.take(bytes, holds_up_others, || self.group.shared().watch()).await?;
+    async fn admitted(&self, bytes: u32, blocks_other_partitions: bool) -> Result<[OwnedSemaphorePermit; 2], Refusal> {
+        let partition = self.room.take(bytes, blocks_other_partitions, || self.group.shared().watch()).await?;
         // Spent by all partitions together: that all streams wait is what it is for.
         let node = self.node_budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
         Ok([partition, node])
@@ -273,7 +275,7 @@ impl Replica {
     /// Waits until the high watermark is at `offset`, or so long at most: a replica that does not lead is a little
     /// behind those that a reader may come from. Cancel safe.
     pub async fn reaches(&self, offset: Offset, patience: Duration) {
-        let (mut applied, _seat) = (self.group.shared().watch(), self.group.seat());
+        let (mut applied, _seat) = (self.group.shared().watch(), self.group.register_reader());
         // Too late, or stopped: what is asked for next says so.
         let _ = tokio::time::timeout(patience, applied.wait_for(|state| state.mark >= offset.get())).await;
     }
@@ -303,7 +305,7 @@ impl Replica {
             let found = LogIndex::new(found);
             // That one alone, as a rule. It has no such record if it was voided.
             let (entries, next) = self.group.read_records(found, 1).await.map_err(unreadable)?;
-            for entry in entries.iter().filter(|entry| !self.group.shared().read().is_void(entry.index)) {
+            for entry in entries.iter().filter(|entry| !self.group.shared().read().is_rejected(entry.index)) {
                 let Ok(EntryHead::Batches { batches, .. }) = EntryHead::decode(&entry.head) else { continue };
                 if let Some(batch) = batches.iter().find(|batch| batch.max_timestamp_ms >= time_ms) {
                     return Ok(batch.base_offset.max(log_start));

@@ -50,7 +50,7 @@ impl Replica {
     }
 
     fn has_void_before(&self, index: u64) -> bool {
-        self.group().shared().read().voids().any(|void| void.get() < index)
+        self.group().shared().read().rejected_entries().any(|void| void.get() < index)
     }
 
     /// Says of each closed segment when its last records were taken, up to the first one that is not old enough: what follows is
@@ -135,7 +135,7 @@ impl Replica {
             let end = self.bounds().1;
             // One entry at a time, as a rule the only one.
             let (entries, next) = self.group().read_records(from, 1).await?;
-            let stored = entries.iter().filter(|entry| !self.group().shared().read().is_void(entry.index));
+            let stored = entries.iter().filter(|entry| !self.group().shared().read().is_rejected(entry.index));
             let mut offsets = stored.filter_map(|entry| match EntryHead::decode(&entry.head) {
                 Ok(EntryHead::Batches { batches, .. }) => batches.first().map(|batch| batch.base_offset),
                 _ => None,

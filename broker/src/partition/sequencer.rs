@@ -1,7 +1,7 @@
 //! The partition's only writer: one task that turns publishes into raft entries, in order.
 //!
 //! It coalesces what is waiting into one entry of up to [`limits::ENTRY_BYTES_TARGET`]. While few entries are under way
-//! it proposes at once (no added latency); while many are, publishes gather (large entries when busy): see [`Traffic`]. The pure half,
+//! it proposes at once (no added latency); while many are, publishes gather (large entries when busy): see [`InflightLimiter`]. The pure half,
 //! which decides offsets and duplicates, is [`busbar_machine::partition::Sequencer`].
 //!
 //! Invariants:
@@ -13,7 +13,7 @@
 
 use std::{collections::VecDeque, pin::Pin, sync::Arc, time::Duration};
 
-use busbar_machine::partition::{Admission, Applied as PartitionApplied, Beside, PartitionMachine, Sequencer};
+use busbar_machine::partition::{Admission, Applied as PartitionApplied, EnvelopeLengths, PartitionMachine, Sequencer};
 use busbar_planted::{Bug, planted};
 use busbar_proto::{
     Offset, ProducerEpoch, Reason, Refusal,
@@ -23,17 +23,15 @@ use busbar_proto::{
 use bytes::{BufMut as _, Bytes, BytesMut};
 use tokio::{sync::OwnedSemaphorePermit, time::Sleep};
 
-use super::{
-    Claims,
-    traffic::{Passage, Traffic},
-};
+use super::Claims;
 use crate::{
-    channel::Receiver,
+    admission::inflight::{InflightLimiter, InflightPermit},
     env::{Clock, Tasks, clock::deadline_after},
     raft::{
         Applied, Group, Proposal, ProposeError, Proposed,
         group::{Leadership, LeadershipWatch},
     },
+    util::channel::Receiver,
 };
 
 /// A partition that gets nothing done for so long, and for twice as long at most, is at a standstill.
@@ -89,7 +87,7 @@ struct InFlight {
     next_offset: Offset,
     waiters: Vec<Waiter>,
     /// None once nobody waits for it any more.
-    passage: Option<Passage>,
+    passage: Option<InflightPermit>,
 }
 
 /// What the task may do now.
@@ -132,7 +130,7 @@ pub(crate) struct SequencerTask {
     pub(crate) group: Arc<Group<PartitionMachine>>,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) claims: Arc<dyn Claims>,
-    pub(crate) traffic: Traffic,
+    pub(crate) inflight: InflightLimiter,
     pub(crate) publishes: Receiver<Publish>,
 }
 
@@ -154,7 +152,7 @@ impl SequencerTask {
             self.update_role(&mut role, &leadership, &in_flight);
             let may_take = match &role {
                 Role::Following => true,
-                Role::Leading(_) => self.traffic.has_room(in_flight.len()),
+                Role::Leading(_) => self.inflight.has_room(in_flight.len()),
                 Role::Preparing | Role::Settling => stands_still,
             };
             let is_waited_for = !in_flight.is_empty() || matches!(role, Role::Preparing);
@@ -249,7 +247,7 @@ impl SequencerTask {
                 if planted(Bug::AckOnLeader) {
                     waiters.drain(..).for_each(|waiter| (waiter.answer)(Ok(waiter.stored)));
                 }
-                in_flight.push_back(InFlight { proposed, next_offset, waiters, passage: Some(self.traffic.enter()) });
+                in_flight.push_back(InFlight { proposed, next_offset, waiters, passage: Some(self.inflight.enter()) });
             }
             Err(error) => {
                 let refusal = refusal(&error, leadership.current());
@@ -358,7 +356,7 @@ fn admit(
         _permits: permits,
     };
     let length = |bytes: &Bytes| u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-    let beside = Beside { digest_bytes: length(&digest), key_bytes: length(&keys) };
+    let beside = EnvelopeLengths { digest_bytes: length(&digest), key_bytes: length(&keys) };
     match sequencer.admit_unless(&header, beside, replaced_by) {
         Admission::Accept { base_offset } => {
             waiters.push(waiter(base_offset, false, answer));

@@ -16,14 +16,15 @@ use busbar_proto::{
     batch::{self, BatchBuilder, BatchOptions, NO_HEADERS, ProducerState},
 };
 use busbar_storage::{
-    Drive, LogEngine, LogOptions,
+    LogEngine, LogOptions, Threading,
     sim::{SimVfs, entries::entries},
 };
 use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::{Claims, Offered, PublishResult, Replica, ReplicaOptions, Stored, Traffic, disk::DiskRoom};
+use super::{Claims, InflightLimiter, PublishBatch, PublishResult, Replica, ReplicaOptions, Stored};
 use crate::{
+    admission::disk_space::DiskSpace,
     env::{Clock as _, SystemClock, Tasks, Tcp, state::MemoryState},
     raft::{
         Applied, Group, GroupOptions, Proposal, RaftTiming, Registry,
@@ -58,7 +59,7 @@ impl World {
     /// The same, with journal files of that size.
     async fn with_journal(config: TopicConfig, file_bytes: u64) -> Self {
         let small = LogOptions { file_bytes, files_max: 4, segment_bytes: 64 << 10, ..LogOptions::default() };
-        let options = LogOptions { drive: Drive::Manual, ..small };
+        let options = LogOptions { drive: Threading::Manual, ..small };
         let files = SimVfs::new();
         let (engine, _) = LogEngine::open(Arc::new(files.clone()), Path::new("/log"), options).unwrap();
         let tasks = Tasks::new();
@@ -81,12 +82,12 @@ impl World {
             group: Group::start(options, PartitionMachine::new()).await.unwrap(),
             config,
             config_changed: false,
-            disk: Arc::new(DiskRoom::new(engine.clone(), Arc::new(SystemClock))),
+            disk: Arc::new(DiskSpace::new(engine.clone(), Arc::new(SystemClock))),
             clock: Arc::new(SystemClock),
             claims: Arc::new(Nameless),
             tasks: tasks.child(),
             node_budget: Arc::new(Semaphore::new(8 << 20)),
-            traffic: Traffic::default(),
+            inflight: InflightLimiter::default(),
             partition_bytes: 1 << 20,
         });
         let world = Self { files, engine, tasks, replica };
@@ -125,7 +126,8 @@ impl World {
     async fn offer(&self, batch: Bytes) -> oneshot::Receiver<PublishResult> {
         let (answer, answered) = oneshot::channel();
         let (digest, keys) = (Bytes::new(), Bytes::new());
-        let offered = Offered { batch: batch.into(), digest, keys, deadline_unix_ms: None, holds_up_others: false };
+        let offered =
+            PublishBatch { batch: batch.into(), digest, keys, deadline_unix_ms: None, blocks_other_partitions: false };
         self.replica.publish(offered, Box::new(move |result| drop(answer.send(result)))).await;
         answered
     }

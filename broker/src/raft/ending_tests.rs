@@ -13,32 +13,33 @@ use busbar_proto::{
     GroupId, LogIndex, NodeId, Offset,
     peer::{append_reply, frame::Body},
 };
-use busbar_storage::{Drive, Entry, GroupLog, LogEngine, LogOptions, Position, Vote, sim::SimVfs};
+use busbar_storage::{Entry, GroupLog, LogEngine, LogOptions, Position, Threading, Vote, sim::SimVfs};
 use bytes::Bytes;
 use openraft::{EntryPayload, Membership, entry::RaftEntry as _, impls::EmptyNode, raft::AppendEntriesRequest};
 
 use super::{
-    Group, GroupOptions, Proposal, ProposeError, RaftTiming, Registry, convert,
-    network::{AddressBook, Identity, Links, feed::append_stream},
-    rebuild::Stored,
+    Group, GroupOptions, Proposal, ProposeError, RaftTiming, Registry,
+    adapter::convert,
+    network::{AddressBook, Identity, Links, append_stream::append_stream},
+    recovery::rebuild::StoredGroup,
     types::{LogId, RaftEntry, RaftVote, TypeConfig},
 };
 use crate::{
-    channel::channel,
-    env::{Tasks, Tcp, state::brittle::BrittleState},
+    env::{Tasks, Tcp, state::brittle::FaultyState},
+    util::channel::channel,
 };
 
 pub(super) const NODE: NodeId = NodeId::new(1);
 
 pub(super) struct World {
     pub(super) engine: LogEngine,
-    store: Arc<BrittleState>,
+    store: Arc<FaultyState>,
     tasks: Tasks,
     lazy: bool,
 }
 
 impl World {
-    pub(super) fn new(drive: Drive) -> Self {
+    pub(super) fn new(drive: Threading) -> Self {
         let options = LogOptions { file_bytes: 1 << 20, drive, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
         Self { engine, store: Arc::default(), tasks: Tasks::new(), lazy: false }
@@ -86,7 +87,7 @@ fn proposal() -> Proposal {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_core_that_has_ended_leads_nothing_and_its_group_goes_on_when_it_is_started_again() {
-    let world = World::new(Drive::Threads);
+    let world = World::new(Threading::Threads);
     let group = world.start().await;
     group.initialize([NODE]).await.unwrap();
     leads(&group).await;
@@ -118,8 +119,8 @@ async fn a_core_that_has_ended_leads_nothing_and_its_group_goes_on_when_it_is_st
 /// Another founder has got its vote, and was lost before it could send the group's first entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn who_has_voted_for_a_lost_founder_founds_the_group() {
-    let world = World::new(Drive::Threads);
-    let stored = Stored { id: GroupId::new(7), log: world.log(), store: world.store.clone() };
+    let world = World::new(Threading::Threads);
+    let stored = StoredGroup { id: GroupId::new(7), log: world.log(), store: world.store.clone() };
     stored.found(&[NODE]).unwrap();
     assert_eq!(world.log().state().last, None, "without a vote openraft does it");
     world.log().save_vote(Vote { term: 1, node: 2, committed: false }, Box::new(drop)).unwrap();
@@ -139,7 +140,7 @@ async fn who_has_voted_for_a_lost_founder_founds_the_group() {
 /// openraft would tell the leader that this replica has it.
 #[tokio::test]
 async fn a_group_starts_only_when_all_of_its_log_is_durable() {
-    let world = World::new(Drive::Manual);
+    let world = World::new(Threading::Manual);
     let entry = Entry { term: 1, index: 0, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload: Bytes::new() };
     world.log().save_vote(Vote { term: 1, node: 2, committed: true }, Box::new(drop)).unwrap();
     world.log().append(vec![entry], Box::new(drop)).unwrap();
@@ -209,18 +210,18 @@ fn of_others(leader_commit: LogId) -> AppendEntriesRequest<TypeConfig> {
 /// Segments are never cut: however often it is opened, it has the old entries.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_with_segments_of_what_a_majority_has_lost_begins_anew_once_it_can_be_spared() {
-    let world = World { lazy: true, ..World::new(Drive::Threads) };
+    let world = World { lazy: true, ..World::new(Threading::Threads) };
     let group = world.start().await;
     follow(&group).await;
     // As what has moved into a segment.
     world.log().save_committed(Some(Position { term: 1, index: 5 }));
     assert_eq!(takes(&group, of_others(convert::log_id(1, 2))).await, None);
-    assert!(group.failure().is_some() && !group.must_begin_anew(), "it may be the only one with the rest");
+    assert!(group.failure().is_some() && !group.needs_rebuild(), "it may be the only one with the rest");
     group.stop().await;
 
     let group = world.start().await;
     assert_eq!(takes(&group, of_others(convert::log_id(2, 3))).await, None);
-    assert!(group.failure().is_some() && group.must_begin_anew());
+    assert!(group.failure().is_some() && group.needs_rebuild());
     world.end(group).await;
 }
 
@@ -228,7 +229,7 @@ async fn a_replica_with_segments_of_what_a_majority_has_lost_begins_anew_once_it
 /// it does not have.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_was_spared_gives_up_what_a_majority_has_lost() {
-    let world = World { lazy: true, ..World::new(Drive::Threads) };
+    let world = World { lazy: true, ..World::new(Threading::Threads) };
     let group = world.start().await;
     follow(&group).await;
     group.checkpoint().await;

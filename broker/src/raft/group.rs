@@ -16,16 +16,17 @@ use openraft::Raft;
 
 pub use super::handle::{GroupHandle, Lag, Leadership, LeadershipWatch, Progress, ProposeError, Proposed};
 use super::{
-    convert,
-    copies::Patience,
-    log_store::LogStore,
+    adapter::{
+        convert,
+        log_store::LogStore,
+        shared::{Applier as _, Shared},
+        state_machine::{StateMachine, StateMachineParts},
+    },
     machine::Machine,
     network::{Links, client::NetworkFactory},
-    overruled::Overruled,
     pulse::Pulse,
+    recovery::{divergence::Overruled, repair::Patience},
     registry::Registry,
-    shared::{Applier as _, Shared},
-    state_machine::{StateMachine, StateMachineParts},
     types::{RaftTiming, TypeConfig},
 };
 use crate::env::{StateStore, Tasks};
@@ -98,8 +99,8 @@ impl<M: Machine> Group<M> {
         let GroupOptions { id, node, log, store, links, registry, timing, tasks, lazy } = options;
         let failed = |message: String| GroupError { group: id, message };
         settled(&log).await.map_err(|error| failed(error.to_string()))?;
-        let pledge = log.pledge();
-        let config = timing.to_config(format!("group-{id}"), lazy, pledge.is_none());
+        let replica_tombstone = log.replica_tombstone();
+        let config = timing.to_config(format!("group-{id}"), lazy, replica_tombstone.is_none());
         let config = config.map_err(|error| failed(error.to_string()))?;
         let shared = Arc::new(Shared::new(machine));
         let floor = Arc::new(AtomicU64::new(0));
@@ -124,11 +125,11 @@ impl<M: Machine> Group<M> {
             // That was let go before. A follower of a leader that has nothing new would keep it in the journal for good.
             let applied = shared.applied().at.index.get();
             if applied > 0 {
-                log.let_move(applied);
+                log.allow_retire_to(applied);
             }
         }
         let overruled = Overruled::new(lazy.then(|| log.clone()));
-        let pulse = Arc::new(Pulse::new(raft.clone(), ended.clone(), overruled, pledge));
+        let pulse = Arc::new(Pulse::new(raft.clone(), ended.clone(), overruled, replica_tombstone));
         registry.insert(id, pulse.clone());
         let failure = OnceLock::new();
         let applier = shared.clone();

@@ -22,14 +22,12 @@ use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    checkpoint, convert,
-    copies::Patience,
+    adapter::{checkpoint, convert, shared::Applier, state_machine::Checkpoints},
     group::{GroupError, RaftHandle},
     machine::Applied,
     pulse::Pulse,
+    recovery::repair::Patience,
     registry::Registry,
-    shared::Applier,
-    state_machine::Checkpoints,
     types::{Proposal, TypeConfig},
 };
 use crate::env::{StateStore, Tasks};
@@ -128,7 +126,7 @@ impl LeadershipWatch {
 
     /// Whether this replica hears of new records, by which nodes live: its leader's, or, where it leads itself, those of a
     /// majority.
-    pub fn hears_of_records(&self, is_alive: impl Fn(NodeId) -> bool) -> bool {
+    pub fn receives_records(&self, is_alive: impl Fn(NodeId) -> bool) -> bool {
         let now = self.current();
         if !now.is_self {
             return now.leader.is_some_and(is_alive);
@@ -219,8 +217,8 @@ impl GroupHandle {
     }
 
     /// Whether it had a log of the group before, which was removed: then others have one, and it is not to be founded.
-    pub fn is_pledged(&self) -> bool {
-        self.pulse.is_pledged()
+    pub fn has_replica_tombstone(&self) -> bool {
+        self.pulse.has_replica_tombstone()
     }
 
     /// Founds the group with these voters; does nothing when it exists already, or is stopped meanwhile.
@@ -349,8 +347,8 @@ impl GroupHandle {
     }
 
     /// Whether a replica needed a checkpoint since this was called last that this one has lost: whoever has it has to lead.
-    pub fn fell_short(&self) -> bool {
-        self.checkpoints.fell_short()
+    pub fn take_checkpoint_miss(&self) -> bool {
+        self.checkpoints.take_checkpoint_miss()
     }
 
     /// Leaves the group's tasks; the log stays. Cancel safe: whoever calls it again waits for the same end.
@@ -362,7 +360,7 @@ impl GroupHandle {
         // What is being applied ends a little later, and must not meet those who start the group again.
         let _ = tokio::time::timeout(APPLYING_MAX, self.ended.cancelled()).await;
         // The next core may know less as committed, and has to be able to drop the rest.
-        self.log.let_none_move();
+        self.log.revoke_retire();
         // Those of entries that are given up would be believed once there are others in their place.
         let committed = self.log.read_committed().map_or(0, |at| at.index);
         if self.pulse.is_overruled()
@@ -428,10 +426,10 @@ mod tests {
         let cases: [(&[u64], bool); 3] = [(&[2, 3], true), (&[3], true), (&[], false)];
         for (alive, want) in cases {
             let is_alive = |node: NodeId| alive.contains(&node.get());
-            assert_eq!(watch.hears_of_records(is_alive), want, "{alive:?}");
+            assert_eq!(watch.receives_records(is_alive), want, "{alive:?}");
         }
         watch.ended.cancel();
-        assert!(!watch.hears_of_records(|_| true), "it leads no more");
+        assert!(!watch.receives_records(|_| true), "it leads no more");
     }
 
     /// OPENRAFT.md, chapter 5: a leader that has just been elected or woken refuses writes until a majority has answered.

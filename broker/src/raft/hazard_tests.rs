@@ -5,15 +5,14 @@ use std::{collections::BTreeSet, pin::pin, time::Duration};
 
 use busbar_machine::partition::PartitionMachine;
 use busbar_proto::{LogPosition, NodeId};
-use busbar_storage::Drive;
+use busbar_storage::Threading;
 use futures::{FutureExt as _, poll};
 use openraft::raft::AppendEntriesRequest;
 use tokio::{task::yield_now, time::timeout};
 
 use super::{
     Group,
-    checkpoint::Checkpoint,
-    convert::log_id,
+    adapter::{checkpoint::Checkpoint, convert::log_id},
     ending_tests::{NODE, World, blank, follow, leads},
     types::{LogId, RaftVote, StoredMembership, TypeConfig},
 };
@@ -48,7 +47,7 @@ fn checkpoint(at: LogId) -> Checkpoint {
 
 /// It has entries up to 10 of the leader of that vote, and knows of those up to 5 that they are committed.
 async fn follower() -> (World, Group<PartitionMachine>, RaftVote) {
-    let (world, vote) = (World::new(Drive::Manual), RaftVote::new_committed(1, 2));
+    let (world, vote) = (World::new(Threading::Manual), RaftVote::new_committed(1, 2));
     let group = world.start().await;
     driven(&world, follow(&group)).await;
     let entries = (6..=10).map(|index| blank(1, index)).collect();
@@ -59,7 +58,7 @@ async fn follower() -> (World, Group<PartitionMachine>, RaftVote) {
 
 #[tokio::test]
 async fn a_leader_changes_no_members_before_an_entry_of_its_term_is_committed() {
-    let world = World::new(Drive::Manual);
+    let world = World::new(Threading::Manual);
     let group = world.start().await;
     driven(&world, group.initialize([NODE])).await.unwrap();
     driven(&world, until(|| group.may_change_members())).await;

@@ -17,13 +17,16 @@ use openraft::{EntryPayload, Membership, entry::RaftEntry as _, impls::EmptyNode
 use tempfile::TempDir;
 
 use super::{
-    Group, GroupOptions, Proposal, RaftTiming, Registry, convert,
-    liveness::Liveness,
+    Group, GroupOptions, Proposal, RaftTiming, Registry,
+    adapter::convert,
+    failover::{
+        election::{Failover, FailoverOptions},
+        liveness::Liveness,
+    },
     network::{
         AddressBook, Identity, Links,
         server::{PeerWatch, vote},
     },
-    succession::{Succession, SuccessionOptions},
     types::{RaftEntry, RaftVote, TypeConfig},
 };
 use crate::env::{Clock, SystemClock, Tasks, Tcp, state::MemoryState};
@@ -60,7 +63,7 @@ struct World {
 }
 
 impl World {
-    async fn new() -> (Self, Succession) {
+    async fn new() -> (Self, Failover) {
         Self::with(|_| ()).await
     }
 
@@ -75,7 +78,7 @@ impl World {
         Self::with(leave).await.0
     }
 
-    async fn with(before: impl FnOnce(&LogEngine)) -> (Self, Succession) {
+    async fn with(before: impl FnOnce(&LogEngine)) -> (Self, Failover) {
         let folder = tempfile::tempdir().unwrap();
         let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), folder.path(), options).unwrap();
@@ -92,7 +95,7 @@ impl World {
         let addresses = Arc::new(AddressBook::default());
         let links = Arc::new(Links::new(identity, addresses, Arc::new(Tcp), tasks.child(), Duration::from_secs(1)));
         let liveness = Arc::new(Liveness::new(Duration::from_millis(400), clock.now()));
-        let (succession, news) = Succession::new(SuccessionOptions {
+        let (succession, news) = Failover::new(FailoverOptions {
             node: NODE,
             registry: registry.clone(),
             liveness: liveness.clone(),
@@ -235,7 +238,7 @@ async fn a_replica_whose_log_was_removed_elects_nobody_who_lacks_what_was_in_it(
         // For another one than asks, in the term in which it asks.
         let vote = Vote { term: if has_voted { 9 } else { 3 }, node: 2, committed: false };
         let world = World::pledged(Position { term: 2, index: 8 }, Some(vote)).await;
-        assert!(world.group.is_pledged());
+        assert!(world.group.has_replica_tombstone());
         for (term, index, has_all) in [(1, 20, false), (2, 7, false), (2, 8, true), (3, 1, true)] {
             let elects = world.would_elect(wire::LogId { term, index }).await;
             assert_eq!(elects, has_all && !has_voted, "one with a log up to {term}/{index}, after {vote:?}");

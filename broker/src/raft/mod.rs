@@ -8,13 +8,11 @@
 //!   liveness ──▶ succession: elections when a node is lost          hibernation ──▶ pulse: groups without work sleep
 //! ```
 
-mod audience;
-pub mod checkpoint;
-pub mod convert;
-pub mod copies;
-mod ending;
+pub mod adapter;
 #[cfg(test)]
 mod ending_tests;
+pub mod failover;
+mod follower_reads;
 pub mod group;
 pub mod handle;
 #[cfg(test)]
@@ -22,31 +20,19 @@ mod hazard_tests;
 #[cfg(test)]
 mod heir_tests;
 pub mod hibernation;
-mod installing;
-pub mod liveness;
-pub mod log_store;
 pub mod machine;
-mod members;
+mod membership;
 pub mod network;
-mod overruled;
-pub mod pace;
-pub mod pledge;
 mod pulse;
-pub mod rebuild;
+pub mod recovery;
 pub mod registry;
-mod replay;
-mod rest;
-pub mod runtime;
-pub mod shared;
-pub mod state_machine;
-pub mod succession;
 #[cfg(test)]
 mod suite_tests;
 pub mod types;
 
-pub use audience::Seat;
+pub use adapter::shared::{AppliedState, Shared};
+pub use follower_reads::ReaderGuard;
 pub use group::{Group, GroupHandle, GroupOptions, ProposeError, Proposed};
 pub use machine::{Applied, Machine};
 pub use registry::Registry;
-pub use shared::{AppliedState, Shared};
 pub use types::{Proposal, RaftTiming};

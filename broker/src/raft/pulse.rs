@@ -1,6 +1,6 @@
 //! Whether a group's raft core ticks. A group in which nothing happens sleeps: no ticks, no heartbeats, no elections; its
-//! members' nodes are watched instead ([`super::liveness`]). Owns falling asleep and waking of one replica. Nor does one tick
-//! whose members are in contact, see [`super::pace`].
+//! members' nodes are watched instead ([`super::failover::liveness`]). Owns falling asleep and waking of one replica. Nor does one tick
+//! whose members are in contact, see [`super::hibernation::tick_suppression`].
 //!
 //! ```text
 //!  awake --- leader: quiet, all members have everything --> asks the followers to sleep --> all do --> asleep
@@ -29,12 +29,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    audience::Audience,
-    convert,
+    adapter::convert,
+    follower_reads::Audience,
     group::RaftHandle,
-    overruled::Overruled,
-    pace::Contact,
-    rest::Rest,
+    hibernation::{state::Rest, tick_suppression::Contact},
+    recovery::divergence::Overruled,
     types::{LogId, RaftVote, TypeConfig},
 };
 use crate::env::clock::deadline_after;
@@ -67,8 +66,8 @@ pub(crate) struct Pulse {
     /// This replica's own reign, and since when it is known of.
     reign: Mutex<Option<(RaftVote, Instant)>>,
     overruled: Overruled,
-    /// See [`super::pledge`].
-    pledge: Option<Position>,
+    /// See [`super::recovery::replica_tombstone`].
+    replica_tombstone: Option<Position>,
     audience: Audience,
     contact: Contact,
 }
@@ -86,7 +85,7 @@ impl Pulse {
         raft: RaftHandle,
         ended: CancellationToken,
         overruled: Overruled,
-        pledge: Option<Position>,
+        replica_tombstone: Option<Position>,
     ) -> Self {
         let (given_away, doubted, called, reign, audience, contact) = Default::default();
         let (stopping, rest, slept_at) = (CancellationToken::new(), Rest::new(), AtomicU64::new(0));
@@ -101,7 +100,7 @@ impl Pulse {
             called,
             reign,
             overruled,
-            pledge,
+            replica_tombstone,
             audience,
             contact,
         }
@@ -277,25 +276,26 @@ impl Pulse {
     }
 
     /// Whether it had a log here before, and began without one.
-    pub(crate) fn is_pledged(&self) -> bool {
-        self.pledge.is_some()
+    pub(crate) fn has_replica_tombstone(&self) -> bool {
+        self.replica_tombstone.is_some()
     }
 
     /// What this replica stands for beyond its log, and who asks for its vote with a log up to `last` does not have.
     pub(crate) fn pledge_against(&self, last: Option<&LogId>) -> Option<Position> {
-        self.pledge.filter(|pledge| last.map(convert::position) < Some(*pledge) && self.is_bound())
+        self.replica_tombstone
+            .filter(|replica_tombstone| last.map(convert::position) < Some(*replica_tombstone) && self.is_bound())
     }
 
     /// Whether its log is not as long yet as the one that was removed.
     fn is_bound(&self) -> bool {
         let own = self.raft.data_metrics().borrow_watched().last_log;
-        own.as_ref().map(convert::position) < self.pledge
+        own.as_ref().map(convert::position) < self.replica_tombstone
     }
 
     /// Once its log is as long again, it may stand for election by itself. openraft would let it do so before, and at once where
     /// what it has been fed so far names no other voter.
     pub(crate) fn heed_pledge(&self) {
-        if self.is_pledged() {
+        if self.has_replica_tombstone() {
             self.raft.runtime_config().elect(!self.is_bound());
         }
     }

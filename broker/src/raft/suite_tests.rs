@@ -12,10 +12,12 @@ use openraft::{
 use tempfile::TempDir;
 
 use super::{
-    copies::Patience,
-    log_store::LogStore,
-    shared::Shared,
-    state_machine::{StateMachine, StateMachineParts},
+    adapter::{
+        log_store::LogStore,
+        shared::Shared,
+        state_machine::{StateMachine, StateMachineParts},
+    },
+    recovery::repair::Patience,
     types::TypeConfig,
 };
 use crate::env::{Tasks, state::MemoryState};

@@ -63,7 +63,7 @@ impl openraft::RaftTypeConfig for TypeConfig {
         = openraft::impls::InlineBatch<T>
     where
         T: Send + 'static;
-    type AsyncRuntime = super::runtime::Runtime;
+    type AsyncRuntime = super::adapter::runtime::Runtime;
     type ErrorSource = openraft::impls::BoxedErrorSource;
 }
 
@@ -87,7 +87,7 @@ pub struct RaftTiming {
 }
 
 /// A group's own timers are this many times slower than the node's watch over its peers, which is what notices a lost
-/// leader: see [`super::succession`].
+/// leader: see [`super::failover::election`].
 const GROUP_SLOWNESS: u64 = 8;
 
 impl RaftTiming {

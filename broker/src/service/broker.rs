@@ -14,15 +14,16 @@ use tokio::sync::{Notify, Semaphore, watch};
 
 use super::{cluster::Cluster, disks::Relief, founding::Places, hosted::Hosted, leaders::Leaders, revival::Pauses};
 use crate::{
+    admission::disk_space::DiskSpace,
     config::Config,
     env::{Clock, StateStore, Tasks, clock::deadline_after},
     partition::{
-        Offered, PublishResult, Replica, Traffic, disk::DiskRoom, history::HistoryPace, reader::Reader,
+        InflightLimiter, PublishBatch, PublishResult, Replica, catch_up::CatchUpThrottle, reader::Reader,
         sequencer::not_leader,
     },
     raft::{
         RaftTiming, Registry,
-        network::{AddressBook, Identity, Links, calls::Calls},
+        network::{AddressBook, Identity, Links, rpc_client::RpcClient},
     },
 };
 
@@ -43,7 +44,7 @@ pub struct BrokerOptions {
     /// Links to peers.
     pub links: Arc<Links>,
     /// Unary calls to peers.
-    pub calls: Arc<Calls>,
+    pub calls: Arc<RpcClient>,
     /// Groups by id.
     pub registry: Arc<Registry>,
     /// Who leads what.
@@ -61,12 +62,12 @@ pub struct Broker {
     pub(super) parts: BrokerOptions,
     pub(super) replicas: RwLock<BTreeMap<GroupId, Hosted>>,
     pub(super) node_budget: Arc<Semaphore>,
-    pub(super) traffic: Traffic,
-    pub(super) disk: Arc<DiskRoom>,
+    pub(super) inflight: InflightLimiter,
+    pub(super) disk: Arc<DiskSpace>,
     pub(super) producer_ids: Mutex<std::ops::Range<i64>>,
     /// What this node leads has changed.
     pub(super) leads_changed: Notify,
-    history: HistoryPace,
+    history: CatchUpThrottle,
     /// Replicas that are being opened.
     pub(super) opening: Mutex<BTreeSet<GroupId>>,
     /// For those of them that are new.
@@ -95,16 +96,16 @@ impl Broker {
     /// No replica yet; [`Broker::start`] makes them.
     pub fn new(parts: BrokerOptions) -> Arc<Self> {
         let budget = usize::try_from(parts.config.limits.node_in_flight_bytes.get()).unwrap_or(usize::MAX);
-        let disk = Arc::new(DiskRoom::new(parts.engine.clone(), parts.clock.clone()));
+        let disk = Arc::new(DiskSpace::new(parts.engine.clone(), parts.clock.clone()));
         Arc::new(Self {
             parts,
             replicas: RwLock::default(),
             node_budget: Arc::new(Semaphore::new(budget.min(Semaphore::MAX_PERMITS))),
-            traffic: Traffic::default(),
+            inflight: InflightLimiter::default(),
             disk,
             producer_ids: Mutex::new(0..0),
             leads_changed: Notify::new(),
-            history: HistoryPace::default(),
+            history: CatchUpThrottle::default(),
             opening: Mutex::default(),
             places: Places::new(),
             held_back: Mutex::default(),
@@ -139,8 +140,8 @@ impl Broker {
     }
 
     /// Follows whether the cluster has refused this node for good; the text is for the operator.
-    pub fn expelled(&self) -> watch::Receiver<Option<String>> {
-        self.parts.identity.expelled()
+    pub fn removal_reason(&self) -> watch::Receiver<Option<String>> {
+        self.parts.identity.removal_reason()
     }
 
     /// The configuration.
@@ -209,7 +210,7 @@ impl Broker {
         &self,
         topic: TopicId,
         partition: PartitionId,
-        offered: Offered,
+        offered: PublishBatch,
         answer: Box<dyn FnOnce(PublishResult) + Send>,
     ) {
         match self.replica(topic, partition) {
@@ -246,7 +247,7 @@ impl Broker {
     }
 
     /// Until when whoever has read so many bytes of history since `began` should read no more of it.
-    pub fn history_rest(&self, began: Instant, bytes: u64) -> tokio::time::Instant {
+    pub fn catch_up_pause(&self, began: Instant, bytes: u64) -> tokio::time::Instant {
         let (now, written) = (self.parts.clock.now(), self.parts.engine.stats().entry_bytes);
         deadline_after(self.history.rest(now, now.saturating_duration_since(began), bytes, written))
     }

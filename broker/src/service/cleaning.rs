@@ -70,10 +70,10 @@ impl Broker {
             tokio::time::sleep(Duration::from_millis(self.config().compaction.check_interval_ms.get())).await;
             for replica in self.compacted() {
                 let group = replica.group_id();
-                if let Some((leader, told)) = replica.tells_of_tombstones() {
+                if let Some((leader, told)) = replica.tombstone_report() {
                     self.parts.links.get(leader, Lane::Control).notify(group, 0, Body::Cleaned(told));
                 }
-                let settled = replica.settle_tombstones(&options, self.clock().unix_ms());
+                let settled = replica.advance_tombstone_horizon(&options, self.clock().unix_ms());
                 match tokio::time::timeout(SETTLE_MAX, settled).await {
                     Ok(Ok(())) => {}
                     Ok(Err(refusal)) => tracing::debug!(%group, %refusal, "tombstones are not settled yet"),
@@ -87,7 +87,7 @@ impl Broker {
     pub(super) fn heard_cleaned(&self, node: NodeId, group: GroupId, told: Cleaned) {
         let hosted = self.replicas.read().get(&group).cloned();
         if let Some(Hosted::Partition(replica)) = hosted {
-            replica.hears_of_tombstones(node, told);
+            replica.record_tombstone_report(node, told);
         }
     }
 }

@@ -16,7 +16,7 @@ use crate::{
     env::Clock,
     raft::{
         Applied, Group, Proposal, ProposeError,
-        network::{AddressBook, calls::Calls},
+        network::{AddressBook, rpc_client::RpcClient},
     },
 };
 
@@ -30,7 +30,7 @@ const COMMAND_BYTES_MAX: usize = 64 << 10;
 pub struct Cluster {
     node: NodeId,
     group: Group<Catalog>,
-    calls: Arc<Calls>,
+    calls: Arc<RpcClient>,
     addresses: Arc<AddressBook>,
     clock: Arc<dyn Clock>,
 }
@@ -40,7 +40,7 @@ impl Cluster {
     pub fn new(
         node: NodeId,
         group: Group<Catalog>,
-        calls: Arc<Calls>,
+        calls: Arc<RpcClient>,
         addresses: Arc<AddressBook>,
         clock: Arc<dyn Clock>,
     ) -> Self {
@@ -153,7 +153,7 @@ impl Cluster {
     /// Waits until the catalog's core here has ended by itself; why, for the operator. This node would hear of no change any
     /// more. Cancel safe.
     pub async fn ended(&self) -> String {
-        let why = self.group.ended_by_itself().await;
+        let why = self.group.wait_failed().await;
         format!("the catalog here has ended, start the node again: {why}")
     }
 

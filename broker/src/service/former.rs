@@ -4,7 +4,7 @@
 //!
 //! Invariants: what is dropped counts for no majority: the log ends at or before an entry that made others the members, and no
 //! later leader has been heard of here. What it had counted for before that, the replica goes on standing for
-//! ([`crate::raft::pledge`]). And who founds a group when it finds no log of it keeps the one that it has: several
+//! ([`crate::raft::recovery::replica_tombstone`]). And who founds a group when it finds no log of it keeps the one that it has: several
 //! that had dropped theirs would found a second group beside the first.
 
 use std::sync::Arc;
@@ -38,7 +38,7 @@ impl Broker {
             term: leadership.term.get(),
             members_at: members_at.map(|at| LogId { term: at.term.get(), index: at.index.get() }),
         };
-        let dropped = self.parts.calls.drop_former(&address, request).await;
+        let dropped = self.parts.calls.drop_stale_replica(&address, request).await;
         if let Err(refusal) = &dropped {
             tracing::debug!(group = %group.id(), %node, %refusal, "a node is not taken in yet");
         }
@@ -49,7 +49,7 @@ impl Broker {
     ///
     /// # Errors
     /// A later leader is known here, or the replica can't be removed now.
-    pub(super) async fn drop_former(self: Arc<Self>, request: DropFormerRequest) -> Result<(), Refusal> {
+    pub(super) async fn drop_stale_replica(self: Arc<Self>, request: DropFormerRequest) -> Result<(), Refusal> {
         let (done, outcome) = oneshot::channel();
         // Not given up half-way when the leader does not wait for it.
         self.tasks().clone().spawn("drop former replica", async move {
@@ -102,14 +102,14 @@ fn not_now() -> Refusal {
 mod tests {
     use std::path::Path;
 
-    use busbar_storage::{Drive, Entry, LogEngine, LogOptions, Vote, sim::SimVfs};
+    use busbar_storage::{Entry, LogEngine, LogOptions, Threading, Vote, sim::SimVfs};
     use bytes::Bytes;
 
     use super::*;
 
     #[test]
     fn only_a_log_of_before_the_last_change_of_members_is_dropped() {
-        let options = LogOptions { file_bytes: 1 << 20, drive: Drive::Manual, ..LogOptions::default() };
+        let options = LogOptions { file_bytes: 1 << 20, drive: Threading::Manual, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
         let log = engine.group(busbar_storage::GroupId(7)).unwrap();
         let is_former = |term, (members_term, index)| {

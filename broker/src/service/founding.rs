@@ -53,7 +53,7 @@ impl Places {
 /// write the same first entry, so it does not matter who was first or whether several were.
 ///
 /// `false` when this replica has voted for another founder and has not heard of it since. Then the group can be founded when it is
-/// opened: see [`Stored::found`](crate::raft::rebuild::Stored::found).
+/// opened: see [`Stored::found`](crate::raft::recovery::rebuild::Stored::found).
 pub(super) async fn found(group: &GroupHandle, voters: Vec<NodeId>, place: Option<Place>) -> bool {
     let holds = async {
         until_led(group, HELD_MAX).await;
@@ -63,7 +63,7 @@ pub(super) async fn found(group: &GroupHandle, voters: Vec<NodeId>, place: Optio
         if voters.first() != Some(&group.node()) {
             until_led(group, GRACE).await;
         }
-        if group.is_stopped() || group.is_pledged() {
+        if group.is_stopped() || group.has_replica_tombstone() {
             return true;
         }
         if !group.is_initialized().await

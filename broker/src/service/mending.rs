@@ -22,7 +22,7 @@ const SCRUB_AFTER: Duration = Duration::from_secs(60);
 #[derive(Debug, Default)]
 struct Pass {
     bytes: u64,
-    mended: u64,
+    repaired: u64,
     missing: u64,
 }
 
@@ -80,7 +80,7 @@ impl Broker {
     async fn who_waits(&self, group: GroupId, missing: &[Range<u64>]) -> Option<Waiting> {
         let replica = self.replicas.read().get(&group).cloned();
         let replica = replica.filter(|replica| !missing.is_empty() && replica.is_fsynced())?;
-        if let Some(applied) = replica.group().stands_at() {
+        if let Some(applied) = replica.group().stalled_at() {
             return Some(Waiting::Majority(applied));
         }
         let last = replica.group().lags().into_iter().filter(answers).min_by_key(|lag| lag.has)?;
@@ -128,9 +128,9 @@ impl Broker {
                     tracing::warn!(%error, "{}: not all of its segments could be gone over", self.name_of(group));
                 }
             }
-            let Pass { bytes, mended, missing } = pass;
+            let Pass { bytes, repaired, missing } = pass;
             let took = self.clock().now().saturating_duration_since(began);
-            tracing::info!(bytes, mended, missing, ?took, "all segments were gone over");
+            tracing::info!(bytes, repaired, missing, ?took, "all segments were gone over");
             tokio::time::sleep(every.saturating_sub(took)).await;
         }
     }
@@ -143,10 +143,10 @@ impl Broker {
             let scrubbed = log.scrub(at, SCRUB_STEP).await?;
             pass.bytes += scrubbed.bytes;
             for index in scrubbed.damaged {
-                match log.mend(index).await {
-                    Ok(mended) => {
-                        pass.mended += mended.entries;
-                        pass.missing += mended.missing.iter().map(|missing| missing.end - missing.start).sum::<u64>();
+                match log.repair(index).await {
+                    Ok(repaired) => {
+                        pass.repaired += repaired.entries;
+                        pass.missing += repaired.missing.iter().map(|missing| missing.end - missing.start).sum::<u64>();
                     }
                     // What can't be mended now must not keep the rest from being looked at.
                     Err(error) => tracing::debug!(index, %error, "not mended now"),
@@ -172,8 +172,8 @@ async fn mend_known(group: GroupId, log: &GroupLog) {
     for known in known {
         next = next.max(known.start);
         while next < known.end {
-            let seen_to = match log.mend(next).await {
-                Ok(mended) => mended.missing.last().map_or(next + mended.entries, |missing| missing.end),
+            let seen_to = match log.repair(next).await {
+                Ok(repaired) => repaired.missing.last().map_or(next + repaired.entries, |missing| missing.end),
                 Err(error) => {
                     tracing::debug!(%group, index = next, %error, "not mended now");
                     next

@@ -72,7 +72,7 @@ impl Broker {
         }
         let target: BTreeSet<NodeId> = step.to.iter().copied().collect();
         let (voters, learners) = group.members();
-        let half_changed = group.is_half_changed();
+        let half_changed = group.is_joint_consensus();
         if voters == target && !half_changed {
             if !learners.is_empty() {
                 group.remove_learners(learners).await?;
@@ -113,7 +113,7 @@ impl Broker {
 
     /// Has another replica lead where one needs a checkpoint that is lost here.
     async fn hand_over_where_short(&self) {
-        for replica in self.local().into_iter().filter(|replica| replica.group().fell_short()) {
+        for replica in self.local().into_iter().filter(|replica| replica.group().take_checkpoint_miss()) {
             let (group, now) = (replica.group(), self.clock().now());
             // Who takes over may have lost it, too: then it goes on from there, and not at once.
             if !group.leadership().is_self || !self.relief.lock().begin(replica.group_id(), now) {

@@ -8,9 +8,12 @@ use busbar_proto::{GroupId, LogPosition};
 use busbar_storage::{Entry, InspectedLog, Inspection, OpenError, vfs::real::RealVfs};
 
 use crate::{
+    data_dir::DataDir,
     env::OpenState,
-    folder::DataFolder,
-    raft::{Machine as _, checkpoint, convert},
+    raft::{
+        Machine as _,
+        adapter::{checkpoint, convert},
+    },
 };
 
 /// Read at once.
@@ -87,7 +90,7 @@ impl Offline {
             return Err(io(std::io::ErrorKind::NotFound.into()));
         }
         let files = Arc::new(RealVfs::default());
-        let folder = DataFolder::open(files.clone(), data).map_err(io)?;
+        let folder = DataDir::open(files.clone(), data).map_err(io)?;
         let inspection = Inspection::open(files, &folder.log())?;
         let catalog = catalog(&folder, &inspection, open_state);
         Ok(Self { inspection, catalog })
@@ -111,17 +114,17 @@ impl Offline {
     /// Everything in one log that is not as it was written. Blocks, and reads all of it.
     pub fn findings(&self, log: &InspectedLog) -> Vec<Finding> {
         let peek = |index: u64| log.read(index, index + 1, 1).ok()?.pop();
-        let finding = |flaw: busbar_storage::Flaw| {
-            let before = flaw.entries.start.checked_sub(1).and_then(peek);
-            let offsets = Offsets::between(before.as_ref(), peek(flaw.entries.end).as_ref());
-            Finding { owner: self.owner(log), entries: flaw.entries, offsets, place: flaw.place }
+        let finding = |corruption: busbar_storage::Corruption| {
+            let before = corruption.entries.start.checked_sub(1).and_then(peek);
+            let offsets = Offsets::between(before.as_ref(), peek(corruption.entries.end).as_ref());
+            Finding { owner: self.owner(log), entries: corruption.entries, offsets, place: corruption.place }
         };
-        log.flaws().into_iter().map(finding).collect()
+        log.corruptions().into_iter().map(finding).collect()
     }
 }
 
 /// The catalog as far as it can be read: the newest checkpoint, and what was committed since.
-fn catalog(folder: &DataFolder, inspection: &Inspection, open_state: OpenState) -> Option<Catalog> {
+fn catalog(folder: &DataDir, inspection: &Inspection, open_state: OpenState) -> Option<Catalog> {
     let log = inspection.groups().into_iter().find(|log| log.id().0 == GroupId::CATALOG.get())?;
     let (state, committed) = (log.state(), log.committed()?.index);
     let mut catalog = Catalog::new();

@@ -16,7 +16,7 @@ use futures::future::BoxFuture;
 use tokio::sync::OnceCell;
 
 use super::broker::Broker;
-use crate::raft::{copies, network::grpc::PeerHooks};
+use crate::raft::{network::grpc::PeerHooks, recovery::repair};
 
 /// How long this node may take to hear that the cluster is founded.
 const FOUNDED_WITHIN: Duration = Duration::from_secs(8);
@@ -83,12 +83,12 @@ impl PeerHooks for Hooks {
 
     fn entries(&self, request: FetchEntriesRequest) -> BoxFuture<'static, FetchEntriesResponse> {
         let engine = self.engine.clone();
-        Box::pin(async move { copies::answer(&engine, request).await })
+        Box::pin(async move { repair::answer(&engine, request).await })
     }
 
-    fn drop_former(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>> {
+    fn drop_stale_replica(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>> {
         let cell = self.broker.clone();
-        Box::pin(async move { broker(&cell)?.drop_former(request).await })
+        Box::pin(async move { broker(&cell)?.drop_stale_replica(request).await })
     }
 
     fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinResponse, Refusal>> {

@@ -10,7 +10,7 @@ use busbar_proto::{PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, Topi
 use super::{Broker, Cluster};
 use crate::{
     partition::{Claims, claims::LastStored},
-    raft::shared::Shared,
+    raft::adapter::shared::Shared,
 };
 
 /// Producer ids taken from the catalog at a time.

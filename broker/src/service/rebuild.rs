@@ -1,5 +1,5 @@
 //! Gets a replica's checkpoint from its peers when its own is gone, so that losing the state store costs a rebuild and no
-//! data; and when its log can't be opened for damage in what the others have removed. What fits is for [`crate::raft::rebuild`] to
+//! data; and when its log can't be opened for damage in what the others have removed. What fits is for [`crate::raft::recovery::rebuild`] to
 //! say; here it is only asked for.
 
 use busbar_proto::{
@@ -9,7 +9,7 @@ use busbar_proto::{
 use futures::future::join_all;
 
 use super::broker::Broker;
-use crate::raft::{group::GroupError, network::calls::Calls, rebuild::Stored};
+use crate::raft::{group::GroupError, network::rpc_client::RpcClient, recovery::rebuild::StoredGroup};
 
 impl Broker {
     /// What this node can tell of a group's state to a peer that has lost it: as of that entry, or of a later one.
@@ -30,7 +30,7 @@ impl Broker {
     /// Has a replica that can't be opened begin where another one begins; whether that is later than before.
     pub(super) async fn begins_later(&self, group: GroupId) -> bool {
         let Some(log) = self.parts.engine.find(busbar_storage::GroupId(group.get())) else { return false };
-        let stored = Stored { id: group, log, store: self.parts.store.clone() };
+        let stored = StoredGroup { id: group, log, store: self.parts.store.clone() };
         for peer in self.parts.addresses.others(self.node()) {
             match self.begin_as(&stored, &peer).await {
                 Ok(false) => {}
@@ -59,12 +59,12 @@ impl Broker {
         Ok(told.first_index.checked_sub(1).map(LogIndex::new))
     }
 
-    async fn begin_as(&self, stored: &Stored, peer: &str) -> Result<bool, Refusal> {
+    async fn begin_as(&self, stored: &StoredGroup, peer: &str) -> Result<bool, Refusal> {
         let Some(removed) = self.removed_at(stored.id, peer).await? else { return Ok(false) };
         let Some(offered) = self.parts.calls.fetch_checkpoint(peer, stored.id, removed).await? else {
             return Ok(false);
         };
-        let begun = stored.begin_behind(removed, offered).await;
+        let begun = stored.start_after(removed, offered).await;
         begun.map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
     }
 }
@@ -73,7 +73,7 @@ impl Broker {
 ///
 /// # Errors
 /// The log or the state store can't be read or written.
-pub async fn complete(stored: &Stored, peers: &[String], calls: &Calls) -> Result<bool, GroupError> {
+pub async fn complete(stored: &StoredGroup, peers: &[String], calls: &RpcClient) -> Result<bool, GroupError> {
     let Some(from) = stored.missing()? else { return Ok(true) };
     let group = stored.id;
     tracing::warn!(%group, %from, "the checkpoint at the log's start is gone; asking the other replicas for theirs");
@@ -92,17 +92,17 @@ pub async fn complete(stored: &Stored, peers: &[String], calls: &Calls) -> Resul
 ///
 /// # Errors
 /// The log or the state store can't be read or written.
-pub async fn skip_ahead(catalog: &Stored, peers: &[String], calls: &Calls) -> Result<bool, GroupError> {
+pub async fn skip_ahead(catalog: &StoredGroup, peers: &[String], calls: &RpcClient) -> Result<bool, GroupError> {
     let Some(offered) = passing(catalog, peers, calls).await? else { return Ok(false) };
     tracing::warn!("the catalog's state here is lost, and the others have gone on: it begins with theirs");
     catalog.skip_to(offered).await
 }
 
 /// A peer's checkpoint that shows that the group has gone on without this replica, if that lacks the one at its log's start.
-async fn passing(stored: &Stored, peers: &[String], calls: &Calls) -> Result<Option<Checkpoint>, GroupError> {
+async fn passing(stored: &StoredGroup, peers: &[String], calls: &RpcClient) -> Result<Option<Checkpoint>, GroupError> {
     let Some(from) = stored.missing()? else { return Ok(None) };
     for (_, offered) in offers(stored.id, from, peers, calls).await {
-        if stored.is_passed_by(&offered).await? {
+        if stored.is_behind(&offered).await? {
             return Ok(Some(offered));
         }
     }
@@ -115,7 +115,7 @@ async fn offers<'a>(
     group: GroupId,
     from: LogIndex,
     peers: &'a [String],
-    calls: &Calls,
+    calls: &RpcClient,
 ) -> Vec<(&'a String, Checkpoint)> {
     let asked = peers.iter().map(|peer| calls.fetch_checkpoint(peer, group, from));
     let mut offers = Vec::new();

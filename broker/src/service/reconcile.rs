@@ -30,7 +30,12 @@ use super::{
 use crate::{
     groups::{Shard, ShardOptions},
     partition::{Replica, ReplicaOptions},
-    raft::{Group, GroupOptions, checkpoint, group::GroupError, pledge, rebuild::Stored},
+    raft::{
+        Group, GroupOptions,
+        adapter::checkpoint,
+        group::GroupError,
+        recovery::{rebuild::StoredGroup, replica_tombstone},
+    },
 };
 
 /// How long a group that the catalog does not want here is kept when its own membership can't confirm it.
@@ -218,10 +223,10 @@ impl Broker {
 
     async fn open_replica(self: &Arc<Self>, want: &Wanted, place: Option<Place>) -> Result<(), GroupError> {
         let failed = |message: String| GroupError { group: want.group, message };
-        let log = pledge::open_log(&self.parts.engine, &*self.parts.store, want.group);
+        let log = replica_tombstone::open_log(&self.parts.engine, &*self.parts.store, want.group);
         let log = log.map_err(|error| failed(error.to_string()))?;
-        let stored = Stored { id: want.group, log: log.clone(), store: self.parts.store.clone() };
-        stored.mend().await?;
+        let stored = StoredGroup { id: want.group, log: log.clone(), store: self.parts.store.clone() };
+        stored.repair().await?;
         rebuild::complete(&stored, &self.parts.addresses.others(self.node()), &self.parts.calls).await?;
         if want.founding {
             stored.found(&want.replicas)?;
@@ -250,7 +255,7 @@ impl Broker {
                 claims: CatalogClaims::of(self.cluster()),
                 tasks: tasks.clone(),
                 node_budget: self.node_budget.clone(),
-                traffic: self.traffic.clone(),
+                inflight: self.inflight.clone(),
                 partition_bytes: self.config().limits.partition_in_flight_bytes.as_usize(),
             })),
             TopicKind::Groups => {
@@ -356,7 +361,7 @@ impl Broker {
         self.remove_replica(group, known.is_some()).await;
     }
 
-    /// What this node stands for of partitions that it has left ([`pledge`]) goes when they are deleted.
+    /// What this node stands for of partitions that it has left ([`replica_tombstone`]) goes when they are deleted.
     async fn forget_deleted(&self) {
         let is_deleted = |group: &GroupId| self.cluster().read(|catalog| catalog.partition(*group).is_none());
         let left = self.parts.engine.left_groups().into_iter().map(|group| GroupId::new(group.0));

@@ -58,7 +58,7 @@ impl Broker {
             if self.parts.engine.group(busbar_storage::GroupId(group.get())).is_err() {
                 continue; // the log has failed as a whole
             }
-            replica.group().hand_on(&self.parts.links);
+            replica.group().trigger_election(&self.parts.links);
             let is_news = self.held_back.lock().insert(group, why.to_owned()).as_deref() != Some(why);
             if is_news {
                 tracing::error!(%group, why, "{}: the replica here has ended; opening it again", self.name_of(group));
@@ -98,7 +98,7 @@ impl Broker {
 
     async fn begin_anew_with_others(&self, group: GroupId, replica: &Hosted) {
         tracing::warn!(%group, "{}: others wait for a part of the log that can't be read here; another replica is to lead", self.name_of(group));
-        replica.group().hand_on(&self.parts.links);
+        replica.group().trigger_election(&self.parts.links);
         stop_running(replica).await;
         self.begins_later(group).await;
         self.take_out_stopped(group);
@@ -114,7 +114,7 @@ impl Broker {
     /// Stopped, it answers all who wait for it.
     async fn stop_ended(&self, replica: Hosted, is_due: bool) {
         let group = replica.group_id();
-        if is_due && replica.group().must_begin_anew() {
+        if is_due && replica.group().needs_rebuild() {
             tracing::warn!(%group, "{}: the replica here is given up as a whole, and copied anew", self.name_of(group));
             self.remove_replica(group, true).await; // what stays of it is tried again
             return;

@@ -18,9 +18,9 @@ use tokio::sync::oneshot;
 use super::Broker;
 use crate::{
     config::{Config, HostPort},
-    env::{Disk, Seams, StateError, StateStore, state::MemoryState},
+    env::{Disk, Env, StateError, StateStore, state::MemoryState},
     node::Node,
-    partition::{Offered, PublishResult, Replica},
+    partition::{PublishBatch, PublishResult, Replica},
 };
 
 pub(super) const TOPIC: TopicId = TopicId::from_bytes([1; 16]);
@@ -72,7 +72,7 @@ pub(super) async fn start(disk: &TestDisk, ports: Ports, other: Option<&Node>) -
     config.listen.address = HostPort::new("127.0.0.1", ports.0);
     config.listen.peer_address = HostPort::new("127.0.0.1", ports.1);
     config.cluster.join = other.map(|other| HostPort::new("127.0.0.1", ports_of(other).1)).into_iter().collect();
-    Node::start(config, Seams::system(disk.clone())).await.unwrap()
+    Node::start(config, Env::system(disk.clone())).await.unwrap()
 }
 
 /// A topic of one partition.
@@ -96,8 +96,13 @@ pub(super) async fn publish(brokers: &[&Broker], topic: TopicId, value: &[u8]) -
     for broker in brokers.iter().cycle() {
         let (answer, answered) = oneshot::channel::<PublishResult>();
         let (digest, keys) = (Bytes::new(), Bytes::new());
-        let offered =
-            Offered { batch: batch.clone().into(), digest, keys, deadline_unix_ms: None, holds_up_others: false };
+        let offered = PublishBatch {
+            batch: batch.clone().into(),
+            digest,
+            keys,
+            deadline_unix_ms: None,
+            blocks_other_partitions: false,
+        };
         let answer = Box::new(move |result| drop(answer.send(result)));
         broker.publish(topic, PartitionId::new(0), offered, answer).await;
         match answered.await.expect("an answer") {

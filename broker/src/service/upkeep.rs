@@ -201,7 +201,7 @@ impl Broker {
                 return group.set_voters(wanted).await;
             }
             // The leader that changed them was lost on the way.
-            Step::Rest if group.is_half_changed() => return group.set_voters(voters).await,
+            Step::Rest if group.is_joint_consensus() => return group.set_voters(voters).await,
             Step::Rest => {}
         }
         let gone: BTreeSet<NodeId> =

@@ -25,10 +25,10 @@ use crate::journal::recovery::{RecoveryReport, recover};
 use crate::journal::ring::Ring;
 use crate::journal::writer::{Step, Writer};
 use crate::log::GroupLog;
-use crate::mend::Copies;
-use crate::options::{Drive, LogOptions};
-use crate::pledge::Pledge;
+use crate::options::{LogOptions, Threading};
 use crate::queue::{Op, Pending};
+use crate::repair::RepairSource;
+use crate::replica_tombstone::ReplicaTombstone;
 use crate::shared::{Core, Group};
 use crate::types::{EngineStats, GroupId};
 use crate::upkeep::{Upkeep, at_once, new_file};
@@ -163,7 +163,7 @@ impl LogEngine {
     }
 
     /// What such a group stands for.
-    pub fn pledge_of(&self, id: GroupId) -> Option<Pledge> {
+    pub fn replica_tombstone_of(&self, id: GroupId) -> Option<ReplicaTombstone> {
         let groups = self.core().groups.read();
         self.core().pledges.lock().get(&id).filter(|_| !groups.contains_key(&id)).copied()
     }
@@ -179,7 +179,7 @@ impl LogEngine {
     }
 
     /// The same for a group that lives on elsewhere and may come back: what it had here is remembered. Its next log begins with its
-    /// vote, and tells how far this one reached ([`GroupLog::pledge`]).
+    /// vote, and tells how far this one reached ([`GroupLog::replica_tombstone`]).
     ///
     /// # Errors
     /// As [`LogEngine::remove_group`].
@@ -202,7 +202,7 @@ impl LogEngine {
         }
         group.changed.notify_waiters();
         let closed = || io::Error::new(io::ErrorKind::BrokenPipe, "the log engine was closed meanwhile");
-        if core.options.drive == Drive::Manual {
+        if core.options.drive == Threading::Manual {
             self.drive();
             let full = || io::Error::new(io::ErrorKind::WouldBlock, "queued: the journal has no room now");
             return receiver.try_recv().unwrap_or_else(|_| Err(full()));
@@ -225,8 +225,8 @@ impl LogEngine {
             None => core.make_group(id, Inner::default()), // only what it stands for is left
         };
         let mut inner = group.inner.lock();
-        match Pledge::of(&inner.now, inner.pledge).filter(|_| lives_on) {
-            Some(pledge) => drop(pledges.insert(id, pledge)),
+        match ReplicaTombstone::of(&inner.now, inner.replica_tombstone).filter(|_| lives_on) {
+            Some(replica_tombstone) => drop(pledges.insert(id, replica_tombstone)),
             None => drop(pledges.remove(&id)),
         }
         removed.insert(id);
@@ -285,16 +285,16 @@ impl LogEngine {
 
     /// Names where intact copies of damaged entries come from; reads that meet damage ask there from then on. Only the
     /// first one counts.
-    pub fn mend_from(&self, copies: Arc<dyn Copies>) {
+    pub fn set_repair_source(&self, copies: Arc<dyn RepairSource>) {
         let _ = self.core().copies.set(copies);
     }
 
-    /// With [`Drive::Manual`]: does all work there is, then returns. Otherwise does nothing.
+    /// With [`Threading::Manual`]: does all work there is, then returns. Otherwise does nothing.
     pub fn drive(&self) {
         self.life.drive(false);
     }
 
-    /// The same, but what nobody waits for (lazy appends) is left until it is due, as with [`Drive::Threads`].
+    /// The same, but what nobody waits for (lazy appends) is left until it is due, as with [`Threading::Threads`].
     pub fn drive_due(&self) {
         self.life.drive(true);
     }
@@ -314,9 +314,9 @@ fn strays(dir: &Path, names: &[String], written: &Snapshot) -> Vec<PathBuf> {
     names.iter().filter(|name| !known(name)).map(|name| dir.join(name)).collect()
 }
 
-fn start(core: &Arc<Core>, writer: Writer, drive: Drive) -> io::Result<Workers> {
+fn start(core: &Arc<Core>, writer: Writer, drive: Threading) -> io::Result<Workers> {
     let upkeep = Upkeep::new(Arc::clone(core));
-    if drive == Drive::Manual {
+    if drive == Threading::Manual {
         return Ok(Workers::Manual(Box::new((writer, upkeep))));
     }
     let journal = std::thread::Builder::new().name("log-journal".to_owned()).spawn(move || writer.run())?;

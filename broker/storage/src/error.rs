@@ -184,7 +184,7 @@ pub enum ReadError {
 
 /// Why damage was not looked after.
 #[derive(Debug, thiserror::Error)]
-pub enum MendError {
+pub enum RepairError {
     /// The last attempt was in vain, a moment ago.
     #[error("group {0}: no other replica had an intact copy a moment ago; it is tried again soon")]
     NotNow(GroupId),

@@ -22,7 +22,7 @@ use std::ops::Range;
 use crate::error::AppendError;
 use crate::frame::size_of;
 use crate::hard::{HardState, SegmentEnd};
-use crate::pledge::Pledge;
+use crate::replica_tombstone::ReplicaTombstone;
 use crate::types::{COUNT_END, Entry, GroupId, LogState, Position};
 
 mod damage;
@@ -192,8 +192,8 @@ pub(crate) struct Inner {
     pub(crate) unsure: BTreeSet<u64>,
     /// Entries, wherever they are, of which nobody had an intact copy.
     pub(crate) missing: Vec<Range<u64>>,
-    /// How far the group's log reached here before it was removed, until this one does. See [`crate::pledge`].
-    pub(crate) pledge: Option<Position>,
+    /// How far the group's log reached here before it was removed, until this one does. See [`crate::replica_tombstone`].
+    pub(crate) replica_tombstone: Option<Position>,
 }
 
 impl Inner {
@@ -204,9 +204,13 @@ impl Inner {
     }
 
     /// The first log of a group, or the next one of a group that has left with this.
-    pub(crate) fn new(pledge: Option<&Pledge>) -> Inner {
-        let now = pledge.map(Pledge::begin).unwrap_or_default();
-        Inner { now, pledge: pledge.and_then(|pledge| pledge.last), ..Inner::default() }
+    pub(crate) fn new(replica_tombstone: Option<&ReplicaTombstone>) -> Inner {
+        let now = replica_tombstone.map(ReplicaTombstone::begin).unwrap_or_default();
+        Inner {
+            now,
+            replica_tombstone: replica_tombstone.and_then(|replica_tombstone| replica_tombstone.last),
+            ..Inner::default()
+        }
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -326,7 +330,7 @@ impl Inner {
 
     fn redeem(&mut self) {
         let last = self.last();
-        self.pledge = self.pledge.filter(|pledge| Some(*pledge) > last);
+        self.replica_tombstone = self.replica_tombstone.filter(|replica_tombstone| Some(*replica_tombstone) > last);
     }
 
     fn begin(&mut self, index: u64) {

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::frame::{Head, Kind, u32_at, u64_at};
-use crate::pledge::{PLEDGE, Pledge, Pledges};
+use crate::replica_tombstone::{PLEDGE, Pledges, ReplicaTombstone};
 use crate::segment::file::START;
 use crate::types::{COUNT_END, GroupId, Position, Vote};
 
@@ -244,11 +244,11 @@ impl Snapshot {
                 self.removed.remove(&head.group);
             }
             _ => {
-                let pledge = self.pledges.get(&head.group);
-                let begin = || pledge.map(Pledge::begin).unwrap_or_default();
+                let replica_tombstone = self.pledges.get(&head.group);
+                let begin = || replica_tombstone.map(ReplicaTombstone::begin).unwrap_or_default();
                 let hard = self.groups.entry(head.group).or_insert_with(begin);
                 hard.apply(head, payload)?;
-                if pledge.is_some_and(|pledge| pledge.is_redeemed(hard.last())) {
+                if replica_tombstone.is_some_and(|replica_tombstone| replica_tombstone.is_redeemed(hard.last())) {
                     self.pledges.remove(&head.group);
                 }
             }
@@ -259,9 +259,9 @@ impl Snapshot {
     /// A group's log is gone, and was in this state. One that had none yet stands for what it stood for before.
     fn stand_for(&mut self, group: GroupId, gone: Option<HardState>) {
         let Some(gone) = gone else { return };
-        let more = self.pledges.get(&group).and_then(|pledge| pledge.last);
-        if let Some(pledge) = Pledge::of(&gone, more) {
-            self.pledges.insert(group, pledge);
+        let more = self.pledges.get(&group).and_then(|replica_tombstone| replica_tombstone.last);
+        if let Some(replica_tombstone) = ReplicaTombstone::of(&gone, more) {
+            self.pledges.insert(group, replica_tombstone);
         }
     }
 
@@ -282,7 +282,7 @@ impl Snapshot {
         out.extend_from_slice(&(self.pledges.len() as u32).to_le_bytes());
         self.groups.iter().for_each(|(group, state)| state.encode(*group, &mut out));
         self.removed.iter().for_each(|group| out.extend_from_slice(&group.0.to_le_bytes()));
-        self.pledges.iter().for_each(|(group, pledge)| pledge.encode(*group, &mut out));
+        self.pledges.iter().for_each(|(group, replica_tombstone)| replica_tombstone.encode(*group, &mut out));
         out
     }
 
@@ -297,7 +297,7 @@ impl Snapshot {
         let states = records.chunks_exact(RECORD).map(HardState::decode);
         let groups = states.map(|state| state.filter(|(_, state)| state.is_possible())).collect::<Option<_>>()?;
         let removed = ids.chunks_exact(8).map(|b| GroupId(u64_at(b, 0))).collect();
-        let pledges = pledges.chunks_exact(PLEDGE).map(Pledge::decode).collect();
+        let pledges = pledges.chunks_exact(PLEDGE).map(ReplicaTombstone::decode).collect();
         Some(Snapshot { groups, removed, pledges })
     }
 }
@@ -333,8 +333,8 @@ mod tests {
             groups: [(GroupId(7), full), (GroupId(9), HardState::default())].into(),
             removed: [GroupId(1), GroupId(u64::MAX)].into(),
             pledges: [
-                (GroupId(1), Pledge { last: Some(Position { term: 1, index: 2 }), vote: None }),
-                (GroupId(9), Pledge { last: None, vote: Some(Vote { term: 3, node: 4, committed: false }) }),
+                (GroupId(1), ReplicaTombstone { last: Some(Position { term: 1, index: 2 }), vote: None }),
+                (GroupId(9), ReplicaTombstone { last: None, vote: Some(Vote { term: 3, node: 4, committed: false }) }),
             ]
             .into(),
         };

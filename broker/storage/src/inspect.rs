@@ -12,8 +12,8 @@ use crate::error::{OpenError, ReadError};
 use crate::journal::recovery::{RecoveryReport, recover};
 use crate::journal::ring::Ring;
 use crate::log::GroupLog;
-use crate::mend::gap_before;
-use crate::options::{Drive, LogOptions};
+use crate::options::{LogOptions, Threading};
+use crate::repair::gap_before;
 use crate::segment::Fault;
 use crate::segment::survey::{Loss, Surveyed, survey, survey_around};
 use crate::shared::Core;
@@ -112,7 +112,7 @@ impl VfsFile for StillFile {
 
 /// What is wrong with a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Flaw {
+pub struct Corruption {
     /// The entries that can't be read; empty when nothing is lost.
     pub entries: Range<u64>,
     /// File and position.
@@ -139,7 +139,7 @@ impl Inspection {
         let Some(lock) = lock else { return Err(OpenError::Locked(dir.to_owned())) };
         let vfs: Arc<dyn Vfs> = Arc::new(Still(vfs));
         let has_history = vfs.list(&dir.join("groups")).is_ok_and(|names| !names.is_empty());
-        let options = LogOptions { drive: Drive::Manual, ..LogOptions::default() };
+        let options = LogOptions { drive: Threading::Manual, ..LogOptions::default() };
         let found = recover(&*vfs, &journal, options.file_bytes, has_history)?;
         let ring = Ring::new(found.sealed, found.spares, found.next_slot);
         if let Some(active) = &found.active {
@@ -206,43 +206,50 @@ impl InspectedLog {
     }
 
     /// All that is not as it was written, segments first; blocks, and reads everything.
-    pub fn flaws(&self) -> Vec<Flaw> {
+    pub fn corruptions(&self) -> Vec<Corruption> {
         let (core, group) = (&self.0.core, &self.0.group);
-        let mut flaws = Vec::new();
+        let mut corruptions = Vec::new();
         let past = match crate::read::history(core, group) {
             Ok(found) => found,
-            Err(error) => return vec![Flaw { entries: 0..0, place: error.to_string() }],
+            Err(error) => return vec![Corruption { entries: 0..0, place: error.to_string() }],
         };
         for at in 0..=past.segments.len() {
             match gap_before(core, group, &past, at) {
-                Ok(Some(gap)) => flaws.push(Flaw { entries: gap, place: format!("{}", group.history.dir.display()) }),
+                Ok(Some(gap)) => {
+                    corruptions.push(Corruption { entries: gap, place: format!("{}", group.history.dir.display()) })
+                }
                 Ok(None) => {}
-                Err(error) => flaws.push(Flaw { entries: 0..0, place: error.to_string() }),
+                Err(error) => corruptions.push(Corruption { entries: 0..0, place: error.to_string() }),
             }
             let Some(segment) = past.segments.get(at) else { break };
             // One of which nothing can be read counts as a gap.
-            match self.survey(segment, at + 1 < past.segments.len(), &mut flaws) {
+            match self.survey(segment, at + 1 < past.segments.len(), &mut corruptions) {
                 Ok(()) | Err(Fault::Damaged(_)) => {}
                 Err(fault) => {
                     let error = crate::segment::fault::corrupt(group, segment.first, fault);
-                    flaws.push(Flaw { entries: 0..0, place: error.to_string() });
+                    corruptions.push(Corruption { entries: 0..0, place: error.to_string() });
                 }
             }
         }
         for damaged in self.0.damaged() {
             let index = damaged.at.index;
-            flaws.push(Flaw { entries: index..index + 1, place: "the journal".to_owned() });
+            corruptions.push(Corruption { entries: index..index + 1, place: "the journal".to_owned() });
         }
-        flaws
+        corruptions
     }
 
-    fn survey(&self, segment: &Arc<crate::segment::Segment>, sealed: bool, flaws: &mut Vec<Flaw>) -> Result<(), Fault> {
+    fn survey(
+        &self,
+        segment: &Arc<crate::segment::Segment>,
+        sealed: bool,
+        corruptions: &mut Vec<Corruption>,
+    ) -> Result<(), Fault> {
         let core = &self.0.core;
         let end = segment.end(core)?;
         let file = core.vfs.open(&segment.path, Open::Existing)?;
         let place = |pos: u64| format!("{} at byte {pos}", segment.path.display());
         for hole in survey_around(segment, &*file, &end, sealed)? {
-            flaws.push(Flaw { entries: 0..0, place: place(hole.at.pos) });
+            corruptions.push(Corruption { entries: 0..0, place: place(hole.at.pos) });
         }
         let mut at = segment.start();
         while at.pos < end.bytes {
@@ -253,7 +260,7 @@ impl InspectedLog {
                     Loss::Known(_) | Loss::Footer(_) => 0..0,
                     _ => hole.wanted().map_or(0..0, |(indexes, _)| indexes),
                 };
-                flaws.push(Flaw { entries, place: place(hole.at.pos) });
+                corruptions.push(Corruption { entries, place: place(hole.at.pos) });
             }
         }
         Ok(())

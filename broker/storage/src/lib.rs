@@ -21,13 +21,13 @@
 //! | `queue`, `journal` | the write path: lanes, frames, ring, recovery |
 //! | `segment`, `retire`, `takeover`, `upkeep` | history, and moving entries into it |
 //! | `read`, `cache` | the read path |
-//! | `mend`, `scrub` | damaged entries made whole, with copies from elsewhere; looking for them |
+//! | `repair`, `scrub` | damaged entries made whole, with copies from elsewhere; looking for them |
 //! | `inspect` | a log folder, looked at without a node |
-//! | `frame`, `hard`, `pledge` | formats; what is known of every group, and of those that have left |
+//! | `frame`, `hard`, `replica_tombstone` | formats; what is known of every group, and of those that have left |
 //! | `vfs`, `sim` | the disk, real and simulated |
 //!
 //! The crate knows nothing of raft, gRPC or topics. It uses tokio for waking readers and for its blocking pool only;
-//! with [`Drive::Manual`] it starts no thread and is a deterministic function of the calls made.
+//! with [`Threading::Manual`] it starts no thread and is a deterministic function of the calls made.
 
 mod cache;
 mod engine;
@@ -38,11 +38,11 @@ mod hard;
 mod inspect;
 mod journal;
 mod log;
-mod mend;
 mod options;
-mod pledge;
 mod queue;
 mod read;
+mod repair;
+mod replica_tombstone;
 mod retire;
 mod scrub;
 mod search;
@@ -58,13 +58,13 @@ pub mod vfs;
 mod tests;
 
 pub use engine::LogEngine;
-pub use error::{AppendError, MendError, OpenError, ReadError, RewriteError};
-pub use inspect::{Flaw, InspectedLog, Inspection};
+pub use error::{AppendError, OpenError, ReadError, RepairError, RewriteError};
+pub use inspect::{Corruption, InspectedLog, Inspection};
 pub use journal::recovery::{DamagedEntry, RecoveryReport, TornTail};
 pub use log::GroupLog;
-pub use mend::{Copies, Damaged, Mended, Offer, Wanted};
-pub use options::{Drive, LogOptions};
-pub use pledge::Pledge;
+pub use options::{LogOptions, Threading};
+pub use repair::{Damaged, RepairData, RepairReport, RepairRequest, RepairSource};
+pub use replica_tombstone::ReplicaTombstone;
 pub use scrub::{ScrubAt, Scrubbed};
 pub use shared::FatalHook;
 pub use types::{

@@ -68,7 +68,7 @@ impl GroupLog {
     ///
     /// # Errors
     /// As [`GroupLog::append`], but never [`AppendError::Overloaded`].
-    pub fn append_in_room(&self, entries: Vec<Entry>, lazy: bool, done: FlushCallback) -> Result<(), AppendError> {
+    pub fn append_admitted(&self, entries: Vec<Entry>, lazy: bool, done: FlushCallback) -> Result<(), AppendError> {
         if entries.is_empty() || lazy {
             let queued = if entries.is_empty() { Ok(()) } else { self.enqueue_entries(entries, None, false) };
             self.core.queue.pass_on();
@@ -161,8 +161,8 @@ impl GroupLog {
 
     /// The last entry that an earlier log of the group had here, until this one is as long: the group had left this node, and lived
     /// on elsewhere. Its vote is this log's.
-    pub fn pledge(&self) -> Option<Position> {
-        self.group.inner.lock().pledge
+    pub fn replica_tombstone(&self) -> Option<Position> {
+        self.group.inner.lock().replica_tombstone
     }
 
     /// Notes how far the log is committed: in memory now, on disk with the next write of any group. Going back is
@@ -181,13 +181,13 @@ impl GroupLog {
 
     /// Lets entries up to there move into segments. They count as committed once they do: until then they can be dropped.
     /// For logs that are acknowledged from memory, where a majority can lose what it had agreed on.
-    pub fn let_move(&self, upto: u64) {
+    pub fn allow_retire_to(&self, upto: u64) {
         let mut inner = self.group.inner.lock();
         inner.movable = inner.movable.max(upto.saturating_add(1));
     }
 
-    /// Takes back what [`GroupLog::let_move`] has allowed, as far as nothing has moved yet.
-    pub fn let_none_move(&self) {
+    /// Takes back what [`GroupLog::allow_retire_to`] has allowed, as far as nothing has moved yet.
+    pub fn revoke_retire(&self) {
         self.group.inner.lock().movable = 0;
     }
 

@@ -6,7 +6,7 @@ use crate::error::OpenError;
 
 /// Who runs the journal writer and the background work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Drive {
+pub enum Threading {
     /// Two threads of the engine's own; disk reads go to tokio's blocking pool.
     Threads,
     /// Nobody: the caller calls [`crate::LogEngine::drive`], and everything happens inside that call, in a fixed
@@ -56,8 +56,8 @@ pub struct LogOptions {
     pub retire_duty_percent: u32,
     /// Segments kept open for reading and writing history, one file each. Default 256, at least 1.
     pub open_segments_max: usize,
-    /// Who runs the work. Default [`Drive::Threads`].
-    pub drive: Drive,
+    /// Who runs the work. Default [`Threading::Threads`].
+    pub drive: Threading,
 }
 
 impl Default for LogOptions {
@@ -80,7 +80,7 @@ impl Default for LogOptions {
             takes_over: true,
             retire_duty_percent: 30,
             open_segments_max: 256,
-            drive: Drive::Threads,
+            drive: Threading::Threads,
         }
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct Carried {
     /// Tag of the file it is leaving.
     pub(crate) from: u32,
     /// It was damaged there, and is whole here.
-    pub(crate) mended: bool,
+    pub(crate) repaired: bool,
 }
 
 /// One change to be written.

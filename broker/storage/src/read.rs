@@ -17,7 +17,7 @@ use crate::frame::{HEADER, Kind, decode};
 use crate::group::{Inner, Slot};
 use crate::journal::ring::JournalFile;
 use crate::log::GroupLog;
-use crate::options::Drive;
+use crate::options::Threading;
 use crate::segment::Segment;
 use crate::segment::fault::{corrupt, gone};
 use crate::segment::reader::{Want, read as read_segment, term_of};
@@ -199,7 +199,7 @@ impl GroupLog {
     ///
     /// # Errors
     /// [`ReadError::Purged`], [`ReadError::BeyondEnd`]; [`ReadError::Corrupt`] when the entry at `from` is damaged, and no
-    /// intact copy was found ([`crate::LogEngine::mend_from`]).
+    /// intact copy was found ([`crate::LogEngine::set_repair_source`]).
     /// Damage behind it ends the result, and is the error of the read that begins there.
     pub async fn read(
         &self,
@@ -216,7 +216,7 @@ impl GroupLog {
         &self,
         read: impl Fn() -> F,
     ) -> Result<T, ReadError> {
-        let mut mended = None;
+        let mut repaired = None;
         loop {
             let error = match read().await {
                 Err(error @ ReadError::Corrupt { .. }) => error,
@@ -224,16 +224,16 @@ impl GroupLog {
             };
             let ReadError::Corrupt { index, .. } = error else { return Err(error) };
             // Mended and still damaged: the disk does not keep what is written there.
-            if mended == Some(index) || !self.is_mended(index).await {
+            if repaired == Some(index) || !self.is_mended(index).await {
                 return Err(error);
             }
-            mended = Some(index);
+            repaired = Some(index);
         }
     }
 
     async fn is_mended(&self, index: u64) -> bool {
-        match self.mend(index).await {
-            Ok(mended) => !mended.missing.iter().any(|missing| missing.contains(&index)),
+        match self.repair(index).await {
+            Ok(repaired) => !repaired.missing.iter().any(|missing| missing.contains(&index)),
             Err(error) => {
                 tracing::debug!(%error, index, "a read meets damage");
                 false
@@ -307,7 +307,7 @@ impl GroupLog {
         &self,
         read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
-        if self.core.options.drive == Drive::Manual {
+        if self.core.options.drive == Threading::Manual {
             return read();
         }
         match tokio::runtime::Handle::try_current() {

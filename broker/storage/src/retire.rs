@@ -23,7 +23,7 @@ use crate::frame::{HEADER, Head, Kind, decode};
 use crate::group::{Inner, Slot};
 use crate::journal::found::file_name;
 use crate::journal::ring::JournalFile;
-use crate::options::Drive;
+use crate::options::Threading;
 use crate::queue::{Carried, Op, Pending};
 use crate::read::{Run, RunFault};
 use crate::segment::writer::append;
@@ -241,7 +241,7 @@ impl Upkeep {
     fn pace(&mut self, took: Duration, bytes: u64) -> io::Result<()> {
         let core = Arc::clone(&self.core);
         let (options, ring) = (&core.options, &core.ring);
-        if options.drive == Drive::Manual || ring.is_stopping() {
+        if options.drive == Threading::Manual || ring.is_stopping() {
             return Ok(());
         }
         let began = Instant::now();
@@ -359,5 +359,5 @@ fn read_raw(group: &Group, file: &JournalFile, index: u64, slot: &Slot) -> io::R
     let head = read.map(|read| read.head).filter(|h| h.group == group.id && h.index == index && h.term == slot.term);
     let head = head.filter(|head| head.len as usize == payload.len()).unwrap_or(known);
     let head = Head { kind: Kind::Carried, ..head };
-    Ok(Carried { head, payload, from: file.generation as u32, mended: false })
+    Ok(Carried { head, payload, from: file.generation as u32, repaired: false })
 }

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use crate::error::ReadError;
 use crate::log::GroupLog;
-use crate::mend::gap_before;
 use crate::read::history;
+use crate::repair::gap_before;
 use crate::segment::Fault;
 use crate::segment::survey::{Hole, Mark, Surveyed, survey, survey_around};
 use crate::shared::{Core, Group};
@@ -31,7 +31,7 @@ pub struct Scrubbed {
     pub bytes: u64,
     /// Where to go on; `None` at the end of the segments.
     pub next: Option<ScrubAt>,
-    /// Damaged entries, the first of each place that is. See [`GroupLog::mend`].
+    /// Damaged entries, the first of each place that is. See [`GroupLog::repair`].
     pub damaged: Vec<u64>,
 }
 

@@ -18,10 +18,10 @@ use crate::group::Inner;
 use crate::hard::Snapshot;
 use crate::journal::batch::Effect;
 use crate::journal::ring::Ring;
-use crate::mend::{Copies, Mending};
-use crate::options::{Drive, LogOptions};
-use crate::pledge::Pledges;
+use crate::options::{LogOptions, Threading};
 use crate::queue::{Queue, copy_of};
+use crate::repair::{Mending, RepairSource};
+use crate::replica_tombstone::Pledges;
 use crate::segment::{History, OpenSegments, rewrite::Rewrites, shares::Shares};
 use crate::types::{EngineStats, GroupId};
 use crate::upkeep::Job;
@@ -107,7 +107,7 @@ pub(crate) struct Stats {
     pub(crate) sync_us_max: AtomicU64,
     pub(crate) sync_us_total: AtomicU64,
     pub(crate) stalls: AtomicU64,
-    pub(crate) mended: AtomicU64,
+    pub(crate) repaired: AtomicU64,
 }
 
 impl Stats {
@@ -144,7 +144,7 @@ pub(crate) struct Core {
     pub(crate) stopped: OnceLock<(String, io::Error)>,
     pub(crate) hook: OnceLock<FatalHook>,
     /// Where intact copies of damaged entries come from.
-    pub(crate) copies: OnceLock<Arc<dyn Copies>>,
+    pub(crate) copies: OnceLock<Arc<dyn RepairSource>>,
     /// Stands in for the node where an operation belongs to no group.
     pub(crate) node: Arc<Group>,
 }
@@ -185,7 +185,7 @@ impl Core {
     pub(crate) fn restore(&self, found: BTreeMap<GroupId, Inner>, written: &Snapshot) {
         let mut groups = self.groups.write();
         for (id, mut inner) in found {
-            inner.pledge = written.pledges.get(&id).and_then(|pledge| pledge.last);
+            inner.replica_tombstone = written.pledges.get(&id).and_then(|replica_tombstone| replica_tombstone.last);
             groups.insert(id, self.make_group(id, inner));
         }
         for id in &written.removed {
@@ -201,7 +201,7 @@ impl Core {
     pub(crate) fn rest_after(&self, took: Duration, bytes: u64) {
         let can_wait = |job: &Job| matches!(job, Job::Loosen);
         let urgent = self.ring.is_stopping() || self.ring.is_hurried() || !self.jobs.lock().iter().all(can_wait);
-        if urgent || self.options.drive == Drive::Manual {
+        if urgent || self.options.drive == Threading::Manual {
             return;
         }
         let duty = self.options.retire_duty_percent;
@@ -229,7 +229,7 @@ impl Core {
             sync_us_max: stats.sync_us_max.load(Relaxed),
             sync_us_total: stats.sync_us_total.load(Relaxed),
             stalls: stats.stalls.load(Relaxed),
-            mended: stats.mended.load(Relaxed),
+            repaired: stats.repaired.load(Relaxed),
         }
     }
 

@@ -181,5 +181,5 @@ pub struct EngineStats {
     /// Times the writer had to wait for a free journal file.
     pub stalls: u64,
     /// Damaged entries that are whole again.
-    pub mended: u64,
+    pub repaired: u64,
 }

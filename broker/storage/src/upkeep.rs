@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use crate::journal::found::file_name;
 use crate::journal::ring::{JournalFile, Need, Spare};
-use crate::mend::{Adoption, Fill};
-use crate::options::Drive;
+use crate::options::Threading;
 use crate::queue::{Op, Pending};
+use crate::repair::{Adoption, Fill};
 use crate::segment::{Bulk, rewrite::Rewriting, shares::loosen, writer::Touched};
 use crate::shared::{Core, Group};
 use crate::types::FlushCallback;
@@ -43,7 +43,7 @@ pub(crate) enum Job {
     Loosen,
 }
 
-/// With [`Drive::Manual`]: runs the writer once, false when there is nothing it can do.
+/// With [`Threading::Manual`]: runs the writer once, false when there is nothing it can do.
 pub(crate) type Pump<'a> = Option<&'a mut dyn FnMut() -> bool>;
 
 /// See the module.
@@ -258,7 +258,7 @@ impl Upkeep {
         let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the journal's writer is gone");
         loop {
             match (&mut *pump, self.core.options.drive) {
-                (Some(pump), Drive::Manual) => match done.try_recv() {
+                (Some(pump), Threading::Manual) => match done.try_recv() {
                     Ok(result) => return result,
                     Err(TryRecvError::Disconnected) => return Err(gone()),
                     Err(TryRecvError::Empty) if pump() => continue,

@@ -27,20 +27,19 @@ use parking_lot::{Mutex, RwLock};
 use tokio::{sync::Notify, time::Instant};
 
 use crate::{
-    alarm::Alarm,
-    cluster::{Call, Cluster, Repeat},
+    cluster::{Call, Cluster, Repeat, pool, topic::Route, watch::TopicWatch},
     consumer::{
         feed::Feed,
-        inbox::{Inbox, Item, Parcel},
-        opening::{FeedId, SubscriptionId, Tenure},
+        inbox::{FetchedBatch, Inbox, Item},
+        opening::{AssignmentEpoch, FeedId, SubscriptionId},
         selection::{ReadFrom, Selection, choose},
         subscription::{self, Fault, StartAt, Subscription},
     },
     error::ConsumeError,
-    pool,
-    task::{Kind, Tasks},
-    topic::Route,
-    watch::TopicWatch,
+    runtime::{
+        task::{Kind, Tasks},
+        timer::Timer,
+    },
 };
 
 /// Requests that wait for one stream: an open, a close and some credits for each partition.
@@ -61,7 +60,7 @@ pub(crate) struct Core {
     sources: Mutex<BTreeMap<PartitionId, NodeId>>,
     feeds: Mutex<HashMap<NodeId, Arc<Feed>>>,
     next_feed: AtomicU64,
-    alarm: Alarm,
+    alarm: Timer,
 }
 
 /// Who is read, and what those that were left behind came to.
@@ -93,7 +92,7 @@ impl Core {
             sources: Mutex::default(),
             feeds: Mutex::default(),
             next_feed: AtomicU64::new(0),
-            alarm: Alarm::new(cluster.env.now()),
+            alarm: Timer::new(cluster.env.now()),
             cluster,
             topic,
         })
@@ -109,11 +108,11 @@ impl Core {
     }
 
     /// Reads one more partition, as a stay of its own.
-    pub(crate) fn add(&self, subscription: Subscription, tenure: Tenure) {
+    pub(crate) fn add(&self, subscription: Subscription, assignment_epoch: AssignmentEpoch) {
         let partition = subscription.partition();
         let mut book = self.book.write();
         let opening = book.openings.remove(&partition).unwrap_or(0);
-        let subscription = Arc::new(Mutex::new(subscription.of_tenure(tenure, opening)));
+        let subscription = Arc::new(Mutex::new(subscription.of_tenure(assignment_epoch, opening)));
         let former = book.subscriptions.insert(partition, subscription);
         assert!(former.is_none(), "a partition is read once");
         drop(book);
@@ -121,11 +120,11 @@ impl Core {
     }
 
     /// Reads a partition no more, if this stay still lasts. What it put into the inbox is left there.
-    pub(crate) fn remove(&self, partition: PartitionId, tenure: Tenure) {
+    pub(crate) fn remove(&self, partition: PartitionId, assignment_epoch: AssignmentEpoch) {
         let mut book = self.book.write();
         let Some(subscription) = book.subscriptions.get(&partition).cloned() else { return };
         let mut subscription = subscription.lock();
-        if subscription.tenure() != tenure {
+        if subscription.assignment_epoch() != assignment_epoch {
             return;
         }
         if let Some(feed) = subscription.fed_by() {
@@ -219,7 +218,7 @@ impl Core {
 
     /// Puts a fault where the application will find it.
     fn tell(&self, subscription: &Subscription, fault: ConsumeError) {
-        self.inbox.put([Item::Fault(subscription.partition(), subscription.tenure(), fault)]);
+        self.inbox.put([Item::Fault(subscription.partition(), subscription.assignment_epoch(), fault)]);
     }
 
     fn feed_to(self: &Arc<Self>, node: NodeId) -> Arc<Feed> {
@@ -282,10 +281,11 @@ impl Core {
         checked: Result<subscription::Checked, Fault>,
         high_watermark: Offset,
     ) {
-        let (partition, tenure) = (subscription.partition(), subscription.tenure());
+        let (partition, assignment_epoch) = (subscription.partition(), subscription.assignment_epoch());
         match subscription.batches(bytes, checked, high_watermark) {
             Ok(accepted) => {
-                let item = |(batch, from)| Item::Batch(Parcel { partition, tenure, batch: Some(batch), from });
+                let item =
+                    |(batch, from)| Item::Batch(FetchedBatch { partition, assignment_epoch, batch: Some(batch), from });
                 self.inbox.put(accepted.into_iter().map(item));
                 let credit = subscription.refill();
                 self.grant(subscription, credit);
@@ -295,11 +295,11 @@ impl Core {
     }
 
     fn pass(self: &Arc<Self>, subscription: &mut Subscription, feed: FeedId, passed: v1::subscribe_response::Passed) {
-        let (partition, tenure) = (subscription.partition(), subscription.tenure());
+        let (partition, assignment_epoch) = (subscription.partition(), subscription.assignment_epoch());
         let (next, end) = (Offset::new(passed.next_offset), Offset::new(passed.high_watermark));
         match subscription.passed(next, end) {
             Ok(place) => {
-                let item = |from| Item::Batch(Parcel { partition, tenure, batch: None, from });
+                let item = |from| Item::Batch(FetchedBatch { partition, assignment_epoch, batch: None, from });
                 self.inbox.put(place.map(item));
                 let credit = subscription.refill();
                 self.grant(subscription, credit);
@@ -387,10 +387,10 @@ impl Core {
     }
 
     /// The application is done with a batch of that many bytes.
-    pub(crate) fn consumed(&self, partition: PartitionId, tenure: Tenure, bytes: usize) {
+    pub(crate) fn consumed(&self, partition: PartitionId, assignment_epoch: AssignmentEpoch, bytes: usize) {
         let Some(subscription) = self.one(partition) else { return };
         let mut subscription = subscription.lock();
-        if subscription.tenure() != tenure {
+        if subscription.assignment_epoch() != assignment_epoch {
             return;
         }
         let credit = subscription.consumed(bytes as u64);

@@ -12,6 +12,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 use crate::{
+    cluster::pool,
     consumer::{
         core::Core,
         opening::{FeedId, Opening, SubscriptionId},
@@ -19,8 +20,7 @@ use crate::{
         subscription::StartAt,
     },
     error::TransportError,
-    pool,
-    task::Kind,
+    runtime::task::Kind,
 };
 
 /// The consumer's end of a feed.

@@ -13,20 +13,20 @@ use bytes::Bytes;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use crate::{consumer::opening::Tenure, error::ConsumeError};
+use crate::{consumer::opening::AssignmentEpoch, error::ConsumeError};
 
 /// One checked batch, or word of what the broker's filter passed over.
 #[derive(Debug)]
-pub(crate) struct Parcel {
+pub(crate) struct FetchedBatch {
     pub(crate) partition: PartitionId,
-    pub(crate) tenure: Tenure,
+    pub(crate) assignment_epoch: AssignmentEpoch,
     /// `None`: there is nothing that is wanted below `from`, and it costs [`limits::PASSED_CREDIT_BYTES`].
     pub(crate) batch: Option<Bytes>,
     /// Records below this were handed out before, or are not wanted.
     pub(crate) from: Offset,
 }
 
-impl Parcel {
+impl FetchedBatch {
     /// Bytes of credit that it holds.
     pub(crate) fn bytes(&self) -> usize {
         self.batch.as_ref().map_or(limits::PASSED_CREDIT_BYTES, Bytes::len)
@@ -36,8 +36,8 @@ impl Parcel {
 /// What the reader gets.
 #[derive(Debug)]
 pub(crate) enum Item {
-    Batch(Parcel),
-    Fault(PartitionId, Tenure, ConsumeError),
+    Batch(FetchedBatch),
+    Fault(PartitionId, AssignmentEpoch, ConsumeError),
 }
 
 #[derive(Debug, Default)]

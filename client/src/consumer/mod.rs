@@ -31,20 +31,19 @@ use busbar_proto::{
 
 pub(crate) use self::{
     core::Core,
-    inbox::{Inbox, Item, Parcel},
+    inbox::{FetchedBatch, Inbox, Item},
 };
-use self::{opening::Tenure, selection::Selection, subscription::Subscription};
+use self::{opening::AssignmentEpoch, selection::Selection, subscription::Subscription};
 pub use self::{
     record::ConsumedRecord,
     selection::ReadFrom,
     subscription::{OnLoss, StartAt},
 };
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, watch::TopicWatch},
     context,
     error::{ClientError, ConsumeError},
-    task::Kind,
-    watch::TopicWatch,
+    runtime::task::Kind,
 };
 
 /// Reads a topic's partitions: order per partition, every record once, starting where it was told.
@@ -235,12 +234,12 @@ impl Consumer {
         }
     }
 
-    fn open(&mut self, parcel: Parcel) -> Result<(), ConsumeError> {
+    fn open(&mut self, parcel: FetchedBatch) -> Result<(), ConsumeError> {
         let bytes = parcel.bytes();
         context::received(&self.core.topic.name, None, &parcel);
-        let Parcel { partition, tenure: _, batch, from } = parcel;
+        let FetchedBatch { partition, assignment_epoch: _, batch, from } = parcel;
         let Some(batch) = batch else {
-            self.core.consumed(partition, Tenure::default(), bytes);
+            self.core.consumed(partition, AssignmentEpoch::default(), bytes);
             return Ok(());
         };
         match records(batch) {
@@ -249,7 +248,7 @@ impl Consumer {
                 Ok(())
             }
             Err(fault) => {
-                self.core.consumed(partition, Tenure::default(), bytes);
+                self.core.consumed(partition, AssignmentEpoch::default(), bytes);
                 Err(self.undecodable(partition, from, &fault))
             }
         }
@@ -257,7 +256,7 @@ impl Consumer {
 
     fn close_batch(&mut self) {
         if let Some(Reading { partition, bytes, .. }) = self.reading.take() {
-            self.core.consumed(partition, Tenure::default(), bytes);
+            self.core.consumed(partition, AssignmentEpoch::default(), bytes);
         }
     }
 

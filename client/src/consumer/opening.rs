@@ -7,9 +7,9 @@ use super::subscription::StartAt;
 
 /// Tells one stay of a partition with a consumer from the stays before: what is left of those must not count.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Tenure(u64);
+pub(crate) struct AssignmentEpoch(u64);
 
-impl Tenure {
+impl AssignmentEpoch {
     pub(crate) const fn new(raw: u64) -> Self {
         Self(raw)
     }

@@ -24,10 +24,10 @@ use busbar_proto::{
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::opening::{FeedId, Opening, SubscriptionId, Tenure};
+use super::opening::{AssignmentEpoch, FeedId, Opening, SubscriptionId};
 use crate::{
-    retry::{Backoff, BackoffPolicy},
-    topic::Route,
+    cluster::topic::Route,
+    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Failures in a row at one place before the application is told.
@@ -130,7 +130,7 @@ pub(crate) enum Fault {
 #[derive(Debug)]
 pub(crate) struct Subscription {
     partition: PartitionId,
-    tenure: Tenure,
+    assignment_epoch: AssignmentEpoch,
     on_loss: OnLoss,
     window: u64,
     /// Where to go on; an offset once it is known.
@@ -158,7 +158,7 @@ impl Subscription {
     pub(crate) fn new(partition: PartitionId, from: StartAt, on_loss: OnLoss, window: u64) -> Self {
         Self {
             partition,
-            tenure: Tenure::default(),
+            assignment_epoch: AssignmentEpoch::default(),
             on_loss,
             window,
             next: from,
@@ -177,12 +177,12 @@ impl Subscription {
     }
 
     /// The same, for this stay, after a former one that came to this opening: its ids must not be used again.
-    pub(crate) fn of_tenure(self, tenure: Tenure, opening: u32) -> Self {
-        Self { tenure, opening, ..self }
+    pub(crate) fn of_tenure(self, assignment_epoch: AssignmentEpoch, opening: u32) -> Self {
+        Self { assignment_epoch, opening, ..self }
     }
 
-    pub(crate) fn tenure(&self) -> Tenure {
-        self.tenure
+    pub(crate) fn assignment_epoch(&self) -> AssignmentEpoch {
+        self.assignment_epoch
     }
 
     pub(crate) fn opening(&self) -> u32 {

@@ -22,7 +22,7 @@ mod tracestate;
 
 use busbar_proto::batch::BatchHeader;
 
-use crate::consumer::Parcel;
+use crate::consumer::FetchedBatch;
 
 #[cfg(all(test, feature = "cloudevents"))]
 pub(crate) use self::record::tests::consumed;
@@ -32,7 +32,7 @@ pub use self::{
 };
 
 /// A batch reached the application: counted, and traced.
-pub(crate) fn received(topic: &str, group: Option<&str>, parcel: &Parcel) {
+pub(crate) fn received(topic: &str, group: Option<&str>, parcel: &FetchedBatch) {
     let Some(batch) = &parcel.batch else { return };
     if let Ok(header) = BatchHeader::parse(batch) {
         metrics::consumed(topic, header.next_offset().distance_from(parcel.from));

@@ -6,19 +6,17 @@ use busbar_proto::{GroupName, limits};
 
 use super::{
     GroupConsumer,
-    dead_letter::{DeadLetter, Graves},
+    dead_letter::{DeadLetterPolicy, Graves},
     dedup::{Dedup, IDS_MAX},
     member::{Member, Options},
     window::{Expired, Policy},
 };
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, watch::TopicWatch},
     consumer::{ReadFrom, StartAt, selection::Selection},
-    env::FAR,
     error::ClientError,
-    retry::BackoffPolicy,
-    task::Kind,
-    watch::TopicWatch,
+    resilience::retry::BackoffPolicy,
+    runtime::{env::FAR, task::Kind},
 };
 
 const RECORDS_MAX: usize = 10_000;
@@ -40,7 +38,7 @@ const COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 pub struct GroupBuilder {
     cluster: Arc<Cluster>,
     options: Options,
-    dead_letter: DeadLetter,
+    dead_letter: DeadLetterPolicy,
     filter: Option<String>,
 }
 
@@ -69,7 +67,7 @@ impl GroupBuilder {
             credit_bytes: 8 << 20,
             selection: Selection::default(),
         };
-        Self { cluster, options, dead_letter: DeadLetter::default(), filter: None }
+        Self { cluster, options, dead_letter: DeadLetterPolicy::default(), filter: None }
     }
 
     /// The topics to read; at least one. All members together decide what the group reads.
@@ -128,7 +126,7 @@ impl GroupBuilder {
 
     /// What becomes of records that are rejected, or not acknowledged after the last delivery. Default: the topic
     /// `<topic>.dlq`, created if it is missing.
-    pub fn dead_letter(mut self, dead_letter: DeadLetter) -> Self {
+    pub fn dead_letter(mut self, dead_letter: DeadLetterPolicy) -> Self {
         self.dead_letter = dead_letter;
         self
     }

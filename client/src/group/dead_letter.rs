@@ -12,13 +12,12 @@ use futures::{StreamExt, stream::FuturesUnordered};
 use super::{error::GroupError, holding::Holding, member::Member, reading::Kept, window::Burial};
 use crate::{
     admin::{Admin, Cleanup, Durability, TopicOptions},
-    cluster::{Call, Cluster, Repeat},
+    cluster::{Call, Cluster, Repeat, pool},
     consumer::ConsumedRecord,
     error::{ClientError, SendError},
-    pool,
     producer::{Producer, ProducerBuilder},
     record::Record,
-    retry::{Backoff, BackoffPolicy},
+    resilience::retry::{Backoff, BackoffPolicy},
     schedule::{DELIVER_AT, EXPIRES_AT},
 };
 
@@ -72,7 +71,7 @@ impl Part {
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum DeadLetter {
+pub enum DeadLetterPolicy {
     /// They go to the topic `<topic>.dlq`, which is created with the origin's partitions, replicas and durability if
     /// it is missing.
     #[default]
@@ -97,20 +96,20 @@ impl Graves {
         cluster: &Arc<Cluster>,
         group: &str,
         topics: &[String],
-        policy: &DeadLetter,
+        policy: &DeadLetterPolicy,
     ) -> Result<Self, ClientError> {
         let mut producers = BTreeMap::new();
         for topic in topics {
             let name = match policy {
-                DeadLetter::Off => continue,
-                DeadLetter::Default => format!("{topic}.dlq"),
-                DeadLetter::Topic(name) => name.clone(),
+                DeadLetterPolicy::Off => continue,
+                DeadLetterPolicy::Default => format!("{topic}.dlq"),
+                DeadLetterPolicy::Topic(name) => name.clone(),
             };
             if topics.contains(&name) {
                 let rule = "the group reads that topic: its dead letters would come back to it";
                 return Err(ClientError::InvalidOption { option: "dead_letter", found: name, rule });
             }
-            let created_if_missing = *policy == DeadLetter::Default;
+            let created_if_missing = *policy == DeadLetterPolicy::Default;
             let producer = match ProducerBuilder::new(cluster.clone(), name.clone()).build().await {
                 Err(error) if created_if_missing && error.reason() == Some(Reason::UnknownTopic) => {
                     create(cluster, topic, &name).await?;

@@ -27,9 +27,9 @@ use super::{
     window::{Clock, Handout, Snapshot, Stale, Window},
 };
 use crate::{
-    consumer::{ConsumedRecord, Core, Parcel, opening::Tenure},
+    consumer::{ConsumedRecord, Core, FetchedBatch, opening::AssignmentEpoch},
     error::ConsumeError,
-    retry::{Backoff, BackoffPolicy},
+    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Pauses between commits that are refused for no reason that passes by itself: ceilings of the first and the longest.
@@ -70,7 +70,7 @@ struct Work {
 /// A partition, from when it was assigned until it is somebody else's.
 #[derive(Debug)]
 pub(crate) struct Holding {
-    pub(super) tenure: Tenure,
+    pub(super) assignment_epoch: AssignmentEpoch,
     pub(super) claim: Claim,
     pub(super) topic: Arc<str>,
     work: Mutex<Work>,
@@ -122,21 +122,21 @@ pub(super) struct Trials(AtomicU64);
 impl Trials {
     const NONE: u64 = 0;
 
-    pub(super) fn take(&self, tenure: Tenure) -> bool {
-        let taken = self.0.compare_exchange(Self::NONE, tenure.get(), Ordering::AcqRel, Ordering::Acquire);
-        taken.is_ok() || taken == Err(tenure.get())
+    pub(super) fn take(&self, assignment_epoch: AssignmentEpoch) -> bool {
+        let taken = self.0.compare_exchange(Self::NONE, assignment_epoch.get(), Ordering::AcqRel, Ordering::Acquire);
+        taken.is_ok() || taken == Err(assignment_epoch.get())
     }
 
-    pub(super) fn give_back(&self, tenure: Tenure) {
-        let _ = self.0.compare_exchange(tenure.get(), Self::NONE, Ordering::AcqRel, Ordering::Acquire);
+    pub(super) fn give_back(&self, assignment_epoch: AssignmentEpoch) {
+        let _ = self.0.compare_exchange(assignment_epoch.get(), Self::NONE, Ordering::AcqRel, Ordering::Acquire);
     }
 }
 
 impl Holding {
-    pub(super) fn new(tenure: Tenure, claim: Claim, topic: Arc<str>) -> Self {
-        assert_ne!(tenure.get(), Trials::NONE, "tenures count from 1");
+    pub(super) fn new(assignment_epoch: AssignmentEpoch, claim: Claim, topic: Arc<str>) -> Self {
+        assert_ne!(assignment_epoch.get(), Trials::NONE, "tenures count from 1");
         let work = Work { stage: Stage::Active, open: None, refused: Backoff::new(REFUSED), try_at: None };
-        Self { tenure, claim, topic, work: Mutex::new(work) }
+        Self { assignment_epoch, claim, topic, work: Mutex::new(work) }
     }
 
     /// Its place is known; whether it still matters. `begin` starts reading there.
@@ -158,7 +158,7 @@ impl Holding {
     }
 
     /// Takes what was received.
-    pub(super) fn put(&self, parcel: Parcel) {
+    pub(super) fn put(&self, parcel: FetchedBatch) {
         if let Some(open) = &mut self.work.lock().open {
             open.put(parcel);
         }
@@ -203,7 +203,7 @@ impl Holding {
         let said = say(&mut open.window).map_err(|Stale| self.expired(handout));
         open.window.replace(handout.offset, Kept::set_apart);
         if !open.window.has_trial() {
-            trials.give_back(self.tenure);
+            trials.give_back(self.assignment_epoch);
         }
         (said, open.news(expired))
     }
@@ -340,9 +340,9 @@ impl Holding {
 
     fn clear(&self, work: &mut Work, trials: &Trials) {
         work.stage = Stage::Over;
-        trials.give_back(self.tenure);
+        trials.give_back(self.assignment_epoch);
         if let Some(open) = work.open.take() {
-            open.core.remove(self.claim.partition, self.tenure);
+            open.core.remove(self.claim.partition, self.assignment_epoch);
         }
     }
 }

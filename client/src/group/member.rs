@@ -35,10 +35,9 @@ use super::{
     window::{Clock, Handout, Policy, Stale, Window},
 };
 use crate::{
-    address::Address,
-    cluster::Cluster,
-    consumer::{Core, Inbox, StartAt, opening::Tenure, selection::Selection},
-    task::{Kind, Tasks},
+    cluster::{Cluster, address::Address},
+    consumer::{Core, Inbox, StartAt, opening::AssignmentEpoch, selection::Selection},
+    runtime::task::{Kind, Tasks},
 };
 
 /// Releases that are told again after a reconnection: the coordinator may have missed them.
@@ -110,7 +109,7 @@ pub(crate) struct Member {
     pub(super) seat: Mutex<Seat>,
     /// Something about the seat, the holdings or the fault is new, for whoever waits.
     pub(super) changed: Notify,
-    holdings: Mutex<BTreeMap<Tenure, Arc<Holding>>>,
+    holdings: Mutex<BTreeMap<AssignmentEpoch, Arc<Holding>>>,
     /// Counts changes of the holdings.
     pub(super) edition: AtomicU64,
     next_tenure: AtomicU64,
@@ -182,8 +181,8 @@ impl Member {
         self.holdings.lock().values().cloned().collect()
     }
 
-    pub(super) fn holding(&self, tenure: Tenure) -> Option<Arc<Holding>> {
-        self.holdings.lock().get(&tenure).cloned()
+    pub(super) fn holding(&self, assignment_epoch: AssignmentEpoch) -> Option<Arc<Holding>> {
+        self.holdings.lock().get(&assignment_epoch).cloned()
     }
 
     pub(super) fn is_empty_handed(&self) -> bool {
@@ -201,15 +200,17 @@ impl Member {
         if self.closing.load(Ordering::Acquire) {
             return;
         }
-        let held: Vec<_> = self.holdings().iter().map(|holding| (holding.tenure, holding.claim)).collect();
+        let held: Vec<_> = self.holdings().iter().map(|holding| (holding.assignment_epoch, holding.claim)).collect();
         // After what is held: what is let go of this very moment is found in one of the two.
         let assigned = self.without_released(assigned);
         let share = (self.options.credit_bytes / assigned.len().max(1)) as u64;
         let Changes { begin, keep, give_up, drop } = compare(&held, assigned);
-        drop.into_iter().for_each(|tenure| self.lose(tenure));
-        keep.into_iter().filter_map(|tenure| self.holding(tenure)).for_each(|holding| holding.keep());
+        drop.into_iter().for_each(|assignment_epoch| self.lose(assignment_epoch));
+        keep.into_iter()
+            .filter_map(|assignment_epoch| self.holding(assignment_epoch))
+            .for_each(|holding| holding.keep());
         let now = self.cluster.env.now();
-        for holding in give_up.into_iter().filter_map(|tenure| self.holding(tenure)) {
+        for holding in give_up.into_iter().filter_map(|assignment_epoch| self.holding(assignment_epoch)) {
             holding.give_up(now, now + self.options.revoke_timeout);
         }
         let begun: Vec<_> = begin.into_iter().map(|assigned| self.begin(assigned)).collect();
@@ -260,27 +261,27 @@ impl Member {
     }
 
     fn begin(&self, assigned: Assigned) -> (Arc<Holding>, Assigned) {
-        let tenure = Tenure::new(self.next_tenure.fetch_add(1, Ordering::Relaxed));
-        let holding = Arc::new(Holding::new(tenure, assigned.claim, assigned.topic.as_str().into()));
-        self.holdings.lock().insert(tenure, holding.clone());
+        let assignment_epoch = AssignmentEpoch::new(self.next_tenure.fetch_add(1, Ordering::Relaxed));
+        let holding = Arc::new(Holding::new(assignment_epoch, assigned.claim, assigned.topic.as_str().into()));
+        self.holdings.lock().insert(assignment_epoch, holding.clone());
         (holding, assigned)
     }
 
     /// A partition is somebody else's by now.
-    pub(super) fn lose(&self, tenure: Tenure) {
-        let Some(holding) = self.holding(tenure) else { return };
+    pub(super) fn lose(&self, assignment_epoch: AssignmentEpoch) {
+        let Some(holding) = self.holding(assignment_epoch) else { return };
         if holding.end(&self.trials) {
             self.counters.revoked.add(1);
             self.counters.lost.add(1);
             tracing::debug!(topic = %holding.topic, partition = %holding.claim.partition, "partition lost");
         }
         // Ended before it is gone: who does not find it any more may begin with the partition anew, and nothing reads it.
-        self.holdings.lock().remove(&tenure);
+        self.holdings.lock().remove(&assignment_epoch);
         self.holdings_changed();
     }
 
     pub(super) fn lose_all(&self) {
-        self.holdings().iter().for_each(|holding| self.lose(holding.tenure));
+        self.holdings().iter().for_each(|holding| self.lose(holding.assignment_epoch));
     }
 
     /// A partition is finished with, if it is still being given up: others may have it.
@@ -290,7 +291,7 @@ impl Member {
         if !self.closing.load(Ordering::Acquire) {
             self.seat.lock().note_released(holding.claim);
         }
-        self.holdings.lock().remove(&holding.tenure);
+        self.holdings.lock().remove(&holding.assignment_epoch);
         self.counters.revoked.add(1);
         self.counters.paused(self.cluster.env.now().saturating_duration_since(since));
         self.tell.notify_one();

@@ -45,7 +45,7 @@ use tokio::time::{Instant, Sleep};
 pub(crate) use self::ranges::Ranges;
 pub use self::{
     builder::GroupBuilder,
-    dead_letter::DeadLetter,
+    dead_letter::DeadLetterPolicy,
     dedup::Dedup,
     error::{GroupError, SettleError},
     received::Received,
@@ -312,13 +312,13 @@ impl GroupConsumer {
         while let Some(item) = self.items.pop_front() {
             match item {
                 Item::Batch(parcel) => {
-                    if let Some(holding) = self.member.holding(parcel.tenure) {
+                    if let Some(holding) = self.member.holding(parcel.assignment_epoch) {
                         context::received(&holding.topic, Some(&self.member.options.group), &parcel);
                         holding.put(parcel);
                     }
                 }
-                Item::Fault(_, tenure, fault) => {
-                    match self.member.holding(tenure).is_some_and(|holding| holding.resume()) {
+                Item::Fault(_, assignment_epoch, fault) => {
+                    match self.member.holding(assignment_epoch).is_some_and(|holding| holding.resume()) {
                         true => return Err(fault.into()),
                         false => tracing::debug!(%fault, "a partition that is going"),
                     }

@@ -21,13 +21,11 @@ use super::{
     window::{Policy, Window},
 };
 use crate::{
-    cluster::{Call, Repeat},
+    cluster::{Call, Repeat, pool, watch::TopicWatch},
     consumer::{Core, OnLoss, StartAt, subscription::Subscription},
     error::ClientError,
-    pool,
-    retry::{Backoff, BackoffPolicy},
-    task::Kind,
-    watch::TopicWatch,
+    resilience::retry::{Backoff, BackoffPolicy},
+    runtime::task::Kind,
 };
 
 /// Partitions that are asked for at the same time.
@@ -93,7 +91,7 @@ impl Member {
         }
         let begin = |core: &Core, from: Offset| {
             let from = StartAt::Offset(from.get());
-            core.add(Subscription::new(partition, from, OnLoss::Earliest, bytes_max), holding.tenure);
+            core.add(Subscription::new(partition, from, OnLoss::Earliest, bytes_max), holding.assignment_epoch);
         };
         if holding.open(core, window, self.options.dedup.clone(), begin) {
             if self.by_key.load(Ordering::Acquire) {

@@ -15,7 +15,7 @@ use super::{
     window::{Clock, Spared, Taken, Window},
 };
 use crate::{
-    consumer::{ConsumedRecord, Core, Parcel, opening::Tenure},
+    consumer::{ConsumedRecord, Core, FetchedBatch, opening::AssignmentEpoch},
     error::ConsumeError,
     schedule::Times,
 };
@@ -49,13 +49,13 @@ impl Kept {
 struct Held {
     core: Arc<Core>,
     partition: PartitionId,
-    tenure: Tenure,
+    assignment_epoch: AssignmentEpoch,
     bytes: usize,
 }
 
 impl Drop for Held {
     fn drop(&mut self) {
-        self.core.consumed(self.partition, self.tenure, self.bytes);
+        self.core.consumed(self.partition, self.assignment_epoch, self.bytes);
     }
 }
 
@@ -72,7 +72,7 @@ struct Reading {
 pub(super) struct Open {
     pub(super) core: Arc<Core>,
     pub(super) window: Window<Kept>,
-    parcels: VecDeque<Parcel>,
+    parcels: VecDeque<FetchedBatch>,
     reading: Option<Reading>,
     dedup: Option<Dedup>,
     /// Records that the filter does not match, and nobody has heard of.
@@ -87,7 +87,7 @@ impl Open {
     }
 
     /// Takes what was received.
-    pub(super) fn put(&mut self, parcel: Parcel) {
+    pub(super) fn put(&mut self, parcel: FetchedBatch) {
         self.parcels.push_back(parcel);
     }
 
@@ -117,10 +117,10 @@ impl Open {
     /// The next record for the application.
     pub(super) fn next(&mut self, holding: &Holding, clock: &Clock, trials: &Trials) -> Next {
         loop {
-            let may_try = self.window.wants_trial() && trials.take(holding.tenure);
+            let may_try = self.window.wants_trial() && trials.take(holding.assignment_epoch);
             let handout = self.window.hand_out(clock, may_try);
             if !self.window.has_trial() {
-                trials.give_back(holding.tenure);
+                trials.give_back(holding.assignment_epoch);
             }
             if let Some(handout) = handout
                 && let Some(kept) = self.window.record(handout.offset)
@@ -184,10 +184,11 @@ impl Open {
     }
 
     /// Opens the next batch, if it is one.
-    fn begin(&mut self, holding: &Holding, parcel: Parcel) -> Result<Option<Reading>, ConsumeError> {
-        let (core, partition, tenure) = (self.core.clone(), holding.claim.partition, holding.tenure);
-        let held = Arc::new(Held { core, partition, tenure, bytes: parcel.bytes() });
-        let Parcel { batch, from, .. } = parcel;
+    fn begin(&mut self, holding: &Holding, parcel: FetchedBatch) -> Result<Option<Reading>, ConsumeError> {
+        let (core, partition, assignment_epoch) =
+            (self.core.clone(), holding.claim.partition, holding.assignment_epoch);
+        let held = Arc::new(Held { core, partition, assignment_epoch, bytes: parcel.bytes() });
+        let FetchedBatch { batch, from, .. } = parcel;
         self.window.skip_to(from);
         let Some(batch) = batch else { return Ok(None) };
         let next = BatchHeader::parse(&batch).map(|header| header.next_offset());

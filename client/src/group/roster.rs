@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{PartitionId, TopicId, v1};
 use bytes::Bytes;
 
-use crate::consumer::opening::Tenure;
+use crate::consumer::opening::AssignmentEpoch;
 
 /// A partition in a member's hands, as the coordinator names it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -62,23 +62,23 @@ impl Assigned {
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Changes {
     pub(super) begin: Vec<Assigned>,
-    pub(super) keep: Vec<Tenure>,
-    pub(super) give_up: Vec<Tenure>,
-    pub(super) drop: Vec<Tenure>,
+    pub(super) keep: Vec<AssignmentEpoch>,
+    pub(super) give_up: Vec<AssignmentEpoch>,
+    pub(super) drop: Vec<AssignmentEpoch>,
 }
 
 /// Compares what is held with what is assigned.
-pub(super) fn compare(held: &[(Tenure, Claim)], assigned: Vec<Assigned>) -> Changes {
+pub(super) fn compare(held: &[(AssignmentEpoch, Claim)], assigned: Vec<Assigned>) -> Changes {
     let mut changes = Changes::default();
     let mut wanted: BTreeMap<_, _> = assigned.into_iter().map(|assigned| (assigned.claim.place(), assigned)).collect();
-    for &(tenure, claim) in held {
+    for &(assignment_epoch, claim) in held {
         match wanted.get(&claim.place()).map(|assigned| assigned.claim.number) {
             Some(number) if number == claim.number => {
                 wanted.remove(&claim.place());
-                changes.keep.push(tenure);
+                changes.keep.push(assignment_epoch);
             }
-            Some(_) => changes.drop.push(tenure),
-            None => changes.give_up.push(tenure),
+            Some(_) => changes.drop.push(assignment_epoch),
+            None => changes.give_up.push(assignment_epoch),
         }
     }
     changes.begin = wanted.into_values().collect();
@@ -99,7 +99,7 @@ mod tests {
 
     #[test]
     fn each_case_of_the_table() {
-        let tenures: Vec<_> = (1..=4).map(Tenure::new).collect();
+        let tenures: Vec<_> = (1..=4).map(AssignmentEpoch::new).collect();
         let held = [claim(1, 0, 5), claim(1, 1, 6), claim(1, 2, 7), claim(2, 0, 8)];
         let held: Vec<_> = tenures.iter().copied().zip(held).collect();
         let wanted = vec![claim(1, 0, 5), claim(1, 1, 9), claim(2, 0, 8), claim(2, 1, 10)];

@@ -28,11 +28,13 @@ use super::{
     roster::{Assigned, Claim},
 };
 use crate::{
-    address::Address,
-    cluster::{Call, Repeat},
+    cluster::{
+        Call, Repeat,
+        address::Address,
+        pool::{self, Place},
+    },
     error::{ClientError, TransportError},
-    pool::{self, Place},
-    retry::{Backoff, BackoffPolicy},
+    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Requests that wait for the stream: a join, releases, heartbeats.

@@ -22,10 +22,9 @@ use super::{
     window::Snapshot,
 };
 use crate::{
-    address::Address,
+    cluster::{address::Address, pool},
     error::TransportError,
-    pool,
-    retry::{Backoff, BackoffPolicy},
+    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Time for a commit's answer before the coordinator is asked again, or another one.
@@ -228,7 +227,7 @@ impl Member {
         match refusal.reason {
             // Who holds it now, if anybody does, is news that the session brings.
             Reason::StaleClaim | Reason::UnknownTopic | Reason::UnknownPartition => {
-                self.lose(holding.tenure);
+                self.lose(holding.assignment_epoch);
                 Ok(())
             }
             Reason::UnknownMember => {

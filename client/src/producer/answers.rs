@@ -14,14 +14,16 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    breaker::Failure,
-    destinations::{Word, word_on_broker},
     producer::{
         core::Core,
         link::Correlation,
         shard::{Finished, Shard},
         turns::Turns,
         window::{AttemptId, Deadlines, LinkId},
+    },
+    resilience::{
+        breaker::Failure,
+        broker_health::{Word, word_on_broker},
     },
 };
 

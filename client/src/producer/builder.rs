@@ -12,8 +12,10 @@ use super::{
     shard::{Shard, ShardOptions},
 };
 use crate::{
-    breaker::CircuitBreaker, budget::RetryBudget, cluster::Cluster, destinations::Guards, env::FAR, error::ClientError,
-    task::Kind, watch::TopicWatch,
+    cluster::{Cluster, watch::TopicWatch},
+    error::ClientError,
+    resilience::{breaker::CircuitBreaker, broker_health::Guards, budget::RetryBudget},
+    runtime::{env::FAR, task::Kind},
 };
 
 /// Batches in flight per partition that a broker can tell apart as duplicates.

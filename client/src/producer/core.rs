@@ -24,16 +24,14 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    alarm::Alarm,
-    cluster::Cluster,
+    cluster::{Cluster, watch::TopicWatch},
     context::metrics,
-    destinations::{Destinations, Guards, Hold, Obstacle},
     partitioner::{Load, Sticky},
     producer::{
+        buffer_pool::BufferPool,
         departure::Departure,
         identity::Named,
         link::{Correlation, Link, Outgoing},
-        room::Room,
         sealed::SealedBatch,
         shard::{Clock, Ending, Finished, Shard},
         stats::Counters,
@@ -41,8 +39,8 @@ use crate::{
         turns::Turns,
         window::LinkId,
     },
-    task::Tasks,
-    watch::TopicWatch,
+    resilience::broker_health::{BrokerHealth, Guards, Hold, Obstacle},
+    runtime::{task::Tasks, timer::Timer},
 };
 
 /// A leader that leaves a batch unanswered for this long may be frozen: other nodes are asked who leads, and again
@@ -73,7 +71,7 @@ pub(crate) struct Core {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) topic: Arc<TopicWatch>,
     pub(crate) tasks: Tasks,
-    pub(super) room: Room,
+    pub(super) room: BufferPool,
     pub(crate) counters: Counters,
     pub(super) options: CoreOptions,
     pub(super) shards: Box<[Mutex<Shard>]>,
@@ -83,13 +81,13 @@ pub(crate) struct Core {
     /// Of each node that has led a partition.
     pub(super) turns: Mutex<BTreeMap<NodeId, Turns>>,
     /// The client's, or our own with guards of our own.
-    pub(crate) destinations: Arc<Destinations>,
+    pub(crate) destinations: Arc<BrokerHealth>,
     next_link: AtomicU64,
     pub(super) sticky: Sticky,
     loads: Box<[Load]>,
     /// Milliseconds are counted from here.
     zero: Instant,
-    pub(super) alarm: Alarm,
+    pub(super) alarm: Timer,
     /// Somebody is asking for a producer id.
     pub(super) identifying: AtomicBool,
     /// A broker called a deadline passed early: whether its clock is far off, another attempt tells.
@@ -115,7 +113,7 @@ impl Core {
         let first = PartitionId::new((cluster.env.random() % u64::from(partitions)) as u32);
         Arc::new(Self {
             tasks: cluster.tasks.child(),
-            room: Room::new(partitions, options.buffer_bytes, options.parked_bytes),
+            room: BufferPool::new(partitions, options.buffer_bytes, options.parked_bytes),
             counters: Counters::default(),
             shards: (0..partitions).map(|partition| Mutex::new(shard(PartitionId::new(partition)))).collect(),
             batch_bytes_max: AtomicUsize::new(options.batch_bytes_max),
@@ -123,13 +121,13 @@ impl Core {
             turns: Mutex::default(),
             destinations: match options.guards == cluster.destinations.guards() {
                 true => cluster.destinations.clone(),
-                false => Arc::new(Destinations::new(options.guards)),
+                false => Arc::new(BrokerHealth::new(options.guards)),
             },
             next_link: AtomicU64::new(0),
             sticky: Sticky::new(first),
             loads: (0..partitions).map(|_| Load::default()).collect(),
             zero: cluster.env.now(),
-            alarm: Alarm::new(cluster.env.now()),
+            alarm: Timer::new(cluster.env.now()),
             identifying: AtomicBool::new(false),
             doubted: AtomicBool::new(false),
             skewed: AtomicBool::new(false),

@@ -12,12 +12,11 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 
 use crate::{
-    cluster::{Call, Cluster, Repeat},
+    cluster::{Call, Cluster, Repeat, pool},
     error::{ClientError, SendError},
-    pool,
     producer::{core::Core, shard::Shard, window::Identity},
-    retry::{Backoff, BackoffPolicy},
-    task::Kind,
+    resilience::retry::{Backoff, BackoffPolicy},
+    runtime::task::Kind,
 };
 
 /// One instance of a named producer.

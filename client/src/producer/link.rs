@@ -11,15 +11,14 @@ use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
 use crate::{
-    address::Address,
+    cluster::{address::Address, pool},
     error::TransportError,
-    pool,
     producer::{
         core::Core,
         departure::Departure,
         window::{AttemptId, LinkId},
     },
-    task::Kind,
+    runtime::task::Kind,
 };
 
 /// The producer's end of a link.

@@ -16,7 +16,9 @@
 //! | `story`, `report` | what happened to a batch, while it happens and told in the end |
 
 mod answers;
+pub(crate) mod attempt_log;
 mod batcher;
+mod buffer_pool;
 mod builder;
 mod core;
 mod departure;
@@ -24,11 +26,9 @@ mod identity;
 mod line;
 mod link;
 mod report;
-mod room;
 mod sealed;
 mod shard;
 mod stats;
-pub(crate) mod story;
 mod taking;
 mod ticket;
 mod turns;
@@ -42,15 +42,15 @@ use self::core::Core;
 pub use self::{
     builder::ProducerBuilder,
     identity::LastStored,
-    report::{Attempt, DeliveryReport, NextStep, Verdict},
+    report::{Attempt, DeliveryReport, RetryDecision, Verdict},
     stats::ProducerStats,
     ticket::{Delivered, Delivery},
 };
 use crate::{
     context::spans::SendSpan,
-    destinations::BrokerStats,
     error::{ClientError, DeliveryError, SendError, TrySendError},
     record::Record,
+    resilience::broker_health::BrokerStats,
 };
 
 /// Publishes to one topic. Cheap to clone; clones share buffer, order and streams.

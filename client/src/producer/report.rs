@@ -65,7 +65,7 @@ pub struct Attempt {
     /// What came of it.
     pub verdict: Verdict,
     /// What was done next.
-    pub next: NextStep,
+    pub next: RetryDecision,
 }
 
 /// What came of an attempt.
@@ -110,7 +110,7 @@ pub enum Verdict {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum NextStep {
+pub enum RetryDecision {
     /// Nothing: it is stored.
     Delivered,
     /// The same bytes were sent again.
@@ -207,9 +207,9 @@ impl fmt::Display for Attempt {
             Verdict::Unanswered { why } => write!(f, "no answer within {took:.1?} ({why})")?,
         }
         match next {
-            NextStep::Delivered => Ok(()),
-            NextStep::SentAgain { after } => write!(f, "; sent again after {after:.1?}"),
-            NextStep::GaveUp => f.write_str("; given up"),
+            RetryDecision::Delivered => Ok(()),
+            RetryDecision::SentAgain { after } => write!(f, "; sent again after {after:.1?}"),
+            RetryDecision::GaveUp => f.write_str("; given up"),
         }
     }
 }

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use busbar_proto::batch::{BatchHeader, HEADER_BYTES, ProducerState};
 use bytes::{Bytes, BytesMut};
 
-use crate::producer::{batcher::Gathered, departure::Departure, story::Diary, ticket::Ticket, window::Sealed};
+use crate::producer::{
+    attempt_log::AttemptLog, batcher::Gathered, departure::Departure, ticket::Ticket, window::Sealed,
+};
 
 /// The checksum covers everything from the attributes on.
 const CHECKED_FROM: usize = 21;
@@ -22,7 +24,7 @@ pub(crate) struct SealedBatch {
     /// Buffer space its records hold.
     pub(crate) held_bytes: usize,
     pub(crate) records: u32,
-    pub(crate) diary: Diary,
+    pub(crate) diary: AttemptLog,
     /// Of the last attempt.
     pub(crate) departure: Departure,
 }
@@ -30,7 +32,7 @@ pub(crate) struct SealedBatch {
 impl SealedBatch {
     pub(crate) fn seal(gathered: Gathered, producer: ProducerState) -> Self {
         let Gathered { builder, digest, keys, ticket, held_bytes, begun, .. } = gathered;
-        let (records, diary) = (builder.record_count(), Diary::new(begun));
+        let (records, diary) = (builder.record_count(), AttemptLog::new(begun));
         let keys = keys.map_or_else(Bytes::new, |keys| keys.build());
         let (bytes, digest, departure) = (builder.build(producer), digest.build(), Departure::default());
         Self { bytes, digest, keys, ticket, held_bytes, records, diary, departure }

@@ -7,22 +7,24 @@ use busbar_proto::{NodeId, Offset, PartitionId, ProducerEpoch, Reason, Refusal, 
 use tokio::time::Instant;
 
 use crate::{
-    breaker::{Breaker, CircuitBreaker, Failure},
-    destinations::{Obstacle, Word, word_on_partition},
+    cluster::topic::Route,
     error::DeliveryError,
     producer::{
+        attempt_log::{AttemptLog, ReportContext},
         batcher::{Batcher, BatcherOptions, Gathered},
         identity::LastStored,
         link::Link,
         report::DeliveryReport,
         sealed::SealedBatch,
-        story::{Diary, Epilogue},
         ticket::{Outcome, Stored, Ticket},
         turns::Turn,
         window::{AttemptId, Deadlines, Flight, Identity, LinkId, Verdict, Window},
     },
-    retry::BackoffPolicy,
-    topic::Route,
+    resilience::{
+        breaker::{Breaker, CircuitBreaker, Failure},
+        broker_health::{Obstacle, Word, word_on_partition},
+        retry::BackoffPolicy,
+    },
 };
 
 /// Attempts after which a node's word that it knows no such topic is believed: it may be catching up.
@@ -419,7 +421,7 @@ impl Shard {
         error: impl FnOnce(DeliveryReport) -> DeliveryError,
     ) -> Finished {
         let Gathered { builder, ticket, held_bytes, begun, .. } = gathered;
-        let mut diary = Diary::new(begun);
+        let mut diary = AttemptLog::new(begun);
         self.note_parking(&mut diary, clock.now);
         let report = diary.failed(self.epilogue(clock));
         let (partition, outcome, records) = (self.partition, Err(error(report)), builder.record_count());
@@ -437,21 +439,21 @@ impl Shard {
         let message =
             format!("partition {partition} of {topic:?}: no room for the record before its own deadline: {why}");
         let refusal = Refusal::new(Reason::DeadlineExceeded, message);
-        let report = Diary::new(begun).failed(self.epilogue(clock));
+        let report = AttemptLog::new(begun).failed(self.epilogue(clock));
         let (ticket, outcome) = (Arc::default(), Err(DeliveryError::Rejected { refusal, report }));
         let (partition, answered_within) = (self.partition, None);
         Finished { partition, answered_within, retried: false, ticket, outcome, held_bytes: 0, records: 1 }
     }
 
-    fn note_parking(&self, diary: &mut Diary, now: Instant) {
+    fn note_parking(&self, diary: &mut AttemptLog, now: Instant) {
         if let Some((_, since)) = self.parked {
             diary.parked(since, now);
         }
     }
 
-    fn epilogue(&self, clock: Clock) -> Epilogue {
+    fn epilogue(&self, clock: Clock) -> ReportContext {
         let Clock { now, now_ms, .. } = clock;
-        Epilogue { topic: self.topic.clone(), partition: self.partition.get(), now, now_ms }
+        ReportContext { topic: self.topic.clone(), partition: self.partition.get(), now, now_ms }
     }
 
     /// For what its own deadline keeps from being sent.

@@ -6,8 +6,8 @@ use std::{
 };
 
 use crate::{
-    destinations::Obstacle,
     producer::{shard::Finished, ticket::Stored},
+    resilience::broker_health::Obstacle,
 };
 
 /// What a producer has done so far.

@@ -164,11 +164,11 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::producer::story::{Diary, Epilogue};
+    use crate::producer::attempt_log::{AttemptLog, ReportContext};
 
     fn report() -> DeliveryReport {
         let now = Instant::now();
-        Diary::new(now).failed(Epilogue { topic: "t".into(), partition: 4, now, now_ms: 0 })
+        AttemptLog::new(now).failed(ReportContext { topic: "t".into(), partition: 4, now, now_ms: 0 })
     }
 
     fn stored(base: u64) -> Stored {

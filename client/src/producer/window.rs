@@ -35,8 +35,8 @@ use tokio::time::Instant;
 
 pub(crate) use self::succession::Identity;
 use crate::{
-    retry::{Backoff, BackoffPolicy},
-    topic::Route,
+    cluster::topic::Route,
+    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Gaps in a row at the front, each after all others were answered, that prove that the broker forgot us.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_client::{DeliveryError, NextStep, Producer, Reason, SendError, Verdict};
+use busbar_client::{DeliveryError, Producer, Reason, RetryDecision, SendError, Verdict};
 
 use crate::{
     fake::{Cluster, PublishFault, numbers, record},
@@ -79,9 +79,9 @@ async fn a_delivery_tells_every_attempt_and_what_was_done_next() {
         matches!(&refused.verdict, Verdict::Refused { reason: Reason::Overloaded, message } if message == "scripted")
     );
     assert!(matches!(&unanswered.verdict, Verdict::Unanswered { why } if why.contains("broke")), "{report}");
-    assert!(matches!((&stored.verdict, stored.next), (Verdict::Duplicate, NextStep::Delivered)), "{report}");
+    assert!(matches!((&stored.verdict, stored.next), (Verdict::Duplicate, RetryDecision::Delivered)), "{report}");
     for again in [refused, unanswered] {
-        assert!(matches!(again.next, NextStep::SentAgain { .. }) && again.node == 1, "{report}");
+        assert!(matches!(again.next, RetryDecision::SentAgain { .. }) && again.node == 1, "{report}");
     }
     assert!(delivered.duplicate && refused.at <= unanswered.at && unanswered.at <= stored.at);
 
@@ -89,7 +89,7 @@ async fn a_delivery_tells_every_attempt_and_what_was_done_next() {
     let failed = soon("refusal", producer.send(record(2)).await.expect("taken")).await.expect_err("refused for good");
     let [only] = failed.report().attempts() else { panic!("{}", failed.report()) };
     assert!(matches!(&only.verdict, Verdict::Refused { reason: Reason::CorruptBatch, .. }));
-    assert_eq!(only.next, NextStep::GaveUp);
+    assert_eq!(only.next, RetryDecision::GaveUp);
 }
 
 #[tokio::test]

@@ -8,7 +8,7 @@ use std::{
 };
 
 use busbar_client::{
-    Client, DeadLetter, GroupConsumer, Reason,
+    Client, DeadLetterPolicy, GroupConsumer, Reason,
     env::{Entropy, SeededEntropy},
 };
 use tokio::{sync::watch, task::JoinHandle};
@@ -33,7 +33,7 @@ struct Worker {
 impl Worker {
     async fn start(client: &Client, acks: &Acks, seed: u64) -> Self {
         let short = Duration::from_millis(5);
-        let builder = client.group(GROUP).topics(["t"]).commit_interval(short).dead_letter(DeadLetter::Off);
+        let builder = client.group(GROUP).topics(["t"]).commit_interval(short).dead_letter(DeadLetterPolicy::Off);
         let builder = builder.backoff(short, short).max_deliveries(0).window_records(50);
         let consumer = soon("join", builder.build()).await.expect("a member");
         let (stop, told) = watch::channel(false);

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_client::{Client, DeadLetter, Dedup, GroupConsumer, GroupError, Reason, Record};
+use busbar_client::{Client, DeadLetterPolicy, Dedup, GroupConsumer, GroupError, Reason, Record};
 
 use crate::{
     fake::Cluster,
@@ -102,7 +102,7 @@ async fn what_was_acknowledged_and_not_committed_before_a_crash_comes_again_once
 async fn of_two_copies_at_once_the_second_waits_and_is_delivered_if_the_first_is_given_up() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [1, 1, 2, 2, 3].map(event)).await;
-    let builder = member(&client).dedup(Dedup::by_event()).dead_letter(DeadLetter::Default);
+    let builder = member(&client).dedup(Dedup::by_event()).dead_letter(DeadLetterPolicy::Default);
     let mut consumer = joined(builder).await;
     let (one, two, three) = (next(&mut consumer).await, next(&mut consumer).await, next(&mut consumer).await);
     assert_eq!([&one, &two, &three].map(place), [(0, 0), (0, 2), (0, 4)]);
@@ -175,7 +175,7 @@ async fn identities_of_producers_and_of_any_header() {
         ("by-header", Dedup::by_header("order"), 3),
         ("by-event", Dedup::by_event(), end),
     ] {
-        let builder = client.group(group).topics(["t"]).dead_letter(DeadLetter::Off).dedup(dedup);
+        let builder = client.group(group).topics(["t"]).dead_letter(DeadLetterPolicy::Off).dedup(dedup);
         let mut consumer = joined(builder).await;
         work(&mut consumer, new as usize).await;
         nothing_comes(&mut consumer).await;
@@ -275,7 +275,7 @@ async fn a_member_that_can_not_go_on_leaves_its_partitions_to_others() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 1);
     cluster.create("graves", 1);
-    let mut consumer = joined(member(&client).dead_letter(DeadLetter::Topic("graves".to_owned()))).await;
+    let mut consumer = joined(member(&client).dead_letter(DeadLetterPolicy::Topic("graves".to_owned()))).await;
     let record = next(&mut consumer).await;
     cluster.edit_all(|state| state.topics.remove("graves"));
     record.reject("no use").expect("it is ours");

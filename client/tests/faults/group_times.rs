@@ -6,7 +6,7 @@ use std::{
 };
 
 use busbar_client::{
-    Client, DeadLetter, Expired, Record, TrySendError,
+    Client, DeadLetterPolicy, Expired, Record, TrySendError,
     env::{Clock, Env, SystemClock, SystemEntropy},
 };
 use tokio::time::Instant;
@@ -121,13 +121,13 @@ async fn an_expired_record_is_not_delivered_neither_first_nor_again() {
 async fn an_expired_record_becomes_a_dead_letter_if_asked_and_that_does_not_expire() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [plain("a").ttl(Duration::ZERO), plain("b")]).await;
-    let builder = member(&client).expired(Expired::DeadLetter).dead_letter(DeadLetter::Default);
+    let builder = member(&client).expired(Expired::DeadLetterPolicy).dead_letter(DeadLetterPolicy::Default);
     let mut consumer = joined(builder).await;
     assert_eq!(value(&mut consumer).await, "b");
     until("commit", &cluster, |cluster| committed(cluster, 0) == Some(2)).await;
     let stats = consumer.stats();
     assert_eq!((stats.expired_records, stats.dead_lettered), (1, 1), "{stats:?}");
-    let builder = client.group("graves").topics(["t.dlq"]).dead_letter(DeadLetter::Off);
+    let builder = client.group("graves").topics(["t.dlq"]).dead_letter(DeadLetterPolicy::Off);
     let letter = next(&mut joined(builder).await).await;
     assert_eq!((letter.value().as_ref(), letter.expires_at_ms()), (&b"a"[..], None));
     let told = |name: &str| letter.header(name).map(|value| String::from_utf8_lossy(value).into_owned());

@@ -10,7 +10,7 @@ use std::{
 };
 
 use busbar_client::{
-    Client, ClientError, DeadLetter, Dedup, GroupBuilder, GroupConsumer, GroupError, Reason, Received, Record,
+    Client, ClientError, DeadLetterPolicy, Dedup, GroupBuilder, GroupConsumer, GroupError, Reason, Received, Record,
     SettleError, StartAt,
 };
 
@@ -21,7 +21,7 @@ pub(crate) const GROUP: &str = "g";
 /// A member that does everything soon.
 pub(crate) fn member(client: &Client) -> GroupBuilder {
     let short = Duration::from_millis(10);
-    let builder = client.group(GROUP).topics(["t"]).commit_interval(short).dead_letter(DeadLetter::Off);
+    let builder = client.group(GROUP).topics(["t"]).commit_interval(short).dead_letter(DeadLetterPolicy::Off);
     builder.backoff(short, short).revoke_timeout(Duration::from_secs(2))
 }
 
@@ -126,7 +126,7 @@ async fn leases_and_settling() {
 async fn what_fails_too_often_or_is_rejected_becomes_a_dead_letter() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 3);
-    let builder = member(&client).dead_letter(DeadLetter::Default).max_deliveries(2);
+    let builder = member(&client).dead_letter(DeadLetterPolicy::Default).max_deliveries(2);
     let mut consumer = joined(builder).await;
     for attempt in 1..=2 {
         let record = next(&mut consumer).await;
@@ -163,13 +163,13 @@ async fn what_fails_too_often_or_is_rejected_becomes_a_dead_letter() {
 async fn the_topic_for_dead_letters_is_there_before_the_first_failure_or_the_consumer_is_not() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let build = |dead_letter| member(&client).dead_letter(dead_letter).build();
-    let error = build(DeadLetter::Topic("none".to_owned())).await.expect_err("no such topic");
+    let error = build(DeadLetterPolicy::Topic("none".to_owned())).await.expect_err("no such topic");
     assert_eq!(error.reason(), Some(Reason::UnknownTopic), "{error}");
-    let error = build(DeadLetter::Topic("t".to_owned())).await.expect_err("its own topic");
+    let error = build(DeadLetterPolicy::Topic("t".to_owned())).await.expect_err("its own topic");
     assert!(matches!(error, ClientError::InvalidOption { option: "dead_letter", .. }), "{error}");
     cluster.create("graves", 1);
     cluster.fill(0, 1, 1);
-    let mut consumer = build(DeadLetter::Topic("graves".to_owned())).await.expect("a member");
+    let mut consumer = build(DeadLetterPolicy::Topic("graves".to_owned())).await.expect("a member");
     next(&mut consumer).await.reject("no").expect("it is ours");
     let mut letters = client.consumer("graves").build().await.expect("a consumer");
     let letter = soon("letter", letters.next()).await.expect("no fault").expect("not closed");
@@ -263,7 +263,7 @@ async fn after_a_crash_a_poisoned_record_is_found_and_nobody_else_is_blamed() {
     cluster.fill(0, 4, 5);
     let (mut crashes, mut handed) = (0, BTreeMap::<u64, u32>::new());
     loop {
-        let builder = member(&client).dead_letter(DeadLetter::Default).max_deliveries(3);
+        let builder = member(&client).dead_letter(DeadLetterPolicy::Default).max_deliveries(3);
         let mut consumer = joined(builder).await;
         let mut kept = Vec::new();
         let poisoned = loop {

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
-use busbar_client::{Client, Compression, DeadLetter, DeliveryError, Record, SendError, TopicChanges, TrySendError};
+use busbar_client::{
+    Client, Compression, DeadLetterPolicy, DeliveryError, Record, SendError, TopicChanges, TrySendError,
+};
 use busbar_proto::batch::{BatchHeader, records};
 use bytes::Bytes;
 
@@ -262,7 +264,7 @@ async fn the_longest_times_that_there_are_mean_for_ever() {
     let delivery = producer.send("x").await.expect("taken");
     soon("flush", producer.flush()).await.expect("stored");
     assert_eq!(soon("delivery", delivery).await.expect("stored").offset, 0);
-    let builder = client.group("g").topics(["t"]).dead_letter(DeadLetter::Off).commit_interval(Duration::MAX);
+    let builder = client.group("g").topics(["t"]).dead_letter(DeadLetterPolicy::Off).commit_interval(Duration::MAX);
     let builder = builder.lease(Duration::MAX).revoke_timeout(Duration::MAX);
     let mut consumer = soon("join", builder.build()).await.expect("a member");
     let record = soon("next", consumer.next()).await.expect("no fault").expect("not closed");

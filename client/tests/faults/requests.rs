@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant};
 
 use busbar_client::{
-    Client, Reason, Record, ReplyError, Request, RequestError, RequestFate, Requester, Responder, StartAt,
+    Client, Reason, Record, ReplyError, Request, RequestError, RequestStatus, Requester, Responder, StartAt,
 };
 use busbar_proto::limits;
 use futures::{StreamExt, future::join_all, stream::FuturesUnordered};
@@ -122,7 +122,7 @@ async fn late_repeated_and_foreign_replies_are_counted_and_handed_to_nobody() {
     let requester = requester(&client).await;
     let error = requester.request("too slow", SHORT).await.expect_err("nobody replies");
     let RequestError::Deadline(report) = &error else { panic!("{error:?}") };
-    assert!(matches!(report.fate(), RequestFate::Stored(delivered) if delivered.offset == 0), "{report}");
+    assert!(matches!(report.fate(), RequestStatus::Stored(delivered) if delivered.offset == 0), "{report}");
     assert!(error.is_retryable() && !error.has_no_side_effects(), "{error}");
     let late = next(&mut responder).await;
     let known = report.correlation_id().expect("it was sent");
@@ -162,7 +162,7 @@ async fn a_dropped_call_gives_its_place_back() {
     assert!(ended.is_err(), "{ended:?}");
     let error = requester.request("two", SHORT).await.expect_err("the only place is taken");
     let RequestError::Deadline(report) = &error else { panic!("{error:?}") };
-    assert_eq!((report.fate(), report.correlation_id()), (&RequestFate::NoPlace, None));
+    assert_eq!((report.fate(), report.correlation_id()), (&RequestStatus::NoPlace, None));
     assert!(error.has_no_side_effects() && error.is_retryable());
     first.set(requester.request("three", SHORT));
     let error = first.await.expect_err("nobody replies");
@@ -213,7 +213,7 @@ async fn what_is_certainly_not_stored_is_told_at_once() {
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Refuse(Reason::InvalidArgument)));
     let error = soon("told", requester.request("x", LONG)).await.expect_err("refused");
     let RequestError::Undelivered(report) = &error else { panic!("{error:?}") };
-    let RequestFate::Failed(delivery) = report.fate() else { panic!("{report}") };
+    let RequestStatus::Failed(delivery) = report.fate() else { panic!("{report}") };
     assert_eq!(delivery.report().attempt_count(), 1, "{report}");
     assert!(error.has_no_side_effects() && !error.is_retryable());
     let error = requester.request(vec![0; 2 << 20], LONG).await.expect_err("too large");
@@ -365,10 +365,10 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
         while let Some(reply) = soon("the next one ends", asked.next()).await {
             let Err(RequestError::Deadline(report)) = reply else { panic!("{reply:?}") };
             match report.fate() {
-                RequestFate::NoBuffer => fates[0] += 1,
-                RequestFate::UnderWay => fates[1] += 1,
-                RequestFate::Failed(error) if error.has_no_side_effects() => fates[2] += 1,
-                RequestFate::Failed(_) => fates[3] += 1,
+                RequestStatus::NoBuffer => fates[0] += 1,
+                RequestStatus::UnderWay => fates[1] += 1,
+                RequestStatus::Failed(error) if error.has_no_side_effects() => fates[2] += 1,
+                RequestStatus::Failed(_) => fates[3] += 1,
                 other => panic!("{other:?}"),
             }
             if ended % 10_000 == 0 {

@@ -4,17 +4,12 @@
 
 use std::{fs::File, io::Write as _, os::fd::AsRawFd as _};
 
+use busbar_broker::config::{Config, ConfigErrors};
 use libfuzzer_sys::fuzz_target;
 use rustix::fs::{MemfdFlags, memfd_create};
 
-#[allow(dead_code, unreachable_pub, unused_imports)]
-#[path = "../../../broker/src/config/mod.rs"]
-mod config;
-
-use config::Config;
-
 /// From a file in memory: a disk would take most of the time.
-fn load(text: &str) -> Result<Config, config::ConfigErrors> {
+fn load(text: &str) -> Result<Config, ConfigErrors> {
     let mut file = File::from(memfd_create("config", MemfdFlags::CLOEXEC).expect("a file in memory"));
     file.write_all(text.as_bytes()).expect("memory takes all");
     Config::load(Some(format!("/proc/self/fd/{}", file.as_raw_fd()).as_ref()), std::iter::empty(), &[])

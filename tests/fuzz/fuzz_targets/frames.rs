@@ -4,28 +4,13 @@
 
 use std::io;
 
+use busbar_broker::raft::network::frames;
 use busbar_proto::peer::{Frame, frame::Body};
 use libfuzzer_sys::fuzz_target;
 
-// The broker's own files, without the broker: RocksDB takes longer to compile than all else together.
-#[allow(dead_code, unreachable_pub)]
-#[path = "../../../broker/src/channel.rs"]
-mod channel;
-#[allow(dead_code, unreachable_pub)]
-#[path = "../../../broker/src/convoy.rs"]
-mod convoy;
-#[allow(dead_code, unreachable_pub)]
-#[path = "../../../broker/src/env"]
-mod env {
-    pub mod clock;
-}
-#[allow(dead_code, unreachable_pub)]
-#[path = "../../../broker/src/raft/network/frames.rs"]
-mod frames;
-
 fn read(bytes: &[u8]) -> (Vec<Frame>, io::Result<()>) {
     futures::executor::block_on(async {
-        let mut incoming = frames::Incoming::of_stranger(bytes);
+        let mut incoming = frames::Incoming::untrusted(bytes);
         incoming.trust();
         let mut frames = Vec::new();
         loop {

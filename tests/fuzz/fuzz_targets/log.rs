@@ -15,7 +15,7 @@ use std::{
 };
 
 use busbar_storage::{
-    Drive, Entry, GroupId, LogEngine, LogOptions, Position, ReadMode, Vote,
+    Entry, GroupId, LogEngine, LogOptions, Position, ReadMode, Threading, Vote,
     sim::{SimVfs, forge},
     vfs::Vfs,
 };
@@ -34,7 +34,7 @@ fn options() -> LogOptions {
         tail_cache_bytes: 4 << 10,
         retire_step_bytes: 8 << 10,
         append_wait: Duration::ZERO,
-        drive: Drive::Manual,
+        drive: Threading::Manual,
         ..LogOptions::default()
     }
 }

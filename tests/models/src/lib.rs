@@ -51,7 +51,7 @@ macro_rules! shipped {
         })*
     };
 }
-shipped!(cache channel error frame group hard pledge queue room types);
+shipped!(cache channel error frame group hard replica_tombstone queue buffer_pool types);
 
 /// What the log engine's files expect of the rest of it.
 mod segment {

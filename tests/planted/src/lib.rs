@@ -67,10 +67,19 @@ bugs! {
 #[cfg(feature = "armed")]
 static CHOSEN: AtomicUsize = AtomicUsize::new(0);
 
-/// Switches one bug on for the whole process.
+/// Switches one bug on for the whole process. Returns whether this build has the switches.
 #[cfg(feature = "armed")]
-pub fn choose(bug: Bug) {
+#[must_use]
+pub fn choose(bug: Bug) -> bool {
     CHOSEN.store(bug as usize + 1, Ordering::Relaxed);
+    true
+}
+
+/// Returns false: this build has no switches.
+#[cfg(not(feature = "armed"))]
+#[must_use]
+pub const fn choose(_: Bug) -> bool {
+    false
 }
 
 /// Whether this bug is switched on.

@@ -8,7 +8,7 @@ use busbar_broker::env::{
     state::{MemoryState, Pair},
 };
 use busbar_storage::{
-    Drive, LogEngine, LogOptions, OpenError, RecoveryReport,
+    LogEngine, LogOptions, OpenError, RecoveryReport, Threading,
     sim::{Loss, SimVfs},
     vfs::Vfs,
 };
@@ -196,7 +196,7 @@ impl Disk for NodeDisk {
             segment_bytes: self.0.lock().segment_bytes,
             tail_cache_bytes: TAIL_CACHE_BYTES,
             reserve_disk_bytes: RESERVE_BYTES,
-            drive: Drive::Manual,
+            drive: Threading::Manual,
             ..options
         };
         let (engine, report) = LogEngine::open(self.files(), folder, options)?;

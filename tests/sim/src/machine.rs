@@ -8,7 +8,7 @@ use std::{
 
 use busbar_broker::{
     config::{Config, HostPort, InitialNode, Millis},
-    env::{Blocking, Clock, Seams},
+    env::{Blocking, Clock, Env},
     node::Node,
 };
 use busbar_proto::NodeId;
@@ -148,7 +148,7 @@ impl Machine {
 
     /// Starts the broker.
     pub fn start(&mut self) {
-        let seams = Seams {
+        let env = Env {
             clock: self.clock.clone(),
             disk: self.disk.clone(),
             net: Arc::new(self.network.plug(self.place)),
@@ -160,7 +160,7 @@ impl Machine {
         let named = id.clone();
         let (stop, stopped) = oneshot::channel();
         tasks.spawn(async move {
-            let reason = match Node::start(config, seams).await {
+            let reason = match Node::start(config, env).await {
                 Err(error) => error.to_string(),
                 Ok(node) => {
                     named.get_or_init(|| node.id());

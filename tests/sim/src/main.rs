@@ -161,7 +161,10 @@ fn main() -> anyhow::Result<ExitCode> {
         return Ok(ExitCode::SUCCESS);
     }
     if let Some(bug) = args.run.planted {
-        busbar_planted::choose(bug);
+        anyhow::ensure!(
+            busbar_planted::choose(bug),
+            "this build has no planted bugs: build it with `--features planted`"
+        );
     }
     let exit_code = match args.seed {
         Some(seed) => one(&args, seed)?,

@@ -10,7 +10,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use busbar_client::{Client, DeadLetterError, LetterSelection, Record, StartAt, TopicOptions};
+use busbar_client::{Client, DeadLetterError, DeadLetterFilter, Record, StartAt, TopicOptions};
 use busbar_tests::{
     cli::{Ran, run},
     process::ProcessCluster,
@@ -183,7 +183,7 @@ async fn a_replay_that_is_cut_short_anywhere_is_finished_and_replays_nothing_twi
 
     let dead = client.dead_letters("orders.dlq");
     let dead_once = dead.clone();
-    let replay = || dead.replay(LetterSelection::waiting(), None);
+    let replay = || dead.replay(DeadLetterFilter::waiting(), None);
     let (mut replayed, mut taken_up, mut crashes, mut steps) = (0, 0, 0, 1);
     let report = loop {
         match crash_after(steps, replay()).await {
@@ -213,12 +213,12 @@ async fn a_replay_that_is_cut_short_anywhere_is_finished_and_replays_nothing_twi
 
     // A replay may run on any thread.
     assert_eq!(
-        tokio::spawn(async move { dead_once.replay(LetterSelection::waiting(), None).await }).await??.replayed(),
+        tokio::spawn(async move { dead_once.replay(DeadLetterFilter::waiting(), None).await }).await??.replayed(),
         0
     );
 
     // A second replay takes over from one that is under way, and that one says so.
-    let again = || dead.replay(LetterSelection::all(), None);
+    let again = || dead.replay(DeadLetterFilter::all(), None);
     let mut older = pin!(again());
     while end(&client, "orders").await? == LETTERS {
         let ended = crash_after(5, older.as_mut()).await;

@@ -9,7 +9,7 @@ use std::{
 };
 
 use anyhow::{Context, bail, ensure};
-use busbar_client::{Client, DeadLetter, GroupBuilder, GroupConsumer, GroupStats, TopicOptions};
+use busbar_client::{Client, DeadLetterPolicy, GroupBuilder, GroupConsumer, GroupStats, TopicOptions};
 use busbar_tests::{
     process::ProcessCluster,
     wait::{eventually, within},
@@ -88,7 +88,7 @@ impl Worker {
 }
 
 fn member(client: &Client) -> GroupBuilder {
-    client.group(GROUP).topics([TOPIC]).dead_letter(DeadLetter::Off).max_deliveries(0)
+    client.group(GROUP).topics([TOPIC]).dead_letter(DeadLetterPolicy::Off).max_deliveries(0)
 }
 
 async fn work(

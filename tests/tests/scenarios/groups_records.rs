@@ -4,7 +4,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{Context, ensure};
-use busbar_client::{Client, DeadLetter, Dedup, GroupBuilder, GroupConsumer, TopicOptions};
+use busbar_client::{Client, DeadLetterPolicy, Dedup, GroupBuilder, GroupConsumer, TopicOptions};
 use busbar_proto::v1;
 use busbar_tests::{
     cli::run,
@@ -43,7 +43,7 @@ async fn relay(cluster: &ProcessCluster, client: &Client, topic_id: &Bytes) -> a
 }
 
 fn member(client: &Client) -> GroupBuilder {
-    client.group(GROUP).topics([TOPIC]).dead_letter(DeadLetter::Off).dedup(Dedup::by_event())
+    client.group(GROUP).topics([TOPIC]).dead_letter(DeadLetterPolicy::Off).dedup(Dedup::by_event())
 }
 
 /// How often each event was acknowledged.

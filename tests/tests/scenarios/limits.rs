@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{Client, ClientError, DeadLetter, Reason, Record, SendError, StartAt, TopicOptions};
+use busbar_client::{Client, ClientError, DeadLetterPolicy, Reason, Record, SendError, StartAt, TopicOptions};
 use busbar_proto::v1;
 use busbar_proto::v1::{
     publish_response::Outcome, subscribe_request, subscribe_request::open::From, subscribe_response::Event,
@@ -119,7 +119,7 @@ async fn one_client_may_have_more_streams_than_fit_on_a_connection() -> anyhow::
         assert_eq!(producer.send(Record::new("x")).await?.await?.offset, offset);
         producers.push(producer);
         // Built once it is let in.
-        members.push(client.group("many").topics([TOPIC]).dead_letter(DeadLetter::Off).build().await?);
+        members.push(client.group("many").topics([TOPIC]).dead_letter(DeadLetterPolicy::Off).build().await?);
     }
     drop((producers, members));
     cluster.finish().await

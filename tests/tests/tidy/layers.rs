@@ -94,9 +94,10 @@ const RULES: &[Rule] = &[
 
 /// The broker's own modules, lowest layer first. A module may use its own layer and those before it.
 const BROKER_LAYERS: &[&[&str]] = &[
-    &["channel", "convoy", "env", "config", "folder", "telemetry"],
-    &["raft"],
+    &["util", "env", "config", "data_dir", "telemetry"],
+    &["raft", "admission"],
     &["partition", "groups", "cluster", "catalog"],
+    &["controller"],
     &["service"],
     &["listener"],
     &["node"],

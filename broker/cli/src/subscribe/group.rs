@@ -4,7 +4,7 @@
 use std::{pin::pin, process::ExitCode, time::Duration};
 
 use anyhow::Context;
-use busbar_client::{DeadLetter, GroupBuilder, GroupConsumer, Received};
+use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, Received};
 use busbar_proto::TopicName;
 
 use super::{Args, print, silence::Silence};
@@ -39,10 +39,10 @@ impl GroupArgs {
     fn apply(&self, builder: GroupBuilder) -> GroupBuilder {
         let may_fail = self.exec.is_some() || self.max_deliveries.is_some();
         let dead_letter = match &self.dead_letter {
-            Some(topic) => DeadLetter::Topic(topic.to_string()),
-            None if may_fail => DeadLetter::Default,
+            Some(topic) => DeadLetterPolicy::Topic(topic.to_string()),
+            None if may_fail => DeadLetterPolicy::Default,
             // A record that is only printed is never given up.
-            None => DeadLetter::Off,
+            None => DeadLetterPolicy::Off,
         };
         let deliveries = self.max_deliveries.unwrap_or(if self.exec.is_some() { 5 } else { 0 });
         let builder = builder.lease(LEASE).dead_letter(dead_letter).max_deliveries(deliveries);

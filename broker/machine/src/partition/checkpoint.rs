@@ -27,7 +27,7 @@ use super::{
     fences::Fence,
     machine::PartitionMachine,
     producers::{Producer, ProducerLimits, ProducerTable, RECENT_BATCHES, StoredBatch},
-    settled::Settled,
+    settled::TombstoneHorizon,
 };
 use crate::codec::{DecodeError, Reader, put_signed, put_unsigned};
 
@@ -46,7 +46,7 @@ impl PartitionMachine {
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64 + 32 * self.producers.iter().len());
         let version = match self.producers.fences().len() {
-            _ if self.settled != Settled::default() => VERSION_WITH_SETTLED,
+            _ if self.settled != TombstoneHorizon::default() => VERSION_WITH_SETTLED,
             0 => VERSION,
             _ => VERSION_WITH_FENCES,
         };
@@ -61,9 +61,9 @@ impl PartitionMachine {
         }
         put_unsigned(&mut out, self.log_start.get());
         put_unsigned(&mut out, self.next_offset.distance_from(self.log_start));
-        put_unsigned(&mut out, self.voids.len() as u64);
+        put_unsigned(&mut out, self.rejected_entries.len() as u64);
         let mut before = 0;
-        for index in &self.voids {
+        for index in &self.rejected_entries {
             put_unsigned(&mut out, index.get() - before);
             before = index.get();
         }
@@ -101,7 +101,7 @@ impl PartitionMachine {
         let records = reader.unsigned("next offset")?;
         let next_offset = log_start.checked_add(records).filter(|&end| end <= OFFSET_END_MAX);
         let next_offset = Offset::new(next_offset.ok_or_else(|| reader.invalid("next offset", records))?);
-        let voids = read_voids(&mut reader, applied)?;
+        let rejected_entries = read_voids(&mut reader, applied)?;
         let mut producers = read_producers(&mut reader, next_offset)?;
         if version >= VERSION_WITH_FENCES {
             let least = usize::from(version == VERSION_WITH_FENCES);
@@ -109,13 +109,13 @@ impl PartitionMachine {
         }
         let settled = match version {
             VERSION_WITH_SETTLED => read_settled(&mut reader, next_offset)?,
-            _ => Settled::default(),
+            _ => TombstoneHorizon::default(),
         };
         reader.finish()?;
         if planted(Bug::ForgetProducers) {
             producers = ProducerTable::new(producers.limits());
         }
-        Ok(Self { applied, log_start: Offset::new(log_start), next_offset, voids, producers, settled })
+        Ok(Self { applied, log_start: Offset::new(log_start), next_offset, rejected_entries, producers, settled })
     }
 }
 
@@ -129,19 +129,19 @@ fn read_applied(reader: &mut Reader<'_>) -> Result<Option<LogPosition>, DecodeEr
 
 fn read_voids(reader: &mut Reader<'_>, applied: Option<LogPosition>) -> Result<BTreeSet<LogIndex>, DecodeError> {
     let count = reader.count("void count", 1)?;
-    let mut voids = BTreeSet::new();
+    let mut rejected_entries = BTreeSet::new();
     let mut before = 0_u64;
     for _ in 0..count {
         let distance = reader.unsigned("void index")?;
         let index = before.checked_add(distance).map(LogIndex::new);
         let index = index.filter(|&index| applied.is_some_and(|applied| index <= applied.index));
         let index = index.ok_or_else(|| reader.invalid("void index", "beyond what is applied"))?;
-        if !voids.insert(index) {
+        if !rejected_entries.insert(index) {
             return Err(reader.invalid("void index", "twice the same"));
         }
         before = index.get();
     }
-    Ok(voids)
+    Ok(rejected_entries)
 }
 
 fn put_producers(out: &mut BytesMut, table: &ProducerTable) {
@@ -180,9 +180,9 @@ fn put_fences(out: &mut BytesMut, table: &ProducerTable) {
     }
 }
 
-fn read_settled(reader: &mut Reader<'_>, next_offset: Offset) -> Result<Settled, DecodeError> {
-    let settled = Settled::read(reader)?;
-    if settled == Settled::default() || settled.offset > next_offset {
+fn read_settled(reader: &mut Reader<'_>, next_offset: Offset) -> Result<TombstoneHorizon, DecodeError> {
+    let settled = TombstoneHorizon::read(reader)?;
+    if settled == TombstoneHorizon::default() || settled.offset > next_offset {
         return Err(reader.invalid("settled offset", settled.offset));
     }
     Ok(settled)

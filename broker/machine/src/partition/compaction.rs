@@ -6,7 +6,7 @@
 //!                     one pass: as many candidates as there is memory for, then the next ones
 //! ```
 //! A batch goes as a whole: when each of its records is followed by another one of its key, or is a tombstone that is
-//! settled (see [`Settled`]) and was readable long enough. Its bytes go; its summary stays, so that offsets, producers
+//! settled (see [`TombstoneHorizon`]) and was readable long enough. Its bytes go; its summary stays, so that offsets, producers
 //! and raft know of no difference.
 //!
 //! Invariants:
@@ -26,7 +26,7 @@ use bytes::{Bytes, BytesMut};
 
 use super::{
     entry::{BatchSummary, EntryHead},
-    settled::Settled,
+    settled::TombstoneHorizon,
 };
 
 /// Memory that a key takes: 32 bytes in a node of eleven, which is two thirds full as a rule.
@@ -107,7 +107,7 @@ impl<'a> KeyedEntry<'a> {
             let (own, others) = rest.split_at_checked(batch.key_bytes as usize)?;
             rest = others;
             let digest = KeyDigest::decode(own).ok().filter(|digest| digest.len() == batch.record_count as usize);
-            (!batch.is_hollow()).then_some((batch, digest))
+            (!batch.is_compacted()).then_some((batch, digest))
         })
     }
 
@@ -133,9 +133,9 @@ pub struct Findings {
 
 impl Findings {
     /// What to tell the leader of a log that was gone over up to `examined`, as far as it may be relied on.
-    pub fn report(&self, examined: Offset) -> Option<Settled> {
+    pub fn report(&self, examined: Offset) -> Option<TombstoneHorizon> {
         let blocked = self.blocked.iter().copied().filter(|&offset| offset < examined).collect();
-        (!self.unknown).then(|| Settled { offset: examined, stamped_ms: 0, blocked }.bounded())
+        (!self.unknown).then(|| TombstoneHorizon { offset: examined, stamped_ms: 0, blocked }.bounded())
     }
 
     /// The first tombstone that could be settled and is not.
@@ -144,12 +144,12 @@ impl Findings {
     }
 
     /// Whether a tombstone here could go that can't go by what was agreed on before, were this agreed on.
-    pub fn gain_by(&self, agreed: &Settled, before: &Settled) -> bool {
+    pub fn gain_by(&self, agreed: &TombstoneHorizon, before: &TombstoneHorizon) -> bool {
         self.unsettled.iter().any(|&tombstone| agreed.covers(tombstone) && !before.covers(tombstone))
     }
 
     /// Whether a tombstone that was not settled when it was found is by now.
-    pub fn is_freed_by(&self, settled: &Settled) -> bool {
+    pub fn is_freed_by(&self, settled: &TombstoneHorizon) -> bool {
         self.unsettled.iter().any(|&tombstone| settled.covers(tombstone))
     }
 
@@ -165,23 +165,23 @@ impl Findings {
 
 /// Decides on the candidates of a pass, one after the other in the order of the log.
 #[derive(Debug)]
-pub struct Judge {
+pub struct CompactionFilter {
     keys: NewestKeys,
-    settled: Settled,
+    settled: TombstoneHorizon,
     /// What is settled may go.
     mature: bool,
     findings: Findings,
 }
 
-impl Judge {
+impl CompactionFilter {
     /// Over the candidates whose keys these are. `findings` are those of the passes before, over older candidates.
-    pub fn new(keys: NewestKeys, settled: Settled, mature: bool, findings: Findings) -> Self {
+    pub fn new(keys: NewestKeys, settled: TombstoneHorizon, mature: bool, findings: Findings) -> Self {
         Self { keys, settled, mature, findings }
     }
 
     /// Over no candidate.
     pub fn idle() -> Self {
-        Self::new(NewestKeys::within(0), Settled::default(), false, Findings::default())
+        Self::new(NewestKeys::within(0), TombstoneHorizon::default(), false, Findings::default())
     }
 
     /// Takes note of a candidate that makes no sense: its keys are not known.
@@ -214,7 +214,7 @@ impl Judge {
             return None;
         }
         let is_dead = |batch: &BatchSummary| dead.contains(&batch.base_offset);
-        let left = batches.iter().map(|batch| if is_dead(batch) { batch.hollowed() } else { *batch }).collect();
+        let left = batches.iter().map(|batch| if is_dead(batch) { batch.compacted() } else { *batch }).collect();
         let head = EntryHead::Batches { epoch: *epoch, stamped_ms: *stamped_ms, batches: left };
         Some((head, without(batches, body, is_dead)))
     }

@@ -21,7 +21,7 @@
 use busbar_proto::{Offset, ProducerEpoch, ProducerId, Sequence, Term, batch::BatchHeader};
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::settled::Settled;
+use super::settled::TombstoneHorizon;
 use crate::codec::{DecodeError, Reader, put_signed, put_unsigned};
 
 const WHAT: &str = "a partition entry's head";
@@ -78,13 +78,13 @@ impl BatchSummary {
     }
 
     /// Whether compaction took its bytes.
-    pub fn is_hollow(&self) -> bool {
+    pub fn is_compacted(&self) -> bool {
         self.bytes == 0
     }
 
     /// The same without its bytes and what was told beside them.
     #[must_use]
-    pub fn hollowed(self) -> Self {
+    pub fn compacted(self) -> Self {
         Self { bytes: 0, digest_bytes: 0, key_bytes: 0, ..self }
     }
 
@@ -130,7 +130,7 @@ pub enum EntryHead {
         stamped_ms: i64,
     },
     /// Compaction: of the keys that these tombstones delete no replica holds an older record.
-    Settled(Settled),
+    TombstoneHorizon(TombstoneHorizon),
 }
 
 impl EntryHead {
@@ -138,7 +138,7 @@ impl EntryHead {
     pub fn end_offset(&self) -> Option<Offset> {
         match self {
             Self::Batches { batches, .. } => batches.last().map(BatchSummary::next_offset),
-            Self::Trim { .. } | Self::Fence { .. } | Self::Settled(_) => None,
+            Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) => None,
         }
     }
 
@@ -146,7 +146,7 @@ impl EntryHead {
     pub fn max_timestamp_ms(&self) -> Option<i64> {
         match self {
             Self::Batches { batches, .. } => batches.iter().map(|batch| batch.max_timestamp_ms).max(),
-            Self::Trim { .. } | Self::Fence { .. } | Self::Settled(_) => None,
+            Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) => None,
         }
     }
 
@@ -154,7 +154,7 @@ impl EntryHead {
     pub fn body_bytes(&self) -> u64 {
         match self {
             Self::Batches { batches, .. } => batches.iter().map(BatchSummary::body_bytes).sum(),
-            Self::Trim { .. } | Self::Fence { .. } | Self::Settled(_) => 0,
+            Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) => 0,
         }
     }
 
@@ -191,7 +191,7 @@ impl EntryHead {
                 put_signed(&mut out, epoch.get().into());
                 put_signed(&mut out, *stamped_ms);
             }
-            Self::Settled(settled) => {
+            Self::TombstoneHorizon(settled) => {
                 out.put_u8(KIND_SETTLED);
                 settled.put(&mut out);
             }
@@ -216,7 +216,7 @@ impl EntryHead {
                 epoch: ProducerEpoch::new(reader.narrow_signed("producer epoch")?),
                 stamped_ms: reader.signed("stamped time")?,
             },
-            KIND_SETTLED => Self::Settled(Settled::read(&mut reader)?),
+            KIND_SETTLED => Self::TombstoneHorizon(TombstoneHorizon::read(&mut reader)?),
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;

@@ -7,7 +7,7 @@
 //! ```
 //! Invariants: offsets are dense: each stored batch begins where the one before ended. `log_start <= next_offset`.
 //! An entry counts as a whole or is void as a whole; a void entry moves no offset and no producer, and readers skip
-//! its body by asking [`PartitionMachine::is_void`]. It never reads a body.
+//! its body by asking [`PartitionMachine::is_rejected`]. It never reads a body.
 
 use std::collections::BTreeSet;
 
@@ -16,7 +16,7 @@ use busbar_proto::{LogIndex, LogPosition, Offset, ProducerEpoch, ProducerId, Ter
 use super::{
     entry::{BatchSummary, EntryHead},
     producers::{Draft, Producer, ProducerLimits, ProducerTable, SequenceFault, Verdict},
-    settled::Settled,
+    settled::TombstoneHorizon,
 };
 
 /// What applying one entry did.
@@ -34,7 +34,7 @@ pub enum Applied {
     },
     /// Nothing of it is stored, nor will be. A leader whose own entry this was must make a new
     /// [`super::Sequencer`]: what it speculated did not come true.
-    Voided(VoidReason),
+    Voided(RejectReason),
     /// The log start moved.
     Trimmed {
         /// The first offset that stays.
@@ -48,7 +48,7 @@ pub enum Applied {
         epoch: ProducerEpoch,
     },
     /// More tombstones are settled.
-    Settled {
+    TombstoneHorizon {
         /// What lies below was examined by every replica.
         offset: Offset,
     },
@@ -59,7 +59,7 @@ pub enum Applied {
 
 /// Why an entry counts for nothing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum VoidReason {
+pub enum RejectReason {
     /// Its batches carry the epoch of another term than the entry's.
     #[error("its batches are stamped with epoch {stamped}, the entry is of term {term}")]
     Epoch {
@@ -100,9 +100,9 @@ pub struct PartitionMachine {
     pub(super) applied: Option<LogPosition>,
     pub(super) log_start: Offset,
     pub(super) next_offset: Offset,
-    pub(super) voids: BTreeSet<LogIndex>,
+    pub(super) rejected_entries: BTreeSet<LogIndex>,
     pub(super) producers: ProducerTable,
-    pub(super) settled: Settled,
+    pub(super) settled: TombstoneHorizon,
 }
 
 impl Default for PartitionMachine {
@@ -123,9 +123,9 @@ impl PartitionMachine {
             applied: None,
             log_start: Offset::ZERO,
             next_offset: Offset::ZERO,
-            voids: BTreeSet::new(),
+            rejected_entries: BTreeSet::new(),
             producers: ProducerTable::new(limits),
-            settled: Settled::default(),
+            settled: TombstoneHorizon::default(),
         }
     }
 
@@ -139,7 +139,7 @@ impl PartitionMachine {
             EntryHead::Batches { epoch, stamped_ms, batches } => self.store(at, *epoch, *stamped_ms, batches),
             EntryHead::Trim { log_start } => self.trim(*log_start),
             EntryHead::Fence { producer, epoch, stamped_ms } => self.fence(*producer, *epoch, *stamped_ms),
-            EntryHead::Settled(settled) => self.settle(settled),
+            EntryHead::TombstoneHorizon(settled) => self.settle(settled),
         }
     }
 
@@ -175,30 +175,30 @@ impl PartitionMachine {
     }
 
     /// Whether readers must skip the applied entry at `index`.
-    pub fn is_void(&self, index: LogIndex) -> bool {
-        self.voids.contains(&index)
+    pub fn is_rejected(&self, index: LogIndex) -> bool {
+        self.rejected_entries.contains(&index)
     }
 
     /// The indexes of void entries, ascending.
-    pub fn voids(&self) -> impl ExactSizeIterator<Item = LogIndex> {
-        self.voids.iter().copied()
+    pub fn rejected_entries(&self) -> impl ExactSizeIterator<Item = LogIndex> {
+        self.rejected_entries.iter().copied()
     }
 
     /// The same from `index` on.
-    pub fn voids_from(&self, index: LogIndex) -> impl Iterator<Item = LogIndex> {
-        self.voids.range(index..).copied()
+    pub fn rejected_entries_from(&self, index: LogIndex) -> impl Iterator<Item = LogIndex> {
+        self.rejected_entries.range(index..).copied()
     }
 
     /// Forgets which entries below `index` are void. For when the log's entries below it are gone.
     pub fn forget_below(&mut self, index: LogIndex) {
-        self.voids = self.voids.split_off(&index);
+        self.rejected_entries = self.rejected_entries.split_off(&index);
     }
 
     /// Moves the log start up to the next offset. For a replica that begins with a peer's checkpoint and holds no
     /// entry that it covers; the trim that let the peer purge them follows in the log, if it has not been applied.
     pub fn begin_after_checkpoint(&mut self) {
         self.log_start = self.next_offset;
-        self.voids.clear();
+        self.rejected_entries.clear();
     }
 
     /// Every producer that is remembered, by id.
@@ -222,16 +222,16 @@ impl PartitionMachine {
     }
 
     /// Which tombstones every replica is done with.
-    pub fn settled(&self) -> &Settled {
+    pub fn settled(&self) -> &TombstoneHorizon {
         &self.settled
     }
 
-    fn settle(&mut self, settled: &Settled) -> Applied {
+    fn settle(&mut self, settled: &TombstoneHorizon) -> Applied {
         if settled.offset < self.settled.offset || settled.offset > self.next_offset {
             return Applied::Nothing;
         }
         self.settled = settled.clone();
-        Applied::Settled { offset: settled.offset }
+        Applied::TombstoneHorizon { offset: settled.offset }
     }
 
     fn fence(&mut self, producer: ProducerId, epoch: ProducerEpoch, stamped_ms: i64) -> Applied {
@@ -253,28 +253,28 @@ impl PartitionMachine {
                 Applied::Stored { base_offset, next_offset, batches: batches.len().try_into().unwrap_or(u32::MAX) }
             }
             Err(reason) => {
-                self.voids.insert(at.index);
+                self.rejected_entries.insert(at.index);
                 Applied::Voided(reason)
             }
         }
     }
 
     /// What the entry would change, if all of it is sound.
-    fn check(&self, at: LogPosition, epoch: Term, batches: &[BatchSummary]) -> Result<(Draft, Offset), VoidReason> {
+    fn check(&self, at: LogPosition, epoch: Term, batches: &[BatchSummary]) -> Result<(Draft, Offset), RejectReason> {
         if epoch != at.term {
-            return Err(VoidReason::Epoch { stamped: epoch, term: at.term });
+            return Err(RejectReason::Epoch { stamped: epoch, term: at.term });
         }
         let mut draft = Draft::default();
         let mut expected = self.next_offset;
         for batch in batches {
             if batch.base_offset != expected {
-                return Err(VoidReason::Offset { expected, found: batch.base_offset });
+                return Err(RejectReason::Offset { expected, found: batch.base_offset });
             }
             let producer = batch.producer_id;
             match draft.judge(&self.producers, batch) {
                 Verdict::Next => draft.push(&self.producers, batch),
-                Verdict::Duplicate { base_offset } => return Err(VoidReason::Duplicate { producer, base_offset }),
-                Verdict::Fault(fault) => return Err(VoidReason::Sequence { producer, fault }),
+                Verdict::Duplicate { base_offset } => return Err(RejectReason::Duplicate { producer, base_offset }),
+                Verdict::Fault(fault) => return Err(RejectReason::Sequence { producer, fault }),
             }
             expected = batch.next_offset();
         }

@@ -24,7 +24,7 @@ mod sequencer;
 mod settled;
 
 pub use entry::{BatchSummary, EntryHead};
-pub use machine::{Applied, PartitionMachine, VoidReason};
+pub use machine::{Applied, PartitionMachine, RejectReason};
 pub use producers::{Producer, ProducerLimits, SequenceFault, StoredBatch};
-pub use sequencer::{Admission, Beside, Sequencer};
-pub use settled::Settled;
+pub use sequencer::{Admission, EnvelopeLengths, Sequencer};
+pub use settled::TombstoneHorizon;

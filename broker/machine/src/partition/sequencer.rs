@@ -44,7 +44,7 @@ pub enum Admission {
 
 /// Lengths of what a producer told beside a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Beside {
+pub struct EnvelopeLengths {
     /// Of its records' headers.
     pub digest_bytes: u32,
     /// Of their keys.
@@ -79,7 +79,7 @@ impl Sequencer {
 
     /// Decides on a batch whose bytes were verified. On [`Admission::Accept`] it is part of the open entry.
     pub fn admit(&mut self, header: &BatchHeader) -> Admission {
-        self.admit_unless(header, Beside::default(), None)
+        self.admit_unless(header, EnvelopeLengths::default(), None)
     }
 
     /// The same, with what was told beside the batch, for a caller that knows of a newer epoch of the batch's producer, claimed
@@ -87,10 +87,10 @@ impl Sequencer {
     pub fn admit_unless(
         &mut self,
         header: &BatchHeader,
-        beside: Beside,
+        beside: EnvelopeLengths,
         replaced_by: Option<ProducerEpoch>,
     ) -> Admission {
-        let Beside { digest_bytes, key_bytes } = beside;
+        let EnvelopeLengths { digest_bytes, key_bytes } = beside;
         let batch = BatchSummary { digest_bytes, key_bytes, ..BatchSummary::of(header, self.next_offset) };
         if batch.record_count == 0 {
             return Admission::Reject(Refusal::new(Reason::CorruptBatch, "the batch has no record: send at least one"));

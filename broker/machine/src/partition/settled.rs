@@ -20,7 +20,7 @@ use crate::codec::{DecodeError, Reader, put_signed, put_unsigned};
 
 /// See the module.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settled {
+pub struct TombstoneHorizon {
     /// What lies below was examined everywhere.
     pub offset: Offset,
     /// The leader's clock when it said so, in milliseconds since the Unix epoch.
@@ -29,7 +29,7 @@ pub struct Settled {
     pub blocked: Vec<Offset>,
 }
 
-impl Settled {
+impl TombstoneHorizon {
     /// Whether the tombstone at `offset` is settled, if it is the newest record of its key.
     pub fn covers(&self, offset: Offset) -> bool {
         offset < self.offset && self.blocked.binary_search(&offset).is_err()
@@ -41,7 +41,7 @@ impl Settled {
     }
 
     /// What holds for all of these replicas, each of which told what holds for it; `None` of nobody.
-    pub fn agreed<'a>(told: impl IntoIterator<Item = &'a Settled>, stamped_ms: i64) -> Option<Self> {
+    pub fn agreed<'a>(told: impl IntoIterator<Item = &'a TombstoneHorizon>, stamped_ms: i64) -> Option<Self> {
         let mut told = told.into_iter();
         let mut all = told.next()?.clone();
         for one in told {

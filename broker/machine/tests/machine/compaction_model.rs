@@ -8,8 +8,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::partition::{
-    BatchSummary, EntryHead, PartitionMachine, Settled,
-    compaction::{Findings, Judge, KeyedEntry, NewestKeys},
+    BatchSummary, EntryHead, PartitionMachine, TombstoneHorizon,
+    compaction::{CompactionFilter, Findings, KeyedEntry, NewestKeys},
 };
 use busbar_proto::{LogPosition, Offset, Term, compaction::KeyDigestBuilder};
 use bytes::Bytes;
@@ -67,7 +67,7 @@ struct Entry {
 struct Replica {
     entries: Vec<Entry>,
     machine: PartitionMachine,
-    told: Option<Settled>,
+    told: Option<TombstoneHorizon>,
     findings: Findings,
 }
 
@@ -109,7 +109,7 @@ impl Replica {
                 to += 1;
             }
             self.entries[to..end].iter().for_each(|entry| keyed(entry, |entry| newest.follow(entry)));
-            let mut judge = Judge::new(newest, settled.clone(), mature, findings);
+            let mut judge = CompactionFilter::new(newest, settled.clone(), mature, findings);
             for entry in &mut self.entries[from..to] {
                 if left == 0 {
                     return;
@@ -181,11 +181,11 @@ impl World {
         let Some(told) = self.replicas.iter().map(|replica| replica.told.as_ref()).collect::<Option<Vec<_>>>() else {
             return;
         };
-        let Some(agreed) = Settled::agreed(told, self.now_ms) else { return };
+        let Some(agreed) = TombstoneHorizon::agreed(told, self.now_ms) else { return };
         let leader = &self.replicas[0];
         let before = leader.machine.settled();
         if leader.findings.gain_by(&agreed, before) && before.is_mature(self.now_ms, RETENTION_MS) {
-            self.append(Entry { head: EntryHead::Settled(agreed), body: Bytes::new() });
+            self.append(Entry { head: EntryHead::TombstoneHorizon(agreed), body: Bytes::new() });
         }
     }
 
@@ -247,7 +247,7 @@ impl World {
         for replica in &self.replicas {
             for (held, written) in replica.entries.iter().zip(&self.log) {
                 let same =
-                    |(held, written): (&BatchSummary, &BatchSummary)| held == written || *held == written.hollowed();
+                    |(held, written): (&BatchSummary, &BatchSummary)| held == written || *held == written.compacted();
                 let (held, written) = (batches(&held.head), batches(&written.head));
                 assert!(held.len() == written.len() && held.iter().zip(written).all(same), "{held:?} {written:?}");
             }
@@ -289,7 +289,7 @@ impl World {
         for replica in &self.replicas {
             let kept: BTreeSet<u64> = replica.entries.iter().flat_map(offsets).collect();
             for entry in &replica.entries {
-                for batch in batches(&entry.head).iter().filter(|batch| !batch.is_hollow()) {
+                for batch in batches(&entry.head).iter().filter(|batch| !batch.is_compacted()) {
                     let all: Vec<u64> = (batch.base_offset.get()..batch.next_offset().get()).collect();
                     assert!(all.iter().any(|offset| self.must_stay(*offset, batch, &newest, &kept)), "{batch:?}");
                 }
@@ -313,7 +313,7 @@ fn set((key, value): &Record, table: &mut Table) {
 }
 
 fn offsets(entry: &Entry) -> Vec<u64> {
-    let left = batches(&entry.head).iter().filter(|batch| !batch.is_hollow());
+    let left = batches(&entry.head).iter().filter(|batch| !batch.is_compacted());
     left.flat_map(|batch| batch.base_offset.get()..batch.next_offset().get()).collect()
 }
 

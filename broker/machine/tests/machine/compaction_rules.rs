@@ -1,8 +1,8 @@
 //! What goes and what stays, case by case; what is told of tombstones; what is left of a body.
 
 use busbar_machine::partition::{
-    BatchSummary, EntryHead, Settled,
-    compaction::{Findings, Judge, KeyedEntry, NewestKeys},
+    BatchSummary, EntryHead, TombstoneHorizon,
+    compaction::{CompactionFilter, Findings, KeyedEntry, NewestKeys},
 };
 use busbar_proto::{Offset, Term, compaction::KeyDigestBuilder, limits};
 
@@ -36,24 +36,24 @@ fn log(entries: &[&[&str]]) -> Vec<(EntryHead, Vec<u8>)> {
     entries.iter().map(|batches| entry(&mut base, batches)).collect()
 }
 
-fn judge(log: &[(EntryHead, Vec<u8>)], settled: Settled, mature: bool) -> Judge {
+fn judge(log: &[(EntryHead, Vec<u8>)], settled: TombstoneHorizon, mature: bool) -> CompactionFilter {
     let mut keys = NewestKeys::within(1 << 20);
     log.iter().for_each(|(head, body)| keys.note(&KeyedEntry::new(batches(head), body).unwrap()));
-    Judge::new(keys, settled, mature, Findings::default())
+    CompactionFilter::new(keys, settled, mature, Findings::default())
 }
 
-fn settled(offset: u64, blocked: &[u64]) -> Settled {
+fn settled(offset: u64, blocked: &[u64]) -> TombstoneHorizon {
     let blocked = blocked.iter().copied().map(Offset::new).collect();
-    Settled { offset: Offset::new(offset), stamped_ms: 0, blocked }
+    TombstoneHorizon { offset: Offset::new(offset), stamped_ms: 0, blocked }
 }
 
 /// The base offsets of the batches that are left.
-fn left(log: &[(EntryHead, Vec<u8>)], judge: &mut Judge) -> Vec<u64> {
+fn left(log: &[(EntryHead, Vec<u8>)], judge: &mut CompactionFilter) -> Vec<u64> {
     let mut left = Vec::new();
     for (head, body) in log {
         let new = judge.hollow(head, body);
         let head = new.as_ref().map_or(head, |(head, _)| head);
-        left.extend(batches(head).iter().filter(|batch| !batch.is_hollow()).map(|batch| batch.base_offset.get()));
+        left.extend(batches(head).iter().filter(|batch| !batch.is_compacted()).map(|batch| batch.base_offset.get()));
     }
     left
 }
@@ -96,9 +96,9 @@ fn what_goes_and_what_stays() {
 #[test]
 fn a_body_loses_what_belongs_to_a_dead_batch_and_nothing_else() {
     let log = log(&[&["a", "b", "c"], &["b", "d"]]);
-    let mut judge = judge(&log, Settled::default(), false);
+    let mut judge = judge(&log, TombstoneHorizon::default(), false);
     let (head, body) = judge.hollow(&log[0].0, &log[0].1).unwrap();
-    let hollow: Vec<bool> = batches(&head).iter().map(BatchSummary::is_hollow).collect();
+    let hollow: Vec<bool> = batches(&head).iter().map(BatchSummary::is_compacted).collect();
     assert_eq!(hollow, [false, true, false]);
     let whole = &log[0].1;
     let keys = whole.len() - 3 * 20;
@@ -116,10 +116,10 @@ fn unknown_keys_keep_their_batch_and_every_tombstone() {
     let EntryHead::Batches { batches, .. } = &mut told[0].0 else { panic!("a head of batches") };
     // Keys of another number of records, as of a producer that nobody understands any more.
     batches[0].record_count = 2;
-    let mut judge = judge(&told, Settled::default(), true);
+    let mut judge = judge(&told, TombstoneHorizon::default(), true);
     assert_eq!(left(&told, &mut judge), [0, 2]);
     assert_eq!(judge.into_findings().report(Offset::new(3)), None);
-    let mut judge = Judge::idle();
+    let mut judge = CompactionFilter::idle();
     judge.meet_unknown();
     assert_eq!(judge.into_findings().report(Offset::new(3)), None);
     assert!(KeyedEntry::new(&[], b"more than there should be").is_none());
@@ -138,7 +138,7 @@ fn more_blocked_tombstones_than_can_be_told_end_what_is_told() {
     for name in &names {
         log.push(entry(&mut base, &[&format!("{name}-")]));
     }
-    let mut judge = judge(&log, Settled::default(), true);
+    let mut judge = judge(&log, TombstoneHorizon::default(), true);
     let _ = left(&log, &mut judge);
     let told = judge.into_findings().report(Offset::new(base)).unwrap();
     let first = 2 * names.len() as u64;
@@ -149,9 +149,9 @@ fn more_blocked_tombstones_than_can_be_told_end_what_is_told() {
 
 #[test]
 fn what_is_agreed_on_holds_for_each() {
-    assert_eq!(Settled::agreed([], 5), None);
-    let agreed = Settled::agreed([&settled(10, &[3, 7]), &settled(8, &[2, 3]), &settled(20, &[15])], 5);
-    assert_eq!(agreed, Some(Settled { stamped_ms: 5, ..settled(8, &[2, 3, 7]) }));
+    assert_eq!(TombstoneHorizon::agreed([], 5), None);
+    let agreed = TombstoneHorizon::agreed([&settled(10, &[3, 7]), &settled(8, &[2, 3]), &settled(20, &[15])], 5);
+    assert_eq!(agreed, Some(TombstoneHorizon { stamped_ms: 5, ..settled(8, &[2, 3, 7]) }));
     let mature = |now_ms, keep_ms| agreed.as_ref().unwrap().is_mature(now_ms, keep_ms);
     assert!(mature(15, 10) && !mature(14, 10) && mature(5, 0) && !mature(i64::MAX, u64::MAX));
 }

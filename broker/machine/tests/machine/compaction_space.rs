@@ -4,8 +4,8 @@
 use std::collections::BTreeSet;
 
 use busbar_machine::partition::{
-    BatchSummary, EntryHead, Settled,
-    compaction::{Findings, Judge, KeyedEntry, NewestKeys},
+    BatchSummary, EntryHead, TombstoneHorizon,
+    compaction::{CompactionFilter, Findings, KeyedEntry, NewestKeys},
 };
 use busbar_proto::{Term, compaction::KeyDigestBuilder, limits};
 
@@ -60,7 +60,7 @@ fn left(updates: &[u32], batch_records: usize) -> f64 {
         let EntryHead::Batches { batches, .. } = head else { unreachable!() };
         newest.note(&KeyedEntry::new(batches, body).unwrap());
     }
-    let mut judge = Judge::new(newest, Settled::default(), false, Findings::default());
+    let mut judge = CompactionFilter::new(newest, TombstoneHorizon::default(), false, Findings::default());
     let kept = entries.iter().filter(|(head, body)| judge.hollow(head, body).is_none()).count();
     let keys: BTreeSet<u32> = updates.iter().copied().collect();
     (kept * batch_records) as f64 / keys.len() as f64

@@ -2,7 +2,7 @@
 
 use busbar_machine::{
     codec::DecodeError,
-    partition::{BatchSummary, EntryHead, PartitionMachine, Settled},
+    partition::{BatchSummary, EntryHead, PartitionMachine, TombstoneHorizon},
 };
 use busbar_proto::{LogPosition, Offset, ProducerEpoch, ProducerId, Sequence, Term};
 use proptest::{collection::vec, prelude::*};
@@ -24,13 +24,13 @@ fn fence(producer: i64, epoch: i16, stamped_ms: i64) -> EntryHead {
 
 fn settled(offset: u64, stamped_ms: i64, blocked: &[u64]) -> EntryHead {
     let blocked = blocked.iter().copied().map(Offset::new).collect();
-    EntryHead::Settled(Settled { offset: Offset::new(offset), stamped_ms, blocked })
+    EntryHead::TombstoneHorizon(TombstoneHorizon { offset: Offset::new(offset), stamped_ms, blocked })
 }
 
 /// Of batches with keys, the first of which is hollow.
 fn keyed() -> EntryHead {
     let EntryHead::Batches { epoch, stamped_ms, batches } = head() else { panic!("a head of batches") };
-    let batches = vec![batches[0].hollowed(), BatchSummary { digest_bytes: 3, key_bytes: 20, ..batches[1] }];
+    let batches = vec![batches[0].compacted(), BatchSummary { digest_bytes: 3, key_bytes: 20, ..batches[1] }];
     EntryHead::Batches { epoch, stamped_ms, batches }
 }
 

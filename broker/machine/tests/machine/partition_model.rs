@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use busbar_machine::partition::{
-    Admission, Applied, BatchSummary, Beside, EntryHead, PartitionMachine, ProducerLimits, Sequencer,
+    Admission, Applied, BatchSummary, EntryHead, EnvelopeLengths, PartitionMachine, ProducerLimits, Sequencer,
 };
 use busbar_proto::{LogIndex, Offset, ProducerEpoch, ProducerId, Term};
 use proptest::{collection::vec, prelude::*, sample::Index};
@@ -238,8 +238,11 @@ impl World {
         let Some(sequencer) = self.sequencer.as_mut() else { return };
         let next_offset = sequencer.next_offset();
         let claimed = self.claimed.get(&sent.producer).filter(|&&claimed| sent.epoch < claimed);
-        match sequencer.admit_unless(&sent.header(), Beside::default(), claimed.map(|&epoch| ProducerEpoch::new(epoch)))
-        {
+        match sequencer.admit_unless(
+            &sent.header(),
+            EnvelopeLengths::default(),
+            claimed.map(|&epoch| ProducerEpoch::new(epoch)),
+        ) {
             Admission::Accept { base_offset } => {
                 assert_eq!(base_offset, next_offset);
                 assert_eq!(sequencer.open_batches().last(), Some(&sent.at(base_offset.get())));
@@ -279,8 +282,8 @@ impl World {
         let at = self.log.next(self.term);
         let before = self.machine.clone();
         let applied = self.machine.apply(at, &head);
-        assert_eq!(self.twin.apply(at, &hollowed(&head)), applied);
-        assert_eq!(self.machine.is_void(at.index), matches!(applied, Applied::Voided(_)));
+        assert_eq!(self.twin.apply(at, &compacted(&head)), applied);
+        assert_eq!(self.machine.is_rejected(at.index), matches!(applied, Applied::Voided(_)));
         match applied {
             Applied::Stored { base_offset, next_offset, .. } => {
                 assert_eq!(base_offset.get() as usize, self.stored.len(), "offsets are dense");
@@ -301,7 +304,7 @@ impl World {
                 self.fenced.insert(producer.get(), epoch.get());
             }
             Applied::Trimmed { log_start } => assert!(log_start > before.log_start()),
-            Applied::Settled { .. } => unreachable!("none was proposed"),
+            Applied::TombstoneHorizon { .. } => unreachable!("none was proposed"),
             Applied::Nothing => assert_eq!(self.machine.log_start(), before.log_start()),
         }
         assert!(self.machine.log_start() <= self.machine.next_offset());
@@ -340,16 +343,16 @@ impl World {
 fn batches(head: &EntryHead) -> std::slice::Iter<'_, BatchSummary> {
     match head {
         EntryHead::Batches { batches, .. } => batches.iter(),
-        EntryHead::Trim { .. } | EntryHead::Fence { .. } | EntryHead::Settled(_) => [].iter(),
+        EntryHead::Trim { .. } | EntryHead::Fence { .. } | EntryHead::TombstoneHorizon(_) => [].iter(),
     }
 }
 
 /// As a replica may get it that comes later: some batches are hollow.
-fn hollowed(head: &EntryHead) -> EntryHead {
+fn compacted(head: &EntryHead) -> EntryHead {
     let EntryHead::Batches { epoch, stamped_ms, batches } = head else { return head.clone() };
     let some = |batch: &BatchSummary| match batch.base_offset.get() % 3 {
         0 => *batch,
-        _ => batch.hollowed(),
+        _ => batch.compacted(),
     };
     let head =
         EntryHead::Batches { epoch: *epoch, stamped_ms: *stamped_ms, batches: batches.iter().map(some).collect() };

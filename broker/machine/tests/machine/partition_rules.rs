@@ -1,7 +1,7 @@
 //! The producer rules as a table, and what each half of the partition does beyond them.
 
 use busbar_machine::partition::{
-    Admission, Applied, Beside, EntryHead, PartitionMachine, ProducerLimits, Sequencer, VoidReason,
+    Admission, Applied, EntryHead, EnvelopeLengths, PartitionMachine, ProducerLimits, RejectReason, Sequencer,
 };
 use busbar_proto::{LogIndex, LogPosition, Offset, ProducerEpoch, ProducerId, Reason, Term};
 
@@ -150,10 +150,11 @@ fn a_claim_that_the_partition_has_not_seen_refuses_all_but_what_is_stored() {
     store(&mut machine, &mut sequencer, &mut log, &[Sent::new(7, 3, 0, 2)]);
     let newer = Some(ProducerEpoch::new(4));
     let duplicate = Admission::DuplicateStored { base_offset: Offset::ZERO };
-    assert_eq!(sequencer.admit_unless(&Sent::new(7, 3, 0, 2).header(), Beside::default(), newer), duplicate);
+    assert_eq!(sequencer.admit_unless(&Sent::new(7, 3, 0, 2).header(), EnvelopeLengths::default(), newer), duplicate);
     for sequence in [2, 9] {
         let sent = Sent::new(7, 3, sequence, 1);
-        let Admission::Reject(refusal) = sequencer.admit_unless(&sent.header(), Beside::default(), newer) else {
+        let Admission::Reject(refusal) = sequencer.admit_unless(&sent.header(), EnvelopeLengths::default(), newer)
+        else {
             panic!("{sent:?}")
         };
         assert_eq!(refusal.reason, Reason::ProducerFenced);
@@ -193,7 +194,7 @@ fn sealing_nothing_gives_nothing() {
 #[test]
 fn an_entry_counts_as_a_whole_or_is_void_as_a_whole() {
     let p = |sequence, count| Sent::new(7, 0, sequence, count);
-    let offset = |expected, found| VoidReason::Offset { expected: Offset::new(expected), found: Offset::new(found) };
+    let offset = |expected, found| RejectReason::Offset { expected: Offset::new(expected), found: Offset::new(found) };
     for (name, entry, want) in [
         ("not from the next offset", batches(0, &[(p(0, 2), 1)]), Some(offset(0, 1))),
         ("a hole inside", batches(0, &[(p(0, 2), 0), (p(2, 2), 3)]), Some(offset(2, 3))),
@@ -203,7 +204,7 @@ fn an_entry_counts_as_a_whole_or_is_void_as_a_whole() {
         (
             "another term's stamp",
             EntryHead::Batches { epoch: Term::new(2), stamped_ms: 0, batches: vec![p(0, 2).at(0)] },
-            Some(VoidReason::Epoch { stamped: Term::new(2), term: Term::new(TERM) }),
+            Some(RejectReason::Epoch { stamped: Term::new(2), term: Term::new(TERM) }),
         ),
     ] {
         let (mut machine, _, mut log) = led();
@@ -213,7 +214,7 @@ fn an_entry_counts_as_a_whole_or_is_void_as_a_whole() {
             Applied::Voided(reason) => assert_eq!(want.unwrap_or(reason), reason, "{name}"),
             other => panic!("{name}: {other:?}"),
         }
-        assert!(machine.is_void(at.index) && !machine.is_void(LogIndex::new(1)), "{name}");
+        assert!(machine.is_rejected(at.index) && !machine.is_rejected(LogIndex::new(1)), "{name}");
         assert_eq!(machine.next_offset(), before.next_offset(), "{name}");
         assert_eq!(machine.producers().len(), 0, "{name}");
         let sound = batches(0, &[(p(0, 2), 0), (p(2, 2), 2)]);
@@ -241,10 +242,10 @@ fn voids_are_forgotten_with_the_log() {
         let _ = machine.apply(log.next(TERM), &batches(0, &[(Sent::anonymous(1), 5)]));
     }
     machine.forget_below(LogIndex::new(3));
-    assert_eq!(machine.voids().map(LogIndex::get).collect::<Vec<_>>(), [3, 4]);
+    assert_eq!(machine.rejected_entries().map(LogIndex::get).collect::<Vec<_>>(), [3, 4]);
     let _ = machine.apply(log.next(TERM), &batches(0, &[(Sent::anonymous(4), 0)]));
     machine.begin_after_checkpoint();
-    assert_eq!((machine.log_start(), machine.voids().len()), (Offset::new(4), 0));
+    assert_eq!((machine.log_start(), machine.rejected_entries().len()), (Offset::new(4), 0));
 }
 
 #[test]

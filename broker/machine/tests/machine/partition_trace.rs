@@ -90,7 +90,7 @@ impl Trace {
             Applied::Voided(reason) => format!("{at} void: {reason}"),
             Applied::Trimmed { log_start } => format!("{at} log starts at {log_start}"),
             Applied::Fenced { producer, epoch } => format!("{at} producer {producer} is fenced below epoch {epoch}"),
-            Applied::Settled { offset } => format!("{at} tombstones settled below {offset}"),
+            Applied::TombstoneHorizon { offset } => format!("{at} tombstones settled below {offset}"),
             Applied::Nothing => format!("{at} nothing"),
         }
     }
@@ -99,8 +99,9 @@ impl Trace {
         let bytes = self.machine.encode();
         assert_eq!(PartitionMachine::decode(&bytes).as_ref(), Ok(&self.machine));
         let (start, end) = (self.machine.log_start(), self.machine.next_offset());
-        let voids: Vec<String> = self.machine.voids().map(|index| index.to_string()).collect();
-        let mut text = format!("offsets {start}..{end}, void [{}], {} bytes\n", voids.join(" "), bytes.len());
+        let rejected_entries: Vec<String> = self.machine.rejected_entries().map(|index| index.to_string()).collect();
+        let mut text =
+            format!("offsets {start}..{end}, void [{}], {} bytes\n", rejected_entries.join(" "), bytes.len());
         for (id, producer) in self.machine.producers() {
             text += &format!("producer {id} epoch {} next {}:", producer.epoch(), producer.next_sequence());
             for batch in producer.recent() {

@@ -13,9 +13,10 @@ use busbar_proto::{
 use futures::Stream;
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use super::{arrivals::Handover, crowd::Crowd, publish, subscribe::Subscriptions};
+use super::{publish, subscribe::Subscriptions, transport::publish_decoder::RawBody};
 use crate::{
-    listener::guests::Guest,
+    admission::fairness::FairAdmission,
+    listener::connection::tracker::TrackedConnection,
     service::{Broker, producers::Instance},
 };
 
@@ -27,12 +28,12 @@ type Stream_<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 pub(super) struct DataService {
     broker: Arc<Broker>,
     subscriptions: Arc<Subscriptions>,
-    crowd: Crowd,
+    crowd: FairAdmission,
 }
 
 impl DataService {
     pub(super) fn new(broker: Arc<Broker>) -> Self {
-        let crowd = Crowd::new(broker.config().limits.node_in_flight_bytes.as_usize(), broker.clock().clone());
+        let crowd = FairAdmission::new(broker.config().limits.node_in_flight_bytes.as_usize(), broker.clock().clone());
         Self { subscriptions: Subscriptions::new(broker.clone()), crowd, broker }
     }
 }
@@ -45,8 +46,8 @@ pub(super) fn topic_id(bytes: &[u8]) -> Result<TopicId, Refusal> {
 }
 
 /// Who is at the other end of the connection.
-fn guest(extensions: &Extensions) -> Result<Arc<Guest>, Status> {
-    extensions.get::<Arc<Guest>>().cloned().ok_or_else(nowhere)
+fn tracked(extensions: &Extensions) -> Result<Arc<TrackedConnection>, Status> {
+    extensions.get::<Arc<TrackedConnection>>().cloned().ok_or_else(nowhere)
 }
 
 /// Never seen: each request comes over a connection of ours.
@@ -85,8 +86,8 @@ impl broker_server::Broker for DataService {
         request: Request<Streaming<PublishRequest>>,
     ) -> Result<Response<Self::PublishStream>, Status> {
         let (_, extensions, _) = request.into_parts();
-        let requests = extensions.get::<Handover>().and_then(Handover::requests).ok_or_else(nowhere)?;
-        let answers = publish::run(self.broker.clone(), self.crowd.clone(), guest(&extensions)?, requests);
+        let requests = extensions.get::<RawBody>().and_then(RawBody::requests).ok_or_else(nowhere)?;
+        let answers = publish::run(self.broker.clone(), self.crowd.clone(), tracked(&extensions)?, requests);
         Ok(Response::new(Box::pin(answers)))
     }
 
@@ -95,7 +96,7 @@ impl broker_server::Broker for DataService {
         request: Request<Streaming<SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let (_, extensions, requests) = request.into_parts();
-        let (events, demand) = self.subscriptions.clone().run(guest(&extensions)?, requests);
+        let (events, demand) = self.subscriptions.clone().run(tracked(&extensions)?, requests);
         let mut response: Response<Self::SubscribeStream> = Response::new(Box::pin(events));
         response.extensions_mut().insert(demand);
         Ok(response)

@@ -1,16 +1,12 @@
 //! `busbar.v1` over gRPC: the servers for clients and for peers, with their limits.
 
 mod admin;
-mod arrivals;
-mod bodies;
-mod connection;
-mod crowd;
 mod data;
 mod groups;
 mod publish;
-mod queue;
 mod shelf;
 mod subscribe;
+pub(crate) mod transport;
 
 use std::sync::Arc;
 
@@ -20,9 +16,9 @@ use busbar_proto::{
 };
 use tonic::service::Routes;
 
-use super::{
-    accept::{self, Speech},
-    guests::{GuestCaps, Guests},
+use super::connection::{
+    accept::{self, Protocol},
+    tracker::{ConnectionLimits, ConnectionTracker},
 };
 use crate::{
     env::{Clock, Tasks, net::Listener},
@@ -34,19 +30,20 @@ use crate::{
 };
 
 /// What the other nodes may have open: two links each, and a call now and then.
-const PEER_CAPS: GuestCaps = GuestCaps { places: 1024, unfinished_bytes: 64 << 20, untaken_bytes: 64 << 20 };
+const PEER_CAPS: ConnectionLimits =
+    ConnectionLimits { places: 1024, unfinished_bytes: 64 << 20, untaken_bytes: 64 << 20 };
 const PEER_STREAMS_MAX: u32 = 64;
 
 /// Serves clients until the tasks are cancelled.
 pub fn serve_clients(listener: Box<dyn Listener>, broker: Arc<Broker>, tasks: &Tasks) {
     let limits = &broker.config().limits;
     let streams_max = limits.streams_per_connection_max;
-    let caps = GuestCaps {
+    let caps = ConnectionLimits {
         places: limits.connections_max as usize,
         unfinished_bytes: limits.unfinished_bytes.as_usize(),
         untaken_bytes: limits.untaken_bytes.as_usize(),
     };
-    let guests = Guests::new(caps, broker.clock().clone());
+    let tracker = ConnectionTracker::new(caps, broker.clock().clone());
     let data = BrokerServer::new(data::DataService::new(broker.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -58,12 +55,12 @@ pub fn serve_clients(listener: Box<dyn Listener>, broker: Arc<Broker>, tasks: &T
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let routes = Routes::new(data).add_service(groups).add_service(admin).prepare();
     let inner = tasks.clone();
-    accept::each(listener, guests, tasks, move |connection, speech| {
+    accept::each(listener, tracker, tasks, move |connection, protocol| {
         let (routes, tasks) = (routes.clone(), inner.clone());
         async move {
-            match speech {
-                Speech::Http2 => connection::serve(connection, routes, streams_max, tasks).await,
-                Speech::Frames => tracing::debug!("closing a node's link on the clients' port"),
+            match protocol {
+                Protocol::Http2 => transport::connection::serve(connection, routes, streams_max, tasks).await,
+                Protocol::Frames => tracing::debug!("closing a node's link on the clients' port"),
             }
         }
     });
@@ -79,17 +76,17 @@ pub fn serve_peers<H: PeerHooks>(
 ) {
     let routes = Routes::new(PeerService::new(peers.clone())).prepare();
     let inner = tasks.clone();
-    accept::each(listener, Guests::new(PEER_CAPS, clock), tasks, move |connection, speech| {
+    accept::each(listener, ConnectionTracker::new(PEER_CAPS, clock), tasks, move |connection, protocol| {
         let (routes, tasks, peers) = (routes.clone(), inner.clone(), peers.clone());
         async move {
-            if speech == Speech::Http2 {
-                return connection::serve(connection, routes, PEER_STREAMS_MAX, tasks).await;
+            if protocol == Protocol::Http2 {
+                return transport::connection::serve(connection, routes, PEER_STREAMS_MAX, tasks).await;
             }
-            let guest = connection.guest().clone();
-            let _visit = guest.visit();
+            let tracked = connection.tracked().clone();
+            let _visit = tracked.visit();
             tokio::select! {
-                () = peers.serve(connection, || guest.note_heard()) => {}
-                () = guest.sent_away() => {}
+                () = peers.serve(connection, || tracked.record_activity()) => {}
+                () = tracked.evicted() => {}
             }
         }
     });

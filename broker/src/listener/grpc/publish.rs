@@ -1,7 +1,7 @@
 //! A publish stream: requests in, answers out, pipelined. One task reads requests in order and waits while the byte
 //! budgets are spent, so a client that sends too fast is slowed by its own stream's flow control.
 //!
-//! Streams that have much under way wait for one another in the [`Crowd`].
+//! Streams that have much under way wait for one another in the [`FairAdmission`].
 //!
 //! Bound: at most [`UNANSWERED_MAX`] requests are between being read and their answer being taken by the client's
 //! connection, and the answer queue has room for as many: giving an answer never waits.
@@ -26,15 +26,15 @@ use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
 use super::{
-    arrivals::{Arrival, Arrivals},
-    crowd::Crowd,
     data::topic_id,
+    transport::publish_decoder::{Arrival, PublishDecoder},
 };
 use crate::{
-    convoy::in_convoy,
-    listener::guests::{Guest, Wait},
-    partition::{Offered, PublishResult},
+    admission::fairness::FairAdmission,
+    listener::connection::tracker::{TrackedConnection, Wait},
+    partition::{PublishBatch, PublishResult},
     service::Broker,
+    util::coalesce::in_convoy,
 };
 
 const UNANSWERED_MAX: usize = 4096;
@@ -59,9 +59,9 @@ impl Company {
 
 pub(super) fn run(
     broker: Arc<Broker>,
-    crowd: Crowd,
-    guest: Arc<Guest>,
-    mut requests: Arrivals,
+    crowd: FairAdmission,
+    tracked: Arc<TrackedConnection>,
+    mut requests: PublishDecoder,
 ) -> impl Stream<Item = Result<PublishResponse, Status>> + Send {
     let (answers, answered) = mpsc::channel(UNANSWERED_MAX + 1);
     let places = Arc::new(Semaphore::new(UNANSWERED_MAX));
@@ -78,13 +78,13 @@ pub(super) fn run(
                 }
             };
             let Ok(place) = places.clone().acquire_owned().await else { return };
-            let (answers, under_way, guest) = (answers.clone(), under_way.clone(), guest.clone());
+            let (answers, under_way, tracked) = (answers.clone(), under_way.clone(), tracked.clone());
             let (correlation, bytes) = (arrival.request.correlation, arrival.batch.len());
             let in_crowd = crowd.pass(bytes, under_way.fetch_add(bytes, Ordering::Relaxed) + bytes).await;
             let answer = Box::new(move |result: PublishResult| {
                 under_way.fetch_sub(bytes, Ordering::Relaxed);
                 drop(in_crowd);
-                let untaken = guest.hold(Wait::Untaken, ANSWER_BYTES);
+                let untaken = tracked.hold(Wait::Untaken, ANSWER_BYTES);
                 // Fails only when the client is gone (there is a place for each): nobody is left to tell.
                 drop(answers.try_send((Ok(response(correlation, result)), Some((place, untaken)))));
             });
@@ -108,8 +108,8 @@ async fn handle(
     };
     let partition = PartitionId::new(partition);
     let deadline_unix_ms = i64::try_from(deadline_unix_ms).ok().filter(|deadline| *deadline > 0);
-    let holds_up_others = company.joins(topic, partition);
-    let offered = Offered { batch, digest, keys, deadline_unix_ms, holds_up_others };
+    let blocks_other_partitions = company.joins(topic, partition);
+    let offered = PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions };
     broker.publish(topic, partition, offered, answer).await;
 }
 

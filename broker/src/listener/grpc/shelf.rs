@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::queue::{Queue, Slot};
+use super::transport::queue::{Queue, Slot};
 
 /// What waits no longer than this needs no room.
 const MOMENT: Duration = Duration::from_millis(100);

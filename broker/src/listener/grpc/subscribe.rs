@@ -1,7 +1,7 @@
 //! A subscribe stream: any number of subscriptions, each a task with its own reader and its own credit.
 //!
 //! The broker sends while credit is positive; a batch is never cut, so the last one may overdraw, and credit must then
-//! grow above zero again. A slow consumer costs its own credit, what fits into the [`queue`](super::queue) of its stream, and a
+//! grow above zero again. A slow consumer costs its own credit, what fits into the [`queue`](super::transport::queue) of its stream, and a
 //! part of the [`shelf`](super::shelf): nothing is read for a connection that takes nothing.
 
 use std::{
@@ -34,11 +34,11 @@ use tonic::{Status, Streaming};
 
 use super::{
     data::topic_id,
-    queue::{Demand, Queue, Slot},
     shelf::Shelf,
+    transport::queue::{Demand, Queue, Slot},
 };
 use crate::{
-    listener::guests::{Guest, Wait},
+    listener::connection::tracker::{TrackedConnection, Wait},
     partition::{
         Replica,
         reader::{Reader, Run},
@@ -117,7 +117,7 @@ pub(super) struct Subscriptions {
 /// What a subscription is served with.
 struct Server {
     shared: Arc<Subscriptions>,
-    guest: Arc<Guest>,
+    tracked: Arc<TrackedConnection>,
     queue: Queue,
     id: u32,
     credit: Arc<Credit>,
@@ -155,7 +155,7 @@ impl Subscriptions {
     /// Serves a stream; its connection asks for more with the `Demand`.
     pub(super) fn run(
         self: Arc<Self>,
-        guest: Arc<Guest>,
+        tracked: Arc<TrackedConnection>,
         mut requests: Streaming<SubscribeRequest>,
     ) -> (impl Stream<Item = Result<SubscribeResponse, Status>> + Send, Demand) {
         let (queue, stream) = Queue::new();
@@ -167,8 +167,8 @@ impl Subscriptions {
                 match request.action {
                     Some(Action::Open(wanted)) => match self.place(id, &mut open) {
                         Ok(place) => {
-                            let (shared, guest, queue) = (self.clone(), guest.clone(), queue.clone());
-                            let server = Server { shared, guest, queue, id, credit: Arc::default() };
+                            let (shared, tracked, queue) = (self.clone(), tracked.clone(), queue.clone());
+                            let server = Server { shared, tracked, queue, id, credit: Arc::default() };
                             drop(open.insert(id, server.start(wanted, place)));
                         }
                         Err(refusal) => drop(queue.tell(id, Event::Ended(refusal.to_wire())).await),
@@ -226,7 +226,7 @@ impl Subscriptions {
             }
         };
         let history = Some(reader.history_bytes()).filter(|bytes| *bytes > 0);
-        let rest = history.map(|bytes| self.broker.history_rest(began, bytes));
+        let rest = history.map(|bytes| self.broker.catch_up_pause(began, bytes));
         Ok(Read { runs, slot, rest })
     }
 }
@@ -309,7 +309,7 @@ impl Server {
     /// Waits until there is credit, and room in the node and in the stream's queue. Cancel safe.
     async fn ready(&self) -> (usize, Slot) {
         let bytes = self.credit.available().await;
-        self.guest.room().await;
+        self.tracked.room().await;
         (bytes, self.queue.slot().await)
     }
 
@@ -317,7 +317,7 @@ impl Server {
     /// the reader goes back to it. False when the client is gone.
     async fn deliver(&self, reader: &mut Reader, position: Offset, runs: Vec<Run>, mut slot: Option<Slot>) -> bool {
         let read_bytes: usize = runs.iter().map(|run| run.batches.len()).sum();
-        let held = Arc::new(self.guest.hold(Wait::Untaken, read_bytes));
+        let held = Arc::new(self.tracked.hold(Wait::Untaken, read_bytes));
         let mut load = self.shared.shelf.load(read_bytes);
         for Step { event, bytes, from } in steps(reader, position, runs) {
             let slot = match slot.take() {
@@ -392,7 +392,7 @@ async fn open(broker: &Broker, wanted: &Open) -> Result<(Reader, Arc<Replica>), 
 /// are better served elsewhere.
 fn require_contact(broker: &Broker, leadership: &LeadershipWatch) -> Result<(), Refusal> {
     let is_alive = |node| broker.leaders().is_alive(node, broker.clock().now());
-    if leadership.hears_of_records(is_alive) { Ok(()) } else { Err(no_leader()) }
+    if leadership.receives_records(is_alive) { Ok(()) } else { Err(no_leader()) }
 }
 
 fn gone() -> Refusal {

@@ -35,12 +35,16 @@ use super::{
     Links, WINDOW_BYTES, WINDOW_REQUESTS,
     link::{Lane, Link, LinkError, Reply},
 };
-use crate::env::clock::deadline_after;
-use crate::raft::{
-    checkpoint::Checkpoint,
-    convert::{self, Malformed},
-    state_machine::Checkpoints,
-    types::{LogId, RaftVote, Snapshot, TypeConfig},
+use crate::{
+    env::clock::deadline_after,
+    raft::{
+        adapter::{
+            checkpoint::Checkpoint,
+            convert::{self, Malformed},
+            state_machine::Checkpoints,
+        },
+        types::{LogId, RaftVote, Snapshot, TypeConfig},
+    },
 };
 
 /// A follower hears within this what is committed, though no entry follows.
@@ -215,7 +219,7 @@ struct InFlight {
 }
 
 /// A request that tells what is committed and nothing else, and when it goes at the latest.
-struct News {
+struct FailoverEvents {
     request: Request,
     due: Instant,
 }
@@ -231,7 +235,7 @@ struct AppendStream<S> {
     /// The last entry that went out here.
     sent: Option<LogId>,
     /// Waits for an entry to go with. None once the input has ended.
-    news: Option<News>,
+    news: Option<FailoverEvents>,
     /// Somebody may read at the follower: it hears news at once.
     is_read: bool,
     /// Rings at the latest when something is due, and is set anew only then: for each request it would cost more than the rest of
@@ -327,7 +331,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
             return self.send(request).await;
         }
         let due = before.map_or_else(|| deadline_after(TOLD_WITHIN), |news| news.due);
-        self.news = Some(News { request, due });
+        self.news = Some(FailoverEvents { request, due });
         Ok(())
     }
 

@@ -23,7 +23,7 @@ use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
-use crate::{channel::Receiver, convoy::Convoy};
+use crate::util::{channel::Receiver, coalesce::WriteCoalescer};
 
 /// What a connection for frames begins with; anything else on a peer port is gRPC.
 pub(crate) const PREAMBLE: &[u8; 8] = b"BUSBAR/2";
@@ -143,7 +143,7 @@ fn unsound(what: &str) -> io::Error {
 }
 
 /// Writes one frame at once.
-pub(crate) async fn write_frame(socket: &mut (impl AsyncWrite + Unpin), frame: Frame) -> io::Result<()> {
+pub async fn write_frame(socket: &mut (impl AsyncWrite + Unpin), frame: Frame) -> io::Result<()> {
     let mut outgoing = Outgoing::default();
     outgoing.push(frame);
     outgoing.write_to(socket).await
@@ -155,7 +155,7 @@ pub(crate) async fn write_queued(
     queue: &mut Receiver<Frame>,
     socket: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let (mut outgoing, mut convoy) = (Outgoing::default(), Convoy::default());
+    let (mut outgoing, mut convoy) = (Outgoing::default(), WriteCoalescer::default());
     while let Some(frame) = queue.recv().await {
         outgoing.push(frame);
         convoy.form().await;
@@ -170,7 +170,7 @@ pub(crate) async fn write_queued(
 }
 
 /// Reads frames.
-pub(crate) struct Incoming<R> {
+pub struct Incoming<R> {
     socket: R,
     buffer: BytesMut,
     frame_bytes_max: usize,
@@ -178,12 +178,12 @@ pub(crate) struct Incoming<R> {
 
 impl<R: AsyncRead + Unpin> Incoming<R> {
     /// From a socket whose other end has not said who it is.
-    pub(crate) fn of_stranger(socket: R) -> Self {
+    pub fn untrusted(socket: R) -> Self {
         Self { socket, buffer: BytesMut::new(), frame_bytes_max: HELLO_BYTES_MAX }
     }
 
     /// It has: whatever a node may send is taken from now on.
-    pub(crate) fn trust(&mut self) {
+    pub fn trust(&mut self) {
         self.frame_bytes_max = FRAME_BYTES_MAX;
     }
 
@@ -191,7 +191,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
     ///
     /// # Errors
     /// The socket's, and `InvalidData` for bytes that are no frame.
-    pub(crate) async fn next(&mut self) -> io::Result<Option<Frame>> {
+    pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         if !self.buffered(LENGTHS).await? {
             return if self.buffer.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
         }
@@ -246,7 +246,7 @@ mod tests {
     use proptest::{collection::vec, prelude::*};
 
     use super::*;
-    use crate::channel::channel;
+    use crate::util::channel::channel;
 
     fn append(payloads: &[Vec<u8>]) -> Frame {
         let entry = |(index, payload): (usize, &Vec<u8>)| Entry {
@@ -272,7 +272,7 @@ mod tests {
                 let _ = near.write_all(&bytes).await;
             };
             let read = async {
-                let mut incoming = Incoming::of_stranger(far);
+                let mut incoming = Incoming::untrusted(far);
                 incoming.trust();
                 let mut frames = Vec::new();
                 loop {
@@ -343,9 +343,9 @@ mod tests {
         assert_eq!(read(lengths(0, much), 64), invalid);
         // A payload that belongs to nobody, and an entry whose payload is missing.
         assert_eq!(read([lengths(0, 3), vec![1, 2, 3]].concat(), 64), invalid);
-        let mut hollowed = append(&[vec![1; 10]]);
-        hollow(&mut hollowed);
-        let header = hollowed.encode_to_vec();
+        let mut compacted = append(&[vec![1; 10]]);
+        hollow(&mut compacted);
+        let header = compacted.encode_to_vec();
         assert_eq!(read([lengths(header.len() as u32, 0), header].concat(), 64), invalid);
     }
 
@@ -356,7 +356,7 @@ mod tests {
             written(vec![Frame { body: Some(body), ..Frame::default() }])
         };
         let first = |bytes: Vec<u8>| {
-            let mut incoming = Incoming::of_stranger(bytes.as_slice());
+            let mut incoming = Incoming::untrusted(bytes.as_slice());
             futures::executor::block_on(incoming.next())
         };
         assert!(first(hello(1_000)).is_ok_and(|frame| frame.is_some()));

@@ -36,7 +36,7 @@ pub trait PeerHooks: Send + Sync + 'static {
     /// Copies of log entries that are damaged on the peer; it belongs to this cluster.
     fn entries(&self, request: FetchEntriesRequest) -> BoxFuture<'static, FetchEntriesResponse>;
     /// A leader of this cluster has this node drop its replica of an earlier membership.
-    fn drop_former(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>>;
+    fn drop_stale_replica(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>>;
 }
 
 /// The gRPC service.
@@ -99,7 +99,7 @@ impl<H: PeerHooks> Peer for PeerService<H> {
     async fn drop_former(&self, request: Request<DropFormerRequest>) -> Result<Response<DropFormerResponse>, Status> {
         let request = request.into_inner();
         self.check(request.hello.as_ref())?;
-        self.hooks.drop_former(request).await?;
+        self.hooks.drop_stale_replica(request).await?;
         Ok(Response::new(DropFormerResponse {}))
     }
 }

@@ -33,8 +33,8 @@ use super::{
     frames::{Incoming, PREAMBLE, write_frame, write_queued},
 };
 use crate::{
-    channel::{Receiver, Sender, Unsent, channel},
     env::{Net, Tasks, net::Stream},
+    util::channel::{Receiver, Sender, Unsent, channel},
 };
 
 /// Frames queued towards the peer; each append stream has its own byte window above this.
@@ -283,7 +283,7 @@ impl Link {
             Some(Frame { body: Some(Body::Failed(failed)), .. }) => {
                 tracing::error!(peer = %peer, %address, reason = failed.message, "the peer refuses this node");
                 if identity.is_final(&failed) {
-                    identity.expelled.send_replace(Some(failed.message.clone()));
+                    identity.removal_reason.send_replace(Some(failed.message.clone()));
                 }
                 Err(failed.message)
             }
@@ -352,7 +352,7 @@ async fn greet(net: &dyn Net, identity: &Identity, address: &str) -> io::Result<
     };
     requests.write_all(PREAMBLE).await?;
     write_frame(&mut requests, Frame { body: Some(Body::Hello(hello)), ..Frame::default() }).await?;
-    let mut replies = Incoming::of_stranger(read);
+    let mut replies = Incoming::untrusted(read);
     let answer = replies.next().await?;
     replies.trust();
     Ok((Connection { replies, requests }, answer))

@@ -6,13 +6,13 @@
 //! leader's retention for ever: [`client`] fails a stream whose oldest request stays unanswered too long. Its default
 //! pre-vote grants everything: ours asks the peer.
 
+pub(crate) mod append_stream;
 mod backoff;
-pub mod calls;
 pub mod client;
-pub(crate) mod feed;
-pub(crate) mod frames;
+pub mod frames;
 pub mod grpc;
 pub mod link;
+pub mod rpc_client;
 pub mod server;
 #[cfg(test)]
 mod tests;
@@ -32,7 +32,7 @@ use parking_lot::{Mutex, RwLock};
 use tokio::sync::watch;
 
 use self::link::{Lane, Link, LinkOptions};
-use super::liveness::Boot;
+use super::failover::liveness::Boot;
 use crate::env::{Net, Tasks};
 
 /// Unanswered bytes that one group keeps on the way to one follower.
@@ -58,7 +58,7 @@ pub struct Identity {
     /// This run of the process.
     pub boot: Boot,
     /// What a peer said when it refused us for good: this node was removed, or has lost its data.
-    expelled: watch::Sender<Option<String>>,
+    removal_reason: watch::Sender<Option<String>>,
     /// The nodes that the catalog knows.
     registered: RwLock<BTreeSet<NodeId>>,
     /// Whether the incarnation is written into the data folder.
@@ -75,7 +75,7 @@ impl Identity {
             incarnation,
             node,
             boot: Boot::new(rand::random()),
-            expelled: watch::Sender::default(),
+            removal_reason: watch::Sender::default(),
             registered: RwLock::default(),
             remembered,
         }
@@ -87,7 +87,7 @@ impl Identity {
     }
 
     /// The data folder holds the incarnation from now on.
-    pub fn note_remembered(&self, incarnation: String) {
+    pub fn set_persisted(&self, incarnation: String) {
         *self.incarnation.write() = incarnation;
         self.remembered.send_replace(true);
     }
@@ -127,8 +127,8 @@ impl Identity {
     }
 
     /// Follows whether a peer has refused this node for good; the text is for the operator.
-    pub fn expelled(&self) -> watch::Receiver<Option<String>> {
-        self.expelled.subscribe()
+    pub fn removal_reason(&self) -> watch::Receiver<Option<String>> {
+        self.removal_reason.subscribe()
     }
 }
 
@@ -190,7 +190,7 @@ impl Links {
     }
 
     /// Tells all peers that this node lives, for as long as it does. A task of its own: nothing else may hold it up.
-    pub async fn keep_beating(self: Arc<Self>, every: Duration) {
+    pub async fn send_heartbeats(self: Arc<Self>, every: Duration) {
         let mut beats = tokio::time::interval(every);
         beats.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {

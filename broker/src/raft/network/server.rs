@@ -23,23 +23,27 @@ use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
     Identity, Links, NODE_REMOVED, PROTOCOL, WINDOW_REQUESTS,
-    feed::{append_stream, refuse_stream},
+    append_stream::{append_stream, refuse_stream},
     frames::{Incoming, write_frame, write_queued},
     grpc::PeerHooks,
 };
 use crate::{
-    channel::{Sender, Unsent, channel},
     env::{Clock, Tasks},
     raft::{
-        checkpoint::Checkpoint,
-        convert::{self, Malformed},
-        liveness::{Boot, Greeting, Liveness},
+        adapter::{
+            checkpoint::Checkpoint,
+            convert::{self, Malformed},
+        },
+        failover::{
+            election::FailoverEvents,
+            liveness::{Boot, Greeting, Liveness},
+        },
         pulse::Pulse,
         registry::Registry,
-        succession::News,
         types::TypeConfig,
     },
-    telemetry::Seldom,
+    telemetry::LogRateLimiter,
+    util::channel::{Sender, Unsent, channel},
 };
 
 /// Append streams that one link may have open.
@@ -64,7 +68,7 @@ pub struct PeerServer<H> {
     tasks: Tasks,
     hooks: Arc<H>,
     /// Anybody can say hello as often as he likes.
-    refused: Arc<Seldom>,
+    refused: Arc<LogRateLimiter>,
 }
 
 /// Who is told of what peers say by being there.
@@ -73,7 +77,7 @@ pub struct PeerWatch {
     /// Of every word.
     pub liveness: Arc<Liveness>,
     /// Of new processes, and of groups that are given away.
-    pub news: News,
+    pub news: FailoverEvents,
     /// Of new processes, which can be reached now.
     pub links: Arc<Links>,
     /// Time.
@@ -162,7 +166,7 @@ impl<H: PeerHooks> PeerServer<H> {
     /// Serves one connection that began with the preamble, until it ends; `on_greeted` once it is known to be a peer's.
     pub async fn serve(self, socket: impl AsyncRead + AsyncWrite + Send, on_greeted: impl FnOnce() + Send) {
         let (read, mut write) = tokio::io::split(socket);
-        let mut input = Incoming::of_stranger(read);
+        let mut input = Incoming::untrusted(read);
         let hello = match tokio::time::timeout(HELLO_WAIT, input.next()).await {
             Ok(Ok(Some(Frame { body: Some(Body::Hello(hello)), .. }))) => hello,
             _ => return tracing::debug!("closing a peer connection that did not begin with hello"),
@@ -400,8 +404,8 @@ pub(crate) async fn vote(
     let raft = pulse.raft();
     let vote = convert::vote_from_wire(message.vote).map_err(|error| error.to_string())?;
     let last_log_id = message.last.map(convert::id_from_wire);
-    if let Some(pledge) = pulse.pledge_against(last_log_id.as_ref()) {
-        let last = Some(convert::id_to_wire(&convert::from_position(pledge)));
+    if let Some(replica_tombstone) = pulse.pledge_against(last_log_id.as_ref()) {
+        let last = Some(convert::id_to_wire(&convert::from_position(replica_tombstone)));
         let vote = Some(convert::vote_to_wire(&pulse.vote()));
         return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last }));
     }

@@ -30,15 +30,15 @@ use super::{
     server::{append_from_wire, silence},
 };
 use crate::{
-    channel::channel,
     env::{
         Net, Tasks, Tcp,
         net::{Listener, Stream},
     },
     raft::{
-        convert,
+        adapter::convert,
         types::{RaftEntry, RaftVote, TypeConfig},
     },
+    util::channel::channel,
 };
 
 /// How the scripted peer answers a request; `None` = not at all.
@@ -50,7 +50,7 @@ async fn play(script: Script, mut socket: TcpStream) -> std::io::Result<()> {
     socket.read_exact(&mut preamble).await?;
     assert_eq!(preamble, *PREAMBLE);
     let (read, mut write) = socket.into_split();
-    let mut input = Incoming::of_stranger(read);
+    let mut input = Incoming::untrusted(read);
     while let Some(frame) = input.next().await? {
         input.trust();
         let body = match frame.body {
@@ -313,7 +313,7 @@ fn a_node_that_has_just_learned_its_cluster_is_not_taken_for_one_that_forgot() {
     let refusal = |reason: &str| wire::Failed { reason: reason.to_owned(), message: String::new() };
     let identity = Identity::new("test".into(), String::new(), NodeId::new(1));
     assert!(identity.is_final(&refusal(DATA_LOST)) && identity.is_final(&refusal(NODE_REMOVED)));
-    identity.note_remembered("since the hello".into());
+    identity.set_persisted("since the hello".into());
     assert!(!identity.is_final(&refusal(DATA_LOST)), "its hello was older than that");
     assert!(identity.is_final(&refusal(NODE_REMOVED)));
     assert!(!identity.is_final(&refusal("WRONG_CLUSTER")));

@@ -44,7 +44,7 @@ impl World {
         };
         let group = Group::start(options, Catalog::new()).await.unwrap();
         group.initialize([NODE]).await.unwrap();
-        let calls = Arc::new(Calls::new(Arc::new(Tcp)));
+        let calls = Arc::new(RpcClient::new(Arc::new(Tcp)));
         let cluster = Cluster::new(NODE, group, calls, addresses, Arc::new(SystemClock));
         Self { cluster, engine, tasks, _folder: folder }
     }

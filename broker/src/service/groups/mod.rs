@@ -136,7 +136,7 @@ impl Broker {
     /// A leader does not notice by itself that the others do not hear it any more.
     fn require_majority(&self, shard: &Shard) -> Result<(), Refusal> {
         let is_alive = |node| self.leaders().is_alive(node, self.clock().now());
-        if shard.group().watch_leadership().hears_of_records(is_alive) { Ok(()) } else { Err(no_leader()) }
+        if shard.group().watch_leadership().receives_records(is_alive) { Ok(()) } else { Err(no_leader()) }
     }
 
     fn shard(&self, group: GroupId) -> Option<Arc<Shard>> {

@@ -6,7 +6,7 @@ use busbar_proto::{Offset, TopicId};
 
 use super::*;
 use crate::{
-    env::{Clock as _, SystemClock, state::brittle::BrittleState},
+    env::{Clock as _, SystemClock, state::brittle::FaultyState},
     node::Node,
     service::tests::{self as shared, ANY, TOPIC, TestDisk, WITHIN, create},
 };
@@ -15,7 +15,7 @@ const SLOW: TopicId = TopicId::from_bytes([2; 16]);
 const OTHER: TopicId = TopicId::from_bytes([3; 16]);
 
 /// A cluster of one, with a topic of one partition.
-async fn start(state: Arc<BrittleState>) -> Node {
+async fn start(state: Arc<FaultyState>) -> Node {
     let node = shared::start(&TestDisk::new(state), ANY, None).await;
     assert!(node.broker().cluster().applied(WITHIN, |catalog| catalog.nodes().next().is_some()).await);
     create(node.broker(), TOPIC).await;
@@ -28,7 +28,7 @@ async fn publish(broker: &Broker, topic: TopicId) -> Offset {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_has_ended_is_opened_again_with_all_that_it_had() {
-    let state = Arc::new(BrittleState::default());
+    let state = Arc::new(FaultyState::default());
     let node = start(state.clone()).await;
     let broker = node.broker();
     let scenario = async {
@@ -48,12 +48,12 @@ async fn a_replica_that_has_ended_is_opened_again_with_all_that_it_had() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_takes_long_to_open_holds_up_no_other() {
-    let state = Arc::new(BrittleState::default());
+    let state = Arc::new(FaultyState::default());
     let node = start(state.clone()).await;
     let broker = node.broker();
     let scenario = async {
         publish(broker, TOPIC).await;
-        let slow = state.stand_still_once();
+        let slow = state.stall_once();
         create(broker, SLOW).await;
         while !state.is_waited_for() {
             tokio::task::yield_now().await;
@@ -70,7 +70,7 @@ async fn a_replica_that_takes_long_to_open_holds_up_no_other() {
 /// It would go on with a catalog that never changes any more.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_does_not_outlive_its_catalog() {
-    let state = Arc::new(BrittleState::default());
+    let state = Arc::new(FaultyState::default());
     let node = start(state.clone()).await;
     publish(node.broker(), TOPIC).await; // nobody else looks for checkpoints from here on
     state.fail_once();

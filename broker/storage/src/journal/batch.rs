@@ -38,7 +38,7 @@ pub(crate) struct Moved {
     pub(crate) from: u32,
     pub(crate) slot: Slot,
     /// It was damaged there, and is whole here.
-    pub(crate) mended: bool,
+    pub(crate) repaired: bool,
 }
 
 /// What an operation means once it is durable.

@@ -10,7 +10,7 @@ use std::time::Instant;
 use super::active::Active;
 use super::direct::Direct;
 use super::writer::Writer;
-use crate::options::Drive;
+use crate::options::Threading;
 use crate::vfs::write_over;
 
 impl Writer {
@@ -60,7 +60,7 @@ impl Writer {
             stats.journal_bytes.fetch_add(self.batch.bytes as u64, Relaxed);
             stats.frames.fetch_add(self.batch.frames, Relaxed);
             // Who is driven by hand has no clock: what it does must not depend on this machine's.
-            let now = (self.core.options.drive == Drive::Threads).then(Instant::now);
+            let now = (self.core.options.drive == Threading::Threads).then(Instant::now);
             self.core.ring.set_fill(active.pos, now);
         }
         let pos = active.pos;
@@ -102,7 +102,7 @@ impl Writer {
         }
         for moved in self.batch.moved.drain(..) {
             let mut inner = moved.group.inner.lock();
-            if inner.slots.moved(moved.index, moved.from, moved.slot) && moved.mended {
+            if inner.slots.moved(moved.index, moved.from, moved.slot) && moved.repaired {
                 inner.damaged.remove(&moved.index);
             }
         }

@@ -391,8 +391,9 @@ impl Writer {
             let head = carried.head;
             let Some((generation, pos)) = self.frame(&head, &carried.payload, true)? else { return Ok(false) };
             let slot = Slot::new(generation, pos, (head.term, head.mark, head.time_ms), head.len);
-            let (group, index, from, mended) = (Arc::clone(&pending.group), head.index, carried.from, carried.mended);
-            self.batch.moved.push(Moved { group, index, from, slot, mended });
+            let (group, index, from, repaired) =
+                (Arc::clone(&pending.group), head.index, carried.from, carried.repaired);
+            self.batch.moved.push(Moved { group, index, from, slot, repaired });
             self.core.stats.carried_bytes.fetch_add(head.size(), Relaxed);
             pending.written += 1;
         }

@@ -8,7 +8,7 @@
 //! It is the background's least urgent work and goes in small paced steps, like retiring. One segment at a time.
 //!
 //! A damaged segment is rewritten with copies of the entries that can't be read, when those are not what stood there to the
-//! bit ([`crate::mend`]). Without them it stays as it is.
+//! bit ([`crate::repair`]). Without them it stays as it is.
 //!
 //! Invariants: at each moment, and after a crash at each moment, `X.log` is one whole segment, the old one or the new one;
 //! each frame is checked before it is copied, and one damaged frame leaves the segment as it is; who reads the old file

@@ -21,7 +21,7 @@ pub(super) fn options() -> LogOptions {
         index_interval_bytes: 1024,
         tail_cache_bytes: 4 << 10,
         retire_step_bytes: 8 << 10,
-        drive: Drive::Manual,
+        drive: Threading::Manual,
         ..LogOptions::default()
     }
 }
@@ -55,9 +55,9 @@ pub(super) fn is_taken_for_rot(vfs: &SimVfs, damaged: &DamagedEntry) -> bool {
 
 /// Results of callbacks, in the order of the calls.
 #[derive(Clone, Default)]
-pub(super) struct Calls(Arc<Mutex<Vec<(u64, bool)>>>);
+pub(super) struct RpcClient(Arc<Mutex<Vec<(u64, bool)>>>);
 
-impl Calls {
+impl RpcClient {
     pub(super) fn expect(&self, n: u64) -> FlushCallback {
         let calls = Arc::clone(&self.0);
         Box::new(move |result| calls.lock().push((n, result.is_ok())))
@@ -93,7 +93,7 @@ fn append_is_readable_at_once_and_durable_after_the_sync() {
     let (engine, report) = open(&vfs);
     assert_eq!((report.groups, report.torn), (0, None));
     let log = engine.group(GroupId(7)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     log.append(vec![entry(1, 1, 100), entry(2, 1, 50)], calls.expect(1)).unwrap();
     assert_eq!((read_all(&log).len(), log.durable_index(), calls.seen()), (2, None, vec![]));
     engine.drive();
@@ -114,7 +114,7 @@ fn vote_committed_truncate_and_purge_survive() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     log.append((1..=10).map(|i| entry(i, 1, 20)).collect(), calls.expect(1)).unwrap();
     log.save_vote(Vote { term: 3, node: 2, committed: true }, calls.expect(2)).unwrap();
     log.save_committed(Some(Position { term: 1, index: 6 }));
@@ -145,7 +145,7 @@ fn unsynced_entries_may_be_lost_and_synced_ones_not() {
     vfs.record();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     log.append(vec![entry(1, 1, 20)], calls.expect(1)).unwrap();
     engine.drive();
     let synced = vfs.trace_len();
@@ -165,7 +165,7 @@ fn ring_turns(takes_over: bool) {
     let open = |vfs: &SimVfs| open_taking_over(vfs, takes_over);
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     for i in 1..=600 {
         log.append(vec![entry(i, 1, 1000)], calls.expect(i)).unwrap();
         log.save_committed(Some(Position { term: 1, index: i }));

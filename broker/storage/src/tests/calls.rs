@@ -47,7 +47,7 @@ pub(super) enum Call {
     Suit {
         times: u64,
     },
-    Drive,
+    Threading,
     Reopen,
 }
 
@@ -64,7 +64,7 @@ pub(super) fn calls(groups: u64, largest: usize) -> impl Strategy<Value = Call> 
         1 => group.clone().prop_map(|group| Call::Remove { group }),
         1 => group.prop_map(|group| Call::Leave { group }),
         1 => (1..=4u64).prop_map(|times| Call::Suit { times }),
-        6 => Just(Call::Drive),
+        6 => Just(Call::Threading),
         1 => Just(Call::Reopen),
     ]
 }

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
-use super::basic::{Calls, DIR, block, entry, open, open_taking_over, options, read_all};
+use super::basic::{DIR, RpcClient, block, entry, open, open_taking_over, options, read_all};
 use crate::frame::{Head, Kind};
 use crate::queue::{Carried, Op, Pending};
 use crate::sim::{Loss, SimVfs, entries::entries};
@@ -24,7 +24,7 @@ fn try_open(vfs: &SimVfs) -> Result<(LogEngine, RecoveryReport), OpenError> {
 fn sample(closed: bool) -> (SimVfs, Vec<Entry>, Vec<Entry>) {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     let (a, b) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
     for i in 1..=5 {
         a.append(vec![entry(i, 1, 40)], calls.expect(i)).unwrap();
@@ -211,7 +211,7 @@ fn a_stuck_group_does_not_pin_the_ring() {
     let (engine, _) = open(&vfs);
     let (stuck, busy) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
     stuck.append((1..=5).map(|i| entry(i, 1, 800)).collect(), Box::new(|_| ())).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     for i in 1..=1500 {
         busy.append(vec![entry(i, 1, 900)], calls.expect(i)).unwrap();
         busy.save_committed(Some(Position { term: 1, index: i }));
@@ -236,7 +236,7 @@ fn a_full_ring_waits_for_commit() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     let count = 500u64;
     for i in 1..=count {
         log.append(vec![entry(i, 1, 1000)], calls.expect(i)).unwrap();
@@ -261,7 +261,7 @@ fn a_full_disk_stops_retiring_and_nothing_else() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     let mut next = 1;
     let append = |upto: u64, next: &mut u64| {
         while *next <= upto {
@@ -297,7 +297,7 @@ fn a_failed_sync_or_write_is_final() {
             seen.fetch_add(1, Ordering::SeqCst);
         });
         let log = engine.group(GroupId(1)).unwrap();
-        let calls = Calls::default();
+        let calls = RpcClient::default();
         log.append(vec![entry(1, 1, 10)], calls.expect(1)).unwrap();
         engine.drive();
         match part {
@@ -350,12 +350,12 @@ fn damage_that_was_carried_is_no_torn_end() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     log.append(vec![entry(1, 1, 900), entry(2, 1, 900)], calls.expect(2)).unwrap();
     engine.drive();
     let from = log.group.inner.lock().slots.get(1).unwrap().tag;
     let head = Head::of_entry(Kind::Carried, log.id(), &entry(1, 1, 900));
-    let carried = Carried { head, payload: Bytes::from(vec![9; 900]), from, mended: false };
+    let carried = Carried { head, payload: Bytes::from(vec![9; 900]), from, repaired: false };
     let pending = Pending::new(&log.group, Op::Carry(vec![carried]), 0).durable(None);
     assert!(log.core.queue.push_urgent(pending).is_ok());
     log.append(vec![entry(3, 1, 900)], calls.expect(3)).unwrap();

@@ -7,7 +7,7 @@ use std::sync::{Arc, LazyLock};
 use proptest::prelude::*;
 
 use super::basic::{DIR, entry, options};
-use super::mend::{GROUP, driven, filled};
+use super::repair::{GROUP, driven, filled};
 use crate::frame::{ALIGN, HEADER, Kind, u32_at, u64_at};
 use crate::journal::header::{FileHeader, SNAPSHOT_AT};
 use crate::segment::file::START;

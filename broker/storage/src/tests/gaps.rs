@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use super::basic::{block, open, read_all};
-use super::mend::{COUNT, GROUP, Peer, driven, filled, intact, peer, read_driven, segments};
+use super::repair::{COUNT, GROUP, Peer, driven, filled, intact, peer, read_driven, segments};
 use crate::sim::SimVfs;
 use crate::*;
 
@@ -55,11 +55,11 @@ fn whatever_happens_to_a_segment_is_found_and_mended() {
                 let found = driven(&engine, log.find_mark(want.mark - 1));
                 assert!(found.is_err() || found.unwrap() == Some(want.index), "{why}: {got:?} was passed over");
             }
-            engine.mend_from(peer());
+            engine.set_repair_source(peer());
             assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()), "{why}");
             // What nothing is lost by is left to whoever goes over all of it.
             for index in scrubbed(&engine, &log) {
-                driven(&engine, log.mend(index)).unwrap();
+                driven(&engine, log.repair(index)).unwrap();
             }
             assert_eq!(scrubbed(&engine, &log), [0; 0], "{why}");
             engine.close();
@@ -100,14 +100,14 @@ fn scrubbing_finds_and_mends_what_nobody_reads() {
     for path in segments(&whole) {
         for (why, vfs) in ways(&whole, &path) {
             let (engine, _) = open(&vfs);
-            engine.mend_from(peer());
+            engine.set_repair_source(peer());
             let log = engine.group(GROUP).unwrap();
             let found = scrubbed(&engine, &log);
             // The journal says where the newest one ends: what stands behind that is of no account.
             let newest = segments(&whole).last() == Some(&path);
             assert!(!found.is_empty() || newest, "{} {why}", path.display());
             for index in found {
-                driven(&engine, log.mend(index)).unwrap();
+                driven(&engine, log.repair(index)).unwrap();
             }
             assert_eq!(scrubbed(&engine, &log), [0; 0], "{} {why}", path.display());
             assert!(read_all(&log) == intact(), "{} {why}", path.display());
@@ -118,8 +118,8 @@ fn scrubbing_finds_and_mends_what_nobody_reads() {
 /// Another replica, asked just before this one is removed.
 struct Parting(LogEngine);
 
-impl Copies for Parting {
-    fn ask(&self, wanted: Wanted) -> Pin<Box<dyn Future<Output = Vec<Offer>> + Send>> {
+impl RepairSource for Parting {
+    fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
         self.0.remove_group(wanted.group).unwrap();
         self.0.drive();
         peer().ask(wanted)
@@ -139,10 +139,10 @@ fn a_gap_that_stays_leaves_nothing_behind() {
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
     let first = lost(&engine, &log);
-    engine.mend_from(peer());
+    engine.set_repair_source(peer());
     for room in [0, 50, 20_000] {
         vfs.set_capacity(Some(vfs.used_bytes() + room));
-        assert!(matches!(driven(&engine, log.mend(first)), Err(MendError::Io { .. })), "{room}");
+        assert!(matches!(driven(&engine, log.repair(first)), Err(RepairError::Io { .. })), "{room}");
         assert!(vfs.paths().iter().all(|path| !path.to_string_lossy().ends_with(".new")), "{room}");
     }
     vfs.set_capacity(None);
@@ -152,8 +152,8 @@ fn a_gap_that_stays_leaves_nothing_behind() {
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
     let first = lost(&engine, &log);
-    engine.mend_from(Arc::new(Parting(engine.clone())));
-    assert!(driven(&engine, log.mend(first)).is_err());
+    engine.set_repair_source(Arc::new(Parting(engine.clone())));
+    assert!(driven(&engine, log.repair(first)).is_err());
     let folders = vfs::Vfs::list(&vfs, &Path::new(super::basic::DIR).join("groups")).unwrap();
     assert_eq!(folders, [""; 0]);
 }
@@ -169,10 +169,10 @@ fn a_gap_is_closed_as_far_as_there_are_copies() {
     let lost: Vec<u64> = read_driven(&engine, &log).into_iter().filter_map(Result::err).collect();
     let (first, last) = (lost[0], lost[lost.len() - 1]);
     let entries = intact().into_iter().filter(|entry| entry.index != first + 20).collect();
-    engine.mend_from(Arc::new(Peer { entries, committed: last - 3 }));
-    let mended = driven(&engine, log.mend(first)).unwrap();
+    engine.set_repair_source(Arc::new(Peer { entries, committed: last - 3 }));
+    let repaired = driven(&engine, log.repair(first)).unwrap();
     let rest = first + 20..last + 1;
-    assert_eq!((mended.entries, &mended.missing[..]), (20, std::slice::from_ref(&rest)));
+    assert_eq!((repaired.entries, &repaired.missing[..]), (20, std::slice::from_ref(&rest)));
     assert_eq!(log.missing(), [rest]);
     assert_eq!(read_driven(&engine, &log).into_iter().filter_map(Result::err).next(), Some(first + 20));
     assert!(vfs.paths().iter().all(|path| !path.to_string_lossy().ends_with(".new")), "nothing unfinished is left");
@@ -197,7 +197,7 @@ fn damage_before_the_logs_start_holds_nothing_up() {
             let read = driven(&engine, log.read(entry.index, entry.index + 1, 1, ReadMode::Full));
             assert_eq!(read.is_err(), entry.index <= 14, "entry {}", entry.index);
         }
-        engine.mend_from(Arc::new(Peer { entries: want.clone(), committed: COUNT }));
+        engine.set_repair_source(Arc::new(Peer { entries: want.clone(), committed: COUNT }));
         assert_eq!(driven(&engine, log.find_mark(last_purged * 10)).unwrap(), Some(last_purged + 1));
         assert_eq!((read_all(&log) == want, log.missing()), (true, vec![]));
         engine.close();

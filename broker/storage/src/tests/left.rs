@@ -8,7 +8,7 @@ const GONE: GroupId = GroupId(7);
 const OTHER: GroupId = GroupId(8);
 const LAST: Position = Position { term: 3, index: 5 };
 const VOTE: Vote = Vote { term: 4, node: 2, committed: true };
-const PLEDGE: Pledge = Pledge { last: Some(LAST), vote: Some(Vote { committed: false, ..VOTE }) };
+const PLEDGE: ReplicaTombstone = ReplicaTombstone { last: Some(LAST), vote: Some(Vote { committed: false, ..VOTE }) };
 
 /// A node that a group has left which reached [`LAST`] and had voted in term 4.
 fn left(vfs: &SimVfs) -> LogEngine {
@@ -38,14 +38,14 @@ fn what_a_group_stands_for_outlives_every_file_that_told_of_it() {
     let engine = left(&vfs);
     for _ in 0..2 {
         recycle(&engine);
-        assert_eq!(open(&vfs.fork()).0.pledge_of(GONE), Some(PLEDGE), "after a crash");
+        assert_eq!(open(&vfs.fork()).0.replica_tombstone_of(GONE), Some(PLEDGE), "after a crash");
     }
     assert_eq!((engine.left_groups(), engine.groups()), (vec![GONE], vec![OTHER]));
     engine.close();
 
     let (engine, _) = open(&vfs);
     let log = engine.group(GONE).unwrap();
-    assert_eq!((log.state(), log.read_vote(), log.pledge()), (LogState::default(), PLEDGE.vote, Some(LAST)));
+    assert_eq!((log.state(), log.read_vote(), log.replica_tombstone()), (LogState::default(), PLEDGE.vote, Some(LAST)));
     assert!(engine.left_groups().is_empty(), "it is back");
     // Back without a word written, gone again, and back: as long as it is shorter, nothing changes.
     engine.leave_group(GONE).unwrap();
@@ -54,22 +54,22 @@ fn what_a_group_stands_for_outlives_every_file_that_told_of_it() {
     log.append((1..=4).map(|index| entry(index, 3, 10)).collect(), Box::new(|_| ())).unwrap();
     engine.leave_group(GONE).unwrap();
     engine.drive();
-    assert_eq!(engine.pledge_of(GONE), Some(PLEDGE));
+    assert_eq!(engine.replica_tombstone_of(GONE), Some(PLEDGE));
     recycle(&engine);
     engine.close();
 
     let (engine, _) = open(&vfs);
     let log = engine.group(GONE).unwrap();
     log.append((1..=4).map(|index| entry(index, 3, 10)).collect(), Box::new(|_| ())).unwrap();
-    assert_eq!(log.pledge(), Some(LAST));
+    assert_eq!(log.replica_tombstone(), Some(LAST));
     log.append(vec![entry(5, 3, 10)], Box::new(|_| ())).unwrap();
-    assert_eq!(log.pledge(), None, "it has all of it again");
+    assert_eq!(log.replica_tombstone(), None, "it has all of it again");
     // From here on a later leader may cut it, as any log.
     log.truncate_after(Some(2)).unwrap();
     engine.close();
     let (engine, _) = open(&vfs);
     let log = engine.group(GONE).unwrap();
-    assert_eq!((log.pledge(), log.read_vote(), read_all(&log).len()), (None, PLEDGE.vote, 2));
+    assert_eq!((log.replica_tombstone(), log.read_vote(), read_all(&log).len()), (None, PLEDGE.vote, 2));
 }
 
 /// The frame that removed the log is lost with all around it. What comes behind tells the state, as it does for votes.
@@ -89,7 +89,7 @@ fn what_a_group_stands_for_outlives_damage() {
         bytes[12_288..used].fill(0xA5);
         vfs.set_content(&path, bytes);
         let (engine, _) = open(&vfs);
-        assert_eq!(engine.pledge_of(GONE), Some(PLEDGE), "{}", path.display());
+        assert_eq!(engine.replica_tombstone_of(GONE), Some(PLEDGE), "{}", path.display());
     }
 }
 
@@ -107,6 +107,6 @@ fn what_a_group_stood_for_goes_when_it_is_removed_for_good() {
             assert!(engine.left_groups().is_empty() && engine.groups().is_empty(), "{is_back}");
         }
         let log = engine.group(GONE).unwrap();
-        assert_eq!((log.read_vote(), log.pledge()), (None, None));
+        assert_eq!((log.read_vote(), log.replica_tombstone()), (None, None));
     }
 }

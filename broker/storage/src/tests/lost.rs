@@ -11,8 +11,8 @@ use proptest::prelude::*;
 
 use super::basic::{DIR, entry, open, options, read_all};
 use super::calls::{Call, calls, small};
-use super::mend::{COUNT, GROUP, Peer, driven, filled, intact, peer, read_driven};
 use super::model::{Model, World};
+use super::repair::{COUNT, GROUP, Peer, driven, filled, intact, peer, read_driven};
 use crate::journal::header::{FileHeader, Parsed};
 use crate::sim::{Loss, SimVfs};
 use crate::*;
@@ -55,7 +55,7 @@ fn a_lost_stretch_of_the_journal_is_known_and_mended() {
                 assert_eq!(got, if known { Err(want.index) } else { Ok(want) }, "{place}");
             }
             lost += report.damaged.len();
-            engine.mend_from(peer());
+            engine.set_repair_source(peer());
             assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()), "{place}");
             assert_eq!((log.damaged(), log.missing()), (vec![], vec![]), "{place}");
             engine.close();
@@ -80,7 +80,7 @@ fn a_lost_journal_file_costs_its_entries_and_nothing_else() {
             Err(error) => assert!(error.to_string().contains("it was the newest"), "{error}"),
             Ok((engine, report)) => {
                 lost += report.damaged.len();
-                engine.mend_from(peer());
+                engine.set_repair_source(peer());
                 let log = engine.group(GROUP).unwrap();
                 assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()));
             }
@@ -105,7 +105,7 @@ fn an_older_journal_file_that_was_cut_short_keeps_what_is_left() {
         vfs.set_content(path, whole.content(path).unwrap()[..len].to_vec());
         let (engine, report) = open(&vfs);
         assert!(report.damaged.first().is_some_and(|damaged| damaged.index > 10), "cut at {len}");
-        engine.mend_from(peer());
+        engine.set_repair_source(peer());
         let log = engine.group(GROUP).unwrap();
         for want in entries {
             let got = driven(&engine, log.read(want.index, want.index + 1, 0, ReadMode::Full));
@@ -143,10 +143,10 @@ fn what_was_mended_is_not_to_be_cut() {
     let log = engine.group(GROUP).unwrap();
     let others = (11..=25).map(|index| entry(index, 3, 900));
     let entries: Vec<Entry> = entries[..10].iter().cloned().chain(others).collect();
-    engine.mend_from(Arc::new(Peer { entries: entries.clone(), committed: 25 }));
+    engine.set_repair_source(Arc::new(Peer { entries: entries.clone(), committed: 25 }));
     let missing = std::iter::once(20..21).collect();
-    let mended = driven(&engine, log.mend(8)).unwrap();
-    assert_eq!(mended, Mended { entries: 12, missing, replaced: Some(20) });
+    let repaired = driven(&engine, log.repair(8)).unwrap();
+    assert_eq!(repaired, RepairReport { entries: 12, missing, replaced: Some(20) });
     log.truncate_after(Some(19)).unwrap();
     assert!(read_all(&log) == entries[..19]);
 }
@@ -170,9 +170,9 @@ fn entries_of_an_unknown_term_need_proof() {
         let log = engine.group(GROUP).unwrap();
         assert!(log.damaged().iter().all(|damaged| damaged.is_unsure));
         assert!(driven(&engine, log.term_of(10)).is_err(), "a guess would do harm");
-        engine.mend_from(Arc::new(peer));
-        let mended = driven(&engine, log.mend(8)).unwrap();
-        assert_eq!(mended.entries, if proves { 5 } else { 0 }, "{why}");
+        engine.set_repair_source(Arc::new(peer));
+        let repaired = driven(&engine, log.repair(8)).unwrap();
+        assert_eq!(repaired.entries, if proves { 5 } else { 0 }, "{why}");
         // The ring turns, and takes what is known with it: a term that is not known must not be made up.
         log.save_committed(Some(Position { term: 2, index: 20 }));
         let other = engine.group(GroupId(9)).unwrap();
@@ -216,7 +216,7 @@ fn what_nobody_has_does_not_fill_the_ring() {
     );
     let log = engine.group(GROUP).unwrap();
     for index in bad {
-        assert_eq!(driven(&engine, log.mend(index)).unwrap().entries, 0);
+        assert_eq!(driven(&engine, log.repair(index)).unwrap().entries, 0);
     }
     let mut all = intact();
     for index in COUNT + 1..=5 * COUNT {
@@ -236,7 +236,7 @@ fn what_nobody_has_does_not_fill_the_ring() {
     assert_eq!(read(&engine, &log), bad, "refused, and nothing else is");
     engine.close();
     let (engine, _) = open(&vfs);
-    engine.mend_from(peer());
+    engine.set_repair_source(peer());
     let log = engine.group(GROUP).unwrap();
     assert_eq!(read(&engine, &log), [0; 0], "somebody had them after all");
 }
@@ -292,7 +292,7 @@ fn a_torn_beginning_hides_no_lost_head() {
     [0, 4096].into_iter().for_each(|at| bytes[at..at + 64].copy_from_slice(&next.block()));
     vfs.set_content(&begun, bytes);
     let (engine, _) = open(&vfs);
-    engine.mend_from(peer());
+    engine.set_repair_source(peer());
     let log = engine.group(GROUP).unwrap();
     assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()));
 }
@@ -340,13 +340,13 @@ fn what_a_power_loss_has_cut_off_does_not_come_back() {
 /// Other replicas of all groups, which hold what the model says.
 struct Others(Model, BTreeMap<u64, Position>);
 
-impl Copies for Others {
-    fn ask(&self, wanted: Wanted) -> Pin<Box<dyn Future<Output = Vec<Offer>> + Send>> {
+impl RepairSource for Others {
+    fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
         let entries = self.0.get(&wanted.group.0).map(|group| &group.entries[..]).unwrap_or_default();
         let entries = entries.iter().filter(|at| wanted.indexes.contains(&at.0)).take(9);
         let entries = entries.map(|(index, term, len)| entry(*index, *term, *len)).collect();
         let committed = self.1.get(&wanted.group.0).map_or(0, |at| at.index);
-        Box::pin(std::future::ready(vec![Offer { entries, committed }]))
+        Box::pin(std::future::ready(vec![RepairData { entries, committed }]))
     }
 }
 
@@ -379,7 +379,7 @@ proptest! {
             prop_assert!(!closed, "a witness was there: {}", opened.unwrap_err());
             return Ok(());
         };
-        engine.mend_from(Arc::new(Others(world.model.clone(), world.committed.clone())));
+        engine.set_repair_source(Arc::new(Others(world.model.clone(), world.committed.clone())));
         for (id, group) in &world.model {
             let log = engine.group(GroupId(*id)).unwrap();
             // Nothing has testified for a killed process's last frames yet: wiped out, they look as if they were never written.

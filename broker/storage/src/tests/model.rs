@@ -23,7 +23,7 @@ pub(super) struct ModelGroup {
     purged: Option<Position>,
     pub(super) vote: Option<Vote>,
     /// How far it reached before it left, until it does again.
-    pledge: Option<Position>,
+    replica_tombstone: Option<Position>,
 }
 
 impl ModelGroup {
@@ -38,12 +38,14 @@ impl ModelGroup {
     }
 
     fn redeem(&mut self) {
-        self.pledge = self.pledge.filter(|pledge| Some(*pledge) > self.last());
+        self.replica_tombstone =
+            self.replica_tombstone.filter(|replica_tombstone| Some(*replica_tombstone) > self.last());
     }
 
     fn leave(&mut self) {
         let vote = self.vote.map(|vote| Vote { committed: false, ..vote });
-        *self = ModelGroup { pledge: self.last().max(self.pledge), vote, ..ModelGroup::default() };
+        *self =
+            ModelGroup { replica_tombstone: self.last().max(self.replica_tombstone), vote, ..ModelGroup::default() };
     }
 }
 
@@ -170,7 +172,7 @@ impl World {
             Call::Remove { group } => self.remove(*group, false),
             Call::Leave { group } => self.remove(*group, true),
             Call::Suit { times } => drop(self.engine().core().ring.suit(*times, 0, |_| true)),
-            Call::Drive => {
+            Call::Threading => {
                 self.engine().drive();
                 if !self.is_stuck() {
                     self.acks.lock().push((self.vfs.trace_len(), self.steps.len() - 1, None));
@@ -179,7 +181,7 @@ impl World {
             Call::Reopen if self.is_stuck() => {} // closing would fail what waits
             Call::Reopen => self.reopen(),
         }
-        if matches!(call, Call::Drive | Call::Reopen) {
+        if matches!(call, Call::Threading | Call::Reopen) {
             self.check(&self.model, self.engine());
         }
     }
@@ -196,7 +198,8 @@ impl World {
             Some(known) if lives_on => known.leave(),
             _ => drop(self.model.remove(&id)),
         }
-        let known = self.engine().groups().contains(&GroupId(id)) || self.engine().pledge_of(GroupId(id)).is_some();
+        let known =
+            self.engine().groups().contains(&GroupId(id)) || self.engine().replica_tombstone_of(GroupId(id)).is_some();
         self.step();
         let engine = self.engine();
         let removed = if lives_on { engine.leave_group(GroupId(id)) } else { engine.remove_group(GroupId(id)) };
@@ -354,12 +357,12 @@ pub(super) fn observe(engine: &LogEngine) -> Model {
             let heads = block(log.read(first, first + 1, 1, ReadMode::HeadOnly)).unwrap();
             assert_eq!(heads[0].payload.len(), entries[0].2.min(8));
         }
-        let (state, vote, pledge) = (log.state(), log.read_vote(), log.pledge());
-        found.insert(id.0, ModelGroup { entries, purged: state.purged, vote, pledge });
+        let (state, vote, replica_tombstone) = (log.state(), log.read_vote(), log.replica_tombstone());
+        found.insert(id.0, ModelGroup { entries, purged: state.purged, vote, replica_tombstone });
     }
     for id in engine.left_groups() {
-        let Pledge { last, vote } = engine.pledge_of(id).unwrap();
-        found.insert(id.0, ModelGroup { vote, pledge: last, ..ModelGroup::default() });
+        let ReplicaTombstone { last, vote } = engine.replica_tombstone_of(id).unwrap();
+        found.insert(id.0, ModelGroup { vote, replica_tombstone: last, ..ModelGroup::default() });
     }
     normal(&found)
 }
@@ -385,7 +388,7 @@ proptest! {
             };
             world.crash(changes, loss);
         }
-        world.call(&Call::Drive);
+        world.call(&Call::Threading);
         world.call(&Call::Reopen);
     }
 }
@@ -442,7 +445,7 @@ fn crash_behind_every_single_change(direct_io: bool) {
             world.call(&Call::Leave { group: 1 });
         }
         if round % 2 == 0 {
-            world.call(&Call::Drive);
+            world.call(&Call::Threading);
         }
         if round == 50 {
             world.call(&Call::Reopen);

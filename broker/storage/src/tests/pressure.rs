@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::basic::{Calls, DIR, entry, open, options, read_all};
+use super::basic::{DIR, RpcClient, entry, open, options, read_all};
 use crate::sim::SimVfs;
 use crate::*;
 
@@ -32,7 +32,7 @@ fn a_disk_that_fills_up_at_any_moment_loses_and_stops_nothing() {
         let vfs = SimVfs::new();
         let options = LogOptions { files_max: 4, retire_step_bytes: 4 << 10, ..options() };
         let (engine, _) = open_with(&vfs, &options).unwrap();
-        let calls = Calls::default();
+        let calls = RpcClient::default();
         let mut ids: Vec<u64> = (1..=4).collect();
         let mut next = [1u64; 5];
         let mut asked = 0;
@@ -90,7 +90,7 @@ fn a_journal_that_can_t_hold_an_append_grows_until_it_can() {
     let options = LogOptions { files_max: 4, ..options() };
     let (engine, _) = open_with(&vfs, &options).unwrap();
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     let count = 6 * options.file_bytes / 1_000;
     log.append((1..=count).map(|index| entry(index, 1, 1_000)).collect(), calls.expect(1)).unwrap();
     let drives = (0..100).take_while(|_| {
@@ -114,7 +114,7 @@ fn refused_direct_writes_fall_back_to_the_page_cache() {
     let direct = LogOptions { direct_io: true, ..options() };
     let (engine, _) = open_with(&vfs, &direct).unwrap();
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     for i in 1..=200 {
         log.append(vec![entry(i, 1, 900)], calls.expect(i)).unwrap();
         log.save_committed(Some(Position { term: 1, index: i }));
@@ -133,7 +133,7 @@ fn refused_direct_writes_fall_back_to_the_page_cache() {
 fn the_largest_entry_fits_with_as_many_groups_as_are_allowed() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     let mut groups = 0;
     while let Ok(log) = engine.group(GroupId(groups + 1)) {
         groups += 1;
@@ -160,7 +160,7 @@ fn files_of_an_old_size_take_nothing_new() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     let append = |engine: &LogEngine, log: &GroupLog, index: u64, size: usize| {
         log.append(vec![entry(index, 1, size)], calls.expect(index)).unwrap();
         log.save_committed(Some(Position { term: 1, index }));
@@ -232,7 +232,7 @@ fn removing_a_group_on_a_full_disk_stops_nothing() {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
         let (gone, log) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
-        let calls = Calls::default();
+        let calls = RpcClient::default();
         let append = |range: std::ops::RangeInclusive<u64>| {
             for i in range {
                 log.append(vec![entry(i, 1, 1000)], calls.expect(i)).unwrap();
@@ -263,13 +263,13 @@ fn waiting_for_room_ends_with_room() {
     let vfs = SimVfs::new();
     let options = LogOptions { queue_bytes: 64 << 10, ..options() };
     let (engine, _) = open_with(&vfs, &options).unwrap();
-    let calls = Calls::default();
+    let calls = RpcClient::default();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         let logs: Vec<_> = (1..=3).map(|id| engine.group(GroupId(id)).unwrap()).collect();
         for index in 1..=6u64 {
             logs[0].room().await;
-            logs[0].append_in_room(vec![entry(index, 1, 12_000)], false, calls.expect(index)).unwrap();
+            logs[0].append_admitted(vec![entry(index, 1, 12_000)], false, calls.expect(index)).unwrap();
         }
         let waiting: Vec<_> = logs[1..]
             .iter()
@@ -277,7 +277,7 @@ fn waiting_for_room_ends_with_room() {
                 let (log, done) = (log.clone(), calls.expect(log.id().0 * 10));
                 tokio::spawn(async move {
                     log.room().await;
-                    log.append_in_room(vec![entry(1, 1, 12_000)], false, done)
+                    log.append_admitted(vec![entry(1, 1, 12_000)], false, done)
                 })
             })
             .collect();
@@ -296,7 +296,7 @@ fn waiting_for_room_ends_with_room() {
         seen.sort_unstable();
         assert_eq!(seen, [1, 2, 3, 4, 5, 6, 20, 30]);
         for index in 7..=12u64 {
-            logs[0].append_in_room(vec![entry(index, 1, 12_000)], false, calls.expect(index)).unwrap();
+            logs[0].append_admitted(vec![entry(index, 1, 12_000)], false, calls.expect(index)).unwrap();
         }
         let log = logs[1].clone();
         let late = tokio::spawn(async move { log.room().await });
@@ -314,7 +314,7 @@ fn removing_a_group_is_enough_on_a_full_disk() {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
         let (gone, log) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
-        let calls = Calls::default();
+        let calls = RpcClient::default();
         let append = |log: &GroupLog, index: u64, call: u64| {
             log.append(vec![entry(index, 1, 9_000)], calls.expect(call)).unwrap();
             log.save_committed(Some(Position { term: 1, index }));
@@ -349,7 +349,7 @@ fn purging_is_enough_on_a_full_disk() {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
         let log = engine.group(GroupId(1)).unwrap();
-        let calls = Calls::default();
+        let calls = RpcClient::default();
         let append = |index: u64| {
             log.append(vec![entry(index, 1, 9_000)], calls.expect(index)).unwrap();
             log.save_committed(Some(Position { term: 1, index }));

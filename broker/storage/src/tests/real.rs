@@ -12,7 +12,7 @@ use crate::vfs::real::RealVfs;
 use crate::*;
 
 fn threaded() -> LogOptions {
-    LogOptions { drive: Drive::Threads, ..options() }
+    LogOptions { drive: Threading::Threads, ..options() }
 }
 
 fn runtime() -> tokio::runtime::Runtime {

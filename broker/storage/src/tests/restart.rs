@@ -91,7 +91,7 @@ fn what_may_move_can_be_dropped_until_it_has() {
     let log = engine.group(GroupId(1)).unwrap();
     for index in 1..=150 {
         log.append(vec![entry(index, 1, 900)], Box::new(|_| ())).unwrap();
-        log.let_move(index);
+        log.allow_retire_to(index);
         engine.drive();
     }
     let moved = log.read_committed().map_or(0, |at| at.index);

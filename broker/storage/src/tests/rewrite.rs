@@ -37,12 +37,12 @@ fn sealed(log: &GroupLog) -> Vec<SegmentInfo> {
 }
 
 /// Every third entry loses its body and gets a shorter head.
-fn hollowed(entry: &Entry) -> Option<NewPayload> {
+fn compacted(entry: &Entry) -> Option<NewPayload> {
     entry.index.is_multiple_of(3).then(|| NewPayload { head_len: 5, payload: Bytes::from(vec![entry.index as u8; 5]) })
 }
 
 fn after(entry: Entry) -> Entry {
-    match hollowed(&entry) {
+    match compacted(&entry) {
         Some(NewPayload { head_len, payload }) => Entry { head_len, payload, ..entry },
         None => entry,
     }
@@ -84,7 +84,7 @@ fn entries_keep_everything_but_their_payload() {
     let before = log.size_bytes();
     let mut freed = 0;
     for segment in &segments {
-        let done = rewrite(&engine, &log, segment.first_index, Box::new(hollowed)).unwrap();
+        let done = rewrite(&engine, &log, segment.first_index, Box::new(compacted)).unwrap();
         let count = (segment.first_index..=segment.last_index).filter(|i| i % 3 == 0).count() as u64;
         assert_eq!((done.entries, done.bytes_before), (count, segment.bytes));
         assert!(done.bytes_after < done.bytes_before * 3 / 4, "{done:?}");
@@ -123,7 +123,7 @@ fn what_was_replaced_is_not_read_from_memory() {
     assert!(cached > COUNT * 904, "all of it is in memory");
     let firsts: Vec<u64> = segments.iter().map(|segment| segment.first_index).collect();
     for first in &firsts {
-        rewrite(&engine, &log, *first, Box::new(hollowed)).unwrap();
+        rewrite(&engine, &log, *first, Box::new(compacted)).unwrap();
     }
     assert_eq!(read_all(&log), want(&segments, &firsts));
     assert!(engine.stats().cache_bytes < cached);
@@ -166,7 +166,7 @@ fn a_power_loss_at_any_moment_leaves_one_of_the_two() {
     vfs.record();
     let mut done_at = Vec::new();
     for segment in &segments[..2] {
-        rewrite(&engine, &log, segment.first_index, Box::new(hollowed)).unwrap();
+        rewrite(&engine, &log, segment.first_index, Box::new(compacted)).unwrap();
         done_at.push(vfs.trace_len());
     }
     let firsts = [segments[0].first_index, segments[1].first_index];
@@ -189,7 +189,7 @@ fn a_power_loss_at_any_moment_leaves_one_of_the_two() {
             assert_eq!(unfinished(&crashed), Vec::<PathBuf>::new());
             if changes % 7 == 0 {
                 for first in firsts {
-                    rewrite(&engine, &log, first, Box::new(hollowed)).unwrap();
+                    rewrite(&engine, &log, first, Box::new(compacted)).unwrap();
                 }
                 assert_eq!(read_all(&log), states[2], "{changes} changes, {loss:?}");
             }
@@ -206,7 +206,7 @@ fn who_reads_the_old_file_goes_on_with_it() {
     let last = old.end(&log.core).unwrap().last.index;
     // Not open when it is replaced, and its end is not known to anybody else.
     old.close();
-    rewrite(&engine, &log, old.first, Box::new(hollowed)).unwrap();
+    rewrite(&engine, &log, old.first, Box::new(compacted)).unwrap();
     old.close();
     let mut from = old.first;
     while from <= last {
@@ -235,7 +235,7 @@ fn a_damaged_segment_is_left_alone() {
         let (engine, _) = open(&vfs);
         let log = engine.group(GroupId(1)).unwrap();
         // Also behind entries that are to be replaced: what was written of them by then is thrown away.
-        let result = rewrite(&engine, &log, first, Box::new(hollowed));
+        let result = rewrite(&engine, &log, first, Box::new(compacted));
         assert!(matches!(&result, Err(RewriteError::Damaged { .. })), "byte {byte}: {result:?}");
         assert_eq!((vfs.content(&path), unfinished(&vfs)), (before, vec![]), "byte {byte}");
         let sound = (first..=last).filter(|i| block(log.read(*i, i + 1, 1, ReadMode::Full)).is_ok()).count() as u64;
@@ -251,12 +251,12 @@ fn a_full_disk_leaves_the_old_one() {
     let used: u64 = vfs.paths().iter().map(|path| vfs.content(path).map_or(0, |c| c.len() as u64)).sum();
     for room in [0, 100, 20_000, 40_000] {
         vfs.set_capacity(Some(used + room));
-        let result = rewrite(&engine, &log, segments[0].first_index, Box::new(hollowed));
+        let result = rewrite(&engine, &log, segments[0].first_index, Box::new(compacted));
         assert!(matches!(&result, Err(RewriteError::Io { .. })), "{room}: {result:?}");
         assert_eq!((unfinished(&vfs), read_all(&log)), (vec![], want(&segments, &[])));
     }
     vfs.set_capacity(None);
-    rewrite(&engine, &log, segments[0].first_index, Box::new(hollowed)).unwrap();
+    rewrite(&engine, &log, segments[0].first_index, Box::new(compacted)).unwrap();
     assert_eq!(read_all(&log), want(&segments, &[segments[0].first_index]));
 }
 
@@ -270,7 +270,7 @@ fn a_journal_that_wants_a_file_keeps_no_full_disk_from_it() {
     vfs.set_capacity(Some(vfs.used_bytes() + options.file_bytes - 1));
     let (engine, _) = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), options).unwrap();
     let log = engine.group(GroupId(1)).unwrap();
-    rewrite(&engine, &log, first, Box::new(hollowed)).unwrap();
+    rewrite(&engine, &log, first, Box::new(compacted)).unwrap();
     assert!(log.size_bytes() < bytes);
 }
 
@@ -282,7 +282,7 @@ fn what_is_no_sealed_segment_any_more_is_not_rewritten() {
     let newest = segments.last().unwrap();
     assert!(!newest.sealed);
     for first in [newest.first_index, 2, COUNT + 1] {
-        let result = rewrite(&engine, &log, first, Box::new(hollowed));
+        let result = rewrite(&engine, &log, first, Box::new(compacted));
         assert!(matches!(&result, Err(RewriteError::Missing { .. })), "{first}: {result:?}");
     }
     let bad = |_: &Entry| Some(NewPayload { head_len: 6, payload: Bytes::from_static(b"short") });
@@ -290,20 +290,20 @@ fn what_is_no_sealed_segment_any_more_is_not_rewritten() {
     // Retention was here first.
     log.purge(Position { term: 1, index: segments[0].last_index });
     engine.drive();
-    assert!(matches!(rewrite(&engine, &log, 1, Box::new(hollowed)), Err(RewriteError::Missing { .. })));
+    assert!(matches!(rewrite(&engine, &log, 1, Box::new(compacted)), Err(RewriteError::Missing { .. })));
     let second = segments[1].first_index;
     let result = block(async {
         let both = async {
             engine.remove_group(GroupId(1)).unwrap();
             engine.drive();
         };
-        tokio::join!(log.rewrite_segment(second, Box::new(hollowed)), both).0
+        tokio::join!(log.rewrite_segment(second, Box::new(compacted)), both).0
     });
     assert!(matches!(&result, Err(RewriteError::Gone(_))), "{result:?}");
     let result =
-        block(async { tokio::join!(log.rewrite_segment(second, Box::new(hollowed)), async { engine.close() }).0 });
+        block(async { tokio::join!(log.rewrite_segment(second, Box::new(compacted)), async { engine.close() }).0 });
     assert!(matches!(&result, Err(RewriteError::Gone(_))), "{result:?}");
-    assert!(matches!(block(log.rewrite_segment(second, Box::new(hollowed))), Err(RewriteError::Gone(_))));
+    assert!(matches!(block(log.rewrite_segment(second, Box::new(compacted))), Err(RewriteError::Gone(_))));
 }
 
 #[test]
@@ -312,7 +312,7 @@ fn a_failed_sync_is_final() {
     let (engine, log) = filled(&vfs);
     let segments = sealed(&log);
     vfs.fail_syncs(Some(".new"));
-    assert!(matches!(rewrite(&engine, &log, 1, Box::new(hollowed)), Err(RewriteError::Io { .. })));
+    assert!(matches!(rewrite(&engine, &log, 1, Box::new(compacted)), Err(RewriteError::Io { .. })));
     assert!(matches!(log.append(vec![], Box::new(|_| ())), Ok(())));
     assert!(matches!(log.append(vec![entry(COUNT + 1, 1, 5)], Box::new(|_| ())), Err(AppendError::Stopped(_))));
     drop((engine, log));

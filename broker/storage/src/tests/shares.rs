@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use super::basic::{DIR, block, entry, open, options, read_all};
-use super::mend::{Peer, driven};
+use super::repair::{Peer, driven};
 use super::takeover::{SIZE, append, at_power_losses, taken_over, want};
 use crate::segment::Segment;
 use crate::sim::SimVfs;
@@ -177,7 +177,7 @@ fn damage_is_its_owners_alone_and_is_mended() {
         };
         let refused = |log: &GroupLog| (1..=COUNT).filter(|index| read(log, *index).is_err()).count();
         assert!(logs.iter().map(refused).sum::<usize>() <= 2, "{len} at {at}");
-        engine.mend_from(Arc::new(Peer { entries: want(COUNT), committed: COUNT }));
+        engine.set_repair_source(Arc::new(Peer { entries: want(COUNT), committed: COUNT }));
         for log in &logs {
             let is_right = |index| read(log, index).is_ok_and(|found| found == entry(index, 1, SIZE));
             assert!((1..=COUNT).all(is_right), "{log:?}, {len} at {at}");

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::basic::{DIR, block, entry, open, options, read_all};
-use super::mend::{Peer, driven, segments};
+use super::repair::{Peer, driven, segments};
 use crate::frame::HEADER;
 use crate::journal::found::file_name;
 use crate::segment::Origin;
@@ -215,7 +215,7 @@ fn damage_is_found_and_mended() {
             |index| driven(&engine, log.read(index, index + 1, 1, ReadMode::Full)).map(|mut found| found.remove(0));
         let refused = (1..=COUNT).filter(|index| read(*index).map_or(true, |found| found != entry(*index, 1, SIZE)));
         assert!(refused.count() <= len / SIZE + 2, "{len} at {at}");
-        engine.mend_from(Arc::new(Peer { entries: want(COUNT), committed: COUNT }));
+        engine.set_repair_source(Arc::new(Peer { entries: want(COUNT), committed: COUNT }));
         for index in 1..=COUNT {
             assert!(read(index).is_ok_and(|found| found == entry(index, 1, SIZE)), "entry {index}, {len} at {at}");
         }
@@ -237,7 +237,7 @@ fn a_damaged_payload_is_mended_in_the_newest_segment_too() {
     whole.set_content(&path, bytes);
     let (engine, _) = open(&whole);
     let log = engine.group(GROUP).unwrap();
-    engine.mend_from(Arc::new(Peer { entries: want(COUNT), committed: COUNT }));
+    engine.set_repair_source(Arc::new(Peer { entries: want(COUNT), committed: COUNT }));
     for index in 1..=COUNT {
         let read = driven(&engine, log.read(index, index + 1, 1, ReadMode::Full));
         assert_eq!(read.unwrap(), [entry(index, 1, SIZE)]);

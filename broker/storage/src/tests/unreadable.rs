@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::basic::{DIR, entry, open, open_taking_over, options, read_all};
 use super::gaps::scrubbed;
 use super::lost::{journals, used};
-use super::mend::{COUNT, GROUP, Peer, driven, filled, intact, peer, read_driven, segments};
+use super::repair::{COUNT, GROUP, Peer, driven, filled, intact, peer, read_driven, segments};
 use crate::segment::file::log_name;
 use crate::sim::SimVfs;
 use crate::*;
@@ -30,7 +30,7 @@ fn a_bad_block_in_the_journal_is_mended_and_written_over() {
                     continue;
                 }
             };
-            engine.mend_from(peer());
+            engine.set_repair_source(peer());
             let log = engine.group(GROUP).unwrap();
             assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()), "{place}");
             for index in COUNT + 1..=2 * COUNT {
@@ -63,7 +63,7 @@ fn a_journal_file_with_a_bad_block_is_emptied() {
         engine.drive();
     }
     assert_eq!(other.durable_index(), Some(300));
-    engine.mend_from(Arc::new(Peer { entries: entries.clone(), committed: 9 }));
+    engine.set_repair_source(Arc::new(Peer { entries: entries.clone(), committed: 9 }));
     for (index, want) in (1..).zip(entries) {
         assert_eq!(driven(&engine, log.read(index, index + 1, 1, ReadMode::Full)).unwrap(), [want]);
     }
@@ -103,10 +103,10 @@ fn a_bad_block_in_a_segment_is_mended() {
                 assert!(is_right, "{place}: {}", want.index);
             }
             lost += alone.iter().filter(|got| got.is_err()).count();
-            engine.mend_from(peer());
+            engine.set_repair_source(peer());
             assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()), "{place}");
             for index in scrubbed(&engine, &log) {
-                driven(&engine, log.mend(index)).unwrap();
+                driven(&engine, log.repair(index)).unwrap();
             }
             assert_eq!(scrubbed(&engine, &log), [0; 0], "{place}");
             engine.close();
@@ -133,17 +133,17 @@ fn a_disk_that_is_out_of_reach_is_waited_for() {
     }
     let path = Path::new(DIR).join("groups").join(GROUP.to_string()).join(log_name(1));
     assert!(vfs.content(&path).is_some_and(|file| (file.len() as u64) < BLOCK), "they were moved");
-    engine.mend_from(Arc::new(Peer { entries: entries.clone(), committed: 9 }));
+    engine.set_repair_source(Arc::new(Peer { entries: entries.clone(), committed: 9 }));
 
     vfs.fail_reads(Some(DIR));
     assert!(driven(&engine, log.read(1, 10, 9_000, ReadMode::Full)).is_err());
-    assert!(matches!(driven(&engine, log.mend(1)), Err(MendError::Read(ReadError::Io { .. }))));
+    assert!(matches!(driven(&engine, log.repair(1)), Err(RepairError::Read(ReadError::Io { .. }))));
     vfs.fail_reads(None);
-    assert_eq!((read_all(&log), engine.stats().mended), (entries.clone(), 0));
+    assert_eq!((read_all(&log), engine.stats().repaired), (entries.clone(), 0));
 
     vfs.lose_block(&path, 0);
     assert_eq!(driven(&engine, log.read(1, 10, 9_000, ReadMode::Full)).unwrap(), entries);
-    assert_eq!(engine.stats().mended, 9, "that block alone is lost");
+    assert_eq!(engine.stats().repaired, 9, "that block alone is lost");
 }
 
 /// Nothing is added to a segment that ends in such a block: what follows goes into another one. Its index is but a help, and is
@@ -156,7 +156,7 @@ fn a_log_grows_on_behind_a_bad_block() {
         let (vfs, place) = (whole.fork(), path.display());
         vfs.lose_block(&path, (vfs.content(&path).unwrap().len() as u64).saturating_sub(1) / BLOCK);
         let (engine, _) = open(&vfs);
-        engine.mend_from(peer());
+        engine.set_repair_source(peer());
         let log = engine.group(GROUP).unwrap();
         let mut all = intact();
         for index in COUNT + 1..=3 * COUNT {
@@ -168,6 +168,6 @@ fn a_log_grows_on_behind_a_bad_block() {
         }
         assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()), "{place}");
         assert!(read_all(&log) == all, "{place}");
-        assert!(driven(&engine, log.mend(1)).unwrap().missing.is_empty(), "{place}");
+        assert!(driven(&engine, log.repair(1)).unwrap().missing.is_empty(), "{place}");
     }
 }

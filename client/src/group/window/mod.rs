@@ -64,7 +64,7 @@ use super::{
     ranges::Ranges,
     state::{Past, STATE_BYTES_MAX, State, WAIT_MAX},
 };
-use crate::{retry::BackoffPolicy, schedule::Times};
+use crate::{resilience::retry::BackoffPolicy, schedule::Times};
 
 /// Records that the mark runs ahead of what was handed out; adapts to the rate between these.
 const LEAD_MIN: u64 = 64;
@@ -82,7 +82,7 @@ pub enum Expired {
     #[default]
     Drop,
     /// They go to the dead letters.
-    DeadLetter,
+    DeadLetterPolicy,
 }
 
 /// How records are handed out, and again.

@@ -5,7 +5,7 @@ use std::{pin::pin, sync::Arc};
 use busbar_proto::PartitionId;
 use shuttle::future::{block_on, spawn};
 
-use crate::{Mutex, room::Room};
+use crate::{Mutex, buffer_pool::BufferPool};
 
 const PARTITION: PartitionId = PartitionId::new(0);
 const RECORD_BYTES: u32 = 3;
@@ -18,7 +18,7 @@ struct Shard {
 }
 
 /// As the producer takes a record for a stuck partition.
-async fn take(room: &Room, shard: &Mutex<Shard>) {
+async fn take(room: &BufferPool, shard: &Mutex<Shard>) {
     let place = room.line(Some(PARTITION)).join();
     let _turn = place.first().await;
     loop {
@@ -39,7 +39,7 @@ async fn take(room: &Room, shard: &Mutex<Shard>) {
 }
 
 /// As the producer finishes one: the partition is stuck with less.
-fn finish(room: &Room, shard: &Mutex<Shard>) -> bool {
+fn finish(room: &BufferPool, shard: &Mutex<Shard>) -> bool {
     let mut shard = shard.lock();
     if shard.records == 0 {
         return false;
@@ -55,7 +55,7 @@ fn finish(room: &Room, shard: &Mutex<Shard>) -> bool {
 /// Room for two records, a share for one, and four that want in.
 pub fn records_of_a_stuck_partition_get_in_one_after_the_other() {
     const RECORDS: u32 = 4;
-    let room = Arc::new(Room::new(2, 2 * RECORD_BYTES as usize, RECORD_BYTES as usize));
+    let room = Arc::new(BufferPool::new(2, 2 * RECORD_BYTES as usize, RECORD_BYTES as usize));
     let shard = Arc::new(Mutex::new(Shard::default()));
     room.recount(PARTITION, &mut shard.lock().counted_bytes, Some(0));
     let taking: Vec<_> = (0..RECORDS)

@@ -17,7 +17,7 @@ const BLOCKS: u64 = 3;
 
 /// What is wrong with a block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Flaw {
+pub enum Corruption {
     /// A write never got there: it holds what stood there before.
     Stale,
     /// It was written in the place of another one, and is not in its own.
@@ -28,13 +28,13 @@ pub enum Flaw {
     Unreadable,
 }
 
-impl Flaw {
+impl Corruption {
     /// All of them.
     pub(super) const ALL: [Self; 4] = [Self::Stale, Self::Misdirected, Self::Misread, Self::Unreadable];
 }
 
 /// Spoils some blocks of a log's files; false when none of them is closed.
-pub(super) fn spoil(files: &SimVfs, flaw: Flaw, dice: &mut Dice) -> bool {
+pub(super) fn spoil(files: &SimVfs, corruption: Corruption, dice: &mut Dice) -> bool {
     let paths = closed(&files.crashed_at(files.trace_len(), Loss::All));
     if paths.is_empty() {
         return false;
@@ -44,22 +44,22 @@ pub(super) fn spoil(files: &SimVfs, flaw: Flaw, dice: &mut Dice) -> bool {
         let content = files.content(path).unwrap_or_default();
         let block = dice.within(0..content.len().div_ceil(BLOCK).max(1) as u64);
         let at = block * BLOCK as u64;
-        match flaw {
-            Flaw::Stale => files.damage(path, at, former(files, path, block)),
-            Flaw::Misdirected => {
+        match corruption {
+            Corruption::Stale => files.damage(path, at, former(files, path, block)),
+            Corruption::Misdirected => {
                 let (other, there) = (dice.pick(&paths), block_of(&content, block));
                 files.damage(path, at, former(files, path, block));
                 files.damage(other, dice.within(0..block + 1) * BLOCK as u64, there);
             }
-            Flaw::Misread => files.misread_block(path, block, former(files, path, block)),
-            Flaw::Unreadable => files.lose_block(path, block),
+            Corruption::Misread => files.misread_block(path, block, former(files, path, block)),
+            Corruption::Unreadable => files.lose_block(path, block),
         }
     }
     true
 }
 
 /// Ends what does not last.
-pub(super) fn mend(files: &SimVfs) {
+pub(super) fn repair(files: &SimVfs) {
     files.read_well();
     files.paths().iter().filter(|path| is_journal(path)).for_each(|path| files.find_blocks(path));
 }

@@ -12,7 +12,7 @@ mod trouble;
 
 use std::{fmt, time::Duration};
 
-pub use self::{blocks::Flaw, plan::Character, trouble::Trouble};
+pub use self::{blocks::Corruption, plan::Character, trouble::Trouble};
 use crate::{net::Place, world::World};
 
 /// One thing that goes wrong for a while.
@@ -75,7 +75,7 @@ pub enum Kind {
     /// Some of what the node has stored is not what it wrote any more.
     Rot(Place),
     /// Some blocks of what the node has stored are not as it wrote them.
-    Block(Place, Flaw),
+    Block(Place, Corruption),
     /// Nothing can be read from the disk.
     ReadErrors(Place),
     /// The node is stopped and started, as when a version is rolled out.
@@ -109,10 +109,10 @@ impl Kind {
             Self::LostState(_) => "lost state store",
             Self::LostDisk(_) => "lost disk",
             Self::Rot(_) => "rot",
-            Self::Block(_, Flaw::Stale) => "stale block",
-            Self::Block(_, Flaw::Misdirected) => "misdirected write",
-            Self::Block(_, Flaw::Misread) => "wrong reads",
-            Self::Block(_, Flaw::Unreadable) => "unreadable block",
+            Self::Block(_, Corruption::Stale) => "stale block",
+            Self::Block(_, Corruption::Misdirected) => "misdirected write",
+            Self::Block(_, Corruption::Misread) => "wrong reads",
+            Self::Block(_, Corruption::Unreadable) => "unreadable block",
             Self::ReadErrors(_) => "read errors",
             Self::Restart(_) => "rolling restart",
             Self::Move(_) => "move",

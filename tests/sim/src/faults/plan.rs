@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{Fault, Flaw, Kind, Victim};
+use super::{Corruption, Fault, Kind, Victim};
 use crate::{
     dice::Dice,
     net::{CLIENTS, Place},
@@ -131,7 +131,7 @@ impl Character {
         if self.harm != Harm::None && dice.percent(HARM_PERCENT) {
             return match self.harm {
                 Harm::LostDisk => Kind::LostDisk(self.weak),
-                Harm::BadBlocks => Kind::Block(self.weak, *dice.pick(&Flaw::ALL)),
+                Harm::BadBlocks => Kind::Block(self.weak, *dice.pick(&Corruption::ALL)),
                 _ if dice.percent(50) => Kind::PowerLoss(victim),
                 _ => Kind::Rot(a),
             };

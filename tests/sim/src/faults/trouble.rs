@@ -44,7 +44,7 @@ impl Trouble {
         let mut ended = Vec::new();
         while self.next_end().is_some_and(|at| at <= now) {
             let Some((_, (kind, places))) = self.ends.pop_first() else { break };
-            mend(world, kind, &places);
+            repair(world, kind, &places);
             ended.push((kind, places));
         }
         ended
@@ -87,8 +87,8 @@ fn strike(world: &mut World, bench: &Bench, dice: &mut Dice, fault: Fault) -> Ve
             let machines = world.machines.len();
             if rot(world.machine(place), machines, dice) { vec![place] } else { Vec::new() }
         }
-        Kind::Block(place, flaw) => {
-            let is_met = blocks::spoil(&world.machine(place).disk.sim_files(), flaw, dice);
+        Kind::Block(place, corruption) => {
+            let is_met = blocks::spoil(&world.machine(place).disk.sim_files(), corruption, dice);
             if is_met { vec![place] } else { Vec::new() }
         }
         Kind::Restart(place) => {
@@ -159,7 +159,7 @@ fn disturb(world: &mut World, kind: Kind) -> Vec<Place> {
     }
 }
 
-fn mend(world: &mut World, kind: Kind, places: &[Place]) {
+fn repair(world: &mut World, kind: Kind, places: &[Place]) {
     match (kind, places) {
         (kind, _) if kind.is_crash() => {
             for place in places {
@@ -186,7 +186,7 @@ fn mend(world: &mut World, kind: Kind, places: &[Place]) {
             files.fail_writes(None);
         }
         (Kind::ReadErrors(place), _) => world.machine(place).disk.sim_files().fail_reads(None),
-        (Kind::Block(place, _), _) => blocks::mend(&world.machine(place).disk.sim_files()),
+        (Kind::Block(place, _), _) => blocks::repair(&world.machine(place).disk.sim_files()),
         (Kind::FullDisk(place, _), _) => world.machine(place).disk.set_room(None),
         (Kind::Clock(place, _), _) => world.machine(place).set_clock(0),
         _ => {}

@@ -8,12 +8,12 @@ pub(super) struct NoDamageByItself(pub(super) bool);
 
 impl Invariant for NoDamageByItself {
     fn node(&mut self, seen: &SeenNode<'_>) -> Result<(), String> {
-        let mended = seen.machine.disk.engine().map_or(0, |engine| engine.stats().mended);
-        if mended == 0 || self.0 {
+        let repaired = seen.machine.disk.engine().map_or(0, |engine| engine.stats().repaired);
+        if repaired == 0 || self.0 {
             return Ok(());
         }
         Err(format!(
-            "node {} had to get {mended} entries from others, though nothing has harmed its disk",
+            "node {} had to get {repaired} entries from others, though nothing has harmed its disk",
             seen.node.id()
         ))
     }

@@ -34,7 +34,7 @@ use parking_lot::Mutex;
 pub use self::weather::Weather;
 use self::{
     socket::{Acceptor, Socket},
-    wire::{Event, News, Wire, WireId},
+    wire::{Event, FailoverEvents, Wire, WireId},
 };
 use crate::{dice::Dice, os, trace::Trace};
 
@@ -54,10 +54,10 @@ const KNOCK_AGAIN: Duration = Duration::from_millis(500);
 
 /// The whole network. Clones are the same one.
 #[derive(Clone)]
-pub struct Network(Arc<Mutex<State>>, Arc<Arrivals>);
+pub struct Network(Arc<Mutex<State>>, Arc<PublishDecoder>);
 
 /// When something arrives at each place next, in nanoseconds: everybody asks for that at every step.
-struct Arrivals([AtomicU64; PLACES]);
+struct PublishDecoder([AtomicU64; PLACES]);
 
 /// As many as there can be.
 const PLACES: usize = 1 << u8::BITS;
@@ -81,7 +81,7 @@ struct State {
     /// By those who will hear of it.
     under_way: Vec<BinaryHeap<Reverse<Event>>>,
     /// The first of each.
-    arrivals: Arc<Arrivals>,
+    arrivals: Arc<PublishDecoder>,
     /// What met a cut, in its order.
     held: Vec<Event>,
 }
@@ -102,7 +102,7 @@ pub struct Plug {
 impl Network {
     /// A quiet one.
     pub fn new(dice: Dice, trace: Trace) -> Self {
-        let arrivals = Arc::new(Arrivals([const { AtomicU64::new(NEVER) }; PLACES]));
+        let arrivals = Arc::new(PublishDecoder([const { AtomicU64::new(NEVER) }; PLACES]));
         let state = State {
             dice,
             trace,
@@ -191,7 +191,7 @@ impl Network {
     }
 }
 
-impl Arrivals {
+impl PublishDecoder {
     fn next(&self, place: Place) -> Option<Duration> {
         let due = self.0[usize::from(place.0)].load(Ordering::Relaxed);
         (due != NEVER).then(|| Duration::from_nanos(due))
@@ -229,7 +229,7 @@ impl State {
     }
 
     /// Lets news arrive at the other end of a wire, there at `due`.
-    fn set_out(&mut self, to: Place, due: Duration, wire: WireId, news: News) {
+    fn set_out(&mut self, to: Place, due: Duration, wire: WireId, news: FailoverEvents) {
         self.next_event += 1;
         let event = Event { due, order: self.next_event, wire, news };
         let host = to.host();
@@ -239,7 +239,7 @@ impl State {
     }
 
     /// Sends news along a wire: in order, after what the weather costs.
-    fn send(&mut self, id: WireId, news: News) {
+    fn send(&mut self, id: WireId, news: FailoverEvents) {
         let Some(wire) = self.wires.get(&id) else { return };
         let (from, to, last_due) = (wire.from, wire.to, wire.last_due);
         let delay = self.weather(from, to).delay(&mut self.dice, news.bytes());

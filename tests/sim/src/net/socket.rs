@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
     Network,
-    wire::{News, WINDOW_BYTES, WireId},
+    wire::{FailoverEvents, WINDOW_BYTES, WireId},
 };
 
 /// One end of a connection.
@@ -47,7 +47,7 @@ impl Socket {
         let bytes = taken.len();
         wire.bytes += bytes;
         if bytes > 0 {
-            state.send(self.outgoing, News::Data(taken.freeze()));
+            state.send(self.outgoing, FailoverEvents::Data(taken.freeze()));
         }
         Poll::Ready(Ok(bytes))
     }
@@ -107,7 +107,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.network.0.lock().send(self.outgoing, News::End);
+        self.network.0.lock().send(self.outgoing, FailoverEvents::End);
         Poll::Ready(Ok(()))
     }
 }
@@ -115,7 +115,7 @@ impl AsyncWrite for Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         let mut state = self.network.0.lock();
-        state.send(self.outgoing, News::End);
+        state.send(self.outgoing, FailoverEvents::End);
         let unread = state.wires.get_mut(&self.incoming).map(|wire| {
             wire.is_deserted = true;
             std::mem::take(&mut wire.arrived)

@@ -13,13 +13,13 @@ pub(super) const WINDOW_BYTES: usize = 1 << 20;
 
 /// What travels.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum News {
+pub(super) enum FailoverEvents {
     Data(Bytes),
     /// The writer has said all it had to say.
     End,
 }
 
-impl News {
+impl FailoverEvents {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Data(bytes) => bytes.len(),
@@ -34,7 +34,7 @@ pub(super) struct Event {
     pub(super) due: Duration,
     pub(super) order: u64,
     pub(super) wire: WireId,
-    pub(super) news: News,
+    pub(super) news: FailoverEvents,
 }
 
 impl Ord for Event {
@@ -89,12 +89,12 @@ impl Wire {
     }
 
     /// False when nobody is there for it.
-    pub(super) fn take(&mut self, news: News) -> bool {
+    pub(super) fn take(&mut self, news: FailoverEvents) -> bool {
         match news {
             _ if self.is_forgotten => return false,
-            News::Data(_) if self.is_deserted => return false,
-            News::Data(bytes) => self.arrived.push_back(bytes),
-            News::End => self.is_ended = true,
+            FailoverEvents::Data(_) if self.is_deserted => return false,
+            FailoverEvents::Data(bytes) => self.arrived.push_back(bytes),
+            FailoverEvents::End => self.is_ended = true,
         }
         self.reader.take().into_iter().for_each(Waker::wake);
         true

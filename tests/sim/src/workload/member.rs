@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use busbar_checker::{Kind, Op};
-use busbar_client::{DeadLetter, GroupConsumer, Received, StartAt};
+use busbar_client::{DeadLetterPolicy, GroupConsumer, Received, StartAt};
 use tokio::time::{Instant, timeout};
 
 use super::{Bench, TOPIC, number_in};
@@ -64,7 +64,7 @@ impl Member {
         let process = bench.next_process();
         let place = Place(LONE_CLIENTS.start + (process % LONE_CLIENTS.len() as u32) as u8);
         let group = bench.client_at(place).await.group(GROUP).topics([TOPIC]).member_name(name);
-        let group = group.from(StartAt::Earliest).session_timeout(SESSION).dead_letter(DeadLetter::Off);
+        let group = group.from(StartAt::Earliest).session_timeout(SESSION).dead_letter(DeadLetterPolicy::Off);
         let consumer = group.build().await.ok()?;
         let (held, committed, commit_at) = (BTreeMap::new(), BTreeMap::new(), Instant::now() + COMMIT_EVERY);
         Some(Self { bench: bench.clone(), process, place, consumer, held, committed, commit_at })

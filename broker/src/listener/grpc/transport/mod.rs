@@ -1,0 +1,6 @@
+//! HTTP/2 below the gRPC services: connections, metered bodies and response queues.
+
+pub(crate) mod bodies;
+pub(crate) mod connection;
+pub(crate) mod publish_decoder;
+pub(crate) mod queue;

@@ -1,0 +1,145 @@
+//! Feeds the requests of one append stream to their group, and its answers, one a request and in order, to the peer.
+//!
+//! ```text
+//!   queue ──▶ given to the raft core at once ──▶ [ until its entries are durable ][ ... ] ──▶ answer
+//! ```
+//! All in one task. openraft's own way needs one more for each stream, and each heartbeat is a stream.
+//!
+//! Invariant: the core gets the requests in their order; at most a window of them is unanswered.
+
+use std::{collections::VecDeque, sync::Arc};
+
+use busbar_proto::{
+    GroupId,
+    peer::{self as wire, Frame, append_reply, frame::Body},
+};
+use futures::future::{BoxFuture, MaybeDone, maybe_done};
+use openraft::{
+    entry::RaftEntry as _,
+    errors::RaftError,
+    raft::{AppendEntriesRequest, StreamAppendError, StreamAppendResult},
+};
+use tokio::task::coop::unconstrained;
+
+use super::{WINDOW_REQUESTS, server::failed};
+use crate::{
+    raft::{adapter::convert, group::RaftHandle, pulse::Pulse, types::TypeConfig},
+    util::channel::{Receiver, Sender},
+};
+
+type Request = AppendEntriesRequest<TypeConfig>;
+type Outcome = Result<StreamAppendResult<TypeConfig>, RaftError<TypeConfig>>;
+
+/// A request that the core has.
+struct Call<'a> {
+    sequence: u64,
+    outcome: MaybeDone<BoxFuture<'a, Outcome>>,
+}
+
+impl<'a> Call<'a> {
+    async fn begin(raft: &'a RaftHandle, sequence: u64, request: Request) -> Self {
+        let call = async move {
+            let previous = request.prev_log_id;
+            let last = request.entries.last().map(|entry| entry.log_id()).or(previous);
+            raft.append_entries(request).await.map(|answer| answer.into_stream_result(previous, last))
+        };
+        // A task that has had its share of the runtime would stop before the request is queued, and the next one pass it.
+        let call: BoxFuture<'a, Outcome> = Box::pin(unconstrained(call));
+        let mut outcome = maybe_done(call);
+        // The core's queue has room for far more than all windows: after the first poll it has the request.
+        let _ = futures::poll!(&mut outcome);
+        Self { sequence, outcome }
+    }
+}
+
+/// Resolves once the oldest call is answered. Cancel safe.
+async fn oldest(calls: &mut VecDeque<Call<'_>>) {
+    match calls.front_mut() {
+        Some(call) => (&mut call.outcome).await,
+        None => std::future::pending().await,
+    }
+}
+
+/// Feeds a stream until it ends, its group stops, or the core refuses a request.
+pub(crate) async fn append_stream(
+    group: GroupId,
+    pulse: Arc<Pulse>,
+    mut requests: Receiver<(u64, Request)>,
+    output: Sender<Frame>,
+) {
+    let stopping = pulse.stopping().cancelled();
+    tokio::pin!(stopping);
+    let mut calls: VecDeque<Call<'_>> = VecDeque::new();
+    let (mut is_open, mut refused) = (true, None);
+    while is_open || !calls.is_empty() {
+        tokio::select! {
+            biased;
+            () = &mut stopping => {
+                let next = || requests.try_recv().ok().map(|(sequence, _)| sequence);
+                refused = calls.pop_front().map(|call| call.sequence).or(refused).or_else(next);
+                break;
+            }
+            () = oldest(&mut calls), if !calls.is_empty() => {
+                let Some(mut call) = calls.pop_front() else { return };
+                let Some(outcome) = Pin::new(&mut call.outcome).take_output() else { return };
+                let is_last = !matches!(outcome, Ok(Ok(_)));
+                let body = Some(answer(group, &pulse, outcome));
+                let sent = output.send(Frame { group: group.get(), sequence: call.sequence, stream: 0, body }).await;
+                if is_last || sent.is_err() {
+                    return;
+                }
+            }
+            request = requests.recv(), if is_open && calls.len() < WINDOW_REQUESTS => {
+                let Some((sequence, request)) = request else {
+                    is_open = false;
+                    continue;
+                };
+                if is_welcome(&pulse, &request).await {
+                    calls.push_back(Call::begin(pulse.raft(), sequence, request).await);
+                } else {
+                    (is_open, refused) = (false, Some(sequence));
+                }
+            }
+        }
+    }
+    if let Some(sequence) = refused {
+        let body = Some(failed("the group is stopping on this node"));
+        drop(output.send(Frame { group: group.get(), sequence, stream: 0, body }).await);
+    }
+}
+
+/// Whether the group takes a request; wakes it for one.
+async fn is_welcome(pulse: &Pulse, request: &Request) -> bool {
+    let agrees = pulse.agrees_on(pulse.named_of_committed(request)).await;
+    if !agrees || pulse.stopping().is_cancelled() {
+        return false;
+    }
+    // A heartbeat alone wakes nobody: one that was under way when the group fell asleep comes too late.
+    if !request.entries.is_empty() {
+        pulse.wake();
+    }
+    true
+}
+
+fn answer(group: GroupId, pulse: &Pulse, outcome: Outcome) -> Body {
+    let result = match outcome {
+        Ok(Ok(matched)) => {
+            pulse.contact().record_activity();
+            append_reply::Result::Matched(wire::LogIdOrNone { log_id: matched.as_ref().map(convert::id_to_wire) })
+        }
+        Ok(Err(StreamAppendError::Conflict(at))) => append_reply::Result::Conflict(convert::id_to_wire(&at)),
+        Ok(Err(StreamAppendError::HigherVote(vote))) => append_reply::Result::HigherVote(convert::vote_to_wire(&vote)),
+        Err(fatal) => return failed(&fatal.to_string()),
+    };
+    // Every node follows the catalog.
+    let unread = group != GroupId::CATALOG && !pulse.audience().is_there();
+    Body::AppendReply(wire::AppendReply { result: Some(result), unread })
+}
+
+/// Answers the first request of a stream for a group that is not here.
+pub(super) async fn refuse_stream(group: GroupId, mut requests: Receiver<(u64, Request)>, output: Sender<Frame>) {
+    if let Some((sequence, _)) = requests.recv().await {
+        let body = Some(failed("no such group on this node"));
+        drop(output.send(Frame { group: group.get(), sequence, stream: 0, body }).await);
+    }
+}

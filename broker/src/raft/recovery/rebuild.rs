@@ -1,0 +1,281 @@
+//! What a group lacks before it can be started, and gets from its peers: the checkpoint at its log's start, and log entries
+//! that are damaged. And its first entry, when who was to send it is lost.
+//!
+//! A checkpoint is gone when the state store was deleted or damaged after the log's start had moved. Votes and entries are
+//! the log's and are safe; only the machine's state at the log's start is gone, and every peer has computed the same one.
+//!
+//! A replica with a damaged entry that it has to apply is held back: it takes no part until it has an intact copy, and so
+//! can't help anybody to be elected who lacks what it had acknowledged. All others on the node go on.
+//!
+//! Invariant: a peer's checkpoint is taken only where this log proves that it fits: it covers the log's start, it lies
+//! within what is durable here, and the entry there (or the start itself) has its term. So nothing of the log is
+//! dropped, and nothing that was not committed becomes so. The exception is a log that can't be opened for damage in what its peers
+//! have removed: it begins where theirs do.
+
+use std::sync::Arc;
+
+use busbar_proto::{GroupId, LogIndex, NodeId, peer as wire};
+use busbar_storage::{GroupLog, ReadMode, RepairReport};
+
+use crate::{
+    env::StateStore,
+    raft::{
+        adapter::{
+            checkpoint::{self, Checkpoint},
+            convert,
+            state_machine::durable_end,
+        },
+        group::GroupError,
+    },
+};
+
+/// A group's log and the place of its checkpoints, before the group is started.
+pub struct StoredGroup {
+    /// The group.
+    pub id: GroupId,
+    /// Its log.
+    pub log: GroupLog,
+    /// Where its checkpoints are.
+    pub store: Arc<dyn StateStore>,
+}
+
+impl StoredGroup {
+    fn failed(&self, error: &impl std::fmt::Display) -> GroupError {
+        GroupError { group: self.id, message: error.to_string() }
+    }
+
+    /// Founds a new group where this replica has voted for another founder, and has got nothing from it: openraft founds none that
+    /// has a vote, and that founder may be lost. All of them write the same first entry. Does nothing anywhere else.
+    ///
+    /// # Errors
+    /// The log takes nothing.
+    pub fn found(&self, voters: &[NodeId]) -> Result<(), GroupError> {
+        let has_voted = self.log.state().last.is_none() && self.log.read_vote().is_some();
+        if !has_voted || self.log.replica_tombstone().is_some() {
+            return Ok(());
+        }
+        let first = convert::founding_entry(voters);
+        self.log.append(vec![first], Box::new(drop)).map_err(|error| self.failed(&error))
+    }
+
+    /// The first entry that a checkpoint must cover, when none of the stored ones does.
+    ///
+    /// # Errors
+    /// The state store can't be read.
+    pub fn missing(&self) -> Result<Option<LogIndex>, GroupError> {
+        let Some(purged) = self.log.state().purged else { return Ok(None) };
+        let covers = checkpoint::first_from(&*self.store, self.id, purged.index, durable_end(&self.log));
+        let covers = covers.map_err(|error| self.failed(&error))?;
+        Ok(covers.is_none().then(|| LogIndex::new(purged.index)))
+    }
+
+    /// Makes damaged entries whole with the peers' copies.
+    ///
+    /// # Errors
+    /// Some that the group needs to start stay damaged; the text is for the operator.
+    pub async fn repair(&self) -> Result<(), GroupError> {
+        let (mut missing, mut mended_entries, mut whole_to) = (Vec::new(), 0, 0);
+        for damaged in self.log.damaged() {
+            let index = damaged.at.index;
+            if index < whole_to {
+                continue; // came with one before it
+            }
+            match self.log.repair(index).await {
+                Ok(repaired) if repaired.missing.is_empty() => {
+                    mended_entries += repaired.entries;
+                    whole_to = index + repaired.entries;
+                }
+                // Not while something before it is lost: then the last entry's term might not be known.
+                Ok(RepairReport { entries, replaced: Some(from), .. }) if missing.is_empty() => {
+                    mended_entries += entries;
+                    tracing::warn!(group = %self.id, from, "entries were never committed, a damaged one among them: dropping them");
+                    self.log.truncate_after(from.checked_sub(1)).map_err(|error| self.failed(&error))?;
+                    break;
+                }
+                Ok(_) | Err(_) => missing.push(damaged),
+            }
+        }
+        if mended_entries > 0 {
+            tracing::warn!(group = %self.id, entries = mended_entries, "damaged entries are whole again, with other replicas' copies");
+        }
+        if missing.is_empty() {
+            return Ok(());
+        }
+        let newest = checkpoint::newest(&*self.store, self.id, durable_end(&self.log));
+        let applied = newest.map_err(|error| self.failed(&error))?.map(|row| row.at.index());
+        missing.retain(|damaged| Some(damaged.at.index) > applied || damaged.is_unsure);
+        let (Some(first), Some(last)) = (missing.first(), missing.last()) else { return Ok(()) };
+        let message = format!(
+            "{} of the log's entries {} to {} can't be read from this disk (offsets {} to {}), and no other replica that \
+             answers has them intact: this replica takes no part until one does",
+            missing.len(),
+            first.at.index,
+            last.at.index,
+            first.marks.start,
+            last.marks.end
+        );
+        Err(self.failed(&message))
+    }
+
+    /// Stores a peer's checkpoint if this log proves that it fits; false if it does not.
+    ///
+    /// # Errors
+    /// The message is malformed, or the log or the state store can't be read or written.
+    pub async fn adopt(&self, offered: wire::Checkpoint) -> Result<bool, GroupError> {
+        let row = Checkpoint::from_wire(offered, false).map_err(|error| self.failed(&error))?;
+        let at = convert::position(&row.at);
+        let (purged, durable) = (self.log.state().purged, self.log.durable_index());
+        let fits = match purged {
+            Some(purged) if at.index == purged.index => at.term == purged.term,
+            Some(purged) if at.index > purged.index && Some(at.index) <= durable => {
+                let read = self.log.read(at.index, at.index + 1, 0, ReadMode::HeadOnly).await;
+                read.map_err(|error| self.failed(&error))?.first().is_some_and(|entry| entry.term == at.term)
+            }
+            _ => false,
+        };
+        if fits {
+            checkpoint::save(&*self.store, self.id, &row).map_err(|error| self.failed(&error))?;
+        }
+        Ok(fits)
+    }
+
+    /// Whether a peer's checkpoint shows that the group has gone on without this replica: it lies behind all of this log, or the log
+    /// has another entry there. What is committed there was so by a majority of others, and each of them has all that is committed
+    /// before it: nobody needs what is here.
+    ///
+    /// # Errors
+    /// The log can't be read there.
+    pub async fn is_behind(&self, offered: &wire::Checkpoint) -> Result<bool, GroupError> {
+        let (state, at) = (self.log.state(), offered.last.unwrap_or_default());
+        if state.purged.is_none_or(|purged| at.index <= purged.index) {
+            return Ok(false);
+        }
+        if state.last.is_none_or(|last| at.index > last.index) {
+            return Ok(true);
+        }
+        let here = self.log.term_of(at.index).await.map_err(|error| self.failed(&error))?;
+        Ok(here != at.term)
+    }
+
+    /// Begins the log behind a checkpoint that has passed it, without what lies before: where nobody needs more than the state. Whether
+    /// it does.
+    ///
+    /// # Errors
+    /// As [`StoredGroup::start_after`], or the log takes nothing.
+    pub async fn skip_to(&self, offered: wire::Checkpoint) -> Result<bool, GroupError> {
+        let at = offered.last.unwrap_or_default().index;
+        if self.log.state().last.is_some_and(|last| last.index >= at) {
+            // Others have another entry there, which is committed: from there on nothing here ever was.
+            self.log.truncate_after(at.checked_sub(1)).map_err(|error| self.failed(&error))?;
+        }
+        self.start_after(LogIndex::new(at), offered).await
+    }
+
+    /// Begins the log where a peer's does, behind entry `removed` and with the checkpoint for that; false if it can't. What lies
+    /// before is to go on every replica: nobody needs what can't be read of it here, or has a copy.
+    ///
+    /// Not for logs that are acknowledged from memory: there a majority can lose what a peer has applied.
+    ///
+    /// # Errors
+    /// The message is malformed, or the state store can't be written.
+    pub async fn start_after(&self, removed: LogIndex, offered: wire::Checkpoint) -> Result<bool, GroupError> {
+        let row = Checkpoint::from_wire(offered, true).map_err(|error| self.failed(&error))?;
+        let (at, state) = (convert::position(&row.at), self.log.state());
+        let Some(last) = state.last.filter(|_| at.index == removed.get()) else { return Ok(false) };
+        if state.purged.is_some_and(|purged| purged.index >= at.index) {
+            return Ok(false);
+        }
+        // One that ends before it has nothing that the checkpoint does not cover, as when its leader sends that. Else the entry
+        // there must be the same; one that can't be read lies in a segment, was committed, and so is.
+        if last.index >= at.index && self.log.term_of(at.index).await.is_ok_and(|term| term != at.term) {
+            return Ok(false);
+        }
+        checkpoint::save(&*self.store, self.id, &row).map_err(|error| self.failed(&error))?;
+        self.log.purge(at);
+        Ok(true)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_storage::{Entry, LogEngine, LogOptions, Position, vfs::real::RealVfs};
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{env::state::MemoryState, raft::types::StoredMembership};
+
+    fn entry(term: u64, index: u64) -> Entry {
+        Entry { term, index, kind: 1, mark: index, time_ms: 0, head_len: 0, payload: Bytes::from_static(b"x") }
+    }
+
+    fn offer(term: u64, index: u64) -> wire::Checkpoint {
+        let at = convert::log_id(term, index);
+        let state = Bytes::from_static(b"state");
+        Checkpoint { at, membership: StoredMembership::default(), state, installed: false }.to_wire()
+    }
+
+    #[tokio::test(flavor = "multi_thread")]
+    async fn only_a_checkpoint_that_the_log_proves_is_adopted() {
+        let folder = tempfile::tempdir().unwrap();
+        let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
+        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), folder.path(), options).unwrap();
+        let log = engine.group(busbar_storage::GroupId(7)).unwrap();
+        let stored = StoredGroup { id: GroupId::new(7), log: log.clone(), store: Arc::new(MemoryState::default()) };
+        let entries = (0..=9).map(|index| entry(1, index)).chain((10..=12).map(|index| entry(3, index))).collect();
+        log.append(entries, Box::new(|_| {})).unwrap();
+        log.wait_durable(12).await.unwrap();
+        assert_eq!(stored.missing().unwrap(), None, "a whole log needs none");
+        log.save_committed(Some(Position { term: 3, index: 12 }));
+        log.purge(Position { term: 1, index: 5 });
+        assert_eq!(stored.missing().unwrap(), Some(LogIndex::new(5)));
+        for (term, index, why) in [
+            (1, 4, "it does not cover the log's start"),
+            (2, 5, "the log's start has another term"),
+            (2, 10, "the entry there has another term"),
+            (3, 13, "it lies beyond the log"),
+        ] {
+            assert!(!stored.adopt(offer(term, index)).await.unwrap(), "{term}/{index}: {why}");
+        }
+        assert_eq!(stored.missing().unwrap(), Some(LogIndex::new(5)), "nothing of that was stored");
+        for (term, index, is_passed) in [(1, 5, false), (1, 7, false), (3, 12, false), (2, 10, true), (3, 13, true)] {
+            assert_eq!(stored.is_behind(&offer(term, index)).await.unwrap(), is_passed, "{term}/{index}");
+        }
+        assert!(stored.adopt(offer(3, 10)).await.unwrap());
+        assert_eq!(stored.missing().unwrap(), None);
+        log.append(vec![entry(3, 13)], Box::new(|_| {})).unwrap();
+        for (term, index) in [(4, 13), (4, 20)] {
+            assert!(stored.skip_to(offer(term, index)).await.unwrap(), "{term}/{index}");
+            assert_eq!((log.state().purged, log.state().last), (Some(Position { term, index }), log.state().purged));
+        }
+        engine.close();
+    }
+
+    /// The others have removed entries that can't be read here: no copy of them will ever come.
+    #[tokio::test(flavor = "multi_thread")]
+    async fn a_log_begins_where_its_peers_begin() {
+        let folder = tempfile::tempdir().unwrap();
+        let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
+        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), folder.path(), options).unwrap();
+        let log = engine.group(busbar_storage::GroupId(7)).unwrap();
+        let stored = StoredGroup { id: GroupId::new(7), log: log.clone(), store: Arc::new(MemoryState::default()) };
+        assert!(
+            !stored.start_after(LogIndex::new(5), offer(1, 5)).await.unwrap(),
+            "a new log is for its leader to fill"
+        );
+        log.append((0..=9).map(|index| entry(1, index)).collect(), Box::new(|_| {})).unwrap();
+        for (removed, term, index, why) in [
+            (4, 1, 5, "the peer has removed less than the checkpoint covers"),
+            (5, 2, 5, "the entry there has another term"),
+        ] {
+            assert!(!stored.start_after(LogIndex::new(removed), offer(term, index)).await.unwrap(), "{why}");
+        }
+        for (term, index, last) in [(1, 5, (1, 9)), (3, 40, (3, 40))] {
+            assert!(stored.start_after(LogIndex::new(index), offer(term, index)).await.unwrap());
+            let (state, last) = (log.state(), Position { term: last.0, index: last.1 });
+            assert_eq!((state.purged, state.last), (Some(Position { term, index }), Some(last)));
+            assert_eq!(stored.missing().unwrap(), None, "the checkpoint is there");
+        }
+        assert!(!stored.start_after(LogIndex::new(5), offer(1, 5)).await.unwrap(), "it begins later already");
+        engine.close();
+    }
+}

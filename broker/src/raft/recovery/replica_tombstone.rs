@@ -1,0 +1,112 @@
+//! What a replica stands for whose log was removed here: the last entry that it had, and its vote.
+//!
+//! A partition may come back to a node that it was moved away from, and its replica begins there without a log. So it would
+//! vote for anybody, and twice in one term. But a voter that was away all the while still takes this node for one of the voters,
+//! and lacks what was agreed on with this node's word since. The two of them would elect a leader beside the one that there is,
+//! and acknowledge records that are lost as soon as the others hear of it.
+//!
+//! That leader may as well be this node: what it is fed begins with the members of long ago. Until it has come to its own removal
+//! they make it a voter, perhaps the only one.
+//!
+//! ```text
+//!   log removed ──▶ pledge: its last entry ──▶ opened anew, without a log ──▶ fed by its leader up to there: redeemed
+//!                           and its vote         votes for nobody who has less, and does not stand for election
+//! ```
+//! Invariant: until its own log is as long again, a replica votes as if it still had the one that was removed, and leads nobody.
+//!
+//! The log engine keeps pledges where it keeps votes ([`busbar_storage::LogEngine::leave_group`]), and begins the next log with the
+//! vote. Nothing of this is in the state store, which may be lost at any time.
+
+use std::io;
+
+use busbar_proto::GroupId;
+use busbar_storage::{GroupLog, LogEngine};
+
+use crate::{env::StateStore, raft::adapter::checkpoint};
+
+/// The log of a replica that is about to be started.
+///
+/// Checkpoints go after the log, and may stay when the node is killed in between. A new log would take the last one for what its
+/// leader had sent, and be without all records before that: so they go before it begins.
+///
+/// # Errors
+/// The log can't be had now, or the state store can't be written.
+pub(crate) fn open_log(engine: &LogEngine, store: &dyn StateStore, group: GroupId) -> io::Result<GroupLog> {
+    let id = busbar_storage::GroupId(group.get());
+    if engine.replica_tombstone_of(id).is_some() {
+        checkpoint::forget_all(store, group).map_err(io::Error::other)?;
+    }
+    engine.group(id).map_err(io::Error::other)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::{path::Path, sync::Arc};
+
+    use busbar_storage::{Entry, LogOptions, Position, Threading, Vote, sim::SimVfs};
+    use bytes::Bytes;
+
+    use super::*;
+    use crate::{
+        env::state::MemoryState,
+        raft::{
+            adapter::{checkpoint::Checkpoint, convert},
+            types::StoredMembership,
+        },
+    };
+
+    const GROUP: GroupId = GroupId::new(7);
+
+    fn open(vfs: &SimVfs) -> LogEngine {
+        let options = LogOptions { file_bytes: 1 << 20, drive: Threading::Manual, ..LogOptions::default() };
+        LogEngine::open(Arc::new(vfs.clone()), Path::new("/log"), options).unwrap().0
+    }
+
+    /// A node with a log up to 2/9 that has voted in term 4, and then is removed.
+    fn left(vfs: &SimVfs) -> LogEngine {
+        let engine = open(vfs);
+        let log = open_log(&engine, &MemoryState::default(), GROUP).unwrap();
+        assert_eq!(log.replica_tombstone(), None, "it was never here");
+        let entry = |index| Entry { term: 2, index, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload: Bytes::new() };
+        log.append((0..=9).map(entry).collect(), Box::new(drop)).unwrap();
+        log.save_vote(Vote { term: 4, node: 3, committed: true }, Box::new(drop)).unwrap();
+        engine.leave_group(busbar_storage::GroupId(7)).unwrap();
+        engine.drive();
+        engine
+    }
+
+    /// It would vote a second time in a term in which it has voted, and elect whoever lacks what it had acknowledged.
+    #[test]
+    fn a_node_that_has_lost_its_state_store_still_stands_for_what_it_had() {
+        let vfs = SimVfs::new();
+        left(&vfs).close();
+        let (engine, lost) = (open(&vfs), MemoryState::default());
+        let log = open_log(&engine, &lost, GROUP).unwrap();
+        assert_eq!(log.replica_tombstone(), Some(Position { term: 2, index: 9 }));
+        assert_eq!(log.read_vote(), Some(Vote { term: 4, node: 3, committed: false }));
+        engine.close();
+    }
+
+    /// Else it would lack all records up to the checkpoint.
+    #[test]
+    fn a_log_begins_anew_without_the_checkpoints_of_the_one_that_was_removed() {
+        let vfs = SimVfs::new();
+        let (engine, store) = (left(&vfs), MemoryState::default());
+        let install = || {
+            let (at, membership, state) = (convert::log_id(2, 8), StoredMembership::default(), Bytes::new());
+            checkpoint::save(&store, GROUP, &Checkpoint { at, membership, state, installed: true }).unwrap();
+        };
+        let is_installed = || checkpoint::newest(&store, GROUP, None).unwrap().is_some();
+        install();
+        let log = open_log(&engine, &store, GROUP).unwrap();
+        assert!(!is_installed());
+        install();
+        log.save_vote(Vote { term: 5, node: 3, committed: true }, Box::new(drop)).unwrap();
+        engine.close();
+        let engine = open(&vfs);
+        let log = open_log(&engine, &store, GROUP).unwrap();
+        assert!(is_installed(), "its leader has sent another one since");
+        assert_eq!(log.replica_tombstone(), Some(Position { term: 2, index: 9 }), "and it is not as long again");
+        engine.close();
+    }
+}

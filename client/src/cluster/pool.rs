@@ -1,0 +1,202 @@
+//! Connections: two per broker address, more where one has no room for another stream; shared by everything of one
+//! client, connected when first used and again whenever they broke. The only place that knows how one is tuned.
+//!
+//! News of the cluster travel apart from records: a connection full of records answers a ping late, and one that
+//! must notice a frozen node within a second may not be one whose loss costs a window of batches.
+
+use std::{
+    collections::HashMap,
+    fmt,
+    sync::{Arc, Weak},
+    time::Duration,
+};
+
+use busbar_proto::{
+    limits,
+    v1::{admin_client::AdminClient, broker_client::BrokerClient, groups_client::GroupsClient},
+};
+use hyper_util::rt::TokioIo;
+use parking_lot::Mutex;
+use tonic::{
+    codegen::http::Uri,
+    transport::{Channel, Endpoint},
+};
+
+use crate::{cluster::address::Address, error::ClientError, runtime::env::Dialer};
+
+/// Bytes in flight towards us on one stream: above bandwidth x delay of a fast network, so that it never waits.
+const STREAM_WINDOW_BYTES: u32 = 8 << 20;
+/// The same for all streams of a connection.
+const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// A peer that vanished without a word is noticed after one interval and one timeout.
+const DATA_KEEP_ALIVE: KeepAlive =
+    KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(5), while_idle: true };
+/// Short, as whoever tells of new leaders must not be the one that is frozen; only while somebody watches.
+const NEWS_KEEP_ALIVE: KeepAlive =
+    KeepAlive { interval: Duration::from_millis(400), timeout: Duration::from_millis(600), while_idle: false };
+
+/// Streams on one connection. A broker takes 256 calls at once on each unless told otherwise, proxies fewer, and whatever
+/// comes on top waits for one of them to end, which streams do not.
+const STREAMS_MAX: usize = 64;
+
+const _: () = assert!(STREAM_WINDOW_BYTES as usize >= limits::BATCH_BYTES_MAX as usize);
+const _: () = assert!(CONNECTION_WINDOW_BYTES >= STREAM_WINDOW_BYTES);
+
+/// How a connection finds out that its peer is gone.
+#[derive(Clone, Copy, Debug)]
+struct KeepAlive {
+    interval: Duration,
+    timeout: Duration,
+    while_idle: bool,
+}
+
+/// What a connection is for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+enum Lane {
+    Data,
+    News,
+}
+
+impl Lane {
+    const fn keep_alive(self) -> KeepAlive {
+        match self {
+            Self::Data => DATA_KEEP_ALIVE,
+            Self::News => NEWS_KEEP_ALIVE,
+        }
+    }
+}
+
+/// A stream's place on its connection: held as long as the stream lasts.
+pub(crate) type Place = Arc<Channel>;
+
+/// The connections to one address.
+#[derive(Default)]
+struct Connections {
+    /// Stays, with or without streams; calls that end soon go there.
+    first: Option<Place>,
+    /// Each stays as long as it has a stream.
+    more: Vec<Weak<Channel>>,
+}
+
+pub(crate) struct Pool {
+    connect_timeout: Duration,
+    dialer: Option<Arc<dyn Dialer>>,
+    /// Grows with the addresses of the cluster's nodes, and with the streams that are open at once.
+    connections: Mutex<HashMap<(Address, Lane), Connections>>,
+}
+
+impl Pool {
+    pub(crate) fn new(connect_timeout: Duration, dialer: Option<Arc<dyn Dialer>>) -> Self {
+        Self { connect_timeout, dialer, connections: Mutex::new(HashMap::new()) }
+    }
+
+    /// The channel to a broker, for calls that end soon; connects when used. Must be called inside the runtime.
+    pub(crate) fn channel(&self, address: &Address) -> Result<Channel, ClientError> {
+        self.connection(address, Lane::Data, usize::MAX).map(|(channel, _)| channel)
+    }
+
+    /// The same, for a stream.
+    pub(crate) fn stream(&self, address: &Address) -> Result<(Channel, Place), ClientError> {
+        self.connection(address, Lane::Data, STREAMS_MAX)
+    }
+
+    /// The same as [`Self::channel`], for news of the cluster: breaks soon after its node stops answering.
+    pub(crate) fn news_channel(&self, address: &Address) -> Result<Channel, ClientError> {
+        self.connection(address, Lane::News, usize::MAX).map(|(channel, _)| channel)
+    }
+
+    /// The same, for a stream.
+    pub(crate) fn news_stream(&self, address: &Address) -> Result<(Channel, Place), ClientError> {
+        self.connection(address, Lane::News, STREAMS_MAX)
+    }
+
+    /// The first connection with fewer than so many streams, and a place on it.
+    fn connection(&self, address: &Address, lane: Lane, streams: usize) -> Result<(Channel, Place), ClientError> {
+        let mut all = self.connections.lock();
+        let connections = all.entry((address.clone(), lane)).or_default();
+        connections.more.retain(|place| place.strong_count() > 0);
+        // One place on the first is the pool's own.
+        let first = connections.first.iter().filter(|place| Arc::strong_count(place) <= streams).cloned();
+        let more = connections.more.iter().filter(|place| place.strong_count() < streams).filter_map(Weak::upgrade);
+        if let Some(place) = first.chain(more).next() {
+            return Ok((Channel::clone(&place), place));
+        }
+        let place = Arc::new(self.connect(address, lane.keep_alive())?);
+        match connections.first {
+            Some(_) => connections.more.push(Arc::downgrade(&place)),
+            None => connections.first = Some(place.clone()),
+        }
+        Ok((Channel::clone(&place), place))
+    }
+
+    fn connect(&self, address: &Address, keep_alive: KeepAlive) -> Result<Channel, ClientError> {
+        let endpoint = Endpoint::from_shared(address.uri())
+            .map_err(|error| ClientError::Protocol(format!("{address} is no address to connect to: {error}")))?;
+        let endpoint = endpoint
+            .tcp_nodelay(true)
+            .connect_timeout(self.connect_timeout)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .http2_keep_alive_interval(keep_alive.interval)
+            .keep_alive_timeout(keep_alive.timeout)
+            .keep_alive_while_idle(keep_alive.while_idle);
+        Ok(match self.dialer.clone() {
+            None => endpoint.connect_lazy(),
+            Some(dialer) => {
+                let address = address.clone();
+                endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
+                    let dialing = dialer.dial(address.as_str());
+                    async { dialing.await.map(TokioIo::new) }
+                }))
+            }
+        })
+    }
+}
+
+impl fmt::Debug for Pool {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Pool")
+    }
+}
+
+/// The data plane's stub.
+pub(crate) fn broker(channel: Channel) -> BrokerClient<Channel> {
+    BrokerClient::new(channel)
+        .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(limits::MESSAGE_BYTES_MAX)
+}
+
+/// The control plane's stub.
+pub(crate) fn admin(channel: Channel) -> AdminClient<Channel> {
+    AdminClient::new(channel)
+        .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(limits::MESSAGE_BYTES_MAX)
+}
+
+/// The consumer groups' stub.
+pub(crate) fn groups(channel: Channel) -> GroupsClient<Channel> {
+    GroupsClient::new(channel)
+        .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+        .max_encoding_message_size(limits::MESSAGE_BYTES_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn streams_that_have_no_room_get_a_connection_that_ends_with_them() {
+        let pool = Pool::new(Duration::from_secs(1), None);
+        let address: Address = "127.0.0.1:1".parse().expect("an address");
+        let open = || pool.stream(&address).expect("connected when used").1;
+        let mut first: Vec<Place> = (0..STREAMS_MAX).map(|_| open()).collect();
+        assert!(first.iter().all(|place| Arc::ptr_eq(place, &first[0])));
+        let more = [open(), open()];
+        assert!(Arc::ptr_eq(&more[0], &more[1]) && !Arc::ptr_eq(&more[0], &first[0]));
+        let second = Arc::downgrade(&more[0]);
+        drop(more);
+        assert!(second.upgrade().is_none(), "nobody needs it any more");
+        first.pop();
+        assert!(Arc::ptr_eq(&open(), &first[0]));
+    }
+}
