@@ -9,13 +9,12 @@ use super::{
     dead_letter::{DeadLetterPolicy, Graves},
     dedup::{Dedup, IDS_MAX},
     member::{Member, Options},
-    window::{Expired, Policy},
+    window::{BackoffPolicy, Expired, Policy},
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
     consumer::{ReadFrom, StartAt, selection::Selection},
     error::ClientError,
-    resilience::retry::BackoffPolicy,
     runtime::{env::FAR, task::Kind},
 };
 

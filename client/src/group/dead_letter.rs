@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_proto::{Offset, Reason, Refusal, limits, v1};
+use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff, limits, v1};
 use futures::{StreamExt, stream::FuturesUnordered};
 
 use super::{error::GroupError, holding::Holding, member::Member, reading::Kept, window::Burial};
@@ -17,7 +17,6 @@ use crate::{
     error::{ClientError, SendError},
     producer::{Producer, ProducerBuilder},
     record::Record,
-    resilience::retry::{Backoff, BackoffPolicy},
     schedule::{DELIVER_AT, EXPIRES_AT},
 };
 
@@ -214,7 +213,7 @@ impl Member {
             self.counters.dropped.add(1);
             return self.buried(&holding, offset);
         };
-        let mut backoff = Backoff::new(BackoffPolicy { base: Duration::from_millis(100), cap: Duration::from_secs(5) });
+        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
         let mut parts = PARTS.into_iter();
         while !holding.is_over() {
             let error = match producer.send(letter.clone()).await {
@@ -244,7 +243,7 @@ impl Member {
                 Err(error) => error.to_string(),
             };
             tracing::warn!(topic = %holding.topic, %offset, error, "dead letter not stored yet");
-            tokio::time::sleep(backoff.failed(self.cluster.env.random(), None)).await;
+            tokio::time::sleep(backoff.next_jittered(self.cluster.env.random(), None)).await;
         }
     }
 

@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::Offset;
+use busbar_proto::{Offset, backoff::Backoff};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -29,11 +29,10 @@ use super::{
 use crate::{
     consumer::{ConsumedRecord, Core, FetchedBatch, opening::AssignmentEpoch},
     error::ConsumeError,
-    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Pauses between commits that are refused for no reason that passes by itself: ceilings of the first and the longest.
-const REFUSED: BackoffPolicy = BackoffPolicy { base: Duration::from_secs(2), cap: Duration::from_secs(30) };
+const REFUSED: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
 /// The least of them.
 const REFUSED_WAIT_MIN: Duration = Duration::from_secs(1);
 
@@ -135,7 +134,7 @@ impl Trials {
 impl Holding {
     pub(super) fn new(assignment_epoch: AssignmentEpoch, claim: Claim, topic: Arc<str>) -> Self {
         assert_ne!(assignment_epoch.get(), Trials::NONE, "tenures count from 1");
-        let work = Work { stage: Stage::Active, open: None, refused: Backoff::new(REFUSED), try_at: None };
+        let work = Work { stage: Stage::Active, open: None, refused: REFUSED, try_at: None };
         Self { assignment_epoch, claim, topic, work: Mutex::new(work) }
     }
 
@@ -304,7 +303,7 @@ impl Holding {
     /// happened in a row.
     pub(super) fn commit_refused(&self, now: Instant, random: u64, advice: Option<Duration>) -> u32 {
         let mut work = self.work.lock();
-        let pause = work.refused.failed(random, Some(advice.unwrap_or_default().max(REFUSED_WAIT_MIN)));
+        let pause = work.refused.next_jittered(random, Some(advice.unwrap_or_default().max(REFUSED_WAIT_MIN)));
         work.try_at = Some(now + pause);
         work.refused.failures()
     }
@@ -313,7 +312,7 @@ impl Holding {
     pub(super) fn committed(&self, snapshot: &Snapshot) -> (News, bool) {
         let mut work = self.work.lock();
         let was_refused = work.refused.failures() > 0;
-        work.refused.succeeded();
+        work.refused.reset();
         work.try_at = None;
         let Some(open) = &mut work.open else { return (News::default(), was_refused) };
         open.window.committed(snapshot);

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{Offset, PartitionId, Reason, Refusal, v1};
+use busbar_proto::{Offset, PartitionId, Reason, Refusal, backoff::Backoff, v1};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use tokio::sync::Semaphore;
@@ -24,7 +24,6 @@ use crate::{
     cluster::{Call, Repeat, pool, watch::TopicWatch},
     consumer::{Core, OnLoss, StartAt, subscription::Subscription},
     error::ClientError,
-    resilience::retry::{Backoff, BackoffPolicy},
     runtime::task::Kind,
 };
 
@@ -48,13 +47,12 @@ impl Member {
     }
 
     async fn open_one(&self, holding: Arc<Holding>, assigned: Assigned, share: u64, turns: &Semaphore) {
-        let mut backoff = Backoff::new(BackoffPolicy::default());
-        let mut patience = PATIENCE_MIN.min(self.cluster.request_timeout);
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+        let mut timeouts = Backoff::new(PATIENCE_MIN, self.cluster.request_timeout);
         while !holding.is_over() {
             let turn = turns.acquire().await;
-            let opened = self.try_open(&holding, &assigned, share, patience).await;
+            let opened = self.try_open(&holding, &assigned, share, timeouts.next_delay()).await;
             drop(turn);
-            patience = patience.saturating_mul(2).min(self.cluster.request_timeout);
             match opened {
                 Ok(()) => return,
                 Err(error) => {
@@ -62,7 +60,7 @@ impl Member {
                     tracing::debug!(%topic, %partition, %error, "can't begin with a partition yet");
                 }
             }
-            tokio::time::sleep(backoff.failed(self.cluster.env.random(), None)).await;
+            tokio::time::sleep(backoff.next_jittered(self.cluster.env.random(), None)).await;
         }
     }
 

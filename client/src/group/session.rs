@@ -12,6 +12,7 @@ use std::{
 
 use busbar_proto::{
     NodeId, Reason, Refusal,
+    backoff::Backoff,
     v1::{
         self,
         member_request::{Action, Heartbeat, Join, Leave, Released},
@@ -34,7 +35,6 @@ use crate::{
         pool::{self, Place},
     },
     error::{ClientError, TransportError},
-    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Requests that wait for the stream: a join, releases, heartbeats.
@@ -80,7 +80,7 @@ struct Stream {
 impl Member {
     /// Keeps the member in its group until it ends.
     pub(super) async fn attend(self: Arc<Self>) {
-        let mut backoff = Backoff::new(BackoffPolicy { base: Duration::from_millis(20), cap: Duration::from_secs(1) });
+        let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
         let (mut hint, mut strikes) = (None, 0);
         loop {
             let (ended, joined) = match self.find(hint.take()).await {
@@ -90,7 +90,7 @@ impl Member {
             };
             self.unseat();
             if joined {
-                backoff.succeeded();
+                backoff.reset();
                 strikes = 0;
             }
             let wait = match ended {
@@ -122,7 +122,7 @@ impl Member {
                     wait
                 }
             };
-            let pause = backoff.failed(self.cluster.env.random(), wait);
+            let pause = backoff.next_jittered(self.cluster.env.random(), wait);
             if hint.is_none() {
                 tokio::time::sleep(pause).await;
             }

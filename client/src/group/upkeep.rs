@@ -10,7 +10,9 @@ use std::{
 };
 
 use busbar_proto::{
-    Reason, Refusal, limits,
+    Reason, Refusal,
+    backoff::Backoff,
+    limits,
     v1::{self, commit_request::Entry},
 };
 use tokio::time::Instant;
@@ -24,7 +26,6 @@ use super::{
 use crate::{
     cluster::{address::Address, pool},
     error::TransportError,
-    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Time for a commit's answer before the coordinator is asked again, or another one.
@@ -52,20 +53,19 @@ impl Member {
     /// For as long as the member lives.
     pub(super) async fn keep_up(self: Arc<Self>) {
         let mut committed_at = self.cluster.env.now();
-        let mut backoff =
-            Backoff::new(BackoffPolicy { base: Duration::from_millis(10), cap: Duration::from_millis(500) });
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
         loop {
             self.wait_for_work(committed_at).await;
             self.urgent.store(false, Ordering::Release);
             self.dirty.store(false, Ordering::Release);
             committed_at = self.cluster.env.now();
             match self.commit_all(committed_at).await {
-                Ok(()) => backoff.succeeded(),
+                Ok(()) => backoff.reset(),
                 Err(Unanswered { why, wait }) => {
                     tracing::debug!(group = self.options.group, why, "commit not answered; tried again");
                     self.dirty.store(true, Ordering::Release);
                     self.urgent.store(true, Ordering::Release);
-                    tokio::time::sleep(backoff.failed(self.cluster.env.random(), wait)).await;
+                    tokio::time::sleep(backoff.next_jittered(self.cluster.env.random(), wait)).await;
                 }
             }
         }

@@ -121,7 +121,7 @@ async fn an_expired_record_is_not_delivered_neither_first_nor_again() {
 async fn an_expired_record_becomes_a_dead_letter_if_asked_and_that_does_not_expire() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [plain("a").ttl(Duration::ZERO), plain("b")]).await;
-    let builder = member(&client).expired(Expired::DeadLetterPolicy).dead_letter(DeadLetterPolicy::Default);
+    let builder = member(&client).expired(Expired::DeadLetter).dead_letter(DeadLetterPolicy::Default);
     let mut consumer = joined(builder).await;
     assert_eq!(value(&mut consumer).await, "b");
     until("commit", &cluster, |cluster| committed(cluster, 0) == Some(2)).await;

@@ -141,7 +141,7 @@ impl World {
         self.spared.expired += expired;
         let silently = match self.policy.expired {
             Expired::Drop => self.spared.expired,
-            Expired::DeadLetterPolicy => 0,
+            Expired::DeadLetter => 0,
         };
         assert_eq!(self.unasked, self.spared.duplicates + silently, "{:?}", self.spared);
     }
@@ -290,7 +290,7 @@ proptest! {
         to_dead_letters: bool,
         ids_max in prop_oneof![Just(2_usize), Just(IDS as usize)],
     ) {
-        let expired = if to_dead_letters { Expired::DeadLetterPolicy } else { Expired::Drop };
+        let expired = if to_dead_letters { Expired::DeadLetter } else { Expired::Drop };
         let mut world = World::new(kinds, by_key, expired, ids_max);
         steps.into_iter().for_each(|step| world.step(step));
         world.finish();

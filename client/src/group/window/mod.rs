@@ -64,7 +64,7 @@ use super::{
     ranges::Ranges,
     state::{Past, STATE_BYTES_MAX, State, WAIT_MAX},
 };
-use crate::{resilience::retry::BackoffPolicy, schedule::Times};
+use crate::schedule::Times;
 
 /// Records that the mark runs ahead of what was handed out; adapts to the rate between these.
 const LEAD_MIN: u64 = 64;
@@ -82,7 +82,14 @@ pub enum Expired {
     #[default]
     Drop,
     /// They go to the dead letters.
-    DeadLetterPolicy,
+    DeadLetter,
+}
+
+/// Bounds of the delay before a redelivery.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct BackoffPolicy {
+    pub(crate) base: Duration,
+    pub(crate) cap: Duration,
 }
 
 /// How records are handed out, and again.

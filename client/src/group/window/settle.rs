@@ -5,13 +5,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::Offset;
+use busbar_proto::{Offset, backoff::Backoff};
 use tokio::time::Instant;
 
-use super::{Clock, Entry, Expired, Phase, WAIT_MAX, Window};
-
-/// Doublings after which the pause before a redelivery can't grow any more.
-const DOUBLINGS_MAX: u32 = 32;
+use super::{BackoffPolicy, Clock, Entry, Expired, Phase, WAIT_MAX, Window};
 
 /// The delivery is over: its lease ran out, and the record was handed out again or given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -124,9 +121,8 @@ impl<R> Window<R> {
 
     /// Half of a ceiling that doubles with each delivery, and up to as much again by chance.
     fn pause(&self, deliveries: u32, random: u64) -> Duration {
-        let doubled = 1_u32.checked_shl(deliveries.saturating_sub(1).min(DOUBLINGS_MAX)).unwrap_or(u32::MAX);
-        let backoff = self.policy.backoff;
-        let half = backoff.base.saturating_mul(doubled).min(backoff.cap) / 2;
+        let BackoffPolicy { base, cap } = self.policy.backoff;
+        let half = Backoff::new(base, cap).after(deliveries.saturating_sub(1)).delay() / 2;
         half + half.mul_f64(random as f64 / u64::MAX as f64)
     }
 

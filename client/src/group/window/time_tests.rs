@@ -67,7 +67,7 @@ fn an_expired_record_is_done_wherever_it_waits() {
 
 #[test]
 fn an_expired_record_is_buried_with_the_reason() {
-    let mut desk = Desk::fresh(Policy { expired: Expired::DeadLetterPolicy, ..policy() });
+    let mut desk = Desk::fresh(Policy { expired: Expired::DeadLetter, ..policy() });
     desk.take_at(0, None, times(None, Some(1100)));
     assert_eq!(desk.hand_out(), Some((0, 1)));
     assert!(desk.nack(0, 1).is_ok());

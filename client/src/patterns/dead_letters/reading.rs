@@ -1,9 +1,9 @@
 //! Reading a topic's dead letters: those that are there when reading begins, partition by partition, so that it comes to an
 //! end however many more arrive meanwhile.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use busbar_proto::{Reason, TopicId, v1};
+use busbar_proto::{Reason, TopicId, backoff::Backoff, v1};
 
 use super::{
     DeadLetters,
@@ -16,7 +16,6 @@ use crate::{
     cluster::Cluster,
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, StartAt},
     error::ClientError,
-    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Which dead letters are meant.
@@ -232,7 +231,7 @@ pub(super) async fn bounds(
     topic: &str,
 ) -> Result<(Vec<Span>, v1::DescribeTopicResponse), ClientError> {
     let deadline = cluster.env.now() + cluster.request_timeout;
-    let mut backoff = Backoff::new(BackoffPolicy { base: cluster.request_timeout / 100, ..BackoffPolicy::default() });
+    let mut backoff = Backoff::new(cluster.request_timeout / 100, Duration::from_secs(1));
     loop {
         let described = Admin::new(cluster.clone()).describe_topic(topic).await?;
         let Some(led_by_none) = described.partitions.iter().find(|state| state.leader == 0) else {
@@ -248,7 +247,7 @@ pub(super) async fn bounds(
             let last = "it has no leader; `busbar cluster status` shows leaders".to_owned();
             return Err(ClientError::Timeout { what, waited: cluster.request_timeout, last });
         }
-        tokio::time::sleep(backoff.failed(cluster.env.random(), None)).await;
+        tokio::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
     }
 }
 

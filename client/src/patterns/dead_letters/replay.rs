@@ -10,7 +10,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{Offset, Reason, TopicId, limits};
+use busbar_proto::{Offset, Reason, TopicId, backoff::Backoff, limits};
 use tokio::time::Instant;
 
 use super::{
@@ -25,9 +25,9 @@ use crate::{
     cluster::Cluster,
     error::ClientError,
     group::Ranges,
+    patterns::RETRY_BACKOFF,
     patterns::resumable::{Freight, Left, ResumableProducer, Undelivered},
     record::Record,
-    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Letters of one entry of the journal.
@@ -416,7 +416,7 @@ struct Hearsay<'a> {
 impl<'a> Hearsay<'a> {
     fn new(cluster: &'a Cluster) -> Self {
         let deadline = cluster.env.now() + cluster.request_timeout;
-        Self { cluster, deadline, backoff: Backoff::new(BackoffPolicy::default()) }
+        Self { cluster, deadline, backoff: RETRY_BACKOFF }
     }
 
     /// Waits after such an answer; any other failure, and one too many, is given back.
@@ -424,7 +424,7 @@ impl<'a> Hearsay<'a> {
         if error.reason() != Some(Reason::UnknownTopic) || self.cluster.env.now() >= self.deadline {
             return Err(error);
         }
-        tokio::time::sleep(self.backoff.failed(self.cluster.env.random(), None)).await;
+        tokio::time::sleep(self.backoff.next_jittered(self.cluster.env.random(), None)).await;
         Ok(())
     }
 }

@@ -11,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::Reason;
+use busbar_proto::{Reason, backoff::Backoff};
 use futures::future::{join_all, try_join_all};
 
 use super::{OUTBOX_SEQUENCE_HEADER, error::RelayError, store::OutboxRow};
@@ -21,7 +21,6 @@ use crate::{
     error::ClientError,
     patterns::resumable::{Freight, Left, ResumableProducer, Undelivered},
     record::Record,
-    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Topics that one relay writes to.
@@ -293,8 +292,7 @@ struct Persistence<'a> {
 
 impl<'a> Persistence<'a> {
     fn new(cluster: &'a Cluster) -> Self {
-        let policy = BackoffPolicy { base: Duration::from_millis(100), cap: Duration::from_secs(5) };
-        Self { cluster, backoff: Backoff::new(policy) }
+        Self { cluster, backoff: Backoff::new(Duration::from_millis(100), Duration::from_secs(5)) }
     }
 
     /// Waits after a failure; one that will not go away is given back.
@@ -303,7 +301,7 @@ impl<'a> Persistence<'a> {
             return Err(error);
         }
         tracing::warn!(%error, "the relay waits");
-        tokio::time::sleep(self.backoff.failed(self.cluster.env.random(), None)).await;
+        tokio::time::sleep(self.backoff.next_jittered(self.cluster.env.random(), None)).await;
         Ok(())
     }
 }

@@ -14,6 +14,7 @@ use std::{
     time::Duration,
 };
 
+use busbar_proto::backoff::Backoff;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
@@ -22,10 +23,7 @@ use super::{
     error::RelayError,
     store::{OutboxRow, OutboxStore},
 };
-use crate::{
-    cluster::Cluster,
-    resilience::retry::{Backoff, BackoffPolicy},
-};
+use crate::cluster::Cluster;
 
 /// How a relay works.
 #[derive(Clone, Debug)]
@@ -262,7 +260,7 @@ struct Patience<'a> {
 
 impl<'a> Patience<'a> {
     fn new(cluster: &'a Arc<Cluster>, timeout: Duration) -> Self {
-        let backoff = Backoff::new(BackoffPolicy { base: Duration::from_millis(50), cap: Duration::from_secs(5) });
+        let backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
         Self { cluster, until: cluster.env.now() + timeout, backoff }
     }
 
@@ -272,7 +270,7 @@ impl<'a> Patience<'a> {
         what: &'static str,
         error: Box<dyn Error + Send + Sync>,
     ) -> impl Future<Output = Result<(), RelayError>> {
-        let pause = self.backoff.failed(self.cluster.env.random(), None);
+        let pause = self.backoff.next_jittered(self.cluster.env.random(), None);
         let is_over = self.cluster.env.now() + pause >= self.until;
         async move {
             if is_over {

@@ -11,15 +11,15 @@ use super::{headers, pending::Owner, requester::Core};
 use crate::{
     consumer::{ConsumedRecord, Consumer},
     error::ConsumeError,
-    resilience::retry::{Backoff, BackoffPolicy},
+    patterns::RETRY_BACKOFF,
 };
 
 pub(super) async fn run(core: Arc<Core>, mut consumer: Consumer) {
-    let mut backoff = Backoff::new(BackoffPolicy::default());
+    let mut backoff = RETRY_BACKOFF;
     loop {
         match consumer.next().await {
             Ok(Some(reply)) => {
-                backoff.succeeded();
+                backoff.reset();
                 hand_out(&core, reply);
             }
             Ok(None) => return,
@@ -31,7 +31,7 @@ pub(super) async fn run(core: Arc<Core>, mut consumer: Consumer) {
             Err(error) => {
                 core.counters.read_errors.fetch_add(1, Ordering::Relaxed);
                 tracing::warn!(%error, "replies can't be read now");
-                tokio::time::sleep(backoff.failed(core.cluster.env.random(), None)).await;
+                tokio::time::sleep(backoff.next_jittered(core.cluster.env.random(), None)).await;
             }
         }
     }

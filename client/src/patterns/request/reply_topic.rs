@@ -8,7 +8,7 @@ use crate::{
     admin::{Admin, Durability, TopicOptions},
     cluster::{Call, Cluster, Repeat, pool, watch::TopicWatch},
     error::ClientError,
-    resilience::retry::{Backoff, BackoffPolicy},
+    patterns::RETRY_BACKOFF,
 };
 
 /// What is appended to the request topic's name.
@@ -45,11 +45,11 @@ pub(super) async fn find_or_make(
     }
     // Nodes hear of it one after the other.
     let deadline = cluster.env.now() + cluster.request_timeout;
-    let mut backoff = Backoff::new(BackoffPolicy::default());
+    let mut backoff = RETRY_BACKOFF;
     loop {
         match partitions(cluster, name).await {
             Err(error) if error.reason() == Some(Reason::UnknownTopic) && cluster.env.now() < deadline => {
-                tokio::time::sleep(backoff.failed(cluster.env.random(), None)).await;
+                tokio::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
             }
             found => return found,
         }

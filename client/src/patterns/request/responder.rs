@@ -16,9 +16,9 @@ use crate::{
     consumer::{ConsumedRecord, Consumer},
     error::DeliveryError,
     group::{GroupConsumer, Received},
+    patterns::RETRY_BACKOFF,
     producer::Delivery,
     record::Record,
-    resilience::retry::{Backoff, BackoffPolicy},
 };
 
 /// Reads the requests of a topic and replies to them. Without a group, each responder gets every request; those of one
@@ -217,7 +217,7 @@ impl Responder {
         F: Future<Output = Result<Record, E>>,
     {
         let mut handled = FuturesUnordered::new();
-        let mut backoff = Backoff::new(BackoffPolicy::default());
+        let mut backoff = RETRY_BACKOFF;
         let ended = loop {
             let next = tokio::select! {
                 biased;
@@ -226,7 +226,7 @@ impl Responder {
             };
             match next {
                 Ok(Some(request)) => {
-                    backoff.succeeded();
+                    backoff.reset();
                     let handling = handler(request.clone());
                     handled.push(answer(request, handling));
                 }
@@ -235,7 +235,7 @@ impl Responder {
                 Err(error) => {
                     tracing::warn!(%error, "requests can't be read now");
                     let env = &self.replier.cluster().env;
-                    let pause = tokio::time::sleep(backoff.failed(env.random(), None));
+                    let pause = tokio::time::sleep(backoff.next_jittered(env.random(), None));
                     tokio::pin!(pause);
                     while tokio::select! { () = &mut pause => false, Some(()) = handled.next() => true } {}
                 }
