@@ -1,4 +1,4 @@
-//! Compiles the contracts in `proto/proto` with protox, a protobuf compiler in Rust: no `protoc` is needed.
+//! Compiles the gRPC definitions in `proto/` with protox, a protobuf compiler in Rust, so `protoc` is not needed.
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     let files =
@@ -7,6 +7,6 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         println!("cargo:rerun-if-changed=proto/{file}");
     }
     let descriptors = protox::compile(files, ["proto"])?;
-    tonic_prost_build::configure().bytes(".").codec_path("crate::codec::RoomyCodec").compile_fds(descriptors)?;
+    tonic_prost_build::configure().bytes(".").codec_path("crate::codec::PreallocCodec").compile_fds(descriptors)?;
     Ok(())
 }

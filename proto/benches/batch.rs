@@ -1,4 +1,4 @@
-//! What the batch codec costs per record of 100 bytes: `cargo bench -p busbar-proto`. Prints, asserts nothing.
+//! Prints the batch codec's cost per 100-byte record: `cargo bench -p busbar-proto`.
 
 use std::{hint::black_box, time::Instant};
 

@@ -98,6 +98,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::testing::seeded(256))]
+
         #[test]
         fn no_delay_exceeds_the_cap(failures: u32, random: u64) {
             prop_assert!(BACKOFF.after(failures).next_jittered(random, None) <= CAP);

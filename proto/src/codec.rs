@@ -1,8 +1,11 @@
-//! How gRPC messages become bytes, and bytes messages: as prost's codec has it, but with the room for a message made at once.
-//! Messages carry batches of a megabyte, and fields behind them: a buffer that grows for those would copy the batch once more.
+//! The gRPC message codec: prost's codec with two changes.
 //!
-//! Fields of bytes are not copied out of what was received, so the smallest of them keeps all of it in memory. They are copied where
-//! most of a message is in fields that are not known here: else a few bytes could cost as much as the largest message.
+//! The encoder reserves the whole message at once. A message can have a megabyte batch followed by more fields, and
+//! growing the buffer for those would copy the batch again.
+//!
+//! The decoder does not copy `bytes` fields, so the smallest of them keeps the whole receive buffer alive. If most of a
+//! message is unknown fields, the decoder copies the known ones. Otherwise a few bytes could retain as much memory as
+//! the largest message.
 
 use std::marker::PhantomData;
 
@@ -13,39 +16,39 @@ use tonic::{
     codec::{Codec, DecodeBuf, Decoder, EncodeBuf, Encoder},
 };
 
-/// Below this it does not matter what a message keeps.
+/// Messages up to this size are never compacted.
 const SMALL_BYTES: usize = 4 << 10;
 
 /// Encodes `T` and decodes `U`; the generated clients and servers use it.
 #[derive(Clone, Debug)]
-pub struct RoomyCodec<T, U>(PhantomData<(T, U)>);
+pub struct PreallocCodec<T, U>(PhantomData<(T, U)>);
 
-impl<T, U> Default for RoomyCodec<T, U> {
+impl<T, U> Default for PreallocCodec<T, U> {
     fn default() -> Self {
         Self(PhantomData)
     }
 }
 
-impl<T: Message + 'static, U: Message + Default + 'static> Codec for RoomyCodec<T, U> {
+impl<T: Message + 'static, U: Message + Default + 'static> Codec for PreallocCodec<T, U> {
     type Encode = T;
     type Decode = U;
-    type Encoder = RoomyEncoder<T>;
-    type Decoder = SoberDecoder<U>;
+    type Encoder = PreallocEncoder<T>;
+    type Decoder = CompactingDecoder<U>;
 
     fn encoder(&mut self) -> Self::Encoder {
-        RoomyEncoder(PhantomData)
+        PreallocEncoder(PhantomData)
     }
 
     fn decoder(&mut self) -> Self::Decoder {
-        SoberDecoder(PhantomData)
+        CompactingDecoder(PhantomData)
     }
 }
 
-/// See [`RoomyCodec`].
+/// Decodes `U`, and copies a message that is mostly unknown fields to release its receive buffer.
 #[derive(Clone, Debug)]
-pub struct SoberDecoder<U>(PhantomData<U>);
+pub struct CompactingDecoder<U>(PhantomData<U>);
 
-impl<U: Message + Default> Decoder for SoberDecoder<U> {
+impl<U: Message + Default> Decoder for CompactingDecoder<U> {
     type Item = U;
     type Error = Status;
 
@@ -59,11 +62,11 @@ impl<U: Message + Default> Decoder for SoberDecoder<U> {
     }
 }
 
-/// See [`RoomyCodec`].
+/// Encodes `T` into a buffer that is reserved at its full size.
 #[derive(Clone, Debug)]
-pub struct RoomyEncoder<T>(PhantomData<T>);
+pub struct PreallocEncoder<T>(PhantomData<T>);
 
-impl<T: Message> Encoder for RoomyEncoder<T> {
+impl<T: Message> Encoder for PreallocEncoder<T> {
     type Item = T;
     type Error = Status;
 
@@ -72,3 +75,10 @@ impl<T: Message> Encoder for RoomyEncoder<T> {
         item.encode(buffer).map_err(|error| Status::internal(error.to_string()))
     }
 }
+
+/// Another name for [`CompactingDecoder`].
+pub use CompactingDecoder as SoberDecoder;
+/// Another name for [`PreallocCodec`].
+pub use PreallocCodec as RoomyCodec;
+/// Another name for [`PreallocEncoder`].
+pub use PreallocEncoder as RoomyEncoder;

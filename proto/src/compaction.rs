@@ -1,18 +1,17 @@
-//! A key digest: which keys the records of a batch have, as hashes beside the batch, so that a broker can tell which
-//! records are superseded without opening it.
+//! The key digest: the hashes of a batch's keys, sent beside the batch. It lets a broker find superseded records
+//! without parsing the batch. It is not a checksum.
 //!
 //! ```text
 //!  version u8 = 1 | count u16 | tombstones, one bit a record, low bits first, the rest zero | count x hash, 16 bytes
 //! ```
-//! Numbers are big-endian; bits and hashes stand in the order of the batch's records. A tombstone is a record whose value
-//! is null: its key is deleted.
+//! Numbers are big-endian. Bits and hashes are in record order. A tombstone is a record with a null value; it deletes
+//! its key.
 //!
-//! The hash is XXH3 with 128 bits: among a trillion keys of one partition the chance that any two share one is below
-//! 10^-14. It is no defence against somebody who makes keys that collide on purpose, who could as well write over any
-//! key outright.
+//! The hash is 128-bit XXH3: among a trillion keys in one partition, the probability of any collision is below 10^-14.
+//! It does not resist deliberate collisions, but a producer that crafts them could overwrite any key anyway.
 //!
-//! Invariants: decoding is total, allocates nothing, and refuses what is longer than
-//! [`limits::KEY_DIGEST_BYTES_MAX`]; there is one way to write each digest.
+//! Invariants: decoding never panics, allocates nothing, and rejects input longer than
+//! [`limits::KEY_DIGEST_BYTES_MAX`]. Each digest has exactly one encoding.
 
 use bytes::{BufMut as _, Bytes, BytesMut};
 
@@ -23,7 +22,7 @@ const VERSION: u8 = 1;
 const HEAD_BYTES: usize = 3;
 const HASH_BYTES: usize = 16;
 
-/// Bytes of a digest of so many records.
+/// Encoded size of a digest of that many records.
 pub const fn key_digest_bytes(records: usize) -> usize {
     HEAD_BYTES + records.div_ceil(8) + records * HASH_BYTES
 }
@@ -31,54 +30,54 @@ pub const fn key_digest_bytes(records: usize) -> usize {
 const _: () = assert!(key_digest_bytes(limits::COMPACTED_BATCH_RECORDS_MAX as usize) == limits::KEY_DIGEST_BYTES_MAX);
 const _: () = assert!(limits::COMPACTED_BATCH_RECORDS_MAX <= u16::MAX as u32);
 
-/// What stands for a key.
+/// The hash of a record's key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct KeyHash(u128);
 
 impl KeyHash {
-    /// Of this key.
+    /// Hashes a key.
     pub fn of(key: &[u8]) -> Self {
         Self(twox_hash::XxHash3_128::oneshot(key))
     }
 
-    /// The number itself.
+    /// The hash as a number.
     pub const fn get(self) -> u128 {
         self.0
     }
 }
 
-/// Bytes that are no key digest.
+/// Why bytes are not a valid key digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyDigestError {
     /// Over [`limits::KEY_DIGEST_BYTES_MAX`].
     #[error("it has {0} bytes, at most {max} are allowed", max = limits::KEY_DIGEST_BYTES_MAX)]
     TooLong(usize),
-    /// Of another version.
-    #[error("version {0} is not known here")]
+    /// An unknown format version.
+    #[error("unknown version {0}")]
     Version(u8),
-    /// Not as long as a digest of that many records is.
-    #[error("{bytes} bytes are no digest of {records} records")]
+    /// The length does not match the record count.
+    #[error("{bytes} bytes is the wrong length for a digest of {records} records")]
     Length {
-        /// Records that it claims to be of.
+        /// The declared record count.
         records: usize,
-        /// Its length.
+        /// The digest's length.
         bytes: usize,
     },
-    /// Bits for records that there are not.
-    #[error("it has bits beyond its records")]
+    /// Tombstone bits are set beyond the record count.
+    #[error("it has tombstone bits beyond its record count")]
     Bits,
 }
 
 /// A record's key and whether the record deletes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Keyed {
-    /// Of the key.
+    /// The key's hash.
     pub hash: KeyHash,
-    /// Its value is null.
+    /// Whether the value is null.
     pub tombstone: bool,
 }
 
-/// The keys of a batch's records, in order, as its producer says.
+/// The key hashes of a batch's records, in order, as reported by the producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct KeyDigest<'a> {
     tombstones: &'a [u8],
@@ -86,7 +85,7 @@ pub struct KeyDigest<'a> {
 }
 
 impl<'a> KeyDigest<'a> {
-    /// The digest that these bytes, all of them, are.
+    /// Decodes a digest that fills all of `bytes`.
     ///
     /// # Errors
     /// [`KeyDigestError`].
@@ -114,17 +113,17 @@ impl<'a> KeyDigest<'a> {
         Ok(Self { tombstones, hashes })
     }
 
-    /// Records that it is of.
+    /// Number of records.
     pub fn len(&self) -> usize {
         self.hashes.len()
     }
 
-    /// Whether it is of none.
+    /// Whether there are no records.
     pub fn is_empty(&self) -> bool {
         self.hashes.is_empty()
     }
 
-    /// Its records, in the batch's order.
+    /// The records, in batch order.
     pub fn iter(&self) -> impl ExactSizeIterator<Item = Keyed> + use<'a> {
         let Self { tombstones, hashes } = *self;
         hashes.iter().enumerate().map(move |(at, hash)| Keyed {
@@ -134,29 +133,29 @@ impl<'a> KeyDigest<'a> {
     }
 }
 
-/// Gathers the key digest of a batch, record by record.
+/// Builds the key digest of a batch, record by record.
 #[derive(Clone, Debug, Default)]
 pub struct KeyDigestBuilder {
     records: Vec<Keyed>,
 }
 
 impl KeyDigestBuilder {
-    /// Of no record so far.
+    /// An empty builder.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Counts a record.
+    /// Adds a record.
     pub fn push(&mut self, key: &[u8], tombstone: bool) {
         self.records.push(Keyed { hash: KeyHash::of(key), tombstone });
     }
 
-    /// Records counted.
+    /// Number of records added.
     pub fn len(&self) -> usize {
         self.records.len()
     }
 
-    /// Whether none was counted.
+    /// Whether no record was added.
     pub fn is_empty(&self) -> bool {
         self.records.is_empty()
     }
@@ -202,10 +201,10 @@ mod tests {
     }
 
     #[test]
-    fn faults_are_named() {
-        let sound = builder(&[(b"a".to_vec(), true)]).build();
+    fn each_defect_has_its_own_error() {
+        let valid = builder(&[(b"a".to_vec(), true)]).build();
         let with = |patch: fn(&mut Vec<u8>)| {
-            let mut bytes = sound.to_vec();
+            let mut bytes = valid.to_vec();
             patch(&mut bytes);
             KeyDigest::decode(&bytes).unwrap_err()
         };
@@ -219,11 +218,13 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::testing::seeded(256))]
+
         #[test]
         fn round_trip(records in vec((vec(any::<u8>(), 0..20), any::<bool>()), 0..17)) {
             let bytes = builder(&records).build();
             prop_assert_eq!(bytes.len(), key_digest_bytes(records.len()));
-            let digest = KeyDigest::decode(&bytes).expect("what was built");
+            let digest = KeyDigest::decode(&bytes).expect("a built digest decodes");
             let want: Vec<Keyed> = records
                 .iter()
                 .map(|(key, tombstone)| Keyed { hash: KeyHash::of(key), tombstone: *tombstone })

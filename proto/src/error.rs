@@ -1,5 +1,5 @@
-//! The reasons an operation can fail. A [`Reason`] is stable text on the wire; what a caller can do about it is
-//! two questions: may the same request be tried again, and is it certain that nothing was stored?
+//! Error codes and error responses. A [`Reason`] is a stable text on the wire. Two properties tell the caller what to
+//! do: whether the request may be retried, and whether it is certain that nothing was stored.
 
 use std::time::Duration;
 
@@ -35,12 +35,12 @@ macro_rules! reasons {
                 match self { $(Reason::$name => $text,)* }
             }
 
-            /// The reason with this text; unknown texts (a newer broker's) are `None`.
+            /// Parses a wire text; `None` for an unknown one, such as from a newer broker.
             pub fn from_text(text: &str) -> Option<Self> {
                 match text { $($text => Some(Reason::$name),)* _ => None }
             }
 
-            /// gRPC code of a call that fails with it.
+            /// The gRPC code of a call that fails for this reason.
             pub const fn code(self) -> Code {
                 match self { $(Reason::$name => Code::$code,)* }
             }
@@ -65,9 +65,9 @@ reasons! {
     NoLeader = "NO_LEADER", Unavailable, retry: true, unstored: true;
     /// Leadership was lost or a deadline passed after the request was proposed: it may or may not be stored.
     OutcomeUnknown = "OUTCOME_UNKNOWN", Unavailable, retry: true, unstored: false;
-    /// A byte budget (partition or node) is spent; wait.
+    /// A byte budget of the partition or node is exhausted; back off.
     Overloaded = "OVERLOADED", ResourceExhausted, retry: true, unstored: true;
-    /// The disk is nearly full: publishes are refused, reads go on.
+    /// The disk is nearly full: publishes are rejected, reads continue.
     DiskFull = "DISK_FULL", ResourceExhausted, retry: true, unstored: true;
     /// The request's own deadline had passed before it was stored.
     DeadlineExceeded = "DEADLINE_EXCEEDED", DeadlineExceeded, retry: false, unstored: true;
@@ -81,11 +81,11 @@ reasons! {
     TopicExists = "TOPIC_EXISTS", AlreadyExists, retry: false, unstored: true;
     /// The name breaks the rules.
     InvalidName = "INVALID_NAME", InvalidArgument, retry: false, unstored: true;
-    /// Some other argument is out of range or does not fit.
+    /// Another argument is out of range or inconsistent with the rest.
     InvalidArgument = "INVALID_ARGUMENT", InvalidArgument, retry: false, unstored: true;
-    /// The state of the cluster does not allow it now (too few nodes, replicas left on a node, a move under way).
+    /// The cluster's state does not allow it now (too few nodes, replicas left on a node, a move in progress).
     FailedPrecondition = "FAILED_PRECONDITION", FailedPrecondition, retry: false, unstored: true;
-    /// The bytes are no sound record batch: length, checksum, count or magic.
+    /// The record batch is invalid: length, checksum, count or magic.
     CorruptBatch = "CORRUPT_BATCH", InvalidArgument, retry: false, unstored: true;
     /// The batch is over the topic's limit.
     BatchTooLarge = "BATCH_TOO_LARGE", InvalidArgument, retry: false, unstored: true;
@@ -97,7 +97,7 @@ reasons! {
     ProducerFenced = "PRODUCER_FENCED", FailedPrecondition, retry: false, unstored: true;
     /// The offset is below the log start or beyond the high watermark.
     OffsetOutOfRange = "OFFSET_OUT_OF_RANGE", OutOfRange, retry: false, unstored: true;
-    /// The stored bytes fail their checksum here; another replica may serve them.
+    /// The stored bytes fail their checksum on this replica; another replica may have an intact copy.
     StorageCorrupt = "STORAGE_CORRUPT", DataLoss, retry: true, unstored: true;
     /// The peer belongs to another cluster.
     WrongCluster = "WRONG_CLUSTER", FailedPrecondition, retry: false, unstored: true;
@@ -107,24 +107,24 @@ reasons! {
     LimitReached = "LIMIT_REACHED", ResourceExhausted, retry: false, unstored: true;
     /// No consumer group of that name.
     UnknownGroup = "UNKNOWN_GROUP", NotFound, retry: false, unstored: true;
-    /// The member's session has ended, or it never joined: join again.
+    /// The member's session has expired, or it never joined: join again.
     UnknownMember = "UNKNOWN_MEMBER", FailedPrecondition, retry: false, unstored: true;
     /// Another instance has taken over under this member's name: stop.
     FencedMember = "FENCED_MEMBER", FailedPrecondition, retry: false, unstored: true;
-    /// The partition is in other hands: drop what is held of it.
+    /// The partition was reassigned: drop its local state.
     StaleClaim = "STALE_CLAIM", FailedPrecondition, retry: false, unstored: true;
     /// The consumer group has members.
     GroupActive = "GROUP_ACTIVE", FailedPrecondition, retry: false, unstored: true;
-    /// A bug or a fault without a better name; the message tells more.
+    /// A bug, or a failure without a more specific reason; see the message.
     Internal = "INTERNAL", Internal, retry: false, unstored: false;
 }
 
-/// A refusal: the reason and what a person needs to act on it.
+/// An error response: a stable reason and a message for people.
 ///
 /// ```
 /// use busbar_proto::{Reason, Refusal};
 ///
-/// let refusal = Refusal::new(Reason::DiskFull, "97 % of the disk are used");
+/// let refusal = Refusal::new(Reason::DiskFull, "97 % of the disk is used");
 /// assert_eq!(Refusal::from_wire(refusal.to_wire()), refusal);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -132,35 +132,35 @@ reasons! {
 pub struct Refusal {
     /// The stable reason.
     pub reason: Reason,
-    /// What, where and what to do.
+    /// Says what failed, where, and what to do.
     pub message: String,
     /// Wait at least this long before another attempt.
     pub retry_after: Option<Duration>,
-    /// With [`Reason::NotLeader`]: who leads, if known.
+    /// With [`Reason::NotLeader`]: the leader, if known.
     pub leader: Option<NodeId>,
 }
 
 impl Refusal {
-    /// A refusal without advice on waiting.
+    /// A refusal without a retry delay.
     pub fn new(reason: Reason, message: impl Into<String>) -> Self {
         Self { reason, message: message.into(), retry_after: None, leader: None }
     }
 
-    /// The same, with the least time to wait before another attempt.
+    /// Sets the minimum delay before a retry.
     #[must_use]
     pub fn retry_after(mut self, wait: Duration) -> Self {
         self.retry_after = Some(wait);
         self
     }
 
-    /// The same, naming the leader.
+    /// Sets the leader hint.
     #[must_use]
     pub fn led_by(mut self, leader: Option<NodeId>) -> Self {
         self.leader = leader;
         self
     }
 
-    /// As one element's failure on a healthy stream.
+    /// Converts to the error of one element on a stream that stays open.
     pub fn to_wire(&self) -> v1::Error {
         v1::Error {
             reason: self.reason.as_str().to_owned(),
@@ -170,7 +170,7 @@ impl Refusal {
         }
     }
 
-    /// From one element's failure. A reason that this version does not know becomes [`Reason::Internal`].
+    /// Converts from the error of one stream element. An unknown reason becomes [`Reason::Internal`].
     pub fn from_wire(error: v1::Error) -> Self {
         let known = Reason::from_text(&error.reason);
         Self {
@@ -181,7 +181,7 @@ impl Refusal {
         }
     }
 
-    /// As a whole call's failure, with `ErrorInfo` and, where waiting helps, `RetryInfo`.
+    /// Converts to the status of a failed call, with `ErrorInfo` and, if there is a retry delay, `RetryInfo`.
     pub fn to_status(&self) -> Status {
         let mut details = ErrorDetails::new();
         let metadata = self.leader.map(|leader| ("leader".to_owned(), leader.to_string()));
@@ -196,7 +196,7 @@ impl Refusal {
         Status::with_error_details(self.reason.code(), self.message.clone(), details)
     }
 
-    /// From a whole call's failure; `None` when the status carries no reason of ours (a transport failure).
+    /// Converts from the status of a failed call; `None` if it has no Busbar reason (a transport failure).
     pub fn from_status(status: &Status) -> Option<Self> {
         let info = status.get_details_error_info().filter(|info| info.domain == ERROR_DOMAIN)?;
         Some(Self {
@@ -230,7 +230,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reason_of_the_future_keeps_its_text() {
+    fn unknown_reason_keeps_its_text() {
         let wire = v1::Error { reason: "FROM_2030".into(), message: "x".into(), ..Default::default() };
         let refusal = Refusal::from_wire(wire);
         assert_eq!((refusal.reason, refusal.message.as_str()), (Reason::Internal, "FROM_2030: x"));

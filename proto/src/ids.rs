@@ -1,5 +1,5 @@
-//! Who takes part: newtypes for every identity, so that one can't be passed where another is meant.
-//! Invariant: node ids and group ids are handed out by the catalog and never reused.
+//! Newtypes for ids and names, so that one kind can't be passed for another. Invariant: the catalog allocates node ids
+//! and group ids and never reuses them.
 
 use std::{fmt, str::FromStr};
 
@@ -43,7 +43,7 @@ number!(
     PartitionId(u32)
 );
 number!(
-    /// A raft group. Group 0 is the catalog; the catalog numbers the others and never reuses one.
+    /// The id of a Raft group. Group 0 is the catalog, which allocates the other ids and never reuses one.
     GroupId(u64)
 );
 number!(
@@ -51,7 +51,7 @@ number!(
     ProducerId(i64)
 );
 number!(
-    /// Incarnation of a named producer; a larger one fences the smaller.
+    /// The epoch of a producer. A higher epoch fences lower ones.
     ProducerEpoch(i16)
 );
 number!(
@@ -60,15 +60,16 @@ number!(
 );
 
 number!(
-    /// A consumer group's member, numbered by the group's shard and never used again. Zero means "none" on the wire.
+    /// The id of a consumer group member, allocated by the group's shard and never reused. Zero means "none" on the
+    /// wire.
     MemberId(u64)
 );
 number!(
-    /// The right of one member to one partition of its group; a larger one fences the smaller. Zero is never given.
+    /// The id of a member's claim on a partition. A higher id fences lower ones. Zero is never allocated.
     ClaimId(u64)
 );
 number!(
-    /// Tells which of one member's commits is newer. Zero means "not told" on the wire.
+    /// Orders the commits of one member. Zero means "not set" on the wire.
     CommitNumber(u64)
 );
 number!(
@@ -82,7 +83,7 @@ impl GroupId {
 }
 
 impl ProducerId {
-    /// What a batch of a producer without idempotence carries.
+    /// The id in the batches of a non-idempotent producer.
     pub const NONE: Self = Self(-1);
 }
 
@@ -95,7 +96,7 @@ impl Sequence {
     }
 }
 
-/// A topic's 128-bit identity: a deleted topic and its namesake created later differ in it.
+/// A topic's 128-bit id. A topic that is deleted and created again under the same name gets a new id.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct TopicId([u8; 16]);
 
@@ -228,18 +229,18 @@ impl FromStr for GroupName {
     }
 }
 
-/// Text that is no name of a consumer group or of a member.
+/// The text is not a valid name for a consumer group or member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "a group or member has a name of 1 to {} of a-z A-Z 0-9 . _ -, and neither '.' nor '..'",
+    "a group or member name has 1 to {} of a-z A-Z 0-9 . _ -, and is neither '.' nor '..'",
     limits::TOPIC_NAME_BYTES_MAX
 )]
 pub struct InvalidGroupName;
 
-/// Why a text is no topic name.
+/// Why a text is not a valid topic name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum InvalidTopicName {
-    /// No character at all.
+    /// The name is empty.
     #[error("a topic name can't be empty")]
     Empty,
     /// Over the limit.
@@ -249,7 +250,7 @@ pub enum InvalidTopicName {
         bytes: usize,
     },
     /// `.` or `..`.
-    #[error("'.' and '..' are no topic names")]
+    #[error("'.' and '..' are not valid topic names")]
     Dots,
     /// A character outside the alphabet.
     #[error("a topic name is made of a-z A-Z 0-9 . _ -, not {found:?}")]

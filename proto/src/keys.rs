@@ -1,7 +1,7 @@
-//! Which partition a key belongs to: murmur2, as Kafka's clients compute it, so that both kinds of client send a key to the
-//! same place. The broker finds the shard of a consumer group in the same way.
+//! Maps a key to a partition with murmur2, as Kafka's clients do, so both kinds of client choose the same partition.
+//! The broker maps a consumer group to its shard in the same way.
 //!
-//! Invariant: a key's partition never changes while the number of partitions stays.
+//! Invariant: a key's partition does not change while the partition count stays the same.
 
 use crate::ids::PartitionId;
 

@@ -1,19 +1,21 @@
-//! Busbar's words: the newtypes, limits, errors, record batch codec and gRPC contracts that broker and client
-//! share. Pure: no clock, no I/O, no task is ever started here.
+//! The types that Busbar's broker and client share: ids, limits, errors, the record batch codec and the gRPC
+//! definitions. The crate is pure: it reads no clock, does no I/O and starts no task.
 //!
 //! | module | owns |
 //! |---|---|
-//! | [`ids`] | who: nodes, topics, partitions, groups, producers |
-//! | [`offset`] | where: record offsets, raft indexes, terms |
-//! | [`keys`] | which partition a key belongs to |
-//! | [`limits`] | every cap that a peer or a user can run into |
-//! | [`error`] | the reasons an operation can fail, by what the caller can do |
+//! | [`ids`] | ids and names of nodes, topics, partitions, groups and producers |
+//! | [`offset`] | record offsets, Raft indexes and terms |
+//! | [`keys`] | the mapping from key to partition |
+//! | [`limits`] | every limit that a peer or a user can reach |
+//! | [`error`] | error codes, classified by what the caller can do |
 //! | [`batch`] | the RecordBatch v2 codec |
-//! | [`codec`] | how gRPC messages become bytes |
-//! | [`compaction`] | digests of keys, which brokers tell superseded records by |
-//! | [`filter`] | what subscriptions select by, and the digests that it is decided on |
+//! | [`codec`] | the gRPC message codec |
+//! | [`compaction`] | key digests, which brokers use to find superseded records |
+//! | [`filter`] | subscription filters, and the header digests that brokers evaluate them on |
+//! | [`address`], [`backoff`], [`varint`] | `host:port` parsing, exponential backoff, variable-length integers |
 //! | [`v1`], [`peer`] | generated gRPC code |
 
+pub mod address;
 pub mod backoff;
 pub mod batch;
 pub mod codec;
@@ -24,6 +26,9 @@ pub mod ids;
 pub mod keys;
 pub mod limits;
 pub mod offset;
+#[cfg(test)]
+mod testing;
+pub mod varint;
 
 /// The public protocol, `busbar.v1`.
 #[allow(missing_docs, clippy::all, clippy::disallowed_methods, unreachable_pub)]

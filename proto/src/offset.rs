@@ -1,5 +1,5 @@
-//! Where things are: record offsets, raft indexes and terms. An offset counts records and is what users see; an
-//! index counts raft entries and stays inside the broker. They are different numbers and different types.
+//! Log positions: record offsets, Raft indexes and terms. An offset counts records and is what users see; an index
+//! counts Raft entries and stays inside the broker. They are different numbers and different types.
 
 use std::fmt;
 
@@ -61,7 +61,7 @@ impl LogIndex {
     }
 }
 
-/// Names one raft entry for good: two entries with equal term and index are the same entry.
+/// Identifies one Raft entry: two entries with equal term and index are the same entry.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct LogPosition {
     /// Term of the leader that created the entry.

@@ -1,7 +1,7 @@
 #!/bin/sh
 # Runs each fuzz target for SECONDS (60), or only those that are named: tests/fuzz/run.sh 600 log batch
-# As many at once as there are cores, or JOBS. Prints a line for each, and ends with 1 when one has found something.
-# That is kept in artifacts/TARGET, beside TARGET.log; a corpus grows in corpus/TARGET, and begins with seeds/TARGET.
+# Runs one target per core, or JOBS at once. Prints a line for each, and exits with 1 if any target fails.
+# Failing inputs go to artifacts/TARGET, beside TARGET.log. The corpus is in corpus/TARGET, seeded from seeds/TARGET.
 set -eu
 
 seconds="${1:-60}"
@@ -13,7 +13,7 @@ if ! cargo fuzz --version >/dev/null 2>&1; then
     env -u CARGO_TARGET_DIR cargo install --locked --quiet cargo-fuzz
 fi
 
-# No sanitizer: there is no unsafe code to watch, and so the project's own stable compiler will do.
+# No sanitizer: there is no unsafe code, so the project's stable compiler is enough.
 cargo fuzz build --fuzz-dir . --sanitizer none
 programs="${CARGO_TARGET_DIR:-target}/$(rustc --print host-tuple)/release"
 export seconds programs

@@ -1,5 +1,5 @@
-//! The flags that make a node's configuration (`--config`, one flag per key, `--set`, `--join`), and `busbar
-//! check-config`. The flags come from the broker's list of keys, so that none can be missing here.
+//! The configuration flags (`--config`, one flag per key, `--set`, `--join`) and `busbar check-config`. The per-key
+//! flags are generated from the broker's schema, so none can be missing.
 
 use std::{path::PathBuf, process::ExitCode};
 
@@ -10,13 +10,13 @@ use crate::output;
 
 const JOIN_KEY: &str = "cluster.join";
 
-/// Where a node's configuration comes from.
+/// The sources of a node's configuration.
 #[derive(Debug, Default, clap::Args)]
 pub(crate) struct ConfigArgs {
     /// Configuration file (TOML)
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
-    /// Set a key, as the flag of its name does
+    /// Set a configuration key; the same as --SECTION.KEY VALUE
     #[arg(long, value_name = "SECTION.KEY=VALUE", value_parser = key_value)]
     set: Vec<(String, String)>,
     /// Join a running cluster: short for --cluster.join
@@ -27,11 +27,11 @@ pub(crate) struct ConfigArgs {
 }
 
 impl ConfigArgs {
-    /// The configuration that these flags, the file they name and the environment make.
+    /// Loads the configuration from the file, the environment and these flags.
     pub(crate) fn load(&self) -> Result<Config, ConfigErrors> {
         let join = self.join.iter().map(|addresses| (JOIN_KEY.to_owned(), addresses.clone()));
         let flags: Vec<_> = self.set.iter().cloned().chain(join).chain(self.keys.0.iter().cloned()).collect();
-        // A variable that is no UTF-8 can't be one of ours.
+        // A variable that is not UTF-8 can't be a configuration key.
         let env =
             std::env::vars_os().filter_map(|(key, value)| Some((key.into_string().ok()?, value.into_string().ok()?)));
         Config::load(self.config.as_deref(), env, &flags)
@@ -44,32 +44,29 @@ pub(crate) struct CheckArgs {
     config: ConfigArgs,
 }
 
-/// `busbar check-config`: the effective configuration as a file would hold it, or every fault.
+/// `busbar check-config`: prints the effective configuration as TOML, or all of its errors.
 pub(crate) fn check(args: &CheckArgs) -> anyhow::Result<ExitCode> {
     output::line(args.config.load()?.to_toml().trim_end())?;
     Ok(ExitCode::SUCCESS)
 }
 
-/// `--section.key VALUE` for each key of the configuration; values are checked with the rest of it.
+/// `--section.key VALUE` for each configuration key. [`Config::load`] validates the values.
 #[derive(Debug, Default)]
 struct KeyFlags(Vec<(String, String)>);
 
 impl clap::Args for KeyFlags {
     fn augment_args(command: Command) -> Command {
         Config::KEYS.iter().fold(command, |command, key| {
-            let mut help = key.meaning_line();
+            let mut help = key.description_line();
             if let Some(default) = (key.default)() {
                 help.push_str(&format!(" [default: {}]", default.to_string().trim_matches('"')));
             }
-            command.arg(
-                Arg::new(key.path)
-                    .long(key.path)
-                    .value_name("VALUE")
-                    .allow_hyphen_values(true)
-                    .hide_short_help(true)
-                    .help_heading("Configuration keys (also BUSBAR_SECTION__KEY variables)")
-                    .help(help),
-            )
+            for alias in key.aliases {
+                help.push_str(&format!(" [alias: --{alias}]"));
+            }
+            // An alias is a flag of its own, so that `Config::load` sees which name was used.
+            let aliases = key.aliases.iter().map(|alias| key_flag(alias).hide(true));
+            command.arg(key_flag(key.path).help(help)).args(aliases)
         })
     }
 
@@ -80,14 +77,23 @@ impl clap::Args for KeyFlags {
 
 impl FromArgMatches for KeyFlags {
     fn from_arg_matches(matches: &ArgMatches) -> Result<Self, clap::Error> {
-        let given = |key: &Key| Some((key.path.to_owned(), matches.get_one::<String>(key.path)?.clone()));
-        Ok(Self(Config::KEYS.iter().filter_map(given).collect()))
+        let given = |path: &str| Some((path.to_owned(), matches.get_one::<String>(path)?.clone()));
+        Ok(Self(Config::KEYS.iter().flat_map(Key::paths).filter_map(given).collect()))
     }
 
     fn update_from_arg_matches(&mut self, matches: &ArgMatches) -> Result<(), clap::Error> {
         *self = Self::from_arg_matches(matches)?;
         Ok(())
     }
+}
+
+fn key_flag(path: &'static str) -> Arg {
+    Arg::new(path)
+        .long(path)
+        .value_name("VALUE")
+        .allow_hyphen_values(true)
+        .hide_short_help(true)
+        .help_heading("Configuration keys (also BUSBAR_SECTION__KEY variables)")
 }
 
 fn key_value(text: &str) -> Result<(String, String), String> {
@@ -113,10 +119,19 @@ mod tests {
 
     #[test]
     fn every_key_is_a_flag() {
-        for key in Config::KEYS {
-            let flags = parse(&[&format!("--{}", key.path), "x"]).keys.0;
-            assert_eq!(flags, [(key.path.to_owned(), "x".to_owned())]);
+        for path in Config::KEYS.iter().flat_map(Key::paths) {
+            let flags = parse(&[&format!("--{path}"), "x"]).keys.0;
+            assert_eq!(flags, [(path.to_owned(), "x".to_owned())]);
         }
+    }
+
+    #[test]
+    fn an_alias_is_shown_in_help_and_sets_its_key() {
+        let help = <Line as clap::CommandFactory>::command().term_width(0).render_long_help().to_string();
+        assert!(help.contains("[alias: --scrub.interval_ms]"), "{help}");
+        assert_eq!(parse(&["--scrub.interval_ms", "5"]).load().unwrap().scrub.every_ms.get(), 5);
+        let both = parse(&["--scrub.interval_ms", "5", "--scrub.every_ms", "5"]).load().unwrap_err().to_string();
+        assert!(both.contains("two names for the same key"), "{both}");
     }
 
     #[test]

@@ -4,6 +4,8 @@
 //! Invariants: an integer has one encoding only (over-long forms are refused), so equal values are equal bytes; a
 //! declared count is compared with the bytes that are there before anything is allocated for it.
 
+pub(crate) use busbar_proto::varint::put_unsigned;
+use busbar_proto::varint::{self, VarintError};
 use bytes::{BufMut, BytesMut};
 
 /// Bytes that are not what they should be: damaged, or of a version that this build doesn't know.
@@ -57,18 +59,9 @@ pub enum DecodeError {
     },
 }
 
-/// Appends `value` in 1 to 10 bytes, seven bits each, low bits first.
-pub(crate) fn put_unsigned(out: &mut BytesMut, mut value: u64) {
-    while value >= 0x80 {
-        out.put_u8(value as u8 | 0x80);
-        value >>= 7;
-    }
-    out.put_u8(value as u8);
-}
-
 /// Appends `value` so that small magnitudes of either sign are short.
 pub(crate) fn put_signed(out: &mut BytesMut, value: i64) {
-    put_unsigned(out, ((value << 1) ^ (value >> 63)) as u64);
+    put_unsigned(out, varint::zigzag(value));
 }
 
 /// Appends `bytes` behind their length.
@@ -104,25 +97,16 @@ impl<'a> Reader<'a> {
     }
 
     pub(crate) fn unsigned(&mut self, field: &'static str) -> Result<u64, DecodeError> {
-        let mut value = 0_u64;
-        for shift in (0..64).step_by(7) {
-            let byte = self.byte(field)?;
-            let bits = u64::from(byte & 0x7f);
-            let overlong = byte == 0 && shift > 0;
-            if overlong || (bits << shift) >> shift != bits {
-                return Err(self.invalid(field, "an integer that is over-long or over 64 bits"));
-            }
-            value |= bits << shift;
-            if byte & 0x80 == 0 {
-                return Ok(value);
-            }
-        }
-        Err(self.invalid(field, "an integer of more than 10 bytes"))
+        let (value, taken) = varint::get_unsigned(self.rest).map_err(|error| match error {
+            VarintError::Truncated => DecodeError::Truncated { what: self.what, field },
+            VarintError::Overflow | VarintError::Overlong => self.invalid(field, error),
+        })?;
+        self.rest = &self.rest[taken..];
+        Ok(value)
     }
 
     pub(crate) fn signed(&mut self, field: &'static str) -> Result<i64, DecodeError> {
-        let raw = self.unsigned(field)?;
-        Ok((raw >> 1) as i64 ^ -((raw & 1) as i64))
+        self.unsigned(field).map(varint::unzigzag)
     }
 
     /// An unsigned field that must fit a narrower type.
@@ -198,7 +182,7 @@ impl<'a> Reader<'a> {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;
 
@@ -207,6 +191,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
         #[test]
         fn integers_round_trip(unsigned: u64, signed: i64) {
             let mut out = BytesMut::new();

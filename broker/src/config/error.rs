@@ -1,62 +1,63 @@
-//! What can be wrong with a configuration. A fault names where the value came from (file, variable or flag) and what
-//! to do; all faults of one load are reported together.
+//! Configuration errors. Each names the origin of the value (file, variable or flag) and the fix. All errors of one
+//! load are reported together.
 
 use std::fmt;
 
-use super::Config;
+use super::{Config, Key};
 
-/// Beyond this many edits a known key is no plausible meaning of an unknown one.
+/// A known key is suggested for an unknown one only within this edit distance.
 const CLOSEST_EDITS_MAX: usize = 6;
 
-/// One thing wrong, and where.
+/// One configuration error and its origin.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{place}: {message}")]
-pub struct Fault {
-    place: String,
+#[error("{origin}: {message}")]
+pub struct ConfigError {
+    origin: String,
     message: String,
 }
 
-impl Fault {
-    pub(super) fn new(place: impl Into<String>, message: impl Into<String>) -> Self {
-        Self { place: place.into(), message: message.into() }
+impl ConfigError {
+    pub(super) fn new(origin: impl Into<String>, message: impl Into<String>) -> Self {
+        Self { origin: origin.into(), message: message.into() }
     }
 
-    pub(super) fn unknown_key(place: &str, name: &str) -> Self {
+    pub(super) fn unknown_key(origin: &str, name: &str) -> Self {
         let closest = Config::KEYS
             .iter()
-            .map(|key| (strsim::damerau_levenshtein(name, key.path), key.path))
+            .flat_map(Key::paths)
+            .map(|path| (strsim::damerau_levenshtein(name, path), path))
             .min()
             .filter(|(edits, _)| *edits <= CLOSEST_EDITS_MAX);
         let advice = match closest {
             Some((_, known)) => format!("did you mean {known:?}?"),
             None => "`busbar check-config` lists the known keys".to_owned(),
         };
-        Self::new(place, format!("unknown key {name:?}: {advice}"))
+        Self::new(origin, format!("unknown key {name:?}: {advice}"))
     }
 
-    /// File, variable, flag or, for keys that contradict one another, the first of these keys.
-    pub fn place(&self) -> &str {
-        &self.place
+    /// The file, variable or flag. For keys that contradict each other, the first of those keys.
+    pub fn origin(&self) -> &str {
+        &self.origin
     }
 
-    /// What is wrong and what to do.
+    /// The problem and how to fix it.
     pub fn message(&self) -> &str {
         &self.message
     }
 }
 
-/// Everything wrong with a configuration; at least one fault.
+/// All errors of a configuration; never empty.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConfigErrors(Vec<Fault>);
+pub struct ConfigErrors(Vec<ConfigError>);
 
 impl ConfigErrors {
-    pub(super) fn new(faults: Vec<Fault>) -> Self {
-        assert!(!faults.is_empty(), "an error without a fault");
-        Self(faults)
+    pub(super) fn new(errors: Vec<ConfigError>) -> Self {
+        assert!(!errors.is_empty(), "the list of errors is empty");
+        Self(errors)
     }
 
-    /// The faults, in the order in which their values were read.
-    pub fn faults(&self) -> &[Fault] {
+    /// The errors, in the order in which the values were read.
+    pub fn errors(&self) -> &[ConfigError] {
         &self.0
     }
 }
@@ -64,10 +65,10 @@ impl ConfigErrors {
 impl fmt::Display for ConfigErrors {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self.0.as_slice() {
-            [only] => write!(f, "the configuration is wrong: {only}"),
-            faults => {
-                write!(f, "the configuration is wrong in {} places:", faults.len())?;
-                faults.iter().try_for_each(|fault| write!(f, "\n  {fault}"))
+            [only] => write!(f, "invalid configuration: {only}"),
+            errors => {
+                write!(f, "invalid configuration, {} errors:", errors.len())?;
+                errors.iter().try_for_each(|error| write!(f, "\n  {error}"))
             }
         }
     }

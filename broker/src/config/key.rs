@@ -1,5 +1,5 @@
-//! What a configuration key is, and the macro that makes sections, defaults and the list of keys out of one schema,
-//! so that a key can't exist without its meaning, default and minimum.
+//! Configuration keys and their value types. The `schema!` macro generates the sections, defaults and key list from one
+//! schema, so every key has a description and a default.
 
 use std::{fmt, path::PathBuf};
 
@@ -8,36 +8,43 @@ use super::Config;
 /// One key of the configuration, for help texts, documentation and loading.
 #[derive(Debug)]
 pub struct Key {
-    /// The section it is in.
+    /// The key's section.
     pub section: &'static str,
-    /// Its name there.
+    /// The key's name within its section.
     pub name: &'static str,
-    /// `section.name`, as flags and faults name it.
+    /// The canonical `section.name`, as used in flags and errors.
     pub path: &'static str,
-    /// What it means.
-    pub meaning: &'static str,
-    /// The default as a file would hold it; `None` = not set.
+    /// Other accepted paths. Output always uses `path`.
+    pub aliases: &'static [&'static str],
+    /// The help text.
+    pub description: &'static str,
+    /// The default as a TOML value; `None` if unset.
     pub default: fn() -> Option<toml::Value>,
-    /// The least value allowed; `None` = no least value.
+    /// The minimum, if there is one.
     pub minimum: fn() -> Option<toml::Value>,
-    /// The value in a configuration as a file would hold it; `None` = not set.
+    /// Reads the key from a configuration as a TOML value; `None` if unset.
     pub get: fn(&Config) -> Option<toml::Value>,
     pub(super) set: fn(&mut Config, &Raw) -> Result<(), String>,
 }
 
 impl Key {
-    /// The environment variable that sets it.
+    /// The canonical path, then the aliases.
+    pub fn paths(&self) -> impl Iterator<Item = &'static str> {
+        std::iter::once(self.path).chain(self.aliases.iter().copied())
+    }
+
+    /// The environment variable for the canonical path.
     pub fn variable(&self) -> String {
         format!("{}{}__{}", super::ENV_PREFIX, self.section, self.name).to_ascii_uppercase()
     }
 
-    /// What it means, on one line.
-    pub fn meaning_line(&self) -> String {
-        self.meaning.split_whitespace().collect::<Vec<_>>().join(" ")
+    /// The description on one line.
+    pub fn description_line(&self) -> String {
+        self.description.split_whitespace().collect::<Vec<_>>().join(" ")
     }
 }
 
-/// A value before it is understood.
+/// An unparsed value.
 #[derive(Clone, Debug)]
 pub(super) enum Raw {
     /// From the file.
@@ -48,26 +55,26 @@ pub(super) enum Raw {
 
 /// A type that a key can have.
 pub trait Setting: Sized {
-    /// From a variable or a flag; the error says what is wrong and what is expected.
+    /// Parses the text of a variable or flag.
     ///
     /// # Errors
-    /// What is expected, in words.
+    /// A message that says what is expected.
     fn from_text(text: &str) -> Result<Self, String>;
 
-    /// From the file; a plain value means the same as its text.
+    /// Parses a value from the file. A scalar means the same as its text.
     ///
     /// # Errors
-    /// What is expected, in words.
+    /// A message that says what is expected.
     fn from_toml(value: &toml::Value) -> Result<Self, String> {
         match value {
             toml::Value::String(text) => Self::from_text(text),
             toml::Value::Integer(number) => Self::from_text(&number.to_string()),
-            toml::Value::Boolean(truth) => Self::from_text(&truth.to_string()),
-            other => Err(format!("a plain value is expected, not {}", other.type_str())),
+            toml::Value::Boolean(flag) => Self::from_text(&flag.to_string()),
+            other => Err(format!("expected a string, integer or boolean, found {}", other.type_str())),
         }
     }
 
-    /// As the file would hold it; `None` = not set.
+    /// The value as TOML; `None` if unset.
     fn to_toml(&self) -> Option<toml::Value>;
 }
 
@@ -90,11 +97,11 @@ macro_rules! whole_number {
     ($($number:ty),*) => {$(
         impl Setting for $number {
             fn from_text(text: &str) -> Result<Self, String> {
-                text.trim().parse().map_err(|_| format!("{text:?} is no whole number from 0 to {}", Self::MAX))
+                text.trim().parse().map_err(|_| format!("{text:?} is not a whole number from 0 to {}", Self::MAX))
             }
 
             fn to_toml(&self) -> Option<toml::Value> {
-                // TOML's integers are signed; what is larger is written as text, which reads the same.
+                // TOML integers are signed. Larger numbers are written as strings, which parse to the same value.
                 Some(i64::try_from(*self).map_or_else(|_| toml::Value::String(self.to_string()), toml::Value::Integer))
             }
         }
@@ -124,7 +131,7 @@ impl Setting for String {
 
 impl Setting for PathBuf {
     fn from_text(text: &str) -> Result<Self, String> {
-        if text.is_empty() { Err("a path is expected, not nothing".to_owned()) } else { Ok(Self::from(text)) }
+        if text.is_empty() { Err("the path is empty".to_owned()) } else { Ok(Self::from(text)) }
     }
 
     fn to_toml(&self) -> Option<toml::Value> {
@@ -132,7 +139,7 @@ impl Setting for PathBuf {
     }
 }
 
-/// Empty text unsets.
+/// An empty text unsets the key.
 impl<T: Setting> Setting for Option<T> {
     fn from_text(text: &str) -> Result<Self, String> {
         if text.is_empty() { Ok(None) } else { T::from_text(text).map(Some) }
@@ -157,7 +164,7 @@ impl<T: Setting> Setting for Vec<T> {
         match value {
             toml::Value::Array(items) => items.iter().map(T::from_toml).collect(),
             toml::Value::String(text) => Self::from_text(text),
-            other => Err(format!("a list is expected, not {}", other.type_str())),
+            other => Err(format!("expected a list, found {}", other.type_str())),
         }
     }
 
@@ -166,16 +173,16 @@ impl<T: Setting> Setting for Vec<T> {
     }
 }
 
-/// Makes [`Config`], one struct per section, their defaults and [`Config::KEYS`] out of the schema:
-/// `section: Struct { key: Type = default, min least; }`.
+/// Generates [`Config`], one struct per section, their defaults and [`Config::KEYS`] from a schema of the form
+/// `section: Struct { key: Type = default, min minimum, alias other_name; }`. `min` and `alias` are optional.
 macro_rules! schema {
     ($(
         $(#[$section_doc:meta])*
         $section:ident: $Section:ident {
-            $($(#[doc = $doc:literal])* $key:ident: $Type:ty = $default:expr $(, min $minimum:expr)?;)*
+            $($(#[doc = $doc:literal])* $key:ident: $Type:ty = $default:expr $(, min $minimum:expr)? $(, alias $alias:ident)?;)*
         }
     )*) => {
-        /// A node's configuration; see `docs/OPERATIONS.md`. What [`Config::load`] returns is valid.
+        /// A node's configuration; see `docs/OPERATIONS.md`. [`Config::load`] returns only valid ones.
         #[derive(Clone, Debug, Default, PartialEq, Eq)]
         pub struct Config {
             $($(#[$section_doc])* pub $section: $Section,)*
@@ -196,13 +203,14 @@ macro_rules! schema {
         )*
 
         impl Config {
-            /// Every key there is, section by section.
+            /// All keys, ordered by section.
             pub const KEYS: &[$crate::config::Key] = &[$($(
                 $crate::config::Key {
                     section: stringify!($section),
                     name: stringify!($key),
                     path: concat!(stringify!($section), ".", stringify!($key)),
-                    meaning: concat!($($doc, "\n",)*),
+                    aliases: &[$(concat!(stringify!($section), ".", stringify!($alias)))?],
+                    description: concat!($($doc, "\n",)*),
                     default: || { let value: $Type = $default; $crate::config::Setting::to_toml(&value) },
                     minimum: || schema!(@minimum $Type $(, $minimum)?),
                     get: |config| $crate::config::Setting::to_toml(&config.$section.$key),

@@ -1,15 +1,18 @@
-//! A node's configuration: file, then `BUSBAR_SECTION__KEY` variables, then flags, the later winning.
+//! A node's configuration. Flags override `BUSBAR_SECTION__KEY` variables, which override the file.
 //!
 //! | module | owns |
 //! |---|---|
-//! | [`schema`] | every section and key: type, default, minimum, meaning |
-//! | `key` | what a key is, and the macro that makes sections out of the schema |
-//! | [`units`] | how sizes, durations, addresses and nodes are written |
-//! | `validate` | what must hold between keys |
-//! | [`error`] | faults, each naming where the value came from |
+//! | [`schema`] | every section and key: type, default, minimum, alias, description |
+//! | `key` | the key type, and the macro that generates sections from the schema |
+//! | [`units`] | the syntax of sizes, durations, addresses and nodes |
+//! | `validate` | constraints between keys |
+//! | [`error`] | errors, each with the origin of the value |
 //!
-//! Invariants: a [`Config`] that [`Config::load`] returned is valid; all faults are reported at once, and a key that
-//! the schema does not know is one of them. Nothing here opens a socket or touches the data folder.
+//! A key may have an alias, which every source accepts. One source may use only one name of a key. Output always uses
+//! the canonical name, because programs read it.
+//!
+//! Invariants: [`Config::load`] returns only valid configurations and reports all errors at once. An unknown key is an
+//! error. This module opens no socket and does not touch the data directory.
 
 pub mod error;
 mod key;
@@ -22,7 +25,7 @@ mod tests;
 
 use std::path::Path;
 
-pub use error::{ConfigErrors, Fault};
+pub use error::{ConfigError, ConfigErrors};
 use key::Raw;
 pub use key::{Key, Setting};
 pub use schema::{Cluster, Compaction, Config, Groups, Limits, Listen, Log, Node, Raft, Retention};
@@ -32,38 +35,40 @@ pub use units::{ByteSize, HostPort, InitialNode, Millis};
 const ENV_PREFIX: &str = "BUSBAR_";
 
 impl Config {
-    /// Reads the configuration: defaults, overlaid by `file`, by the `BUSBAR_SECTION__KEY` variables of `env`, and
-    /// by `flags` (`("section.key", value)`), the later winning.
+    /// Loads the configuration. Each source overrides those before it: the defaults, `file`, the `BUSBAR_SECTION__KEY`
+    /// variables in `env`, and `flags` (`("section.key", value)`).
     ///
     /// # Errors
-    /// Every fault there is, not just the first: unreadable file, unknown key (with the closest known one), a value
-    /// that is no such value or below its minimum, and keys that contradict one another.
+    /// All errors found: an unreadable file, an unknown key (with the closest known one), a key under two names in one
+    /// source, a value that is invalid or below its minimum, and keys that contradict each other.
     pub fn load(
         file: Option<&Path>,
         env: impl Iterator<Item = (String, String)>,
         flags: &[(String, String)],
     ) -> Result<Self, ConfigErrors> {
         let mut config = Self::default();
-        let mut faults = Vec::new();
+        let mut errors = Vec::new();
         if let Some(path) = file {
-            config.read_file(path, &mut faults);
+            config.read_file(path, &mut errors);
         }
+        let mut seen = Vec::new();
         for (variable, value) in env {
             if let Some(name) = env_key(&variable) {
-                config.assign(&variable, &name, &Raw::Text(value), &mut faults);
+                config.assign(&variable, &name, &Raw::Text(value), &mut seen, &mut errors);
             }
         }
+        let mut seen = Vec::new();
         for (name, value) in flags {
-            config.assign(&format!("--{name}"), name, &Raw::Text(value.clone()), &mut faults);
+            config.assign(&format!("--{name}"), name, &Raw::Text(value.clone()), &mut seen, &mut errors);
         }
-        // Contradictions of keys that were misread would be noise.
-        if faults.is_empty() {
-            config.validate(&mut faults);
+        // Constraint errors would be noise if a value failed to parse.
+        if errors.is_empty() {
+            config.validate(&mut errors);
         }
-        if faults.is_empty() { Ok(config) } else { Err(ConfigErrors::new(faults)) }
+        if errors.is_empty() { Ok(config) } else { Err(ConfigErrors::new(errors)) }
     }
 
-    /// The configuration as a file would hold it, every key written out.
+    /// The configuration as a TOML file that lists every key.
     pub fn to_toml(&self) -> String {
         let mut text = String::new();
         let mut section = "";
@@ -81,41 +86,57 @@ impl Config {
         text
     }
 
-    fn read_file(&mut self, path: &Path, faults: &mut Vec<Fault>) {
-        let place = path.display().to_string();
+    fn read_file(&mut self, path: &Path, errors: &mut Vec<ConfigError>) {
+        let origin = path.display().to_string();
         let text = match std::fs::read_to_string(path) {
             Ok(text) => text,
-            Err(error) => return faults.push(Fault::new(&place, format!("can't be read: {error}"))),
+            Err(error) => return errors.push(ConfigError::new(&origin, format!("can't be read: {error}"))),
         };
         let table = match text.parse::<toml::Table>() {
             Ok(table) => table,
             Err(error) => {
-                return faults.push(Fault::new(&place, format!("is no TOML: {}", error.to_string().trim_end())));
+                return errors
+                    .push(ConfigError::new(&origin, format!("invalid TOML: {}", error.to_string().trim_end())));
             }
         };
+        let mut seen = Vec::new();
         for (section, value) in table {
             match value {
                 toml::Value::Table(keys) => {
                     for (name, value) in keys {
-                        self.assign(&place, &format!("{section}.{name}"), &Raw::Toml(value), faults);
+                        self.assign(&origin, &format!("{section}.{name}"), &Raw::Toml(value), &mut seen, errors);
                     }
                 }
-                _ => faults.push(Fault::unknown_key(&place, &section)),
+                _ => errors.push(ConfigError::unknown_key(&origin, &section)),
             }
         }
     }
 
-    fn assign(&mut self, place: &str, name: &str, raw: &Raw, faults: &mut Vec<Fault>) {
-        let Some(key) = Self::KEYS.iter().find(|key| key.path == name) else {
-            return faults.push(Fault::unknown_key(place, name));
+    /// Sets the key that `name` refers to. `seen` has the names that the same source has used so far.
+    fn assign(
+        &mut self,
+        origin: &str,
+        name: &str,
+        raw: &Raw,
+        seen: &mut Vec<&'static str>,
+        errors: &mut Vec<ConfigError>,
+    ) {
+        let Some((key, name)) = Self::KEYS.iter().find_map(|key| Some((key, key.paths().find(|path| *path == name)?)))
+        else {
+            return errors.push(ConfigError::unknown_key(origin, name));
         };
+        if let Some(other) = key.paths().find(|path| *path != name && seen.contains(path)) {
+            let message = format!("{name} and {other} are two names for the same key: set only one of them");
+            return errors.push(ConfigError::new(origin, message));
+        }
+        seen.push(name);
         if let Err(message) = (key.set)(self, raw) {
-            faults.push(Fault::new(place, format!("{}: {message}", key.path)));
+            errors.push(ConfigError::new(origin, format!("{name}: {message}")));
         }
     }
 }
 
-/// `BUSBAR_LOG__SEGMENT_BYTES` names `log.segment_bytes`; other variables name nothing.
+/// Maps `BUSBAR_LOG__SEGMENT_BYTES` to `log.segment_bytes`; `None` for variables of another form.
 fn env_key(variable: &str) -> Option<String> {
     let (section, key) = variable.strip_prefix(ENV_PREFIX)?.split_once("__")?;
     Some(format!("{section}.{key}").to_ascii_lowercase())

@@ -1,5 +1,5 @@
-//! Every section and key of the configuration: type, default, minimum and meaning, in one place.
-//! `docs/OPERATIONS.md` lists the same; a test compares the two.
+//! The configuration schema: the type, default, minimum and description of every key. The descriptions are the help
+//! text of `busbar serve`. A test checks that `docs/OPERATIONS.md` lists the same keys.
 
 use std::path::PathBuf;
 
@@ -11,131 +11,139 @@ use super::{
 };
 
 schema! {
-    /// Who this node is and where it keeps its data.
+    /// This node's identity and storage location.
     node: Node {
-        /// This node's id, from 1, never used by another node before. Not set: the id kept in the data folder; else
-        /// assigned when joining; else 1 for a cluster of its own.
+        /// This node's id: 1 or more, and never used by another node. If not set, the node uses the id stored in its
+        /// data directory, or the id that it is assigned when it joins, or 1 in a single-node cluster.
         id: Option<u64> = None;
-        /// Folder for everything this node stores; made if missing, held by one process at a time.
+        /// Directory for all of this node's data. It is created if missing. Only one process can use it at a time.
         data_dir: PathBuf = PathBuf::from("busbar-data");
     }
 
     /// The cluster this node belongs to.
     cluster: Cluster {
-        /// Name of the cluster; nodes of different names refuse each other.
+        /// Name of the cluster. Nodes with different cluster names reject each other.
         name: String = "busbar".to_owned();
-        /// The nodes of the cluster's first start, the same list on each: `{ id, address, peer_address }` in the
-        /// file, `ID=ADDRESS/PEER_ADDRESS` as text. Read only while the data folder is empty. Empty, and nothing to
-        /// join: this node is a cluster of its own.
+        /// The nodes that bootstrap the cluster; use the same list on each of them. Write `{ id, address, peer_address
+        /// }` in the file and `ID=ADDRESS/PEER_ADDRESS` elsewhere. Read only while the data directory is empty. If this
+        /// and `cluster.join` are empty, the node forms a single-node cluster.
         initial_nodes: Vec<InitialNode> = Vec::new();
-        /// Peer addresses of a running cluster to join, tried in turn. Read only while the data folder is empty.
+        /// Peer addresses of a running cluster to join, tried in order. Read only while the data directory is empty.
         join: Vec<HostPort> = Vec::new();
     }
 
-    /// Where this node listens, and what it tells others.
+    /// The addresses that this node listens on and advertises.
     listen: Listen {
-        /// Address that clients connect to.
+        /// Address to listen on for clients.
         address: HostPort = HostPort::new("127.0.0.1", 7400);
-        /// Address that the other nodes connect to.
+        /// Address to listen on for other nodes.
         peer_address: HostPort = HostPort::new("127.0.0.1", 7500);
-        /// Address told to clients. Not set: the one listened on.
+        /// Address advertised to clients. Defaults to `listen.address`.
         advertise: Option<HostPort> = None;
-        /// Address told to other nodes. Not set: the one listened on.
+        /// Address advertised to other nodes. Defaults to `listen.peer_address`.
         advertise_peer: Option<HostPort> = None;
     }
 
-    /// The log engine: a journal shared by all partitions, segments per partition.
+    /// The log engine: one journal shared by all partitions, and segments for each partition.
     log: Log {
-        /// Size of one journal file; files are zero-filled once and recycled.
+        /// Size of one journal file. Journal files are zero-filled once and then recycled.
         journal_file_bytes: ByteSize = ByteSize::mib(64), min ByteSize::mib(16);
-        /// Journal files at most (more while nothing can be freed). With their size it bounds what a restart reads; where
-        /// hundreds of partitions write at once it may be four times as much.
+        /// Maximum number of journal files; exceeded while no file can be freed. This number times the file size bounds
+        /// what a restart reads. With hundreds of partitions writing at once, the journal can be four times as large.
         journal_files_max: u32 = 8, min 4;
-        /// Size at which a partition's segment is closed; retention removes whole segments.
+        /// Size at which a partition's segment is closed. Retention deletes whole segments.
         segment_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(1);
-        /// Memory of the whole node for the newest records of all partitions, from which tail readers are served.
+        /// Size of the node-wide cache of recent records. It serves consumers that read near the end of a partition.
         tail_cache_bytes: ByteSize = ByteSize::mib(64), min ByteSize::mib(8);
-        /// Free disk below which publishes are refused; reads go on.
+        /// The node rejects publishes when free disk space falls below this. Reads continue.
         reserve_disk_bytes: ByteSize = ByteSize::mib(256), min ByteSize::mib(16);
-        /// Write the journal past the page cache where the file system allows it.
+        /// Write the journal with direct I/O, bypassing the page cache, if the file system supports it.
         direct_io: bool = true;
-        /// How long a record of a topic with durability "replicated" may wait for its fsync.
+        /// Maximum time that a record of a topic with durability "replicated" waits for its fsync.
         flush_interval_ms: Millis = Millis::new(50), min Millis::new(1);
     }
 
-    /// How lost leaders are noticed and followed; the same on all nodes.
+    /// Failure detection and leader election. Use the same values on all nodes.
     raft: Raft {
-        /// How often a node tells the others that it lives.
+        /// Interval between the heartbeats that a node sends to every other node.
         heartbeat_ms: Millis = Millis::new(100), min Millis::new(10);
-        /// Silence of a node after which others stand for the partitions that it leads.
+        /// Node failure timeout: when a node is silent for this long, other replicas start elections for the partitions
+        /// that it leads. Eight times this value is the minimum of a partition's own election timeout.
         election_min_ms: Millis = Millis::new(400), min Millis::new(40);
-        /// Longest time, times eight, until a partition is missed by its replicas themselves; they begin at eight times the
-        /// least.
+        /// A partition's own election timeout lies between 8 times `raft.election_min_ms` and 8 times this value, which
+        /// is also the leader lease. Requests between nodes time out after 4 times this value.
         election_max_ms: Millis = Millis::new(650), min Millis::new(50);
-        /// Quiet time after which a partition costs nothing until it is needed (1 s at most among thousands); 0 = never.
+        /// Idle time after which a partition hibernates: its heartbeats and timers stop until it is used again. A node
+        /// with thousands of awake replicas waits 1 s at most. 0 disables hibernation.
         hibernate_after_ms: Millis = Millis::new(10_000);
     }
 
-    /// Caps on what clients can make this node hold.
+    /// Limits on the resources that clients can use on this node.
     limits: Limits {
-        /// Bytes of publishes accepted and not yet answered, of the whole node. Beyond it streams are not read.
+        /// Maximum bytes of accepted but unacknowledged publishes on this node. At the limit the node stops reading
+        /// publish streams.
         node_in_flight_bytes: ByteSize = ByteSize::mib(128), min ByteSize::new(2 * limits::BATCH_BYTES_MAX as u64);
-        /// The same for one partition.
+        /// Maximum bytes of accepted but unacknowledged publishes for one partition.
         partition_in_flight_bytes: ByteSize = ByteSize::mib(16), min ByteSize::new(limits::BATCH_BYTES_MAX as u64);
-        /// Bytes of messages that clients have sent in part. When it gets tight, the connections that keep the node waiting
-        /// for the rest are closed.
-        unfinished_bytes: ByteSize = ByteSize::mib(128), min ByteSize::new(2 * limits::BATCH_BYTES_MAX as u64);
-        /// Bytes sent to clients, or read for them, that they have not taken. When it gets tight, the connections that have
-        /// left most lying for longest are closed.
-        untaken_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(1);
-        /// Client connections open at once.
+        /// Maximum memory for partially received requests. Near the limit the node closes the connections that are slow
+        /// to send the rest.
+        unfinished_bytes: ByteSize = ByteSize::mib(128), min ByteSize::new(2 * limits::BATCH_BYTES_MAX as u64),
+            alias partial_request_bytes;
+        /// Maximum memory for responses, including read-ahead, that clients have not yet received. Near the limit the
+        /// node closes the connections with the largest and oldest backlog.
+        untaken_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(1), alias pending_response_bytes;
+        /// Maximum number of open client connections.
         connections_max: u32 = 4096, min 1;
-        /// Streams and calls open at once on one connection. Busbar's client has up to 64 streams there.
+        /// Maximum number of concurrent streams and calls on one connection. Busbar's client opens up to 64 streams.
         streams_per_connection_max: u32 = 256, min 80;
-        /// Subscriptions open at once on one stream.
+        /// Maximum number of open subscriptions on one stream.
         subscriptions_per_stream_max: u32 = 10_000, min 1;
-        /// Replicas of partitions that a node may have, on average over the nodes: topics beyond that are refused.
+        /// Maximum number of partition replicas per node, averaged over the nodes. A topic that would exceed it is
+        /// rejected.
         replicas_max: u32 = 5000, min 1;
     }
 
     /// Consumer groups.
     groups: Groups {
-        /// Shards that the groups are spread over, each a raft group of its own; read when the first group is made.
+        /// Number of shards that consumer groups are spread over. Each shard is a Raft group. Read once, when the first
+        /// consumer group is created.
         shards: u32 = 8, min 1;
-        /// How long a group without members keeps its offsets; 0 = for ever.
+        /// How long a group without members keeps its committed offsets. 0 keeps them forever.
         offsets_retention_ms: Millis = Millis::new(7 * 24 * 3_600_000);
-        /// How long a member may be silent before its partitions go to others, unless it asks for another timeout.
+        /// Default session timeout: when a member is silent for this long, its partitions are reassigned. A member can
+        /// request a different timeout.
         session_timeout_ms: Millis = Millis::new(10_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);
     }
 
-    /// Cleaning of topics with key compaction.
+    /// Key compaction.
     compaction: Compaction {
-        /// How often compacted partitions are looked at.
+        /// Interval between checks of whether a partition needs compaction.
         check_interval_ms: Millis = Millis::new(15_000), min Millis::new(100);
-        /// Part of a partition's closed segments that must be new before it is cleaned again, in percent.
+        /// Percentage of a partition's closed segments that must be new before the partition is compacted again.
         dirty_percent: u32 = 50, min 1;
-        /// Memory for the keys of the partition that is being cleaned; with more keys it takes several passes.
+        /// Memory for the key map of the partition being compacted. If the keys do not fit, compaction takes several
+        /// passes.
         memory_bytes: ByteSize = ByteSize::mib(64), min ByteSize::mib(1);
-        /// Bytes read a second at most when keys are looked for. Segments are rewritten at the pace at which the journal
-        /// is emptied: at a third of the disk's time, and not at all while publishing needs it.
+        /// Maximum read rate while compaction scans for keys. Segment rewrites are throttled like the move from journal
+        /// to segments: they use a third of the disk's time, and pause while publishes need the disk.
         bytes_per_second: ByteSize = ByteSize::mib(32), min ByteSize::mib(1);
-        /// How long a tombstone is kept once no replica holds an older record of its key: readers that take longer from
-        /// an old record to the end may miss that the key was deleted. The same on each node.
+        /// How long a tombstone is kept after all replicas have removed the older records of its key. A consumer that
+        /// takes longer to read from an old record to the end may miss the deletion. Use the same value on all nodes.
         delete_retention_ms: Millis = Millis::new(24 * 3_600_000);
     }
 
-    /// Going over what nobody reads, so that bytes that rot on the disk are found while another replica has them intact.
+    /// Background verification of segments. It finds disk corruption while another replica still has an intact copy.
     scrub: Scrub {
-        /// How often all closed segments are gone over; 0 = never.
-        every_ms: Millis = Millis::new(24 * 3_600_000);
-        /// Bytes read a second at most for that, past the page cache. With more data than this reads in the time above, it
-        /// goes on without a pause.
+        /// Interval between scrubs, which verify the checksums of all closed segments. 0 disables scrubbing.
+        every_ms: Millis = Millis::new(24 * 3_600_000), alias interval_ms;
+        /// Maximum read rate of a scrub, which bypasses the page cache. If a scrub takes longer than the interval, the
+        /// next one starts at once.
         bytes_per_second: ByteSize = ByteSize::mib(8), min ByteSize::mib(1);
     }
 
-    /// Removal of old records.
+    /// Deletion of old records.
     retention: Retention {
-        /// How often partitions are checked against their topic's retention.
+        /// Interval between checks of each partition against its topic's retention limits.
         check_interval_ms: Millis = Millis::new(10_000), min Millis::new(100);
     }
 }

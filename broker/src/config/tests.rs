@@ -1,4 +1,4 @@
-//! Loading: precedence, every kind of fault, and that what is printed reads back.
+//! Tests of configuration loading: precedence, aliases, every kind of error, and round trips.
 
 use std::path::PathBuf;
 
@@ -6,22 +6,22 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// Loads `file` (TOML text), variables and flags; the faults as `place: message`.
+/// Loads `file` (TOML text), variables and flags. Errors are returned as `origin: message`.
 fn load(file: &str, env: &[(&str, &str)], flags: &[(&str, &str)]) -> Result<Config, Vec<String>> {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("node.toml");
+    let dir = tempfile::tempdir().unwrap();
+    let path = dir.path().join("node.toml");
     std::fs::write(&path, file).unwrap();
     let owned = |pairs: &[(&str, &str)]| -> Vec<(String, String)> {
         pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
     };
     Config::load(Some(&path), owned(env).into_iter(), &owned(flags)).map_err(|errors| {
-        let strip = folder.path().display().to_string() + "/";
-        errors.faults().iter().map(|fault| fault.to_string().replace(&strip, "")).collect()
+        let strip = dir.path().display().to_string() + "/";
+        errors.errors().iter().map(|error| error.to_string().replace(&strip, "")).collect()
     })
 }
 
 #[test]
-fn the_default_is_valid_and_is_what_an_empty_file_gives() {
+fn an_empty_file_gives_the_valid_default() {
     assert_eq!(load("", &[], &[]), Ok(Config::default()));
 }
 
@@ -36,7 +36,58 @@ fn flags_win_over_variables_over_the_file() {
 }
 
 #[test]
-fn other_variables_are_left_alone() {
+fn aliases_work_in_every_source_and_the_canonical_name_is_printed() {
+    for (alias, canonical) in [
+        ("limits.partial_request_bytes", "limits.unfinished_bytes"),
+        ("limits.pending_response_bytes", "limits.untaken_bytes"),
+        ("scrub.interval_ms", "scrub.every_ms"),
+    ] {
+        let value = "123456789";
+        let want = load("", &[], &[(canonical, value)]).unwrap();
+        assert_ne!(want, Config::default());
+        for name in [alias, canonical] {
+            let variable = format!("BUSBAR_{}", name.replace('.', "__").to_ascii_uppercase());
+            assert_eq!(load(&format!("{name} = {value}"), &[], &[]).unwrap(), want);
+            assert_eq!(load("", &[(&variable, value)], &[]).unwrap(), want);
+            assert_eq!(load("", &[], &[(name, value)]).unwrap(), want);
+        }
+        let is_printed = |path: &str| want.to_toml().contains(&format!("\n{} = ", path.split_once('.').unwrap().1));
+        assert!(is_printed(canonical) && !is_printed(alias));
+    }
+}
+
+#[test]
+fn both_names_of_a_key_in_one_source_are_an_error() {
+    for errors in [
+        load("[scrub]\nevery_ms = 1\ninterval_ms = 1", &[], &[]),
+        load("", &[("BUSBAR_SCRUB__EVERY_MS", "1"), ("BUSBAR_SCRUB__INTERVAL_MS", "1")], &[]),
+        load("", &[], &[("scrub.every_ms", "1"), ("scrub.interval_ms", "1")]),
+    ] {
+        let errors = errors.unwrap_err();
+        let want = "scrub.interval_ms and scrub.every_ms are two names for the same key: set only one of them";
+        assert!(errors.len() == 1 && errors[0].ends_with(want), "{errors:?}");
+    }
+}
+
+#[test]
+fn a_later_source_overrides_under_either_name() {
+    let interval = |config: Result<Config, _>| config.unwrap().scrub.every_ms.get();
+    let (file, env) = ("[scrub]\nevery_ms = 1", [("BUSBAR_SCRUB__INTERVAL_MS", "2")]);
+    assert_eq!(interval(load(file, &env, &[])), 2);
+    assert_eq!(interval(load(file, &env, &[("scrub.every_ms", "3")])), 3);
+    assert_eq!(interval(load("", &[], &[("scrub.interval_ms", "4"), ("scrub.interval_ms", "5")])), 5);
+}
+
+#[test]
+fn names_are_unique_and_a_misspelt_alias_is_suggested() {
+    let mut names = std::collections::HashSet::new();
+    assert!(Config::KEYS.iter().flat_map(Key::paths).all(|path| names.insert(path)));
+    let errors = load("", &[], &[("scrub.intervall_ms", "1")]).unwrap_err();
+    assert!(errors[0].ends_with("did you mean \"scrub.interval_ms\"?"), "{errors:?}");
+}
+
+#[test]
+fn other_variables_are_ignored() {
     let env = [("BUSBAR_LOG", "debug"), ("BUSBAR_SERVER", "x"), ("PATH", "/bin"), ("OTHER__KEY", "1")];
     assert_eq!(load("", &env, &[]), Ok(Config::default()));
 }
@@ -53,10 +104,10 @@ fn nodes_are_read_from_tables_and_from_text() {
 
 const NODES: &str = "[[cluster.initial_nodes]]\nid = 1\naddress = 'a:1'\npeer_address = 'a:2'\n";
 
-/// File, variable, flag, and how the one fault that comes of it begins.
-type Fault = (&'static str, Option<(&'static str, &'static str)>, Option<(&'static str, &'static str)>, &'static str);
+/// A file, a variable, a flag, and the start of the single error that they cause.
+type Case = (&'static str, Option<(&'static str, &'static str)>, Option<(&'static str, &'static str)>, &'static str);
 
-const FAULTS: &[Fault] = &[
+const ERROR_CASES: &[Case] = &[
     (
         "[log]\nsegment_byts = 1",
         None,
@@ -75,7 +126,7 @@ const FAULTS: &[Fault] = &[
         None,
         "node.toml: unknown key \"zzzzzzzzzzzz\": `busbar check-config` lists the known keys",
     ),
-    ("[log", None, None, "node.toml: is no TOML: TOML parse error at line 1"),
+    ("[log", None, None, "node.toml: invalid TOML: TOML parse error at line 1"),
     (
         "",
         Some(("BUSBAR_LOG__SEGMENTBYTES", "1")),
@@ -94,9 +145,14 @@ const FAULTS: &[Fault] = &[
         None,
         "node.toml: log.segment_bytes: 1000000B is too small: the minimum is 1MiB",
     ),
-    ("[log]\nsegment_bytes = '1 parsec'", None, None, "node.toml: log.segment_bytes: \"1 parsec\" is no size"),
-    ("[log]\nsegment_bytes = -1", None, None, "node.toml: log.segment_bytes: \"-1\" is no size"),
-    ("[log]\nsegment_bytes = [1]", None, None, "node.toml: log.segment_bytes: a plain value is expected, not array"),
+    ("[log]\nsegment_bytes = '1 parsec'", None, None, "node.toml: log.segment_bytes: \"1 parsec\" is not a size"),
+    ("[log]\nsegment_bytes = -1", None, None, "node.toml: log.segment_bytes: \"-1\" is not a size"),
+    (
+        "[log]\nsegment_bytes = [1]",
+        None,
+        None,
+        "node.toml: log.segment_bytes: expected a string, integer or boolean, found array",
+    ),
     (
         "",
         None,
@@ -107,13 +163,13 @@ const FAULTS: &[Fault] = &[
         "[raft]\nheartbeat_ms = '1 fortnight'",
         None,
         None,
-        "node.toml: raft.heartbeat_ms: \"1 fortnight\" is no duration",
+        "node.toml: raft.heartbeat_ms: \"1 fortnight\" is not a duration",
     ),
-    ("[raft]\nheartbeat_ms = '1.5ms'", None, None, "node.toml: raft.heartbeat_ms: \"1.5ms\" is no"),
+    ("[raft]\nheartbeat_ms = '1.5ms'", None, None, "node.toml: raft.heartbeat_ms: \"1.5ms\" is not"),
     ("[log]\ndirect_io = 'yes'", None, None, "node.toml: log.direct_io: \"yes\" is neither true nor false"),
-    ("[listen]\naddress = '7400'", None, None, "node.toml: listen.address: \"7400\" is no address"),
-    ("[listen]\naddress = 'a:b:1'", None, None, "node.toml: listen.address: \"a:b:1\" is no address"),
-    ("[listen]\naddress = 'a:70000'", None, None, "node.toml: listen.address: \"a:70000\" is no address"),
+    ("[listen]\naddress = '7400'", None, None, "node.toml: listen.address: \"7400\" is not an address"),
+    ("[listen]\naddress = 'a:b:1'", None, None, "node.toml: listen.address: \"a:b:1\" is not an address"),
+    ("[listen]\naddress = 'a:70000'", None, None, "node.toml: listen.address: \"a:70000\" is not an address"),
     (
         "[[cluster.initial_nodes]]\nid = 1\nadress = 'a:1'",
         None,
@@ -124,26 +180,26 @@ const FAULTS: &[Fault] = &[
         "[[cluster.initial_nodes]]\nid = 1\naddress = 'a:1'",
         None,
         None,
-        "node.toml: cluster.initial_nodes: a node lacks its \"peer_address\"",
+        "node.toml: cluster.initial_nodes: a node is missing the key \"peer_address\"",
     ),
-    (NODES, None, None, "node.id: is needed with cluster.initial_nodes"),
+    (NODES, None, None, "node.id: is required with cluster.initial_nodes"),
     (NODES, None, Some(("node.id", "7")), "node.id: 7 is not among cluster.initial_nodes (1)"),
     ("", None, Some(("node.id", "0")), "node.id: 0 means \"no node\""),
-    ("", None, Some(("cluster.name", "a b")), "cluster.name: \"a b\" is no cluster name"),
+    ("", None, Some(("cluster.name", "a b")), "cluster.name: \"a b\" is not a valid cluster name"),
     (
         "",
         None,
         Some(("listen.address", "0.0.0.0:7400")),
-        "listen.advertise: is needed: others can't connect to 0.0.0.0",
+        "listen.advertise: is required: clients and peers can't connect to 0.0.0.0",
     ),
-    ("", None, Some(("listen.advertise_peer", "a:0")), "listen.advertise_peer: a:0 can't be connected to"),
+    ("", None, Some(("listen.advertise_peer", "a:0")), "listen.advertise_peer: a:0 is not reachable"),
     (
         "",
         None,
         Some(("listen.peer_address", "127.0.0.1:7400")),
-        "listen.peer_address: is 127.0.0.1:7400, as listen.address",
+        "listen.peer_address: is 127.0.0.1:7400, the same as listen.address",
     ),
-    ("", None, Some(("cluster.join", "a:1,b:0")), "cluster.join: b:0 can't be connected to"),
+    ("", None, Some(("cluster.join", "a:1,b:0")), "cluster.join: b:0 is not reachable"),
     (
         "",
         None,
@@ -165,23 +221,23 @@ const FAULTS: &[Fault] = &[
 ];
 
 #[test]
-fn each_fault_names_its_place_and_the_way_out() {
-    for (file, env, flags, want) in FAULTS {
-        let faults = load(file, env.as_slice(), flags.as_slice()).unwrap_err();
-        assert!(faults.len() == 1 && faults[0].starts_with(want), "want {want:?}, got {faults:?}");
+fn each_error_names_its_origin_and_the_fix() {
+    for (file, env, flags, want) in ERROR_CASES {
+        let errors = load(file, env.as_slice(), flags.as_slice()).unwrap_err();
+        assert!(errors.len() == 1 && errors[0].starts_with(want), "want {want:?}, got {errors:?}");
     }
 }
 
 #[test]
 fn a_missing_file_is_named() {
     let errors = Config::load(Some(Path::new("no/such.toml")), std::iter::empty(), &[]).unwrap_err();
-    assert!(errors.to_string().starts_with("the configuration is wrong: no/such.toml: can't be read: "), "{errors}");
+    assert!(errors.to_string().starts_with("invalid configuration: no/such.toml: can't be read: "), "{errors}");
 }
 
 #[test]
-fn all_faults_are_reported_at_once() {
-    let faults = load("[log]\nx = 1\ndirect_io = 7", &[("BUSBAR_A__B", "1")], &[("node.id", "one")]).unwrap_err();
-    assert_eq!(faults.len(), 4, "{faults:?}");
+fn all_errors_are_reported_at_once() {
+    let errors = load("[log]\nx = 1\ndirect_io = 7", &[("BUSBAR_A__B", "1")], &[("node.id", "one")]).unwrap_err();
+    assert_eq!(errors.len(), 4, "{errors:?}");
     let flags = [("node.id", "0"), ("cluster.name", ""), ("raft.election_max_ms", "60")];
     assert_eq!(load("", &[], &flags).unwrap_err().len(), 3);
 }
@@ -194,7 +250,7 @@ fn empty_text_unsets() {
 }
 
 #[test]
-fn what_is_printed_reads_back() {
+fn printed_config_round_trips() {
     let mut config = Config::default();
     config.node.id = Some(u64::MAX);
     config.node.data_dir = PathBuf::from("a \"b\"\\c");
@@ -205,28 +261,30 @@ fn what_is_printed_reads_back() {
 }
 
 #[test]
-fn every_key_says_what_it_means_and_its_default_is_allowed() {
+fn every_key_has_a_description_and_a_valid_default() {
     for key in Config::KEYS {
-        assert!(key.meaning_line().ends_with('.'), "{}: a meaning is a sentence", key.path);
+        assert!(key.description_line().ends_with('.'), "{}: a description ends with a full stop", key.path);
         assert_eq!((key.default)(), (key.get)(&Config::default()), "{}", key.path);
         if let Some(default) = (key.default)() {
             assert_eq!(
                 (key.set)(&mut Config::default(), &Raw::Toml(default)),
                 Ok(()),
-                "{}: its default is refused",
+                "{}: the default is rejected",
                 key.path
             );
         }
     }
 }
 
-/// The table of `docs/OPERATIONS.md` is made from the schema; the failing test prints what belongs there.
+/// The table in `docs/OPERATIONS.md` is generated from the schema. On failure the test prints the expected rows.
 #[test]
 fn operations_md_lists_every_key() {
     let page = include_str!("../../../docs/OPERATIONS.md");
     let show = |value: Option<toml::Value>| value.map_or_else(|| "-".to_owned(), |value| format!("`{value}`"));
     let row = |key: &Key| {
-        format!("| `{}` | {} | {} | {} |\n", key.path, show((key.default)()), show((key.minimum)()), key.meaning_line())
+        let aliases: String = key.aliases.iter().map(|alias| format!(" Alias: `{alias}`.")).collect();
+        let (default, minimum) = (show((key.default)()), show((key.minimum)()));
+        format!("| `{}` | {default} | {minimum} | {}{aliases} |\n", key.path, key.description_line())
     };
     let rows: String = Config::KEYS.iter().map(row).collect();
     assert!(page.contains(&rows), "docs/OPERATIONS.md must hold these rows:\n{rows}");

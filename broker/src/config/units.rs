@@ -1,11 +1,15 @@
-//! How sizes, durations, addresses and nodes are written in a configuration. Invariant: what is printed reads back
-//! as the same value.
+//! The syntax of sizes, durations, addresses and nodes. Invariant: a printed value parses back to the same value.
+//!
+//! The `bytesize` crate does not fit: it accepts fractions such as `1.5GiB` and prints rounded values, which would
+//! break the invariant and change the output of `busbar check-config`.
 
 use std::{fmt, time::Duration};
 
+use busbar_proto::address;
+
 use super::Setting;
 
-/// Names of powers of two first (what is printed), then of ten; longest first, so that a suffix is not cut short.
+/// Binary units come first, in descending order, because printing takes the first one that divides the size.
 const SIZE_UNITS: [(&str, u64); 11] = [
     ("TiB", 1 << 40),
     ("GiB", 1 << 30),
@@ -25,19 +29,19 @@ const SIZE_UNITS: [(&str, u64); 11] = [
 pub struct ByteSize(u64);
 
 impl ByteSize {
-    /// That many bytes.
+    /// A size in bytes.
     pub const fn new(bytes: u64) -> Self {
         Self(bytes)
     }
-    /// That many MiB.
+    /// A size in MiB.
     pub const fn mib(mib: u64) -> Self {
         Self(mib << 20)
     }
-    /// The bytes.
+    /// The number of bytes.
     pub const fn get(self) -> u64 {
         self.0
     }
-    /// The bytes, for sizes of memory.
+    /// The number of bytes, for memory sizes.
     pub const fn as_usize(self) -> usize {
         // Busbar runs on 64-bit machines only; see the assertion below.
         self.0 as usize
@@ -57,12 +61,12 @@ impl fmt::Display for ByteSize {
 
 impl Setting for ByteSize {
     fn from_text(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no size: write bytes or a whole number with KiB, MiB, GiB or TiB");
+        let invalid = || format!("{text:?} is not a size: write bytes or a whole number with KiB, MiB, GiB or TiB");
         let trimmed = text.trim();
         let digits = trimmed.trim_end_matches(|c: char| !c.is_ascii_digit());
         let suffix = trimmed[digits.len()..].trim_start();
-        let (_, unit) = SIZE_UNITS.into_iter().find(|(name, _)| *name == suffix).ok_or_else(wrong)?;
-        let count: u64 = digits.parse().map_err(|_| wrong())?;
+        let (_, unit) = SIZE_UNITS.into_iter().find(|(name, _)| *name == suffix).ok_or_else(invalid)?;
+        let count: u64 = digits.parse().map_err(|_| invalid())?;
         count.checked_mul(unit).map(Self).ok_or_else(|| format!("{text:?} is more than 2^64 bytes"))
     }
 
@@ -76,15 +80,15 @@ impl Setting for ByteSize {
 pub struct Millis(u64);
 
 impl Millis {
-    /// That many milliseconds.
+    /// A duration in milliseconds.
     pub const fn new(ms: u64) -> Self {
         Self(ms)
     }
-    /// The milliseconds.
+    /// The number of milliseconds.
     pub const fn get(self) -> u64 {
         self.0
     }
-    /// As the standard library's duration.
+    /// Converts to a [`Duration`].
     pub const fn duration(self) -> Duration {
         Duration::from_millis(self.0)
     }
@@ -101,12 +105,12 @@ impl Setting for Millis {
         if let Ok(ms) = text.trim().parse() {
             return Ok(Self(ms));
         }
-        let wrong = || format!("{text:?} is no duration: write milliseconds or a number with ms, s, m or h");
-        let duration = humantime::parse_duration(text.trim()).map_err(|_| wrong())?;
+        let invalid = || format!("{text:?} is not a duration: write milliseconds or a number with ms, s, m or h");
+        let duration = humantime::parse_duration(text.trim()).map_err(|_| invalid())?;
         if duration.subsec_nanos() % 1_000_000 != 0 {
-            return Err(format!("{text:?} is no whole number of milliseconds"));
+            return Err(format!("{text:?} is not a whole number of milliseconds"));
         }
-        duration.as_millis().try_into().map(Self).map_err(|_| wrong())
+        duration.as_millis().try_into().map(Self).map_err(|_| invalid())
     }
 
     fn to_toml(&self) -> Option<toml::Value> {
@@ -122,7 +126,7 @@ pub struct HostPort {
 }
 
 impl HostPort {
-    /// An address from its parts; IPv6 addresses without brackets.
+    /// Creates an address. Pass an IPv6 host without brackets.
     pub fn new(host: impl Into<String>, port: u16) -> Self {
         Self { host: host.into(), port }
     }
@@ -130,15 +134,15 @@ impl HostPort {
     pub fn host(&self) -> &str {
         &self.host
     }
-    /// The port; 0 = any free one, for listening only.
+    /// The port. 0 means any free port and is valid only for listening.
     pub const fn port(&self) -> u16 {
         self.port
     }
-    /// Whether it is "all interfaces", which nobody else can connect to.
+    /// Whether the host means "all interfaces". Other machines can't connect to such an address.
     pub fn is_wildcard(&self) -> bool {
         self.host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_unspecified())
     }
-    /// Whether another process can be told to connect to it.
+    /// Whether the address can be advertised to other processes.
     pub fn is_reachable(&self) -> bool {
         self.port != 0 && !self.is_wildcard()
     }
@@ -146,24 +150,16 @@ impl HostPort {
 
 impl fmt::Display for HostPort {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { host, port } = self;
-        if host.contains(':') { write!(f, "[{host}]:{port}") } else { write!(f, "{host}:{port}") }
+        f.write_str(&address::format(&self.host, self.port))
     }
 }
 
 impl Setting for HostPort {
     fn from_text(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no address: write host:port, such as 127.0.0.1:7400");
-        let (host, port) = text.trim().rsplit_once(':').ok_or_else(wrong)?;
-        let bare = host.strip_prefix('[').and_then(|inner| inner.strip_suffix(']'));
-        let sound = match bare {
-            Some(ip) => ip.parse::<std::net::Ipv6Addr>().is_ok(),
-            None => !host.is_empty() && host.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '-' | '_')),
-        };
-        if !sound || !port.bytes().all(|byte| byte.is_ascii_digit()) {
-            return Err(wrong());
+        match address::parse_strict(text) {
+            Ok((host, port)) => Ok(Self::new(host, port)),
+            Err(_) => Err(format!("{text:?} is not an address: write host:port, such as 127.0.0.1:7400")),
         }
-        Ok(Self::new(bare.unwrap_or(host), port.parse().map_err(|_| wrong())?))
     }
 
     fn to_toml(&self) -> Option<toml::Value> {
@@ -171,15 +167,15 @@ impl Setting for HostPort {
     }
 }
 
-/// A node of a cluster's first start: a table `{ id, address, peer_address }` in the file,
+/// A node that bootstraps the cluster: a table `{ id, address, peer_address }` in the file, or
 /// `ID=ADDRESS/PEER_ADDRESS` as text.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InitialNode {
-    /// Its id, from 1.
+    /// The node id, from 1.
     pub id: u64,
-    /// Where clients reach it.
+    /// The address for clients.
     pub address: HostPort,
-    /// Where the other nodes reach it.
+    /// The address for other nodes.
     pub peer_address: HostPort,
 }
 
@@ -189,9 +185,9 @@ impl InitialNode {
 
 impl Setting for InitialNode {
     fn from_text(text: &str) -> Result<Self, String> {
-        let wrong = || format!("{text:?} is no node: write ID=ADDRESS/PEER_ADDRESS");
-        let (id, addresses) = text.split_once('=').ok_or_else(wrong)?;
-        let (address, peer_address) = addresses.split_once('/').ok_or_else(wrong)?;
+        let invalid = || format!("{text:?} is not a node: write ID=ADDRESS/PEER_ADDRESS");
+        let (id, addresses) = text.split_once('=').ok_or_else(invalid)?;
+        let (address, peer_address) = addresses.split_once('/').ok_or_else(invalid)?;
         Ok(Self {
             id: u64::from_text(id)?,
             address: HostPort::from_text(address)?,
@@ -203,12 +199,12 @@ impl Setting for InitialNode {
         let table = match value {
             toml::Value::Table(table) => table,
             toml::Value::String(text) => return Self::from_text(text),
-            other => return Err(format!("a node is a table, not {}", other.type_str())),
+            other => return Err(format!("expected a table for a node, found {}", other.type_str())),
         };
         if let Some(unknown) = table.keys().find(|name| !Self::FIELDS.contains(&name.as_str())) {
-            return Err(format!("unknown key {unknown:?} of a node: it has {}", Self::FIELDS.join(", ")));
+            return Err(format!("unknown key {unknown:?} of a node: the keys are {}", Self::FIELDS.join(", ")));
         }
-        let field = |name: &str| table.get(name).ok_or_else(|| format!("a node lacks its {name:?}"));
+        let field = |name: &str| table.get(name).ok_or_else(|| format!("a node is missing the key {name:?}"));
         Ok(Self {
             id: u64::from_toml(field("id")?)?,
             address: HostPort::from_toml(field("address")?)?,

@@ -1,152 +1,157 @@
-//! What must hold between keys. Each rule is one function that adds its faults, so that all are reported together.
+//! Constraints between keys. Each function appends its errors, so that all are reported together.
 
 use std::collections::HashSet;
 
 use busbar_proto::limits;
 
-use super::{Config, Fault, HostPort};
+use super::{Config, ConfigError, HostPort};
 
-/// Silent heartbeats that must pass before an election: fewer, and one lost packet deposes a healthy leader.
+/// Missed heartbeats before an election. With fewer, one lost packet could depose a healthy leader.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 3;
-/// Longest cluster name.
+/// Maximum length of a cluster name.
 const CLUSTER_NAME_BYTES_MAX: usize = 64;
 
 impl Config {
-    pub(super) fn validate(&self, faults: &mut Vec<Fault>) {
-        self.validate_identity(faults);
-        self.validate_initial_nodes(faults);
-        self.validate_addresses(faults);
-        self.validate_raft(faults);
-        self.validate_sizes(faults);
-        self.validate_groups(faults);
-        self.validate_compaction(faults);
+    pub(super) fn validate(&self, errors: &mut Vec<ConfigError>) {
+        self.validate_identity(errors);
+        self.validate_initial_nodes(errors);
+        self.validate_addresses(errors);
+        self.validate_raft(errors);
+        self.validate_sizes(errors);
+        self.validate_groups(errors);
+        self.validate_compaction(errors);
     }
 
-    fn validate_compaction(&self, faults: &mut Vec<Fault>) {
+    fn validate_compaction(&self, errors: &mut Vec<ConfigError>) {
         let percent = self.compaction.dirty_percent;
         if percent > 100 {
-            faults
-                .push(Fault::new("compaction.dirty_percent", format!("{percent} is no part of a whole: use 1 to 100")));
+            errors
+                .push(ConfigError::new("compaction.dirty_percent", format!("{percent} is out of range: use 1 to 100")));
         }
     }
 
-    fn validate_identity(&self, faults: &mut Vec<Fault>) {
+    fn validate_identity(&self, errors: &mut Vec<ConfigError>) {
         let name = &self.cluster.name;
         let legal = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
         if name.is_empty() || name.len() > CLUSTER_NAME_BYTES_MAX || !name.chars().all(legal) {
-            let rule = format!("{name:?} is no cluster name: use 1 to {CLUSTER_NAME_BYTES_MAX} of a-z A-Z 0-9 . _ -");
-            faults.push(Fault::new("cluster.name", rule));
+            let rule =
+                format!("{name:?} is not a valid cluster name: use 1 to {CLUSTER_NAME_BYTES_MAX} of a-z A-Z 0-9 . _ -");
+            errors.push(ConfigError::new("cluster.name", rule));
         }
         if self.node.id == Some(0) {
-            faults.push(Fault::new("node.id", "0 means \"no node\": ids start at 1"));
+            errors.push(ConfigError::new("node.id", "0 means \"no node\": ids start at 1"));
         }
         if !self.cluster.join.is_empty() && !self.cluster.initial_nodes.is_empty() {
-            let rule = "set it or cluster.initial_nodes, not both: a node joins a cluster or is of its first nodes";
-            faults.push(Fault::new("cluster.join", rule));
+            let rule =
+                "can't be set together with cluster.initial_nodes: a node either joins a cluster or bootstraps it";
+            errors.push(ConfigError::new("cluster.join", rule));
         }
     }
 
-    fn validate_initial_nodes(&self, faults: &mut Vec<Fault>) {
-        let place = "cluster.initial_nodes";
+    fn validate_initial_nodes(&self, errors: &mut Vec<ConfigError>) {
+        let origin = "cluster.initial_nodes";
         let nodes = &self.cluster.initial_nodes;
         let mut ids = HashSet::new();
         let mut addresses = HashSet::new();
         for node in nodes {
             if node.id == 0 {
-                faults.push(Fault::new(place, "0 means \"no node\": ids start at 1"));
+                errors.push(ConfigError::new(origin, "0 means \"no node\": ids start at 1"));
             } else if !ids.insert(node.id) {
-                faults.push(Fault::new(place, format!("node {} is listed twice", node.id)));
+                errors.push(ConfigError::new(origin, format!("node {} is listed twice", node.id)));
             }
             for address in [&node.address, &node.peer_address] {
                 if !address.is_reachable() {
-                    faults.push(Fault::new(place, unreachable(address)));
+                    errors.push(ConfigError::new(origin, unreachable(address)));
                 } else if !addresses.insert(address) {
-                    faults.push(Fault::new(place, format!("{address} is listed twice: each address is one node's")));
+                    errors
+                        .push(ConfigError::new(origin, format!("{address} is listed twice: addresses must be unique")));
                 }
             }
         }
         match self.node.id {
             _ if nodes.is_empty() => {}
-            None => {
-                faults.push(Fault::new("node.id", "is needed with cluster.initial_nodes: say which of them this is"))
-            }
+            None => errors
+                .push(ConfigError::new("node.id", "is required with cluster.initial_nodes: set it to this node's id")),
             Some(id) if !ids.contains(&id) => {
                 let listed = nodes.iter().map(|node| node.id.to_string()).collect::<Vec<_>>().join(", ");
-                faults.push(Fault::new("node.id", format!("{id} is not among cluster.initial_nodes ({listed})")));
+                errors.push(ConfigError::new("node.id", format!("{id} is not among cluster.initial_nodes ({listed})")));
             }
             Some(_) => {}
         }
     }
 
-    fn validate_addresses(&self, faults: &mut Vec<Fault>) {
+    fn validate_addresses(&self, errors: &mut Vec<ConfigError>) {
         let listen = &self.listen;
-        for (name, heard, told) in [
+        for (name, bound, advertised) in [
             ("advertise", &listen.address, &listen.advertise),
             ("advertise_peer", &listen.peer_address, &listen.advertise_peer),
         ] {
-            match told {
+            match advertised {
                 Some(address) if !address.is_reachable() => {
-                    faults.push(Fault::new(format!("listen.{name}"), unreachable(address)));
+                    errors.push(ConfigError::new(format!("listen.{name}"), unreachable(address)));
                 }
-                None if heard.is_wildcard() => {
-                    let advice =
-                        format!("is needed: others can't connect to {}, which this node listens on", heard.host());
-                    faults.push(Fault::new(format!("listen.{name}"), advice));
+                None if bound.is_wildcard() => {
+                    let advice = format!(
+                        "is required: clients and peers can't connect to {}, which this node listens on",
+                        bound.host()
+                    );
+                    errors.push(ConfigError::new(format!("listen.{name}"), advice));
                 }
                 _ => {}
             }
         }
         if listen.address == listen.peer_address && listen.address.port() != 0 {
-            let advice = format!("is {}, as listen.address: clients and peers need a port each", listen.address);
-            faults.push(Fault::new("listen.peer_address", advice));
+            let advice =
+                format!("is {}, the same as listen.address: clients and peers need separate ports", listen.address);
+            errors.push(ConfigError::new("listen.peer_address", advice));
         }
         for address in self.cluster.join.iter().filter(|address| !address.is_reachable()) {
-            faults.push(Fault::new("cluster.join", unreachable(address)));
+            errors.push(ConfigError::new("cluster.join", unreachable(address)));
         }
     }
 
-    fn validate_raft(&self, faults: &mut Vec<Fault>) {
+    fn validate_raft(&self, errors: &mut Vec<ConfigError>) {
         let raft = &self.raft;
         if raft.election_min_ms.get() < HEARTBEATS_PER_ELECTION_MIN.saturating_mul(raft.heartbeat_ms.get()) {
             let rule = format!(
                 "{} must be at least {HEARTBEATS_PER_ELECTION_MIN} times raft.heartbeat_ms ({})",
                 raft.election_min_ms, raft.heartbeat_ms
             );
-            faults.push(Fault::new("raft.election_min_ms", rule));
+            errors.push(ConfigError::new("raft.election_min_ms", rule));
         }
         if raft.election_max_ms <= raft.election_min_ms {
             let rule = format!(
-                "{} must be more than raft.election_min_ms ({}): the spread keeps nodes from standing at once",
+                "{} must be more than raft.election_min_ms ({}): the range keeps replicas from campaigning at once",
                 raft.election_max_ms, raft.election_min_ms
             );
-            faults.push(Fault::new("raft.election_max_ms", rule));
+            errors.push(ConfigError::new("raft.election_max_ms", rule));
         }
     }
 
-    fn validate_groups(&self, faults: &mut Vec<Fault>) {
+    fn validate_groups(&self, errors: &mut Vec<ConfigError>) {
         let (shards, timeout) = (self.groups.shards, self.groups.session_timeout_ms);
         if shards > limits::GROUP_SHARDS_MAX {
             let rule = format!("{shards} is too many: the maximum is {}", limits::GROUP_SHARDS_MAX);
-            faults.push(Fault::new("groups.shards", rule));
+            errors.push(ConfigError::new("groups.shards", rule));
         }
         if timeout.get() > limits::SESSION_TIMEOUT_MS_MAX {
             let rule = format!("{timeout} is too long: the maximum is {} ms", limits::SESSION_TIMEOUT_MS_MAX);
-            faults.push(Fault::new("groups.session_timeout_ms", rule));
+            errors.push(ConfigError::new("groups.session_timeout_ms", rule));
         }
     }
 
-    fn validate_sizes(&self, faults: &mut Vec<Fault>) {
+    fn validate_sizes(&self, errors: &mut Vec<ConfigError>) {
         let (node, partition) = (self.limits.node_in_flight_bytes, self.limits.partition_in_flight_bytes);
         if partition > node {
             let rule = format!("{partition} is more than limits.node_in_flight_bytes ({node})");
-            faults.push(Fault::new("limits.partition_in_flight_bytes", rule));
+            errors.push(ConfigError::new("limits.partition_in_flight_bytes", rule));
         }
     }
 }
 
-// A journal file holds at least one entry of the largest size: the schema's minimum of 16 MiB.
+// The largest entry must fit into a journal file of the schema's minimum size, 16 MiB.
 const _: () = assert!(limits::ENTRY_BYTES_MAX + (64 << 10) <= 16 << 20);
 
 fn unreachable(address: &HostPort) -> String {
-    format!("{address} can't be connected to: name a host and a port other than 0")
+    format!("{address} is not reachable: use a specific host and a port other than 0")
 }

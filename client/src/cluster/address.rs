@@ -1,8 +1,10 @@
-//! Where brokers are: `host:port` as people write it. A name is resolved anew at every connect, never here.
+//! Broker addresses (`host:port`). Host names are resolved at each connection attempt, not here.
 
 use std::{fmt, str::FromStr};
 
-/// Port of a broker when none is given.
+use busbar_proto::address;
+
+/// The port used when an address has none.
 pub const DEFAULT_PORT: u16 = 7400;
 
 /// A broker's `host:port`.
@@ -34,7 +36,7 @@ impl fmt::Display for Address {
     }
 }
 
-/// A text that names no broker.
+/// A text that is not a valid broker address.
 ///
 /// ```
 /// use busbar_client::Address;
@@ -43,50 +45,29 @@ impl fmt::Display for Address {
 /// assert!(error.to_string().contains("it has a scheme"));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{text:?} is no broker address: {fault}; write host:port, for example 127.0.0.1:{DEFAULT_PORT}")]
+#[error("{text:?} is not a broker address: {reason}; write host:port, for example 127.0.0.1:{DEFAULT_PORT}")]
 pub struct InvalidAddress {
     text: String,
-    fault: &'static str,
+    reason: &'static str,
 }
 
 impl FromStr for Address {
     type Err = InvalidAddress;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let trimmed = text.trim();
-        let invalid = |fault| InvalidAddress { text: trimmed.to_owned(), fault };
-        if let Some((scheme, _)) = trimmed.split_once("://") {
-            let fault = if scheme == "https" { "TLS is not supported" } else { "it has a scheme" };
-            return Err(invalid(fault));
-        }
-        let (host, port) = match trimmed.rsplit_once(':') {
-            // The last colon of a bare IPv6 address is not a port's.
-            Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, Some(port)),
-            _ => (trimmed, None),
-        };
-        if host.is_empty() {
-            return Err(invalid("the host is missing"));
-        }
-        let host = match host.contains(':') && !host.starts_with('[') {
-            true => format!("[{host}]"),
-            false => host.to_owned(),
-        };
-        if host.chars().any(|c| c.is_whitespace() || matches!(c, '/' | '@' | '?' | '#' | ',')) {
-            return Err(invalid("the host has an illegal character"));
-        }
-        match port.map_or(Ok(DEFAULT_PORT), str::parse::<u16>) {
-            Ok(0) | Err(_) => Err(invalid("the port is not a number from 1 to 65535")),
-            Ok(port) => Ok(Self(format!("{host}:{port}"))),
+        match address::parse_lenient(text, DEFAULT_PORT) {
+            Ok((host, port)) => Ok(Self(address::format(host, port))),
+            Err(error) => Err(InvalidAddress { text: text.trim().to_owned(), reason: error.as_str() }),
         }
     }
 }
 
-/// A comma-separated list; at least one.
+/// Parses a comma-separated list of at least one address.
 pub(crate) fn parse_list(text: &str) -> Result<Vec<Address>, InvalidAddress> {
     let addresses: Vec<Address> =
         text.split(',').filter(|part| !part.trim().is_empty()).map(str::parse).collect::<Result<_, _>>()?;
     match addresses.is_empty() {
-        true => Err(InvalidAddress { text: text.to_owned(), fault: "the list is empty" }),
+        true => Err(InvalidAddress { text: text.to_owned(), reason: "the list is empty" }),
         false => Ok(addresses),
     }
 }

@@ -1,129 +1,131 @@
-//! What a group remembers of a partition beside its committed offset: the bytes of `Committed.state`. Pure codec,
-//! versioned, bounded.
+//! The codec for `Committed.state`: what a consumer group stores for a partition beside its committed offset.
 //!
 //! ```text
 //!  version u8 = 1 | mark | count, (gap, length)*  done | count, (gap, deliveries*2 + out, first_ms, wait_ms)*  past
 //!  version u8 = 2 | the same | count, (u64, little-endian)*  seen, oldest first
 //! ```
-//! Version 2 is written where there is something of it, so that members that know 1 only read the others. Numbers are
-//! LEB128; mark and gaps count from the committed offset, or from the end of the entry before. Every
-//! record below the mark that is not done may have been handed out when this was written; `past` tells what is known
-//! of some of them; `seen` are the identities of what was acknowledged last.
+//! Version 2 is written only if `seen` is not empty, so members that know only version 1 can read all other states.
+//! Numbers are LEB128. `mark` and the gaps are relative to the committed offset or to the end of the previous entry.
+//! Any unfinished record below `mark` may have been delivered when the state was written. `past` has the delivery
+//! history of some of those records. `seen` has the identities of the most recently acknowledged records.
 //!
-//! Invariants: decoding is total, and allocates nothing by a declared length; what was encoded decodes to the same,
-//! but for the oldest of `seen` where they would not fit into [`STATE_BYTES_MAX`].
+//! Invariants: decoding never panics and never allocates by a declared length. A state round-trips, except that the
+//! oldest of `seen` are dropped to fit into [`STATE_BYTES_MAX`].
 
 use std::{collections::BTreeMap, time::Duration};
 
-use busbar_proto::{Offset, limits};
+use busbar_proto::{
+    Offset, limits,
+    varint::{self, VarintError, put_unsigned},
+};
 use bytes::Bytes;
 
 use super::ranges::Ranges;
 
 const VERSION: u8 = 1;
 const VERSION_WITH_SEEN: u8 = 2;
-/// The most that a coordinator stores for a partition.
+/// Maximum size of the state that a coordinator stores for a partition.
 pub(crate) const STATE_BYTES_MAX: usize = limits::COMMIT_STATE_BYTES_MAX;
-/// Bytes of the longest number.
-const NUMBER_BYTES_MAX: usize = 10;
-/// Bytes of an identity.
+/// Maximum length of a varint.
+const NUMBER_BYTES_MAX: usize = varint::I64_BYTES_MAX;
+/// Size of a record identity.
 const ID_BYTES: usize = size_of::<u64>();
-/// Bytes of `past` beside its gap: deliveries, first time, wait.
+/// Maximum size of a `past` entry without its gap: delivery count, first delivery time, delay.
 const PAST_BYTES_MAX: usize = 5 + NUMBER_BYTES_MAX + 6;
-/// Longest wait that is remembered, and longest pause before a redelivery: fits 6 bytes in milliseconds.
+/// Maximum redelivery delay. In milliseconds it fits a 6-byte varint.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 const _: () = assert!(WAIT_MAX.as_millis() < 1 << 42);
 
-/// What is known of the deliveries of a record that is not done.
+/// The delivery history of an unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Past {
-    /// Times it was handed out.
+    /// Number of deliveries.
     pub(crate) deliveries: u32,
-    /// The last of them was not known to have ended.
+    /// Whether the last delivery was still in flight.
     pub(crate) out: bool,
-    /// When it was first handed out, in milliseconds since the Unix epoch.
+    /// Time of the first delivery, in milliseconds since the Unix epoch.
     pub(crate) first_ms: i64,
-    /// How long it still had to wait for the next delivery.
+    /// Remaining delay until the next delivery.
     pub(crate) wait: Duration,
 }
 
-/// Everything beside the committed offset.
+/// A partition's group state, apart from the committed offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct State {
-    /// Records done beyond the committed offset.
+    /// Finished records beyond the committed offset.
     pub(crate) done: Ranges,
-    /// Below this, what is not done may have been handed out. Never below the committed offset.
+    /// Unfinished records below this offset may have been delivered. Never below the committed offset.
     pub(crate) mark: Offset,
     pub(crate) past: BTreeMap<Offset, Past>,
-    /// Identities of records that were acknowledged last, oldest first.
+    /// Identities of the most recently acknowledged records, oldest first.
     pub(crate) seen: Vec<u64>,
 }
 
-/// Bytes that are no state.
+/// Why bytes are not a valid state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum StateError {
-    #[error("version {0} is not known here")]
+    #[error("unknown version {0}")]
     Version(u8),
-    #[error("the bytes end too early, or are too many")]
+    #[error("it is truncated or has trailing bytes")]
     Length,
     #[error("a number is out of range")]
     Range,
 }
 
 impl State {
-    /// Of a partition that nothing is remembered of.
+    /// The state of a partition without history.
     pub(crate) fn fresh(offset: Offset) -> Self {
         Self { mark: offset, ..Self::default() }
     }
 
-    /// The most bytes that so many ranges, pasts and identities take, all of them within `span` offsets.
+    /// Upper bound on the encoded size of that many ranges, histories and identities within `span` offsets.
     pub(crate) fn bytes_max(ranges: usize, pasts: usize, span: u64, ids: usize) -> usize {
-        let number = number_bytes(span);
+        let number = varint::unsigned_bytes(span);
         1 + 4 * NUMBER_BYTES_MAX + ranges * 2 * number + pasts * (number + PAST_BYTES_MAX) + ids * ID_BYTES
     }
 
     pub(crate) fn encode(&self, offset: Offset) -> Bytes {
         let Self { done, mark, past, seen } = self;
         let mut out = vec![if seen.is_empty() { VERSION } else { VERSION_WITH_SEEN }];
-        put(&mut out, mark.distance_from(offset));
-        put(&mut out, done.count() as u64);
+        put_unsigned(&mut out, mark.distance_from(offset));
+        put_unsigned(&mut out, done.count() as u64);
         let mut at = offset;
         for (start, end) in done.iter() {
-            put(&mut out, start.distance_from(at));
-            put(&mut out, end.distance_from(start));
+            put_unsigned(&mut out, start.distance_from(at));
+            put_unsigned(&mut out, end.distance_from(start));
             at = end;
         }
-        put(&mut out, past.len() as u64);
+        put_unsigned(&mut out, past.len() as u64);
         let mut at = offset;
         for (&offset, past) in past {
-            put(&mut out, offset.distance_from(at));
-            put(&mut out, u64::from(past.deliveries) << 1 | u64::from(past.out));
-            put(&mut out, past.first_ms.max(0) as u64);
-            put(&mut out, past.wait.min(WAIT_MAX).as_millis() as u64);
+            put_unsigned(&mut out, offset.distance_from(at));
+            put_unsigned(&mut out, u64::from(past.deliveries) << 1 | u64::from(past.out));
+            put_unsigned(&mut out, past.first_ms.max(0) as u64);
+            put_unsigned(&mut out, past.wait.min(WAIT_MAX).as_millis() as u64);
             at = offset;
         }
         if !seen.is_empty() {
-            let room = STATE_BYTES_MAX.saturating_sub(out.len() + NUMBER_BYTES_MAX) / ID_BYTES;
-            let newest = seen.get(seen.len().saturating_sub(room)..).unwrap_or_default();
-            put(&mut out, newest.len() as u64);
+            let capacity = STATE_BYTES_MAX.saturating_sub(out.len() + NUMBER_BYTES_MAX) / ID_BYTES;
+            let newest = seen.get(seen.len().saturating_sub(capacity)..).unwrap_or_default();
+            put_unsigned(&mut out, newest.len() as u64);
             newest.iter().for_each(|id| out.extend_from_slice(&id.to_le_bytes()));
         }
         out.into()
     }
 
-    /// Of the state that was committed with `offset`. No bytes at all are a fresh one.
+    /// Decodes the state that was committed with `offset`. Empty bytes give a fresh state.
     pub(crate) fn decode(offset: Offset, bytes: &[u8]) -> Result<Self, StateError> {
         let Some((&version, mut rest)) = bytes.split_first() else { return Ok(Self::fresh(offset)) };
         if ![VERSION, VERSION_WITH_SEEN].contains(&version) {
             return Err(StateError::Version(version));
         }
         let from = &mut rest;
-        let mut state = Self { mark: beyond(offset, get(from)?)?, ..Self::default() };
+        let mut state = Self { mark: checked_advance(offset, get(from)?)?, ..Self::default() };
         let mut at = offset;
         for _ in 0..get(from)? {
-            let start = beyond(at, get(from)?)?;
-            let end = beyond(start, get(from)?)?;
+            let start = checked_advance(at, get(from)?)?;
+            let end = checked_advance(start, get(from)?)?;
             if start == end {
                 return Err(StateError::Range);
             }
@@ -132,7 +134,7 @@ impl State {
         }
         let mut at = offset;
         for _ in 0..get(from)? {
-            let offset = beyond(at, get(from)?)?;
+            let offset = checked_advance(at, get(from)?)?;
             let raw = get(from)?;
             let past = Past {
                 deliveries: u32::try_from(raw >> 1).map_err(|_| StateError::Range)?,
@@ -154,39 +156,18 @@ impl State {
     }
 }
 
-fn beyond(offset: Offset, distance: u64) -> Result<Offset, StateError> {
-    // Room is left for "the next one" of every offset.
+fn checked_advance(offset: Offset, distance: u64) -> Result<Offset, StateError> {
+    // Excludes `u64::MAX`, so that every offset has a successor.
     let raw = offset.get().checked_add(distance).filter(|&raw| raw < u64::MAX);
     raw.map(Offset::new).ok_or(StateError::Range)
 }
 
-fn number_bytes(number: u64) -> usize {
-    (u64::BITS as usize - (number | 1).leading_zeros() as usize).div_ceil(7)
-}
-
-fn put(out: &mut Vec<u8>, number: u64) {
-    let mut rest = number;
-    while rest >= 0x80 {
-        out.push(rest as u8 | 0x80);
-        rest >>= 7;
-    }
-    out.push(rest as u8);
-}
-
 fn get(from: &mut &[u8]) -> Result<u64, StateError> {
-    let mut number = 0_u64;
-    for shift in (0..).step_by(7) {
-        let (&byte, rest) = from.split_first().ok_or(StateError::Length)?;
-        *from = rest;
-        let bits = u64::from(byte & 0x7f);
-        if shift >= u64::BITS || bits << shift >> shift != bits {
-            return Err(StateError::Range);
-        }
-        number |= bits << shift;
-        if byte & 0x80 == 0 {
-            break;
-        }
-    }
+    let (number, taken) = varint::get_unsigned_lenient::<NUMBER_BYTES_MAX>(from).map_err(|error| match error {
+        VarintError::Truncated => StateError::Length,
+        VarintError::Overflow | VarintError::Overlong => StateError::Range,
+    })?;
+    *from = from.get(taken..).unwrap_or_default();
     Ok(number)
 }
 
@@ -220,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn the_bytes_are_these() {
+    fn encoding_is_stable() {
         let offset = Offset::new(1000);
         let mut state = State { mark: Offset::new(1300), ..State::default() };
         state.done.insert(Offset::new(1001), Offset::new(1003));
@@ -237,14 +218,14 @@ mod tests {
     }
 
     #[test]
-    fn of_what_was_seen_the_oldest_give_way_to_the_rest() {
+    fn oldest_identities_are_dropped_to_fit() {
         let (offset, mut state) = (Offset::ZERO, State::fresh(Offset::ZERO));
         let ids = STATE_BYTES_MAX as u64 / 8;
         state.seen = (0..ids).collect();
         (0..20_000).for_each(|n| state.done.insert(Offset::new(2 * n + 1), Offset::new(2 * n + 2)));
         let bytes = state.encode(offset);
         assert!(bytes.len() <= STATE_BYTES_MAX);
-        let decoded = State::decode(offset, &bytes).expect("what was encoded");
+        let decoded = State::decode(offset, &bytes).expect("an encoded state decodes");
         assert_eq!(decoded.done, state.done);
         assert!(decoded.seen.len() > 3000, "{} are left", decoded.seen.len());
         assert_eq!(decoded.seen[..], state.seen[ids as usize - decoded.seen.len()..]);
@@ -252,7 +233,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn survives_the_trip_within_its_bound((offset, state) in states()) {
+        fn round_trips_within_its_size_bound((offset, state) in states()) {
             let bytes = state.encode(offset);
             let ends = state.done.iter().map(|(_, end)| end).chain(state.past.keys().copied());
             let span = ends.chain([state.mark]).max().expect("a mark").distance_from(offset);

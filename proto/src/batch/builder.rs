@@ -1,40 +1,40 @@
-//! Building a batch: each record is encoded once, straight into the batch's own buffer; header and checksum
-//! follow when it is built.
+//! The batch builder. Each record is encoded once, directly into the batch's buffer. The header and checksum are
+//! written at the end.
 //!
-//! Invariants: [`BatchBuilder::estimated_bytes`] never exceeds the limit given, and the built batch never
-//! exceeds the estimate (a section that compression would enlarge is stored as it is).
+//! Invariants: [`BatchBuilder::estimated_bytes`] never exceeds the configured limit, and the built batch never exceeds
+//! the estimate, because a section that compression would enlarge is stored uncompressed.
 
 use bytes::Bytes;
 
 use super::{
     compress::{self, Compression},
     header::{self, Attributes, BatchHeader, HEADER_BYTES},
-    varint::{self, I32_BYTES_MAX, I64_BYTES_MAX},
 };
+use crate::varint::{self, I32_BYTES_MAX, I64_BYTES_MAX};
 use crate::{
     ids::{ProducerEpoch, ProducerId, Sequence},
     limits,
     offset::Offset,
 };
 
-/// Bytes taken at first, so that small batches need no second allocation and idle producers little memory.
-const FIRST_BYTES: usize = 4 << 10;
-/// A batch that has grown this far gets room for a whole one at once: to double it again and again copies it as often.
-const GROWN_BYTES: usize = 64 << 10;
+/// Large enough that small batches allocate once, and small enough that idle producers hold little memory.
+const INITIAL_CAPACITY: usize = 4 << 10;
+/// At this size the buffer grows to a full batch in one step, because each doubling would copy it.
+const FULL_ALLOCATION_THRESHOLD: usize = 64 << 10;
 /// Leader epoch of a batch that no leader has stamped yet.
 const NO_EPOCH: i32 = -1;
-/// The longest run of numbers before a record's key: length, attributes, two deltas, key length.
+/// Maximum size of the fields before a record's key: length, attributes, two deltas, key length.
 const PREFIX_BYTES_MAX: usize = I32_BYTES_MAX + 1 + I64_BYTES_MAX + I32_BYTES_MAX + I32_BYTES_MAX;
 
 /// For [`BatchBuilder::push`] of a record without headers.
 pub const NO_HEADERS: &[(&str, &[u8])] = &[];
 
-/// What a batch is built like.
+/// Options for building a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchOptions {
     /// How the records are compressed, unless that saves nothing. Gzip and Snappy are never written.
     pub compression: Compression,
-    /// Most bytes of the batch before compression, header included; at most [`limits::BATCH_BYTES_MAX`] counts.
+    /// Maximum size of the batch before compression, header included. Capped at [`limits::BATCH_BYTES_MAX`].
     pub max_bytes: usize,
 }
 
@@ -44,12 +44,12 @@ impl Default for BatchOptions {
     }
 }
 
-/// Who publishes, and the sequence of the batch's first record.
+/// The producer fields of a batch header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerState {
-    /// The producer.
+    /// The producer's id.
     pub id: ProducerId,
-    /// Its incarnation.
+    /// The producer's epoch.
     pub epoch: ProducerEpoch,
     /// Sequence of the first record.
     pub sequence: Sequence,
@@ -60,34 +60,35 @@ impl ProducerState {
     pub const NONE: Self = Self { id: ProducerId::NONE, epoch: ProducerEpoch::new(-1), sequence: Sequence::new(-1) };
 }
 
-/// A record does not fit: build what is there and begin another batch, unless it [is too large](Self::is_record_too_large).
+/// The record does not fit. Build the batch and start another, unless the record [is too
+/// large](Self::is_record_too_large) for any batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "the batch is full: {record_bytes} bytes more on {batch_bytes}; the limits are {limit_bytes} bytes and {} records",
     limits::BATCH_RECORDS_MAX
 )]
 pub struct Full {
-    /// Bytes of the record, encoded.
+    /// Encoded size of the record.
     pub record_bytes: usize,
-    /// Bytes of the batch so far.
+    /// Current size of the batch.
     pub batch_bytes: usize,
     /// The limit.
     pub limit_bytes: usize,
 }
 
 impl Full {
-    /// Whether the record fits no batch of this limit, not even as its only one.
+    /// Whether the record exceeds the limit even in an empty batch.
     pub const fn is_record_too_large(&self) -> bool {
         HEADER_BYTES.saturating_add(self.record_bytes) > self.limit_bytes
     }
 }
 
-/// Gathers records into one batch.
+/// Encodes records into one batch.
 #[derive(Clone, Debug)]
 pub struct BatchBuilder {
     compression: Compression,
     max_bytes: usize,
-    /// Room for the header, then the records.
+    /// Space for the header, then the records.
     buffer: Vec<u8>,
     record_count: u32,
     base_timestamp_ms: i64,
@@ -99,15 +100,15 @@ impl BatchBuilder {
     pub fn new(options: BatchOptions) -> Self {
         let BatchOptions { compression, max_bytes } = options;
         let max_bytes = max_bytes.min(limits::BATCH_BYTES_MAX as usize);
-        let mut buffer = Vec::with_capacity(FIRST_BYTES);
+        let mut buffer = Vec::with_capacity(INITIAL_CAPACITY);
         buffer.resize(HEADER_BYTES, 0);
         Self { compression, max_bytes, buffer, record_count: 0, base_timestamp_ms: 0, max_timestamp_ms: i64::MIN }
     }
 
-    /// Appends a record, or leaves the batch as it was.
+    /// Appends a record. On error the batch is unchanged.
     ///
     /// # Errors
-    /// [`Full`] when the record would exceed the limit on bytes or [`limits::BATCH_RECORDS_MAX`].
+    /// [`Full`] if the record would exceed the size limit or [`limits::BATCH_RECORDS_MAX`].
     pub fn push<N: AsRef<str>, V: AsRef<[u8]>>(
         &mut self,
         timestamp_ms: i64,
@@ -124,7 +125,7 @@ impl BatchBuilder {
             + nullable_bytes(key)
             + nullable_bytes(value)
             + headers_bytes(headers);
-        self.make_room(varint::encoded_bytes(body_bytes as i64) + body_bytes)?;
+        self.reserve(varint::encoded_bytes(body_bytes as i64) + body_bytes)?;
 
         let mut prefix = [0; PREFIX_BYTES_MAX];
         let mut end = varint::put(&mut prefix, 0, body_bytes as i64);
@@ -163,10 +164,10 @@ impl BatchBuilder {
         self.record_count == 0
     }
 
-    /// The batch's bytes, as a leader accepts them: offset 0, no epoch.
+    /// Finishes the batch, ready to publish: base offset 0 and no leader epoch.
     ///
     /// # Panics
-    /// When the batch is empty: there is no such batch.
+    /// If the batch is empty.
     pub fn build(self, producer: ProducerState) -> Bytes {
         assert!(self.record_count > 0, "a batch has at least one record");
         let Self { compression, mut buffer, record_count, base_timestamp_ms, max_timestamp_ms, .. } = self;
@@ -196,13 +197,13 @@ impl BatchBuilder {
         Bytes::from(buffer)
     }
 
-    fn make_room(&mut self, record_bytes: usize) -> Result<(), Full> {
+    fn reserve(&mut self, record_bytes: usize) -> Result<(), Full> {
         let batch_bytes = self.buffer.len();
         let fits = batch_bytes.saturating_add(record_bytes) <= self.max_bytes;
         if !fits || self.record_count == limits::BATCH_RECORDS_MAX {
             return Err(Full { record_bytes, batch_bytes, limit_bytes: self.max_bytes });
         }
-        if batch_bytes < GROWN_BYTES || self.buffer.capacity() - batch_bytes >= record_bytes {
+        if batch_bytes < FULL_ALLOCATION_THRESHOLD || self.buffer.capacity() - batch_bytes >= record_bytes {
             self.buffer.reserve(record_bytes);
         } else {
             let whole = self.max_bytes.min(limits::BATCH_BYTES_DEFAULT as usize);
@@ -223,7 +224,7 @@ impl BatchBuilder {
     }
 }
 
-/// The batch with its records compressed, its header still blank; `None` where nothing is saved.
+/// The batch with compressed records and a blank header; `None` if compression saves nothing.
 fn compress_section(compression: Compression, plain: &[u8]) -> Option<Vec<u8>> {
     if compression == Compression::None {
         return None;

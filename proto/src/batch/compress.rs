@@ -1,6 +1,6 @@
-//! Compression of a batch's records section, as Kafka frames it: an LZ4 frame of independent blocks, or a zstd
-//! frame. Only clients compress and decompress. Unfolding is bounded: the output grows with what was really
-//! decoded and stops at a limit, and a zstd frame that asks for a window above 8 MiB is refused.
+//! Compression of a batch's records section in Kafka's framing: an LZ4 frame of independent blocks, or a zstd frame.
+//! Only clients compress and decompress. Decompression is bounded: the output grows with the decoded data and stops at
+//! a limit, and a zstd frame with a window above 8 MiB is rejected.
 
 use std::{
     fmt,
@@ -13,12 +13,12 @@ use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
 
 use super::{
     error::BatchError,
-    lz4::{self, Lz4Fault},
+    lz4::{self, Lz4Error},
 };
 
-/// zstd's own default: the knee of its curve.
+/// zstd's default level, a good trade between speed and ratio.
 const ZSTD_LEVEL: i32 = 3;
-/// 8 MiB: what every level up to 19 needs; a frame that asks for more is refused before memory is taken for it.
+/// 8 MiB, enough for every level up to 19. A frame with a larger window is rejected before any allocation.
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 
 /// How a batch's records are compressed; the lowest three attribute bits.
@@ -31,24 +31,24 @@ const ZSTD_WINDOW_LOG_MAX: u32 = 23;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Compression {
-    /// Not at all.
+    /// No compression.
     #[default]
     None = 0,
     /// Recognised, never written, not decoded.
     Gzip = 1,
     /// Recognised, never written, not decoded.
     Snappy = 2,
-    /// An LZ4 frame: cheap.
+    /// An LZ4 frame: fast.
     Lz4 = 3,
-    /// A zstd frame: small.
+    /// A zstd frame: a better ratio.
     Zstd = 4,
 }
 
 impl Compression {
-    /// The codec of these attribute bits.
+    /// The compression that these attribute bits select.
     ///
     /// # Errors
-    /// [`BatchError::UnknownCodec`] for 5, 6 and 7 (and anything above).
+    /// [`BatchError::UnknownCodec`] for 5 and above.
     pub const fn from_codec(codec: u8) -> Result<Self, BatchError> {
         match codec {
             0 => Ok(Self::None),
@@ -65,7 +65,7 @@ impl Compression {
         self as u8
     }
 
-    /// The word for it in options and output.
+    /// The name used in options and output.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::None => "none",
@@ -94,16 +94,16 @@ impl FromStr for Compression {
     }
 }
 
-/// A word that names no compression that can be written.
+/// A name that is not one of the writable codecs.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("compression is none, lz4 or zstd, not {found:?}")]
+#[error("compression must be none, lz4 or zstd, not {found:?}")]
 pub struct UnknownCompression {
-    /// The word.
+    /// The name that was given.
     pub found: String,
 }
 
-/// Appends `records`, compressed, to `out`. `false` (and `out` as it was) where that saves nothing or the codec
-/// is one that is never written; the caller then stores the records as they are.
+/// Appends the compressed `records` to `out`. Returns `false` and leaves `out` unchanged if compression saves nothing
+/// or the codec is not writable. The caller then stores the records uncompressed.
 pub(super) fn compress(compression: Compression, records: &[u8], out: &mut Vec<u8>) -> bool {
     let start = out.len();
     let done = match compression {
@@ -119,13 +119,13 @@ pub(super) fn compress(compression: Compression, records: &[u8], out: &mut Vec<u
 }
 
 fn compress_lz4(records: &[u8], out: &mut Vec<u8>) -> bool {
-    // Kafka's Java client refuses linked blocks, and itself writes blocks of 64 KiB.
+    // Kafka's Java client rejects linked blocks and writes blocks of 64 KiB.
     let frame = FrameInfo::new().block_mode(BlockMode::Independent).block_size(BlockSize::Max64KB);
     let mut encoder = FrameEncoder::with_frame_info(frame, out);
     encoder.write_all(records).is_ok() && encoder.finish().is_ok()
 }
 
-/// Unfolds a records section; `None` compression costs nothing.
+/// Decompresses a records section. An uncompressed section is returned without a copy.
 pub(super) fn decompress(compression: Compression, section: Bytes, limit: usize) -> Result<Bytes, BatchError> {
     let fail = |error: std::io::Error| BatchError::Decompress { compression, detail: error.to_string() };
     match compression {
@@ -133,8 +133,8 @@ pub(super) fn decompress(compression: Compression, section: Bytes, limit: usize)
         Compression::None => Err(BatchError::UnfoldsTooLarge { compression, limit }),
         Compression::Gzip | Compression::Snappy => Err(BatchError::Unsupported { compression }),
         Compression::Lz4 => match lz4::decompress_frame(&section, limit) {
-            Ok(unfolded) => Ok(Bytes::from(unfolded)),
-            Err(Lz4Fault::Limit) => Err(BatchError::UnfoldsTooLarge { compression, limit }),
+            Ok(decompressed) => Ok(Bytes::from(decompressed)),
+            Err(Lz4Error::Limit) => Err(BatchError::UnfoldsTooLarge { compression, limit }),
             Err(fault) => Err(BatchError::Decompress { compression, detail: fault.to_string() }),
         },
         Compression::Zstd => {
@@ -145,16 +145,16 @@ pub(super) fn decompress(compression: Compression, section: Bytes, limit: usize)
     }
 }
 
-/// Everything that `decoder` gives, unless that is more than `limit` bytes.
+/// Reads `decoder` to its end; fails if it yields more than `limit` bytes.
 fn read_to_limit(decoder: &mut impl Read, compression: Compression, limit: usize) -> Result<Bytes, BatchError> {
-    let mut unfolded = Vec::new();
-    let one_too_many = limit.saturating_add(1) as u64;
-    let read = decoder.take(one_too_many).read_to_end(&mut unfolded);
-    if unfolded.len() > limit {
+    let mut decompressed = Vec::new();
+    let over_limit = limit.saturating_add(1) as u64;
+    let read = decoder.take(over_limit).read_to_end(&mut decompressed);
+    if decompressed.len() > limit {
         return Err(BatchError::UnfoldsTooLarge { compression, limit });
     }
     match read {
-        Ok(_) => Ok(Bytes::from(unfolded)),
+        Ok(_) => Ok(Bytes::from(decompressed)),
         Err(error) => Err(BatchError::Decompress { compression, detail: error.to_string() }),
     }
 }

@@ -1,18 +1,18 @@
-//! What can be wrong with a batch. Every variant says which field, what was found and what is allowed, so that
-//! whoever built the bytes can find the fault; corruption, size and lack of support stay apart.
+//! Batch errors. Each variant names the field, the value found and the values allowed. Corruption, size limits and
+//! unsupported features have separate variants.
 
-use super::{compress::Compression, header::HEADER_BYTES, varint::VarintError};
-use crate::{error::Reason, error::Refusal, limits};
+use super::{compress::Compression, header::HEADER_BYTES};
+use crate::{error::Reason, error::Refusal, limits, varint::VarintError};
 
 /// Why bytes are not an acceptable record batch.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BatchError {
-    /// Fewer bytes than the header has, or than it declares.
-    #[error("the batch is cut short: {needed} bytes needed, {found} found")]
+    /// The input is shorter than a header, or than the header declares.
+    #[error("the batch is truncated: {needed} bytes needed, {found} found")]
     Truncated {
         /// Bytes of the header, or of the batch as its header declares it.
         needed: usize,
-        /// Bytes there are.
+        /// Length of the input.
         found: usize,
     },
     /// Bytes follow the batch where exactly one was expected.
@@ -20,7 +20,7 @@ pub enum BatchError {
     TrailingBytes {
         /// Bytes of the batch as its header declares it.
         declared: usize,
-        /// Bytes there are.
+        /// Length of the input.
         found: usize,
     },
     /// Not format version 2.
@@ -42,12 +42,12 @@ pub enum BatchError {
     /// Over the size limit.
     #[error("the batch has {bytes} bytes, the limit is {limit}")]
     TooLarge {
-        /// Its size.
+        /// Size of the batch.
         bytes: usize,
         /// The limit that the caller set.
         limit: usize,
     },
-    /// No record, or a count that does not match the offsets claimed.
+    /// The record count is zero or does not match the last offset delta.
     #[error("record count is {count}, which must be 1 or more and last offset delta ({last_offset_delta}) + 1")]
     RecordCount {
         /// The count in the header.
@@ -61,7 +61,7 @@ pub enum BatchError {
         /// The count in the header.
         count: u32,
     },
-    /// More records than its bytes can possibly hold.
+    /// The record count is too large for the size of the records section.
     #[error("record count is {count}, but {bytes} bytes of records hold {} at most", bytes / super::record::RECORD_BYTES_MIN)]
     ImpossibleCount {
         /// The count in the header.
@@ -69,7 +69,7 @@ pub enum BatchError {
         /// Bytes of the (decompressed) records section.
         bytes: usize,
     },
-    /// Attribute bits that only a broker sets, or that mean nothing yet.
+    /// Attribute bits that are reserved or that only a broker may set.
     #[error("attributes are {found:#06x}: transactional, control, log-append-time and unused bits can't be published")]
     Attributes {
         /// The attributes of the header.
@@ -78,12 +78,12 @@ pub enum BatchError {
     /// The bytes changed after the batch was built.
     #[error("CRC-32C is {stored:#010x} in the header, {computed:#010x} over the bytes: the batch was damaged")]
     Checksum {
-        /// What the header says.
+        /// The checksum in the header.
         stored: u32,
-        /// What the bytes give.
+        /// The checksum of the bytes.
         computed: u32,
     },
-    /// Codec bits without a meaning.
+    /// Undefined codec bits.
     #[error("compression codec is {codec}; known are 0 none, 1 gzip, 2 snappy, 3 lz4, 4 zstd")]
     UnknownCodec {
         /// The three codec bits.
@@ -95,28 +95,28 @@ pub enum BatchError {
         /// The codec.
         compression: Compression,
     },
-    /// The compressed section is not sound.
+    /// The compressed section is corrupt.
     #[error("the {compression} records section can't be decompressed: {detail}")]
     Decompress {
         /// The codec.
         compression: Compression,
-        /// What the codec's library says.
+        /// The error message of the decompressor.
         detail: String,
     },
-    /// The compressed section unfolds to more than the reader accepts.
-    #[error("the {compression} records section unfolds to more than {limit} bytes")]
+    /// The decompressed section exceeds the reader's limit.
+    #[error("the {compression} records section decompresses to more than {limit} bytes")]
     UnfoldsTooLarge {
         /// The codec.
         compression: Compression,
         /// The reader's limit.
         limit: usize,
     },
-    /// A record inside the batch is not sound.
+    /// A record in the batch is invalid.
     #[error("record {index}: {fault}")]
     Record {
-        /// Its place in the batch, from 0.
+        /// The record's index in the batch, from 0.
         index: u32,
-        /// What is wrong with it.
+        /// The record's error.
         fault: RecordFault,
     },
     /// Bytes are left after the last record.
@@ -129,18 +129,18 @@ pub enum BatchError {
     },
 }
 
-/// What can be wrong with one record.
+/// Why a record is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RecordFault {
-    /// A number can't be read.
+    /// A varint is invalid.
     #[error("{field}: {fault}")]
     Varint {
         /// The field's name.
         field: &'static str,
-        /// What is wrong with the number.
+        /// The varint's error.
         fault: VarintError,
     },
-    /// A length or count that is negative or larger than what is there.
+    /// A length or count is negative or exceeds the remaining bytes.
     #[error("{field} is {found}, allowed is {min} to {max}")]
     Length {
         /// The field's name.
@@ -149,15 +149,15 @@ pub enum RecordFault {
         found: i64,
         /// The smallest legal value (-1 where null is legal).
         min: i64,
-        /// What the bytes left can hold.
+        /// The largest value that the remaining bytes allow.
         max: usize,
     },
-    /// An offset delta that does not rise, or rises above the header's last offset delta.
+    /// An offset delta does not increase, or exceeds the header's last offset delta.
     #[error("offset delta is {found}, allowed is {min} to {max}")]
     OffsetDelta {
         /// Its value.
         found: i32,
-        /// One more than the delta before.
+        /// The previous delta plus one.
         min: u32,
         /// The header's last offset delta.
         max: u32,
@@ -174,7 +174,7 @@ pub enum RecordFault {
 }
 
 impl BatchError {
-    /// The reason that a broker answers with.
+    /// The reason in the broker's error response.
     pub const fn reason(&self) -> Reason {
         match self {
             Self::TooLarge { .. } => Reason::BatchTooLarge,

@@ -1,7 +1,7 @@
-//! The fixed 61-byte header: parsing, checking, stamping, and cutting concatenated batches apart. Nothing here
-//! reads a record.
+//! The fixed 61-byte batch header: parsing, verification, stamping, and splitting of concatenated batches. This module
+//! parses no records.
 //!
-//! Invariant: a [`BatchHeader`] that [`verify`] returned describes exactly the slice that it was given.
+//! Invariant: a [`BatchHeader`] that [`verify`] returns describes exactly the slice that it was given.
 
 use bytes::Bytes;
 
@@ -35,7 +35,7 @@ mod at {
     pub(super) const RECORD_COUNT: usize = 57;
 }
 
-/// Bytes before those that the batch length counts.
+/// Number of leading bytes that the batch length does not count.
 const LENGTH_END: usize = at::LEADER_EPOCH;
 
 const _: () = assert!(at::RECORD_COUNT + size_of::<i32>() == HEADER_BYTES);
@@ -62,7 +62,7 @@ impl Attributes {
         self.0
     }
 
-    /// Those of a batch that a client publishes: a codec and nothing else.
+    /// The attributes of a batch that a client publishes: only a codec.
     pub const fn published(compression: Compression) -> Self {
         Self(compression.codec() as u16)
     }
@@ -70,7 +70,7 @@ impl Attributes {
     /// The codec.
     ///
     /// # Errors
-    /// [`BatchError::UnknownCodec`] for bits without a meaning.
+    /// [`BatchError::UnknownCodec`] for undefined codec bits.
     pub const fn compression(self) -> Result<Compression, BatchError> {
         Compression::from_codec((self.0 & Self::CODEC) as u8)
     }
@@ -98,21 +98,21 @@ pub struct BatchHeader {
     pub base_offset: Offset,
     /// Bytes after the length field.
     pub batch_length: u32,
-    /// Term of the leader that stored the batch; stamped. -1 before.
+    /// Term of the leader that stored the batch; -1 until the leader stamps it.
     pub leader_epoch: i32,
     /// CRC-32C over everything from the attributes to the end.
     pub crc: u32,
     /// Codec and flags.
     pub attributes: Attributes,
-    /// Offset of the last record less the base offset.
+    /// Offset of the last record minus the base offset.
     pub last_offset_delta: u32,
     /// Timestamp of the first record, in milliseconds since 1970.
     pub base_timestamp_ms: i64,
     /// The largest timestamp, in milliseconds since 1970.
     pub max_timestamp_ms: i64,
-    /// Who published it; negative without idempotence.
+    /// The producer's id; negative without idempotence.
     pub producer_id: ProducerId,
-    /// Incarnation of the producer.
+    /// The producer's epoch.
     pub producer_epoch: ProducerEpoch,
     /// The producer's sequence of the first record.
     pub base_sequence: Sequence,
@@ -121,10 +121,10 @@ pub struct BatchHeader {
 }
 
 impl BatchHeader {
-    /// Reads the header at the start of `bytes`; bytes after it are not looked at.
+    /// Parses the header at the start of `bytes` and ignores the rest.
     ///
     /// # Errors
-    /// Fewer than 61 bytes, another magic than 2, or a field that must not be negative.
+    /// Fewer than 61 bytes, a magic other than 2, or a negative value in a field that allows none.
     pub fn parse(bytes: &[u8]) -> Result<Self, BatchError> {
         let raw = bytes.first_chunk::<HEADER_BYTES>().ok_or(BatchError::short_header(bytes.len()))?;
         let magic = i8::from_be_bytes(take(raw, at::MAGIC));
@@ -149,7 +149,7 @@ impl BatchHeader {
         })
     }
 
-    /// The 61 bytes that [`Self::parse`] reads back, with the checksum as it stands in `crc`.
+    /// Encodes the header for [`Self::parse`]. The checksum is copied from `crc`, not computed.
     pub fn encode(&self) -> [u8; HEADER_BYTES] {
         let mut raw = [0; HEADER_BYTES];
         put(&mut raw, at::BASE_OFFSET, self.base_offset.get().to_be_bytes());
@@ -168,7 +168,7 @@ impl BatchHeader {
         raw
     }
 
-    /// The length field of a batch of that many bytes, which a limit has bounded long before.
+    /// The length field for a batch of that size. The caller has already checked the size against a limit.
     pub(super) const fn length_of(total_bytes: usize) -> u32 {
         assert!(total_bytes >= HEADER_BYTES && total_bytes <= limits::BATCH_BYTES_MAX as usize);
         (total_bytes - LENGTH_END) as u32
@@ -184,7 +184,7 @@ impl BatchHeader {
         self.base_offset.advance(self.last_offset_delta as u64 + 1)
     }
 
-    /// Whether a producer's sequence protects it from being stored twice.
+    /// Whether the batch has a producer sequence, which lets the broker detect duplicates.
     pub const fn is_idempotent(&self) -> bool {
         self.producer_id.get() >= 0
     }
@@ -192,12 +192,12 @@ impl BatchHeader {
     /// How the records are compressed.
     ///
     /// # Errors
-    /// [`BatchError::UnknownCodec`] for bits without a meaning.
+    /// [`BatchError::UnknownCodec`] for undefined codec bits.
     pub const fn compression(&self) -> Result<Compression, BatchError> {
         self.attributes.compression()
     }
 
-    /// The rules on single fields that hold for every batch a client may publish.
+    /// Checks the per-field rules for a batch that a client publishes.
     fn check_publishable(&self) -> Result<(), BatchError> {
         let Self { record_count: count, last_offset_delta, .. } = *self;
         if count == 0 || count - 1 != last_offset_delta {
@@ -206,7 +206,7 @@ impl BatchHeader {
         if count > limits::BATCH_RECORDS_MAX {
             return Err(BatchError::TooManyRecords { count });
         }
-        // Also refuses bits that have no meaning yet: what they will mean could not be honoured.
+        // Also rejects reserved bits, because this version could not honour their future meaning.
         if self.attributes.0 & !Attributes::CODEC != 0 {
             return Err(BatchError::Attributes { found: self.attributes.0 });
         }
@@ -223,30 +223,30 @@ impl BatchHeader {
     }
 }
 
-/// Checks that `batch` is exactly one batch that a client may publish: size, magic, length, record count,
-/// attributes, producer fields, codec bits and CRC-32C. Records are not looked into.
+/// Checks that `batch` is exactly one batch that a client may publish: size, magic, length, record count, attributes,
+/// producer fields, codec bits and CRC-32C. The records are not parsed.
 ///
 /// # Errors
-/// The first rule that is broken; the checksum is computed last.
+/// The first check that fails. The checksum is computed last.
 pub fn verify(batch: &[u8], max_bytes: usize) -> Result<BatchHeader, BatchError> {
-    verify_pieces(std::iter::once(batch), max_bytes)
+    verify_chunks(std::iter::once(batch), max_bytes)
 }
 
-/// The same of a batch in pieces.
-pub(super) fn verify_pieces<'a>(
-    pieces: impl Iterator<Item = &'a [u8]> + Clone,
+/// [`verify`] for a batch in chunks.
+pub(super) fn verify_chunks<'a>(
+    chunks: impl Iterator<Item = &'a [u8]> + Clone,
     max_bytes: usize,
 ) -> Result<BatchHeader, BatchError> {
-    let found = pieces.clone().map(<[u8]>::len).sum();
+    let found = chunks.clone().map(<[u8]>::len).sum();
     if found > max_bytes {
         return Err(BatchError::TooLarge { bytes: found, limit: max_bytes });
     }
     let mut head = [0; HEADER_BYTES];
-    let begin = pieces.clone().flatten().zip(&mut head).map(|(byte, place)| *place = *byte).count();
+    let begin = chunks.clone().flatten().zip(&mut head).map(|(byte, place)| *place = *byte).count();
     let header = BatchHeader::parse(&head[..begin])?;
     check_length(&header, found)?;
     header.check_publishable()?;
-    let computed = checksum(pieces);
+    let computed = checksum(chunks);
     if computed != header.crc {
         return Err(BatchError::Checksum { stored: header.crc, computed });
     }
@@ -263,8 +263,8 @@ pub fn stamp(batch: &mut [u8], base_offset: Offset, leader_epoch: i32) {
     put(batch, at::LEADER_EPOCH, leader_epoch.to_be_bytes());
 }
 
-/// Cuts concatenated batches apart without copying. Lengths are checked, checksums are [`verify`]'s to check.
-/// Ends after the first error.
+/// Splits concatenated batches without copying. Checks lengths but not checksums; use [`verify`] for those. The
+/// iterator ends after the first error.
 pub fn split(bytes: Bytes) -> Split {
     Split { rest: bytes }
 }
@@ -296,7 +296,7 @@ impl Iterator for Split {
 
 impl std::iter::FusedIterator for Split {}
 
-/// The header's length against the bytes there are.
+/// Checks the declared length against the actual length.
 pub(super) fn check_length(header: &BatchHeader, found: usize) -> Result<(), BatchError> {
     match header.total_bytes() {
         needed if needed > found => Err(BatchError::Truncated { needed, found }),
@@ -305,7 +305,7 @@ pub(super) fn check_length(header: &BatchHeader, found: usize) -> Result<(), Bat
     }
 }
 
-/// A record count against the bytes of an unfolded records section.
+/// Checks a record count against the size of the decompressed records section.
 pub(super) fn check_count(count: u32, bytes: usize) -> Result<(), BatchError> {
     if count as usize > bytes / RECORD_BYTES_MIN {
         return Err(BatchError::ImpossibleCount { count, bytes });
@@ -313,18 +313,18 @@ pub(super) fn check_count(count: u32, bytes: usize) -> Result<(), BatchError> {
     Ok(())
 }
 
-/// Writes the checksum of a batch that is complete otherwise.
+/// Writes the checksum of an otherwise complete batch.
 pub(super) fn seal(batch: &mut [u8]) {
     let crc = checksum(std::iter::once(&*batch));
     put(batch, at::CRC, crc.to_be_bytes());
 }
 
-fn checksum<'a>(pieces: impl Iterator<Item = &'a [u8]>) -> u32 {
+fn checksum<'a>(chunks: impl Iterator<Item = &'a [u8]>) -> u32 {
     let mut before = at::ATTRIBUTES;
-    pieces.fold(0, |crc, piece| {
-        let skipped = before.min(piece.len());
+    chunks.fold(0, |crc, chunk| {
+        let skipped = before.min(chunk.len());
         before -= skipped;
-        crc32c::crc32c_append(crc, &piece[skipped..])
+        crc32c::crc32c_append(crc, &chunk[skipped..])
     })
 }
 

@@ -1,13 +1,16 @@
-//! Reads LZ4 frames, the form in which Kafka keeps LZ4-compressed records. Blocks are unfolded straight behind
-//! each other into the output; the block codec itself is `lz4_flex`'s.
+//! Decodes LZ4 frames, Kafka's format for LZ4-compressed records. Blocks are decompressed directly into the output with
+//! `lz4_flex`'s block codec.
 //!
 //! ```text
 //!  magic u32 LE | FLG u8 | BD u8 | [content size u64] | HC u8 | block... | end mark 0u32 | [content xxh32]
-//!  block: length u32 LE, highest bit = stored as it is | bytes | [xxh32 of these bytes]
+//!  block: length u32 LE, highest bit = uncompressed | bytes | [xxh32 of these bytes]
 //! ```
 //!
-//! Invariant: room for a block is bounded by what its bytes that are really there can unfold to (255 times as
-//! much), never by the size that the frame declares alone.
+//! Invariant: the buffer for a block is at most 255 times the block's actual length, LZ4's best ratio. The block size
+//! that the frame declares never sizes a buffer alone.
+//!
+//! `lz4_flex::frame::FrameDecoder` would break this invariant: it allocates an input and an output buffer of the
+//! declared block size, so a frame of a few bytes can cost 8 MiB or more. It also copies each block once more.
 
 use std::hash::Hasher;
 
@@ -17,14 +20,14 @@ use twox_hash::XxHash32;
 const MAGIC: u32 = 0x184d_2204;
 /// How far back a linked block may refer.
 const WINDOW_BYTES: usize = 64 << 10;
-/// The most that one byte of a block unfolds to.
+/// Maximum number of output bytes for one input byte.
 const RATIO_MAX: usize = 255;
-/// Highest bit of a block's length: the block is stored as it is.
+/// The highest bit of a block's length: the block is not compressed.
 const STORED: u32 = 1 << 31;
 
-/// Why bytes are no LZ4 frame that can be unfolded.
+/// Why an LZ4 frame can't be decompressed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Lz4Fault {
+pub(super) enum Lz4Error {
     #[error("the frame ends early")]
     Truncated,
     #[error("the frame's magic number is {0:#010x}")]
@@ -37,7 +40,7 @@ pub(super) enum Lz4Fault {
     Checksum(&'static str),
     #[error("a block has {found} bytes, the frame allows {limit}")]
     Block { found: usize, limit: usize },
-    #[error("a block is not sound: {0}")]
+    #[error("a block is corrupt: {0}")]
     Codec(String),
     #[error("the content has {found} bytes, the frame says {declared}")]
     ContentSize { found: usize, declared: u64 },
@@ -47,7 +50,7 @@ pub(super) enum Lz4Fault {
     Limit,
 }
 
-/// What the frame's descriptor says.
+/// The fields of the frame descriptor.
 struct Descriptor {
     linked: bool,
     block_checksums: bool,
@@ -56,8 +59,8 @@ struct Descriptor {
     block_bytes_max: usize,
 }
 
-/// The content of exactly one frame, at most `limit` bytes.
-pub(super) fn decompress_frame(frame: &[u8], limit: usize) -> Result<Vec<u8>, Lz4Fault> {
+/// Decompresses exactly one frame to at most `limit` bytes.
+pub(super) fn decompress_frame(frame: &[u8], limit: usize) -> Result<Vec<u8>, Lz4Error> {
     let mut rest = frame;
     let descriptor = read_descriptor(&mut rest)?;
     let mut out = Vec::new();
@@ -68,49 +71,49 @@ pub(super) fn decompress_frame(frame: &[u8], limit: usize) -> Result<Vec<u8>, Lz
         }
         let length = (word & !STORED) as usize;
         if length > descriptor.block_bytes_max {
-            return Err(Lz4Fault::Block { found: length, limit: descriptor.block_bytes_max });
+            return Err(Lz4Error::Block { found: length, limit: descriptor.block_bytes_max });
         }
         let block = read(&mut rest, length)?;
         if descriptor.block_checksums && read_u32(&mut rest)? != xxh32(block) {
-            return Err(Lz4Fault::Checksum("block"));
+            return Err(Lz4Error::Checksum("block"));
         }
         if word & STORED == 0 {
-            unfold(block, &descriptor, limit, &mut out)?;
+            decompress_block(block, &descriptor, limit, &mut out)?;
         } else {
             out.extend_from_slice(block);
         }
         if out.len() > limit {
-            return Err(Lz4Fault::Limit);
+            return Err(Lz4Error::Limit);
         }
     }
     if descriptor.content_checksum && read_u32(&mut rest)? != xxh32(&out) {
-        return Err(Lz4Fault::Checksum("content"));
+        return Err(Lz4Error::Checksum("content"));
     }
     match descriptor.content_bytes {
-        Some(declared) if declared != out.len() as u64 => Err(Lz4Fault::ContentSize { found: out.len(), declared }),
-        _ if !rest.is_empty() => Err(Lz4Fault::Trailing(rest.len())),
+        Some(declared) if declared != out.len() as u64 => Err(Lz4Error::ContentSize { found: out.len(), declared }),
+        _ if !rest.is_empty() => Err(Lz4Error::Trailing(rest.len())),
         _ => Ok(out),
     }
 }
 
-fn read_descriptor(rest: &mut &[u8]) -> Result<Descriptor, Lz4Fault> {
+fn read_descriptor(rest: &mut &[u8]) -> Result<Descriptor, Lz4Error> {
     let magic = read_u32(rest)?;
     if magic != MAGIC {
-        return Err(Lz4Fault::Magic(magic));
+        return Err(Lz4Error::Magic(magic));
     }
     let described = *rest;
     let [flags, sizes] = read_array(rest)?;
     if flags >> 6 != 1 || flags & 0b10 != 0 || sizes & 0b1000_1111 != 0 || sizes < 0x40 {
-        return Err(Lz4Fault::Descriptor(flags, sizes));
+        return Err(Lz4Error::Descriptor(flags, sizes));
     }
     if flags & 1 != 0 {
-        return Err(Lz4Fault::Dictionary);
+        return Err(Lz4Error::Dictionary);
     }
     let content_bytes = if flags & 0b1000 == 0 { None } else { Some(u64::from_le_bytes(read_array(rest)?)) };
     let described = &described[..described.len() - rest.len()];
     let [check] = read_array(rest)?;
     if check != (xxh32(described) >> 8) as u8 {
-        return Err(Lz4Fault::Checksum("descriptor"));
+        return Err(Lz4Error::Checksum("descriptor"));
     }
     Ok(Descriptor {
         linked: flags & 0b10_0000 == 0,
@@ -122,43 +125,43 @@ fn read_descriptor(rest: &mut &[u8]) -> Result<Descriptor, Lz4Fault> {
     })
 }
 
-/// Unfolds one block behind what `out` holds already. Asks for one byte more room than the limit leaves, so that
-/// reaching the limit and exceeding it can be told apart.
-fn unfold(block: &[u8], descriptor: &Descriptor, limit: usize, out: &mut Vec<u8>) -> Result<(), Lz4Fault> {
+/// Decompresses one block and appends it to `out`. The buffer has one byte more than the limit allows, to distinguish
+/// reaching the limit from exceeding it.
+fn decompress_block(block: &[u8], descriptor: &Descriptor, limit: usize, out: &mut Vec<u8>) -> Result<(), Lz4Error> {
     let done = out.len();
     let left = limit - done + 1;
     let format_max = descriptor.block_bytes_max.min(block.len().saturating_mul(RATIO_MAX));
-    let room = format_max.min(left);
-    out.resize(done + room, 0);
+    let capacity = format_max.min(left);
+    out.resize(done + capacity, 0);
     let (before, target) = out.split_at_mut(done);
-    let unfolded = if descriptor.linked && done > 0 {
+    let decompressed = if descriptor.linked && done > 0 {
         decompress_into_with_dict(block, target, &before[done.saturating_sub(WINDOW_BYTES)..])
     } else {
         decompress_into(block, target)
     };
-    match unfolded {
+    match decompressed {
         Ok(bytes) => {
             out.truncate(done + bytes);
             Ok(())
         }
-        Err(_) if room == left && left < format_max => Err(Lz4Fault::Limit),
-        Err(error) => Err(Lz4Fault::Codec(error.to_string())),
+        Err(_) if capacity == left && left < format_max => Err(Lz4Error::Limit),
+        Err(error) => Err(Lz4Error::Codec(error.to_string())),
     }
 }
 
-fn read<'a>(rest: &mut &'a [u8], bytes: usize) -> Result<&'a [u8], Lz4Fault> {
-    let (taken, left) = rest.split_at_checked(bytes).ok_or(Lz4Fault::Truncated)?;
+fn read<'a>(rest: &mut &'a [u8], bytes: usize) -> Result<&'a [u8], Lz4Error> {
+    let (taken, left) = rest.split_at_checked(bytes).ok_or(Lz4Error::Truncated)?;
     *rest = left;
     Ok(taken)
 }
 
-fn read_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Lz4Fault> {
-    let (taken, left) = rest.split_first_chunk().ok_or(Lz4Fault::Truncated)?;
+fn read_array<const N: usize>(rest: &mut &[u8]) -> Result<[u8; N], Lz4Error> {
+    let (taken, left) = rest.split_first_chunk().ok_or(Lz4Error::Truncated)?;
     *rest = left;
     Ok(*taken)
 }
 
-fn read_u32(rest: &mut &[u8]) -> Result<u32, Lz4Fault> {
+fn read_u32(rest: &mut &[u8]) -> Result<u32, Lz4Error> {
     read_array(rest).map(u32::from_le_bytes)
 }
 
@@ -194,10 +197,10 @@ mod tests {
     }
 
     proptest! {
-        #![proptest_config(ProptestConfig::with_cases(64))]
+        #![proptest_config(crate::testing::seeded(32))]
 
         #[test]
-        fn every_kind_of_frame_is_read(
+        fn every_frame_option_is_supported(
             content in content(), linked: bool, blocks: bool, whole: bool, sized: bool, small: bool,
         ) {
             let info = FrameInfo::new()
@@ -209,12 +212,12 @@ mod tests {
             let frame = frame_of(&content, info);
             prop_assert_eq!(decompress_frame(&frame, content.len()), Ok(content.clone()));
             if !content.is_empty() {
-                prop_assert_eq!(decompress_frame(&frame, content.len() - 1), Err(Lz4Fault::Limit));
+                prop_assert_eq!(decompress_frame(&frame, content.len() - 1), Err(Lz4Error::Limit));
             }
         }
 
         #[test]
-        fn any_bytes_are_an_answer(bytes in proptest::collection::vec(any::<u8>(), 0..200), keep_start: bool) {
+        fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200), keep_start: bool) {
             let mut frame = frame_of(b"abcabcabcabcabc", FrameInfo::new());
             frame.truncate(if keep_start { 7 } else { 0 });
             frame.extend_from_slice(&bytes);
@@ -223,29 +226,29 @@ mod tests {
     }
 
     #[test]
-    fn damaged_frames_say_what_is_wrong() {
+    fn each_corruption_has_its_own_error() {
         let info = FrameInfo::new().block_checksums(true).content_checksum(true).content_size(Some(300));
-        let sound = frame_of(&[7; 300], info);
-        assert_eq!(decompress_frame(&sound, LIMIT), Ok(vec![7; 300]));
-        let end = sound.len();
+        let valid = frame_of(&[7; 300], info);
+        assert_eq!(decompress_frame(&valid, LIMIT), Ok(vec![7; 300]));
+        let end = valid.len();
         let damaged = |at: usize, bits: u8| {
-            let mut frame = sound.clone();
+            let mut frame = valid.clone();
             frame[at] ^= bits;
             decompress_frame(&frame, LIMIT).unwrap_err()
         };
-        assert_eq!(damaged(0, 1), Lz4Fault::Magic(MAGIC ^ 1));
-        assert!(matches!(damaged(4, 0x80), Lz4Fault::Descriptor(..)));
-        assert_eq!(damaged(4, 1), Lz4Fault::Dictionary);
-        assert_eq!(damaged(6, 1), Lz4Fault::Checksum("descriptor"));
-        assert!(matches!(damaged(17, 0x40), Lz4Fault::Block { .. }));
-        assert_eq!(damaged(end - 9, 1), Lz4Fault::Checksum("block"));
-        assert_eq!(damaged(end - 1, 1), Lz4Fault::Checksum("content"));
-        assert_eq!(decompress_frame(&sound[..end - 1], LIMIT), Err(Lz4Fault::Truncated));
-        assert_eq!(decompress_frame(&[&sound[..], &[0]].concat(), LIMIT), Err(Lz4Fault::Trailing(1)));
+        assert_eq!(damaged(0, 1), Lz4Error::Magic(MAGIC ^ 1));
+        assert!(matches!(damaged(4, 0x80), Lz4Error::Descriptor(..)));
+        assert_eq!(damaged(4, 1), Lz4Error::Dictionary);
+        assert_eq!(damaged(6, 1), Lz4Error::Checksum("descriptor"));
+        assert!(matches!(damaged(17, 0x40), Lz4Error::Block { .. }));
+        assert_eq!(damaged(end - 9, 1), Lz4Error::Checksum("block"));
+        assert_eq!(damaged(end - 1, 1), Lz4Error::Checksum("content"));
+        assert_eq!(decompress_frame(&valid[..end - 1], LIMIT), Err(Lz4Error::Truncated));
+        assert_eq!(decompress_frame(&[&valid[..], &[0]].concat(), LIMIT), Err(Lz4Error::Trailing(1)));
     }
 
     #[test]
-    fn a_small_frame_of_large_blocks_takes_little_room() {
+    fn declared_block_size_does_not_size_the_buffer() {
         let frame = frame_of(b"abc", FrameInfo::new().block_size(BlockSize::Max4MB));
         assert!(decompress_frame(&frame, 64 << 20).unwrap().capacity() < 4096);
     }

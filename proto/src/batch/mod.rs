@@ -1,6 +1,5 @@
-//! The RecordBatch v2 codec: Apache Kafka's batch format, byte for byte, and nothing else. The broker uses
-//! [`verify`], [`split`] and [`stamp`], which read no further than the header; clients use [`BatchBuilder`] and
-//! [`records`].
+//! The RecordBatch v2 codec: exactly Apache Kafka's batch format. The broker uses [`verify`], [`split`] and [`stamp`],
+//! which parse only the header. Clients use [`BatchBuilder`] and [`records`].
 //!
 //! ```text
 //!  0        8      12     16 17   21   23       27      35      43      51  53     57     61
@@ -11,25 +10,27 @@
 //! ```
 //!
 //! Invariants:
-//! - what [`BatchBuilder`] builds, [`verify`] accepts and [`records`] reads back unchanged;
-//! - the two stamped fields lie outside the checksum: [`stamp`] never invalidates a batch;
-//! - no buffer is sized by a length that was read before that length was compared with the bytes at hand, and
-//!   decompression stops at a limit;
-//! - no input panics: every fault in bytes from outside is a [`BatchError`].
+//! - [`verify`] accepts every batch that [`BatchBuilder`] builds, and [`records`] reads it back unchanged;
+//! - the two stamped fields are outside the checksum, so [`stamp`] never invalidates a batch;
+//! - a declared length is checked against the available bytes before it sizes a buffer, and decompression stops at a
+//!   limit;
+//! - no input causes a panic: invalid bytes give a [`BatchError`].
 
 mod builder;
+mod chunked;
 mod compress;
 mod error;
 mod header;
 mod lz4;
-mod pieces;
 mod record;
-mod varint;
 
 pub use builder::{BatchBuilder, BatchOptions, Full, NO_HEADERS, ProducerState};
+/// Another name for [`ChunkedBatch`].
+pub use chunked::ChunkedBatch as Pieces;
+pub use chunked::ChunkedBatch;
 pub use compress::{Compression, UnknownCompression};
 pub use error::{BatchError, RecordFault};
 pub use header::{Attributes, BatchHeader, HEADER_BYTES, Split, split, stamp, verify};
-pub use pieces::Pieces;
 pub use record::{RecordHeader, RecordView, Records, records, records_within};
-pub use varint::VarintError;
+
+pub use crate::varint::VarintError;

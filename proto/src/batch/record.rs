@@ -1,8 +1,7 @@
-//! Reading records out of a batch: an iterator of views that share the batch's (or the unfolded section's)
-//! memory.
+//! An iterator over a batch's records. The records share the memory of the batch or of its decompressed section.
 //!
-//! Invariant: every length is compared with the bytes left in its record before it is used; a header count only
-//! bounds a loop, it never sizes a buffer.
+//! Invariant: every length is checked against the bytes left in its record before use. A header count only bounds a
+//! loop and never sizes a buffer.
 
 use bytes::Bytes;
 
@@ -10,8 +9,8 @@ use super::{
     compress,
     error::{BatchError, RecordFault},
     header::{BatchHeader, HEADER_BYTES, check_count, check_length},
-    varint::{self, VarintError},
 };
+use crate::varint::{self, VarintError};
 use crate::{limits, offset::Offset};
 
 /// The smallest record: length, attributes, two deltas, null key, null value and header count, a byte each.
@@ -33,12 +32,12 @@ pub struct RecordView {
 }
 
 impl RecordView {
-    /// The value of the last header of that name, as the later one counts; `None` without one or when it is null.
+    /// The value of the last header with this name; `None` if there is none or its value is null.
     pub fn header(&self, name: &str) -> Option<&Bytes> {
         self.headers.iter().rfind(|header| header.key() == name)?.value.as_ref()
     }
 
-    /// The same record in memory of its own, so that its batch need not be kept for it.
+    /// Copies the record, so that it does not keep its batch's memory alive.
     #[must_use]
     pub fn detached(&self) -> Self {
         let copy = |bytes: &Option<Bytes>| bytes.as_ref().map(|bytes| Bytes::copy_from_slice(bytes));
@@ -59,7 +58,7 @@ impl RecordView {
 /// A record's header.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RecordHeader {
-    /// Invariant: UTF-8; checked where it is read.
+    /// Invariant: valid UTF-8, checked during parsing.
     key: Bytes,
     /// The value.
     pub value: Option<Bytes>,
@@ -72,19 +71,19 @@ impl RecordHeader {
     }
 }
 
-/// The records of a batch, unfolding at most [`limits::RECORDS_BYTES_MAX`] bytes. The checksum is
-/// [`verify`](super::verify)'s to check, before.
+/// Iterates over a batch's records, decompressing at most [`limits::RECORDS_BYTES_MAX`] bytes. Does not check the
+/// checksum: call [`verify`](super::verify) first.
 ///
 /// # Errors
-/// A header that does not fit the bytes, a codec that is not decoded here, or a section that does not unfold.
+/// The header does not match the bytes, the codec is unsupported, or decompression fails.
 pub fn records(batch: Bytes) -> Result<Records, BatchError> {
     records_within(batch, limits::RECORDS_BYTES_MAX)
 }
 
-/// As [`records`], with the caller's own limit on the bytes of the unfolded records section.
+/// Like [`records`], with a custom limit on the size of the decompressed records section.
 ///
 /// # Errors
-/// As [`records`].
+/// The same as for [`records`].
 pub fn records_within(batch: Bytes, limit: usize) -> Result<Records, BatchError> {
     let header = BatchHeader::parse(&batch)?;
     check_length(&header, batch.len())?;
@@ -127,7 +126,7 @@ impl Records {
             offset: self.header.base_offset.advance(offset_delta.into()),
             timestamp_ms: match self.header.attributes.is_log_append_time() {
                 true => self.header.max_timestamp_ms,
-                // Wraps, as the writer's subtraction does: any two timestamps survive the trip.
+                // Wraps like the writer's subtraction, so any two timestamps round-trip.
                 false => self.header.base_timestamp_ms.wrapping_add(timestamp_delta),
             },
             key,
@@ -136,7 +135,7 @@ impl Records {
         })
     }
 
-    /// Deltas rise: a reader may skip within a batch by offset, and no two records share one.
+    /// Deltas must increase, so that offsets are unique and a reader can skip within a batch.
     fn offset_delta(&mut self, found: i32) -> Result<u32, RecordFault> {
         let (min, max) = (self.next_delta, self.header.last_offset_delta);
         let delta = u32::try_from(found).ok().filter(|delta| (min..=max).contains(delta));
@@ -166,7 +165,7 @@ impl Iterator for Records {
     }
 
     fn size_hint(&self) -> (usize, Option<usize>) {
-        // Never a lower bound: what a header declares must not make `collect` allocate. One more for an error.
+        // The lower bound is 0, so a declared count can't make `collect` allocate. An error adds one item.
         let left = if self.ended { 0 } else { (self.header.record_count - self.index) as usize + 1 };
         (0, Some(left))
     }
@@ -227,7 +226,7 @@ impl Cursor {
         Ok(value)
     }
 
-    /// A length that the bytes left can hold; `None` for -1 where `min` allows it.
+    /// Reads a length that fits the remaining bytes; `None` for -1 if `min` allows it.
     fn length(&mut self, field: &'static str, min: i64) -> Result<Option<usize>, RecordFault> {
         let found = i64::from(self.varint(field)?);
         let max = self.left();
@@ -243,7 +242,7 @@ impl Cursor {
         Ok(length.map(|length| self.take(length)))
     }
 
-    /// The next `length` bytes; the caller has compared it with [`Self::left`].
+    /// Takes the next `length` bytes. The caller has checked `length` against [`Self::left`].
     fn take(&mut self, length: usize) -> Bytes {
         let taken = self.bytes.slice(self.at..self.at + length);
         self.at += length;
@@ -259,7 +258,7 @@ mod tests {
         ids::{ProducerEpoch, ProducerId, Sequence},
     };
 
-    /// Header count 0, null value, null key, offset delta 0, timestamp delta 0, attributes 0; behind its length.
+    /// Length, attributes 0, timestamp delta 0, offset delta 0, null key, null value, header count 0.
     const SMALLEST: [u8; RECORD_BYTES_MIN] = [12, 0, 0, 0, 1, 1, 0];
     /// The same with offset delta 1.
     const SECOND: [u8; RECORD_BYTES_MIN] = [12, 0, 0, 2, 1, 1, 0];
@@ -292,14 +291,14 @@ mod tests {
 
     #[test]
     fn the_smallest_records_are_read() {
-        let read = read(2, &[&SMALLEST, &SECOND]).expect("sound");
+        let read = read(2, &[&SMALLEST, &SECOND]).expect("valid");
         let found: Vec<_> = read.iter().map(|record| (record.offset.get(), record.timestamp_ms)).collect();
         assert_eq!(found, [(100, 5), (101, 5)]);
         assert!(read.iter().all(|record| record.key.is_none() && record.value.is_none() && record.headers.is_empty()));
     }
 
     #[test]
-    fn each_fault_of_a_record_has_its_name() {
+    fn each_invalid_field_has_its_own_error() {
         let truncated = |field| RecordFault::Varint { field, fault: VarintError::Truncated };
         for (record, fault) in [
             (&[14, 0, 0, 0, 1, 1, 0][..], length("record length", 7, 0, 6)),
@@ -335,7 +334,7 @@ mod tests {
 
     #[test]
     fn iteration_ends_after_an_error() {
-        let mut found = records(batch(2, Compression::None, &[SMALLEST, SMALLEST].concat())).expect("sound header");
+        let mut found = records(batch(2, Compression::None, &[SMALLEST, SMALLEST].concat())).expect("valid header");
         assert_eq!(found.size_hint(), (0, Some(3)));
         assert!(found.next().is_some_and(|record| record.is_ok()));
         assert!(found.next().is_some_and(|record| record.is_err()));

@@ -1,35 +1,35 @@
-//! A digest: which values the headers of a batch's records have, in a few bytes beside the batch, so that a broker can
-//! tell that a filter wants none of them without opening the batch.
+//! The header digest: a short summary of the header values in a batch, sent beside it. It lets a broker skip a batch
+//! that can't match a filter without parsing the batch. It is not a checksum.
 //!
 //! ```text
 //!  version u8 = 1 | flags u8 (1 = closed) | count, attribute*
 //!  attribute = length, name | flags u8 (1 = every record has it, 2 = there are more values) | count, (length, value)*
 //! ```
-//! Numbers are LEB128 of at most two bytes. In a closed digest a name that is not listed occurs in no record; in one
-//! that is not closed, nothing is known of it. A listed name without a value and without "more" occurs in no record.
+//! Numbers are LEB128 of at most two bytes. In a closed digest, an unlisted name occurs in no record. In an open
+//! digest, nothing is known about unlisted names. A listed name without values and without "more" occurs in no record.
 //!
-//! Invariants: decoding is total, allocates nothing by a declared number, and refuses what is longer than
-//! [`limits::DIGEST_BYTES_MAX`]; what a builder makes is not longer.
+//! Invariants: decoding never panics, never allocates by a declared count, and rejects input longer than
+//! [`limits::DIGEST_BYTES_MAX`]. The builder never exceeds that limit.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::limits;
+use crate::{limits, varint};
 
 const VERSION: u8 = 1;
 const CLOSED: u8 = 1;
 const EVERY: u8 = 1;
 const MORE: u8 = 2;
-/// Names that a producer may put into its digests.
+/// Maximum number of header names in a producer's digests.
 const NAMES_MAX: usize = 16;
-/// Bytes of such a name.
+/// Maximum length of such a name.
 const NAME_BYTES_MAX: usize = 64;
-/// Values of one name that are listed.
+/// Maximum number of listed values for one name.
 const VALUES_MAX: usize = 16;
-/// Bytes of a value that is listed.
+/// Maximum length of a listed value.
 const VALUE_BYTES_MAX: usize = 256;
-/// A length and two flag bytes, a count.
+/// Upper bound on the bytes around a name: its length, the flags and the value count.
 const NAME_FRAMING_BYTES: usize = 5;
 
 /// Names alone always fit.
@@ -37,24 +37,24 @@ const _: () = assert!(4 + NAMES_MAX * (NAME_BYTES_MAX + NAME_FRAMING_BYTES) <= l
 /// Two bytes of LEB128 are enough for every number.
 const _: () = assert!(limits::DIGEST_BYTES_MAX < 1 << 14);
 
-/// Bytes that are no digest.
+/// Why bytes are not a valid digest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
     /// Over [`limits::DIGEST_BYTES_MAX`].
     #[error("it has {0} bytes, at most {max} are allowed", max = limits::DIGEST_BYTES_MAX)]
     TooLong(usize),
-    /// Of another version.
-    #[error("version {0} is not known here")]
+    /// An unknown format version.
+    #[error("unknown version {0}")]
     Version(u8),
-    /// Cut off, or followed by something.
-    #[error("the bytes end too early, or are too many")]
+    /// The digest is truncated or has trailing bytes.
+    #[error("it is truncated or has trailing bytes")]
     Length,
-    /// A name that is no UTF-8.
-    #[error("a name is no UTF-8")]
+    /// A name is not UTF-8.
+    #[error("a name is not UTF-8")]
     Name,
 }
 
-/// What a batch's records carry, as its producer says.
+/// A summary of the headers of a batch's records, as reported by the producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Digest<'a> {
     closed: bool,
@@ -69,10 +69,10 @@ struct Attribute<'a> {
     values: Vec<&'a [u8]>,
 }
 
-/// What is known of one name.
+/// What a digest says about one header name.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Known<'d, 'a> {
-    Nothing,
+pub(super) enum HeaderInfo<'d, 'a> {
+    Unknown,
     /// No record has it.
     Absent,
     Values {
@@ -85,7 +85,7 @@ pub(super) enum Known<'d, 'a> {
 }
 
 impl<'a> Digest<'a> {
-    /// The digest that these bytes, all of them, are.
+    /// Decodes a digest that fills all of `bytes`.
     ///
     /// # Errors
     /// [`DigestError`].
@@ -101,23 +101,25 @@ impl<'a> Digest<'a> {
         let closed = byte(&mut rest)? & CLOSED != 0;
         let mut attributes = Vec::new();
         for _ in 0..number(&mut rest)? {
-            let name = std::str::from_utf8(run(&mut rest)?).map_err(|_| DigestError::Name)?;
+            let name = std::str::from_utf8(length_prefixed(&mut rest)?).map_err(|_| DigestError::Name)?;
             let flags = byte(&mut rest)?;
             let mut values = Vec::new();
             for _ in 0..number(&mut rest)? {
-                values.push(run(&mut rest)?);
+                values.push(length_prefixed(&mut rest)?);
             }
             attributes.push(Attribute { name, every: flags & EVERY != 0, more: flags & MORE != 0, values });
         }
         if rest.is_empty() { Ok(Self { closed, attributes }) } else { Err(DigestError::Length) }
     }
 
-    pub(super) fn known(&self, name: &str) -> Known<'_, 'a> {
+    pub(super) fn known(&self, name: &str) -> HeaderInfo<'_, 'a> {
         match self.attributes.iter().find(|attribute| attribute.name == name) {
-            Some(Attribute { more: false, values, .. }) if values.is_empty() => Known::Absent,
-            Some(Attribute { every, more, values, .. }) => Known::Values { values, every: *every, all_listed: !more },
-            None if self.closed => Known::Absent,
-            None => Known::Nothing,
+            Some(Attribute { more: false, values, .. }) if values.is_empty() => HeaderInfo::Absent,
+            Some(Attribute { every, more, values, .. }) => {
+                HeaderInfo::Values { values, every: *every, all_listed: !more }
+            }
+            None if self.closed => HeaderInfo::Absent,
+            None => HeaderInfo::Unknown,
         }
     }
 }
@@ -129,18 +131,12 @@ fn byte(from: &mut &[u8]) -> Result<u8, DigestError> {
 }
 
 fn number(from: &mut &[u8]) -> Result<usize, DigestError> {
-    let low = byte(from)?;
-    if low < 0x80 {
-        return Ok(low.into());
-    }
-    let high = byte(from)?;
-    if high >= 0x80 {
-        return Err(DigestError::Length);
-    }
-    Ok(usize::from(low & 0x7f) | usize::from(high) << 7)
+    let (number, taken) = varint::get_unsigned_lenient::<2>(from).map_err(|_| DigestError::Length)?;
+    *from = &from[taken..];
+    Ok(number as usize)
 }
 
-fn run<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], DigestError> {
+fn length_prefixed<'a>(from: &mut &'a [u8]) -> Result<&'a [u8], DigestError> {
     let length = number(from)?;
     let (taken, rest) = from.split_at_checked(length).ok_or(DigestError::Length)?;
     *from = rest;
@@ -160,19 +156,19 @@ pub struct DigestNames(Arc<[Box<str>]>);
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DigestNameError {
-    /// Too many.
-    #[error("{0} names of headers for the digest, at most {NAMES_MAX} are allowed")]
+    /// There are too many names.
+    #[error("the digest has {0} header names, at most {NAMES_MAX} are allowed")]
     TooMany(usize),
-    /// Empty, or too long.
-    #[error("{0:?} in the digest: the name of a header there has 1 to {NAME_BYTES_MAX} bytes")]
+    /// A name is empty or too long.
+    #[error("{0:?} can't be in the digest: a header name must have 1 to {NAME_BYTES_MAX} bytes")]
     Length(String),
 }
 
 impl DigestNames {
-    /// The attributes of CloudEvents that events are told apart by, as Kafka's binding names them.
+    /// The CloudEvents attributes that distinguish kinds of events, named as in the Kafka binding.
     pub const EVENTS: [&'static str; 3] = ["ce_type", "ce_source", "ce_subject"];
 
-    /// These names, each once.
+    /// Creates the list and drops duplicates.
     ///
     /// # Errors
     /// [`DigestNameError`].
@@ -199,45 +195,45 @@ impl Default for DigestNames {
     }
 }
 
-/// Gathers the digest of a batch, record by record.
+/// Builds the digest of a batch, record by record.
 #[derive(Clone, Debug)]
 pub struct DigestBuilder {
     names: DigestNames,
     records: u32,
     /// A record had a header that is not among the names.
     others: bool,
-    /// Of the names, in their order; empty until a record has headers.
-    gathered: Vec<Gathered>,
+    /// One entry for each name, in order. Empty until a record has headers.
+    collected: Vec<HeaderValues>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Gathered {
+struct HeaderValues {
     records: u32,
     more: bool,
     values: Vec<Bytes>,
 }
 
 impl DigestBuilder {
-    /// Of no record so far.
+    /// An empty builder.
     pub fn new(names: DigestNames) -> Self {
-        Self { names, records: 0, others: false, gathered: Vec::new() }
+        Self { names, records: 0, others: false, collected: Vec::new() }
     }
 
-    /// Counts a record with these headers.
+    /// Adds a record with these headers.
     pub fn push<N: AsRef<str>>(&mut self, headers: &[(N, Bytes)]) {
         self.records += 1;
         if headers.is_empty() {
             return;
         }
-        let Self { names: DigestNames(names), others, gathered, .. } = self;
-        if gathered.is_empty() {
-            gathered.resize(names.len(), Gathered::default());
+        let Self { names: DigestNames(names), others, collected, .. } = self;
+        if collected.is_empty() {
+            collected.resize(names.len(), HeaderValues::default());
         }
         *others |= headers.iter().any(|(name, _)| !names.iter().any(|known| **known == *name.as_ref()));
-        for (name, gathered) in names.iter().zip(gathered) {
+        for (name, collected) in names.iter().zip(collected) {
             if let Some((_, value)) = headers.iter().rfind(|(header, _)| *header.as_ref() == **name) {
-                gathered.records += 1;
-                gathered.add(value);
+                collected.records += 1;
+                collected.add(value);
             }
         }
     }
@@ -246,21 +242,21 @@ impl DigestBuilder {
     pub fn build(&self) -> Bytes {
         let closed = !self.others;
         let mut out = vec![VERSION, if closed { CLOSED } else { 0 }];
-        let listed = |gathered: &&Gathered| !closed || gathered.records > 0;
-        put(&mut out, self.gathered.iter().filter(listed).count());
+        let listed = |collected: &&HeaderValues| !closed || collected.records > 0;
+        put(&mut out, self.collected.iter().filter(listed).count());
         let DigestNames(names) = &self.names;
-        // What the names still to come take at least.
+        // Space reserved for the remaining names.
         let mut reserved: usize = names.iter().map(|name| name.len() + NAME_FRAMING_BYTES).sum();
-        for (name, gathered) in names.iter().zip(&self.gathered).filter(|(_, gathered)| listed(gathered)) {
+        for (name, collected) in names.iter().zip(&self.collected).filter(|(_, collected)| listed(collected)) {
             reserved -= name.len() + NAME_FRAMING_BYTES;
             put(&mut out, name.len());
             out.extend_from_slice(name.as_bytes());
-            let values_bytes: usize = gathered.values.iter().map(|value| value.len() + 2).sum();
+            let values_bytes: usize = collected.values.iter().map(|value| value.len() + 2).sum();
             let fit = out.len() + NAME_FRAMING_BYTES + values_bytes + reserved <= limits::DIGEST_BYTES_MAX;
-            let more = gathered.more || !fit;
-            let every = gathered.records == self.records;
+            let more = collected.more || !fit;
+            let every = collected.records == self.records;
             out.push(if every { EVERY } else { 0 } | if more { MORE } else { 0 });
-            let values = if more { &[][..] } else { &gathered.values };
+            let values = if more { &[][..] } else { &collected.values };
             put(&mut out, values.len());
             for value in values {
                 put(&mut out, value.len());
@@ -272,13 +268,13 @@ impl DigestBuilder {
     }
 }
 
-impl Gathered {
+impl HeaderValues {
     fn add(&mut self, value: &Bytes) {
         if self.more || self.values.contains(value) {
             return;
         }
         if self.values.len() >= VALUES_MAX || value.len() > VALUE_BYTES_MAX {
-            // What is listed would save nothing any more.
+            // An incomplete list can't exclude any value, so drop it.
             self.more = true;
             self.values = Vec::new();
             return;
@@ -288,8 +284,5 @@ impl Gathered {
 }
 
 fn put(out: &mut Vec<u8>, number: usize) {
-    if number >= 0x80 {
-        out.push(number as u8 | 0x80);
-    }
-    out.push(if number >= 0x80 { (number >> 7) as u8 } else { number as u8 });
+    varint::put_unsigned(out, number as u64);
 }

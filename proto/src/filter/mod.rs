@@ -1,23 +1,24 @@
-//! What a subscription selects by: an expression over the headers of records, decided exactly on a record and as far
-//! as possible on a batch's [`Digest`]. Pure; never looks at keys or values of records.
+//! Subscription filters: expressions over record headers. A filter is evaluated exactly on a record and conservatively
+//! on a batch's [`Digest`]. It never reads keys or values.
 //!
 //! ```text
 //! ce_type = 'order.created' and (region in ('eu', 'us') or not exists(test)) and ce_source ^= '/shop/'
 //! ```
 //! | form | a record matches when |
 //! |---|---|
-//! | `name = 'text'`, `name != 'text'` | it has the header with that value; ... unless it has it |
-//! | `name ^= 'text'` | it has the header, and its value begins so |
+//! | `name = 'text'` | it has the header with that value |
+//! | `name != 'text'` | it does not have the header with that value |
+//! | `name ^= 'text'` | it has the header, and the value starts with the text |
 //! | `name in ('a', 'b')` | it has the header with one of the values |
 //! | `exists(name)` | it has the header |
-//! | `not x`, `x and y`, `x or y`, `( x )` | as they say; `not` binds closest, then `and` |
+//! | `not x`, `x and y`, `x or y`, `( x )` | the Boolean expression is true; `not` binds tightest, then `and` |
 //!
-//! Names are header names as they are, in `` `backquotes` `` when they have other characters than letters, digits and
-//! `_ . : / -` or are words of the language. Of several headers of one name the last counts. Values are compared byte
-//! by byte. Texts stand in single or double quotes; a backslash takes the next character as it is.
+//! A header name needs `` `backquotes` `` if it is a keyword or has characters other than letters, digits and `_ . : /
+//! -`. If a record repeats a header, the last one counts. Values are compared bytewise. Texts are in single or double
+//! quotes, and a backslash escapes the next character.
 //!
-//! Invariants: what [`Filter::matches`] says of a record is never contradicted by [`Filter::may_match`] of a digest that
-//! counts the record; parsing is bounded in length and depth.
+//! Invariants: if [`Filter::matches`] is true for a record, [`Filter::may_match`] is true for every digest that
+//! includes the record. Parsing is bounded in length and depth.
 
 mod digest;
 mod parse;
@@ -26,13 +27,13 @@ mod tests;
 
 use std::{fmt, str::FromStr};
 
-use self::digest::Known;
+use self::digest::HeaderInfo;
 pub use self::{
     digest::{Digest, DigestBuilder, DigestError, DigestNameError, DigestNames},
     parse::FilterError,
 };
 
-/// See the module. Cheap to evaluate, not meant to be changed.
+/// A parsed, immutable filter expression. It is cheap to evaluate.
 ///
 /// ```
 /// use busbar_proto::filter::Filter;
@@ -47,7 +48,7 @@ pub struct Filter {
     root: Node,
 }
 
-/// An expression. As deep as [`parse::DEPTH_MAX`] at most.
+/// An expression tree, at most [`parse::DEPTH_MAX`] deep.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Node {
     Test { name: String, test: Test },
@@ -56,31 +57,31 @@ enum Node {
     Any(Vec<Node>),
 }
 
-/// What is asked of a header that is there. Without it, it fails.
+/// A predicate on a header's value. It is false if the header is absent.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Test {
     Exists,
-    /// In this order, each once.
+    /// The accepted values in the order written, without duplicates.
     OneOf(Vec<Vec<u8>>),
     Prefix(Vec<u8>),
 }
 
-/// What is known of the records of a batch: whether some may match, and whether some may not.
+/// The possible results for a batch: whether some record may match, and whether some record may fail to match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Chance {
+struct Outcomes {
     hit: bool,
     miss: bool,
 }
 
 impl Filter {
-    /// Whether a record with these headers is wanted; `header` gives the value of the last header of a name.
+    /// Whether a record matches. `header` returns the value of the record's last header with a given name.
     pub fn matches<'a>(&self, header: impl Fn(&str) -> Option<&'a [u8]>) -> bool {
         self.root.matches(&header)
     }
 
-    /// Whether one of the records that a digest speaks of may be wanted. `false` is certain.
+    /// Whether a record of the digest's batch may match. There are no false negatives.
     pub fn may_match(&self, digest: &Digest<'_>) -> bool {
-        self.root.chance(digest).hit
+        self.root.outcomes(digest).hit
     }
 
     /// The expression as it was written.
@@ -88,7 +89,7 @@ impl Filter {
         &self.text
     }
 
-    /// The names of headers that it looks at, each once.
+    /// The distinct header names that the filter reads.
     pub fn names(&self) -> Vec<&str> {
         let mut names = Vec::new();
         self.root.names(&mut names);
@@ -102,7 +103,7 @@ impl FromStr for Filter {
     type Err = FilterError;
 
     /// # Errors
-    /// What is wrong, and where.
+    /// The syntax error and its position.
     fn from_str(text: &str) -> Result<Self, FilterError> {
         Ok(Self { text: text.to_owned(), root: parse::parse(text)? })
     }
@@ -124,22 +125,22 @@ impl Node {
         }
     }
 
-    fn chance(&self, digest: &Digest<'_>) -> Chance {
+    fn outcomes(&self, digest: &Digest<'_>) -> Outcomes {
         match self {
-            Self::Test { name, test } => test.chance(digest.known(name)),
+            Self::Test { name, test } => test.outcomes(digest.known(name)),
             Self::Not(node) => {
-                let Chance { hit, miss } = node.chance(digest);
-                Chance { hit: miss, miss: hit }
+                let Outcomes { hit, miss } = node.outcomes(digest);
+                Outcomes { hit: miss, miss: hit }
             }
-            // Not exact: what two records do alone, one need not do together. Never too little.
+            // An over-approximation: two records may each satisfy one operand while none satisfies both.
             Self::All(nodes) => {
-                nodes.iter().map(|node| node.chance(digest)).fold(Chance { hit: true, miss: false }, |all, one| {
-                    Chance { hit: all.hit && one.hit, miss: all.miss || one.miss }
+                nodes.iter().map(|node| node.outcomes(digest)).fold(Outcomes { hit: true, miss: false }, |all, one| {
+                    Outcomes { hit: all.hit && one.hit, miss: all.miss || one.miss }
                 })
             }
             Self::Any(nodes) => {
-                nodes.iter().map(|node| node.chance(digest)).fold(Chance { hit: false, miss: true }, |any, one| {
-                    Chance { hit: any.hit || one.hit, miss: any.miss && one.miss }
+                nodes.iter().map(|node| node.outcomes(digest)).fold(Outcomes { hit: false, miss: true }, |any, one| {
+                    Outcomes { hit: any.hit || one.hit, miss: any.miss && one.miss }
                 })
             }
         }
@@ -163,18 +164,18 @@ impl Test {
         }
     }
 
-    fn chance(&self, known: Known<'_, '_>) -> Chance {
+    fn outcomes(&self, known: HeaderInfo<'_, '_>) -> Outcomes {
         match known {
-            Known::Nothing => Chance { hit: true, miss: true },
-            Known::Absent => Chance { hit: false, miss: true },
-            Known::Values { values, every, all_listed } => {
-                // A value that is not listed passes the test for being there, and may pass or fail any other.
+            HeaderInfo::Unknown => Outcomes { hit: true, miss: true },
+            HeaderInfo::Absent => Outcomes { hit: false, miss: true },
+            HeaderInfo::Values { values, every, all_listed } => {
+                // An unlisted value passes `exists`, and may pass or fail any other test.
                 let unlisted = !all_listed;
                 let fails = match self {
                     Self::Exists => false,
                     Self::OneOf(_) | Self::Prefix(_) => unlisted || values.iter().any(|value| !self.passes(value)),
                 };
-                Chance { hit: unlisted || values.iter().any(|value| self.passes(value)), miss: !every || fails }
+                Outcomes { hit: unlisted || values.iter().any(|value| self.passes(value)), miss: !every || fails }
             }
         }
     }

@@ -1,13 +1,13 @@
-//! From text to expression: a hand-written descent, one character of lookahead, bounded in length and depth. Every
-//! error says where, in characters, and what would have been right.
+//! The filter parser: recursive descent with one character of lookahead, bounded in length and depth. Every error gives
+//! a character position and what was expected.
 
 use super::{Node, Test};
 use crate::limits;
 
-/// Parentheses and `not`s within one another.
+/// Maximum nesting of parentheses and `not`.
 pub(super) const DEPTH_MAX: usize = 32;
 
-/// Why a text is no filter. Displayed, it shows the text and points at the place.
+/// A syntax error in a filter. Its `Display` shows the text and points at the position.
 ///
 /// ```
 /// use busbar_proto::filter::Filter;
@@ -23,18 +23,18 @@ pub struct FilterError {
 }
 
 impl FilterError {
-    /// The place in the text, in characters from 0; the length of the text where it ends too early.
+    /// The position in characters, from 0. If the text ends too early, this is its length.
     pub fn at(&self) -> usize {
         self.at
     }
 
-    /// What is wrong there.
+    /// The description of the error.
     pub fn what(&self) -> &str {
         &self.what
     }
 }
 
-/// Characters of the text shown on either side of the place.
+/// Characters shown on either side of the error position.
 const SHOWN_CHARS: usize = 40;
 
 impl std::fmt::Display for FilterError {
@@ -47,7 +47,7 @@ impl std::fmt::Display for FilterError {
     }
 }
 
-/// One column for each character, whatever it is.
+/// Maps each character to one that is one column wide.
 fn printable(character: char) -> char {
     if character.is_control() { ' ' } else { character }
 }
@@ -96,16 +96,16 @@ impl Token {
 
 struct Parser {
     chars: Vec<char>,
-    /// After the token that is looked at.
+    /// The position after the current token.
     next: usize,
-    /// Where that begins.
+    /// The position of the current token.
     at: usize,
     token: Token,
     depth: usize,
 }
 
-/// Where, and what.
-type Fault = (usize, String);
+/// A position and a message.
+type ParseError = (usize, String);
 
 pub(super) fn parse(text: &str) -> Result<Node, FilterError> {
     let fault = |(at, what)| FilterError { text: text.to_owned(), at, what };
@@ -118,7 +118,7 @@ pub(super) fn parse(text: &str) -> Result<Node, FilterError> {
 }
 
 impl Parser {
-    fn whole(&mut self) -> Result<Node, Fault> {
+    fn whole(&mut self) -> Result<Node, ParseError> {
         self.advance()?;
         let node = self.any()?;
         match self.token {
@@ -128,7 +128,7 @@ impl Parser {
         }
     }
 
-    fn any(&mut self) -> Result<Node, Fault> {
+    fn any(&mut self) -> Result<Node, ParseError> {
         let mut nodes = vec![self.all()?];
         while self.take(&Token::Or)? {
             nodes.push(self.all()?);
@@ -136,7 +136,7 @@ impl Parser {
         Ok(one_or(nodes, Node::Any))
     }
 
-    fn all(&mut self) -> Result<Node, Fault> {
+    fn all(&mut self) -> Result<Node, ParseError> {
         let mut nodes = vec![self.unary()?];
         while self.take(&Token::And)? {
             nodes.push(self.unary()?);
@@ -144,7 +144,7 @@ impl Parser {
         Ok(one_or(nodes, Node::All))
     }
 
-    fn unary(&mut self) -> Result<Node, Fault> {
+    fn unary(&mut self) -> Result<Node, ParseError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err((self.at, format!("more than {DEPTH_MAX} levels of '(' and 'not'")));
@@ -153,12 +153,12 @@ impl Parser {
             Node::Not(Box::new(self.unary()?))
         } else if self.take(&Token::Open)? {
             let node = self.any()?;
-            self.must(&Token::Close, "')', 'and' or 'or'")?;
+            self.require(&Token::Close, "')', 'and' or 'or'")?;
             node
         } else if self.take(&Token::Exists)? {
-            self.must(&Token::Open, "'(' and the name of a header")?;
+            self.require(&Token::Open, "'(' and the name of a header")?;
             let name = self.name()?;
-            self.must(&Token::Close, "')'")?;
+            self.require(&Token::Close, "')'")?;
             Node::Test { name, test: Test::Exists }
         } else {
             self.test()?
@@ -167,7 +167,7 @@ impl Parser {
         Ok(node)
     }
 
-    fn test(&mut self) -> Result<Node, Fault> {
+    fn test(&mut self) -> Result<Node, ParseError> {
         let name = self.name()?;
         let operator = self.token.clone();
         match operator {
@@ -185,8 +185,8 @@ impl Parser {
         })
     }
 
-    fn texts(&mut self) -> Result<Vec<Vec<u8>>, Fault> {
-        self.must(&Token::Open, "'(' and texts in quotes")?;
+    fn texts(&mut self) -> Result<Vec<Vec<u8>>, ParseError> {
+        self.require(&Token::Open, "'(' and texts in quotes")?;
         let mut texts = Vec::new();
         loop {
             let text = self.text()?;
@@ -197,11 +197,11 @@ impl Parser {
                 break;
             }
         }
-        self.must(&Token::Close, "',' or ')'")?;
+        self.require(&Token::Close, "',' or ')'")?;
         Ok(texts)
     }
 
-    fn name(&mut self) -> Result<String, Fault> {
+    fn name(&mut self) -> Result<String, ParseError> {
         let Token::Name(name) = self.token.clone() else {
             return self.expected("the name of a header, 'not', 'exists' or '('");
         };
@@ -209,7 +209,7 @@ impl Parser {
         Ok(name)
     }
 
-    fn text(&mut self) -> Result<Vec<u8>, Fault> {
+    fn text(&mut self) -> Result<Vec<u8>, ParseError> {
         let Token::Text(text) = self.token.clone() else {
             return self.expected("a text in quotes");
         };
@@ -217,7 +217,7 @@ impl Parser {
         Ok(text.into_bytes())
     }
 
-    fn take(&mut self, token: &Token) -> Result<bool, Fault> {
+    fn take(&mut self, token: &Token) -> Result<bool, ParseError> {
         let found = self.token == *token;
         if found {
             self.advance()?;
@@ -225,11 +225,11 @@ impl Parser {
         Ok(found)
     }
 
-    fn must(&mut self, token: &Token, what: &str) -> Result<(), Fault> {
+    fn require(&mut self, token: &Token, what: &str) -> Result<(), ParseError> {
         if self.take(token)? { Ok(()) } else { self.expected(what) }
     }
 
-    fn expected<T>(&self, what: &str) -> Result<T, Fault> {
+    fn expected<T>(&self, what: &str) -> Result<T, ParseError> {
         Err((self.at, format!("expected {what}, found {}", self.token.describe())))
     }
 
@@ -237,7 +237,7 @@ impl Parser {
         self.chars.get(self.next).copied()
     }
 
-    fn advance(&mut self) -> Result<(), Fault> {
+    fn advance(&mut self) -> Result<(), ParseError> {
         while self.peek().is_some_and(char::is_whitespace) {
             self.next += 1;
         }
@@ -267,7 +267,7 @@ impl Parser {
         Ok(())
     }
 
-    fn quoted(&mut self, quote: char) -> Result<String, Fault> {
+    fn quoted(&mut self, quote: char) -> Result<String, ParseError> {
         let mut text = String::new();
         while let Some(character) = self.peek() {
             self.next += 1;

@@ -1,4 +1,4 @@
-//! The language, the digest's bytes, and the one promise between them: a digest never denies what a record has.
+//! Tests of the filter language and the digest encoding, and that a digest never excludes a matching record.
 
 use bytes::Bytes;
 use proptest::prelude::*;
@@ -21,7 +21,7 @@ fn matches(filter: &Filter, headers: &Headers) -> bool {
 }
 
 #[test]
-fn the_language_means_what_it_says() {
+fn expressions_evaluate_as_documented() {
     let order = headers(&[("ce_type", "order.created"), ("region", "us"), ("region", "eu"), ("odd name", "it's")]);
     for (text, want) in [
         ("ce_type = 'order.created'", true),
@@ -49,7 +49,7 @@ fn the_language_means_what_it_says() {
 }
 
 #[test]
-fn what_does_not_parse_is_pointed_at() {
+fn parse_errors_give_position_and_cause() {
     let deep = "(".repeat(33);
     let long = format!("a = '{}'", "x".repeat(limits::FILTER_BYTES_MAX));
     for (text, at, what) in [
@@ -86,7 +86,7 @@ fn digest(names: &[&str], records: &[Headers]) -> Bytes {
 }
 
 #[test]
-fn the_digests_bytes_are_these() {
+fn digest_encoding_is_stable() {
     assert_eq!(digest(&["a"], &[vec![], vec![]])[..], [1, 1, 0], "no record has a header");
     let one = headers(&[("a", "x"), ("a", "y")]);
     assert_eq!(digest(&["a", "b"], std::slice::from_ref(&one))[..], *b"\x01\x01\x01\x01a\x01\x01\x01y");
@@ -97,10 +97,10 @@ fn the_digests_bytes_are_these() {
 }
 
 #[test]
-fn a_digest_rules_out_what_it_can() {
+fn digest_excludes_batches_without_a_match() {
     let records = [headers(&[("type", "a"), ("only", "1")]), headers(&[("type", "b"), ("only", "1")])];
     let bytes = digest(&["type", "only"], &records);
-    let digest = Digest::decode(&bytes).expect("sound");
+    let digest = Digest::decode(&bytes).expect("valid");
     for (text, want) in [
         ("type = 'a'", true),
         ("type = 'c'", false),
@@ -129,12 +129,12 @@ fn names_are_bounded() {
     }
 }
 
-fn a_record() -> impl Strategy<Value = Headers> {
+fn arbitrary_record() -> impl Strategy<Value = Headers> {
     let value = prop_oneof![8 => "[ab]{0,2}", 1 => Just("x".repeat(300))];
     prop::collection::vec(("[a-d]", value.prop_map(Bytes::from)), 0..5)
 }
 
-fn a_filter() -> impl Strategy<Value = String> {
+fn arbitrary_filter() -> impl Strategy<Value = String> {
     let test = prop_oneof![
         ("[a-e]", "[ab]{0,2}").prop_map(|(name, text)| format!("{name} = '{text}'")),
         ("[a-e]", "[ab]{0,2}").prop_map(|(name, text)| format!("{name} != '{text}'")),
@@ -152,18 +152,20 @@ fn a_filter() -> impl Strategy<Value = String> {
 }
 
 proptest! {
+    #![proptest_config(crate::testing::seeded(256))]
+
     #[test]
-    fn no_digest_denies_what_a_record_has(
-        text in a_filter(),
-        records in prop::collection::vec(a_record(), 1..30),
+    fn digest_has_no_false_negatives(
+        text in arbitrary_filter(),
+        records in prop::collection::vec(arbitrary_record(), 1..30),
         names in prop::sample::subsequence(vec!["a", "b", "c", "d"], 0..=4),
     ) {
         let filter = filter(&text);
         let bytes = digest(&names, &records);
-        let digest = Digest::decode(&bytes).expect("sound");
+        let digest = Digest::decode(&bytes).expect("valid");
         let some = records.iter().any(|record| matches(&filter, record));
         prop_assert!(!some || filter.may_match(&digest), "{} denied by {:?}", text, digest);
-        // Of one record whose names are all listed, the digest knows everything but long values.
+        // For a single record whose names are all listed, the digest is exact, except for long values.
         if let [record] = &records[..] && names.len() == 4 && record.iter().all(|(_, value)| value.len() < 300) {
             prop_assert_eq!(filter.may_match(&digest), some);
         }
@@ -182,7 +184,7 @@ proptest! {
         let records: Vec<_> = values.iter().map(record).collect();
         let bytes = digest(&names, &records);
         prop_assert!(bytes.len() <= limits::DIGEST_BYTES_MAX);
-        let digest = Digest::decode(&bytes).expect("sound");
+        let digest = Digest::decode(&bytes).expect("valid");
         let wanted = filter(&format!("`{}` = '{}'", names[0], values[0]));
         prop_assert!(wanted.may_match(&digest));
     }

@@ -1,10 +1,10 @@
-//! The batch codec: any bytes, as they are and with the checksum that they should have, so that what stands behind it is
-//! reached, too. Whatever `verify` accepts is read to its end, or refused with a reason.
+//! Fuzzes the batch codec. Each input is also tried with a correct checksum, to reach the code behind that check. A
+//! batch that `verify` accepts must be readable to its end or fail with an error.
 #![no_main]
 
 use busbar_proto::{
     Offset,
-    batch::{self, HEADER_BYTES, Pieces},
+    batch::{self, ChunkedBatch, HEADER_BYTES},
 };
 use bytes::{Buf as _, Bytes};
 use libfuzzer_sys::fuzz_target;
@@ -13,12 +13,12 @@ const BATCH_BYTES_MAX: usize = 1 << 20;
 const RECORDS_BYTES_MAX: usize = 4 << 20;
 
 fn read(bytes: &[u8]) {
-    let verdict = batch::verify(bytes, BATCH_BYTES_MAX);
-    // Where it is cut says a byte of the base offset, which may be any.
+    let result = batch::verify(bytes, BATCH_BYTES_MAX);
+    // A byte of the base offset, which may have any value, chooses the split point.
     let (front, back) = bytes.split_at(bytes.get(7).map_or(0, |at| usize::from(*at).min(bytes.len())));
-    let pieces = Pieces::take(&mut front.chain(back), bytes.len());
-    assert_eq!(pieces.verify(BATCH_BYTES_MAX), verdict, "in pieces, as a broker gets it");
-    let Ok(header) = verdict else { return };
+    let chunks = ChunkedBatch::take(&mut front.chain(back), bytes.len());
+    assert_eq!(chunks.verify(BATCH_BYTES_MAX), result, "in chunks, as a broker receives it");
+    let Ok(header) = result else { return };
     let records = batch::records_within(Bytes::copy_from_slice(bytes), RECORDS_BYTES_MAX);
     if let Ok(records) = records {
         let count = records.take_while(Result::is_ok).count();

@@ -1,5 +1,4 @@
-//! Frames between nodes: any bytes on a connection end in frames or an error, and what was read can be written and is read
-//! again as it was.
+//! Fuzzes the peer frame codec. Any input gives frames or an error, and decoded frames round-trip.
 #![no_main]
 
 use std::io;
@@ -28,11 +27,11 @@ fuzz_target!(|bytes: &[u8]| {
     let mut written = Vec::new();
     for frame in &frames {
         let mut frame = frame.clone();
-        // What says how long a payload is goes over the wire, and is made anew for that.
+        // The writer recomputes the payload lengths that go on the wire.
         if let Some(Body::Append(append)) = &mut frame.body {
             append.entries.iter_mut().for_each(|entry| entry.payload_bytes = 0);
         }
-        futures::executor::block_on(frames::write_frame(&mut written, frame)).expect("memory takes all");
+        futures::executor::block_on(frames::write_frame(&mut written, frame)).expect("writing to memory succeeds");
     }
     let (again, end) = read(&written);
     assert!(end.is_ok() && again == frames);

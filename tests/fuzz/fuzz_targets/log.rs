@@ -1,9 +1,9 @@
-//! A log folder after anything: some bytes of a folder that an engine left are other ones, files are cut or gone, and
-//! perhaps every checksum is right all the same. The engine opens it or says why not; then it reads, writes, closes and opens
-//! again. It never panics, hangs, or allocates by what a file says.
+//! Fuzzes log recovery. The input changes bytes in a valid log directory, truncates or deletes files, and may fix up
+//! the checksums. The engine must open the directory or return an error. If it opens, it reads, writes, closes and
+//! reopens. It must never panic, hang, or allocate by a length in a file.
 //!
-//! Input: a byte (odd: checksums are made right), then changes, each a file (1 byte), a place (2 bytes, in the part of the file
-//! that is in use), a count (1 byte) and as many bytes; counts from 250 on do something else to the file.
+//! Input: one byte (odd: fix the checksums), then changes. Each change is a file (1 byte), a position in the used part
+//! of the file (2 bytes), a count (1 byte) and that many bytes. Counts of 250 and above select other file operations.
 #![no_main]
 
 use std::{
@@ -44,10 +44,10 @@ fn entry(index: u64, term: u64, bytes: usize) -> Entry {
     Entry { term, index, kind: 1, mark: index.saturating_mul(10), time_ms: index as i64, head_len: 4, payload }
 }
 
-/// Three groups: one with history, one with little, one that was cut, purged and voted in.
-static FOLDER: LazyLock<(SimVfs, Vec<PathBuf>)> = LazyLock::new(|| {
+/// Three groups: one with a long log, one with a short log, and one that was truncated and purged and has a vote.
+static LOG_DIR: LazyLock<(SimVfs, Vec<PathBuf>)> = LazyLock::new(|| {
     let vfs = SimVfs::new();
-    let (engine, _) = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), options()).expect("a new folder");
+    let (engine, _) = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), options()).expect("a new directory");
     let logs = [1, 2, 3].map(|id| engine.group(GroupId(id)).expect("a new group"));
     for index in 1..=220 {
         logs[0].append(vec![entry(index, 1 + index / 90, 900)], Box::new(|_| ())).expect("appended");
@@ -72,10 +72,10 @@ static FOLDER: LazyLock<(SimVfs, Vec<PathBuf>)> = LazyLock::new(|| {
 fn change(vfs: &SimVfs, input: &[u8]) -> Option<()> {
     let (flags, mut rest) = input.split_first()?;
     while let [file, high, low, count, more @ ..] = rest {
-        let path = &FOLDER.1[*file as usize % FOLDER.1.len()];
+        let path = &LOG_DIR.1[*file as usize % LOG_DIR.1.len()];
         let Some(mut bytes) = vfs.content(path) else { break };
         let used = bytes.iter().rposition(|byte| *byte != 0).map_or(1, |last| last + 1);
-        // In steps, so that two bytes reach everything, and fields at their beginning.
+        // Steps of four bytes let two input bytes cover the file and hit the start of fields.
         let at = (usize::from(*high) << 8 | usize::from(*low)) * 4 % used;
         rest = more;
         match count {
@@ -102,7 +102,7 @@ fn change(vfs: &SimVfs, input: &[u8]) -> Option<()> {
     Some(())
 }
 
-/// Driven by hand, a log reads at once.
+/// Reads complete immediately when the engine is driven manually.
 fn now<T>(future: impl Future<Output = T>) -> Option<T> {
     match pin!(future).poll(&mut Context::from_waker(Waker::noop())) {
         Poll::Ready(value) => Some(value),
@@ -143,7 +143,7 @@ fn work(vfs: &SimVfs) -> bool {
 }
 
 fuzz_target!(|input: &[u8]| {
-    let vfs = FOLDER.0.fork();
+    let vfs = LOG_DIR.0.fork();
     change(&vfs, input);
     if work(&vfs) {
         work(&vfs);

@@ -1,8 +1,8 @@
-//! What peers and clients send inside of messages: entries' heads, commands, checkpoints, digests, filters. Each decoder takes any
-//! bytes; what it accepts is applied, written, and read again as it was.
+//! Fuzzes the payloads of peer and client messages: entry heads, commands, checkpoints, digests and filters. Each
+//! decoder must handle any bytes. Accepted values are applied and must round-trip.
 //!
-//! Input: a byte that says which decoder, then parts with [`SEPARATOR`] between them. Hardly any bytes are a checkpoint, so the
-//! checkpoints that commands have led to are decoded with some of their bytes changed, too.
+//! Input: a byte that selects the decoder, then parts joined by [`SEPARATOR`]. Random bytes are rarely a valid
+//! checkpoint, so the checkpoints that the commands produce are also mutated and decoded.
 #![no_main]
 
 use busbar_machine::{
@@ -14,7 +14,7 @@ use busbar_proto::{LogPosition, compaction::KeyDigest, filter::Digest, filter::F
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 
-/// Not a length in front of each part: that would be wrong after most mutations.
+/// A separator is used because most mutations would invalidate a length prefix.
 const SEPARATOR: &[u8] = b"\n\n";
 
 fn parts(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
@@ -27,14 +27,14 @@ fn parts(mut bytes: &[u8]) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// A checkpoint as the input's last part changes it: two bytes say where, the others take the place of the byte there.
+/// Mutates a checkpoint with the input's last part: two bytes give a position, and the rest replace the byte there.
 fn changed(checkpoint: &[u8], input: &[u8]) -> Vec<u8> {
     let Some([high, low, new @ ..]) = parts(input).last() else { return checkpoint.to_vec() };
     let at = usize::from(u16::from_be_bytes([*high, *low])) % checkpoint.len();
     [&checkpoint[..at], new, &checkpoint[at + 1..]].concat()
 }
 
-/// With the checksum that it should have.
+/// Adds the correct checksum.
 fn sealed(bytes: &[u8]) -> Vec<u8> {
     [bytes, &crc32fast::hash(bytes).to_be_bytes()].concat()
 }
@@ -48,13 +48,13 @@ fn apply_heads(machine: &mut PartitionMachine, heads: &[u8]) {
         }
     }
     let encoded = machine.encode();
-    assert_eq!(PartitionMachine::decode(&encoded).expect("its own bytes").encode(), encoded);
+    assert_eq!(PartitionMachine::decode(&encoded).expect("an encoded value decodes").encode(), encoded);
 }
 
 fn again<M: Message + Default + PartialEq>(bytes: &[u8]) {
     if let Ok(message) = M::decode(bytes) {
         let encoded = message.encode_to_vec();
-        assert_eq!(M::decode(&encoded[..]).expect("its own bytes").encode_to_vec(), encoded);
+        assert_eq!(M::decode(&encoded[..]).expect("an encoded value decodes").encode_to_vec(), encoded);
     }
 }
 
@@ -68,13 +68,13 @@ fn restore_partition(checkpoint: &[u8], heads: &[u8]) {
 
 fn restore_catalog(checkpoint: &[u8]) {
     if let Ok(catalog) = Catalog::decode(checkpoint) {
-        Catalog::decode(&catalog.encode()).expect("its own bytes");
+        Catalog::decode(&catalog.encode()).expect("an encoded value decodes");
     }
 }
 
 fn restore_shard(checkpoint: &[u8]) {
     if let Ok(shard) = GroupShard::decode(checkpoint) {
-        GroupShard::decode(&shard.encode()).expect("its own bytes");
+        GroupShard::decode(&shard.encode()).expect("an encoded value decodes");
     }
 }
 
@@ -95,7 +95,7 @@ fuzz_target!(|input: &[u8]| {
                 drop(catalog.apply(command));
             }
             let encoded = catalog.encode();
-            assert_eq!(Catalog::decode(&encoded).expect("its own bytes").encode(), encoded);
+            assert_eq!(Catalog::decode(&encoded).expect("an encoded value decodes").encode(), encoded);
             restore_catalog(&changed(&encoded, bytes));
         }
         3 => restore_catalog(bytes),
@@ -105,7 +105,7 @@ fuzz_target!(|input: &[u8]| {
                 drop(shard.apply(command));
             }
             let encoded = shard.encode();
-            assert_eq!(GroupShard::decode(&encoded).expect("its own bytes").encode(), encoded);
+            assert_eq!(GroupShard::decode(&encoded).expect("an encoded value decodes").encode(), encoded);
             restore_shard(&changed(&encoded, bytes));
         }
         5 => restore_shard(bytes),

@@ -1,5 +1,5 @@
-//! The batch codec against implementations that share nothing with it: committed bytes made by kafka-python
-//! (`tests/golden/make_batches.py`) and the `kafka-protocol` crate, read and written in both directions.
+//! Compares the batch codec with two independent implementations, in both directions: committed bytes from kafka-python
+//! (`tests/golden/make_batches.py`) and the `kafka-protocol` crate.
 
 use std::{fs, path::Path};
 
@@ -78,7 +78,7 @@ fn rows_of(batch: Bytes) -> Vec<Row> {
         value: record.value.map(Vec::from),
         headers: record.headers.into_iter().map(|h| (h.key().to_owned(), h.value.map(Vec::from))).collect(),
     };
-    records(batch).expect("sound batch").map(|record| row(record.expect("sound record"))).collect()
+    records(batch).expect("valid batch").map(|record| row(record.expect("valid record"))).collect()
 }
 
 fn producer(id: i64, epoch: i16, sequence: i32) -> ProducerState {
@@ -89,7 +89,7 @@ fn state_of(header: &BatchHeader) -> ProducerState {
     producer(header.producer_id.get(), header.producer_epoch.get(), header.base_sequence.get())
 }
 
-/// Our batch of these rows; null header values, which only other writers make, are left out.
+/// Builds a batch of these rows. Null header values are omitted, because our builder can't write them.
 fn build(rows: &[Row], compression: Compression, producer: ProducerState) -> Bytes {
     let mut builder = BatchBuilder::new(BatchOptions { compression, max_bytes: LIMIT });
     for Row { timestamp_ms, key, value, headers } in rows {
@@ -127,7 +127,7 @@ fn committed_vectors_are_read() {
 fn we_write_what_kafka_python_writes() {
     let rows = without_null_headers(plain_rows());
     let mut ours = build(&rows, Compression::None, producer(4_000_000_001, 12, i32::MAX)).to_vec();
-    // Their writer leaves 0 as the leader epoch, ours says "none yet"; it is the leader's to stamp anyway.
+    // Their writer sets the leader epoch to 0 and ours to -1. The leader overwrites it anyway.
     stamp(&mut ours, Offset::ZERO, 0);
     assert_eq!(ours, golden("idempotent"));
 }

@@ -1,8 +1,8 @@
-//! `docs/ERRORS.md` lists every [`Reason`], in order, with the answers that the code gives.
+//! Checks that `docs/ERRORS.md` lists every [`Reason`] in order, with the properties that the code gives it.
 
 use busbar_proto::Reason;
 
-const DOCUMENT: &str = include_str!("../../docs/ERRORS.md");
+const DOCUMENT: &str = include_str!("../../../docs/ERRORS.md");
 
 /// `ResourceExhausted` as gRPC spells it: `RESOURCE_EXHAUSTED`.
 fn screaming(name: &str) -> String {

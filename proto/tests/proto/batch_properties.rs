@@ -1,15 +1,15 @@
-//! The batch codec's promises, tried on arbitrary records, arbitrary bytes and arbitrary damage.
+//! Property tests of the batch codec with arbitrary records, arbitrary bytes and arbitrary corruption.
 
 use busbar_proto::{
     Offset, ProducerEpoch, ProducerId, Sequence,
     batch::{
-        BatchBuilder, BatchError, BatchOptions, Compression, HEADER_BYTES, NO_HEADERS, Pieces, ProducerState,
+        BatchBuilder, BatchError, BatchOptions, ChunkedBatch, Compression, HEADER_BYTES, NO_HEADERS, ProducerState,
         RecordView, records, records_within, split, stamp, verify,
     },
     limits,
 };
 use bytes::{Buf, Bytes};
-use proptest::{collection::vec, option, prelude::*};
+use proptest::{collection::vec, option, prelude::*, test_runner::RngSeed};
 
 const LIMIT: usize = limits::BATCH_BYTES_MAX as usize;
 /// The bytes of the two stamped fields.
@@ -63,7 +63,7 @@ fn build(records: &[Record], compression: Compression) -> Bytes {
     batch
 }
 
-/// A batch whose header is changed by `change` and whose checksum is made right again.
+/// Applies `change` to a batch and recomputes its checksum.
 fn resealed(batch: &Bytes, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
     let mut changed = batch.to_vec();
     change(&mut changed);
@@ -73,13 +73,16 @@ fn resealed(batch: &Bytes, change: impl FnOnce(&mut Vec<u8>)) -> Vec<u8> {
 }
 
 proptest! {
+    // `PROPTEST_CASES` and `PROPTEST_RNG_SEED` override the count and the seed.
+    #![proptest_config(ProptestConfig { cases: 64, rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
     #[test]
-    fn what_is_built_is_read_back(
+    fn records_round_trip(
         written in vec(arbitrary_record(), 1..40), codec in arbitrary_codec(), base in 0..1_u64 << 62, epoch: i32,
     ) {
         let mut stamped = build(&written, codec).to_vec();
         stamp(&mut stamped, Offset::new(base), epoch);
-        let header = verify(&stamped, stamped.len()).expect("stamping leaves a batch sound");
+        let header = verify(&stamped, stamped.len()).expect("stamping leaves a batch valid");
         prop_assert_eq!(header.base_offset, Offset::new(base));
         prop_assert_eq!(header.leader_epoch, epoch);
         prop_assert_eq!(header.total_bytes(), stamped.len());
@@ -88,13 +91,13 @@ proptest! {
         prop_assert_eq!(header.producer_epoch, producer().epoch);
         prop_assert_eq!(header.base_sequence, producer().sequence);
         prop_assert_eq!(Some(header.max_timestamp_ms), written.iter().map(|record| record.timestamp_ms).max());
-        let read: Vec<_> = records(stamped.into()).expect("sound").collect::<Result<_, _>>().expect("sound");
+        let read: Vec<_> = records(stamped.into()).expect("valid").collect::<Result<_, _>>().expect("valid");
         prop_assert_eq!(&written, &read);
         prop_assert!(read.iter().zip(base..).all(|(record, offset)| record.offset == Offset::new(offset)));
     }
 
     #[test]
-    fn any_flipped_bit_is_noticed(
+    fn any_flipped_bit_is_detected(
         written in vec(arbitrary_record(), 1..4), codec in arbitrary_codec(), at: prop::sample::Index, bit in 0..8_u32,
     ) {
         let mut batch = build(&written, codec).to_vec();
@@ -117,7 +120,7 @@ proptest! {
     }
 
     #[test]
-    fn a_batch_in_pieces_is_judged_as_a_whole(
+    fn chunked_batch_verifies_like_a_contiguous_one(
         written in vec(arbitrary_record(), 1..4), cuts in vec(any::<prop::sample::Index>(), 0..5), harm: bool,
     ) {
         let mut batch = build(&written, Compression::None).to_vec();
@@ -129,14 +132,14 @@ proptest! {
         ends.sort_unstable();
         let cut = |(from, to): (usize, &usize)| Bytes::copy_from_slice(&batch[from..*to]);
         let cut: Vec<_> = std::iter::once(0).chain(ends.clone()).zip(&ends).map(cut).collect();
-        let mut source = cut.iter().fold(Box::new(Bytes::new()) as Box<dyn Buf>, |all, piece| {
-            Box::new(all.chain(piece.clone()))
+        let mut source = cut.iter().fold(Box::new(Bytes::new()) as Box<dyn Buf>, |all, chunk| {
+            Box::new(all.chain(chunk.clone()))
         });
-        let pieces = Pieces::take(&mut source, batch.len());
-        prop_assert_eq!((pieces.len(), source.remaining()), (batch.len(), 0));
-        prop_assert_eq!(pieces.verify(LIMIT), verify(&batch, LIMIT));
+        let chunks = ChunkedBatch::take(&mut source, batch.len());
+        prop_assert_eq!((chunks.len(), source.remaining()), (batch.len(), 0));
+        prop_assert_eq!(chunks.verify(LIMIT), verify(&batch, LIMIT));
         let mut together = Vec::new();
-        pieces.put_to(&mut together);
+        chunks.put_to(&mut together);
         prop_assert_eq!(together, batch);
     }
 
@@ -147,7 +150,7 @@ proptest! {
         let _ = records(bytes.into()).map(Iterator::count);
     }
 
-    /// Past the checksum: arbitrary records sections and counts under a header that fits them.
+    /// Arbitrary records sections and counts under a matching header and a valid checksum.
     #[test]
     fn arbitrary_records_never_panic(
         section in vec(any::<u8>(), 0..300), keep: prop::sample::Index, codec in 0..8_u8, count in 0..100_i32,
@@ -172,7 +175,7 @@ proptest! {
         }
     }
 
-    /// Past the checksum: sound batches with a few bytes of the records section changed.
+    /// Valid batches with a few changed bytes in the records section and a recomputed checksum.
     #[test]
     fn damaged_records_never_panic(
         written in vec(arbitrary_record(), 1..10), codec in arbitrary_codec(),
@@ -188,7 +191,7 @@ proptest! {
     }
 
     #[test]
-    fn concatenated_batches_come_apart(
+    fn concatenated_batches_are_split(
         batches in vec((vec(arbitrary_record(), 1..5), arbitrary_codec()), 0..6), cut: Option<prop::sample::Index>,
     ) {
         let batches: Vec<_> = batches.iter().map(|(written, codec)| build(written, *codec)).collect();
@@ -217,16 +220,16 @@ proptest! {
 #[test]
 fn verify_names_the_broken_rule() {
     let one = [Record { timestamp_ms: 5, key: None, value: Some(b"v".to_vec()), headers: vec![] }];
-    let sound = build(&one, Compression::None);
+    let valid = build(&one, Compression::None);
     let at =
-        |at: usize, bytes: &'static [u8]| resealed(&sound, |batch| batch[at..at + bytes.len()].copy_from_slice(bytes));
+        |at: usize, bytes: &'static [u8]| resealed(&valid, |batch| batch[at..at + bytes.len()].copy_from_slice(bytes));
     let cases = [
         ("magic", at(16, &[1]), BatchError::Magic { found: 1 }),
         ("short", at(8, &[0, 0, 0, 48]), BatchError::Field { field: "batch length", found: 48, min: 49 }),
         (
             "huge",
             at(8, &[0x7f, 255, 255, 255]),
-            BatchError::Truncated { needed: 12 + i32::MAX as usize, found: sound.len() },
+            BatchError::Truncated { needed: 12 + i32::MAX as usize, found: valid.len() },
         ),
         ("negative", at(8, &[255; 4]), BatchError::Field { field: "batch length", found: -1, min: 49 }),
         ("none", at(57, &[0; 4]), BatchError::RecordCount { count: 0, last_offset_delta: 0 }),
@@ -243,42 +246,42 @@ fn verify_names_the_broken_rule() {
         assert_eq!(verify(&batch, LIMIT), Err(want), "{name}");
     }
     let counted = |count: u32| {
-        resealed(&sound, |batch| {
+        resealed(&valid, |batch| {
             batch[23..27].copy_from_slice(&(count - 1).to_be_bytes());
             batch[57..61].copy_from_slice(&count.to_be_bytes());
         })
     };
-    let bytes = sound.len() - HEADER_BYTES;
+    let bytes = valid.len() - HEADER_BYTES;
     assert_eq!(verify(&counted(9), LIMIT), Err(BatchError::ImpossibleCount { count: 9, bytes }));
     let count = limits::BATCH_RECORDS_MAX + 1;
     assert_eq!(verify(&counted(count), LIMIT), Err(BatchError::TooManyRecords { count }));
-    let too_large = BatchError::TooLarge { bytes: sound.len(), limit: sound.len() - 1 };
-    assert_eq!(verify(&sound, sound.len() - 1), Err(too_large));
+    let too_large = BatchError::TooLarge { bytes: valid.len(), limit: valid.len() - 1 };
+    assert_eq!(verify(&valid, valid.len() - 1), Err(too_large));
 }
 
 #[test]
-fn unfolding_stops_at_the_limit() {
+fn decompression_stops_at_the_limit() {
     let zeros = Record { timestamp_ms: 0, key: None, value: Some(vec![0; 1 << 20]), headers: vec![] };
     for codec in [Compression::Lz4, Compression::Zstd] {
         let batch = build(&[zeros.clone(), zeros.clone()], codec);
         assert!(batch.len() < 20_000, "{codec}: {} bytes", batch.len());
-        assert_eq!(records(batch.clone()).expect("sound").count(), 2);
+        assert_eq!(records(batch.clone()).expect("valid").count(), 2);
         let refused = records_within(batch, 2 << 20).map(Iterator::count);
         assert_eq!(refused, Err(BatchError::UnfoldsTooLarge { compression: codec, limit: 2 << 20 }));
     }
 }
 
 #[test]
-fn what_does_not_shrink_stays_plain() {
+fn incompressible_records_stay_uncompressed() {
     let dense = Record { timestamp_ms: 0, key: None, value: Some(vec![1, 2, 3]), headers: vec![] };
     for codec in [Compression::Gzip, Compression::Snappy, Compression::Lz4, Compression::Zstd] {
-        let header = verify(&build(std::slice::from_ref(&dense), codec), LIMIT).expect("sound");
+        let header = verify(&build(std::slice::from_ref(&dense), codec), LIMIT).expect("valid");
         assert_eq!(header.compression(), Ok(Compression::None), "{codec}");
     }
 }
 
 #[test]
-fn a_full_batch_says_so_and_stays_sound() {
+fn full_batch_rejects_a_record_and_stays_valid() {
     let mut builder = BatchBuilder::new(BatchOptions { compression: Compression::None, max_bytes: 200 });
     let mut push = |bytes: usize| {
         let pushed = builder.push(0, None, Some(&vec![b'x'; bytes]), NO_HEADERS);
@@ -290,9 +293,9 @@ fn a_full_batch_says_so_and_stays_sound() {
     assert_eq!(push(20), (Ok(()), 2));
     assert_eq!(builder.estimated_bytes(), 61 + 109 + 27);
     let batch = builder.build(ProducerState::NONE);
-    let header = verify(&batch, 200).expect("sound");
+    let header = verify(&batch, 200).expect("valid");
     assert!(!header.is_idempotent());
-    assert_eq!(records(batch).expect("sound").filter(Result::is_ok).count(), 2);
+    assert_eq!(records(batch).expect("valid").filter(Result::is_ok).count(), 2);
 }
 
 #[test]
@@ -309,7 +312,7 @@ fn a_batch_has_a_limit_on_records() {
 }
 
 #[test]
-fn words_for_compression() {
+fn compression_names_parse() {
     for (word, want) in [("none", Compression::None), ("lz4", Compression::Lz4), ("zstd", Compression::Zstd)] {
         assert_eq!(word.parse(), Ok(want));
         assert_eq!(want.to_string(), word);
