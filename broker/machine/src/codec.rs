@@ -1,70 +1,69 @@
-//! The primitives of the machines' own binary formats: variable-length integers, and a reader that takes nothing on
-//! trust.
+//! Primitives of the state machines' binary formats: varint writers and a reader that validates its input.
 //!
-//! Invariants: an integer has one encoding only (over-long forms are refused), so equal values are equal bytes; a
-//! declared count is compared with the bytes that are there before anything is allocated for it.
+//! Invariants: an integer has exactly one encoding (overlong forms are rejected), so equal values have equal bytes. A
+//! declared count is checked against the remaining bytes before anything is allocated for it.
 
 pub(crate) use busbar_proto::varint::put_unsigned;
 use busbar_proto::varint::{self, VarintError};
 use bytes::{BufMut, BytesMut};
 
-/// Bytes that are not what they should be: damaged, or of a version that this build doesn't know.
+/// The bytes are corrupt, or have a version that this build does not know.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum DecodeError {
-    /// The bytes end too early.
-    #[error("{what} ends within its {field}")]
+    /// The input is truncated.
+    #[error("{what} is truncated in its {field}")]
     Truncated {
-        /// What was being read.
+        /// The kind of value being decoded.
         what: &'static str,
-        /// The field that is cut.
+        /// The truncated field.
         field: &'static str,
     },
-    /// Another version wrote them.
+    /// The format version is unknown.
     #[error("{what} has format version {found}, this build reads version {known}: upgrade this node")]
     UnknownVersion {
-        /// What was being read.
+        /// The kind of value being decoded.
         what: &'static str,
         /// The version found.
         found: u32,
         /// The version that this build reads.
         known: u32,
     },
-    /// The bytes changed since they were written.
+    /// The checksum does not match.
     #[error("{what} has checksum {found:#010x}, its bytes give {computed:#010x}")]
     Checksum {
-        /// What was being read.
+        /// The kind of value being decoded.
         what: &'static str,
-        /// As written.
+        /// The stored checksum.
         found: u32,
-        /// As computed over the bytes.
+        /// The computed checksum.
         computed: u32,
     },
-    /// A field holds what it can't hold.
-    #[error("{what} has a {field} that can't be: {found}")]
+    /// A field has an invalid value.
+    #[error("{what} has an invalid {field}: {found}")]
     Invalid {
-        /// What was being read.
+        /// The kind of value being decoded.
         what: &'static str,
         /// The field.
         field: &'static str,
-        /// What is there, or what is wrong with it.
+        /// The value, or a description of the problem.
         found: String,
     },
-    /// More bytes than the value has.
-    #[error("{what} is followed by {bytes} bytes that don't belong to it")]
+    /// Bytes follow the value.
+    #[error("{what} is followed by {bytes} unexpected bytes")]
     Trailing {
-        /// What was being read.
+        /// The kind of value being decoded.
         what: &'static str,
-        /// How many.
+        /// The number of trailing bytes.
         bytes: usize,
     },
 }
 
-/// Appends `value` so that small magnitudes of either sign are short.
+/// Appends `value` as a zig-zag varint.
 pub(crate) fn put_signed(out: &mut BytesMut, value: i64) {
     put_unsigned(out, varint::zigzag(value));
 }
 
-/// Appends `bytes` behind their length.
+/// Appends `bytes` with a length prefix.
 pub(crate) fn put_bytes(out: &mut BytesMut, bytes: &[u8]) {
     put_unsigned(out, bytes.len() as u64);
     out.put_slice(bytes);
@@ -77,7 +76,7 @@ pub(crate) struct Reader<'a> {
 }
 
 impl<'a> Reader<'a> {
-    /// A reader of `bytes`, which should be a `what`.
+    /// A reader of `bytes`. `what` names the value in errors.
     pub(crate) fn new(what: &'static str, bytes: &'a [u8]) -> Self {
         Self { what, rest: bytes }
     }
@@ -121,7 +120,7 @@ impl<'a> Reader<'a> {
         T::try_from(raw).map_err(|_| self.invalid(field, raw))
     }
 
-    /// A count of elements of at least `bytes_each`; refused when that many can't be in what is left.
+    /// Reads a count of elements of at least `bytes_each` bytes. Fails if the remaining input is too short for them.
     pub(crate) fn count(&mut self, field: &'static str, bytes_each: usize) -> Result<usize, DecodeError> {
         let declared = self.unsigned(field)?;
         let possible = self.rest.len() / bytes_each.max(1);
@@ -131,7 +130,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Bytes behind their length, `most` of them at most.
+    /// Reads length-prefixed bytes, at most `most` of them.
     pub(crate) fn bytes(&mut self, field: &'static str, most: usize) -> Result<&'a [u8], DecodeError> {
         let len = self.count(field, 1)?;
         if len > most {
@@ -142,7 +141,7 @@ impl<'a> Reader<'a> {
         Ok(bytes)
     }
 
-    /// The same, as text that parses.
+    /// Reads length-prefixed UTF-8 text and parses it.
     pub(crate) fn text<T: std::str::FromStr>(&mut self, field: &'static str, most: usize) -> Result<T, DecodeError> {
         let bytes = self.bytes(field, most)?;
         let text = std::str::from_utf8(bytes).ok().and_then(|text| text.parse().ok());
@@ -166,7 +165,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Ends the reading: nothing may be left.
+    /// Checks that the input is fully consumed.
     pub(crate) fn finish(self) -> Result<(), DecodeError> {
         match self.rest.len() {
             0 => Ok(()),
@@ -174,7 +173,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// The error that says `found` can't be in `field`.
+    /// The error for an invalid value `found` in `field`.
     pub(crate) fn invalid(&self, field: &'static str, found: impl ToString) -> DecodeError {
         DecodeError::Invalid { what: self.what, field, found: found.to_string() }
     }
@@ -217,7 +216,7 @@ mod tests {
     }
 
     #[test]
-    fn refuses_what_is_not_there() {
+    fn rejects_truncated_and_invalid_input() {
         assert!(matches!(reader(&[0x80]).unsigned("u"), Err(DecodeError::Truncated { .. })));
         assert!(matches!(reader(&[0x80, 0]).unsigned("u"), Err(DecodeError::Invalid { .. })));
         assert!(matches!(reader(&[0xff; 11]).unsigned("u"), Err(DecodeError::Invalid { .. })));

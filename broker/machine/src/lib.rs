@@ -1,15 +1,16 @@
-//! Busbar's replicated state machines: what every replica computes from the same log, and nothing else.
+//! Busbar's replicated state machines: the state that every replica computes from the same log.
 //!
 //! | module | owns |
 //! |---|---|
-//! | [`partition`] | one partition's offsets, log start and producer table, and the leader's speculation over them |
-//! | [`catalog`] | the cluster: nodes, topics, placement, moves, producer-id blocks |
-//! | [`group`] | consumer groups: members, who holds which partition, how far each group is |
-//! | [`retention`] | where a partition's log may start, given what is stored |
-//! | [`codec`] | the bytes they write into entries and checkpoints |
+//! | [`partition`] | a partition's offsets, log start and producer table, and the leader's speculative copy of them |
+//! | [`catalog`] | cluster metadata: nodes, topics, placement, moves, producer ids |
+//! | [`group`] | consumer groups: members, partition assignment, committed offsets |
+//! | [`retention`] | the new log start that a topic's retention limits allow |
+//! | [`codec`] | encoding primitives for entries and checkpoints |
 //!
-//! Invariant: equal inputs give equal states and equal bytes on every replica. So nothing here reads a clock, draws a
-//! random number, touches a file, starts a task or iterates in a hasher's order: time and randomness are arguments.
+//! Invariant: equal inputs give equal states and equal bytes on every replica. This crate therefore reads no clock,
+//! generates no random number, touches no file, starts no task and never iterates in hash order. Time and randomness
+//! are arguments.
 
 pub mod catalog;
 pub mod codec;

@@ -1,12 +1,13 @@
-//! Where a partition's log may start: whole sealed segments go when they are too old or when there is too much.
+//! Retention: computes a partition's new log start. Whole sealed segments are deleted when they are too old or the log
+//! is too large.
 //!
-//! Invariants: the newest data always stays (an unsealed segment, or what is not in a segment yet, is never given up);
-//! at least `bytes` remain after a cut by size; the log start only moves forward. The decision is the leader's; what
-//! every replica does is the `Trim` entry that comes of it.
+//! Invariants: the newest data (an unsealed segment, or entries not yet in a segment) is never deleted. At least
+//! `bytes` remain after a trim by size. The log start only moves forward. The leader decides, and every replica applies
+//! the resulting `Trim` entry.
 
 use busbar_proto::Offset;
 
-/// One stored stretch of the log, in order, oldest first.
+/// The summary of one segment of the log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Segment {
     /// Offset of its first record.
@@ -17,22 +18,22 @@ pub struct Segment {
     pub bytes: u64,
     /// Time of its newest record, in milliseconds since the Unix epoch.
     pub last_time_ms: i64,
-    /// Whether nothing will be added to it any more.
+    /// Whether the segment is closed to appends.
     pub sealed: bool,
 }
 
-/// What may stay.
+/// A topic's retention limits.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Limits {
     /// Bytes to keep at least; `None` = all.
     pub bytes: Option<u64>,
-    /// Age to keep at least, in milliseconds; `None` = for ever.
+    /// Age to keep at least, in milliseconds; `None` = forever.
     pub ms: Option<u64>,
 }
 
-/// The new log start, or `None` when nothing has to go.
+/// The new log start, or `None` if nothing is to be deleted.
 ///
-/// `segments` are the oldest stretches in order; `total_bytes` counts them and everything newer.
+/// `segments` are the oldest segments, in order. `total_bytes` includes them and all newer data.
 pub fn new_log_start(
     log_start: Offset,
     segments: &[Segment],
@@ -64,7 +65,7 @@ fn is_older(time_ms: i64, now_ms: i64, keep_ms: u64) -> bool {
 mod tests {
     use super::*;
 
-    /// Ten records and 100 bytes each, sealed but for the last, the newest record of the n-th at n seconds.
+    /// Segments of ten records and 100 bytes. All but the last are sealed. The n-th ends at n seconds.
     fn segments(count: u64) -> Vec<Segment> {
         (0..count)
             .map(|n| Segment {

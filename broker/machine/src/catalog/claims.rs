@@ -1,15 +1,18 @@
-//! Named producers: which instance holds a name, and which epochs that leaves.
+//! Named producers: which instance holds each name, and which epochs are valid.
 //!
 //! ```text
 //!   claim by A     epoch 0    [A]
-//!   renewal by A   epoch 1    [A A]        A goes on under either
-//!   claim by B     epoch 2     . . [B]     what A had is fenced
+//!   renewal by A   epoch 1    [A A]        A may use both epochs
+//!   claim by B     epoch 2     . . [B]     A's epochs are fenced
 //! ```
-//! Invariants: a name's producer id and epoch are handed to one instance only; epochs of an id only grow; each id
-//! belongs to one name. A claim that arrives twice (a retry, a copy that was long on its way) changes nothing: an
-//! instance says who it is by a number that it drew, and the last few that were replaced are known. The table is
-//! bounded: when it is full, a name that nobody claimed for long is given up for a new one; whoever still writes under
-//! it then is not fenced by a later claim, which gets another id.
+//! Invariants: each pair of producer id and epoch goes to one instance only. The epochs of an id only increase. Each id
+//! belongs to one name.
+//!
+//! A duplicate claim (a retry or a delayed copy) changes nothing: each instance sends a random instance id, and the
+//! catalog remembers the last few replaced instances.
+//!
+//! The table is bounded. When it is full, a name that has not been claimed for a long time is evicted. A later claim of
+//! that name gets a new id, so it does not fence an instance that still writes under the old one.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Outcome, refusal};
 
-/// Instances before the present one that are known by their number.
+/// Number of replaced instances that are remembered for each name.
 const FORMER_INSTANCES_MAX: usize = 4;
 
 /// A producer that an application has named.
@@ -27,38 +30,38 @@ const FORMER_INSTANCES_MAX: usize = 4;
 pub struct NamedProducer {
     /// Its name.
     pub name: String,
-    /// Its id, as long as there are epochs left.
+    /// The current producer id. It changes when its epochs are exhausted.
     pub id: ProducerId,
-    /// The newest epoch that was handed out.
+    /// The newest allocated epoch.
     pub epoch: ProducerEpoch,
     /// The first epoch of the instance that holds the name. Invariant: `oldest_epoch <= epoch`.
     pub oldest_epoch: ProducerEpoch,
-    /// What that instance drew; 0 = nothing.
+    /// The random id of that instance; 0 = none.
     instance: u64,
-    /// What those before it drew, newest first.
+    /// The ids of the replaced instances, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     former: Vec<u64>,
     /// When the name was last claimed, in milliseconds since the Unix epoch.
     claimed_ms: i64,
-    /// The id before, whose epochs are used up.
+    /// The previous producer id, whose epochs are exhausted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     retired: Option<ProducerId>,
 }
 
-/// What an instance asks for.
+/// An instance's request for a name.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Claim {
     pub(super) instance: u64,
-    /// It holds the name, and needs an epoch after this one.
+    /// Set if the instance holds the name and needs an epoch after this one.
     pub(super) renews: Option<ProducerEpoch>,
     pub(super) now_ms: i64,
 }
 
-/// Every named producer.
+/// The table of named producers.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct NamedProducers {
     by_name: BTreeMap<String, NamedProducer>,
-    /// Retired ids too.
+    /// Includes retired ids.
     names: BTreeMap<ProducerId, String>,
 }
 
@@ -71,7 +74,7 @@ impl NamedProducers {
         self.by_name.get(self.names.get(&id)?)
     }
 
-    /// Puts back what a snapshot says; `false` when that can't be.
+    /// Inserts a producer from a snapshot; `false` if it violates an invariant.
     pub(super) fn restore(&mut self, producer: NamedProducer, next_id: ProducerId) -> bool {
         let NamedProducer { name, id, epoch, oldest_epoch, former, retired, .. } = &producer;
         let epochs = oldest_epoch.get() >= 0 && oldest_epoch <= epoch;
@@ -83,8 +86,8 @@ impl NamedProducers {
         epochs && bounded && are_new && check(name).is_ok() && self.by_name.insert(name.clone(), producer).is_none()
     }
 
-    /// Makes room for one more name.
-    fn make_room(&mut self, now_ms: i64) -> Result<(), Refusal> {
+    /// Evicts the oldest name if the table is full.
+    fn evict_if_full(&mut self, now_ms: i64) -> Result<(), Refusal> {
         if self.by_name.len() < limits::NAMED_PRODUCERS_MAX {
             return Ok(());
         }
@@ -93,7 +96,7 @@ impl NamedProducers {
         let Some(NamedProducer { name, id, retired, .. }) = oldest.cloned() else {
             let most = limits::NAMED_PRODUCERS_MAX;
             let message = format!(
-                "the cluster knows {most} names of producers, all claimed within a week: use fewer, or the same again"
+                "the cluster has {most} producer names, all claimed within the last week: reuse existing names"
             );
             return Err(refusal(Reason::LimitReached, message));
         };
@@ -107,7 +110,7 @@ impl NamedProducers {
 }
 
 impl NamedProducer {
-    /// Whether batches of this id and epoch are of an instance that was replaced; if so, the epoch that counts.
+    /// If this id and epoch belong to a replaced instance, returns the oldest valid epoch.
     pub fn replaces(&self, id: ProducerId, epoch: ProducerEpoch) -> Option<ProducerEpoch> {
         (id != self.id || epoch < self.oldest_epoch).then_some(self.oldest_epoch)
     }
@@ -125,14 +128,14 @@ impl NamedProducer {
         refusal(Reason::ProducerFenced, message)
     }
 
-    /// The instance that holds the name asks again. Whether anything changed.
+    /// Handles a claim from the instance that holds the name. Returns whether anything changed.
     fn renew(&mut self, renews: Option<ProducerEpoch>) -> Result<bool, Refusal> {
-        // An epoch after that one was handed out already, to an answer that was lost or to another partition.
+        // A later epoch is already allocated: the response was lost, or another partition caused the renewal.
         if renews != Some(self.epoch) {
             return Ok(false);
         }
         self.epoch = after(self.epoch).ok_or_else(|| {
-            let message = format!("producer {:?} has used up its epochs: build it again", self.name);
+            let message = format!("producer {:?} has exhausted its epochs: create the producer again", self.name);
             refusal(Reason::FailedPrecondition, message)
         })?;
         Ok(true)
@@ -154,7 +157,7 @@ impl Catalog {
         self.producers.iter()
     }
 
-    /// The named producer that has this id, or had it until its epochs were used up.
+    /// The named producer with this current or retired id.
     pub fn named_producer(&self, id: ProducerId) -> Option<&NamedProducer> {
         self.producers.by_id(id)
     }
@@ -164,8 +167,8 @@ impl Catalog {
         let Claim { instance, renews, now_ms } = claim;
         let Some(known) = self.producers.by_name.get_mut(&name) else {
             return match renews {
-                Some(_) => Err(forgotten(&name)),
-                None => self.name_producer(name, instance, now_ms),
+                Some(_) => Err(evicted(&name)),
+                None => self.insert_producer(name, instance, now_ms),
             };
         };
         if instance != 0 && instance == known.instance {
@@ -177,7 +180,7 @@ impl Catalog {
         }
         let (id, epoch) = match after(known.epoch) {
             Some(epoch) => (known.id, epoch),
-            None => (take_ids(&mut self.next_producer_id, 1)?, ProducerEpoch::new(0)),
+            None => (allocate_ids(&mut self.next_producer_id, 1)?, ProducerEpoch::new(0)),
         };
         if id != known.id {
             if let Some(retired) = known.retired.replace(known.id) {
@@ -192,9 +195,9 @@ impl Catalog {
         Ok(known.outcome())
     }
 
-    fn name_producer(&mut self, name: String, instance: u64, now_ms: i64) -> Result<Outcome, Refusal> {
-        self.producers.make_room(now_ms)?;
-        let id = take_ids(&mut self.next_producer_id, 1)?;
+    fn insert_producer(&mut self, name: String, instance: u64, now_ms: i64) -> Result<Outcome, Refusal> {
+        self.producers.evict_if_full(now_ms)?;
+        let id = allocate_ids(&mut self.next_producer_id, 1)?;
         let epoch = ProducerEpoch::new(0);
         let (former, retired) = (Vec::new(), None);
         self.producers.names.insert(id, name.clone());
@@ -215,8 +218,8 @@ impl Catalog {
     }
 }
 
-/// Takes so many ids from the sequence that gives none twice.
-pub(super) fn take_ids(next: &mut ProducerId, count: u32) -> Result<ProducerId, Refusal> {
+/// Allocates `count` producer ids and returns the first. Ids are never reused.
+pub(super) fn allocate_ids(next: &mut ProducerId, count: u32) -> Result<ProducerId, Refusal> {
     let start = *next;
     let Some(end) = start.get().checked_add(count.into()) else {
         return Err(refusal(Reason::LimitReached, "the cluster has no producer id left: start a new cluster"));
@@ -229,20 +232,20 @@ fn after(epoch: ProducerEpoch) -> Option<ProducerEpoch> {
     epoch.get().checked_add(1).map(ProducerEpoch::new)
 }
 
-/// The rules are those of topic names.
+/// Producer names follow the rules for topic names.
 fn check(name: &str) -> Result<(), Refusal> {
     match name.parse::<TopicName>() {
         Ok(_) => Ok(()),
         Err(error) => {
             let shown: String = name.chars().take(limits::TOPIC_NAME_BYTES_MAX).collect();
-            let message = format!("{shown:?} can't name a producer; the rules are those of topics: {error}");
+            let message = format!("{shown:?} is not a valid producer name; the rules for topic names apply: {error}");
             Err(refusal(Reason::InvalidName, message))
         }
     }
 }
 
-fn forgotten(name: &str) -> Refusal {
+fn evicted(name: &str) -> Refusal {
     let message =
-        format!("the cluster has forgotten producer {name:?}, as its name was not claimed for long: build it again");
+        format!("the name of producer {name:?} expired because it was not claimed for a long time: create it again");
     refusal(Reason::ProducerFenced, message)
 }

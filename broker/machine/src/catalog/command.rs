@@ -1,7 +1,7 @@
-//! What can be asked of the catalog and what it answers, with their encodings.
+//! The catalog's commands and outcomes, and their encodings.
 //!
-//! Both are JSON with a version: they are few and small, and a person can read them in a log. Invariant: a command of
-//! a version or with a field that this build doesn't know is an error, never half understood.
+//! Both are versioned JSON: they are rare and small, and JSON is readable in a log. Invariant: a command with an
+//! unknown version or field is an error and is never partly applied.
 
 use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, TopicId};
 use bytes::Bytes;
@@ -14,66 +14,66 @@ use crate::codec::DecodeError;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Command {
-    /// Names the cluster. The first one counts; later ones learn its incarnation.
+    /// Names the cluster. The first command wins; later ones return its incarnation.
     InitCluster {
         /// The cluster's name, from the configuration.
         cluster: String,
-        /// Random text, drawn by the proposer.
+        /// A random text from the proposer.
         incarnation: String,
     },
-    /// Makes a node known, or changes its addresses.
+    /// Registers a node or changes its addresses.
     RegisterNode {
-        /// The id that it has; `None` = assign one.
+        /// The node's id; `None` = assign one.
         node: Option<NodeId>,
         /// `host:port` for clients.
         address: String,
         /// `host:port` for other brokers.
         peer_address: String,
     },
-    /// Takes in a node with an empty data folder, under an id that nobody has had.
+    /// Adds a node with an empty data directory, under an id that was never used.
     JoinNode {
-        /// The id that it asks for; `None` = assign one.
+        /// The requested id; `None` = assign one.
         node: Option<NodeId>,
         /// `host:port` for clients.
         address: String,
         /// `host:port` for other brokers.
         peer_address: String,
-        /// What it drew before it first asked. The same again, from the same addresses, is the same node.
+        /// A random number that makes retries idempotent: the same ticket from the same addresses is the same node.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         ticket: Option<u64>,
-        /// Ids of nodes that may not have registered yet: the catalog's members, and the cluster's first nodes.
+        /// Ids of nodes that may not have registered yet: the catalog's members and the cluster's initial nodes.
         taken: Vec<NodeId>,
     },
     /// Creates a topic and places its partitions.
     CreateTopic {
         /// Its name; checked when it is applied.
         name: String,
-        /// Random, drawn by the proposer. The same name and id again is a repetition, not a second topic.
+        /// A random id from the proposer. A command with the same name and id is a retry.
         id: TopicId,
         /// How many partitions.
         partitions: u32,
-        /// How it is kept; 0 replicas = 3, or as many as there are nodes for.
+        /// The topic's settings. 0 replicas = 3, or the number of nodes if that is lower.
         config: TopicConfig,
-        /// Nodes that the proposer could not reach lately: they get no replica.
+        /// Nodes that the proposer recently could not reach. They get no replica.
         unreachable: Vec<NodeId>,
-        /// Replicas that a node may have, on average over those that may get one; `None` = any number.
+        /// Maximum replicas per node, averaged over the eligible nodes; `None` = no limit.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         node_replicas_max: Option<u32>,
     },
-    /// Makes the shards of consumer groups, unless they are there: the first one counts.
+    /// Creates the shards of consumer groups unless they exist.
     CreateGroupShards {
-        /// Random, drawn by the proposer.
+        /// A random id from the proposer.
         id: TopicId,
-        /// How many.
+        /// The number of shards.
         shards: u32,
-        /// Nodes that the proposer could not reach lately: they get no replica, if there are three without them.
+        /// Nodes that the proposer recently could not reach. They get no replica if three other nodes are eligible.
         unreachable: Vec<NodeId>,
     },
     /// Deletes a topic and its records.
     DeleteTopic {
         /// Its name.
         name: String,
-        /// The id that the proposer knows it by: another topic of that name stays. `None` = whichever has the name.
+        /// The expected topic id; a topic with this name and another id is not deleted. `None` = any id.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         id: Option<TopicId>,
     },
@@ -81,56 +81,56 @@ pub enum Command {
     AlterTopic {
         /// Its name.
         name: String,
-        /// The id that the proposer knows it by, as with [`Self::DeleteTopic`].
+        /// The expected topic id, as in [`Self::DeleteTopic`].
         #[serde(default, skip_serializing_if = "Option::is_none")]
         id: Option<TopicId>,
-        /// Random, drawn by the proposer. The same again is a repetition, not another change.
+        /// A random number from the proposer. A command with the same number is a retry.
         number: u64,
-        /// What changes.
+        /// The settings to change.
         change: ConfigChange,
     },
     /// Starts to move a partition.
     MovePartition {
         /// The topic's name.
         topic: String,
-        /// Which of its partitions.
+        /// The partition to move.
         partition: PartitionId,
         /// Its new replicas, preferred leader first.
         to: Vec<NodeId>,
     },
-    /// Notes that a move is done.
+    /// Records that a move is complete.
     FinishMove {
         /// The partition's raft group.
         group: GroupId,
-        /// Which of its moves.
+        /// The move's number.
         move_id: u64,
-        /// Where it lives now.
+        /// The partition's replicas after the move.
         replicas: Vec<NodeId>,
     },
     /// Starts to move every replica off a node.
     DrainNode {
         /// The node.
         node: NodeId,
-        /// Nodes that the proposer could not reach lately: nothing is moved to them.
+        /// Nodes that the proposer recently could not reach. No replica is moved to them.
         unreachable: Vec<NodeId>,
     },
-    /// Forgets a drained node.
+    /// Removes a drained node.
     RemoveNode {
         /// The node.
         node: NodeId,
     },
-    /// Takes a block of producer ids.
+    /// Allocates a block of producer ids.
     AllocateProducerIds {
-        /// How many.
+        /// The size of the block.
         count: u32,
     },
-    /// Takes a producer's name for one instance, away from the one that had it.
+    /// Gives a producer name to one instance and fences the previous holder.
     ClaimProducer {
         /// The name; checked when it is applied.
         name: String,
-        /// What the instance drew. The same again is a repetition, not another instance; 0 is always another one.
+        /// The instance's random id. A command with the same id is a retry; 0 always means a new instance.
         instance: u64,
-        /// The instance has the name and needs an epoch after this one.
+        /// Set if the instance holds the name and needs an epoch after this one.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         renews: Option<ProducerEpoch>,
         /// The proposer's clock, in milliseconds since the Unix epoch.
@@ -138,27 +138,27 @@ pub enum Command {
     },
 }
 
-/// What became of a command.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 #[must_use]
 pub enum Outcome {
     /// The cluster has its name.
     ClusterReady {
-        /// The incarnation that counts: of the first command that named the cluster.
+        /// The incarnation from the first command that named the cluster.
         incarnation: String,
     },
-    /// The node is known under its addresses.
+    /// The node is registered with its addresses.
     NodeRegistered {
         /// Its id.
         node: NodeId,
     },
-    /// The topic is there.
+    /// The topic exists.
     TopicCreated {
         /// Its id.
         id: TopicId,
     },
-    /// The topic is gone.
+    /// The topic is deleted.
     TopicDeleted {
         /// Its id.
         id: TopicId,
@@ -167,80 +167,80 @@ pub enum Outcome {
     TopicAltered {
         /// Its id.
         id: TopicId,
-        /// How often they were changed by now.
+        /// The number of changes to the settings so far.
         changes: u64,
     },
-    /// The move is under way (or there is nothing to move).
+    /// The move is in progress, or there is nothing to move.
     MoveStarted {
         /// The partition's raft group.
         group: GroupId,
         /// The move's number.
         move_id: u64,
     },
-    /// The move is over.
+    /// The move is complete.
     MoveFinished {
         /// The partition's raft group.
         group: GroupId,
     },
     /// The node is draining.
     DrainStarted {
-        /// Moves that were started for it now.
+        /// The number of moves that this command started.
         moves: u32,
     },
-    /// The node is forgotten.
+    /// The node is removed.
     NodeRemoved {
         /// Its id.
         node: NodeId,
     },
-    /// The ids from `start` on are the proposer's.
+    /// A block of producer ids is allocated to the proposer.
     ProducerIds {
-        /// The first.
+        /// The first id of the block.
         start: ProducerId,
-        /// How many.
+        /// The size of the block.
         count: u32,
     },
-    /// The name is the instance's.
+    /// The instance holds the name.
     ProducerClaimed {
         /// The producer's id.
         id: ProducerId,
-        /// The newest epoch that it may write under.
+        /// The newest epoch that the instance may use.
         epoch: ProducerEpoch,
     },
-    /// Nothing changed.
+    /// The command was rejected and changed nothing.
     Refused {
         /// The stable reason.
         #[serde(with = "reason_text")]
         reason: Reason,
-        /// What, where and what to do.
+        /// Says what failed, where, and what to do.
         message: String,
     },
 }
 
 impl Command {
-    /// Its bytes.
+    /// Encodes the value as versioned JSON.
     pub fn encode(&self) -> Bytes {
         snapshot::to_json(self)
     }
 
-    /// The command that these bytes are.
+    /// Decodes a command.
     ///
     /// # Errors
-    /// When they are no command of a known version.
+    /// The bytes are invalid or have an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         snapshot::from_json("a catalog command", bytes)
     }
 }
 
 impl Outcome {
-    /// Its bytes.
+    /// Encodes the value as versioned JSON.
     pub fn encode(&self) -> Bytes {
         snapshot::to_json(self)
     }
 
-    /// The outcome that these bytes are.
+    /// Decodes an outcome.
     ///
     /// # Errors
-    /// When they are no outcome of a known version.
+    /// The bytes are invalid or have an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         snapshot::from_json("a catalog command's outcome", bytes)
     }
@@ -263,7 +263,7 @@ impl From<Refusal> for Outcome {
     }
 }
 
-/// A reason as its stable text; one of the future is read as [`Reason::Internal`].
+/// Serializes a reason as its stable text. An unknown text is read as [`Reason::Internal`].
 mod reason_text {
     use busbar_proto::Reason;
     use serde::{Deserialize, Deserializer, Serializer};

@@ -1,17 +1,17 @@
-//! The cluster as all nodes agree on it: nodes, topics, where partitions live, which are moving, and the counters that
-//! hand out identities. One raft group (group 0) replicates it.
+//! The cluster's replicated metadata: nodes, topics, replica placement, moves in progress, and id counters. Raft group
+//! 0 replicates it.
 //!
 //! ```text
 //!   Command ──▶ Catalog::apply ──▶ Outcome        refused: nothing changed; else version + 1, if anything changed
 //! ```
 //! Invariants:
-//! - node ids, group ids and producer ids are never handed out twice, not even after a removal;
-//! - each replica is on a registered node, no partition has two on one;
-//! - a refused command changes nothing, a repeated one changes nothing more;
-//! - a topic id, a node's reachability, an incarnation are arguments: whoever proposes a command looked or drew.
+//! - node ids, group ids and producer ids are never reused, even after a removal;
+//! - each replica is on a registered node, and no partition has two replicas on one node;
+//! - a rejected command changes nothing, and commands are idempotent;
+//! - topic ids, incarnations and node reachability are arguments that the proposer supplies.
 //!
-//! It records what should be. That replicas are where it says is the work of who watches it; [`Command::FinishMove`]
-//! tells it when a move is done.
+//! The catalog records the desired state. The nodes reconcile their replicas with it, and report a completed move with
+//! [`Command::FinishMove`].
 
 mod changes;
 mod claims;
@@ -29,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use busbar_proto::{GroupId, NodeId, PartitionId, ProducerId, Reason, Refusal, TopicId, TopicName};
 use serde::{Deserialize, Serialize};
 
-use nodes::Newcomer;
+use nodes::JoiningNode;
 use topics::NewTopic;
 
 pub use changes::{Changes, ConfigChange};
@@ -41,9 +41,9 @@ pub use config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig};
 pub const PARTITIONS_MAX: usize = 100_000;
 /// Nodes registered at one time.
 pub const NODES_MAX: usize = 1_000;
-/// The largest node id that may be asked for by number.
+/// The largest node id that a node may request.
 pub const NODE_ID_MAX: u64 = 1 << 32;
-/// Producer ids that one command may take.
+/// Producer ids that one command may allocate.
 pub const PRODUCER_IDS_PER_BLOCK_MAX: u32 = 1_000_000;
 /// Bytes of a node's `host:port`.
 pub const ADDRESS_BYTES_MAX: usize = 261;
@@ -52,22 +52,22 @@ pub const ADDRESS_BYTES_MAX: usize = 261;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Node {
-    /// Its identity, never used again after it is removed.
+    /// The node's id. It is never reused after the node is removed.
     pub id: NodeId,
     /// `host:port` for clients.
     pub address: String,
     /// `host:port` for other brokers.
     pub peer_address: String,
-    /// Whether its replicas are being moved away, and it gets no new one.
+    /// Whether the node's replicas are being moved away. A draining node gets no new ones.
     pub draining: bool,
-    /// What it asked to join with; `None` = it is of the cluster's first nodes.
+    /// The ticket of its join request; `None` for an initial node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<u64>,
 }
 
 /// The reserved topic whose partitions are the shards of consumer groups.
 pub const GROUPS_TOPIC: &str = "__groups";
-/// Names that begin with this are the cluster's own.
+/// The prefix of internal topic names.
 pub const RESERVED_PREFIX: &str = "__";
 
 /// What a topic's partitions hold.
@@ -77,7 +77,7 @@ pub enum TopicKind {
     /// Records that clients publish.
     #[default]
     Records,
-    /// Consumer groups: the topic is the cluster's own and hidden from clients.
+    /// Consumer group state. The topic is internal and hidden from clients.
     Groups,
 }
 
@@ -90,15 +90,15 @@ impl TopicKind {
 /// A topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Topic {
-    /// Its identity.
+    /// The topic's id.
     pub id: TopicId,
-    /// Its name, unique among the topics there are.
+    /// The topic's name, unique among existing topics.
     pub name: TopicName,
-    /// What it holds.
+    /// What the partitions hold.
     pub kind: TopicKind,
-    /// How it is kept.
+    /// The topic's settings.
     pub config: TopicConfig,
-    /// What was changed of that.
+    /// The change history of the settings.
     pub changes: Changes,
     /// The raft groups of its partitions, from partition 0; never empty.
     pub partitions: Vec<GroupId>,
@@ -108,47 +108,46 @@ pub struct Topic {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Partition {
-    /// Its raft group, never used again.
+    /// The partition's Raft group. The id is never reused.
     pub group: GroupId,
     /// Its topic.
     pub topic: TopicId,
     /// Its number in the topic.
     pub partition: PartitionId,
-    /// Where it lives; the first one leads, if it can.
+    /// The nodes that have a replica. The first is the preferred leader.
     pub replicas: Vec<NodeId>,
-    /// Where it will live, while a move is under way.
+    /// The target replicas of the move in progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub moving_to: Option<Vec<NodeId>>,
     /// Number of its last move, counted from 1; 0 = it never moved.
     pub move_id: u64,
-    /// Where it was going before its move was turned elsewhere: replicas may be there until the move is done.
+    /// Targets of redirected moves. These nodes may have replicas until the current move is complete.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub abandoned: Vec<NodeId>,
-    /// Its first move was turned elsewhere, and none is done yet: its replicas still are those that it was placed on.
+    /// The first move was redirected and no move has completed, so `replicas` is still the initial placement.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub first_move_turned: bool,
 }
 
 impl Partition {
-    /// Whether `node` has a replica of it, is getting one, or may have one that is to go.
+    /// Whether `node` has a replica, is getting one, or may have one left by a redirected move.
     pub fn involves(&self, node: NodeId) -> bool {
         self.replicas.iter().chain(self.moving_to.iter().flatten()).chain(&self.abandoned).any(|known| *known == node)
     }
 
-    /// Whether `replicas` are surely those that it was placed on first, which found its raft group. They must do so
-    /// also when its first move is recorded already, wherever that was turned since: without a group nobody can carry it
-    /// out.
+    /// Whether `replicas` is certainly the initial placement, whose nodes initialize the Raft group. They must do so
+    /// even if the first move is already recorded or was redirected, because a move needs a running group.
     pub fn has_founders(&self) -> bool {
         self.first_move_turned || self.move_id == u64::from(self.moving_to.is_some())
     }
 
-    /// Where it lives when a move under way is done.
+    /// The replicas after the move in progress, or the current replicas if there is none.
     pub fn target(&self) -> &[NodeId] {
         self.moving_to.as_deref().unwrap_or(&self.replicas)
     }
 }
 
-/// See the module.
+/// The state machine of the cluster's metadata.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Catalog {
     cluster: Option<Identity>,
@@ -160,13 +159,13 @@ pub struct Catalog {
     removed_nodes: BTreeSet<NodeId>,
     topics: BTreeMap<TopicId, Topic>,
     topic_ids: BTreeMap<TopicName, TopicId>,
-    /// Ids of the topics deleted last, oldest first.
+    /// Ids of the most recently deleted topics, oldest first.
     deleted_topics: VecDeque<TopicId>,
     partitions: BTreeMap<GroupId, Partition>,
     producers: claims::NamedProducers,
 }
 
-/// What tells this cluster from others.
+/// Distinguishes this cluster from others.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Identity {
@@ -181,7 +180,7 @@ impl Default for Catalog {
 }
 
 impl Catalog {
-    /// The catalog of a cluster that is not there yet.
+    /// The empty catalog of a cluster before bootstrap.
     pub fn new() -> Self {
         Self {
             cluster: None,
@@ -205,7 +204,7 @@ impl Catalog {
             Command::InitCluster { cluster, incarnation } => self.init_cluster(cluster, incarnation),
             Command::RegisterNode { node, address, peer_address } => self.register_node(node, address, peer_address),
             Command::JoinNode { node, address, peer_address, ticket, taken } => {
-                self.join_node(Newcomer { wanted: node, address, peer_address, ticket }, &taken)
+                self.join_node(JoiningNode { wanted: node, address, peer_address, ticket }, &taken)
             }
             Command::CreateTopic { name, id, partitions, config, unreachable, node_replicas_max } => {
                 let wanted = NewTopic { id, partitions, config, node_replicas_max };
@@ -233,17 +232,17 @@ impl Catalog {
         self.cluster.as_ref().map(|identity| identity.name.as_str())
     }
 
-    /// What was drawn when the cluster was first started; two clusters of one name differ in it.
+    /// The random text chosen at bootstrap. It distinguishes clusters with the same name.
     pub fn incarnation(&self) -> Option<&str> {
         self.cluster.as_ref().map(|identity| identity.incarnation.as_str())
     }
 
-    /// Changes so far.
+    /// The number of changes so far.
     pub fn version(&self) -> u64 {
         self.version
     }
 
-    /// The producer id that is handed out next.
+    /// The next producer id to allocate.
     pub fn next_producer_id(&self) -> ProducerId {
         self.next_producer_id
     }
@@ -263,7 +262,7 @@ impl Catalog {
         self.removed_nodes.contains(&id)
     }
 
-    /// Every topic, by name; the cluster's own too.
+    /// Every topic, by name, including internal ones.
     pub fn topics(&self) -> impl Iterator<Item = &Topic> {
         self.topic_ids.values().filter_map(|id| self.topics.get(id))
     }
@@ -322,10 +321,11 @@ impl Catalog {
 
     fn allocate_producer_ids(&mut self, count: u32) -> Result<Outcome, Refusal> {
         if !(1..=PRODUCER_IDS_PER_BLOCK_MAX).contains(&count) {
-            let message = format!("can't take {count} producer ids at once: ask for 1 to {PRODUCER_IDS_PER_BLOCK_MAX}");
+            let message =
+                format!("can't allocate {count} producer ids at once: ask for 1 to {PRODUCER_IDS_PER_BLOCK_MAX}");
             return Err(refusal(Reason::InvalidArgument, message));
         }
-        let start = claims::take_ids(&mut self.next_producer_id, count)?;
+        let start = claims::allocate_ids(&mut self.next_producer_id, count)?;
         self.version += 1;
         Ok(Outcome::ProducerIds { start, count })
     }

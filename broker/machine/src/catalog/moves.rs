@@ -1,5 +1,5 @@
-//! Moving a partition: recorded when it starts, and when whoever moved it says that it is done. A move under way can be
-//! turned elsewhere: the node that it goes to may be lost.
+//! Partition moves. The catalog records the start and the completion of a move. A move in progress can be redirected,
+//! because its target node may be lost.
 
 use std::collections::BTreeSet;
 
@@ -27,7 +27,7 @@ impl Catalog {
         Ok(Outcome::MoveStarted { group, move_id })
     }
 
-    /// Repeating it is harmless: a move that is over, and any but the one under way, is left alone.
+    /// Idempotent: finishing a completed or superseded move changes nothing.
     pub(super) fn finish_move(
         &mut self,
         group: GroupId,
@@ -60,9 +60,11 @@ impl Catalog {
         }
     }
 
-    /// Notes a move that was checked, and returns its number.
+    /// Records a validated move and returns its number.
     pub(super) fn start_move(&mut self, group: GroupId, to: Vec<NodeId>) -> u64 {
-        let Some(partition) = self.partitions.get_mut(&group) else { unreachable!("only known groups are moved") };
+        let Some(partition) = self.partitions.get_mut(&group) else {
+            unreachable!("the caller checked that the group exists")
+        };
         assert!(!to.is_empty(), "group {group} can't move to no node");
         partition.first_move_turned = partition.moving_to.is_some() && partition.has_founders();
         let Partition { replicas, moving_to, move_id, abandoned, .. } = partition;
@@ -79,17 +81,17 @@ impl Catalog {
         let what = self.partition_name(partition);
         let count = to.len();
         if count == 0 || count > limits::REPLICAS_MAX as usize {
-            let message = format!("can't move {what} to {count} nodes: name 1 to {}", limits::REPLICAS_MAX);
+            let message = format!("can't move {what} to {count} nodes: list 1 to {}", limits::REPLICAS_MAX);
             return Err(refusal(Reason::InvalidArgument, message));
         }
         if to.iter().collect::<BTreeSet<_>>().len() < count {
-            let message = format!("can't move {what} to nodes {}: name each once", list(to.iter().copied()));
+            let message = format!("can't move {what} to nodes {}: list each node once", list(to.iter().copied()));
             return Err(refusal(Reason::InvalidArgument, message));
         }
         for &node in to {
             let Some(known) = self.nodes.get(&node) else { return Err(self.unknown_node(node)) };
             if known.draining && !partition.target().contains(&node) {
-                let message = format!("can't move {what} to node {node}, which is draining: name another");
+                let message = format!("can't move {what} to node {node}, which is draining: choose another node");
                 return Err(refusal(Reason::FailedPrecondition, message));
             }
         }

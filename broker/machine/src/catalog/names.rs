@@ -1,4 +1,4 @@
-//! Finding topics by names that people typed.
+//! Topic lookup by name, with suggestions for misspelt names.
 
 use busbar_proto::{PartitionId, Reason, Refusal};
 
@@ -10,7 +10,7 @@ impl Catalog {
         let differences_max = (name.chars().count() / 3).max(1);
         let names = self.topics().filter(|topic| topic.kind == TopicKind::Records).map(|topic| topic.name.as_str());
         let near = names.filter(|known| {
-            // Cheap to see: the difference in length alone is too much.
+            // A cheap filter: the difference in length alone can rule a name out.
             known.len().abs_diff(name.len()) <= differences_max * 4
         });
         near.map(|known| (strsim::osa_distance(&known.to_lowercase(), &name.to_lowercase()), known))
@@ -19,7 +19,7 @@ impl Catalog {
             .map(|(_, known)| known)
     }
 
-    /// The refusal of a request for a topic that is not there.
+    /// The error for an unknown topic, with a suggestion if a name is close.
     pub fn unknown_topic(&self, name: &str) -> Refusal {
         let shown: String = name.chars().take(busbar_proto::limits::TOPIC_NAME_BYTES_MAX).collect();
         let advice = match self.closest_topic_name(&shown) {
@@ -29,14 +29,14 @@ impl Catalog {
         refusal(Reason::UnknownTopic, format!("there is no topic '{shown}': {advice}"))
     }
 
-    /// The refusal of a request for a partition that the topic does not have.
+    /// The error for a partition that the topic does not have.
     pub fn unknown_partition(topic: &Topic, partition: PartitionId) -> Refusal {
         let last = topic.partitions.len().saturating_sub(1);
         let message = format!("topic '{}' has no partition {partition}: its partitions are 0 to {last}", topic.name);
         refusal(Reason::UnknownPartition, message)
     }
 
-    /// The topic of that name, or the refusal that helps to find it.
+    /// The topic with this name.
     ///
     /// # Errors
     /// [`Reason::UnknownTopic`].
@@ -44,7 +44,7 @@ impl Catalog {
         self.topic_by_name(name).ok_or_else(|| self.unknown_topic(name))
     }
 
-    /// The same for a topic that holds records: the cluster's own are none that a client may use.
+    /// Like [`Self::require_topic`], but treats internal topics as unknown, because clients may not use them.
     ///
     /// # Errors
     /// [`Reason::UnknownTopic`].

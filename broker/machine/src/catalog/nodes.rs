@@ -1,4 +1,4 @@
-//! Nodes come, are drained, and go for good.
+//! Node membership: register, join, drain and remove.
 
 use std::collections::BTreeSet;
 
@@ -6,9 +6,9 @@ use busbar_proto::{GroupId, NodeId, Reason, Refusal};
 
 use super::{ADDRESS_BYTES_MAX, Catalog, NODE_ID_MAX, NODES_MAX, Node, Outcome, list, placement::Load, refusal};
 
-/// A node with an empty data folder.
-pub(super) struct Newcomer {
-    /// The id that it asks for; `None` = assign one.
+/// The join request of a node with an empty data directory.
+pub(super) struct JoiningNode {
+    /// The requested id; `None` = assign one.
     pub(super) wanted: Option<NodeId>,
     pub(super) address: String,
     pub(super) peer_address: String,
@@ -34,7 +34,7 @@ impl Catalog {
             return Ok(Outcome::NodeRegistered { node });
         }
         if self.nodes.len() >= NODES_MAX {
-            let message = format!("there are {NODES_MAX} nodes, as many as may be: remove one first");
+            let message = format!("the cluster has the maximum of {NODES_MAX} nodes: remove one first");
             return Err(refusal(Reason::LimitReached, message));
         }
         let id = self.new_node_id(id)?;
@@ -44,21 +44,22 @@ impl Catalog {
         Ok(Outcome::NodeRegistered { node: id })
     }
 
-    /// Whoever had an id has voted and acknowledged under it, and an empty data folder knows nothing of that. But one that
-    /// asks again has not begun yet: it did not hear the answer, or its first start was cut short.
-    pub(super) fn join_node(&mut self, newcomer: Newcomer, taken: &[NodeId]) -> Result<Outcome, Refusal> {
-        let Newcomer { wanted, address, peer_address, ticket } = newcomer;
-        let asked_before = |node: &&Node| {
-            let is_it = node.address == address && node.peer_address == peer_address;
-            ticket.is_some() && node.ticket == ticket && is_it && wanted.is_none_or(|id| id == node.id)
+    /// Rejects an id that is in use: its node has voted and acknowledged entries, and an empty data directory has no
+    /// record of that. A retry with the same ticket is safe, because that node has not run yet: it missed the response,
+    /// or its first start was interrupted.
+    pub(super) fn join_node(&mut self, joining: JoiningNode, taken: &[NodeId]) -> Result<Outcome, Refusal> {
+        let JoiningNode { wanted, address, peer_address, ticket } = joining;
+        let is_retry = |node: &&Node| {
+            let same_addresses = node.address == address && node.peer_address == peer_address;
+            ticket.is_some() && node.ticket == ticket && same_addresses && wanted.is_none_or(|id| id == node.id)
         };
-        if let Some(known) = self.nodes.values().find(asked_before) {
+        if let Some(known) = self.nodes.values().find(is_retry) {
             return Ok(Outcome::NodeRegistered { node: known.id });
         }
         let is_taken = |id: &NodeId| self.nodes.contains_key(id) || taken.contains(id);
         if let Some(id) = wanted.filter(is_taken) {
             let message = format!(
-                "node {id} is of this cluster already, and a new data folder knows nothing of what that one has \
+                "node {id} is already in this cluster, and a new data directory lacks the entries that it has \
                  acknowledged: join without an id (node.id); if node {id} is lost, drain and remove it"
             );
             return Err(refusal(Reason::FailedPrecondition, message));
@@ -116,7 +117,7 @@ impl Catalog {
             return Err(refusal(Reason::FailedPrecondition, message));
         }
         if self.nodes.len() == 1 {
-            let message = format!("node {node} is the cluster's last: stop it instead");
+            let message = format!("node {node} is the cluster's last node: stop it instead");
             return Err(refusal(Reason::FailedPrecondition, message));
         }
         self.nodes.remove(&node);
@@ -125,7 +126,7 @@ impl Catalog {
         Ok(Outcome::NodeRemoved { node })
     }
 
-    /// The refusal of a request for a node that is not there.
+    /// The error for an unknown node.
     pub fn unknown_node(&self, node: NodeId) -> Refusal {
         let known = list(self.nodes.keys().copied());
         let message = match self.removed_nodes.contains(&node) {
@@ -135,24 +136,25 @@ impl Catalog {
         refusal(Reason::UnknownNode, message)
     }
 
-    /// The nodes that may get replicas: not draining, and not named unreachable.
+    /// The nodes that may get replicas: neither draining nor listed in `unreachable`.
     pub(super) fn eligible_nodes(&self, unreachable: &[NodeId]) -> BTreeSet<NodeId> {
         let nodes = self.nodes.values().filter(|node| !node.draining && !unreachable.contains(&node.id));
         nodes.map(|node| node.id).collect()
     }
 
-    /// How many nodes are eligible, and why not more: `2 (of 4, 1 draining, 1 unreachable)`.
+    /// Describes the eligible and excluded nodes: `2 (of 4, 1 draining, 1 unreachable)`.
     pub(super) fn describe_eligible(&self, eligible: &BTreeSet<NodeId>, unreachable: &[NodeId]) -> String {
         let draining = self.nodes.values().filter(|node| node.draining).count();
-        let silent = self.nodes.values().filter(|node| !node.draining && unreachable.contains(&node.id)).count();
+        let unreachable_count =
+            self.nodes.values().filter(|node| !node.draining && unreachable.contains(&node.id)).count();
         let mut text = format!("{}", eligible.len());
-        if draining + silent > 0 {
+        if draining + unreachable_count > 0 {
             text += &format!(" (of {}", self.nodes.len());
             if draining > 0 {
                 text += &format!(", {draining} draining");
             }
-            if silent > 0 {
-                text += &format!(", {silent} unreachable");
+            if unreachable_count > 0 {
+                text += &format!(", {unreachable_count} unreachable");
             }
             text.push(')');
         }
@@ -164,12 +166,12 @@ impl Catalog {
         if self.removed_nodes.contains(&id) {
             let message = format!(
                 "node {id} was removed from the cluster, and its id is not used again: let the node join with an \
-                 empty data folder, as a new one"
+                 empty data directory, as a new node"
             );
             return Err(refusal(Reason::FailedPrecondition, message));
         }
         if !(1..=NODE_ID_MAX).contains(&id.get()) {
-            let message = format!("{id} can't be a node's id: it may be 1 to {NODE_ID_MAX}");
+            let message = format!("{id} is not a valid node id: use 1 to {NODE_ID_MAX}");
             return Err(refusal(Reason::InvalidArgument, message));
         }
         Ok(id)
@@ -181,7 +183,7 @@ impl Catalog {
             if partition.moving_to.is_some() {
                 let what = self.partition_name(partition);
                 let message = format!(
-                    "{what} is moving to node {node} now: wait until it is there, or move it elsewhere, then drain"
+                    "{what} is moving to node {node} now: wait for the move to finish, or move it elsewhere, then drain"
                 );
                 return Err(refusal(Reason::FailedPrecondition, message));
             }
@@ -192,8 +194,8 @@ impl Catalog {
         if missing > 0 {
             let there = self.describe_eligible(eligible, unreachable);
             let message = format!(
-                "node {node} can't be drained: its partitions need {missing} more than the other nodes that can take \
-                 replicas, {there}: add nodes first"
+                "node {node} can't be drained: its partitions need {missing} more node(s); the number of other eligible \
+                 nodes is {there}: add nodes first"
             );
             return Err(refusal(Reason::FailedPrecondition, message));
         }
@@ -209,5 +211,5 @@ fn check_address(what: &str, address: &str) -> Result<(), Refusal> {
         return Ok(());
     }
     let shown: String = address.chars().take(ADDRESS_BYTES_MAX).collect();
-    Err(refusal(Reason::InvalidArgument, format!("'{shown}' can't be a node's {what}: write host:port")))
+    Err(refusal(Reason::InvalidArgument, format!("'{shown}' is not a valid node {what}: write host:port")))
 }

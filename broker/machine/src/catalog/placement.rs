@@ -1,9 +1,9 @@
-//! Which nodes get a partition's replicas.
+//! Replica placement.
 //!
-//! The leader of each new partition goes to the node that leads fewest of the topic's partitions, then fewest of all,
-//! then holds fewest replicas; the other replicas likewise by replicas. So a topic uses every node evenly, also where a
-//! node has just joined and is emptier than the rest, and what a topic can't spread evenly evens out over the topics.
-//! A tie goes to the lowest id. Nothing here is drawn: equal catalogs place equally.
+//! A new partition's leader goes to the node with the fewest leaders of this topic, then the fewest leaders overall,
+//! then the fewest replicas. The other replicas are placed likewise by replica counts. Each topic therefore uses all
+//! nodes evenly, even if a new node is emptier than the rest, and remainders even out across topics. Ties go to the
+//! lowest id, so placement is deterministic.
 
 use std::{
     cmp::Reverse,
@@ -14,54 +14,54 @@ use busbar_proto::NodeId;
 
 use super::Partition;
 
-/// What a node has to carry.
+/// The leader and replica counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-struct Share {
+struct NodeLoad {
     topic_leaders: u32,
     leaders: u32,
     topic_replicas: u32,
     replicas: u32,
 }
 
-/// The load of every node that may get a replica, as it will be when the moves under way are done.
+/// The load of every eligible node, as it will be after the moves in progress.
 #[derive(Clone, Debug)]
 pub(super) struct Load {
-    shares: BTreeMap<NodeId, Share>,
+    counts_by_node: BTreeMap<NodeId, NodeLoad>,
 }
 
 impl Load {
-    /// The load of `nodes` under `partitions`, with nothing counted for the topic to place.
+    /// Computes the load that `partitions` put on `nodes`. The per-topic counts start at zero.
     pub(super) fn new<'a>(nodes: BTreeSet<NodeId>, partitions: impl IntoIterator<Item = &'a Partition>) -> Self {
-        let mut load = Self { shares: nodes.into_iter().map(|node| (node, Share::default())).collect() };
+        let mut load = Self { counts_by_node: nodes.into_iter().map(|node| (node, NodeLoad::default())).collect() };
         for partition in partitions {
             for (rank, node) in partition.target().iter().enumerate() {
-                if let Some(share) = load.shares.get_mut(node) {
-                    share.replicas += 1;
-                    share.leaders += u32::from(rank == 0);
+                if let Some(counts) = load.counts_by_node.get_mut(node) {
+                    counts.replicas += 1;
+                    counts.leaders += u32::from(rank == 0);
                 }
             }
         }
         load
     }
 
-    /// Replicas of all its nodes together.
+    /// The total number of replicas on these nodes.
     pub(super) fn replicas(&self) -> u64 {
-        self.shares.values().map(|share| u64::from(share.replicas)).sum()
+        self.counts_by_node.values().map(|counts| u64::from(counts.replicas)).sum()
     }
 
-    /// The replicas of the topic's next partition, leader first. As many as `count`, if there are that many nodes.
+    /// Chooses up to `count` replicas for the topic's next partition, leader first.
     pub(super) fn place(&mut self, count: usize) -> Vec<NodeId> {
         let mut replicas = Vec::with_capacity(count);
         let leader = self
-            .shares
+            .counts_by_node
             .iter()
-            .min_by_key(|(_, share)| (share.topic_leaders, share.leaders, share.topic_replicas, share.replicas));
+            .min_by_key(|(_, counts)| (counts.topic_leaders, counts.leaders, counts.topic_replicas, counts.replicas));
         replicas.extend(leader.map(|(&node, _)| node));
         while replicas.len() < count {
-            let candidates = self.shares.iter().filter(|(node, _)| !replicas.contains(node));
-            // Who leads less will lead next, and gets its replica then.
-            let next = candidates.min_by_key(|(_, share)| {
-                (share.topic_replicas, share.replicas, Reverse(share.topic_leaders), Reverse(share.leaders))
+            let candidates = self.counts_by_node.iter().filter(|(node, _)| !replicas.contains(node));
+            // Prefer nodes with more leaders: a node with fewer will get the next leader, and a replica with it.
+            let next = candidates.min_by_key(|(_, counts)| {
+                (counts.topic_replicas, counts.replicas, Reverse(counts.topic_leaders), Reverse(counts.leaders))
             });
             match next {
                 Some((&node, _)) => replicas.push(node),
@@ -69,34 +69,34 @@ impl Load {
             }
         }
         for (rank, node) in replicas.iter().enumerate() {
-            if let Some(share) = self.shares.get_mut(node) {
+            if let Some(counts) = self.counts_by_node.get_mut(node) {
                 let leads = u32::from(rank == 0);
-                share.topic_leaders += leads;
-                share.leaders += leads;
-                share.topic_replicas += 1;
-                share.replicas += 1;
+                counts.topic_leaders += leads;
+                counts.leaders += leads;
+                counts.topic_replicas += 1;
+                counts.replicas += 1;
             }
         }
         replicas
     }
 
-    /// `replicas` with another node in place of `leaving`: the least loaded one; `None` when there is none. When the
-    /// leaver was the preferred leader, the one of the new replicas that leads least becomes it, so that the leaver's
-    /// leaderships spread. The result is counted in.
+    /// Replaces `leaving` in `replicas` with the least loaded node and counts the result; `None` if there is no such
+    /// node. If `leaving` was the preferred leader, the replica with the fewest leaders takes that role, so that its
+    /// leaderships are spread.
     pub(super) fn replace(&mut self, replicas: &[NodeId], leaving: NodeId) -> Option<Vec<NodeId>> {
-        let candidates = self.shares.iter().filter(|(node, _)| **node != leaving && !replicas.contains(node));
-        let (&joining, _) = candidates.min_by_key(|(_, share)| (share.replicas, share.leaders))?;
+        let candidates = self.counts_by_node.iter().filter(|(node, _)| **node != leaving && !replicas.contains(node));
+        let (&joining, _) = candidates.min_by_key(|(_, counts)| (counts.replicas, counts.leaders))?;
         let mut planned: Vec<NodeId> = replicas.iter().copied().filter(|&node| node != leaving).collect();
         planned.push(joining);
-        if let Some(share) = self.shares.get_mut(&joining) {
-            share.replicas += 1;
+        if let Some(counts) = self.counts_by_node.get_mut(&joining) {
+            counts.replicas += 1;
         }
         if replicas.first() == Some(&leaving) {
-            // Nodes that are not candidates for anything (draining, unreachable) have no share and come last.
-            let leads = |node: &NodeId| self.shares.get(node).map_or(u32::MAX, |share| share.leaders);
+            // Ineligible nodes (draining or unreachable) have no entry and sort last.
+            let leads = |node: &NodeId| self.counts_by_node.get(node).map_or(u32::MAX, |counts| counts.leaders);
             planned.sort_by_key(leads);
-            if let Some(share) = planned.first().and_then(|leader| self.shares.get_mut(leader)) {
-                share.leaders += 1;
+            if let Some(counts) = planned.first().and_then(|leader| self.counts_by_node.get_mut(leader)) {
+                counts.leaders += 1;
             }
         }
         Some(planned)
@@ -111,15 +111,15 @@ mod tests {
         (1..=count).map(NodeId::new).collect()
     }
 
-    fn spread(load: &Load, of: fn(&Share) -> u32) -> u32 {
-        let all: Vec<u32> = load.shares.values().map(of).collect();
+    fn spread(load: &Load, of: fn(&NodeLoad) -> u32) -> u32 {
+        let all: Vec<u32> = load.counts_by_node.values().map(of).collect();
         all.iter().max().unwrap() - all.iter().min().unwrap()
     }
 
-    /// A new topic is placed over the loads that others left.
+    /// Resets the per-topic counts and keeps the totals.
     fn begin_topic(load: &mut Load) {
-        for share in load.shares.values_mut() {
-            (share.topic_leaders, share.topic_replicas) = (0, 0);
+        for counts in load.counts_by_node.values_mut() {
+            (counts.topic_leaders, counts.topic_replicas) = (0, 0);
         }
     }
 
@@ -137,10 +137,10 @@ mod tests {
                         let case = format!(
                             "{node_count} nodes, {replicas} replicas, {partitions_per_topic} a topic, {partition}"
                         );
-                        assert!(spread(&load, |share| share.leaders) <= 1, "leaders: {case} {load:?}");
-                        assert!(spread(&load, |share| share.topic_leaders) <= 1, "topic leaders: {case} {load:?}");
-                        assert!(spread(&load, |share| share.replicas) <= 2, "replicas: {case} {load:?}");
-                        assert!(spread(&load, |share| share.topic_replicas) <= 2, "topic replicas: {case} {load:?}");
+                        assert!(spread(&load, |counts| counts.leaders) <= 1, "leaders: {case} {load:?}");
+                        assert!(spread(&load, |counts| counts.topic_leaders) <= 1, "topic leaders: {case} {load:?}");
+                        assert!(spread(&load, |counts| counts.replicas) <= 2, "replicas: {case} {load:?}");
+                        assert!(spread(&load, |counts| counts.topic_replicas) <= 2, "topic replicas: {case} {load:?}");
                     }
                 }
             }
@@ -148,21 +148,21 @@ mod tests {
     }
 
     #[test]
-    fn a_drained_node_s_share_spreads_over_the_others() {
+    fn replicas_of_a_drained_node_spread_over_the_others() {
         let mut load = Load::new(nodes(4), []);
         let placed: Vec<Vec<NodeId>> = (0..60).map(|_| load.place(3)).collect();
         let leaving = NodeId::new(2);
         let mut rest = nodes(5);
         rest.remove(&leaving);
-        load.shares.retain(|node, _| *node != leaving);
-        load.shares.insert(NodeId::new(5), Share::default());
+        load.counts_by_node.retain(|node, _| *node != leaving);
+        load.counts_by_node.insert(NodeId::new(5), NodeLoad::default());
         for replicas in placed.iter().filter(|replicas| replicas.contains(&leaving)) {
             let planned = load.replace(replicas, leaving).unwrap();
             assert_eq!(planned.iter().collect::<BTreeSet<_>>().len(), 3);
             assert!(planned.iter().all(|node| rest.contains(node)));
         }
-        assert!(spread(&load, |share| share.leaders) <= 1, "{load:?}");
-        assert!(spread(&load, |share| share.replicas) <= 1, "{load:?}");
+        assert!(spread(&load, |counts| counts.leaders) <= 1, "{load:?}");
+        assert!(spread(&load, |counts| counts.replicas) <= 1, "{load:?}");
         assert_eq!(Load::new(nodes(3), []).replace(&[1, 2, 3].map(NodeId::new), leaving), None, "no node is left");
     }
 }

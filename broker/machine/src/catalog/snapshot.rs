@@ -1,9 +1,9 @@
-//! The catalog's encodings: JSON, in an envelope that names the version.
+//! The catalog's encoding: JSON in a versioned envelope.
 //!
 //! ```text
 //! {"version":1,"body":{...}}
 //! ```
-//! Invariant: what decodes obeys every invariant of the catalog, and encodes to the same bytes.
+//! Invariant: a decoded catalog satisfies every catalog invariant and encodes to the same bytes.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -39,7 +39,7 @@ struct Read<T> {
     body: T,
 }
 
-/// `body` in its envelope.
+/// Encodes `body` in the envelope.
 pub(super) fn to_json<T: Serialize>(body: &T) -> Bytes {
     match serde_json::to_vec(&Written { version: VERSION, body }) {
         Ok(bytes) => bytes.into(),
@@ -47,7 +47,7 @@ pub(super) fn to_json<T: Serialize>(body: &T) -> Bytes {
     }
 }
 
-/// The body of an envelope, if its version is ours.
+/// Decodes the body of an envelope with a known version.
 pub(super) fn from_json<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -> Result<T, DecodeError> {
     let invalid = |error: serde_json::Error| DecodeError::Invalid { what, field: "JSON", found: error.to_string() };
     let Version { version } = serde_json::from_slice(bytes).map_err(invalid)?;
@@ -88,7 +88,7 @@ struct TopicEntry {
 }
 
 impl Catalog {
-    /// Its whole state.
+    /// Encodes the whole state as a snapshot.
     pub fn encode(&self) -> Bytes {
         let topics = self.topics.values();
         to_json(&Snapshot {
@@ -114,10 +114,10 @@ impl Catalog {
         })
     }
 
-    /// The catalog that these bytes are.
+    /// Decodes a snapshot.
     ///
     /// # Errors
-    /// When they are no possible catalog of a known version.
+    /// The bytes are invalid, have an unknown version, or violate an invariant.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let snapshot: Snapshot = from_json(WHAT, bytes)?;
         let mut catalog = Self {
@@ -170,7 +170,7 @@ impl Catalog {
         ensure(self.nodes.insert(id, node).is_none(), "node id", id)
     }
 
-    /// Partitions are written by group, and groups are numbered by partition within a topic.
+    /// Partitions are stored in group order, and a topic's groups are numbered in partition order.
     fn restore_partition(&mut self, partition: Partition) -> Result<(), DecodeError> {
         let group = partition.group;
         ensure(group > GroupId::CATALOG && group < self.next_group_id, "group id", group)?;

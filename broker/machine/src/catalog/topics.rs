@@ -1,4 +1,4 @@
-//! Creating and deleting topics; `changes` has what comes between.
+//! Topic creation and deletion. `changes` handles changes to a topic's settings.
 
 use std::collections::BTreeSet;
 
@@ -9,18 +9,18 @@ use super::{
     placement::Load, refusal,
 };
 
-/// Replicas of a topic that does not say how many, where there are nodes enough.
+/// The default replication factor, if there are enough nodes.
 const REPLICAS_DEFAULT: usize = 3;
 
-/// Ids of deleted topics that are remembered. Commands that are late are so by seconds.
+/// Number of deleted topic ids that are remembered. This is ample, because commands are delayed by seconds at most.
 pub(super) const DELETED_TOPICS_KEPT: usize = 1_000;
 
-/// What a topic is to be.
+/// The parameters of a new topic.
 pub(super) struct NewTopic {
     pub(super) id: TopicId,
     pub(super) partitions: u32,
     pub(super) config: TopicConfig,
-    /// Replicas that a node may have, on average; `None` = any number.
+    /// Maximum average number of replicas per node; `None` = no limit.
     pub(super) node_replicas_max: Option<u32>,
 }
 
@@ -34,14 +34,14 @@ impl Catalog {
         let NewTopic { id, partitions, config, node_replicas_max } = wanted;
         let name: TopicName =
             name.parse().map_err(|error| refusal(Reason::InvalidName, format!("topic name refused: {error}")))?;
-        check_free_for_users(&name)?;
+        check_not_reserved(&name)?;
         if let Some(&known) = self.topic_ids.get(&name) {
             return match known == id {
                 true => Ok(Outcome::TopicCreated { id }),
                 false => Err(refusal(Reason::TopicExists, format!("topic '{name}' exists: choose another name"))),
             };
         }
-        self.check_room(&name, id, partitions)?;
+        self.check_new_topic(&name, id, partitions)?;
         config.validate()?;
         let eligible = self.eligible_nodes(unreachable);
         let replicas = self.replicas_of(&name, &config, &eligible, unreachable)?;
@@ -65,7 +65,7 @@ impl Catalog {
         Ok(Outcome::TopicCreated { id })
     }
 
-    /// Repeating it changes nothing: the shards that are there stay as they are.
+    /// Idempotent: existing shards are left unchanged.
     pub(super) fn create_group_shards(
         &mut self,
         id: TopicId,
@@ -79,11 +79,11 @@ impl Catalog {
             .parse()
             .map_err(|error| refusal(Reason::InvalidName, format!("topic name refused: {error}")))?;
         if self.topic_ids.contains_key(&name) {
-            let message = format!("topic '{name}' was made by a user, and the cluster needs the name: delete it");
+            let message = format!("topic '{name}' was created by a user, but the cluster needs that name: delete it");
             return Err(refusal(Reason::TopicExists, message));
         }
-        self.check_room(&name, id, shards)?;
-        // The shards live as long as the cluster: a node that is down for a moment is better than a replica less.
+        self.check_new_topic(&name, id, shards)?;
+        // The shards are permanent, so a replica on a node that is briefly down is better than one replica fewer.
         let mut eligible = self.eligible_nodes(unreachable);
         if eligible.len() < REPLICAS_DEFAULT {
             eligible = self.eligible_nodes(&[]);
@@ -98,13 +98,13 @@ impl Catalog {
         Ok(Outcome::TopicCreated { id })
     }
 
-    pub(super) fn delete_topic(&mut self, name: &str, meant: Option<TopicId>) -> Result<Outcome, Refusal> {
-        // The same command again: it was carried out, and its answer was lost.
-        let deleted = meant.filter(|meant| self.deleted_topics.contains(meant));
+    pub(super) fn delete_topic(&mut self, name: &str, expected: Option<TopicId>) -> Result<Outcome, Refusal> {
+        // A retry: the topic was deleted, but the response was lost.
+        let deleted = expected.filter(|expected| self.deleted_topics.contains(expected));
         if let Some(id) = deleted.filter(|_| self.topic_by_name(name).is_none()) {
             return Ok(Outcome::TopicDeleted { id });
         }
-        let id = self.topic_of_users(name, meant)?.id;
+        let id = self.topic_of_users(name, expected)?.id;
         if let Some(topic) = self.topics.remove(&id) {
             self.topic_ids.remove(&topic.name);
             for group in &topic.partitions {
@@ -119,31 +119,30 @@ impl Catalog {
         Ok(Outcome::TopicDeleted { id })
     }
 
-    /// The topic that a user deletes or changes. A command that is repeated, or was long on its way, must not reach the
-    /// next topic of that name: `meant` tells which one it was for.
-    pub(super) fn topic_of_users(&self, name: &str, meant: Option<TopicId>) -> Result<&Topic, Refusal> {
+    /// Looks up the user topic to delete or alter. `expected` keeps a retried or delayed command from affecting a newer
+    /// topic with the same name.
+    pub(super) fn topic_of_users(&self, name: &str, expected: Option<TopicId>) -> Result<&Topic, Refusal> {
         let topic = self.require_topic(name)?;
         if topic.kind != TopicKind::Records {
             let message =
-                format!("topic '{name}' is the cluster's own: it holds the consumer groups, and stays as it is");
+                format!("topic '{name}' is internal: it holds the consumer groups and can't be changed or deleted");
             return Err(refusal(Reason::InvalidName, message));
         }
-        if meant.is_some_and(|meant| meant != topic.id) {
-            let message =
-                format!("the topic '{name}' that was meant is gone, and a new one has its name: it stays as it is");
+        if expected.is_some_and(|expected| expected != topic.id) {
+            let message = format!("topic '{name}' was deleted and created again: the new topic is left unchanged");
             return Err(refusal(Reason::UnknownTopic, message));
         }
         Ok(topic)
     }
 
-    fn check_room(&self, name: &TopicName, id: TopicId, partitions: u32) -> Result<(), Refusal> {
-        // The same command again, late: what was deleted must not come back by it.
+    fn check_new_topic(&self, name: &TopicName, id: TopicId, partitions: u32) -> Result<(), Refusal> {
+        // A delayed duplicate of the command must not recreate a deleted topic.
         if self.deleted_topics.contains(&id) {
-            let message = format!("topic '{name}' was made already, and deleted since: make another one");
+            let message = format!("topic '{name}' was already created and then deleted: create it again");
             return Err(refusal(Reason::UnknownTopic, message));
         }
         if let Some(other) = self.topics.get(&id) {
-            let message = format!("the id drawn for '{name}' is that of '{}': try again", other.name);
+            let message = format!("the id generated for '{name}' already belongs to '{}': try again", other.name);
             return Err(refusal(Reason::InvalidArgument, message));
         }
         if !(1..=limits::PARTITIONS_PER_TOPIC_MAX).contains(&partitions) {
@@ -152,7 +151,7 @@ impl Catalog {
             return Err(refusal(Reason::InvalidArgument, message));
         }
         if self.topics.len() >= limits::TOPICS_MAX {
-            let message = format!("there are {} topics, as many as may be: delete one first", self.topics.len());
+            let message = format!("the cluster has the maximum of {} topics: delete one first", self.topics.len());
             return Err(refusal(Reason::LimitReached, message));
         }
         let left = PARTITIONS_MAX.saturating_sub(self.partitions.len());
@@ -166,15 +165,15 @@ impl Catalog {
         Ok(())
     }
 
-    /// Each replica takes memory on its node: there are so many places, on average.
+    /// Each replica costs memory on its node, so the average number of replicas per node is limited.
     fn check_load(&self, name: &TopicName, more: usize, eligible: &BTreeSet<NodeId>, max: u32) -> Result<(), Refusal> {
-        let places = u64::from(max) * eligible.len() as u64;
+        let capacity = u64::from(max) * eligible.len() as u64;
         let taken = Load::new(eligible.clone(), self.partitions.values()).replicas();
-        if taken + more as u64 <= places {
+        if taken + more as u64 <= capacity {
             return Ok(());
         }
         let message = format!(
-            "topic '{name}' needs {more} replicas, but the nodes have {taken} of {places} already \
+            "topic '{name}' needs {more} replicas, but the nodes have {taken} of {capacity} already \
              (limits.replicas_max is {max} a node): delete topics, use fewer partitions, or add nodes"
         );
         Err(refusal(Reason::LimitReached, message))
@@ -218,7 +217,7 @@ impl Catalog {
                 first_move_turned: false,
             };
             let before = self.partitions.insert(group, placed);
-            assert!(before.is_none(), "group {group} was handed out before");
+            assert!(before.is_none(), "group {group} was already allocated");
             topic.partitions.push(group);
         }
         self.topic_ids.insert(topic.name.clone(), topic.id);
@@ -226,12 +225,11 @@ impl Catalog {
     }
 }
 
-fn check_free_for_users(name: &TopicName) -> Result<(), Refusal> {
+fn check_not_reserved(name: &TopicName) -> Result<(), Refusal> {
     match name.as_str().starts_with(RESERVED_PREFIX) {
         false => Ok(()),
         true => {
-            let message =
-                format!("topic name '{name}' refused: names that begin with {RESERVED_PREFIX} are the cluster's own");
+            let message = format!("topic name '{name}' refused: names that begin with {RESERVED_PREFIX} are reserved");
             Err(refusal(Reason::InvalidName, message))
         }
     }

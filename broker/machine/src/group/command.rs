@@ -1,10 +1,10 @@
-//! What can be asked of a shard, and its encoding: what becomes a raft entry.
+//! A shard's commands and their encoding as Raft entries.
 //!
 //! ```text
-//!   version(1) kind(1) fields in their order; integers of variable length, texts and bytes behind their length
+//!   version(1) kind(1) fields in order; integers are varints, texts and bytes have a length prefix
 //! ```
-//! Invariant: a command of a version or kind that this build doesn't know is an error, never half understood; equal
-//! commands are equal bytes.
+//! Invariants: a command with an unknown version or kind is an error and is never partly applied. Equal commands have
+//! equal bytes.
 
 use std::collections::BTreeSet;
 
@@ -14,46 +14,46 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 use super::{Committed, PartitionKey};
 use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned};
 
-const WHAT: &str = "a command for consumer groups";
+const WHAT: &str = "a consumer group command";
 const VERSION: u8 = 1;
 /// A topic id, a partition and one more integer.
 const HELD_BYTES_MIN: usize = 18;
 pub(super) const NAME_BYTES_MAX: usize = limits::TOPIC_NAME_BYTES_MAX;
 
-/// A member joins, or is back on a new stream.
+/// A member joins, or reconnects on a new stream.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Join {
     /// The group.
     pub group: GroupName,
-    /// The id that it has; `None` = none yet.
+    /// The member's id; `None` for a new member.
     pub member: Option<MemberId>,
-    /// Empty, or its name.
+    /// The member's name, or empty.
     pub name: String,
-    /// Tells this instance from others.
+    /// The random id of the client instance.
     pub instance: Bytes,
-    /// What it asks for.
+    /// The topics to subscribe to.
     pub topics: BTreeSet<TopicName>,
-    /// How long it may be silent, in milliseconds.
+    /// The session timeout in milliseconds.
     pub session_timeout_ms: u64,
-    /// Its topics as the proposer sees them.
+    /// The proposer's view of those topics.
     pub seen: SeenTopics,
 }
 
-/// Topics as the proposer sees them in the catalog.
+/// The proposer's view of topics in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SeenTopics {
     /// The catalog's version.
     pub catalog_version: u64,
-    /// New, or changed.
+    /// New or changed topics.
     pub known: Vec<SeenTopic>,
-    /// Deleted.
+    /// Deleted topics.
     pub gone: Vec<TopicId>,
 }
 
-/// One of them.
+/// One topic of a [`SeenTopics`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SeenTopic {
-    /// Its identity.
+    /// The topic's id.
     pub id: TopicId,
     /// Its name.
     pub name: TopicName,
@@ -61,25 +61,25 @@ pub struct SeenTopic {
     pub partitions: u32,
 }
 
-/// A partition in a member's hands.
+/// A member's claim on a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Held {
     /// The partition.
     pub key: PartitionKey,
-    /// The right to it.
+    /// The claim's id.
     pub claim: ClaimId,
 }
 
-/// How far a member is in one partition.
+/// The commit for one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommitEntry {
-    /// The partition, and the right to it.
+    /// The partition and the member's claim on it.
     pub held: Held,
-    /// How far.
+    /// The position to commit.
     pub committed: Committed,
 }
 
-/// An offset set by hand.
+/// An offset that an operator sets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ResetEntry {
     /// The partition.
@@ -93,18 +93,18 @@ pub struct ResetEntry {
 pub enum Command {
     /// A member joins.
     Join(Join),
-    /// A member has left, or was silent for too long.
+    /// A member has left, or its session has expired.
     Remove {
         /// The group.
         group: GroupName,
         /// The member.
         member: MemberId,
-        /// Of its memberships, the one that ended.
+        /// The join count of the membership that ended.
         joins: u64,
         /// Now, in milliseconds since the Unix epoch.
         now_ms: i64,
     },
-    /// A member has stopped working on partitions.
+    /// A member has stopped processing partitions.
     Release {
         /// The group.
         group: GroupName,
@@ -113,44 +113,44 @@ pub enum Command {
         /// The partitions.
         held: Vec<Held>,
     },
-    /// A member tells how far it is.
+    /// A member commits offsets.
     Commit {
         /// The group.
         group: GroupName,
         /// The member.
         member: MemberId,
-        /// Which of its commits it is; 0 = it does not say.
+        /// The commit's number; 0 = not set.
         number: CommitNumber,
-        /// Each is accepted or refused alone.
+        /// Each entry succeeds or fails separately.
         entries: Vec<CommitEntry>,
     },
-    /// Offsets are set by hand.
+    /// An operator sets offsets.
     Reset {
         /// The group.
         group: GroupName,
-        /// All or none of them.
+        /// The entries, applied atomically.
         entries: Vec<ResetEntry>,
-        /// Also while the group has members: they lose their claims.
+        /// Reset even if the group has members. They lose their claims.
         force: bool,
-        /// Their topics as the proposer sees them.
+        /// The proposer's view of the entries' topics.
         topics: SeenTopics,
     },
-    /// A group is forgotten.
+    /// Deletes a group.
     Delete {
         /// The group.
         group: GroupName,
     },
     /// Topics have changed.
     SeeTopics(SeenTopics),
-    /// Groups that have had no member for long are forgotten.
+    /// Deletes groups that have long had no member.
     RemoveIdle {
-        /// Since before this, in milliseconds since the Unix epoch.
+        /// The cutoff for the last member's departure, in milliseconds since the Unix epoch.
         before_ms: i64,
     },
 }
 
 impl Command {
-    /// Its bytes.
+    /// Encodes the command.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::new();
         out.put_u8(VERSION);
@@ -204,10 +204,10 @@ impl Command {
         out.freeze()
     }
 
-    /// The command that these bytes are.
+    /// Decodes a command.
     ///
     /// # Errors
-    /// When they are no command of a known version.
+    /// The bytes are invalid or have an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         reader.version(VERSION)?;
@@ -276,7 +276,7 @@ fn join(reader: &mut Reader<'_>) -> Result<Join, DecodeError> {
     })
 }
 
-/// A commit without a number has a kind of its own: so it was written before there were any.
+/// Numbered and unnumbered commits are separate kinds in the stored format.
 fn commit(reader: &mut Reader<'_>, is_numbered: bool) -> Result<Command, DecodeError> {
     let (group, member) = (group(reader)?, MemberId::new(reader.unsigned("member")?));
     let number = CommitNumber::new(if is_numbered { reader.unsigned("number")? } else { 0 });
@@ -294,7 +294,7 @@ pub(super) fn put_names(out: &mut BytesMut, names: &BTreeSet<TopicName>) {
     names.iter().for_each(|name| put_bytes(out, name.as_str().as_bytes()));
 }
 
-/// Names in their order, each once: a set has one encoding.
+/// Reads names that must be sorted and distinct, so that a set has one encoding.
 pub(super) fn names(reader: &mut Reader<'_>) -> Result<BTreeSet<TopicName>, DecodeError> {
     let count = reader.count("topics", 2)?;
     let mut names = BTreeSet::new();

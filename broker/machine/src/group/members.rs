@@ -1,9 +1,9 @@
-//! Members come, go, and give partitions out of their hands.
+//! Group membership: join, remove, and release of partitions.
 //!
 //! ```text
-//!   id 0, no name            a new member, unless this instance is in already
-//!   id 0, a name             the member of that name: the same instance again, or another one that takes its place
-//!   an id                    the same member on a new stream; gone: UNKNOWN_MEMBER, replaced: FENCED_MEMBER
+//!   id 0, no name            a new member, unless this instance has already joined
+//!   id 0, a name             the member with that name: the same instance, or a new one that replaces it
+//!   an id                    the same member on a new stream; removed: UNKNOWN_MEMBER, replaced: FENCED_MEMBER
 //! ```
 
 use std::collections::BTreeSet;
@@ -23,7 +23,7 @@ impl GroupShard {
         self.check_join_fits(&join, known)?;
         let id = known.unwrap_or(self.next_member);
         let Join { group: name, member: _, name: member_name, instance, topics, session_timeout_ms, seen } = join;
-        self.take_view(&seen);
+        self.apply_view(&seen);
         if !self.groups.contains_key(&name) {
             let mut group = Group::new(name.as_str().len());
             group.last_claim = self.claim_floor;
@@ -48,7 +48,7 @@ impl GroupShard {
         Ok(Outcome::Joined { member: id, joins: joins.unwrap_or(0) })
     }
 
-    /// Repeating it is harmless, and so is one that comes late: `joins` names the membership that ended.
+    /// Duplicate and delayed commands are harmless, because `joins` identifies the membership that ended.
     pub(super) fn remove(
         &mut self,
         name: &GroupName,
@@ -56,8 +56,8 @@ impl GroupShard {
         joins: u64,
         now_ms: i64,
     ) -> Result<Outcome, Refusal> {
-        let is_meant = |group: &Group| group.members.get(&member).is_some_and(|known| known.joins == joins);
-        if !self.groups.get(name).is_some_and(is_meant) {
+        let is_current = |group: &Group| group.members.get(&member).is_some_and(|known| known.joins == joins);
+        if !self.groups.get(name).is_some_and(is_current) {
             return Ok(Outcome::Removed);
         }
         self.change(name, |group, _| {
@@ -90,27 +90,27 @@ impl GroupShard {
 
     fn find_member(&self, join: &Join) -> Result<Option<MemberId>, Refusal> {
         let group = self.groups.get(&join.group);
-        let is_it = |member: &Member| match join.name.is_empty() {
+        let is_same = |member: &Member| match join.name.is_empty() {
             true => member.name.is_empty() && member.instance == join.instance,
             false => member.name == join.name,
         };
-        let alike = group.and_then(|group| group.members.iter().find(|(_, member)| is_it(member)));
-        let Some(id) = join.member else { return Ok(alike.map(|(id, _)| *id)) };
-        // Another instance that has its name came later, also where the session of this one had ended before.
-        let successor = alike.map(|(_, member)| member).filter(|member| member.instance != join.instance);
+        let matching = group.and_then(|group| group.members.iter().find(|(_, member)| is_same(member)));
+        let Some(id) = join.member else { return Ok(matching.map(|(id, _)| *id)) };
+        // Another instance with this name is newer, even if this instance's session expired before it joined.
+        let successor = matching.map(|(_, member)| member).filter(|member| member.instance != join.instance);
         let known = group.and_then(|group| group.members.get(&id)).or(successor).ok_or_else(|| {
             let message = format!("group '{}' has no member {id}: its session has ended, join again", join.group);
             refusal(Reason::UnknownMember, message)
         })?;
         if known.instance != join.instance {
             let message = format!(
-                "another instance has joined group '{}' as '{}' and took the place of this one: stop it",
+                "another instance has joined group '{}' as '{}' and replaced this one: stop it",
                 join.group, known.name
             );
             return Err(refusal(Reason::FencedMember, message));
         }
         if known.name != join.name {
-            return Err(refusal(Reason::InvalidArgument, "a member keeps the name that it first joined with"));
+            return Err(refusal(Reason::InvalidArgument, "a member can't change its name"));
         }
         Ok(Some(id))
     }
@@ -118,12 +118,11 @@ impl GroupShard {
     fn check_join_fits(&self, join: &Join, known: Option<MemberId>) -> Result<(), Refusal> {
         let group = self.groups.get(&join.group);
         if group.is_none() && self.groups.len() >= limits::GROUPS_PER_SHARD_MAX {
-            let message = format!("this shard has {} consumer groups, as many as may be", self.groups.len());
+            let message = format!("this shard has the maximum of {} consumer groups", self.groups.len());
             return Err(refusal(Reason::LimitReached, message));
         }
         if known.is_none() && group.is_some_and(|group| group.members.len() >= limits::GROUP_MEMBERS_MAX) {
-            let message =
-                format!("group '{}' has {} members, as many as may be", join.group, limits::GROUP_MEMBERS_MAX);
+            let message = format!("group '{}' has the maximum of {} members", join.group, limits::GROUP_MEMBERS_MAX);
             return Err(refusal(Reason::LimitReached, message));
         }
         let partitions = self.partitions_after(join, group);
@@ -137,7 +136,7 @@ impl GroupShard {
         }
         let new = partitions.saturating_sub(group.map_or(0, |group| group.partitions.len()));
         let bytes = |topics: &BTreeSet<TopicName>| topics.iter().map(|topic| topic.as_str().len() + 2).sum::<usize>();
-        // Who is in takes no more room on another stream. In a full shard all would be refused that its leader has lost.
+        // A reconnecting member needs no new space. Otherwise a full shard would reject all members after a failover.
         let before = known.and_then(|id| group.and_then(|group| group.members.get(&id)));
         let needed = match before {
             Some(before) => {
@@ -152,31 +151,31 @@ impl GroupShard {
         let seen: usize = join.seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
         match needed + seen + new * POSITION_BYTES {
             0 => Ok(()),
-            needed => self.check_room(needed),
+            needed => self.check_capacity(needed),
         }
     }
 
-    /// How many partitions the group reads once the member is in.
+    /// The number of partitions that the group reads after this join.
     fn partitions_after(&self, join: &Join, group: Option<&Group>) -> usize {
-        let asked = |name: &TopicName| {
+        let is_subscribed = |name: &TopicName| {
             join.topics.contains(name)
                 || group.is_some_and(|group| group.members.values().any(|member| member.topics.contains(name)))
         };
-        let is_news = |id| join.seen.known.iter().any(|topic| topic.id == id) || join.seen.gone.contains(&id);
-        let known = self.topics.iter().filter(|(id, topic)| !is_news(**id) && asked(&topic.name));
+        let is_updated = |id| join.seen.known.iter().any(|topic| topic.id == id) || join.seen.gone.contains(&id);
+        let known = self.topics.iter().filter(|(id, topic)| !is_updated(**id) && is_subscribed(&topic.name));
         let known: usize = known.map(|(_, topic)| topic.partitions as usize).sum();
-        let news = join.seen.known.iter().filter(|topic| asked(&topic.name));
-        known + news.map(|topic| topic.partitions as usize).sum::<usize>()
+        let updated = join.seen.known.iter().filter(|topic| is_subscribed(&topic.name));
+        known + updated.map(|topic| topic.partitions as usize).sum::<usize>()
     }
 }
 
 impl Group {
-    /// What a member holds, wanted or not.
+    /// The partitions that a member holds, including those that it must release.
     fn held_by(&self, member: MemberId) -> impl Iterator<Item = PartitionKey> {
         self.partitions.iter().filter(move |(_, position)| position.holder == Some(member)).map(|(key, _)| *key)
     }
 
-    /// Whether this is the member's, under this claim.
+    /// Whether the member holds the partition under this claim.
     pub(super) fn holds(&self, member: MemberId, held: &Held) -> bool {
         let position = self.partitions.get(&held.key);
         position.is_some_and(|position| position.holder == Some(member) && position.claim == held.claim)
@@ -192,11 +191,11 @@ fn check_join(join: &Join) -> Result<(), Refusal> {
     }
     let most = limits::MEMBER_TOPICS_MAX;
     if !(1..=most).contains(&join.topics.len()) {
-        return invalid(format!("a member asks for 1 to {most} topics, this one for {}", join.topics.len()));
+        return invalid(format!("a member must subscribe to 1 to {most} topics, not {}", join.topics.len()));
     }
     let most = limits::MEMBER_INSTANCE_BYTES_MAX;
     if !(1..=most).contains(&join.instance.len()) {
-        return invalid(format!("an instance is told by 1 to {most} bytes, this one by {}", join.instance.len()));
+        return invalid(format!("an instance id must have 1 to {most} bytes, not {}", join.instance.len()));
     }
     let allowed = limits::SESSION_TIMEOUT_MS_MIN..=limits::SESSION_TIMEOUT_MS_MAX;
     if !allowed.contains(&join.session_timeout_ms) {

@@ -1,21 +1,21 @@
-//! One shard of consumer groups as its replicas agree on it: members, who holds which partition, and how far each group
-//! is. A raft group replicates it; its leader tells members what to do, and proposes what it sees (silent members, changed
-//! topics).
+//! The replicated state of one shard of consumer groups: members, partition assignment and committed offsets. The
+//! leader of the shard's Raft group sends assignments to members and proposes what it observes: session timeouts and
+//! topic changes.
 //!
 //! ```text
 //!   Command ──▶ GroupShard::apply ──▶ Outcome          refused: nothing changed
 //!
-//!   a partition:   free ──grant(claim n)──▶ held by A ──A releases, or is gone──▶ free ──grant(claim n+1)──▶ held by B
-//!                                             └ target B: A is told to finish; B waits
+//!   a partition:   free ──grant(claim n)──▶ held by A ──A releases or leaves──▶ free ──grant(claim n+1)──▶ held by B
+//!                                             └ target B: A is asked to finish; B waits
 //! ```
 //! Invariants:
-//! - a partition has one holder at most, and a claim that is larger each time it changes hands;
-//! - a commit counts only under the current claim of its holder; offsets of one claim never go backwards, and none of its
-//!   commits takes the place of a newer one;
-//! - a partition that need not move is not touched by a rebalance;
-//! - member ids are never given twice in a shard;
-//! - what a shard knows is bounded by [`limits::SHARD_BYTES_MAX`], because it travels in one message;
-//! - time, topics and who is silent are arguments: whoever proposes a command looked.
+//! - a partition has at most one holder, and its claim increases whenever the holder changes;
+//! - a commit is accepted only under the holder's current claim; under one claim the offset never decreases, and an
+//!   older commit never overwrites a newer one;
+//! - a rebalance does not affect partitions that need not move;
+//! - member ids are never reused within a shard;
+//! - a shard's state is bounded by [`limits::SHARD_BYTES_MAX`], because its snapshot is sent in one message;
+//! - time, topics and session timeouts are arguments that the proposer supplies.
 
 mod assignment;
 mod command;
@@ -33,32 +33,32 @@ pub use command::{Command, CommitEntry, Held, Join, ResetEntry, SeenTopic, SeenT
 pub use state::{Committed, Group, Member, PartitionKey, Position};
 pub use topics::Topic;
 
-/// What became of a command.
+/// The result of applying a command.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Outcome {
-    /// The member is in.
+    /// The member has joined.
     Joined {
         /// Its id.
         member: MemberId,
-        /// How often it has joined: tells this stream's membership from an older one's.
+        /// The member's join count. It distinguishes this stream's membership from earlier ones.
         joins: u64,
     },
-    /// The member is out, or was not in any more.
+    /// The member is removed, or was already removed.
     Removed,
-    /// What was released is free, or was in other hands already.
+    /// The partitions are released, or already had another holder.
     Released,
-    /// What became of each entry, in their order.
+    /// The result of each entry, in order.
     Committed(Vec<Result<(), Refusal>>),
     /// The offsets are set.
     Reset,
-    /// The group is forgotten.
+    /// The group is deleted.
     Deleted,
-    /// The topics are noted.
-    TopicsSeen,
-    /// That many groups without members are forgotten.
+    /// The topic metadata is updated.
+    TopicsUpdated,
+    /// That many groups without members are deleted.
     IdleRemoved(usize),
-    /// Nothing changed.
+    /// The command was rejected and changed nothing.
     Refused(Refusal),
 }
 
@@ -75,17 +75,18 @@ impl Outcome {
     }
 }
 
-/// See the module.
+/// The state machine of one shard of consumer groups.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GroupShard {
-    /// The newest catalog that its topics were taken from: an older view is refused.
+    /// The catalog version of the topic metadata. Older views are rejected.
     catalog_version: u64,
     /// Changes of any group's assignment so far.
     changes: u64,
     next_member: MemberId,
-    /// No claim of a new group is as small: one of its name may have been forgotten, and stores may remember its claims.
+    /// New groups allocate claims above this. A deleted group may have had the same name, and external stores may
+    /// remember its claims.
     claim_floor: ClaimId,
-    /// What all of it takes, encoded, at most.
+    /// Upper bound on the encoded size.
     bytes: usize,
     topics: BTreeMap<TopicId, Topic>,
     groups: BTreeMap<GroupName, Group>,
@@ -120,7 +121,7 @@ impl GroupShard {
             Command::Commit { group, member, number, entries } => self.commit(&group, member, number, entries),
             Command::Reset { group, entries, force, topics } => self.reset(&group, &entries, force, &topics),
             Command::Delete { group } => self.delete(&group),
-            Command::SeeTopics(topics) => self.see_topics(&topics),
+            Command::SeeTopics(topics) => self.update_topics(&topics),
             Command::RemoveIdle { before_ms } => Ok(self.remove_idle(before_ms)),
         };
         result.unwrap_or_else(Outcome::Refused)
@@ -146,17 +147,17 @@ impl GroupShard {
         self.changes
     }
 
-    /// The newest catalog that topics were taken from.
+    /// The catalog version of the topic metadata.
     pub fn catalog_version(&self) -> u64 {
         self.catalog_version
     }
 
-    /// What the shard takes, encoded, at most.
+    /// Upper bound on the encoded size of the shard.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// Changes a group, and keeps count of bytes and changes. The group's topics may be looked at meanwhile.
+    /// Runs `change` on a group and the shard's topics, then updates the size and change counters.
     fn change<T>(
         &mut self,
         name: &GroupName,
@@ -170,10 +171,10 @@ impl GroupShard {
         Some(done)
     }
 
-    /// Balances a group anew, within what the shard may still hold.
+    /// Rebalances a group within the shard's remaining capacity.
     fn rebalance(&mut self, name: &GroupName) {
-        let room = limits::SHARD_BYTES_MAX.saturating_sub(self.bytes);
-        self.change(name, |group, topics| group.rebalance(topics, room));
+        let free_bytes = limits::SHARD_BYTES_MAX.saturating_sub(self.bytes);
+        self.change(name, |group, topics| group.rebalance(topics, free_bytes));
     }
 
     fn require(&self, name: &GroupName) -> Result<&Group, Refusal> {
@@ -181,7 +182,7 @@ impl GroupShard {
         self.groups.get(name).ok_or_else(unknown)
     }
 
-    fn check_room(&self, needed: usize) -> Result<(), Refusal> {
+    fn check_capacity(&self, needed: usize) -> Result<(), Refusal> {
         if self.bytes + needed <= limits::SHARD_BYTES_MAX {
             return Ok(());
         }

@@ -1,4 +1,4 @@
-//! How far groups are: committed by members, set by hand, forgotten.
+//! Committed offsets: commit, reset, and deletion of groups.
 
 use busbar_planted::{Bug, planted};
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, Reason, Refusal, limits};
@@ -8,7 +8,7 @@ use super::{
     state::POSITION_BYTES,
 };
 
-/// No log has an offset beyond it.
+/// The largest offset that a log can have.
 const OFFSET_MAX: u64 = i64::MAX as u64;
 
 impl GroupShard {
@@ -37,12 +37,12 @@ impl GroupShard {
             group.partitions.get(&held.key).filter(|_| group.holds(member, &held) || planted(Bug::StaleCommit));
         let Some(position) = position else {
             let message = format!(
-                "claim {} to partition {} of topic {} is not in force: another holds it, drop what you have of it",
+                "claim {} to partition {} of topic {} is stale: the partition was reassigned, drop its local state",
                 held.claim, held.key.partition, held.key.topic
             );
             return Err(refusal(Reason::StaleClaim, message));
         };
-        // It was long on its way, and what it tells is part of what came before it: the state at an offset changes, too.
+        // A delayed commit. Ignore it even at the same offset, because its state is older than the stored one.
         if number.get() > 0 && position.committed_claim == held.claim && position.committed_number >= number {
             return Ok(());
         }
@@ -52,14 +52,14 @@ impl GroupShard {
             && committed.offset < before.offset
         {
             let message = format!(
-                "offset {} is below {}, which was committed before: a group goes back by a reset only",
+                "offset {} is below {}, which is already committed: only a reset moves a group backwards",
                 committed.offset, before.offset
             );
             return Err(refusal(Reason::OffsetOutOfRange, message));
         }
         let grown = committed.state.len().saturating_sub(before.map_or(0, |before| before.state.len()));
         if grown > 0 {
-            self.check_room(grown)?;
+            self.check_capacity(grown)?;
         }
         self.change(name, |group, _| group.set_committed(held.key, committed, (held.claim, number)));
         Ok(())
@@ -79,15 +79,15 @@ impl GroupShard {
         }
         let new = entries.iter().filter(|entry| !group.partitions.contains_key(&entry.key)).count();
         if group.partitions.len() + new > limits::GROUP_PARTITIONS_MAX {
-            let message = format!("group '{name}' may have {} partitions", limits::GROUP_PARTITIONS_MAX);
+            let message = format!("group '{name}' may have at most {} partitions", limits::GROUP_PARTITIONS_MAX);
             return Err(refusal(Reason::LimitReached, message));
         }
         let topics: usize = seen.known.iter().map(|topic| topic.name.as_str().len() + 32).sum();
-        self.check_room(new * POSITION_BYTES + topics)?;
+        self.check_capacity(new * POSITION_BYTES + topics)?;
         for entry in entries {
             self.check_target(entry, seen)?;
         }
-        self.take_view(seen);
+        self.apply_view(seen);
         self.change(name, |group, _| {
             for ResetEntry { key, offset } in entries {
                 let committed = Committed { offset: *offset, state: bytes::Bytes::new(), record_time_ms: 0 };
@@ -102,12 +102,13 @@ impl GroupShard {
 
     fn check_target(&self, entry: &ResetEntry, seen: &SeenTopics) -> Result<(), Refusal> {
         let PartitionKey { topic, partition } = entry.key;
-        let news = seen.known.iter().find(|known| known.id == topic).map(|known| known.partitions);
-        let known = news.or_else(|| self.topics.get(&topic).map(|known| known.partitions));
+        let updated = seen.known.iter().find(|known| known.id == topic).map(|known| known.partitions);
+        let known = updated.or_else(|| self.topics.get(&topic).map(|known| known.partitions));
         match known.filter(|_| !seen.gone.contains(&topic)) {
             None => Err(refusal(Reason::UnknownTopic, format!("no topic has the id {topic}"))),
             Some(partitions) if partition.get() >= partitions => {
-                let message = format!("topic {topic} has {partitions} partitions, none is number {partition}");
+                let message =
+                    format!("topic {topic} has {partitions} partitions, so partition {partition} does not exist");
                 Err(refusal(Reason::UnknownPartition, message))
             }
             Some(_) => check_offset(entry.offset),
@@ -119,28 +120,28 @@ impl GroupShard {
         if members > 0 {
             return Err(active(name, members, "stop them first"));
         }
-        self.forget_group(name);
+        self.remove_group(name);
         Ok(Outcome::Deleted)
     }
 
-    /// Forgets the groups that have had no member since before `before_ms`.
+    /// Deletes the groups that have had no member since before `before_ms`.
     pub(super) fn remove_idle(&mut self, before_ms: i64) -> Outcome {
         let is_idle = |group: &super::Group| group.members.is_empty() && group.idle_since_ms < before_ms;
         let idle = self.groups.iter().filter(|(_, group)| is_idle(group));
         let idle: Vec<GroupName> = idle.map(|(name, _)| name.clone()).collect();
         for name in &idle {
-            self.forget_group(name);
+            self.remove_group(name);
         }
         Outcome::IdleRemoved(idle.len())
     }
 
-    /// The command that forgets idle groups, if there are any.
+    /// The command that deletes idle groups, if there are any.
     pub fn idle_before(&self, before_ms: i64) -> Option<Command> {
         let is_idle = |group: &super::Group| group.members.is_empty() && group.idle_since_ms < before_ms;
         self.groups.values().any(is_idle).then_some(Command::RemoveIdle { before_ms })
     }
 
-    fn forget_group(&mut self, name: &GroupName) {
+    fn remove_group(&mut self, name: &GroupName) {
         if let Some(gone) = self.groups.remove(name) {
             self.bytes -= gone.bytes();
             self.changes += 1;
@@ -149,7 +150,7 @@ impl GroupShard {
     }
 }
 
-/// Whether this may be committed at all.
+/// Checks the offset's range and the state's size.
 ///
 /// # Errors
 /// [`Reason::OffsetOutOfRange`], [`Reason::InvalidArgument`].
@@ -166,7 +167,10 @@ fn check_committed(committed: &Committed) -> Result<(), Refusal> {
 fn check_offset(offset: Offset) -> Result<(), Refusal> {
     match offset.get() <= OFFSET_MAX {
         true => Ok(()),
-        false => Err(refusal(Reason::OffsetOutOfRange, format!("{offset} is no offset: the largest is {OFFSET_MAX}"))),
+        false => Err(refusal(
+            Reason::OffsetOutOfRange,
+            format!("{offset} is not a valid offset: the largest is {OFFSET_MAX}"),
+        )),
     }
 }
 

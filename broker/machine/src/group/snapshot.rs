@@ -1,15 +1,17 @@
-//! A shard's whole state as bytes: what a checkpoint holds.
+//! The checkpoint encoding of a shard's whole state.
 //!
 //! ```text
 //!   version(1) catalog-version changes next-member claim-floor
 //!   topics  [ id(16) name partitions ]
 //!   groups  [ name generation last-claim idle-since
 //!             members    [ id name instance topics session-timeout joins ]
-//!             partitions [ id(16) partition holder claim target committed?(1) [ offset state record-time claim number ] ] ]
+//!             partitions [ id(16) partition holder claim target
+//!                          committed?(1) [ offset state record-time claim number ] ] ]
 //! ```
-//! Versions 1 and 2 have no `claim-floor`, version 1 has no `number`. They are written as long as those are 0.
+//! Versions 1 and 2 have no `claim-floor`, and version 1 has no `number`. They are written while those fields are 0.
 //!
-//! Invariant: what decodes obeys every invariant of a shard that the bytes alone can break, and encodes to the same bytes.
+//! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
+//! bytes.
 
 use busbar_proto::{ClaimId, CommitNumber, Generation, GroupName, MemberId, TopicId, limits};
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -20,13 +22,13 @@ use super::{
 };
 use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned};
 
-const WHAT: &str = "a checkpoint of consumer groups";
+const WHAT: &str = "a consumer group checkpoint";
 const VERSION: u8 = 1;
 const VERSION_WITH_NUMBERS: u8 = 2;
 const VERSION_WITH_FLOOR: u8 = 3;
 
 impl GroupShard {
-    /// Its whole state.
+    /// Encodes the whole state.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(self.bytes + 64);
         let version = self.version();
@@ -52,7 +54,7 @@ impl GroupShard {
         out.freeze()
     }
 
-    /// The first version that has all of it.
+    /// The lowest format version that can represent the state.
     fn version(&self) -> u8 {
         let mut positions = self.groups.values().flat_map(|group| group.partitions.values());
         match positions.any(|position| position.committed_number.get() > 0) {
@@ -62,10 +64,10 @@ impl GroupShard {
         }
     }
 
-    /// The shard that these bytes are.
+    /// Decodes a checkpoint.
     ///
     /// # Errors
-    /// When they are no possible shard of a known version.
+    /// The bytes are invalid, have an unknown version, or violate an invariant.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         let version = reader.byte("version")?;
@@ -97,7 +99,7 @@ impl GroupShard {
             shard.bytes += group.bytes();
             shard.groups.insert(name, group);
         }
-        // One way to write each shard.
+        // Each state has exactly one encoding.
         if version != shard.version() {
             return Err(reader.invalid("version", version));
         }
@@ -203,7 +205,7 @@ fn read_member(reader: &mut Reader<'_>, group: &Group, field: &'static str) -> R
     }
 }
 
-/// Keys are written in their order, each once.
+/// Checks that keys are strictly ascending.
 fn ascending<K: Ord>(reader: &Reader<'_>, field: &'static str, last: Option<&K>, next: &K) -> Result<(), DecodeError> {
     match last.is_none_or(|last| last < next) {
         true => Ok(()),

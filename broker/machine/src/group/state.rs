@@ -1,7 +1,7 @@
-//! One consumer group: its members, its partitions, and what both take.
+//! One consumer group: its members, its partitions and their encoded size.
 //!
-//! Invariants: who holds or is to hold a partition is a member; `bytes` is what [`super::snapshot`] writes, at most; a
-//! partition that nobody holds, is to hold or has committed to is not kept.
+//! Invariants: every holder and target is a member. `bytes` is an upper bound on what [`super::snapshot`] writes. A
+//! partition without a holder, target or committed offset is not stored.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,14 +9,14 @@ use busbar_proto::{ClaimId, CommitNumber, Generation, MemberId, Offset, Partitio
 use bytes::Bytes;
 
 use super::{
-    assignment::{self, Wish},
+    assignment::{self, TopicSubscription},
     topics::Topic,
 };
 
-/// What a group takes besides its name, members and partitions.
+/// Upper bound on a group's encoded size, without its name, members and partitions.
 pub(super) const GROUP_BYTES: usize = 64;
 const MEMBER_BYTES: usize = 64;
-/// Of a partition without the state beside its offset.
+/// Upper bound on a partition's encoded size, without the client's state.
 pub(super) const POSITION_BYTES: usize = 112;
 
 /// A partition of any topic.
@@ -24,22 +24,22 @@ pub(super) const POSITION_BYTES: usize = 112;
 pub struct PartitionKey {
     /// The topic.
     pub topic: TopicId,
-    /// Number within it.
+    /// The partition's number within the topic.
     pub partition: PartitionId,
 }
 
 /// A member of a group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Member {
-    /// Empty, or a name that outlives a restart.
+    /// Empty, or a name that is stable across restarts.
     pub name: String,
-    /// Drawn by each instance.
+    /// The random id of the client instance.
     pub instance: Bytes,
-    /// What it asks for.
+    /// The subscribed topics.
     pub topics: BTreeSet<TopicName>,
-    /// How long it may be silent, in milliseconds.
+    /// The session timeout in milliseconds.
     pub session_timeout_ms: u64,
-    /// How often it has joined.
+    /// The number of times that the member has joined.
     pub joins: u64,
 }
 
@@ -50,31 +50,31 @@ impl Member {
     }
 }
 
-/// How far a group is in one partition.
+/// A group's committed position in one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Committed {
     /// The next offset to read.
     pub offset: Offset,
-    /// The client's.
+    /// Opaque client state.
     pub state: Bytes,
-    /// Time stamp of the newest record that is done; 0 = unknown.
+    /// Timestamp of the newest finished record; 0 = unknown.
     pub record_time_ms: i64,
 }
 
-/// A partition in a group.
+/// A group's state for one partition: its assignment and committed offset.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Position {
-    /// Who holds it.
+    /// The member that holds the partition.
     pub holder: Option<MemberId>,
-    /// Of the holder, or the last one; 0 = nobody has held it.
+    /// The claim of the current or last holder; 0 = never held.
     pub claim: ClaimId,
-    /// Who should hold it.
+    /// The member that should hold the partition.
     pub target: Option<MemberId>,
-    /// How far the group is; `None` = nothing committed yet.
+    /// The last commit; `None` = nothing committed yet.
     pub committed: Option<Committed>,
-    /// The claim under which that was committed; 0 after a reset.
+    /// The claim of the last commit; 0 after a reset.
     pub committed_claim: ClaimId,
-    /// Which of the commits under that claim it was; 0 = the member does not number them.
+    /// The number of the last commit; 0 = the member does not number its commits.
     pub committed_number: CommitNumber,
 }
 
@@ -93,7 +93,7 @@ impl Position {
 pub struct Group {
     pub(super) generation: Generation,
     pub(super) last_claim: ClaimId,
-    /// Since when it has had no member, in milliseconds since the Unix epoch.
+    /// When the last member left, in milliseconds since the Unix epoch.
     pub(super) idle_since_ms: i64,
     pub(super) members: BTreeMap<MemberId, Member>,
     pub(super) partitions: BTreeMap<PartitionKey, Position>,
@@ -122,32 +122,35 @@ impl Group {
         &self.members
     }
 
-    /// Its partitions: those that are read, and those that something is committed to.
+    /// The partitions that the group reads or has committed offsets for.
     pub fn partitions(&self) -> &BTreeMap<PartitionKey, Position> {
         &self.partitions
     }
 
-    /// Since when it has had no member; meaningless while it has some.
+    /// When the last member left. Meaningless while the group has members.
     pub fn idle_since_ms(&self) -> i64 {
         self.idle_since_ms
     }
 
-    /// What it takes, encoded, at most.
+    /// Upper bound on the group's encoded size.
     pub fn bytes(&self) -> usize {
         self.bytes
     }
 
-    /// What a member should hold now: what it holds and is to keep.
+    /// The member's assignment: the partitions that it holds and keeps.
     pub fn assignment(&self, member: MemberId) -> impl Iterator<Item = (PartitionKey, &Position)> {
-        let is_its = move |position: &Position| position.holder == Some(member) && position.target == Some(member);
-        self.partitions.iter().filter(move |(_, position)| is_its(position)).map(|(key, position)| (*key, position))
+        let is_assigned = move |position: &Position| position.holder == Some(member) && position.target == Some(member);
+        self.partitions
+            .iter()
+            .filter(move |(_, position)| is_assigned(position))
+            .map(|(key, position)| (*key, position))
     }
 
-    /// What a member still holds and should not. It may have been told of it, or not.
+    /// The partitions that the member holds and must release. It may not know yet that it holds them.
     pub fn to_release(&self, member: MemberId) -> impl Iterator<Item = (PartitionKey, ClaimId)> {
-        let is_owed = move |position: &Position| position.holder == Some(member) && position.target != Some(member);
-        let owed = self.partitions.iter().filter(move |(_, position)| is_owed(position));
-        owed.map(|(key, position)| (*key, position.claim))
+        let is_revoked = move |position: &Position| position.holder == Some(member) && position.target != Some(member);
+        let revoked = self.partitions.iter().filter(move |(_, position)| is_revoked(position));
+        revoked.map(|(key, position)| (*key, position.claim))
     }
 
     pub(super) fn insert_member(&mut self, id: MemberId, member: Member) {
@@ -155,17 +158,17 @@ impl Group {
         if let Some(before) = self.members.insert(id, member) {
             self.bytes -= before.bytes();
         }
-        self.bump();
+        self.bump_generation();
     }
 
     pub(super) fn remove_member(&mut self, id: MemberId) -> bool {
         let Some(gone) = self.members.remove(&id) else { return false };
         self.bytes -= gone.bytes();
-        self.bump();
+        self.bump_generation();
         true
     }
 
-    /// The position of a partition, made if it is not there.
+    /// The position of a partition, created if missing.
     pub(super) fn position(&mut self, key: PartitionKey) -> &mut Position {
         let bytes = &mut self.bytes;
         self.partitions.entry(key).or_insert_with(|| {
@@ -174,7 +177,7 @@ impl Group {
         })
     }
 
-    /// `by` tells under which claim, and which of the commits under it this is.
+    /// `by` is the claim and the number of the commit.
     pub(super) fn set_committed(&mut self, key: PartitionKey, committed: Committed, by: (ClaimId, CommitNumber)) {
         let position = self.position(key);
         let before = position.bytes();
@@ -184,7 +187,7 @@ impl Group {
         self.bytes = self.bytes - before + after;
     }
 
-    pub(super) fn bump(&mut self) {
+    pub(super) fn bump_generation(&mut self) {
         self.generation = Generation::new(self.generation.get() + 1);
     }
 
@@ -193,7 +196,7 @@ impl Group {
         self.last_claim
     }
 
-    /// Takes partitions out of their holder's hands and gives them to whoever should have them.
+    /// Takes partitions from their holders and grants them to their targets.
     pub(super) fn free(&mut self, keys: &[PartitionKey]) {
         for key in keys {
             if let Some(position) = self.partitions.get_mut(key) {
@@ -202,7 +205,7 @@ impl Group {
             self.grant(*key);
         }
         if !keys.is_empty() {
-            self.bump();
+            self.bump_generation();
         }
     }
 
@@ -211,25 +214,25 @@ impl Group {
         let Some(position) = self.partitions.get_mut(&key) else { return };
         match position.target {
             Some(target) => (position.holder, position.claim) = (Some(target), claim),
-            None if !position.is_needed() => self.forget(key),
+            None if !position.is_needed() => self.remove_position(key),
             None => {}
         }
     }
 
-    fn forget(&mut self, key: PartitionKey) {
+    fn remove_position(&mut self, key: PartitionKey) {
         if let Some(gone) = self.partitions.remove(&key) {
             self.bytes -= gone.bytes();
         }
     }
 
-    /// Forgets a deleted topic's partitions.
-    pub(super) fn forget_topic(&mut self, topic: TopicId) {
+    /// Removes a deleted topic's partitions.
+    pub(super) fn remove_topic(&mut self, topic: TopicId) {
         let keys: Vec<_> = self.partitions.keys().filter(|key| key.topic == topic).copied().collect();
         for key in &keys {
-            self.forget(*key);
+            self.remove_position(*key);
         }
         if !keys.is_empty() {
-            self.bump();
+            self.bump_generation();
         }
     }
 
@@ -241,15 +244,15 @@ impl Group {
             || self.partitions.range(first..=last).next().is_some()
     }
 
-    /// Plans anew who should hold what, frees what members that are gone have held, and grants what is free.
-    /// Partitions that would take more than `room` bytes wait.
-    pub(super) fn rebalance(&mut self, topics: &BTreeMap<TopicId, Topic>, room: usize) {
-        let wishes = self.wishes(topics);
-        let mut plan = assignment::plan(&wishes, |key| {
+    /// Recomputes the targets, frees the partitions of removed members, and grants free partitions. New partitions that
+    /// do not fit into `free_bytes` stay unassigned.
+    pub(super) fn rebalance(&mut self, topics: &BTreeMap<TopicId, Topic>, free_bytes: usize) {
+        let subscriptions = self.subscriptions(topics);
+        let mut plan = assignment::plan(&subscriptions, |key| {
             let position = self.partitions.get(&key);
             position.map_or((None, None), |position| (position.target, position.holder))
         });
-        let mut left = room / POSITION_BYTES;
+        let mut left = free_bytes / POSITION_BYTES;
         plan.retain(|key, _| {
             let fits = self.partitions.contains_key(key) || left > 0;
             left -= usize::from(fits && !self.partitions.contains_key(key));
@@ -275,17 +278,17 @@ impl Group {
             self.grant(*key);
         }
         if changed || !free.is_empty() {
-            self.bump();
+            self.bump_generation();
         }
     }
 
-    /// Who asks for which partitions.
-    fn wishes(&self, topics: &BTreeMap<TopicId, Topic>) -> Vec<Wish> {
-        let wish = |(id, topic): (&TopicId, &Topic)| {
-            let asks = self.members.iter().filter(|(_, member)| member.topics.contains(&topic.name));
-            let members: Vec<MemberId> = asks.map(|(id, _)| *id).collect();
-            (!members.is_empty()).then_some(Wish { topic: *id, partitions: topic.partitions, members })
+    /// The subscribed topics, each with its subscribers.
+    fn subscriptions(&self, topics: &BTreeMap<TopicId, Topic>) -> Vec<TopicSubscription> {
+        let subscription = |(id, topic): (&TopicId, &Topic)| {
+            let subscribes = self.members.iter().filter(|(_, member)| member.topics.contains(&topic.name));
+            let members: Vec<MemberId> = subscribes.map(|(id, _)| *id).collect();
+            (!members.is_empty()).then_some(TopicSubscription { topic: *id, partitions: topic.partitions, members })
         };
-        topics.iter().filter_map(wish).collect()
+        topics.iter().filter_map(subscription).collect()
     }
 }

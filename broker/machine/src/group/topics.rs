@@ -1,5 +1,5 @@
-//! What the shard knows of topics: names and partition counts, as its leader saw them in the catalog. A view of an older
-//! catalog is refused, so that a new leader that lags behind can't make a topic vanish and its offsets with it.
+//! The shard's topic metadata: names and partition counts, copied from the catalog by the shard's leader. A view of an
+//! older catalog is rejected, so that a lagging new leader can't delete a topic and its offsets.
 
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName};
 
@@ -14,7 +14,7 @@ pub struct Topic {
     pub partitions: u32,
 }
 
-/// What a topic takes besides its name.
+/// Upper bound on a topic's encoded size, without its name.
 const TOPIC_BYTES: usize = 32;
 
 impl Topic {
@@ -24,11 +24,11 @@ impl Topic {
 }
 
 impl GroupShard {
-    pub(super) fn see_topics(&mut self, seen: &SeenTopics) -> Result<Outcome, Refusal> {
+    pub(super) fn update_topics(&mut self, seen: &SeenTopics) -> Result<Outcome, Refusal> {
         self.check_view(seen)?;
-        self.take_view(seen);
-        self.forget_unused_topics();
-        Ok(Outcome::TopicsSeen)
+        self.apply_view(seen);
+        self.remove_unused_topics();
+        Ok(Outcome::TopicsUpdated)
     }
 
     pub(super) fn check_view(&self, seen: &SeenTopics) -> Result<(), Refusal> {
@@ -36,29 +36,29 @@ impl GroupShard {
             return Ok(());
         }
         let message = format!(
-            "the shard's topics are of catalog {}, and this view is of {}: the leader's catalog lags behind",
+            "the shard's topics are from catalog version {}, but this view is from version {}: the leader's catalog lags behind",
             self.catalog_version, seen.catalog_version
         );
         Err(refusal(Reason::NoLeader, message))
     }
 
-    /// Takes over a view that was checked, and balances the groups that it matters to.
-    pub(super) fn take_view(&mut self, seen: &SeenTopics) {
+    /// Applies a validated view and rebalances the affected groups.
+    pub(super) fn apply_view(&mut self, seen: &SeenTopics) {
         self.catalog_version = seen.catalog_version;
         let mut touched: Vec<(TopicId, TopicName)> = Vec::new();
-        // Whoever has a name now is its only topic: an older one was deleted.
-        let namesakes: Vec<TopicId> = seen
+        // Names are unique, so an older topic with the same name was deleted.
+        let same_name: Vec<TopicId> = seen
             .known
             .iter()
             .flat_map(|new| self.topics.iter().filter(|(id, old)| old.name == new.name && **id != new.id))
             .map(|(id, _)| *id)
             .collect();
-        for id in seen.gone.iter().chain(&namesakes) {
+        for id in seen.gone.iter().chain(&same_name) {
             if let Some(topic) = self.topics.remove(id) {
                 self.bytes -= topic.bytes();
                 let groups: Vec<GroupName> = self.groups.keys().cloned().collect();
                 for group in &groups {
-                    self.change(group, |group, _| group.forget_topic(*id));
+                    self.change(group, |group, _| group.remove_topic(*id));
                 }
                 touched.push((*id, topic.name));
             }
@@ -76,15 +76,15 @@ impl GroupShard {
         if touched.is_empty() {
             return;
         }
-        let matters =
+        let affected =
             self.groups.iter().filter(|(_, group)| touched.iter().any(|(id, name)| group.refers_to(*id, name)));
-        let groups: Vec<GroupName> = matters.map(|(name, _)| name.clone()).collect();
+        let groups: Vec<GroupName> = affected.map(|(name, _)| name.clone()).collect();
         for group in &groups {
             self.rebalance(group);
         }
     }
 
-    fn forget_unused_topics(&mut self) {
+    fn remove_unused_topics(&mut self) {
         let unused = self
             .topics
             .iter()

@@ -1,20 +1,22 @@
-//! A partition machine as bytes: what a replica restarts from, and what a new one gets instead of purged entries.
+//! The checkpoint encoding of a partition machine. A replica restarts from a checkpoint, and a new replica receives one
+//! instead of purged entries.
 //!
 //! ```text
 //! version u8 | has_applied u8 [term, index] | log_start | next_offset - log_start
-//! void count, count x index (each as the distance from the one before)
+//! rejected entry count, count x index (each as the distance from the one before)
 //! producers_max, idle_ms_max | log_time_ms | producer count, count x producer
-//! version 2, 3: fence count, count x fence | version 3: settled, as an entry's head has it
+//! version 2, 3: fence count, count x fence | version 3: tombstone horizon, as in an entry's head
 //! crc32 of all before, u32 big-endian
 //! producer = id (distance), epoch, epoch_records, log_time_ms - last_ms, recent count u8, first base_sequence,
 //!            count x (record_count, base_offset as the distance from the end of the one before)
 //! fence    = id (distance), epoch, since_ms - log_time_ms (signed)
 //! ```
-//! The lowest version that holds all there is: 1 without fences, 2 with some, 3 once tombstones are settled.
+//! The encoder writes the lowest version that can represent the state: 1 without fences, 2 with fences, 3 with a
+//! tombstone horizon.
 //!
 //! `(index, next_offset)` relates the log to the offsets: the entry after `index` begins at `next_offset`.
 //!
-//! Invariant: what decodes obeys every invariant of the machine and encodes to the same bytes.
+//! Invariant: a decoded machine satisfies every invariant and encodes to the same bytes.
 
 use std::collections::BTreeSet;
 
@@ -25,9 +27,9 @@ use bytes::{BufMut, Bytes, BytesMut};
 use super::{
     entry::OFFSET_END_MAX,
     fences::Fence,
+    horizon::TombstoneHorizon,
     machine::PartitionMachine,
     producers::{Producer, ProducerLimits, ProducerTable, RECENT_BATCHES, StoredBatch},
-    settled::TombstoneHorizon,
 };
 use crate::codec::{DecodeError, Reader, put_signed, put_unsigned};
 
@@ -42,11 +44,11 @@ const PRODUCER_BYTES_MIN: usize = 8;
 const FENCE_BYTES_MIN: usize = 3;
 
 impl PartitionMachine {
-    /// Its whole state.
+    /// Encodes the whole state.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(64 + 32 * self.producers.iter().len());
         let version = match self.producers.fences().len() {
-            _ if self.settled != TombstoneHorizon::default() => VERSION_WITH_SETTLED,
+            _ if self.horizon != TombstoneHorizon::default() => VERSION_WITH_SETTLED,
             0 => VERSION,
             _ => VERSION_WITH_FENCES,
         };
@@ -72,17 +74,17 @@ impl PartitionMachine {
             put_fences(&mut out, &self.producers);
         }
         if version >= VERSION_WITH_SETTLED {
-            self.settled.put(&mut out);
+            self.horizon.put(&mut out);
         }
         let crc = crc32fast::hash(&out);
         out.put_u32(crc);
         out.freeze()
     }
 
-    /// The machine that these bytes, all of them, are.
+    /// Decodes a checkpoint that fills all of `bytes`.
     ///
     /// # Errors
-    /// When they are damaged, of another version, or no possible state.
+    /// The bytes are corrupt, have an unknown version, or violate an invariant.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let (body, crc) =
             bytes.split_last_chunk::<CRC_BYTES>().ok_or(DecodeError::Truncated { what: WHAT, field: "checksum" })?;
@@ -107,7 +109,7 @@ impl PartitionMachine {
             let least = usize::from(version == VERSION_WITH_FENCES);
             read_fences(&mut reader, &mut producers, least)?;
         }
-        let settled = match version {
+        let horizon = match version {
             VERSION_WITH_SETTLED => read_settled(&mut reader, next_offset)?,
             _ => TombstoneHorizon::default(),
         };
@@ -115,7 +117,7 @@ impl PartitionMachine {
         if planted(Bug::ForgetProducers) {
             producers = ProducerTable::new(producers.limits());
         }
-        Ok(Self { applied, log_start: Offset::new(log_start), next_offset, rejected_entries, producers, settled })
+        Ok(Self { applied, log_start: Offset::new(log_start), next_offset, rejected_entries, producers, horizon })
     }
 }
 
@@ -128,16 +130,16 @@ fn read_applied(reader: &mut Reader<'_>) -> Result<Option<LogPosition>, DecodeEr
 }
 
 fn read_voids(reader: &mut Reader<'_>, applied: Option<LogPosition>) -> Result<BTreeSet<LogIndex>, DecodeError> {
-    let count = reader.count("void count", 1)?;
+    let count = reader.count("rejected entry count", 1)?;
     let mut rejected_entries = BTreeSet::new();
     let mut before = 0_u64;
     for _ in 0..count {
-        let distance = reader.unsigned("void index")?;
+        let distance = reader.unsigned("rejected entry index")?;
         let index = before.checked_add(distance).map(LogIndex::new);
         let index = index.filter(|&index| applied.is_some_and(|applied| index <= applied.index));
-        let index = index.ok_or_else(|| reader.invalid("void index", "beyond what is applied"))?;
+        let index = index.ok_or_else(|| reader.invalid("rejected entry index", "beyond the applied index"))?;
         if !rejected_entries.insert(index) {
-            return Err(reader.invalid("void index", "twice the same"));
+            return Err(reader.invalid("rejected entry index", "duplicate"));
         }
         before = index.get();
     }
@@ -181,11 +183,11 @@ fn put_fences(out: &mut BytesMut, table: &ProducerTable) {
 }
 
 fn read_settled(reader: &mut Reader<'_>, next_offset: Offset) -> Result<TombstoneHorizon, DecodeError> {
-    let settled = TombstoneHorizon::read(reader)?;
-    if settled == TombstoneHorizon::default() || settled.offset > next_offset {
-        return Err(reader.invalid("settled offset", settled.offset));
+    let horizon = TombstoneHorizon::read(reader)?;
+    if horizon == TombstoneHorizon::default() || horizon.offset > next_offset {
+        return Err(reader.invalid("tombstone horizon", horizon.offset));
     }
-    Ok(settled)
+    Ok(horizon)
 }
 
 fn read_fences(reader: &mut Reader<'_>, table: &mut ProducerTable, least: usize) -> Result<(), DecodeError> {
@@ -200,7 +202,9 @@ fn read_fences(reader: &mut Reader<'_>, table: &mut ProducerTable, least: usize)
         let epoch = read_epoch(reader)?;
         let since_ms = table.log_time_ms().wrapping_add(reader.signed("fence's time")?);
         if !table.restore_fence(ProducerId::new(id), Fence { epoch, since_ms }) {
-            return Err(reader.invalid("fence", format_args!("of producer {id}, twice or behind what it wrote")));
+            return Err(
+                reader.invalid("fence", format_args!("of producer {id}, duplicate or not above its written epoch"))
+            );
         }
     }
     Ok(())
@@ -222,8 +226,8 @@ fn read_epoch(reader: &mut Reader<'_>) -> Result<ProducerEpoch, DecodeError> {
 }
 
 fn read_producers(reader: &mut Reader<'_>, next_offset: Offset) -> Result<ProducerTable, DecodeError> {
-    let producers_max = reader.narrow("most producers")?;
-    let idle_ms_max = reader.unsigned("longest idle time")?;
+    let producers_max = reader.narrow("producer limit")?;
+    let idle_ms_max = reader.unsigned("idle time limit")?;
     let mut table = ProducerTable::new(ProducerLimits { producers_max, idle_ms_max });
     let log_time_ms = reader.signed("log time")?;
     table.restore_log_time(log_time_ms);
@@ -234,7 +238,7 @@ fn read_producers(reader: &mut Reader<'_>, next_offset: Offset) -> Result<Produc
         before = id;
         let producer = read_producer(reader, log_time_ms, next_offset)?;
         if !table.restore(ProducerId::new(id), producer) {
-            return Err(reader.invalid("producer", format_args!("{id}, twice or at another's offset")));
+            return Err(reader.invalid("producer", format_args!("{id}, duplicate id or last offset")));
         }
     }
     Ok(table)
@@ -259,7 +263,7 @@ fn read_producer(reader: &mut Reader<'_>, log_time_ms: i64, next_offset: Offset)
         producer.push(read_recent(reader, producer.next_sequence(), end)?);
     }
     if producer.last().next_offset() > next_offset || epoch_records < producer.epoch_records {
-        return Err(reader.invalid("producer", "with more records than there are"));
+        return Err(reader.invalid("producer", "more records than the partition has"));
     }
     producer.epoch_records = epoch_records;
     producer.last_ms = last_ms;

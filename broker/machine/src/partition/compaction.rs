@@ -1,19 +1,19 @@
-//! Key compaction, the pure half: which batches of a log may go, decided on the digests beside them.
+//! The pure part of key compaction: decides from key digests which batches can be removed.
 //!
 //! ```text
-//!  log start                                horizon (sealed, durable here)      high watermark
-//!   |── candidates: their keys in memory ──|── newer records of these keys ──|── not looked at ──|
-//!                     one pass: as many candidates as there is memory for, then the next ones
+//!  log start                                scan end (sealed, durable here)      high watermark
+//!   |── candidates: their keys in memory ──|── newer records of these keys ──|─── not scanned ───|
+//!                     one pass: as many candidates as fit into memory, then the next ones
 //! ```
-//! A batch goes as a whole: when each of its records is followed by another one of its key, or is a tombstone that is
-//! settled (see [`TombstoneHorizon`]) and was readable long enough. Its bytes go; its summary stays, so that offsets, producers
-//! and raft know of no difference.
+//! A batch is removed as a whole, when each of its records is either superseded or a tombstone that the
+//! [`TombstoneHorizon`] has covered for the delete retention time. Its bytes are removed and its summary stays, so
+//! offsets, producers and Raft are unaffected.
 //!
 //! Invariants:
-//! * The newest record of a key at or below the horizon never goes, unless it is a tombstone that is settled.
-//! * What a pass reports as not blocked is true whatever is removed later: of a tombstone's key there is no older record,
-//!   but for those in the tombstone's own batch, which go with it.
-//! * A batch whose keys are not known never goes, and with one around no tombstone is reported at all.
+//! * The newest record of a key up to the scan end is never removed, unless it is a tombstone that the horizon covers.
+//! * If a pass reports a tombstone as not blocked, its key has no older record outside the tombstone's own batch. Later
+//!   removals keep this true.
+//! * A batch with unknown keys is never removed, and while one exists no tombstone is reported.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,10 +26,10 @@ use bytes::{Bytes, BytesMut};
 
 use super::{
     entry::{BatchSummary, EntryHead},
-    settled::TombstoneHorizon,
+    horizon::TombstoneHorizon,
 };
 
-/// Memory that a key takes: 32 bytes in a node of eleven, which is two thirds full as a rule.
+/// Memory per key: 32 bytes in a B-tree node of eleven entries that is typically two thirds full.
 const KEY_BYTES: usize = 56;
 
 /// The newest record of a key.
@@ -39,7 +39,7 @@ struct Newest {
     tombstone: bool,
 }
 
-/// Keys of the candidates, each with its newest record up to the horizon.
+/// The candidates' keys, each with its newest record up to the scan end.
 #[derive(Debug)]
 pub struct NewestKeys {
     newest: BTreeMap<KeyHash, Newest>,
@@ -47,34 +47,34 @@ pub struct NewestKeys {
 }
 
 impl NewestKeys {
-    /// None so far, in about that many bytes at most.
+    /// An empty map that uses at most about `bytes` of memory.
     pub fn within(bytes: usize) -> Self {
         Self { newest: BTreeMap::new(), keys_max: (bytes / KEY_BYTES).max(1) }
     }
 
-    /// Whether no further candidate should be noted.
+    /// Whether the map is too full for another candidate.
     pub fn is_full(&self) -> bool {
         self.newest.len() >= self.keys_max
     }
 
-    /// Keys noted.
+    /// The number of keys.
     pub fn len(&self) -> usize {
         self.newest.len()
     }
 
-    /// Whether none was noted.
+    /// Whether the map has no key.
     pub fn is_empty(&self) -> bool {
         self.newest.is_empty()
     }
 
-    /// Notes the keys of a candidate. In the order of the log.
+    /// Adds the keys of a candidate. Call in log order.
     pub fn note(&mut self, entry: &KeyedEntry<'_>) {
         for (offset, Keyed { hash, tombstone }) in entry.records() {
             self.newest.insert(hash, Newest { offset, tombstone });
         }
     }
 
-    /// Takes note of newer records of keys that are known, behind the candidates. In the order of the log.
+    /// Updates known keys from an entry after the candidates. Call in log order.
     pub fn follow(&mut self, entry: &KeyedEntry<'_>) {
         for (offset, Keyed { hash, tombstone }) in entry.records() {
             if let Some(newest) = self.newest.get_mut(&hash) {
@@ -84,7 +84,7 @@ impl NewestKeys {
     }
 }
 
-/// An entry's batches and what was told of their keys.
+/// An entry's batches and their key digests.
 #[derive(Clone, Debug)]
 pub struct KeyedEntry<'a> {
     batches: &'a [BatchSummary],
@@ -92,7 +92,7 @@ pub struct KeyedEntry<'a> {
 }
 
 impl<'a> KeyedEntry<'a> {
-    /// Of these summaries and this body; `None` when they don't fit each other.
+    /// Returns `None` if the body's length does not match the summaries.
     pub fn new(batches: &'a [BatchSummary], body: &'a [u8]) -> Option<Self> {
         let length = |of: fn(&BatchSummary) -> u32| batches.iter().map(|batch| of(batch) as usize).sum::<usize>();
         let keys_at = length(|batch| batch.bytes) + length(|batch| batch.digest_bytes);
@@ -100,7 +100,7 @@ impl<'a> KeyedEntry<'a> {
         (keys.len() == length(|batch| batch.key_bytes)).then_some(Self { batches, keys })
     }
 
-    /// Its batches that are not hollow, each with its keys, if those can be read.
+    /// The batches that are not compacted, each with its key digest if that is valid.
     pub fn batches(&self) -> impl Iterator<Item = (&'a BatchSummary, Option<KeyDigest<'a>>)> {
         let mut rest = self.keys;
         self.batches.iter().filter_map(move |batch| {
@@ -119,152 +119,153 @@ impl<'a> KeyedEntry<'a> {
     }
 }
 
-/// What a replica found out about its tombstones when it went over its log.
+/// What a replica learned about its tombstones during a scan of its log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Findings {
     blocked: BTreeSet<Offset>,
     /// A batch's keys are not known.
     unknown: bool,
-    /// Tombstones that could be settled and are not: the first ones.
-    unsettled: BTreeSet<Offset>,
-    /// A batch can go once what is settled is mature.
+    /// The first tombstones that are neither blocked nor covered by the horizon.
+    uncovered: BTreeSet<Offset>,
+    /// A batch can be removed once the delete retention time has passed.
     pending: bool,
 }
 
 impl Findings {
-    /// What to tell the leader of a log that was gone over up to `examined`, as far as it may be relied on.
+    /// The report to the leader for a log that was scanned up to `examined`; `None` if some keys are unknown.
     pub fn report(&self, examined: Offset) -> Option<TombstoneHorizon> {
         let blocked = self.blocked.iter().copied().filter(|&offset| offset < examined).collect();
         (!self.unknown).then(|| TombstoneHorizon { offset: examined, stamped_ms: 0, blocked }.bounded())
     }
 
-    /// The first tombstone that could be settled and is not.
-    pub fn unsettled(&self) -> Option<Offset> {
-        self.unsettled.first().copied()
+    /// The first tombstone that is neither blocked nor covered by the horizon.
+    pub fn uncovered(&self) -> Option<Offset> {
+        self.uncovered.first().copied()
     }
 
-    /// Whether a tombstone here could go that can't go by what was agreed on before, were this agreed on.
+    /// Whether `agreed` covers a local tombstone that `before` does not.
     pub fn gain_by(&self, agreed: &TombstoneHorizon, before: &TombstoneHorizon) -> bool {
-        self.unsettled.iter().any(|&tombstone| agreed.covers(tombstone) && !before.covers(tombstone))
+        self.uncovered.iter().any(|&tombstone| agreed.covers(tombstone) && !before.covers(tombstone))
     }
 
-    /// Whether a tombstone that was not settled when it was found is by now.
-    pub fn is_freed_by(&self, settled: &TombstoneHorizon) -> bool {
-        self.unsettled.iter().any(|&tombstone| settled.covers(tombstone))
+    /// Whether `horizon` covers a tombstone that was not covered during the scan.
+    pub fn is_freed_by(&self, horizon: &TombstoneHorizon) -> bool {
+        self.uncovered.iter().any(|&tombstone| horizon.covers(tombstone))
     }
 
-    /// Whether a batch can go once what is settled is mature.
+    /// Whether a batch can be removed once the delete retention time has passed.
     pub fn is_pending(&self) -> bool {
         self.pending
     }
 
     fn block(&mut self, tombstone: Offset) {
-        put_first(&mut self.blocked, tombstone);
+        insert_bounded(&mut self.blocked, tombstone);
     }
 }
 
-/// Decides on the candidates of a pass, one after the other in the order of the log.
+/// Decides, in log order, which candidate batches of a pass are removed.
 #[derive(Debug)]
 pub struct CompactionFilter {
     keys: NewestKeys,
-    settled: TombstoneHorizon,
-    /// What is settled may go.
-    mature: bool,
+    horizon: TombstoneHorizon,
+    /// The delete retention time has passed, so covered tombstones may be removed.
+    retention_passed: bool,
     findings: Findings,
 }
 
 impl CompactionFilter {
-    /// Over the candidates whose keys these are. `findings` are those of the passes before, over older candidates.
-    pub fn new(keys: NewestKeys, settled: TombstoneHorizon, mature: bool, findings: Findings) -> Self {
-        Self { keys, settled, mature, findings }
+    /// A filter for the candidates that `keys` was built from. `findings` come from earlier passes over older
+    /// candidates.
+    pub fn new(keys: NewestKeys, horizon: TombstoneHorizon, retention_passed: bool, findings: Findings) -> Self {
+        Self { keys, horizon, retention_passed, findings }
     }
 
-    /// Over no candidate.
+    /// A filter without candidates.
     pub fn idle() -> Self {
         Self::new(NewestKeys::within(0), TombstoneHorizon::default(), false, Findings::default())
     }
 
-    /// Takes note of a candidate that makes no sense: its keys are not known.
+    /// Records a candidate that can't be decoded, so its keys are unknown.
     pub fn meet_unknown(&mut self) {
         self.findings.unknown = true;
     }
 
-    /// What was found out, and the keys are forgotten.
+    /// Returns the findings and frees the keys.
     pub fn into_findings(self) -> Findings {
         self.findings
     }
 
-    /// The same entry without the batches that may go; `None` when all stay. Not for void entries: what they hold counts
-    /// for nothing, and is left as it is.
+    /// Returns the entry without its removable batches; `None` if all batches stay. Do not pass rejected entries: their
+    /// content is ignored and left unchanged.
     pub fn hollow(&mut self, head: &EntryHead, body: &[u8]) -> Option<(EntryHead, Bytes)> {
         let EntryHead::Batches { epoch, stamped_ms, batches } = head else { return None };
         let Some(entry) = KeyedEntry::new(batches, body) else {
             self.findings.unknown = true;
             return None;
         };
-        let mut dead = BTreeSet::new();
+        let mut removed = BTreeSet::new();
         for (batch, digest) in entry.batches() {
             match digest {
-                Some(digest) if self.may_go(batch, digest) => drop(dead.insert(batch.base_offset)),
+                Some(digest) if self.is_removable(batch, digest) => drop(removed.insert(batch.base_offset)),
                 Some(digest) => self.keep(batch, digest),
                 None => self.findings.unknown = true,
             }
         }
-        if dead.is_empty() {
+        if removed.is_empty() {
             return None;
         }
-        let is_dead = |batch: &BatchSummary| dead.contains(&batch.base_offset);
-        let left = batches.iter().map(|batch| if is_dead(batch) { batch.compacted() } else { *batch }).collect();
+        let is_removed = |batch: &BatchSummary| removed.contains(&batch.base_offset);
+        let left = batches.iter().map(|batch| if is_removed(batch) { batch.compacted() } else { *batch }).collect();
         let head = EntryHead::Batches { epoch: *epoch, stamped_ms: *stamped_ms, batches: left };
-        Some((head, without(batches, body, is_dead)))
+        Some((head, remove_batches(batches, body, is_removed)))
     }
 
-    fn may_go(&mut self, batch: &BatchSummary, digest: KeyDigest<'_>) -> bool {
-        let mut immature = false;
+    fn is_removable(&mut self, batch: &BatchSummary, digest: KeyDigest<'_>) -> bool {
+        let mut must_wait = false;
         for (delta, Keyed { hash, .. }) in (0..).zip(digest.iter()) {
             let offset = batch.base_offset.advance(delta);
             match self.keys.newest.get(&hash) {
                 Some(newest) if newest.offset > offset => {}
-                // Whatever was agreed on: not while an older record of the key was just met here.
+                // Even if the horizon covers it, keep a tombstone whose key has an older record in this scan.
                 Some(newest)
                     if newest.offset == offset
                         && newest.tombstone
-                        && self.settled.covers(offset)
+                        && self.horizon.covers(offset)
                         && !self.findings.blocked.contains(&offset) =>
                 {
-                    immature |= !self.mature;
+                    must_wait |= !self.retention_passed;
                 }
                 _ => return false,
             }
         }
-        self.findings.pending |= immature;
-        !immature
+        self.findings.pending |= must_wait;
+        !must_wait
     }
 
-    /// Its old records are in the way of the tombstones that follow them.
+    /// Records a batch that stays. Its superseded records block later tombstones of their keys.
     fn keep(&mut self, batch: &BatchSummary, digest: KeyDigest<'_>) {
         for (delta, Keyed { hash, .. }) in (0..).zip(digest.iter()) {
             let offset = batch.base_offset.advance(delta);
             let Some(&Newest { offset: newest, tombstone: true }) = self.keys.newest.get(&hash) else { continue };
             if newest >= batch.next_offset() {
                 self.findings.block(newest);
-            } else if newest == offset && !self.settled.covers(offset) && !self.findings.blocked.contains(&offset) {
-                put_first(&mut self.findings.unsettled, offset);
+            } else if newest == offset && !self.horizon.covers(offset) && !self.findings.blocked.contains(&offset) {
+                insert_bounded(&mut self.findings.uncovered, offset);
             }
         }
     }
 }
 
-/// Of tombstones only the first ones are kept, one more than can be told: a report ends below that.
-fn put_first(tombstones: &mut BTreeSet<Offset>, tombstone: Offset) {
+/// Keeps only the first tombstones, one more than a report can list. The report then ends below that last one.
+fn insert_bounded(tombstones: &mut BTreeSet<Offset>, tombstone: Offset) {
     tombstones.insert(tombstone);
     if tombstones.len() > limits::BLOCKED_TOMBSTONES_MAX + 1 {
         tombstones.pop_last();
     }
 }
 
-/// The body without what it holds of dead batches; all else byte for byte.
-fn without(batches: &[BatchSummary], body: &[u8], is_dead: impl Fn(&BatchSummary) -> bool) -> Bytes {
+/// Copies the body without the bytes and digests of the removed batches.
+fn remove_batches(batches: &[BatchSummary], body: &[u8], is_removed: impl Fn(&BatchSummary) -> bool) -> Bytes {
     let mut left = BytesMut::with_capacity(body.len());
     let mut at = 0;
     let parts: [fn(&BatchSummary) -> u32; 3] =
@@ -272,7 +273,7 @@ fn without(batches: &[BatchSummary], body: &[u8], is_dead: impl Fn(&BatchSummary
     for part in parts {
         for batch in batches {
             let next = at + part(batch) as usize;
-            if !is_dead(batch) {
+            if !is_removed(batch) {
                 left.extend_from_slice(&body[at..next]);
             }
             at = next;

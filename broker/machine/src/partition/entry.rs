@@ -1,27 +1,28 @@
-//! The head of a partition's raft entry: what `apply` needs to know of the batches in its body.
+//! The head of a partition's Raft entry: the summaries that `apply` needs of the batches in the entry's body.
 //!
 //! ```text
-//! version u8 | kind u8 | 1, 4, 5: epoch, stamped_ms, count, count x batch | 2: log_start | 3: producer, epoch, stamped_ms
-//!                      | 6: offset, stamped_ms, count, count x blocked offset (each as the distance from the one before)
+//! version u8 | kind u8 | 1, 4, 5: epoch, stamped_ms, count, count x batch
+//!                      | 2: log_start | 3: producer, epoch, stamped_ms
+//!                      | 6: offset, stamped_ms, count, count x blocked offset (each as distance from the one before)
 //! batch = base_offset - expected, record_count, producer_id, producer_epoch, base_sequence,
 //!         max_timestamp_ms - stamped_ms, bytes, (4, 5 only) digest_bytes, (5 only) key_bytes
 //! ```
-//! The body is the batches; after all of them, in the same order, what was told of their headers (kinds 4 and 5); after
-//! all of that what was told of their keys (kind 5). So what a reader wants of several batches stays one run of bytes.
+//! The body has all batches, then their header digests (kinds 4 and 5), then their key digests (kind 5), each in the
+//! same order. Consecutive batches are therefore one contiguous range for a reader.
 //!
-//! A batch of 0 bytes is *hollow*: compaction took it out of the body, and its summary stays, so that offsets and
-//! producers come out the same wherever the entry is applied.
+//! A batch of 0 bytes is a *compacted placeholder*: compaction removed it from the body. Its summary stays, so that
+//! every replica computes the same offsets and producers.
 //!
-//! Every number is of variable length (signed ones zigzag); `expected` is the offset after the batch before, so that
-//! a sound entry's second offset is one zero byte. A one-record batch takes about 12 bytes.
+//! All numbers are varints, and signed ones are zig-zag encoded. `expected` is the offset after the previous batch, so
+//! in a valid entry each later base offset is one zero byte. A one-record batch takes about 12 bytes.
 //!
-//! Invariant: a decoded head's batches have records, and their offsets fit the batch format's signed 64 bits, so that
-//! arithmetic on them can't overflow. Nothing else of it is taken on trust: see [`super::PartitionMachine::apply`].
+//! Invariant: every batch of a decoded head has records, and its offsets fit the batch format's signed 64 bits, so
+//! arithmetic on them can't overflow. [`super::PartitionMachine::apply`] validates everything else.
 
 use busbar_proto::{Offset, ProducerEpoch, ProducerId, Sequence, Term, batch::BatchHeader};
 use bytes::{BufMut, Bytes, BytesMut};
 
-use super::settled::TombstoneHorizon;
+use super::horizon::TombstoneHorizon;
 use crate::codec::{DecodeError, Reader, put_signed, put_unsigned};
 
 const WHAT: &str = "a partition entry's head";
@@ -38,31 +39,31 @@ const BATCH_BYTES_MIN: usize = 7;
 /// The largest offset that may follow a record: the batch format's base offset is a signed 64-bit number.
 pub(super) const OFFSET_END_MAX: u64 = i64::MAX as u64;
 
-/// One batch of an entry's body.
+/// The summary of one batch in an entry's body.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct BatchSummary {
     /// Offset of its first record, as stamped.
     pub base_offset: Offset,
-    /// Its records.
+    /// The number of records.
     pub record_count: u32,
-    /// Who made it; negative = no idempotence.
+    /// The producer's id; negative = no idempotence.
     pub producer_id: ProducerId,
-    /// The producer's incarnation.
+    /// The producer's epoch.
     pub producer_epoch: ProducerEpoch,
-    /// The producer's number of the first record.
+    /// The sequence of the first record.
     pub base_sequence: Sequence,
     /// Time of its newest record, in milliseconds since the Unix epoch.
     pub max_timestamp_ms: i64,
-    /// Its length in the entry's body; 0 = it was superseded and is hollow.
+    /// Its length in the entry's body; 0 = a compacted placeholder.
     pub bytes: u32,
-    /// Length of what its producer told of its records' headers, behind all batches of the body; 0 = nothing.
+    /// Length of its header digest, stored after all batches; 0 = none.
     pub digest_bytes: u32,
-    /// Length of what its producer told of its records' keys, behind all that; 0 = nothing.
+    /// Length of its key digest, stored after all header digests; 0 = none.
     pub key_bytes: u32,
 }
 
 impl BatchSummary {
-    /// What a verified batch's header says of it, stamped with `base_offset`; without a digest.
+    /// The summary of a verified batch at `base_offset`, without digests.
     pub fn of(header: &BatchHeader, base_offset: Offset) -> Self {
         Self {
             base_offset,
@@ -77,18 +78,18 @@ impl BatchSummary {
         }
     }
 
-    /// Whether compaction took its bytes.
+    /// Whether compaction removed the batch's bytes.
     pub fn is_compacted(&self) -> bool {
         self.bytes == 0
     }
 
-    /// The same without its bytes and what was told beside them.
+    /// The placeholder for this batch: the same summary without bytes and digests.
     #[must_use]
     pub fn compacted(self) -> Self {
         Self { bytes: 0, digest_bytes: 0, key_bytes: 0, ..self }
     }
 
-    /// All that the body holds of it.
+    /// The length of the batch and its digests.
     fn body_bytes(&self) -> u64 {
         u64::from(self.bytes) + u64::from(self.digest_bytes) + u64::from(self.key_bytes)
     }
@@ -96,31 +97,31 @@ impl BatchSummary {
     /// The offset after its last record.
     ///
     /// # Panics
-    /// When the offsets are over 64 bits, which neither decoding nor a sequencer lets through.
+    /// If the offset overflows 64 bits, which decoding and the sequencer both prevent.
     pub fn next_offset(&self) -> Offset {
         self.base_offset.advance(self.record_count.into())
     }
 }
 
-/// The meaning of one raft entry of a partition.
+/// The decoded head of one Raft entry of a partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum EntryHead {
     /// Records.
     Batches {
         /// The term whose leader stamped them.
         epoch: Term,
-        /// That leader's clock when it sealed the entry, in milliseconds since the Unix epoch. It is the only time that
-        /// decides when a producer is forgotten: record times are the clients' and may be anything.
+        /// That leader's clock when it sealed the entry, in milliseconds since the Unix epoch. Producer expiry uses
+        /// only this time, because record timestamps come from clients and may be arbitrary.
         stamped_ms: i64,
         /// The batches, in the order of the body.
         batches: Vec<BatchSummary>,
     },
-    /// Retention: nothing below is kept.
+    /// Retention: moves the log start.
     Trim {
         /// The first offset that stays.
         log_start: Offset,
     },
-    /// A producer begins again: older epochs of it are refused, although the new one has not written yet.
+    /// A producer has restarted: its older epochs are rejected, although the new one has not written yet.
     Fence {
         /// The producer.
         producer: ProducerId,
@@ -129,7 +130,7 @@ pub enum EntryHead {
         /// The leader's clock, as in [`EntryHead::Batches`].
         stamped_ms: i64,
     },
-    /// Compaction: of the keys that these tombstones delete no replica holds an older record.
+    /// Compaction: sets the tombstone horizon.
     TombstoneHorizon(TombstoneHorizon),
 }
 
@@ -150,7 +151,7 @@ impl EntryHead {
         }
     }
 
-    /// Length of the body that belongs to it.
+    /// The length of the entry's body.
     pub fn body_bytes(&self) -> u64 {
         match self {
             Self::Batches { batches, .. } => batches.iter().map(BatchSummary::body_bytes).sum(),
@@ -158,7 +159,7 @@ impl EntryHead {
         }
     }
 
-    /// Its bytes.
+    /// Encodes the head.
     pub fn encode(&self) -> Bytes {
         let mut out = BytesMut::with_capacity(32);
         out.put_u8(VERSION);
@@ -191,18 +192,18 @@ impl EntryHead {
                 put_signed(&mut out, epoch.get().into());
                 put_signed(&mut out, *stamped_ms);
             }
-            Self::TombstoneHorizon(settled) => {
+            Self::TombstoneHorizon(horizon) => {
                 out.put_u8(KIND_SETTLED);
-                settled.put(&mut out);
+                horizon.put(&mut out);
             }
         }
         out.freeze()
     }
 
-    /// The head that these bytes, all of them, are.
+    /// Decodes a head that fills all of `bytes`.
     ///
     /// # Errors
-    /// When they are no head of a known version.
+    /// The bytes are invalid or have an unknown version.
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         reader.version(VERSION)?;
@@ -224,7 +225,7 @@ impl EntryHead {
     }
 }
 
-/// The plainest kind that says all there is to say of them.
+/// The simplest kind that can represent these batches.
 fn kind_of(batches: &[BatchSummary]) -> u8 {
     if batches.iter().any(|batch| batch.key_bytes > 0) {
         KIND_BATCHES_WITH_KEYS
@@ -262,7 +263,7 @@ fn read_batches(reader: &mut Reader<'_>, kind: u8) -> Result<EntryHead, DecodeEr
         expected = batch.next_offset().get();
         batches.push(batch);
     }
-    // One way to write each head.
+    // Each head has exactly one encoding.
     if kind_of(&batches) != kind {
         return Err(reader.invalid("kind", kind));
     }

@@ -1,13 +1,13 @@
-//! The applied state of one partition: where its records end and begin, which entries are void, who wrote last.
+//! The applied state of one partition: its offset range, its rejected entries and its producer table.
 //!
 //! ```text
-//!            log_start                next_offset = high watermark (what is applied is committed)
+//!            log_start                next_offset = high watermark (applied entries are committed)
 //!   ─ ─ ─ ─ ─|────────────────────────|
 //!   trimmed    readable                 the next record goes here
 //! ```
-//! Invariants: offsets are dense: each stored batch begins where the one before ended. `log_start <= next_offset`.
-//! An entry counts as a whole or is void as a whole; a void entry moves no offset and no producer, and readers skip
-//! its body by asking [`PartitionMachine::is_rejected`]. It never reads a body.
+//! Invariants: offsets are dense, so each stored batch begins where the previous one ended. `log_start <= next_offset`.
+//! An entry is stored or rejected as a whole. A rejected entry changes no offset and no producer, and readers skip it
+//! by asking [`PartitionMachine::is_rejected`]. The machine never reads an entry's body.
 
 use std::collections::BTreeSet;
 
@@ -15,25 +15,25 @@ use busbar_proto::{LogIndex, LogPosition, Offset, ProducerEpoch, ProducerId, Ter
 
 use super::{
     entry::{BatchSummary, EntryHead},
-    producers::{Draft, Producer, ProducerLimits, ProducerTable, SequenceFault, Verdict},
-    settled::TombstoneHorizon,
+    horizon::TombstoneHorizon,
+    producers::{Draft, Producer, ProducerLimits, ProducerTable, SequenceCheck, SequenceError},
 };
 
-/// What applying one entry did.
+/// The result of applying one entry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Applied {
-    /// Its records are stored.
+    /// The entry's records are stored.
     Stored {
-        /// Offset of the first.
+        /// Offset of the first record.
         base_offset: Offset,
-        /// Offset after the last.
+        /// Offset after the last record.
         next_offset: Offset,
-        /// Batches among them.
+        /// The number of batches.
         batches: u32,
     },
-    /// Nothing of it is stored, nor will be. A leader whose own entry this was must make a new
-    /// [`super::Sequencer`]: what it speculated did not come true.
+    /// The entry is rejected and none of it is stored. If the leader proposed it, its speculation has failed and it
+    /// must create a new [`super::Sequencer`].
     Voided(RejectReason),
     /// The log start moved.
     Trimmed {
@@ -47,25 +47,25 @@ pub enum Applied {
         /// The oldest epoch that may write.
         epoch: ProducerEpoch,
     },
-    /// More tombstones are settled.
+    /// The tombstone horizon was updated.
     TombstoneHorizon {
-        /// What lies below was examined by every replica.
+        /// Every replica has scanned its log below this offset.
         offset: Offset,
     },
-    /// There was nothing to do: no batch in it, a trim to where the log already begins (or has not come to), a
-    /// fence behind another, or an older word on tombstones.
+    /// The entry had no effect: it has no batch, trims to an offset outside the log, sets a redundant fence, or has an
+    /// outdated tombstone horizon.
     Nothing,
 }
 
-/// Why an entry counts for nothing.
+/// Why an entry is rejected at apply time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum RejectReason {
-    /// Its batches carry the epoch of another term than the entry's.
+    /// The batches' leader epoch differs from the entry's term.
     #[error("its batches are stamped with epoch {stamped}, the entry is of term {term}")]
     Epoch {
-        /// In the batches.
+        /// The epoch in the batches.
         stamped: Term,
-        /// Of the entry.
+        /// The entry's term.
         term: Term,
     },
     /// A batch does not begin where the one before ended.
@@ -73,28 +73,28 @@ pub enum RejectReason {
     Offset {
         /// The next offset.
         expected: Offset,
-        /// The one stamped.
+        /// The stamped offset.
         found: Offset,
     },
     /// A batch is stored already.
     #[error("producer {producer} has this batch at offset {base_offset} already")]
     Duplicate {
-        /// Whose.
+        /// The batch's producer.
         producer: ProducerId,
-        /// Where.
+        /// The offset of the stored batch.
         base_offset: Offset,
     },
     /// A batch does not follow its producer's last one.
-    #[error("producer {producer}: {fault}")]
+    #[error("producer {producer}: {error}")]
     Sequence {
-        /// Whose.
+        /// The batch's producer.
         producer: ProducerId,
-        /// What is wrong.
-        fault: SequenceFault,
+        /// The sequence error.
+        error: SequenceError,
     },
 }
 
-/// See the module.
+/// The replicated state machine of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct PartitionMachine {
     pub(super) applied: Option<LogPosition>,
@@ -102,7 +102,7 @@ pub struct PartitionMachine {
     pub(super) next_offset: Offset,
     pub(super) rejected_entries: BTreeSet<LogIndex>,
     pub(super) producers: ProducerTable,
-    pub(super) settled: TombstoneHorizon,
+    pub(super) horizon: TombstoneHorizon,
 }
 
 impl Default for PartitionMachine {
@@ -117,7 +117,7 @@ impl PartitionMachine {
         Self::with_limits(ProducerLimits::default())
     }
 
-    /// An empty partition that remembers as many producers as `limits` say. All replicas must agree on them.
+    /// An empty partition with these limits on its producer table. All replicas must use the same limits.
     pub fn with_limits(limits: ProducerLimits) -> Self {
         Self {
             applied: None,
@@ -125,28 +125,28 @@ impl PartitionMachine {
             next_offset: Offset::ZERO,
             rejected_entries: BTreeSet::new(),
             producers: ProducerTable::new(limits),
-            settled: TombstoneHorizon::default(),
+            horizon: TombstoneHorizon::default(),
         }
     }
 
     /// Applies the committed entry at `at`.
     ///
     /// # Panics
-    /// When `at` does not lie after what is applied: the caller replays what must be replayed once.
+    /// If `at` is not after the last applied entry. The caller must apply each entry once.
     pub fn apply(&mut self, at: LogPosition, head: &EntryHead) -> Applied {
         self.advance(at);
         match head {
             EntryHead::Batches { epoch, stamped_ms, batches } => self.store(at, *epoch, *stamped_ms, batches),
             EntryHead::Trim { log_start } => self.trim(*log_start),
             EntryHead::Fence { producer, epoch, stamped_ms } => self.fence(*producer, *epoch, *stamped_ms),
-            EntryHead::TombstoneHorizon(settled) => self.settle(settled),
+            EntryHead::TombstoneHorizon(horizon) => self.set_horizon(horizon),
         }
     }
 
-    /// Passes an entry that carries nothing for the partition: a blank or a membership.
+    /// Skips an entry without partition data: a blank or membership entry.
     ///
     /// # Panics
-    /// When `at` does not lie after what is applied.
+    /// If `at` is not after the last applied entry.
     pub fn advance(&mut self, at: LogPosition) {
         if let Some(applied) = self.applied {
             assert!(at.index > applied.index && at.term >= applied.term, "entry {at} can't follow {applied}");
@@ -179,59 +179,59 @@ impl PartitionMachine {
         self.rejected_entries.contains(&index)
     }
 
-    /// The indexes of void entries, ascending.
+    /// The indexes of rejected entries, ascending.
     pub fn rejected_entries(&self) -> impl ExactSizeIterator<Item = LogIndex> {
         self.rejected_entries.iter().copied()
     }
 
-    /// The same from `index` on.
+    /// The indexes of rejected entries from `index` on, ascending.
     pub fn rejected_entries_from(&self, index: LogIndex) -> impl Iterator<Item = LogIndex> {
         self.rejected_entries.range(index..).copied()
     }
 
-    /// Forgets which entries below `index` are void. For when the log's entries below it are gone.
+    /// Drops the indexes of rejected entries below `index`. Call this after those entries are purged.
     pub fn forget_below(&mut self, index: LogIndex) {
         self.rejected_entries = self.rejected_entries.split_off(&index);
     }
 
-    /// Moves the log start up to the next offset. For a replica that begins with a peer's checkpoint and holds no
-    /// entry that it covers; the trim that let the peer purge them follows in the log, if it has not been applied.
+    /// Moves the log start to the next offset, for a replica that installs a peer's checkpoint and has none of the
+    /// entries that it covers. The trim that let the peer purge them is already applied or follows in the log.
     pub fn begin_after_checkpoint(&mut self) {
         self.log_start = self.next_offset;
         self.rejected_entries.clear();
     }
 
-    /// Every producer that is remembered, by id.
+    /// Every producer in the table, by id.
     pub fn producers(&self) -> impl ExactSizeIterator<Item = (ProducerId, &Producer)> {
         self.producers.iter()
     }
 
-    /// The producer of that id, if it is remembered.
+    /// The producer with this id, if it is in the table.
     pub fn producer(&self, id: ProducerId) -> Option<&Producer> {
         self.producers.get(id)
     }
 
-    /// The oldest epoch of a producer that may write, as far as is remembered: of what it wrote last, or of its fence.
+    /// The oldest epoch that the producer may write with, from its last write or its fence; `None` if it has neither.
     pub fn oldest_epoch(&self, id: ProducerId) -> Option<ProducerEpoch> {
         self.producers.oldest_epoch(id)
     }
 
-    /// The fences of producers that have not written under their new epoch: producer and oldest epoch, by producer.
+    /// The producer and oldest valid epoch of each fence, by producer. A fence ends when the new epoch writes.
     pub fn fences(&self) -> impl ExactSizeIterator<Item = (ProducerId, ProducerEpoch)> {
         self.producers.fences().map(|(id, fence)| (id, fence.epoch))
     }
 
-    /// Which tombstones every replica is done with.
+    /// The current tombstone horizon.
     pub fn settled(&self) -> &TombstoneHorizon {
-        &self.settled
+        &self.horizon
     }
 
-    fn settle(&mut self, settled: &TombstoneHorizon) -> Applied {
-        if settled.offset < self.settled.offset || settled.offset > self.next_offset {
+    fn set_horizon(&mut self, horizon: &TombstoneHorizon) -> Applied {
+        if horizon.offset < self.horizon.offset || horizon.offset > self.next_offset {
             return Applied::Nothing;
         }
-        self.settled = settled.clone();
-        Applied::TombstoneHorizon { offset: settled.offset }
+        self.horizon = horizon.clone();
+        Applied::TombstoneHorizon { offset: horizon.offset }
     }
 
     fn fence(&mut self, producer: ProducerId, epoch: ProducerEpoch, stamped_ms: i64) -> Applied {
@@ -247,7 +247,7 @@ impl PartitionMachine {
         }
         match self.check(at, epoch, batches) {
             Ok((draft, next_offset)) => {
-                assert!(next_offset > self.next_offset, "a sound entry has records");
+                assert!(next_offset > self.next_offset, "a valid entry has records");
                 let base_offset = std::mem::replace(&mut self.next_offset, next_offset);
                 self.producers.commit(draft, stamped_ms);
                 Applied::Stored { base_offset, next_offset, batches: batches.len().try_into().unwrap_or(u32::MAX) }
@@ -259,7 +259,7 @@ impl PartitionMachine {
         }
     }
 
-    /// What the entry would change, if all of it is sound.
+    /// Validates the entry and returns the changes that it would make.
     fn check(&self, at: LogPosition, epoch: Term, batches: &[BatchSummary]) -> Result<(Draft, Offset), RejectReason> {
         if epoch != at.term {
             return Err(RejectReason::Epoch { stamped: epoch, term: at.term });
@@ -271,10 +271,12 @@ impl PartitionMachine {
                 return Err(RejectReason::Offset { expected, found: batch.base_offset });
             }
             let producer = batch.producer_id;
-            match draft.judge(&self.producers, batch) {
-                Verdict::Next => draft.push(&self.producers, batch),
-                Verdict::Duplicate { base_offset } => return Err(RejectReason::Duplicate { producer, base_offset }),
-                Verdict::Fault(fault) => return Err(RejectReason::Sequence { producer, fault }),
+            match draft.check(&self.producers, batch) {
+                SequenceCheck::Next => draft.push(&self.producers, batch),
+                SequenceCheck::Duplicate { base_offset } => {
+                    return Err(RejectReason::Duplicate { producer, base_offset });
+                }
+                SequenceCheck::Error(error) => return Err(RejectReason::Sequence { producer, error }),
             }
             expected = batch.next_offset();
         }

@@ -1,4 +1,4 @@
-//! One partition: what its entries mean.
+//! The state machine of one partition.
 //!
 //! ```text
 //!  a batch ──▶ Sequencer (leader only)          admit: duplicate? gap? fenced? which offset?
@@ -7,24 +7,24 @@
 //!     raft entry = EntryHead ++ stamped batches
 //!                 │ committed
 //!                 ▼
-//!              PartitionMachine (every replica) apply: offsets move, the producer table moves, or the entry is void
+//!              PartitionMachine (every replica) apply: advance offsets and producer table, or reject the entry
 //! ```
 //!
-//! The two share one rule book ([`producers`]): the sequencer runs ahead of the machine over entries in flight, and
-//! arrives at the same state when they are applied. The machine checks again: what a sequencer of another term, or one
-//! whose speculation did not come true, has stamped moves nothing.
+//! Both use the rules in [`producers`]. The sequencer speculates over the entries in flight, and the machine reaches
+//! the same state when it applies them. The machine checks each entry again, so an entry from a sequencer of another
+//! term, or from a failed speculation, changes nothing.
 
 mod checkpoint;
 pub mod compaction;
 mod entry;
 mod fences;
+mod horizon;
 mod machine;
 pub mod producers;
 mod sequencer;
-mod settled;
 
 pub use entry::{BatchSummary, EntryHead};
+pub use horizon::TombstoneHorizon;
 pub use machine::{Applied, PartitionMachine, RejectReason};
-pub use producers::{Producer, ProducerLimits, SequenceFault, StoredBatch};
+pub use producers::{Producer, ProducerLimits, SequenceError, StoredBatch};
 pub use sequencer::{Admission, EnvelopeLengths, Sequencer};
-pub use settled::TombstoneHorizon;

@@ -1,23 +1,25 @@
-//! The producer table: who wrote last, so that nothing is stored twice and nothing is stored after a hole.
+//! The producer table, which detects duplicate batches and sequence gaps.
 //!
-//! For each producer the table knows its epoch and its last [`RECENT_BATCHES`] batches (as many as Kafka's clients keep
-//! in flight), which a retry is answered from. Rules, the same for the leader's speculation and for `apply`:
+//! For each producer the table has its epoch and its last [`RECENT_BATCHES`] batches, as many as Kafka's clients keep
+//! in flight. A retry gets its offset from these. The leader's speculation and `apply` use the same rules:
 //!
-//! | the batch | verdict |
+//! | the batch | result |
 //! |---|---|
 //! | no producer id | next |
 //! | unknown producer, or a newer epoch | next if its sequence is 0, else a gap |
 //! | an older epoch, or one below the producer's fence | fenced |
 //! | continues the last batch | next |
 //! | equals one of the recent batches | duplicate, with its offset |
-//! | behind, but not one of them | too old, or cut differently than it was stored |
+//! | behind, but not one of them | too old, or with other boundaries than the stored batch |
 //! | ahead | gap |
 //!
-//! Invariants: a producer has at least one recent batch, and they are consecutive; `by_age` holds exactly the last
-//! offset of each. The table is bounded: each entry, when it is committed, forgets those that were idle longest, by
-//! order of offsets (which needs no clock), and those idle for longer than the limit, by the leaders' stamped clocks.
-//! A forgotten producer that comes back must begin anew at sequence 0, best under a new id: that its old batches would
-//! not be recognized then is the price of the bound.
+//! Invariants: a producer has at least one recent batch, and its recent batches are consecutive. `by_age` has exactly
+//! the offset of each producer's last batch.
+//!
+//! The table is bounded. Each committed entry evicts the least recently active producers beyond the size limit (by
+//! offset order, which needs no clock) and those idle for longer than the time limit (by the leaders' timestamps). An
+//! evicted producer must restart at sequence 0, preferably with a new id. Duplicates of its old batches are then not
+//! detected, which is the cost of the bound.
 
 use std::collections::BTreeMap;
 
@@ -29,17 +31,17 @@ use super::{
     fences::{Fence, Fences},
 };
 
-/// Batches of a producer that a retry is recognized by.
+/// The number of batches per producer that are kept to detect retries.
 pub const RECENT_BATCHES: usize = 5;
-/// Sequences run from 0 to `i32::MAX` and over again.
+/// Sequences run from 0 to `i32::MAX` and then wrap.
 const SEQUENCES: u64 = 1 << 31;
 
-/// How much is remembered. Part of the replicated state: fixed when a partition is made, carried by its checkpoints.
+/// Limits of the producer table. They are replicated state: fixed at partition creation and stored in checkpoints.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProducerLimits {
-    /// Producers at most.
+    /// Maximum number of producers.
     pub producers_max: u32,
-    /// Idle time after which one is forgotten, in milliseconds of the leaders' clocks.
+    /// Idle time after which a producer is evicted, in milliseconds of the leaders' clocks.
     pub idle_ms_max: u64,
 }
 
@@ -50,12 +52,12 @@ impl Default for ProducerLimits {
     }
 }
 
-/// A batch that is stored (or, in a sequencer, on its way).
+/// A stored batch or, in a sequencer, a batch in flight.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct StoredBatch {
-    /// The producer's number of its first record.
+    /// The sequence of its first record.
     pub base_sequence: Sequence,
-    /// Its records.
+    /// The number of records.
     pub record_count: u32,
     /// The offset of its first record.
     pub base_offset: Offset,
@@ -68,15 +70,15 @@ impl StoredBatch {
     }
 }
 
-/// One producer.
+/// The state of one producer in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Producer {
     pub(super) epoch: ProducerEpoch,
-    /// Records stored under this epoch, to tell a sequence that was used from one that is yet to come.
+    /// Records stored under this epoch. Distinguishes a past sequence from a future one, given that sequences wrap.
     pub(super) epoch_records: u64,
     /// The log time when it last wrote.
     pub(super) last_ms: i64,
-    /// Oldest first; the first `recent_len` count.
+    /// Oldest first. Only the first `recent_len` are valid.
     recent: [StoredBatch; RECENT_BATCHES],
     recent_len: u8,
 }
@@ -90,7 +92,7 @@ impl Producer {
         producer
     }
 
-    /// Its incarnation.
+    /// The producer's epoch.
     pub fn epoch(&self) -> ProducerEpoch {
         self.epoch
     }
@@ -111,7 +113,7 @@ impl Producer {
         last.base_sequence.advance(last.record_count)
     }
 
-    /// Adds the batch that follows.
+    /// Appends the producer's next batch.
     pub(super) fn push(&mut self, batch: StoredBatch) {
         self.epoch_records = self.epoch_records.saturating_add(batch.record_count.into());
         let len = usize::from(self.recent_len);
@@ -124,93 +126,95 @@ impl Producer {
         }
     }
 
-    fn judge(&self, batch: &BatchSummary) -> Verdict {
+    fn check(&self, batch: &BatchSummary) -> SequenceCheck {
         if batch.producer_epoch < self.epoch {
-            return Verdict::Fault(SequenceFault::Fenced { current: self.epoch });
+            return SequenceCheck::Error(SequenceError::Fenced { current: self.epoch });
         }
         if batch.producer_epoch > self.epoch {
             return first_of_epoch(batch.base_sequence);
         }
         let expected = self.next_sequence();
         if batch.base_sequence == expected || planted(Bug::StoreDuplicates) {
-            return Verdict::Next;
+            return SequenceCheck::Next;
         }
         let is_same = |stored: &&StoredBatch| {
             stored.base_sequence == batch.base_sequence && stored.record_count == batch.record_count
         };
-        // The newest first: after a wrap within few huge batches, two of them may look the same.
+        // Search newest first: if the sequence wraps within a few huge batches, two of them may look the same.
         if let Some(stored) = self.recent().iter().rev().find(is_same) {
-            return Verdict::Duplicate { base_offset: stored.base_offset };
+            return SequenceCheck::Duplicate { base_offset: stored.base_offset };
         }
         let behind = sequences_between(batch.base_sequence, expected);
         if behind > self.epoch_records.min(SEQUENCES / 2) {
-            return Verdict::Fault(SequenceFault::Gap { expected });
+            return SequenceCheck::Error(SequenceError::Gap { expected });
         }
         let oldest = self.recent().first().copied().unwrap_or_default();
         let oldest_behind = sequences_between(oldest.base_sequence, expected);
-        let fault = match behind.saturating_sub(batch.record_count.into()) >= oldest_behind {
-            true => SequenceFault::TooOld { oldest: oldest.base_sequence, below: oldest.base_offset },
-            false => SequenceFault::CutDifferently { expected },
+        let error = match behind.saturating_sub(batch.record_count.into()) >= oldest_behind {
+            true => SequenceError::TooOld { oldest: oldest.base_sequence, below: oldest.base_offset },
+            false => SequenceError::BoundaryMismatch { expected },
         };
-        Verdict::Fault(fault)
+        SequenceCheck::Error(error)
     }
 }
 
-/// How many sequences lead from `from` to `to`, over the wrap.
+/// The distance from `from` to `to`, modulo the sequence range.
 fn sequences_between(from: Sequence, to: Sequence) -> u64 {
     (i64::from(to.get()) - i64::from(from.get())).rem_euclid(SEQUENCES as i64) as u64
 }
 
-fn first_of_epoch(sequence: Sequence) -> Verdict {
+fn first_of_epoch(sequence: Sequence) -> SequenceCheck {
     let expected = Sequence::new(0);
-    if sequence == expected { Verdict::Next } else { Verdict::Fault(SequenceFault::Gap { expected }) }
+    if sequence == expected { SequenceCheck::Next } else { SequenceCheck::Error(SequenceError::Gap { expected }) }
 }
 
-/// What the rules say of a batch.
+/// The result of checking a batch's sequence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// It may be stored.
+pub(super) enum SequenceCheck {
+    /// The batch may be stored.
     Next,
-    /// It is stored, there.
+    /// The batch is already stored at this offset.
     Duplicate { base_offset: Offset },
-    /// Neither.
-    Fault(SequenceFault),
+    /// The batch must be rejected.
+    Error(SequenceError),
 }
 
-/// Why a batch can't be stored after what its producer stored before.
+/// Why a batch does not follow its producer's stored batches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SequenceFault {
-    /// A newer incarnation of the producer has written.
-    #[error("epoch {current} has written already, so this one is over: close this producer")]
+pub enum SequenceError {
+    /// A newer epoch of the producer has written.
+    #[error("epoch {current} has already written, so this epoch is fenced: close this producer")]
     Fenced {
         /// The newer epoch.
         current: ProducerEpoch,
     },
-    /// A newer incarnation of the producer has begun, and put up a fence here or is known to hold the name.
-    #[error("epoch {current} of this producer's name is in use elsewhere, so this one is over: close this producer")]
+    /// A newer instance of the producer has set a fence here or holds the name in the catalog.
+    #[error(
+        "epoch {current} of this producer's name is in use elsewhere, so this epoch is fenced: close this producer"
+    )]
     Replaced {
         /// The newer epoch.
         current: ProducerEpoch,
     },
-    /// Batches between are missing.
-    #[error("sequence {expected} is due: send the batches from there on first")]
+    /// Earlier batches are missing.
+    #[error("sequence {expected} is expected: send the missing batches first")]
     Gap {
         /// The sequence that must come next.
         expected: Sequence,
     },
-    /// It was stored so long ago that its offset is not known any more.
-    #[error("it is stored, but offsets are remembered from sequence {oldest} on only: don't send it again")]
+    /// The batch is stored, but so long ago that its offset is unknown.
+    #[error("it is stored, but offsets are known only from sequence {oldest} on: don't send it again")]
     TooOld {
         /// The first sequence that is remembered.
         oldest: Sequence,
-        /// It is stored before this offset.
+        /// The batch is stored below this offset.
         below: Offset,
     },
-    /// Some of its records are stored, in a batch with other bounds.
+    /// Some of the records are stored in a batch with other boundaries.
     #[error(
-        "some of its records are stored in a batch with other bounds; {expected} is due: a retry must send a batch as it was"
+        "some of its records are stored in a batch with other boundaries; {expected} is expected: retry batches unchanged"
     )]
-    CutDifferently {
+    BoundaryMismatch {
         /// The sequence that must come next.
         expected: Sequence,
     },
@@ -219,18 +223,18 @@ pub enum SequenceFault {
     Negative,
 }
 
-impl SequenceFault {
-    /// The stable reason that a client is told.
+impl SequenceError {
+    /// The reason in the error response.
     pub const fn reason(self) -> Reason {
         match self {
             Self::Fenced { .. } | Self::Replaced { .. } => Reason::ProducerFenced,
             Self::Gap { .. } => Reason::SequenceGap,
-            Self::TooOld { .. } | Self::CutDifferently { .. } => Reason::SequenceTooOld,
+            Self::TooOld { .. } | Self::BoundaryMismatch { .. } => Reason::SequenceTooOld,
             Self::Negative => Reason::InvalidArgument,
         }
     }
 
-    /// What the client that sent `batch` is told.
+    /// The error response for `batch`.
     pub fn refusal(self, batch: &BatchSummary) -> Refusal {
         let BatchSummary { producer_id, producer_epoch, base_sequence, record_count, .. } = batch;
         let whose = format!("producer {producer_id} epoch {producer_epoch}");
@@ -239,11 +243,11 @@ impl SequenceFault {
     }
 }
 
-/// Every producer of a partition.
+/// The producers and fences of one partition.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct ProducerTable {
     limits: ProducerLimits,
-    /// The largest stamped time so far: leaders' clocks differ, this one does not run backwards.
+    /// The largest leader timestamp so far. It is monotonic although the leaders' clocks differ.
     log_time_ms: i64,
     producers: BTreeMap<ProducerId, Producer>,
     by_age: BTreeMap<Offset, ProducerId>,
@@ -273,7 +277,7 @@ impl ProducerTable {
         self.producers.get(&id)
     }
 
-    /// Puts back what a checkpoint says; `false` when a producer or an age is there twice.
+    /// Inserts a producer from a checkpoint; `false` if its id or its last offset is a duplicate.
     pub(super) fn restore(&mut self, id: ProducerId, producer: Producer) -> bool {
         let is_new_age = self.by_age.insert(producer.last().base_offset, id).is_none();
         self.producers.insert(id, producer).is_none() && is_new_age
@@ -284,37 +288,37 @@ impl ProducerTable {
         self.fences.iter()
     }
 
-    /// The oldest epoch of a producer that may write here, as far as is remembered.
+    /// The oldest epoch that the producer may write with; `None` if the table has no state for it.
     pub(super) fn oldest_epoch(&self, id: ProducerId) -> Option<ProducerEpoch> {
         let written = self.get(id).map(|producer| producer.epoch);
         written.max(self.fences.epoch(id))
     }
 
-    /// Refuses epochs of a producer below `epoch` from now on; `false` when they are refused already. Moves no producer
-    /// and not the log time: a leader's speculation, which does not know of it, stays true.
+    /// Rejects the producer's epochs below `epoch` from now on; `false` if they are already rejected. This changes
+    /// neither a producer nor the log time, so the leader's speculation, which does not see the fence, stays valid.
     pub(super) fn fence(&mut self, id: ProducerId, epoch: ProducerEpoch, stamped_ms: i64) -> bool {
         if id.get() < 0 || epoch.get() < 0 || self.oldest_epoch(id).is_some_and(|oldest| oldest >= epoch) {
             return false;
         }
-        self.fences.put_up(id, Fence { epoch, since_ms: self.log_time_ms.max(stamped_ms) });
-        self.forget_fences();
+        self.fences.set(id, Fence { epoch, since_ms: self.log_time_ms.max(stamped_ms) });
+        self.evict_fences();
         true
     }
 
-    /// Puts back a fence that a checkpoint says; `false` when it could not have been put up.
+    /// Inserts a fence from a checkpoint; `false` if it is a duplicate or redundant.
     pub(super) fn restore_fence(&mut self, id: ProducerId, fence: Fence) -> bool {
         let is_new = self.oldest_epoch(id).is_none_or(|oldest| oldest < fence.epoch);
         let is_first = self.fences.epoch(id).is_none();
-        self.fences.put_up(id, fence);
+        self.fences.set(id, fence);
         is_new && is_first
     }
 
-    /// Puts back the log time that a checkpoint says.
+    /// Sets the log time from a checkpoint.
     pub(super) fn restore_log_time(&mut self, log_time_ms: i64) {
         self.log_time_ms = log_time_ms;
     }
 
-    /// Makes the batches of one entry, stamped at `stamped_ms`, part of the table, then forgets down to the limits.
+    /// Adds the batches of one entry, stamped at `stamped_ms`, then evicts producers beyond the limits.
     pub(super) fn commit(&mut self, draft: Draft, stamped_ms: i64) {
         self.log_time_ms = self.log_time_ms.max(stamped_ms);
         for (id, mut producer) in draft.touched {
@@ -323,23 +327,23 @@ impl ProducerTable {
             if let Some(before) = self.producers.insert(id, producer) {
                 self.by_age.remove(&before.last().base_offset);
             }
-            self.fences.take_down(id);
+            self.fences.remove(id);
         }
-        while self.oldest_must_go() {
+        while self.should_evict_oldest() {
             if let Some((_, id)) = self.by_age.pop_first() {
                 self.producers.remove(&id);
             }
         }
         assert_eq!(self.by_age.len(), self.producers.len(), "each producer has one age");
-        self.forget_fences();
+        self.evict_fences();
     }
 
-    fn forget_fences(&mut self) {
+    fn evict_fences(&mut self) {
         let idle_ms_max = i64::try_from(self.limits.idle_ms_max).unwrap_or(i64::MAX);
-        self.fences.forget(self.log_time_ms.saturating_sub(idle_ms_max));
+        self.fences.evict(self.log_time_ms.saturating_sub(idle_ms_max));
     }
 
-    fn oldest_must_go(&self) -> bool {
+    fn should_evict_oldest(&self) -> bool {
         let Some(oldest) = self.by_age.first_key_value().and_then(|(_, id)| self.producers.get(id)) else {
             return false;
         };
@@ -348,31 +352,31 @@ impl ProducerTable {
     }
 }
 
-/// The producers as the batches of one unfinished entry leave them, over a table that has not changed yet.
+/// The uncommitted changes that one entry's batches make to the producer table.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Draft {
     touched: BTreeMap<ProducerId, Producer>,
 }
 
 impl Draft {
-    /// What the rules say of `batch` after the table and the draft's batches.
-    pub(super) fn judge(&self, table: &ProducerTable, batch: &BatchSummary) -> Verdict {
+    /// Checks `batch` against the table and the draft's batches.
+    pub(super) fn check(&self, table: &ProducerTable, batch: &BatchSummary) -> SequenceCheck {
         if batch.producer_id.get() < 0 {
-            return Verdict::Next;
+            return SequenceCheck::Next;
         }
         if batch.producer_epoch.get() < 0 || batch.base_sequence.get() < 0 {
-            return Verdict::Fault(SequenceFault::Negative);
+            return SequenceCheck::Error(SequenceError::Negative);
         }
         if let Some(current) = table.fences.epoch(batch.producer_id).filter(|&fence| batch.producer_epoch < fence) {
-            return Verdict::Fault(SequenceFault::Replaced { current });
+            return SequenceCheck::Error(SequenceError::Replaced { current });
         }
         match self.touched.get(&batch.producer_id).or_else(|| table.get(batch.producer_id)) {
-            Some(producer) => producer.judge(batch),
+            Some(producer) => producer.check(batch),
             None => first_of_epoch(batch.base_sequence),
         }
     }
 
-    /// Adds a batch that was judged [`Verdict::Next`].
+    /// Adds a batch whose check gave [`SequenceCheck::Next`].
     pub(super) fn push(&mut self, table: &ProducerTable, batch: &BatchSummary) {
         let &BatchSummary { producer_id, producer_epoch, base_sequence, record_count, base_offset, .. } = batch;
         if producer_id.get() < 0 {

@@ -1,61 +1,61 @@
-//! The leader's half: decides, before anything is replicated, what becomes of a batch.
+//! The leader's side of a partition: checks each batch and assigns its offset before replication.
 //!
 //! ```text
 //!        stored          in flight               open entry
 //!   |──────────────|────────────────────|───────────────────────|
 //!               committed             sealed                next_offset
 //! ```
-//! It holds the producer table as it will be when everything it sealed is applied. Invariant: when all of that is
-//! applied and nothing was void, the table and the next offset equal the machine's; so what is sealed here passes there.
+//! The sequencer has the producer table as it will be when all sealed entries are applied. Invariant: if none of them
+//! is rejected, its table and next offset then equal the machine's, so a sealed entry passes the machine's check.
 //!
-//! It lives for one term. When an entry it sealed is void or can't be proposed, everything after is speculation on
-//! something that did not happen: drop it, and make a new one from the machine once what was proposed is settled.
+//! A sequencer lives for one term. If a sealed entry is rejected or can't be proposed, all later speculation is
+//! invalid. Drop the sequencer, wait for the outcome of the proposed entries, and create a new one from the machine.
 
 use busbar_proto::{LogPosition, Offset, ProducerEpoch, ProducerId, Reason, Refusal, Term, batch::BatchHeader};
 
 use super::{
     entry::{BatchSummary, EntryHead, OFFSET_END_MAX},
     machine::PartitionMachine,
-    producers::{Draft, Producer, ProducerTable, SequenceFault, Verdict},
+    producers::{Draft, Producer, ProducerTable, SequenceCheck, SequenceError},
 };
 
-/// What becomes of a batch.
+/// The sequencer's decision on a batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]
 pub enum Admission {
-    /// It is part of the open entry: stamp it and put it into the body.
+    /// The batch is in the open entry: stamp it and append it to the body.
     Accept {
         /// The offset of its first record.
         base_offset: Offset,
     },
-    /// It is stored and applied: answer at once.
+    /// The batch is already stored and applied: respond at once.
     DuplicateStored {
-        /// Where.
+        /// The offset of the stored batch.
         base_offset: Offset,
     },
-    /// It is on its way: answer when the entry that holds this offset is applied, and as that one is answered.
+    /// The batch is already in flight: respond with the outcome of the entry that has this offset.
     DuplicateInFlight {
-        /// Where it will be.
+        /// The offset of the batch in flight.
         base_offset: Offset,
     },
-    /// It can't be stored.
+    /// The batch is rejected.
     Reject(Refusal),
 }
 
-/// Lengths of what a producer told beside a batch.
+/// The lengths of the digests that a producer sent with a batch.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EnvelopeLengths {
-    /// Of its records' headers.
+    /// Length of the header digest.
     pub digest_bytes: u32,
-    /// Of their keys.
+    /// Length of the key digest.
     pub key_bytes: u32,
 }
 
-/// See the module.
+/// The leader's speculative state of one partition for one term.
 #[derive(Clone, Debug)]
 pub struct Sequencer {
     term: Term,
-    /// Applied: everything below is stored.
+    /// All records below this offset are applied.
     committed: Offset,
     next_offset: Offset,
     producers: ProducerTable,
@@ -64,8 +64,8 @@ pub struct Sequencer {
 }
 
 impl Sequencer {
-    /// A sequencer for the leader of `term`, whose first (blank) entry `machine` has applied: only then is everything
-    /// of earlier terms in it.
+    /// A sequencer for the leader of `term`. `machine` must have applied that term's first (blank) entry, so that it
+    /// includes all earlier terms.
     pub fn new(machine: &PartitionMachine, term: Term) -> Self {
         Self {
             term,
@@ -82,63 +82,67 @@ impl Sequencer {
         self.admit_unless(header, EnvelopeLengths::default(), None)
     }
 
-    /// The same, with what was told beside the batch, for a caller that knows of a newer epoch of the batch's producer, claimed
-    /// for an incarnation that may not have written here: a batch that is stored is still told so, any other is refused.
+    /// Like [`Self::admit`], with digest lengths. `replaced_by` is a newer epoch that another instance of the producer
+    /// has claimed and may not have written here yet. If it is set, duplicates are still reported as such, and all
+    /// other batches are rejected.
     pub fn admit_unless(
         &mut self,
         header: &BatchHeader,
-        beside: EnvelopeLengths,
+        lengths: EnvelopeLengths,
         replaced_by: Option<ProducerEpoch>,
     ) -> Admission {
-        let EnvelopeLengths { digest_bytes, key_bytes } = beside;
+        let EnvelopeLengths { digest_bytes, key_bytes } = lengths;
         let batch = BatchSummary { digest_bytes, key_bytes, ..BatchSummary::of(header, self.next_offset) };
         if batch.record_count == 0 {
             return Admission::Reject(Refusal::new(Reason::CorruptBatch, "the batch has no record: send at least one"));
         }
         if OFFSET_END_MAX - self.next_offset.get() < batch.record_count.into() {
-            let message = format!("the partition is at offset {}, its last: use another partition", self.next_offset);
+            let message =
+                format!("the partition has run out of offsets at {}: use another partition", self.next_offset);
             return Admission::Reject(Refusal::new(Reason::LimitReached, message));
         }
-        let verdict = match (self.draft.judge(&self.producers, &batch), replaced_by) {
-            (Verdict::Next | Verdict::Fault(_), Some(current)) => Verdict::Fault(SequenceFault::Replaced { current }),
-            (verdict, _) => verdict,
+        let result = match (self.draft.check(&self.producers, &batch), replaced_by) {
+            (SequenceCheck::Next | SequenceCheck::Error(_), Some(current)) => {
+                SequenceCheck::Error(SequenceError::Replaced { current })
+            }
+            (result, _) => result,
         };
-        match verdict {
-            Verdict::Next => {
+        match result {
+            SequenceCheck::Next => {
                 self.draft.push(&self.producers, &batch);
                 self.next_offset = batch.next_offset();
                 self.open.push(batch);
                 Admission::Accept { base_offset: batch.base_offset }
             }
-            Verdict::Duplicate { base_offset } if base_offset < self.committed => {
+            SequenceCheck::Duplicate { base_offset } if base_offset < self.committed => {
                 Admission::DuplicateStored { base_offset }
             }
-            Verdict::Duplicate { base_offset } => Admission::DuplicateInFlight { base_offset },
-            // Sent again while more than is remembered was under way: where it stands is not certain yet.
-            Verdict::Fault(SequenceFault::TooOld { below, .. }) if below > self.committed => {
-                let message = "it may be stored in a moment: ask again, and have fewer batches under way";
+            SequenceCheck::Duplicate { base_offset } => Admission::DuplicateInFlight { base_offset },
+            // A retry with more batches in flight than the table keeps: its outcome is not known yet.
+            SequenceCheck::Error(SequenceError::TooOld { below, .. }) if below > self.committed => {
+                let message = "the batch may still be in flight: retry it, and keep fewer batches in flight";
                 Admission::Reject(Refusal::new(Reason::OutcomeUnknown, message))
             }
-            Verdict::Fault(fault) => Admission::Reject(fault.refusal(&batch)),
+            SequenceCheck::Error(error) => Admission::Reject(error.refusal(&batch)),
         }
     }
 
-    /// Closes the open entry: the head of everything accepted since the last one, in that order; `None` when there is
-    /// nothing. `now_ms` is the leader's clock, in milliseconds since the Unix epoch. What is returned must be proposed
-    /// as it is, once, in the order of the calls.
+    /// Closes the open entry and returns the head for all batches accepted since the last call, in order; `None` if
+    /// there are none. `now_ms` is the leader's clock, in milliseconds since the Unix epoch. The caller must propose
+    /// each head unchanged, once, and in call order.
     pub fn seal(&mut self, now_ms: i64) -> Option<EntryHead> {
         if self.open.is_empty() {
             return None;
         }
         self.producers.commit(std::mem::take(&mut self.draft), now_ms);
         let batches = std::mem::take(&mut self.open);
-        // Log time never goes back: records that a leader dates far too early, before its clock is set, would be too old for
-        // retention at once, and take with them what lies beside them.
+        // Use the monotonic log time. If a leader's clock is far behind, retention would otherwise delete its records
+        // at once, together with their neighbours.
         Some(EntryHead::Batches { epoch: self.term, stamped_ms: self.producers.log_time_ms(), batches })
     }
 
-    /// Takes note that the entry at `at` is applied, and everything below `next_offset` with it. Entries of other terms
-    /// are passed over: what another leader stored at these offsets says nothing about what this one stamped.
+    /// Records that the entry at `at` and all records below `next_offset` are applied. Entries of other terms are
+    /// ignored, because another leader's records at these offsets say nothing about this leader's batches.
     pub fn committed(&mut self, at: LogPosition, next_offset: Offset) {
         if at.term == self.term {
             self.committed = self.committed.max(next_offset.min(self.next_offset));
@@ -150,7 +154,7 @@ impl Sequencer {
         self.term
     }
 
-    /// The term as batches carry it; terms beyond 31 bits, which no cluster reaches, stay at the largest.
+    /// The term as a batch's leader epoch. It saturates at 31 bits, which no cluster reaches.
     pub fn leader_epoch(&self) -> i32 {
         self.term.get().try_into().unwrap_or(i32::MAX)
     }
@@ -170,7 +174,7 @@ impl Sequencer {
         &self.open
     }
 
-    /// Every producer as it will be when what is sealed is applied, by id.
+    /// Every producer, by id, as it will be when the sealed entries are applied.
     pub fn producers(&self) -> impl ExactSizeIterator<Item = (ProducerId, &Producer)> {
         self.producers.iter()
     }

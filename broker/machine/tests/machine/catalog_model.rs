@@ -1,4 +1,4 @@
-//! Random commands: what must hold of the catalog after each of them, whatever came before.
+//! Checks the catalog's invariants after each command of a random history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,9 +9,9 @@ use proptest::{collection::vec, prelude::*, sample::Index};
 #[derive(Clone, Debug)]
 enum Step {
     Command(Command),
-    /// One of the moves under way is done.
+    /// Completes one of the moves in progress.
     Finish(Index),
-    /// The same command again, as after a lost answer.
+    /// Repeats the last command, as after a lost response.
     Again,
 }
 
@@ -84,7 +84,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What was ever handed out.
+/// All ids allocated so far.
 #[derive(Default)]
 struct Seen {
     removed: BTreeSet<NodeId>,
@@ -92,7 +92,7 @@ struct Seen {
     groups_gone: BTreeSet<GroupId>,
     assigned: BTreeSet<NodeId>,
     next_producer_id: i64,
-    /// Whose each id and epoch is.
+    /// The name and instance that own each id and epoch.
     claimed: BTreeMap<(ProducerId, ProducerEpoch), (String, u64)>,
 }
 
@@ -116,8 +116,8 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
             seen.assigned.insert(*node);
         }
         (Command::JoinNode { taken, .. }, Outcome::NodeRegistered { node }) => {
-            assert!(before.node(*node).is_none() && seen.assigned.insert(*node), "{node} was somebody else's");
-            assert!(!taken.contains(node), "{node} will be somebody else's");
+            assert!(before.node(*node).is_none() && seen.assigned.insert(*node), "{node} was already in use");
+            assert!(!taken.contains(node), "{node} is reserved for another node");
         }
         (Command::AlterTopic { change, .. }, Outcome::TopicAltered { id, .. }) => {
             check_altered([before, after].map(|catalog| catalog.topic_by_id(*id).unwrap()), change, changed);
@@ -166,7 +166,7 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
     assert_eq!(of_topics, after.partitions().len(), "each partition has a topic");
 }
 
-/// Only what the change names is changed.
+/// Checks that only the named settings changed.
 fn check_altered([was, is]: [&Topic; 2], change: &ConfigChange, changed: bool) {
     let limit = |change: Option<u64>, was: Option<u64>| change.map_or(was, |limit| (limit > 0).then_some(limit));
     let wanted = TopicConfig {
@@ -186,14 +186,14 @@ fn check_claim(
     changed: bool,
     seen: &mut Seen,
 ) {
-    let whose = seen.claimed.entry((id, epoch)).or_insert_with(|| (name.clone(), instance));
-    assert_eq!(*whose, (name.clone(), instance), "{id} epoch {epoch} is handed out twice");
+    let owner = seen.claimed.entry((id, epoch)).or_insert_with(|| (name.clone(), instance));
+    assert_eq!(*owner, (name.clone(), instance), "{id} epoch {epoch} is handed out twice");
     assert!(changed || instance != 0, "without a number each claim is another instance");
     let named = after.named_producer(id).unwrap();
     assert!(named.name == *name && named.id == id && named.epoch == epoch);
     for epoch in (0..=epoch.get()).map(ProducerEpoch::new) {
-        // All that the instance has and nothing else may write.
-        let is_ours = seen.claimed.get(&(id, epoch)).is_some_and(|whose| *whose == (name.clone(), instance));
+        // Exactly the instance's own epochs may write.
+        let is_ours = seen.claimed.get(&(id, epoch)).is_some_and(|owner| *owner == (name.clone(), instance));
         let held = epoch >= named.oldest_epoch;
         assert_eq!(named.replaces(id, epoch).is_none(), held);
         assert!(is_ours || !held || instance == 0, "{id} epoch {epoch} of another instance may write");
@@ -203,7 +203,7 @@ fn check_claim(
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(300))]
+    #![proptest_config(crate::support::seeded(32))]
 
     #[test]
     fn invariants_hold(steps in vec(any_step(), 1..80)) {
@@ -220,7 +220,7 @@ proptest! {
             let Some(command) = command else { continue };
             let before = catalog.clone();
             let outcome = catalog.apply(command.clone());
-            // A replica that was restarted from a snapshot just now does the same.
+            // A replica restored from a snapshot must behave the same.
             twin = Catalog::decode(&twin.encode()).unwrap();
             let command_read = Command::decode(&command.encode()).unwrap();
             prop_assert_eq!(twin.apply(command_read), outcome.clone());

@@ -1,4 +1,4 @@
-//! What the catalog refuses and why, its limits, names that are nearly right, and snapshots that can't be.
+//! Tests of the catalog's errors, limits, name suggestions and snapshot validation.
 
 use busbar_machine::{
     catalog::{
@@ -36,7 +36,7 @@ fn reason(outcome: Outcome) -> Reason {
 }
 
 #[test]
-fn the_closest_name() {
+fn suggests_the_closest_topic_name() {
     let mut catalog = cluster(1);
     for (id, name) in ["orders", "orders-eu", "payments", "x", "Logs"].into_iter().enumerate() {
         let _ = catalog.apply(create(name, id as u8, 1));
@@ -132,7 +132,7 @@ fn commands_are_readable_json() {
 }
 
 #[test]
-fn commands_of_another_version_are_not_half_understood() {
+fn unknown_versions_and_fields_are_rejected() {
     for (text, want) in [
         (
             r#"{"version":2,"body":{"from":"the future"}}"#,
@@ -140,11 +140,11 @@ fn commands_of_another_version_are_not_half_understood() {
         ),
         (
             r#"{"version":1,"body":{"remove_node":{"node":1,"force":true}}}"#,
-            "a catalog command has a JSON that can't be: unknown field `force`",
+            "a catalog command has an invalid JSON: unknown field `force`",
         ),
-        (r#"{"version":1,"body":{"fly":{}}}"#, "a catalog command has a JSON that can't be: unknown variant `fly`"),
-        ("", "a catalog command has a JSON that can't be: EOF"),
-        ("[[[[", "a catalog command has a JSON that can't be: "),
+        (r#"{"version":1,"body":{"fly":{}}}"#, "a catalog command has an invalid JSON: unknown variant `fly`"),
+        ("", "a catalog command has an invalid JSON: EOF"),
+        ("[[[[", "a catalog command has an invalid JSON: "),
     ] {
         let error = Command::decode(text.as_bytes()).unwrap_err().to_string();
         assert!(error.starts_with(want), "{text}: {error}");
@@ -163,7 +163,7 @@ fn claimed(outcome: Outcome) -> (i64, i16) {
 }
 
 #[test]
-fn a_claim_that_was_long_on_its_way_takes_nothing_back() {
+fn a_delayed_claim_does_not_take_the_name_back() {
     let mut catalog = cluster(1);
     for instance in 1..=5 {
         assert_eq!(claimed(catalog.apply(claim("relay", instance, 0))), (1, instance as i16 - 1));
@@ -203,17 +203,17 @@ fn a_name_that_has_used_up_its_epochs_gets_another_id() {
 }
 
 #[test]
-fn names_of_producers_have_a_limit_and_the_longest_unclaimed_goes_first() {
+fn a_full_name_table_evicts_the_oldest_claim() {
     let mut catalog = cluster(1);
     for number in 0..limits::NAMED_PRODUCERS_MAX as i64 {
         let _ = claimed(catalog.apply(claim(&format!("relay-{number}"), 1, number)));
     }
     let week = limits::PRODUCER_NAME_KEPT_MS;
     assert_eq!(reason(catalog.apply(claim("one-more", 1, week))), Reason::LimitReached);
-    assert_eq!(claimed(catalog.apply(claim("relay-0", 2, week))).1, 1, "those that are known go on");
+    assert_eq!(claimed(catalog.apply(claim("relay-0", 2, week))).1, 1, "known names still work");
     let _ = claimed(catalog.apply(claim("one-more", 1, week + 2)));
     assert_eq!(catalog.named_producers().len(), limits::NAMED_PRODUCERS_MAX);
-    assert!(catalog.named_producer(ProducerId::new(2)).is_none(), "relay-1 was given up");
+    assert!(catalog.named_producer(ProducerId::new(2)).is_none(), "relay-1 was evicted");
     assert!(catalog.named_producer(ProducerId::new(1)).is_some());
     let renews = Some(ProducerEpoch::new(0));
     let renewal = Command::ClaimProducer { name: "relay-1".into(), instance: 1, renews, now_ms: week };
@@ -225,7 +225,7 @@ fn names_of_producers_have_a_limit_and_the_longest_unclaimed_goes_first() {
 fn a_snapshot_has_named_producers_once_there_are_some() {
     let mut catalog = cluster(0);
     let without = catalog.encode();
-    assert!(!std::str::from_utf8(&without).unwrap().contains("named_producers"), "as before there were any");
+    assert!(!std::str::from_utf8(&without).unwrap().contains("named_producers"), "an empty field is omitted");
     let _ = claimed(catalog.apply(claim("relay", 7, 5)));
     let _ = claimed(catalog.apply(claim("relay", 8, 6)));
     let text = String::from_utf8(catalog.encode().to_vec()).unwrap();
@@ -235,10 +235,10 @@ fn a_snapshot_has_named_producers_once_there_are_some() {
     );
     assert!(text.contains(want), "{text}");
     for (name, from, to) in [
-        ("an id yet to come", r#""name":"relay","id":1"#, r#""name":"relay","id":2"#),
+        ("an unallocated id", r#""name":"relay","id":1"#, r#""name":"relay","id":2"#),
         ("no id", r#""name":"relay","id":1"#, r#""name":"relay","id":0"#),
-        ("epochs turned round", r#""oldest_epoch":1"#, r#""oldest_epoch":2"#),
-        ("a name that is none", r#""name":"relay""#, r#""name":"re/lay""#),
+        ("epochs in the wrong order", r#""oldest_epoch":1"#, r#""oldest_epoch":2"#),
+        ("an invalid name", r#""name":"relay""#, r#""name":"re/lay""#),
         ("too many that were replaced", r#""former":[7]"#, r#""former":[7,6,5,4,3]"#),
         ("an id twice", r#""claimed_ms":6"#, r#""claimed_ms":6,"retired":1"#),
     ] {
@@ -249,7 +249,7 @@ fn a_snapshot_has_named_producers_once_there_are_some() {
 }
 
 #[test]
-fn a_snapshot_has_this_text() {
+fn snapshot_encoding_is_stable() {
     let mut catalog = cluster(2);
     let _ = catalog.apply(create("orders", 1, 1));
     let _ = catalog.apply(Command::DrainNode { node: NodeId::new(2), unreachable: vec![] });
@@ -267,13 +267,13 @@ fn a_snapshot_has_this_text() {
 }
 
 #[test]
-fn snapshots_that_cannot_be_are_refused() {
+fn invalid_snapshots_are_rejected() {
     let mut catalog = cluster(3);
     let _ = catalog.apply(create("orders", 1, 2));
     let text = String::from_utf8(catalog.encode().to_vec()).unwrap();
     for (name, from, to) in [
-        ("a node id yet to come", r#""next_node_id":4"#, r#""next_node_id":3"#),
-        ("a group id yet to come", r#""next_group_id":3"#, r#""next_group_id":2"#),
+        ("an unallocated node id", r#""next_node_id":4"#, r#""next_node_id":3"#),
+        ("an unallocated group id", r#""next_group_id":3"#, r#""next_group_id":2"#),
         ("a replica nowhere", r#""replicas":[1,2,3]"#, r#""replicas":[1,2,9]"#),
         ("a replica twice", r#""replicas":[1,2,3]"#, r#""replicas":[1,2,2]"#),
         ("no replica", r#""replicas":[1,2,3]"#, r#""replicas":[]"#),
@@ -291,8 +291,8 @@ fn snapshots_that_cannot_be_are_refused() {
             r#""partitions":["#,
             r#""deleted_topics":["01010101010101010101010101010101"],"partitions":["#,
         ),
-        ("a configuration that can't be", r#""max_batch_bytes":1048576"#, r#""max_batch_bytes":7"#),
-        ("a name that is none", r#""name":"orders""#, r#""name":"or/ders""#),
+        ("an invalid configuration", r#""max_batch_bytes":1048576"#, r#""max_batch_bytes":7"#),
+        ("an invalid name", r#""name":"orders""#, r#""name":"or/ders""#),
         ("a field too many", r#""changes""#, r#""x":1,"changes""#),
     ] {
         assert!(text.contains(from), "{name}: {text}");
@@ -302,7 +302,7 @@ fn snapshots_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn the_shards_of_groups_are_made_once_and_are_nobody_else_s() {
+fn group_shards_are_created_once_and_are_internal() {
     let mut catalog = cluster(3);
     let shards = |id: u8, unreachable: &[u64]| Command::CreateGroupShards {
         id: TopicId::from_bytes([id; 16]),
@@ -324,10 +324,10 @@ fn the_shards_of_groups_are_made_once_and_are_nobody_else_s() {
     assert_eq!(reason(catalog.apply(create("__mine", 9, 1))), Reason::InvalidName);
     let delete = Command::DeleteTopic { name: GROUPS_TOPIC.into(), id: None };
     assert_eq!(reason(catalog.apply(delete)), Reason::InvalidName);
-    assert_eq!(catalog.closest_topic_name("__group"), None, "it is suggested to nobody");
+    assert_eq!(catalog.closest_topic_name("__group"), None, "it is never suggested");
     assert_eq!(catalog.require_records_topic(GROUPS_TOPIC).unwrap_err().reason, Reason::UnknownTopic);
     assert_eq!(Catalog::decode(&catalog.encode()), Ok(catalog.clone()));
-    // With nodes enough an unreachable one gets none.
+    // With enough nodes, an unreachable one gets no replica.
     let mut larger = cluster(4);
     let _ = larger.apply(shards(1, &[2]));
     assert!(larger.partitions().all(|partition| !partition.replicas.contains(&NodeId::new(2))));
@@ -335,7 +335,7 @@ fn the_shards_of_groups_are_made_once_and_are_nobody_else_s() {
 }
 
 #[test]
-fn a_node_that_joins_gets_an_id_that_is_nobody_s() {
+fn a_joining_node_gets_an_unused_id() {
     let mut catalog = cluster(0);
     let join = |node: Option<u64>, port: u16| Command::JoinNode {
         node: node.map(NodeId::new),
@@ -353,16 +353,16 @@ fn a_node_that_joins_gets_an_id_that_is_nobody_s() {
     assert_eq!(catalog.apply(join(Some(7), 2)), registered(7));
     assert_eq!(catalog.apply(join(None, 3)), registered(8));
     let before = catalog.clone();
-    // The same again: the answer was lost on the way, or the node ended before it had noted its id.
+    // A retry: the response was lost, or the node exited before it stored its id.
     for (node, port, id) in [(None, 1, 4), (Some(7), 2, 7), (None, 2, 7), (None, 3, 8)] {
         assert_eq!(catalog.apply(join(node, port)), registered(id), "{node:?} at {port}");
     }
     for known in [2, 3, 4, 7] {
         assert_eq!(reason(catalog.apply(join(Some(known), 9))), Reason::FailedPrecondition, "{known}");
     }
-    assert_eq!(catalog, before, "nobody's address has changed, and nobody was added");
+    assert_eq!(catalog, before, "no address changed and no node was added");
     assert_eq!(Catalog::decode(&catalog.encode()), Ok(catalog.clone()));
-    // A copy of a data folder that had no id yet, on another machine, is another node.
+    // A data directory without an id that is copied to another machine is another node.
     let Command::JoinNode { node, address, taken, .. } = join(None, 3) else { unreachable!() };
     let copy = Command::JoinNode { node, address, peer_address: "d:3".into(), ticket: Some(3), taken };
     assert_eq!(catalog.apply(copy), registered(9));
@@ -376,7 +376,7 @@ fn a_late_deletion_leaves_the_next_topic_of_that_name_alone() {
     let _ = catalog.apply(create("orders", 1, 1));
     assert_eq!(catalog.apply(delete(1)), Outcome::TopicDeleted { id: id(1) });
     let before = catalog.clone();
-    assert_eq!(catalog.apply(delete(1)), Outcome::TopicDeleted { id: id(1) }, "the answer was lost on the way");
+    assert_eq!(catalog.apply(delete(1)), Outcome::TopicDeleted { id: id(1) }, "the response was lost");
     assert_eq!(catalog, before);
     let _ = catalog.apply(create("orders", 2, 1));
     assert_eq!(reason(catalog.apply(delete(1))), Reason::UnknownTopic, "the same command again");
@@ -385,7 +385,7 @@ fn a_late_deletion_leaves_the_next_topic_of_that_name_alone() {
 }
 
 #[test]
-fn a_late_creation_does_not_bring_a_deleted_topic_back() {
+fn a_delayed_create_does_not_restore_a_deleted_topic() {
     let mut catalog = cluster(1);
     assert!(matches!(catalog.apply(create("orders", 1, 1)), Outcome::TopicCreated { .. }));
     let _ = catalog.apply(Command::DeleteTopic { name: "orders".into(), id: None });
@@ -396,7 +396,7 @@ fn a_late_creation_does_not_bring_a_deleted_topic_back() {
 }
 
 #[test]
-fn a_move_can_be_turned_elsewhere_and_where_it_was_going_counts_until_it_is_done() {
+fn a_redirected_move_keeps_its_old_target_involved_until_it_completes() {
     let mut catalog = cluster(5);
     let _ = catalog.apply(create("orders", 1, 1));
     let group = GroupId::new(1);
@@ -405,7 +405,7 @@ fn a_move_can_be_turned_elsewhere_and_where_it_was_going_counts_until_it_is_done
         |ids: &[u64]| Command::MovePartition { topic: "orders".into(), partition: PartitionId::new(0), to: nodes(ids) };
     assert!(catalog.partition(group).unwrap().has_founders());
     assert_eq!(catalog.apply(to(&[2, 3, 4])), Outcome::MoveStarted { group, move_id: 1 });
-    assert!(catalog.partition(group).unwrap().has_founders(), "nobody else would found it");
+    assert!(catalog.partition(group).unwrap().has_founders(), "no other nodes would initialize the group");
     assert_eq!(catalog.apply(to(&[2, 3, 5])), Outcome::MoveStarted { group, move_id: 2 });
     assert!(catalog.partition(group).unwrap().has_founders(), "the first move was never carried out");
     let node = NodeId::new(4);
@@ -413,7 +413,7 @@ fn a_move_can_be_turned_elsewhere_and_where_it_was_going_counts_until_it_is_done
     assert_eq!(catalog.apply(Command::DrainNode { node, unreachable: vec![] }), Outcome::DrainStarted { moves: 0 });
     assert_eq!(reason(catalog.apply(Command::RemoveNode { node })), Reason::FailedPrecondition);
     assert_eq!(Catalog::decode(&catalog.encode()), Ok(catalog.clone()));
-    // What was reached of the first target says nothing any more.
+    // Reaching the first target does not complete the redirected move.
     let finish = |move_id, ids: &[u64]| Command::FinishMove { group, move_id, replicas: nodes(ids) };
     assert_eq!(catalog.apply(finish(1, &[2, 3, 4])), Outcome::MoveFinished { group });
     assert_eq!(catalog.partition(group).unwrap().replicas, nodes(&[1, 2, 3]));
@@ -421,7 +421,7 @@ fn a_move_can_be_turned_elsewhere_and_where_it_was_going_counts_until_it_is_done
     let partition = catalog.partition(group).unwrap();
     assert!(partition.replicas == nodes(&[2, 3, 5]) && !partition.involves(node) && !partition.has_founders());
     assert_eq!(catalog.apply(Command::RemoveNode { node }), Outcome::NodeRemoved { node });
-    // Those that it lives on now have not founded it, whatever becomes of later moves.
+    // The current replicas are not the initial ones, whatever happens to later moves.
     let _ = (catalog.apply(to(&[1, 2, 3])), catalog.apply(to(&[1, 2, 5])));
     assert!(!catalog.partition(group).unwrap().has_founders());
 }
@@ -432,7 +432,7 @@ fn alter(name: &str, meant: Option<u8>, number: u64, change: ConfigChange) -> Co
 }
 
 #[test]
-fn a_change_of_settings_reaches_the_topic_that_was_meant() {
+fn alter_applies_only_to_the_expected_topic() {
     let mut catalog = cluster(1);
     let week = ConfigChange { retention_ms: Some(7 * 24 * 3_600_000), ..ConfigChange::default() };
     let _ = catalog.apply(create("orders", 1, 1));
@@ -467,10 +467,10 @@ fn a_topic_that_is_only_compacted_gets_no_retention() {
 }
 
 #[test]
-fn the_last_changes_of_a_topic_are_known_by_their_numbers() {
+fn recent_alter_commands_are_deduplicated_by_number() {
     let mut catalog = cluster(1);
     let _ = catalog.apply(create("orders", 1, 1));
-    assert!(!std::str::from_utf8(&catalog.encode()).unwrap().contains("\"last\""), "as before there were any");
+    assert!(!std::str::from_utf8(&catalog.encode()).unwrap().contains("\"last\""), "an empty field is omitted");
     let change = |number: u64| {
         let change = ConfigChange { retention_ms: Some(number), ..ConfigChange::default() };
         alter("orders", None, number, change)

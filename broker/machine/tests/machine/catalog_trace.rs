@@ -1,4 +1,4 @@
-//! A cluster's life as text; see `golden/catalog.txt`.
+//! A golden trace of catalog commands; see `golden/catalog.txt`.
 //!
 //! ```text
 //! init NAME INCARNATION

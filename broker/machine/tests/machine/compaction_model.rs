@@ -1,9 +1,9 @@
-//! Replicas of a compacted partition that lag, crash, join and clean on their own, against the plain list of what was
-//! written, and readers that go from one replica to another.
+//! A model of a compacted partition. Its replicas lag, crash, join and compact independently, and readers switch
+//! between them. The oracle is the plain list of written records.
 //!
-//! What must hold: offsets, order and the machine's state never change; whoever reads to the end, within the time that
-//! tombstones are kept, ends with the newest value of each key and with no key that was deleted; in the end only what
-//! must stay has stayed.
+//! Invariants: compaction never changes offsets, order or the machine's state. A reader that reaches the end within the
+//! delete retention time has the newest value of each key and no deleted key. Eventually only the necessary records
+//! remain.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -27,23 +27,23 @@ type Table = BTreeMap<u8, u32>;
 enum Step {
     /// An entry: batches of records, `false` = a tombstone.
     Write(Vec<Vec<(u8, bool)>>),
-    /// A replica fetches so many entries from another one.
+    /// A replica fetches some entries from another one.
     Fetch {
         to: Index,
         from: Index,
         count: usize,
     },
-    /// A replica cleans what it holds up to a part of it, in passes over so many keys; a crash ends it after so many
-    /// entries, if it comes.
-    Clean {
+    /// A replica compacts a prefix of its log, with a limited number of keys per pass. An optional crash stops it after
+    /// some entries.
+    Compact {
         replica: Index,
         part: u8,
         keys: usize,
         crash: Option<usize>,
     },
-    /// A replica that holds all asks all others.
-    Settle,
-    /// Everybody catches up, cleans and is asked.
+    /// An up-to-date replica collects all reports and proposes a tombstone horizon.
+    AdvanceHorizon,
+    /// Every replica catches up, compacts and reports.
     Round,
     /// A new replica, empty.
     Join,
@@ -95,8 +95,8 @@ impl Replica {
         self.entries.push(entry);
     }
 
-    /// As the broker's cleaner does it: chunks of candidates, what follows them, then the decisions.
-    fn clean(&mut self, end: usize, keys: usize, crash: Option<usize>, now_ms: i64) {
+    /// Follows the broker's steps: read a chunk of candidates, scan the newer entries, then filter.
+    fn compact(&mut self, end: usize, keys: usize, crash: Option<usize>, now_ms: i64) {
         let settled = self.machine.settled().clone();
         let mature = settled.is_mature(now_ms, RETENTION_MS);
         let mut findings = Findings::default();
@@ -109,18 +109,18 @@ impl Replica {
                 to += 1;
             }
             self.entries[to..end].iter().for_each(|entry| keyed(entry, |entry| newest.follow(entry)));
-            let mut judge = CompactionFilter::new(newest, settled.clone(), mature, findings);
+            let mut filter = CompactionFilter::new(newest, settled.clone(), mature, findings);
             for entry in &mut self.entries[from..to] {
                 if left == 0 {
                     return;
                 }
                 left -= 1;
-                if let Some((head, body)) = judge.hollow(&entry.head, &entry.body) {
+                if let Some((head, body)) = filter.hollow(&entry.head, &entry.body) {
                     assert_eq!(head.body_bytes(), body.len() as u64);
                     *entry = Entry { head, body };
                 }
             }
-            findings = judge.into_findings();
+            findings = filter.into_findings();
             from = to;
         }
         let examined = self.entries[..end].iter().filter_map(|entry| entry.head.end_offset()).max();
@@ -151,7 +151,7 @@ impl World {
         let at = LogPosition::new(TERM, self.log.len() as u64 + 1);
         let _ = self.whole.apply(at, &entry.head);
         self.log.push(entry.clone());
-        // Somebody acknowledged it: the first replica always holds all.
+        // The entry is acknowledged, so the first replica always has it.
         self.replicas[0].take(entry);
     }
 
@@ -177,7 +177,7 @@ impl World {
         self.append(Entry { head, body: body.into() });
     }
 
-    fn settle(&mut self) {
+    fn advance_horizon(&mut self) {
         let Some(told) = self.replicas.iter().map(|replica| replica.told.as_ref()).collect::<Option<Vec<_>>>() else {
             return;
         };
@@ -191,7 +191,7 @@ impl World {
 
     fn read(&mut self, replica: usize, count: usize) {
         let now_ms = self.now_ms;
-        // Slower than is allowed: it has to begin again.
+        // The reader exceeded the delete retention time and must restart.
         let fresh = || Reader { next: 0, table: Table::new(), begun_ms: now_ms };
         let mut reader = self.reader.take().filter(|reader| now_ms - reader.begun_ms < RETENTION_MS as i64);
         let reader = reader.get_or_insert_with(fresh);
@@ -201,7 +201,7 @@ impl World {
         }
         reader.next = reader.next.max(end);
         if reader.next == self.log.len() {
-            assert_eq!(reader.table, self.oracle(), "what a reader ends with");
+            assert_eq!(reader.table, self.oracle(), "a reader's final table");
             return;
         }
         let Reader { next, begun_ms, .. } = *reader;
@@ -226,13 +226,13 @@ impl World {
                 let more: Vec<Entry> = more.iter().take(*count).cloned().collect();
                 more.into_iter().for_each(|entry| self.replicas[to].take(entry));
             }
-            Step::Clean { replica, part, keys, crash } => {
+            Step::Compact { replica, part, keys, crash } => {
                 let now_ms = self.now_ms;
                 let replica = replica.get_mut(&mut self.replicas);
                 let end = replica.entries.len() * usize::from(*part) / 255;
-                replica.clean(end, *keys, *crash, now_ms);
+                replica.compact(end, *keys, *crash, now_ms);
             }
-            Step::Settle => self.settle(),
+            Step::AdvanceHorizon => self.advance_horizon(),
             Step::Round => self.round(),
             Step::Join if self.replicas.len() < 5 => self.replicas.push(Replica::default()),
             Step::Join => {}
@@ -242,7 +242,7 @@ impl World {
         self.check();
     }
 
-    /// Nothing but bodies differs from what was written, and who holds all holds the newest of all.
+    /// Checks that only bodies differ from what was written, and that an up-to-date replica has every newest value.
     fn check(&self) {
         for replica in &self.replicas {
             for (held, written) in replica.entries.iter().zip(&self.log) {
@@ -260,14 +260,14 @@ impl World {
         }
     }
 
-    /// Everybody catches up from whoever holds all, and cleans, again and again.
+    /// Repeatedly lets every replica catch up and compact.
     fn end(&mut self) {
-        // A tombstone may wait for another one that shares a batch with its old value, and that for the next.
+        // Tombstones can form a chain: one waits for another whose old value shares a batch with its own.
         for _ in 0..20 {
             self.round();
             self.now_ms += RETENTION_MS as i64;
         }
-        self.check_what_stays();
+        self.check_remaining();
     }
 
     fn round(&mut self) {
@@ -278,13 +278,13 @@ impl World {
         }
         self.check();
         for replica in &mut self.replicas {
-            replica.clean(replica.entries.len(), 1000, None, self.now_ms);
+            replica.compact(replica.entries.len(), 1000, None, self.now_ms);
         }
         self.check();
-        self.settle();
+        self.advance_horizon();
     }
 
-    fn check_what_stays(&self) {
+    fn check_remaining(&self) {
         let newest: BTreeMap<u8, u64> = (0_u64..).zip(&self.records).map(|(offset, (key, _))| (*key, offset)).collect();
         for replica in &self.replicas {
             let kept: BTreeSet<u64> = replica.entries.iter().flat_map(offsets).collect();
@@ -297,7 +297,7 @@ impl World {
         }
     }
 
-    /// It is a key's newest value, or deletes a key of which something older is left.
+    /// Whether the record is its key's newest value, or a tombstone whose key still has an older record.
     fn must_stay(&self, offset: u64, batch: &BatchSummary, newest: &BTreeMap<u8, u64>, kept: &BTreeSet<u64>) -> bool {
         let (key, value) = self.records[offset as usize];
         let is_blocked = || kept.range(..batch.base_offset.get()).any(|older| self.records[*older as usize].0 == key);
@@ -323,13 +323,13 @@ fn replay(entry: &Entry, records: &[Record], table: &mut Table) {
 
 fn any_step(batch: usize) -> impl Strategy<Value = Step> {
     let records = vec((0..6_u8, prop::bool::weighted(0.7)), 1..=batch);
-    let clean = (any::<Index>(), prop_oneof![Just(255), any::<u8>()], prop_oneof![Just(1000), 1..4_usize]);
+    let compact = (any::<Index>(), prop_oneof![Just(255), any::<u8>()], prop_oneof![Just(1000), 1..4_usize]);
     let crash = prop::option::weighted(0.3, 0..6_usize);
     prop_oneof![
         6 => vec(records, 1..4).prop_map(Step::Write),
         5 => (any::<Index>(), any::<Index>(), 1..12_usize).prop_map(|(to, from, count)| Step::Fetch { to, from, count }),
-        5 => (clean, crash).prop_map(|((replica, part, keys), crash)| Step::Clean { replica, part, keys, crash }),
-        2 => Just(Step::Settle),
+        5 => (compact, crash).prop_map(|((replica, part, keys), crash)| Step::Compact { replica, part, keys, crash }),
+        2 => Just(Step::AdvanceHorizon),
         3 => Just(Step::Round),
         1 => Just(Step::Join),
         2 => (0..1_500_u64).prop_map(|ms| Step::Wait { ms }),
@@ -338,10 +338,10 @@ fn any_step(batch: usize) -> impl Strategy<Value = Step> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(3_000))]
+    #![proptest_config(crate::support::seeded(48))]
 
     #[test]
-    fn nothing_newest_is_lost_and_nothing_deleted_comes_back(steps in prop_oneof![
+    fn newest_values_survive_and_deleted_keys_stay_deleted(steps in prop_oneof![
         vec(any_step(1), 1..120),
         vec(any_step(3), 1..120),
     ]) {
@@ -351,9 +351,9 @@ proptest! {
     }
 }
 
-/// The whole life of a deleted key, so that the random histories are known to get that far.
+/// Follows a deleted key until it is removed, which shows that the model can reach that state.
 #[test]
-fn a_deleted_key_is_gone_in_the_end() {
+fn a_deleted_key_is_eventually_removed() {
     let mut world = World::new();
     for _ in 0..3 {
         world.write(&[vec![(1, true)], vec![(2, true)]]);

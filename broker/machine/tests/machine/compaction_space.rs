@@ -1,5 +1,5 @@
-//! How large a compacted log stays, as whole batches go only: measured over the distribution of updates and the records of
-//! a batch. `docs/decisions/0008` has the table; `--nocapture` prints it.
+//! Measures the size of a compacted log, given that only whole batches are removed, by update distribution and batch
+//! size. `docs/decisions/0008` has the table; `--nocapture` prints it.
 
 use std::collections::BTreeSet;
 
@@ -60,8 +60,8 @@ fn left(updates: &[u32], batch_records: usize) -> f64 {
         let EntryHead::Batches { batches, .. } = head else { unreachable!() };
         newest.note(&KeyedEntry::new(batches, body).unwrap());
     }
-    let mut judge = CompactionFilter::new(newest, TombstoneHorizon::default(), false, Findings::default());
-    let kept = entries.iter().filter(|(head, body)| judge.hollow(head, body).is_none()).count();
+    let mut filter = CompactionFilter::new(newest, TombstoneHorizon::default(), false, Findings::default());
+    let kept = entries.iter().filter(|(head, body)| filter.hollow(head, body).is_none()).count();
     let keys: BTreeSet<u32> = updates.iter().copied().collect();
     (kept * batch_records) as f64 / keys.len() as f64
 }

@@ -1,9 +1,9 @@
-//! Golden traces: a file of commands, each followed by what it gave (lines that begin with `>`). A test runs the
-//! commands again and compares. To accept changed answers, run the test with `BUSBAR_BLESS=1` and read the diff.
+//! Golden traces: a file of commands, each followed by its output (lines that begin with `>`). A test replays the
+//! commands and compares. To accept changed output, run the test with `BUSBAR_BLESS=1` and review the diff.
 
 use std::{env, fs, path::Path};
 
-/// Replays `name` through `step`, which gives the answer to one command.
+/// Replays `name` through `step`, which returns the output of one command.
 pub(crate) fn replay(name: &str, mut step: impl FnMut(&str) -> String) {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/machine/golden").join(name);
     let recorded = fs::read_to_string(&path).unwrap_or_else(|error| panic!("can't read {}: {error}", path.display()));
@@ -14,8 +14,8 @@ pub(crate) fn replay(name: &str, mut step: impl FnMut(&str) -> String) {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        for answer in step(line).lines() {
-            replayed += &format!("> {answer}\n");
+        for output in step(line).lines() {
+            replayed += &format!("> {output}\n");
         }
     }
     if env::var_os("BUSBAR_BLESS").is_some() {

@@ -1,4 +1,4 @@
-//! Random histories of a shard of consumer groups: what must hold after each command, whatever came before.
+//! Checks the invariants of a consumer group shard after each command of a random history.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +13,7 @@ const TOPICS: [(&str, u8, u32); 3] = [("a", 1, 6), ("b", 2, 3), ("c", 3, 1)];
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// `which` of the members there are joins again, or a new one comes.
+    /// The existing member `which` joins again, or a new member joins.
     Join {
         group: u8,
         name: u8,
@@ -22,14 +22,14 @@ enum Step {
         again: Option<Index>,
     },
     Remove(Index, bool),
-    /// A member gives back what it should not hold (or, rudely, something else).
+    /// A member releases a revoked partition or, if the flag is false, any partition.
     Release(Index, bool),
     Commit {
         which: Index,
         offset: u64,
         state: u8,
         stale: bool,
-        /// Late ones have a smaller one than those before them.
+        /// A delayed commit has a lower number than its predecessors.
         number: u64,
     },
     Reset {
@@ -87,7 +87,7 @@ fn members(shard: &GroupShard) -> Vec<(GroupName, MemberId)> {
     all.collect()
 }
 
-/// Everything that is held: group, member, partition, claim.
+/// Every claim: group, member, partition and claim id.
 fn held(shard: &GroupShard) -> Vec<(GroupName, MemberId, Held)> {
     let mut all = Vec::new();
     for (name, group) in shard.groups() {
@@ -175,7 +175,7 @@ impl World {
     }
 }
 
-/// Partitions of a topic set differ by one at most between those who ask for just that.
+/// Checks that members with the same subscription differ by at most one partition.
 fn check_balance(shard: &GroupShard) {
     for (name, group) in shard.groups() {
         let mut loads: BTreeMap<MemberId, usize> = group.members().keys().map(|id| (*id, 0)).collect();
@@ -210,14 +210,14 @@ fn check_state(shard: &GroupShard) {
             let what = format!("{name}: {key:?} {position:?}");
             let topic = shard.topics().get(&key.topic).unwrap_or_else(|| panic!("an unknown topic: {what}"));
             if let Some(target) = position.target {
-                assert!(group.members()[&target].topics.contains(&topic.name), "it does not ask for it: {what}");
-                assert!(position.holder.is_some(), "what is free is given at once: {what}");
+                assert!(group.members()[&target].topics.contains(&topic.name), "the target does not subscribe: {what}");
+                assert!(position.holder.is_some(), "a free partition is granted at once: {what}");
             }
             if let Some(holder) = position.holder {
                 assert!(group.members().contains_key(&holder) && position.claim.get() > 0, "{what}");
             }
             let used = position.holder.is_some() || position.target.is_some() || position.committed.is_some();
-            assert!(used, "kept for nothing: {what}");
+            assert!(used, "an unused position is stored: {what}");
         }
         let held = group.partitions().values().filter(|position| position.holder.is_some());
         let claims: Vec<_> = held.map(|position| position.claim).collect();
@@ -248,14 +248,14 @@ fn check_step(before: &GroupShard, after: &GroupShard, command: &Command, outcom
             };
             assert!(is.claim >= was.claim, "claims only grow: {name} {key:?}");
             let changes_hands = is.holder.is_some() && is.holder != was.holder;
-            assert!(!changes_hands || is.claim > was.claim, "new hands, new claim: {name} {key:?}");
+            assert!(!changes_hands || is.claim > was.claim, "a new holder gets a new claim: {name} {key:?}");
             if is.committed != was.committed {
                 assert!(matches!(command, Command::Commit { .. } | Command::Reset { .. }), "{command:?}");
                 let is_numbered = matches!(command, Command::Commit { number, .. } if number.get() > 0);
                 let is_newer = is.committed_claim > was.committed_claim || is.committed_number > was.committed_number;
                 assert!(is_newer || !is_numbered, "an older commit counts: {name} {key:?} {command:?}");
             }
-            // Taken from a member that is there and has not let go: by force only, or by its own new instance.
+            // A live member loses a partition without releasing it only to a forced reset or its own new instance.
             let stays = was.holder.is_some_and(|holder| new.members().contains_key(&holder));
             if stays && (is.holder != was.holder || is.claim != was.claim) {
                 assert!(
@@ -279,7 +279,7 @@ fn held_alike(old: &busbar_machine::group::Group, new: &busbar_machine::group::G
     view(old) == view(new)
 }
 
-/// The largest number of partitions that any plan must take from members that stay.
+/// Checks that a removal moves no partition between the remaining members, if all have the same subscription.
 fn check_stickiness(before: &GroupShard, after: &GroupShard, command: &Command) {
     let Command::Remove { group, .. } = command else { return };
     let (Some(old), Some(new)) = (before.group(group), after.group(group)) else { return };
@@ -291,13 +291,13 @@ fn check_stickiness(before: &GroupShard, after: &GroupShard, command: &Command) 
     for (key, was) in old.partitions() {
         let stays = was.target.filter(|target| new.members().contains_key(target));
         if let (Some(stays), Some(is)) = (stays, new.partitions().get(key)) {
-            assert_eq!(is.target, Some(stays), "{key:?} had a place and moves because another member went");
+            assert_eq!(is.target, Some(stays), "{key:?} moves although only another member left");
         }
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(crate::support::seeded(32))]
 
     #[test]
     fn invariants_hold(steps in vec(any_step(), 1..120)) {
@@ -308,7 +308,7 @@ proptest! {
             let Some(command) = world.command(step) else { continue };
             let before = world.shard.clone();
             let outcome = world.shard.apply(command.clone());
-            // A replica that was restarted from a checkpoint just now does the same.
+            // A replica restored from a checkpoint must behave the same.
             let mut twin = GroupShard::decode(&before.encode()).unwrap();
             prop_assert_eq!(&twin, &before);
             prop_assert_eq!(twin.apply(Command::decode(&command.encode()).unwrap()), outcome.clone());
@@ -322,7 +322,7 @@ proptest! {
                 prop_assert!(was_there || member_ids.insert(*member), "a member id is given twice");
             }
         }
-        // In the end everyone lets go of what it should not hold: then each holds what it should.
+        // After all revoked partitions are released, every member holds its target.
         while let Some((group, member, held)) = held(&world.shard).into_iter().find(|(group, member, held)| {
             world.shard.group(group).unwrap().partitions()[&held.key].target != Some(*member)
         }) {
@@ -354,9 +354,9 @@ proptest! {
     }
 }
 
-/// A joiner takes its share and no more: the others keep all that they can.
+/// A new member takes only its share, and the others keep the rest.
 #[test]
-fn a_joiner_takes_its_share_and_disturbs_nothing_else() {
+fn a_new_member_takes_only_its_share() {
     let mut world = World { shard: GroupShard::new(), present: 7, now_ms: 1 };
     for (instance, moved_want) in [(0, 0), (1, 3), (2, 2), (3, 1), (4, 1), (5, 1)] {
         let before = world.shard.clone();
@@ -384,7 +384,7 @@ fn a_joiner_takes_its_share_and_disturbs_nothing_else() {
 }
 
 #[test]
-fn a_shard_takes_no_more_than_travels_in_one_message() {
+fn a_shard_fits_into_one_message() {
     let mut world = World { shard: GroupShard::new(), present: 7, now_ms: 1 };
     let mut refused = 0;
     for group in 0..60 {
@@ -395,12 +395,12 @@ fn a_shard_takes_no_more_than_travels_in_one_message() {
             let committed = Committed { offset: Offset::new(1), state, record_time_ms: 0 };
             let entries = vec![CommitEntry { held, committed }];
             let command = Command::Commit { group, member, number: CommitNumber::new(0), entries };
-            let Outcome::Committed(results) = world.shard.apply(command) else { panic!("a commit is answered") };
+            let Outcome::Committed(results) = world.shard.apply(command) else { panic!("expected a commit outcome") };
             refused +=
                 results.iter().filter(|result| matches!(result, Err(no) if no.reason == Reason::LimitReached)).count();
         }
     }
-    // To the last byte: whoever is in can come back all the same, and the next one can't come in.
+    // With the shard completely full, existing members can still reconnect and a new one is rejected.
     for (name, member, held) in held(&world.shard) {
         let committed = world.shard.group(&name).unwrap().partitions()[&held.key].committed.clone();
         let mut state = committed.map_or(0, |committed| committed.state.len());
@@ -409,7 +409,7 @@ fn a_shard_takes_no_more_than_travels_in_one_message() {
                 Committed { offset: Offset::new(2), state: vec![7; state + more].into(), record_time_ms: 0 };
             let entries = vec![CommitEntry { held, committed }];
             let command = Command::Commit { group: name.clone(), member, number: CommitNumber::new(0), entries };
-            let Outcome::Committed(results) = world.shard.apply(command) else { panic!("a commit is answered") };
+            let Outcome::Committed(results) = world.shard.apply(command) else { panic!("expected a commit outcome") };
             state += if results[0].is_ok() { more } else { 0 };
         }
     }

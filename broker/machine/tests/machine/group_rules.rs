@@ -1,4 +1,4 @@
-//! Rules of consumer groups, one table or short story each; what random histories can't name.
+//! Table and scenario tests for the consumer group rules that the random model does not check.
 
 use busbar_machine::group::{
     Command, CommitEntry, Committed, GroupShard, Held, Join, Outcome, PartitionKey, ResetEntry, SeenTopic, SeenTopics,
@@ -49,7 +49,7 @@ fn commit(shard: &mut GroupShard, member: MemberId, held: Held, offset: u64) -> 
     commit_numbered(shard, member, held, (0, offset, "s"))
 }
 
-/// Number, offset and state.
+/// Commits a number, an offset and a state.
 fn commit_numbered(
     shard: &mut GroupShard,
     member: MemberId,
@@ -66,13 +66,13 @@ fn commit_numbered(
 }
 
 #[test]
-fn a_name_is_one_member_and_its_newest_instance_counts() {
+fn the_newest_instance_of_a_named_member_fences_older_ones() {
     let mut shard = GroupShard::new();
     let (first, 1) = joined(&mut shard, join("m", "one")) else { panic!("the first join") };
     let before = held(&shard, first);
     assert_eq!(joined(&mut shard, join("m", "one")), (first, 2), "the same instance again");
     assert_eq!(held(&shard, first), before, "keeps its claims");
-    assert_eq!(joined(&mut shard, join("m", "two")), (first, 3), "another one takes its place");
+    assert_eq!(joined(&mut shard, join("m", "two")), (first, 3), "another instance replaces it");
     let after = held(&shard, first);
     assert!(before.iter().zip(&after).all(|(old, new)| old.key == new.key && old.claim < new.claim), "{after:?}");
     assert_eq!(commit(&mut shard, first, before[0], 1), Some(Reason::StaleClaim));
@@ -81,7 +81,7 @@ fn a_name_is_one_member_and_its_newest_instance_counts() {
     assert_eq!(refused(shard.apply(Command::Join(back))).reason, Reason::FencedMember);
     let back = Join { member: Some(first), ..join("other", "two") };
     assert_eq!(refused(shard.apply(Command::Join(back))).reason, Reason::InvalidArgument);
-    // The end of an older membership is not the end of the newer one.
+    // Removing an older membership does not affect the newer one.
     let late = Command::Remove { group: billing(), member: first, joins: 2, now_ms: 1 };
     assert_eq!(shard.apply(late), Outcome::Removed);
     assert_eq!(held(&shard, first), after);
@@ -91,7 +91,7 @@ fn a_name_is_one_member_and_its_newest_instance_counts() {
     let back = Join { member: Some(first), ..join("m", "two") };
     assert_eq!(refused(shard.apply(Command::Join(back))).reason, Reason::UnknownMember);
     assert_eq!(joined(&mut shard, join("", "x")).0, MemberId::new(first.get() + 1), "an id is not given twice");
-    // Nor does one whose session had ended take its name back from whoever has it by now.
+    // An instance whose session expired can't take its name back from the current holder.
     let _ = joined(&mut shard, join("m", "three"));
     let back = Join { member: Some(first), ..join("m", "two") };
     assert_eq!(refused(shard.apply(Command::Join(back))).reason, Reason::FencedMember);
@@ -125,10 +125,10 @@ fn offsets_go_forward_under_a_claim_and_anywhere_by_a_reset() {
     assert_eq!(shard.apply(reset(true, 1)), Outcome::Reset);
     assert_eq!(commit(&mut shard, member, at, 20), Some(Reason::StaleClaim), "its claim is gone");
     let now = held(&shard, member);
-    assert_eq!(now.len(), 4, "it holds the partition anew");
+    assert_eq!(now.len(), 4, "it holds the partition under a new claim");
     assert!(now[0].claim > at.claim);
     assert_eq!(commit(&mut shard, member, now[0], 4), None);
-    // Without members the offsets stay until they are idle for long.
+    // A group without members keeps its offsets until it has been idle for long.
     let delete = || Command::Delete { group: billing() };
     assert_eq!(refused(shard.apply(delete())).reason, Reason::GroupActive);
     let _ = shard.apply(Command::Remove { group: billing(), member, joins, now_ms: 100 });
@@ -139,17 +139,17 @@ fn offsets_go_forward_under_a_claim_and_anywhere_by_a_reset() {
     assert!(shard.idle_before(101).is_some());
     assert_eq!(shard.apply(Command::RemoveIdle { before_ms: 101 }), Outcome::IdleRemoved(1));
     assert_eq!(refused(shard.apply(delete())).reason, Reason::UnknownGroup);
-    // Whoever remembers its claims must not take those of a new group of that name for older ones.
+    // A store that remembers the old claims must not see those of a new group with that name as older.
     let last = now.iter().map(|held| held.claim).max();
     let mut shard = GroupShard::decode(&shard.encode()).unwrap();
     let (again, _) = joined(&mut shard, join("", "three"));
     assert!(held(&shard, again).iter().all(|held| Some(held.claim) > last));
 }
 
-/// One that was given up for unanswered may come when the member has gone on, on another connection. What it tells of the
-/// records beyond the offset would make the next member deliver some of them again.
+/// A commit that timed out may arrive after the member has continued on another connection. Its stale state would make
+/// the next holder redeliver some records beyond the offset.
 #[test]
-fn a_commit_that_comes_late_puts_nothing_back() {
+fn a_delayed_commit_is_ignored() {
     let mut shard = GroupShard::new();
     let (member, _) = joined(&mut shard, join("m", "one"));
     let at = held(&shard, member)[0];
@@ -163,15 +163,15 @@ fn a_commit_that_comes_late_puts_nothing_back() {
         ((1, 4, "older still"), (5, "new")),
         ((2, 5, "the same again"), (5, "new")),
         ((7, 5, "newer"), (5, "newer")),
-        // Of a version that does not number them.
+        // From a client version that does not number its commits.
         ((0, 5, "whatever"), (5, "whatever")),
         ((8, 6, "newest"), (6, "newest")),
     ] {
-        assert_eq!(commit_numbered(&mut shard, member, at, told), None, "{told:?} is answered as done");
+        assert_eq!(commit_numbered(&mut shard, member, at, told), None, "{told:?} is reported as successful");
         assert_eq!(state_of(&shard), Some((want.0, Bytes::from_static(want.1.as_bytes()))), "after {told:?}");
         assert_eq!(GroupShard::decode(&shard.encode()).as_ref(), Ok(&shard));
     }
-    // Another instance counts from the beginning.
+    // A new instance restarts the numbering.
     let _ = joined(&mut shard, join("m", "two"));
     let anew = held(&shard, member)[0];
     assert_eq!(commit_numbered(&mut shard, member, anew, (1, 3, "another")), None);
@@ -179,7 +179,7 @@ fn a_commit_that_comes_late_puts_nothing_back() {
 }
 
 #[test]
-fn an_older_catalog_makes_no_topic_vanish() {
+fn an_older_catalog_view_deletes_no_topic() {
     let mut shard = GroupShard::new();
     let (member, _) = joined(&mut shard, join("", "one"));
     let at = held(&shard, member)[0];
@@ -187,18 +187,21 @@ fn an_older_catalog_makes_no_topic_vanish() {
     let gone = |catalog_version| Command::SeeTopics(SeenTopics { catalog_version, known: vec![], gone: vec![ORDERS] });
     assert_eq!(refused(shard.apply(gone(4))).reason, Reason::NoLeader);
     assert_eq!(commit(&mut shard, member, at, 11), None);
-    // A topic of the same name made later is another one: nothing of the old one holds for it.
+    // A later topic with the same name is a different topic and inherits nothing.
     let anew = SeenTopic { id: TopicId::from_bytes([8; 16]), name: "orders".parse().unwrap(), partitions: 2 };
     let seen = SeenTopics { catalog_version: 6, known: vec![anew], gone: vec![] };
-    assert_eq!(shard.apply(Command::SeeTopics(seen)), Outcome::TopicsSeen);
+    assert_eq!(shard.apply(Command::SeeTopics(seen)), Outcome::TopicsUpdated);
     assert_eq!(commit(&mut shard, member, at, 12), Some(Reason::StaleClaim));
     assert_eq!(held(&shard, member).len(), 2);
     assert!(shard.group(&billing()).unwrap().partitions().values().all(|position| position.committed.is_none()));
-    assert_eq!(shard.apply(Command::SeeTopics(SeenTopics { catalog_version: 7, ..orders(7, 4) })), Outcome::TopicsSeen);
+    assert_eq!(
+        shard.apply(Command::SeeTopics(SeenTopics { catalog_version: 7, ..orders(7, 4) })),
+        Outcome::TopicsUpdated
+    );
     assert_eq!(held(&shard, member).len(), 4, "and back again");
 }
 
-/// What a checkpoint and a command of version 1 look like: bytes that are stored must go on being readable.
+/// Pins the version 1 bytes of a checkpoint and a command, which must stay readable.
 #[test]
 fn stored_bytes_stay_readable() {
     let mut shard = GroupShard::new();

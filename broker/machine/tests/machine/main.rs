@@ -1,4 +1,5 @@
-//! The machines as their callers see them: tables of rules, golden traces, and random histories against naive models.
+//! Tests of the state machines' public API: rule tables, golden traces, and random histories checked against simple
+//! models.
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod catalog_model;

@@ -1,4 +1,4 @@
-//! Entry heads and checkpoints as bytes: golden vectors, round trips, and bytes that nobody wrote.
+//! Tests of the entry head and checkpoint encodings: golden vectors, round trips and arbitrary bytes.
 
 use busbar_machine::{
     codec::DecodeError,
@@ -27,7 +27,7 @@ fn settled(offset: u64, stamped_ms: i64, blocked: &[u64]) -> EntryHead {
     EntryHead::TombstoneHorizon(TombstoneHorizon { offset: Offset::new(offset), stamped_ms, blocked })
 }
 
-/// Of batches with keys, the first of which is hollow.
+/// A head of batches with key digests. The first batch is a compacted placeholder.
 fn keyed() -> EntryHead {
     let EntryHead::Batches { epoch, stamped_ms, batches } = head() else { panic!("a head of batches") };
     let batches = vec![batches[0].compacted(), BatchSummary { digest_bytes: 3, key_bytes: 20, ..batches[1] }];
@@ -36,7 +36,7 @@ fn keyed() -> EntryHead {
 
 /// These bytes are on disks: a change here needs a new version, and a reader of the old one.
 #[test]
-fn heads_have_these_bytes() {
+fn head_encoding_is_stable() {
     for (head, want) in [
         (
             head(),
@@ -47,7 +47,7 @@ fn heads_have_these_bytes() {
         (fence(300, 2, 1_000), concat!("01", "03", "d804", "04", "d00f")),
         (
             keyed(),
-            // As above, but the first has no bytes, and behind each: digest bytes, key digest bytes.
+            // As above, but the first batch has no bytes, and each is followed by its two digest lengths.
             concat!("01", "05", "05", "d00f", "02", "d00f03d804040e0600", "0000", "00010101010247", "0314"),
         ),
         (settled(300, 1_000, &[7, 290]), concat!("01", "06", "ac02", "d00f", "02", "079b02")),
@@ -63,20 +63,20 @@ fn heads_have_these_bytes() {
 }
 
 #[test]
-fn a_checkpoint_has_these_bytes() {
+fn checkpoint_encoding_is_stable() {
     let mut machine = PartitionMachine::new();
     machine.advance(LogPosition::new(5, 1));
     let _ = machine.apply(LogPosition::new(5, 2), &head());
     let at_zero = vec![Sent::new(300, 2, 0, 3).at(0), Sent::new(300, 2, 3, 1).at(3)];
-    let sound = EntryHead::Batches { epoch: Term::new(5), stamped_ms: 1_000, batches: at_zero };
-    let _ = machine.apply(LogPosition::new(5, 3), &sound);
+    let valid = EntryHead::Batches { epoch: Term::new(5), stamped_ms: 1_000, batches: at_zero };
+    let _ = machine.apply(LogPosition::new(5, 3), &valid);
     let _ = machine.apply(LogPosition::new(5, 4), &EntryHead::Trim { log_start: Offset::new(1) });
     let bytes = machine.encode();
     let want = concat!(
         "01",
         "010504", // version, applied 4@t5
         "0103",
-        "0102", // log start 1, 3 records on, one void: 2
+        "0102", // log start 1, 3 records on, one rejected: 2
         "a08d06",
         "8088b2a002",
         "d00f",
@@ -95,18 +95,18 @@ fn a_checkpoint_has_these_bytes() {
 }
 
 #[test]
-fn a_checkpoint_with_fences_has_these_bytes() {
+fn checkpoint_encoding_with_fences_is_stable() {
     let mut machine = PartitionMachine::new();
     let anonymous = vec![Sent::anonymous(1).at(0)];
-    let sound = EntryHead::Batches { epoch: Term::new(5), stamped_ms: 1_000, batches: anonymous };
-    let _ = machine.apply(LogPosition::new(5, 1), &sound);
+    let valid = EntryHead::Batches { epoch: Term::new(5), stamped_ms: 1_000, batches: anonymous };
+    let _ = machine.apply(LogPosition::new(5, 1), &valid);
     let _ = machine.apply(LogPosition::new(5, 2), &fence(300, 2, 900));
     let _ = machine.apply(LogPosition::new(5, 3), &fence(301, 1, 1_010));
     let bytes = machine.encode();
     let want = concat!(
         "02",
         "010503", // version, applied 3@t5
-        "000100", // log start 0, a record, no voids
+        "000100", // log start 0, a record, no rejected entries
         "a08d06",
         "8088b2a002",
         "d00f",
@@ -120,22 +120,22 @@ fn a_checkpoint_with_fences_has_these_bytes() {
 }
 
 #[test]
-fn a_checkpoint_with_settled_tombstones_has_these_bytes() {
+fn checkpoint_encoding_with_a_tombstone_horizon_is_stable() {
     let mut machine = PartitionMachine::new();
-    let sound = EntryHead::Batches { epoch: Term::new(5), stamped_ms: 1_000, batches: vec![Sent::anonymous(9).at(0)] };
-    let _ = machine.apply(LogPosition::new(5, 1), &sound);
+    let valid = EntryHead::Batches { epoch: Term::new(5), stamped_ms: 1_000, batches: vec![Sent::anonymous(9).at(0)] };
+    let _ = machine.apply(LogPosition::new(5, 1), &valid);
     let _ = machine.apply(LogPosition::new(5, 2), &settled(8, 1_000, &[3]));
     let bytes = machine.encode();
     let want = concat!(
         "03",
         "010502", // version, applied 2@t5
-        "000900", // log start 0, nine records, no voids
+        "000900", // log start 0, nine records, no rejected entries
         "a08d06",
         "8088b2a002",
         "d00f",
         "00",         // limits, log time, no producers
         "00",         // no fences
-        "08d00f0103"  // settled below 8 at that time, but for 3
+        "08d00f0103"  // tombstone horizon 8 at that time, with 3 blocked
     );
     assert_eq!(hex(&bytes[..bytes.len() - 4]), want);
     assert_eq!(PartitionMachine::decode(&bytes), Ok(machine));
@@ -154,7 +154,7 @@ fn digests_are_counted_behind_the_batches() {
 }
 
 #[test]
-fn what_heads_say() {
+fn head_accessors() {
     let head = head();
     assert_eq!((head.end_offset(), head.max_timestamp_ms()), (Some(Offset::new(1_004)), Some(1_003)));
     assert_eq!(head.body_bytes(), 91 + 71 - 12 + 12);
@@ -165,22 +165,22 @@ fn what_heads_say() {
 }
 
 #[test]
-fn faults_are_named() {
+fn each_defect_has_its_own_error() {
     let with = |patch: fn(&mut Vec<u8>)| {
         let mut bytes = head().encode().to_vec();
         patch(&mut bytes);
         EntryHead::decode(&bytes).unwrap_err().to_string()
     };
     for (got, want) in [
-        (with(|b| b.truncate(8)), "a partition entry's head has a batch count that can't be: 2, where 0 fit"),
-        (with(|b| b.truncate(b.len() - 1)), "a partition entry's head ends within its batch bytes"),
-        (with(|b| b.push(0)), "a partition entry's head is followed by 1 bytes that don't belong to it"),
+        (with(|b| b.truncate(8)), "a partition entry's head has an invalid batch count: 2, where 0 fit"),
+        (with(|b| b.truncate(b.len() - 1)), "a partition entry's head is truncated in its batch bytes"),
+        (with(|b| b.push(0)), "a partition entry's head is followed by 1 unexpected bytes"),
         (
             with(|b| b[0] = 2),
             "a partition entry's head has format version 2, this build reads version 1: upgrade this node",
         ),
-        (with(|b| b[1] = 7), "a partition entry's head has a kind that can't be: 7"),
-        (with(|b| b[8] = 0), "a partition entry's head has a record count that can't be: 0"),
+        (with(|b| b[1] = 7), "a partition entry's head has an invalid kind: 7"),
+        (with(|b| b[8] = 0), "a partition entry's head has an invalid record count: 0"),
     ] {
         assert_eq!(got, want);
     }
@@ -191,10 +191,10 @@ fn faults_are_named() {
 }
 
 fn any_batch() -> impl Strategy<Value = BatchSummary> {
-    let whose = (any::<i64>(), any::<i16>(), any::<i32>());
+    let owner = (any::<i64>(), any::<i16>(), any::<i32>());
     let bytes =
         (any::<u32>(), prop_oneof![3 => Just(0), 1 => any::<u32>()], prop_oneof![3 => Just(0), 1 => any::<u32>()]);
-    (0..=i64::MAX as u64 - (1 << 33), 1..=u32::MAX, whose, any::<i64>(), bytes).prop_map(
+    (0..=i64::MAX as u64 - (1 << 33), 1..=u32::MAX, owner, any::<i64>(), bytes).prop_map(
         |(base_offset, record_count, (id, epoch, sequence), max_timestamp_ms, (bytes, digest_bytes, key_bytes))| {
             BatchSummary {
                 base_offset: Offset::new(base_offset),
@@ -229,6 +229,8 @@ fn any_head() -> impl Strategy<Value = EntryHead> {
 }
 
 proptest! {
+    #![proptest_config(crate::support::seeded(256))]
+
     #[test]
     fn any_head_round_trips(head in any_head()) {
         prop_assert_eq!(EntryHead::decode(&head.encode()), Ok(head));
@@ -248,7 +250,7 @@ proptest! {
         check_head(&bytes)?;
     }
 
-    /// With a checksum that fits, so that the fields themselves are tried.
+    /// Uses a valid checksum, so that the fields themselves are tested.
     #[test]
     fn any_bytes_are_a_checkpoint_or_an_error(mut bytes in vec(prop_oneof![0..4_u8, any::<u8>()], 0..80), known: bool) {
         if known && let Some(version) = bytes.first_mut() {
@@ -262,7 +264,7 @@ proptest! {
     }
 }
 
-/// What decodes is sound, encodes to the same bytes, and can be applied.
+/// Checks that a decoded head is valid, encodes to the same bytes, and can be applied.
 fn check_head(bytes: &[u8]) -> Result<(), TestCaseError> {
     if let Ok(head) = EntryHead::decode(bytes) {
         prop_assert_eq!(&head.encode()[..], bytes);

@@ -1,9 +1,9 @@
-//! Random histories of a partition against a list of its records: elections that lose or keep what was proposed,
-//! retries, fenced producers, and entries that raft would never bring (reordered, repeated, forged).
+//! Checks random histories of a partition against a list of its records. They include elections that lose or keep
+//! proposals, retries, fenced producers, and entries that Raft would never deliver (reordered, repeated, forged).
 //!
-//! What must hold: offsets are dense; no record is stored twice; each producer's records follow one another; what a
-//! client is told of a duplicate is true; a machine that goes through checkpoints, and gets its entries as compaction has
-//! hollowed them, is the machine that does not.
+//! Invariants: offsets are dense. No record is stored twice. Each producer's records are in sequence. A duplicate is
+//! reported with its true offset. A machine that is restored from checkpoints and applies compacted entries equals one
+//! that does neither.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -16,7 +16,7 @@ use proptest::{collection::vec, prelude::*, sample::Index};
 use crate::support::{Log, Sent};
 
 #[derive(Clone, Debug)]
-enum What {
+enum SendKind {
     Next,
     Retry(Index),
     Skip,
@@ -29,14 +29,14 @@ enum What {
 enum Step {
     Send {
         producer: i64,
-        what: What,
+        what: SendKind,
         count: u32,
     },
     Seal {
         later_ms: i64,
     },
     Apply,
-    /// A new leader; of what was proposed, this part is in its log.
+    /// A new leader is elected. Its log has this part of the proposed entries.
     Elect {
         kept: Index,
     },
@@ -44,11 +44,11 @@ enum Step {
         at: Index,
     },
     Checkpoint,
-    /// A producer begins again, and says so before it writes.
+    /// A producer restarts and sets a fence before it writes.
     Fence {
         producer: i64,
     },
-    // What raft never does:
+    // Raft never does the following:
     Swap,
     Repeat,
     Forge {
@@ -59,12 +59,12 @@ enum Step {
 
 fn honest_step() -> impl Strategy<Value = Step> {
     let what = prop_oneof![
-        6 => Just(What::Next),
-        3 => any::<Index>().prop_map(What::Retry),
-        1 => Just(What::Skip),
-        1 => Just(What::NewEpoch),
-        1 => Just(What::OldEpoch),
-        1 => Just(What::Anonymous),
+        6 => Just(SendKind::Next),
+        3 => any::<Index>().prop_map(SendKind::Retry),
+        1 => Just(SendKind::Skip),
+        1 => Just(SendKind::NewEpoch),
+        1 => Just(SendKind::OldEpoch),
+        1 => Just(SendKind::Anonymous),
     ];
     prop_oneof![
         12 => (0..3_i64, what, 1..4_u32).prop_map(|(producer, what, count)| Step::Send { producer, what, count }),
@@ -88,7 +88,7 @@ fn any_step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// A producer's view of itself.
+/// A producer's client-side state.
 #[derive(Default)]
 struct Client {
     epoch: i16,
@@ -103,22 +103,22 @@ struct World {
     term: u64,
     now_ms: i64,
     machine: PartitionMachine,
-    /// The same machine, but read back from its bytes now and then.
+    /// The same machine, occasionally restored from its checkpoint.
     twin: PartitionMachine,
-    /// None after what it proposed came to nothing, until everything proposed is settled.
+    /// `None` after a failed speculation, until all proposed entries are resolved.
     sequencer: Option<Sequencer>,
     proposed: VecDeque<EntryHead>,
     last_applied: Option<EntryHead>,
     clients: BTreeMap<i64, Client>,
-    /// What the cluster knows of new epochs, at once.
+    /// The newest epochs in the catalog, updated immediately.
     claimed: BTreeMap<i64, i16>,
-    /// What the partition was told of them.
+    /// The epochs that the partition has fences for.
     fenced: BTreeMap<i64, i16>,
     /// What is stored, by offset.
     stored: Vec<Option<RecordId>>,
     voided: usize,
-    /// Whether what is forgotten may be stored again: where the table is too small to remember all.
-    forgetful: bool,
+    /// Whether duplicates are allowed, because the table is too small to keep all producers.
+    may_evict: bool,
 }
 
 impl World {
@@ -138,7 +138,7 @@ impl World {
             fenced: BTreeMap::new(),
             stored: Vec::new(),
             voided: 0,
-            forgetful: limits.is_some(),
+            may_evict: limits.is_some(),
         };
         world.begin_term();
         world
@@ -161,7 +161,7 @@ impl World {
                 if let Some(head) = self.proposed.pop_front() {
                     self.apply(head, true);
                 }
-                self.settle();
+                self.recover();
             }
             Step::Elect { kept } => {
                 let kept = kept.index(self.proposed.len() + 1);
@@ -198,7 +198,7 @@ impl World {
         self.proposed.extend(self.sequencer.as_mut().and_then(|sequencer| sequencer.seal(now_ms)));
     }
 
-    /// What was accepted before goes before.
+    /// Batches accepted before the fence are proposed before it.
     fn fence(&mut self, producer: i64) {
         self.seal(0);
         let client = self.clients.entry(producer).or_default();
@@ -210,30 +210,30 @@ impl World {
         self.proposed.push_back(EntryHead::Fence { producer: ProducerId::new(producer), epoch, stamped_ms });
     }
 
-    /// What a leader does when its speculation came to nothing: it waits for what is proposed, and begins anew.
-    fn settle(&mut self) {
+    /// Recovers from a failed speculation: resolves the proposed entries and creates a new sequencer.
+    fn recover(&mut self) {
         if self.sequencer.is_none() && self.proposed.is_empty() {
             self.sequencer = Some(Sequencer::new(&self.machine, Term::new(self.term)));
         }
     }
 
-    fn send(&mut self, producer: i64, what: What, count: u32) {
+    fn send(&mut self, producer: i64, what: SendKind, count: u32) {
         let client = self.clients.entry(producer).or_default();
         let next = |client: &mut Client, sequence| {
             client.next_sequence = sequence + count as i32;
             Sent::new(producer, client.epoch, sequence, count)
         };
         let sent = match what {
-            What::Anonymous => Sent::anonymous(count),
-            What::Retry(which) if !client.sent.is_empty() => *which.get(&client.sent),
-            What::Next | What::Retry(_) => next(client, client.next_sequence),
-            // The client believes that it sent something in between; it did not.
-            What::Skip => Sent::new(producer, client.epoch, client.next_sequence + 2, count),
-            What::NewEpoch => {
+            SendKind::Anonymous => Sent::anonymous(count),
+            SendKind::Retry(which) if !client.sent.is_empty() => *which.get(&client.sent),
+            SendKind::Next | SendKind::Retry(_) => next(client, client.next_sequence),
+            // The client skips sequence numbers that it never sent.
+            SendKind::Skip => Sent::new(producer, client.epoch, client.next_sequence + 2, count),
+            SendKind::NewEpoch => {
                 client.epoch += 1;
                 next(client, 0)
             }
-            What::OldEpoch => Sent::new(producer, client.epoch - 1, client.next_sequence, count),
+            SendKind::OldEpoch => Sent::new(producer, client.epoch - 1, client.next_sequence, count),
         };
         let Some(sequencer) = self.sequencer.as_mut() else { return };
         let next_offset = sequencer.next_offset();
@@ -249,13 +249,17 @@ impl World {
             }
             Admission::DuplicateStored { base_offset } => {
                 let base = base_offset.get() as usize;
-                assert_eq!(self.stored[base..base + sent.count as usize], ids(&sent)[..], "told of {sent:?}");
+                assert_eq!(
+                    self.stored[base..base + sent.count as usize],
+                    ids(&sent)[..],
+                    "the reported offset of {sent:?}"
+                );
             }
             Admission::DuplicateInFlight { base_offset } => {
                 assert!(base_offset.get() as usize >= self.stored.len(), "{base_offset} is stored already");
                 let open = sequencer.open_batches().iter();
-                let mut on_the_way = self.proposed.iter().flat_map(batches).chain(open);
-                assert!(on_the_way.any(|batch| *batch == sent.at(base_offset.get())), "{sent:?} is not on its way");
+                let mut in_flight = self.proposed.iter().flat_map(batches).chain(open);
+                assert!(in_flight.any(|batch| *batch == sent.at(base_offset.get())), "{sent:?} is not in flight");
             }
             Admission::Reject(_) => assert_eq!(sequencer.next_offset(), next_offset),
         }
@@ -268,7 +272,7 @@ impl World {
         let mut next = self.machine.next_offset().get();
         let mut batches = Vec::new();
         for (sent, off_by) in forged {
-            // Mostly where it belongs, so that some forgeries are as good as the real thing.
+            // Usually the correct offset, so that some forged entries are valid.
             let base_offset = if *off_by == 1 { next + 1 } else { next };
             batches.push(sent.at(base_offset));
             next = base_offset + u64::from(sent.count);
@@ -277,7 +281,7 @@ impl World {
         self.apply(EntryHead::Batches { epoch, stamped_ms: self.now_ms, batches }, false);
     }
 
-    /// `as_proposed`: this is what the sequencer, if there still is one, expects next.
+    /// `as_proposed`: the entry is the next one that the sequencer, if there is one, expects.
     fn apply(&mut self, head: EntryHead, as_proposed: bool) {
         let at = self.log.next(self.term);
         let before = self.machine.clone();
@@ -320,7 +324,7 @@ impl World {
             batch.record_count,
         );
         let fenced = self.fenced.get(&sent.producer).is_some_and(|&epoch| sent.epoch < epoch);
-        assert!(!fenced || self.forgetful, "{sent:?} is stored behind the fence");
+        assert!(!fenced || self.may_evict, "{sent:?} is stored behind the fence");
         self.stored.extend(ids(&sent));
     }
 
@@ -347,7 +351,7 @@ fn batches(head: &EntryHead) -> std::slice::Iter<'_, BatchSummary> {
     }
 }
 
-/// As a replica may get it that comes later: some batches are hollow.
+/// The head as a late replica may receive it, with some batches compacted.
 fn compacted(head: &EntryHead) -> EntryHead {
     let EntryHead::Batches { epoch, stamped_ms, batches } = head else { return head.clone() };
     let some = |batch: &BatchSummary| match batch.base_offset.get() % 3 {
@@ -365,7 +369,7 @@ fn ids(sent: &Sent) -> Vec<Option<RecordId>> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(400))]
+    #![proptest_config(crate::support::seeded(128))]
 
     #[test]
     fn no_history_stores_a_record_twice(steps in vec(any_step(), 1..150)) {
@@ -376,10 +380,10 @@ proptest! {
         world.check_stored();
     }
 
-    /// What is proposed in order is never void, also while producers are forgotten; and when all of it is applied, the
-    /// sequencer holds what the machine holds.
+    /// Entries that are proposed in order are never rejected, even while producers are evicted. When all are applied,
+    /// the sequencer's state equals the machine's.
     #[test]
-    fn honest_speculation_comes_true(
+    fn in_order_speculation_matches_the_machine(
         steps in vec(honest_step(), 1..150),
         limits in prop_oneof![
             Just(None),
@@ -399,7 +403,7 @@ proptest! {
             }
         }
         prop_assert_eq!(world.voided, 0);
-        if !world.forgetful {
+        if !world.may_evict {
             world.check_stored();
         }
     }

@@ -1,4 +1,4 @@
-//! The producer rules as a table, and what each half of the partition does beyond them.
+//! A table of the producer rules, and further tests of the sequencer and the machine.
 
 use busbar_machine::partition::{
     Admission, Applied, EntryHead, EnvelopeLengths, PartitionMachine, ProducerLimits, RejectReason, Sequencer,
@@ -50,7 +50,7 @@ fn rules() {
     let p = |epoch, sequence, count| Sent::new(7, epoch, sequence, count);
     let seven: Vec<Sent> = (0..7).map(|n| p(0, n * 10, 10)).collect();
     let top = i32::MAX;
-    // (name, what is stored, what comes, what it gets)
+    // (name, stored batches, new batch, expected result)
     let table: &[(&str, &[Sent], Sent, Want)] = &[
         ("no producer id", &[], Sent::anonymous(4), Accept(0)),
         ("no producer id, again", &[Sent::anonymous(4)], Sent::anonymous(4), Accept(4)),
@@ -122,7 +122,7 @@ fn a_fence_holds_on_every_replica_until_the_new_epoch_writes() {
         assert_eq!(machine.apply(log.next(TERM), &fence(epoch)), want, "{epoch}");
     }
     assert_eq!(machine.oldest_epoch(ProducerId::new(7)), Some(ProducerEpoch::new(5)));
-    // A leader that had accepted a batch before it knew: the entry is void, the next sequencer knows.
+    // The leader accepted a batch before it saw the fence: the entry is rejected, and the next sequencer sees it.
     let late = machine.apply(log.next(TERM), &batches(0, &[(Sent::new(7, 3, 2, 1), 2)]));
     assert!(matches!(late, Applied::Voided(_)), "{late:?}");
     let mut next = Sequencer::new(&machine, Term::new(TERM));
@@ -145,7 +145,7 @@ fn a_fence_holds_on_every_replica_until_the_new_epoch_writes() {
 }
 
 #[test]
-fn a_claim_that_the_partition_has_not_seen_refuses_all_but_what_is_stored() {
+fn a_newer_claim_rejects_all_but_duplicates() {
     let (mut machine, mut sequencer, mut log) = led();
     store(&mut machine, &mut sequencer, &mut log, &[Sent::new(7, 3, 0, 2)]);
     let newer = Some(ProducerEpoch::new(4));
@@ -163,7 +163,7 @@ fn a_claim_that_the_partition_has_not_seen_refuses_all_but_what_is_stored() {
 }
 
 #[test]
-fn a_duplicate_of_what_is_in_flight_waits_for_it() {
+fn a_duplicate_of_an_in_flight_batch_waits_for_it() {
     let (mut machine, mut sequencer, mut log) = led();
     let (first, second) = (Sent::new(7, 0, 0, 3), Sent::new(7, 0, 3, 1));
     let in_flight = |offset| Admission::DuplicateInFlight { base_offset: Offset::new(offset) };
@@ -192,7 +192,7 @@ fn sealing_nothing_gives_nothing() {
 }
 
 #[test]
-fn an_entry_counts_as_a_whole_or_is_void_as_a_whole() {
+fn an_entry_is_stored_or_rejected_as_a_whole() {
     let p = |sequence, count| Sent::new(7, 0, sequence, count);
     let offset = |expected, found| RejectReason::Offset { expected: Offset::new(expected), found: Offset::new(found) };
     for (name, entry, want) in [
@@ -217,9 +217,9 @@ fn an_entry_counts_as_a_whole_or_is_void_as_a_whole() {
         assert!(machine.is_rejected(at.index) && !machine.is_rejected(LogIndex::new(1)), "{name}");
         assert_eq!(machine.next_offset(), before.next_offset(), "{name}");
         assert_eq!(machine.producers().len(), 0, "{name}");
-        let sound = batches(0, &[(p(0, 2), 0), (p(2, 2), 2)]);
+        let valid = batches(0, &[(p(0, 2), 0), (p(2, 2), 2)]);
         let after = Applied::Stored { base_offset: Offset::ZERO, next_offset: Offset::new(4), batches: 2 };
-        assert_eq!(machine.apply(log.next(TERM), &sound), after, "{name}: what follows is not harmed");
+        assert_eq!(machine.apply(log.next(TERM), &valid), after, "{name}: what follows is not harmed");
     }
 }
 
@@ -236,7 +236,7 @@ fn trims_move_forward_within_the_log() {
 }
 
 #[test]
-fn voids_are_forgotten_with_the_log() {
+fn rejected_indexes_are_dropped_with_the_log() {
     let (mut machine, _, mut log) = led();
     for _ in 0..3 {
         let _ = machine.apply(log.next(TERM), &batches(0, &[(Sent::anonymous(1), 5)]));
@@ -249,10 +249,10 @@ fn voids_are_forgotten_with_the_log() {
 }
 
 #[test]
-fn the_table_forgets_who_was_idle_longest() {
+fn the_table_evicts_the_longest_idle_producer() {
     let limits = ProducerLimits { producers_max: 2, idle_ms_max: 100 };
     let (mut machine, mut sequencer, mut log) = led_with(limits);
-    // (producer, sequence, the leader's clock, who is remembered then)
+    // (producer, sequence, the leader's clock, producers in the table afterwards)
     for (producer, sequence, now_ms, want) in [
         (5, 0, 0, &[5][..]),
         (6, 0, 10, &[5, 6]),
@@ -299,7 +299,7 @@ fn an_entry_is_applied_once() {
 fn offsets_end_where_the_batch_format_ends() {
     let mut bytes = vec![1, 0];
     bytes.extend([0xfa, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0xff, 0x7f]); // log start i64::MAX - 5
-    bytes.extend([0, 0, 10, 10, 0, 0]); // no records, no voids, limits, log time, no producers
+    bytes.extend([0, 0, 10, 10, 0, 0]); // no records, no rejected entries, limits, log time, no producers
     bytes.extend(crc32fast::hash(&bytes).to_be_bytes());
     let mut machine = PartitionMachine::decode(&bytes).unwrap();
     assert_eq!(machine.next_offset().get(), i64::MAX as u64 - 5);

@@ -1,4 +1,4 @@
-//! A partition's life as text, through elections, lost entries and void ones; see `golden/partition.txt`.
+//! A golden trace of a partition, with elections, lost entries and rejected entries; see `golden/partition.txt`.
 //!
 //! ```text
 //! lead TERM            a leader is elected: its blank entry is applied, a sequencer begins
@@ -8,7 +8,7 @@
 //! swap                 the two oldest proposed entries change places (which raft never does)
 //! lose                 what is proposed never gets committed
 //! trim OFFSET          retention
-//! fence P/EPOCH MS     a producer begins again
+//! fence P/EPOCH MS     a producer restarts
 //! show                 the machine, which is also encoded and decoded
 //! ```
 
@@ -42,8 +42,8 @@ impl Trace {
                 self.sequencer = Some(Sequencer::new(&self.machine, Term::new(self.term)));
                 format!("{at} blank, next offset {}", self.machine.next_offset())
             }
-            ["admit", whose, count] => {
-                let admission = self.sequencer.as_mut().unwrap().admit(&sent(whose, count).header());
+            ["admit", owner, count] => {
+                let admission = self.sequencer.as_mut().unwrap().admit(&sent(owner, count).header());
                 match admission {
                     Admission::Accept { base_offset } => format!("accept at {base_offset}"),
                     Admission::DuplicateStored { base_offset } => format!("stored at {base_offset}"),
@@ -69,8 +69,8 @@ impl Trace {
             }
             ["lose"] => format!("{} entries lost", std::mem::take(&mut self.proposed).len()),
             ["trim", log_start] => self.apply(&EntryHead::Trim { log_start: Offset::new(log_start.parse().unwrap()) }),
-            ["fence", whose, stamped_ms] => {
-                let (producer, epoch) = whose.split_once('/').unwrap();
+            ["fence", owner, stamped_ms] => {
+                let (producer, epoch) = owner.split_once('/').unwrap();
                 let producer = ProducerId::new(producer.parse().unwrap());
                 let epoch = ProducerEpoch::new(epoch.parse().unwrap());
                 self.apply(&EntryHead::Fence { producer, epoch, stamped_ms: stamped_ms.parse().unwrap() })
@@ -87,10 +87,10 @@ impl Trace {
                 self.sequencer.as_mut().unwrap().committed(at, next_offset);
                 format!("{at} stored {base_offset}..{next_offset} in {batches} batches")
             }
-            Applied::Voided(reason) => format!("{at} void: {reason}"),
+            Applied::Voided(reason) => format!("{at} rejected: {reason}"),
             Applied::Trimmed { log_start } => format!("{at} log starts at {log_start}"),
             Applied::Fenced { producer, epoch } => format!("{at} producer {producer} is fenced below epoch {epoch}"),
-            Applied::TombstoneHorizon { offset } => format!("{at} tombstones settled below {offset}"),
+            Applied::TombstoneHorizon { offset } => format!("{at} tombstone horizon at {offset}"),
             Applied::Nothing => format!("{at} nothing"),
         }
     }
@@ -101,7 +101,7 @@ impl Trace {
         let (start, end) = (self.machine.log_start(), self.machine.next_offset());
         let rejected_entries: Vec<String> = self.machine.rejected_entries().map(|index| index.to_string()).collect();
         let mut text =
-            format!("offsets {start}..{end}, void [{}], {} bytes\n", rejected_entries.join(" "), bytes.len());
+            format!("offsets {start}..{end}, rejected [{}], {} bytes\n", rejected_entries.join(" "), bytes.len());
         for (id, producer) in self.machine.producers() {
             text += &format!("producer {id} epoch {} next {}:", producer.epoch(), producer.next_sequence());
             for batch in producer.recent() {
@@ -116,12 +116,12 @@ impl Trace {
     }
 }
 
-fn sent(whose: &str, count: &str) -> Sent {
+fn sent(owner: &str, count: &str) -> Sent {
     let count = count.trim_start_matches('x').parse().unwrap();
-    if whose == "anon" {
+    if owner == "anon" {
         return Sent::anonymous(count);
     }
-    let parts: Vec<i32> = whose.split('/').map(|part| part.parse().unwrap()).collect();
+    let parts: Vec<i32> = owner.split('/').map(|part| part.parse().unwrap()).collect();
     Sent::new(parts[0].into(), parts[1].try_into().unwrap(), parts[2], count)
 }
 

@@ -1,10 +1,11 @@
-//! Short ways to say what the tests are about.
+//! Helpers shared by the tests.
 
 use busbar_machine::partition::BatchSummary;
 use busbar_proto::{
     LogPosition, Offset, ProducerEpoch, ProducerId, Sequence,
     batch::{Attributes, BatchHeader, HEADER_BYTES},
 };
+use proptest::test_runner::{Config, RngSeed};
 
 /// A batch as a producer sends it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -57,4 +58,9 @@ impl Log {
         self.last_index += 1;
         LogPosition::new(term, self.last_index)
     }
+}
+
+/// A repeatable run of `cases` cases. `PROPTEST_CASES` and `PROPTEST_RNG_SEED` override the count and the seed.
+pub(crate) fn seeded(cases: u32) -> Config {
+    Config { cases, rng_seed: RngSeed::Fixed(1), ..Config::default() }
 }

@@ -1,50 +1,50 @@
-//! Which tombstones every replica is done with: compaction may remove them once they have been readable long enough
-//! after that.
+//! The tombstone horizon: the tombstones whose keys have no older record on any replica. Compaction may remove them
+//! after the delete retention time.
 //!
 //! ```text
-//!   0 ─────────── examined by every replica ───────────▶ offset
-//!        t    b    t    t    b    t                          t: no replica holds an older record of the key: settled
-//!                                                            b: blocked, some replica does
+//!   0 ─────────── scanned by every replica ───────────▶ offset
+//!        t    b    t    t    b    t                       t: covered, no replica has an older record of the key
+//!                                                         b: blocked, some replica has one
 //! ```
-//! A reader may read an old value from one replica and go on at another one, and a replica that was away fetches what it
-//! missed from whoever leads. So it is not enough that the replica that removes a tombstone holds no older record of its
-//! key: none may, from which somebody could still read or copy one. The leader learns that from each member and says it
-//! to all, in the log. What is settled stays so: offsets only grow, and a new replica copies from those that were asked.
+//! A consumer may read an old value from one replica and continue on another, and a replica that was down catches up
+//! from any leader. A replica may therefore remove a tombstone only when no replica has an older record of its key. The
+//! leader collects a report from each member and replicates the result through the log. A covered tombstone stays
+//! covered: offsets only grow, and a new replica copies from replicas that reported.
 //!
-//! Invariants: blocked offsets ascend, lie below `offset`, and are at most [`limits::BLOCKED_TOMBSTONES_MAX`].
+//! Invariant: blocked offsets are ascending, below `offset`, and at most [`limits::BLOCKED_TOMBSTONES_MAX`] in number.
 
 use busbar_proto::{Offset, limits};
 use bytes::BytesMut;
 
 use crate::codec::{DecodeError, Reader, put_signed, put_unsigned};
 
-/// See the module.
+/// The offset below which tombstones may be removed, with its exceptions.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TombstoneHorizon {
-    /// What lies below was examined everywhere.
+    /// Every replica has scanned its log below this offset.
     pub offset: Offset,
-    /// The leader's clock when it said so, in milliseconds since the Unix epoch.
+    /// The leader's clock when it proposed the horizon, in milliseconds since the Unix epoch.
     pub stamped_ms: i64,
-    /// Tombstones below of whose keys a replica holds an older record, ascending.
+    /// The tombstones below `offset` whose key has an older record on some replica, ascending.
     pub blocked: Vec<Offset>,
 }
 
 impl TombstoneHorizon {
-    /// Whether the tombstone at `offset` is settled, if it is the newest record of its key.
+    /// Whether the horizon covers the tombstone at `offset`, given that it is the newest record of its key.
     pub fn covers(&self, offset: Offset) -> bool {
         offset < self.offset && self.blocked.binary_search(&offset).is_err()
     }
 
-    /// Whether it was said so long ago.
+    /// Whether the delete retention time has passed since the horizon was proposed.
     pub fn is_mature(&self, now_ms: i64, delete_retention_ms: u64) -> bool {
         i128::from(now_ms) - i128::from(self.stamped_ms) >= i128::from(delete_retention_ms)
     }
 
-    /// What holds for all of these replicas, each of which told what holds for it; `None` of nobody.
-    pub fn agreed<'a>(told: impl IntoIterator<Item = &'a TombstoneHorizon>, stamped_ms: i64) -> Option<Self> {
-        let mut told = told.into_iter();
-        let mut all = told.next()?.clone();
-        for one in told {
+    /// Merges the replicas' reports into the horizon that holds for all of them; `None` without reports.
+    pub fn agreed<'a>(reports: impl IntoIterator<Item = &'a TombstoneHorizon>, stamped_ms: i64) -> Option<Self> {
+        let mut reports = reports.into_iter();
+        let mut all = reports.next()?.clone();
+        for one in reports {
             all.offset = all.offset.min(one.offset);
             all.blocked.extend(&one.blocked);
         }
@@ -54,7 +54,7 @@ impl TombstoneHorizon {
         Some(Self { stamped_ms, ..all }.bounded())
     }
 
-    /// The same with blocked offsets as few as are allowed, and an end below the first one that is left out.
+    /// Truncates the blocked offsets to the limit, and lowers `offset` to the first one that is dropped.
     #[must_use]
     pub fn bounded(mut self) -> Self {
         if let Some(&first) = self.blocked.get(limits::BLOCKED_TOMBSTONES_MAX) {
@@ -76,7 +76,7 @@ impl TombstoneHorizon {
     }
 
     pub(super) fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        let offset = Offset::new(reader.unsigned("settled offset")?);
+        let offset = Offset::new(reader.unsigned("tombstone horizon")?);
         let stamped_ms = reader.signed("stamped time")?;
         let count = reader.count("blocked count", 1)?;
         if count > limits::BLOCKED_TOMBSTONES_MAX {
