@@ -53,10 +53,10 @@ impl<U: Message + Default> Decoder for CompactingDecoder<U> {
     type Error = Status;
 
     fn decode(&mut self, buffer: &mut DecodeBuf<'_>) -> Result<Option<U>, Status> {
-        let (bytes, fault) = (buffer.remaining(), |error: prost::DecodeError| Status::internal(error.to_string()));
-        let item = U::decode(buffer).map_err(fault)?;
+        let (bytes, to_error) = (buffer.remaining(), |error: prost::DecodeError| Status::internal(error.to_string()));
+        let item = U::decode(buffer).map_err(to_error)?;
         if bytes > SMALL_BYTES && item.encoded_len() < bytes / 2 {
-            return U::decode(Bytes::from(item.encode_to_vec())).map(Some).map_err(fault);
+            return U::decode(Bytes::from(item.encode_to_vec())).map(Some).map_err(to_error);
         }
         Ok(Some(item))
     }

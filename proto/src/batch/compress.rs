@@ -135,7 +135,7 @@ pub(super) fn decompress(compression: Compression, section: Bytes, limit: usize)
         Compression::Lz4 => match lz4::decompress_frame(&section, limit) {
             Ok(decompressed) => Ok(Bytes::from(decompressed)),
             Err(Lz4Error::Limit) => Err(BatchError::UnfoldsTooLarge { compression, limit }),
-            Err(fault) => Err(BatchError::Decompress { compression, detail: fault.to_string() }),
+            Err(error) => Err(BatchError::Decompress { compression, detail: error.to_string() }),
         },
         Compression::Zstd => {
             let mut decoder = zstd::stream::read::Decoder::with_buffer(section.as_ref()).map_err(fail)?;

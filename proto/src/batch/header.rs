@@ -334,8 +334,8 @@ fn field(field: &'static str, found: i64, min: i64) -> BatchError {
 
 fn at_least(raw: &[u8; HEADER_BYTES], at: usize, name: &'static str, min: i32) -> Result<u32, BatchError> {
     let found = i32::from_be_bytes(take(raw, at));
-    let fault = || field(name, found.into(), min.into());
-    if found < min { Err(fault()) } else { u32::try_from(found).map_err(|_| fault()) }
+    let to_error = || field(name, found.into(), min.into());
+    if found < min { Err(to_error()) } else { u32::try_from(found).map_err(|_| to_error()) }
 }
 
 fn take<const N: usize>(raw: &[u8; HEADER_BYTES], at: usize) -> [u8; N] {

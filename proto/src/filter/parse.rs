@@ -108,13 +108,13 @@ struct Parser {
 type ParseError = (usize, String);
 
 pub(super) fn parse(text: &str) -> Result<Node, FilterError> {
-    let fault = |(at, what)| FilterError { text: text.to_owned(), at, what };
+    let to_error = |(at, what)| FilterError { text: text.to_owned(), at, what };
     if text.len() > limits::FILTER_BYTES_MAX {
         let what = format!("it has {} bytes, at most {} are allowed", text.len(), limits::FILTER_BYTES_MAX);
-        return Err(fault((0, what)));
+        return Err(to_error((0, what)));
     }
     let mut parser = Parser { chars: text.chars().collect(), next: 0, at: 0, token: Token::End, depth: 0 };
-    parser.whole().map_err(fault)
+    parser.whole().map_err(to_error)
 }
 
 impl Parser {

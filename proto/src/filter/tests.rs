@@ -7,7 +7,7 @@ use super::*;
 use crate::limits;
 
 fn filter(text: &str) -> Filter {
-    text.parse().unwrap_or_else(|fault| panic!("{fault}"))
+    text.parse().unwrap_or_else(|error| panic!("{error}"))
 }
 
 type Headers = Vec<(String, Bytes)>;
@@ -70,8 +70,8 @@ fn parse_errors_give_position_and_cause() {
         (&deep, 32, "more than 32 levels of '(' and 'not'"),
         (&long, 0, "it has 4102 bytes, at most 4096 are allowed"),
     ] {
-        let fault = text.parse::<Filter>().expect_err(text);
-        assert_eq!((fault.at(), fault.what()), (at, what), "{text}");
+        let error = text.parse::<Filter>().expect_err(text);
+        assert_eq!((error.at(), error.what()), (at, what), "{text}");
     }
     let shown = "type = 'a' and source = b".parse::<Filter>().expect_err("no quotes").to_string();
     let want = "the filter does not parse at character 25: expected a text in quotes, found the name \"b\"\n  \
@@ -199,9 +199,9 @@ proptest! {
 
     #[test]
     fn any_text_is_parsed_or_refused(text in "[a-c'\"`=!^(), inotexsd\\\\\\PC]{0,60}") {
-        if let Err(fault) = text.parse::<Filter>() {
-            prop_assert!(fault.at() <= text.chars().count());
-            let _ = fault.to_string();
+        if let Err(error) = text.parse::<Filter>() {
+            prop_assert!(error.at() <= text.chars().count());
+            let _ = error.to_string();
         }
     }
 }

@@ -194,8 +194,8 @@ impl Catalog {
         if missing > 0 {
             let there = self.describe_eligible(eligible, unreachable);
             let message = format!(
-                "node {node} can't be drained: its partitions need {missing} more node(s); the number of other eligible \
-                 nodes is {there}: add nodes first"
+                "node {node} can't be drained: its partitions need {missing} more node(s); the number of other \
+                 eligible nodes is {there}: add nodes first"
             );
             return Err(refusal(Reason::FailedPrecondition, message));
         }

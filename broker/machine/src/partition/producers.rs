@@ -212,7 +212,7 @@ pub enum SequenceError {
     },
     /// Some of the records are stored in a batch with other boundaries.
     #[error(
-        "some of its records are stored in a batch with other boundaries; {expected} is expected: retry batches unchanged"
+        "some of its records are stored in a different batch; sequence {expected} is next: retry batches unchanged"
     )]
     BoundaryMismatch {
         /// The sequence that must come next.

@@ -372,7 +372,7 @@ fn a_joining_node_gets_an_unused_id() {
 fn a_late_deletion_leaves_the_next_topic_of_that_name_alone() {
     let mut catalog = cluster(1);
     let id = |id: u8| TopicId::from_bytes([id; 16]);
-    let delete = |meant: u8| Command::DeleteTopic { name: "orders".into(), id: Some(id(meant)) };
+    let delete = |expected: u8| Command::DeleteTopic { name: "orders".into(), id: Some(id(expected)) };
     let _ = catalog.apply(create("orders", 1, 1));
     assert_eq!(catalog.apply(delete(1)), Outcome::TopicDeleted { id: id(1) });
     let before = catalog.clone();
@@ -426,8 +426,8 @@ fn a_redirected_move_keeps_its_old_target_involved_until_it_completes() {
     assert!(!catalog.partition(group).unwrap().has_founders());
 }
 
-fn alter(name: &str, meant: Option<u8>, number: u64, change: ConfigChange) -> Command {
-    let id = meant.map(|id| TopicId::from_bytes([id; 16]));
+fn alter(name: &str, expected: Option<u8>, number: u64, change: ConfigChange) -> Command {
+    let id = expected.map(|id| TopicId::from_bytes([id; 16]));
     Command::AlterTopic { name: name.into(), id, number, change }
 }
 

@@ -67,7 +67,7 @@ struct Entry {
 struct Replica {
     entries: Vec<Entry>,
     machine: PartitionMachine,
-    told: Option<TombstoneHorizon>,
+    report: Option<TombstoneHorizon>,
     findings: Findings,
 }
 
@@ -97,8 +97,8 @@ impl Replica {
 
     /// Follows the broker's steps: read a chunk of candidates, scan the newer entries, then filter.
     fn compact(&mut self, end: usize, keys: usize, crash: Option<usize>, now_ms: i64) {
-        let settled = self.machine.settled().clone();
-        let mature = settled.is_mature(now_ms, RETENTION_MS);
+        let horizon = self.machine.settled().clone();
+        let retention_passed = horizon.is_mature(now_ms, RETENTION_MS);
         let mut findings = Findings::default();
         let (mut from, mut left) = (0, crash.unwrap_or(usize::MAX));
         while from < end {
@@ -109,7 +109,7 @@ impl Replica {
                 to += 1;
             }
             self.entries[to..end].iter().for_each(|entry| keyed(entry, |entry| newest.follow(entry)));
-            let mut filter = CompactionFilter::new(newest, settled.clone(), mature, findings);
+            let mut filter = CompactionFilter::new(newest, horizon.clone(), retention_passed, findings);
             for entry in &mut self.entries[from..to] {
                 if left == 0 {
                     return;
@@ -124,7 +124,7 @@ impl Replica {
             from = to;
         }
         let examined = self.entries[..end].iter().filter_map(|entry| entry.head.end_offset()).max();
-        self.told = findings.report(examined.unwrap_or_default());
+        self.report = findings.report(examined.unwrap_or_default());
         self.findings = findings;
     }
 }
@@ -178,10 +178,11 @@ impl World {
     }
 
     fn advance_horizon(&mut self) {
-        let Some(told) = self.replicas.iter().map(|replica| replica.told.as_ref()).collect::<Option<Vec<_>>>() else {
+        let Some(report) = self.replicas.iter().map(|replica| replica.report.as_ref()).collect::<Option<Vec<_>>>()
+        else {
             return;
         };
-        let Some(agreed) = TombstoneHorizon::agreed(told, self.now_ms) else { return };
+        let Some(agreed) = TombstoneHorizon::agreed(report, self.now_ms) else { return };
         let leader = &self.replicas[0];
         let before = leader.machine.settled();
         if leader.findings.gain_by(&agreed, before) && before.is_mature(self.now_ms, RETENTION_MS) {

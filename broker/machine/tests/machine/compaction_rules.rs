@@ -36,13 +36,13 @@ fn log(entries: &[&[&str]]) -> Vec<(EntryHead, Vec<u8>)> {
     entries.iter().map(|batches| entry(&mut base, batches)).collect()
 }
 
-fn filter(log: &[(EntryHead, Vec<u8>)], settled: TombstoneHorizon, mature: bool) -> CompactionFilter {
+fn filter_for(log: &[(EntryHead, Vec<u8>)], horizon: TombstoneHorizon, retention_passed: bool) -> CompactionFilter {
     let mut keys = NewestKeys::within(1 << 20);
     log.iter().for_each(|(head, body)| keys.note(&KeyedEntry::new(batches(head), body).unwrap()));
-    CompactionFilter::new(keys, settled, mature, Findings::default())
+    CompactionFilter::new(keys, horizon, retention_passed, Findings::default())
 }
 
-fn settled(offset: u64, blocked: &[u64]) -> TombstoneHorizon {
+fn horizon(offset: u64, blocked: &[u64]) -> TombstoneHorizon {
     let blocked = blocked.iter().copied().map(Offset::new).collect();
     TombstoneHorizon { offset: Offset::new(offset), stamped_ms: 0, blocked }
 }
@@ -83,12 +83,14 @@ fn removal_rules() {
         (&[&["a a-"]], 2, &[], true, &[], &[], None, false),
         (&[&["a a- b"]], 2, &[], true, &[0], &[], None, false),
     ];
-    for (nr, (entries, below, blocked, mature, want, want_blocked, uncovered, pending)) in cases.iter().enumerate() {
+    for (nr, (entries, below, blocked, retention_passed, want, want_blocked, uncovered, pending)) in
+        cases.iter().enumerate()
+    {
         let log = log(entries);
-        let mut filter = filter(&log, settled(*below, blocked), *mature);
+        let mut filter = filter_for(&log, horizon(*below, blocked), *retention_passed);
         assert_eq!(left(&log, &mut filter), *want, "case {nr}");
         let findings = filter.into_findings();
-        assert_eq!(findings.report(Offset::new(100)), Some(settled(100, want_blocked)), "case {nr}");
+        assert_eq!(findings.report(Offset::new(100)), Some(horizon(100, want_blocked)), "case {nr}");
         assert_eq!((findings.uncovered(), findings.is_pending()), (uncovered.map(Offset::new), *pending), "case {nr}");
     }
 }
@@ -96,10 +98,10 @@ fn removal_rules() {
 #[test]
 fn only_the_bytes_of_removed_batches_leave_the_body() {
     let log = log(&[&["a", "b", "c"], &["b", "d"]]);
-    let mut filter = filter(&log, TombstoneHorizon::default(), false);
+    let mut filter = filter_for(&log, TombstoneHorizon::default(), false);
     let (head, body) = filter.hollow(&log[0].0, &log[0].1).unwrap();
-    let hollow: Vec<bool> = batches(&head).iter().map(BatchSummary::is_compacted).collect();
-    assert_eq!(hollow, [false, true, false]);
+    let compacted: Vec<bool> = batches(&head).iter().map(BatchSummary::is_compacted).collect();
+    assert_eq!(compacted, [false, true, false]);
     let whole = &log[0].1;
     let keys = whole.len() - 3 * 20;
     let want = [&[0; 4][..], &[2; 4], &[100; 2], &[102; 2], &whole[keys..keys + 20], &whole[keys + 40..]].concat();
@@ -112,12 +114,12 @@ fn only_the_bytes_of_removed_batches_leave_the_body() {
 
 #[test]
 fn unknown_keys_keep_their_batch_and_every_tombstone() {
-    let mut told = log(&[&["a"], &["a-"], &["a"]]);
-    let EntryHead::Batches { batches, .. } = &mut told[0].0 else { panic!("a head of batches") };
+    let mut mismatched = log(&[&["a"], &["a-"], &["a"]]);
+    let EntryHead::Batches { batches, .. } = &mut mismatched[0].0 else { panic!("a head of batches") };
     // A key digest with the wrong record count, as from an incompatible producer.
     batches[0].record_count = 2;
-    let mut filter = filter(&told, TombstoneHorizon::default(), true);
-    assert_eq!(left(&told, &mut filter), [0, 2]);
+    let mut filter = filter_for(&mismatched, TombstoneHorizon::default(), true);
+    assert_eq!(left(&mismatched, &mut filter), [0, 2]);
     assert_eq!(filter.into_findings().report(Offset::new(3)), None);
     let mut filter = CompactionFilter::idle();
     filter.meet_unknown();
@@ -138,20 +140,25 @@ fn too_many_blocked_tombstones_truncate_the_report() {
     for name in &names {
         log.push(entry(&mut base, &[&format!("{name}-")]));
     }
-    let mut filter = filter(&log, TombstoneHorizon::default(), true);
+    let mut filter = filter_for(&log, TombstoneHorizon::default(), true);
     let _ = left(&log, &mut filter);
-    let told = filter.into_findings().report(Offset::new(base)).unwrap();
+    let report = filter.into_findings().report(Offset::new(base)).unwrap();
     let first = 2 * names.len() as u64;
-    assert_eq!((told.offset.get(), told.blocked.len() as u64), (first + most, most));
-    assert_eq!(told.blocked.first(), Some(&Offset::new(first)));
-    assert!(!told.covers(Offset::new(first)) && !told.covers(told.offset) && told.covers(Offset::new(1)));
+    assert_eq!((report.offset.get(), report.blocked.len() as u64), (first + most, most));
+    assert_eq!(report.blocked.first(), Some(&Offset::new(first)));
+    assert!(!report.covers(Offset::new(first)) && !report.covers(report.offset) && report.covers(Offset::new(1)));
 }
 
 #[test]
 fn the_merged_horizon_holds_for_every_report() {
     assert_eq!(TombstoneHorizon::agreed([], 5), None);
-    let agreed = TombstoneHorizon::agreed([&settled(10, &[3, 7]), &settled(8, &[2, 3]), &settled(20, &[15])], 5);
-    assert_eq!(agreed, Some(TombstoneHorizon { stamped_ms: 5, ..settled(8, &[2, 3, 7]) }));
-    let mature = |now_ms, keep_ms| agreed.as_ref().unwrap().is_mature(now_ms, keep_ms);
-    assert!(mature(15, 10) && !mature(14, 10) && mature(5, 0) && !mature(i64::MAX, u64::MAX));
+    let agreed = TombstoneHorizon::agreed([&horizon(10, &[3, 7]), &horizon(8, &[2, 3]), &horizon(20, &[15])], 5);
+    assert_eq!(agreed, Some(TombstoneHorizon { stamped_ms: 5, ..horizon(8, &[2, 3, 7]) }));
+    let retention_passed = |now_ms, keep_ms| agreed.as_ref().unwrap().is_mature(now_ms, keep_ms);
+    assert!(
+        retention_passed(15, 10)
+            && !retention_passed(14, 10)
+            && retention_passed(5, 0)
+            && !retention_passed(i64::MAX, u64::MAX)
+    );
 }

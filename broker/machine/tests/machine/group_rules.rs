@@ -157,7 +157,7 @@ fn a_delayed_commit_is_ignored() {
         let position = &shard.group(&billing()).unwrap().partitions()[&at.key];
         position.committed.as_ref().map(|committed| (committed.offset.get(), committed.state.clone()))
     };
-    for (told, want) in [
+    for (sent, want) in [
         ((2, 5, "new"), (5, "new")),
         ((1, 5, "old"), (5, "new")),
         ((1, 4, "older still"), (5, "new")),
@@ -167,14 +167,14 @@ fn a_delayed_commit_is_ignored() {
         ((0, 5, "whatever"), (5, "whatever")),
         ((8, 6, "newest"), (6, "newest")),
     ] {
-        assert_eq!(commit_numbered(&mut shard, member, at, told), None, "{told:?} is reported as successful");
-        assert_eq!(state_of(&shard), Some((want.0, Bytes::from_static(want.1.as_bytes()))), "after {told:?}");
+        assert_eq!(commit_numbered(&mut shard, member, at, sent), None, "{sent:?} is reported as successful");
+        assert_eq!(state_of(&shard), Some((want.0, Bytes::from_static(want.1.as_bytes()))), "after {sent:?}");
         assert_eq!(GroupShard::decode(&shard.encode()).as_ref(), Ok(&shard));
     }
     // A new instance restarts the numbering.
     let _ = joined(&mut shard, join("m", "two"));
-    let anew = held(&shard, member)[0];
-    assert_eq!(commit_numbered(&mut shard, member, anew, (1, 3, "another")), None);
+    let renewed = held(&shard, member)[0];
+    assert_eq!(commit_numbered(&mut shard, member, renewed, (1, 3, "another")), None);
     assert_eq!(state_of(&shard), Some((3, Bytes::from_static(b"another"))));
 }
 
@@ -188,8 +188,8 @@ fn an_older_catalog_view_deletes_no_topic() {
     assert_eq!(refused(shard.apply(gone(4))).reason, Reason::NoLeader);
     assert_eq!(commit(&mut shard, member, at, 11), None);
     // A later topic with the same name is a different topic and inherits nothing.
-    let anew = SeenTopic { id: TopicId::from_bytes([8; 16]), name: "orders".parse().unwrap(), partitions: 2 };
-    let seen = SeenTopics { catalog_version: 6, known: vec![anew], gone: vec![] };
+    let renewed = SeenTopic { id: TopicId::from_bytes([8; 16]), name: "orders".parse().unwrap(), partitions: 2 };
+    let seen = SeenTopics { catalog_version: 6, known: vec![renewed], gone: vec![] };
     assert_eq!(shard.apply(Command::SeeTopics(seen)), Outcome::TopicsUpdated);
     assert_eq!(commit(&mut shard, member, at, 12), Some(Reason::StaleClaim));
     assert_eq!(held(&shard, member).len(), 2);

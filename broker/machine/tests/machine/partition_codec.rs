@@ -22,7 +22,7 @@ fn fence(producer: i64, epoch: i16, stamped_ms: i64) -> EntryHead {
     EntryHead::Fence { producer: ProducerId::new(producer), epoch: ProducerEpoch::new(epoch), stamped_ms }
 }
 
-fn settled(offset: u64, stamped_ms: i64, blocked: &[u64]) -> EntryHead {
+fn horizon(offset: u64, stamped_ms: i64, blocked: &[u64]) -> EntryHead {
     let blocked = blocked.iter().copied().map(Offset::new).collect();
     EntryHead::TombstoneHorizon(TombstoneHorizon { offset: Offset::new(offset), stamped_ms, blocked })
 }
@@ -50,7 +50,7 @@ fn head_encoding_is_stable() {
             // As above, but the first batch has no bytes, and each is followed by its two digest lengths.
             concat!("01", "05", "05", "d00f", "02", "d00f03d804040e0600", "0000", "00010101010247", "0314"),
         ),
-        (settled(300, 1_000, &[7, 290]), concat!("01", "06", "ac02", "d00f", "02", "079b02")),
+        (horizon(300, 1_000, &[7, 290]), concat!("01", "06", "ac02", "d00f", "02", "079b02")),
         (
             EntryHead::Batches { epoch: Term::new(0), stamped_ms: -1, batches: vec![] },
             concat!("01", "01", "00", "01", "00"),
@@ -124,7 +124,7 @@ fn checkpoint_encoding_with_a_tombstone_horizon_is_stable() {
     let mut machine = PartitionMachine::new();
     let valid = EntryHead::Batches { epoch: Term::new(5), stamped_ms: 1_000, batches: vec![Sent::anonymous(9).at(0)] };
     let _ = machine.apply(LogPosition::new(5, 1), &valid);
-    let _ = machine.apply(LogPosition::new(5, 2), &settled(8, 1_000, &[3]));
+    let _ = machine.apply(LogPosition::new(5, 2), &horizon(8, 1_000, &[3]));
     let bytes = machine.encode();
     let want = concat!(
         "03",
@@ -146,11 +146,11 @@ fn digests_are_counted_behind_the_batches() {
     let EntryHead::Batches { epoch, stamped_ms, mut batches } = head() else { panic!("a head of batches") };
     let plain = EntryHead::Batches { epoch, stamped_ms, batches: batches.clone() };
     batches[1].digest_bytes = 300;
-    let told = EntryHead::Batches { epoch, stamped_ms, batches };
-    assert_eq!(told.body_bytes(), plain.body_bytes() + 300);
-    assert_eq!((plain.encode()[1], told.encode()[1]), (1, 4));
-    assert_eq!(hex(&told.encode()[told.encode().len() - 2..]), "ac02");
-    assert_eq!(EntryHead::decode(&told.encode()), Ok(told));
+    let with_digest = EntryHead::Batches { epoch, stamped_ms, batches };
+    assert_eq!(with_digest.body_bytes(), plain.body_bytes() + 300);
+    assert_eq!((plain.encode()[1], with_digest.encode()[1]), (1, 4));
+    assert_eq!(hex(&with_digest.encode()[with_digest.encode().len() - 2..]), "ac02");
+    assert_eq!(EntryHead::decode(&with_digest.encode()), Ok(with_digest));
 }
 
 #[test]
@@ -222,7 +222,7 @@ fn any_head() -> impl Strategy<Value = EntryHead> {
         (any::<i64>(), prop::collection::btree_set(any::<u32>().prop_map(u64::from), 0..5), any::<u32>()).prop_map(
             |(stamped_ms, blocked, beyond)| {
                 let blocked: Vec<u64> = blocked.into_iter().collect();
-                settled(blocked.last().map_or(0, |last| last + 1) + u64::from(beyond), stamped_ms, &blocked)
+                horizon(blocked.last().map_or(0, |last| last + 1) + u64::from(beyond), stamped_ms, &blocked)
             }
         ),
     ]
