@@ -203,15 +203,15 @@ pub struct Admin {
 }
 
 /// Makes a method that sends one request to any node.
-macro_rules! ask {
+macro_rules! call_any_node {
     ($self:ident, $what:literal, $repeat:ident, $timeout:expr, $stub:ident.$rpc:ident, $request:expr) => {{
         let call = Call { what: $what, repeat: Repeat::$repeat, timeout: $timeout };
         let request = $request;
-        let ask = |channel| {
+        let send = |channel| {
             let request = request.clone();
             async move { pool::$stub(channel).$rpc(request).await }
         };
-        $self.cluster.call(call, ask).await
+        $self.cluster.call(call, send).await
     }};
 }
 
@@ -240,7 +240,7 @@ impl Admin {
             cleanup: options.cleanup.to_wire().into(),
         };
         let request = v1::CreateTopicRequest { name: name.into(), partitions, config: Some(config) };
-        let created = ask!(self, "create the topic", Unsent, CHANGE_TIMEOUT, admin.create_topic, request)?;
+        let created = call_any_node!(self, "create the topic", Unsent, CHANGE_TIMEOUT, admin.create_topic, request)?;
         created.topic.ok_or_else(|| ClientError::Protocol("the topic was created, but the answer lacks it".to_owned()))
     }
 
@@ -250,7 +250,7 @@ impl Admin {
     /// No such topic.
     pub async fn delete_topic(&self, name: impl Into<String>) -> Result<(), ClientError> {
         let request = v1::DeleteTopicRequest { name: name.into() };
-        ask!(self, "delete the topic", Unsent, CHANGE_TIMEOUT, admin.delete_topic, request).map(drop)
+        call_any_node!(self, "delete the topic", Unsent, CHANGE_TIMEOUT, admin.delete_topic, request).map(drop)
     }
 
     /// Changes settings of a topic that is in use; returns the topic as it is then. A shorter retention removes what is
@@ -261,7 +261,7 @@ impl Admin {
     pub async fn alter_topic(&self, name: impl Into<String>, changes: TopicChanges) -> Result<v1::Topic, ClientError> {
         let TopicChanges { retention_bytes, retention_ms, max_batch_bytes } = changes;
         let request = v1::AlterTopicRequest { name: name.into(), retention_bytes, retention_ms, max_batch_bytes };
-        let altered = ask!(self, "change the topic", Unsent, CHANGE_TIMEOUT, admin.alter_topic, request)?;
+        let altered = call_any_node!(self, "change the topic", Unsent, CHANGE_TIMEOUT, admin.alter_topic, request)?;
         altered.topic.ok_or_else(|| ClientError::Protocol("the topic was changed, but the answer lacks it".to_owned()))
     }
 
@@ -271,7 +271,7 @@ impl Admin {
     /// Nobody answers.
     pub async fn list_topics(&self) -> Result<Vec<v1::Topic>, ClientError> {
         let timeout = self.cluster.request_timeout;
-        let listed = ask!(self, "list topics", Safe, timeout, admin.list_topics, v1::ListTopicsRequest {})?;
+        let listed = call_any_node!(self, "list topics", Safe, timeout, admin.list_topics, v1::ListTopicsRequest {})?;
         let mut topics = listed.topics;
         topics.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(topics)
@@ -284,7 +284,7 @@ impl Admin {
     pub async fn describe_topic(&self, name: impl Into<String>) -> Result<v1::DescribeTopicResponse, ClientError> {
         let request = v1::DescribeTopicRequest { name: name.into() };
         let timeout = self.cluster.request_timeout;
-        ask!(self, "describe the topic", Safe, timeout, admin.describe_topic, request)
+        call_any_node!(self, "describe the topic", Safe, timeout, admin.describe_topic, request)
     }
 
     /// Nodes, leaders and lag of the whole cluster.
@@ -293,7 +293,14 @@ impl Admin {
     /// Nobody answers.
     pub async fn describe_cluster(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
         let timeout = self.cluster.request_timeout;
-        ask!(self, "describe the cluster", Safe, timeout, admin.describe_cluster, v1::DescribeClusterRequest {})
+        call_any_node!(
+            self,
+            "describe the cluster",
+            Safe,
+            timeout,
+            admin.describe_cluster,
+            v1::DescribeClusterRequest {}
+        )
     }
 
     /// Places a partition on other nodes; returns when the move is recorded, not when it is done. A move that is under way
@@ -308,7 +315,7 @@ impl Admin {
         to: Vec<u64>,
     ) -> Result<(), ClientError> {
         let request = v1::MovePartitionRequest { topic: topic.into(), partition, to };
-        ask!(self, "move the partition", Unsent, CHANGE_TIMEOUT, admin.move_partition, request).map(drop)
+        call_any_node!(self, "move the partition", Unsent, CHANGE_TIMEOUT, admin.move_partition, request).map(drop)
     }
 
     /// Moves every replica off a node; returns the number of moves recorded.
@@ -317,7 +324,7 @@ impl Admin {
     /// No such node; too few nodes left.
     pub async fn drain_node(&self, node: u64) -> Result<u32, ClientError> {
         let request = v1::DrainNodeRequest { node };
-        ask!(self, "drain the node", Unsent, CHANGE_TIMEOUT, admin.drain_node, request).map(|done| done.moves)
+        call_any_node!(self, "drain the node", Unsent, CHANGE_TIMEOUT, admin.drain_node, request).map(|done| done.moves)
     }
 
     /// Forgets a node that holds no replica. Its id is never used again.
@@ -326,7 +333,7 @@ impl Admin {
     /// No such node; replicas left on it.
     pub async fn remove_node(&self, node: u64) -> Result<(), ClientError> {
         let request = v1::RemoveNodeRequest { node };
-        ask!(self, "remove the node", Unsent, CHANGE_TIMEOUT, admin.remove_node, request).map(drop)
+        call_any_node!(self, "remove the node", Unsent, CHANGE_TIMEOUT, admin.remove_node, request).map(drop)
     }
 
     /// All consumer groups, and the shards whose groups are missing because nobody answered for them.
@@ -335,7 +342,14 @@ impl Admin {
     /// Nobody answers.
     pub async fn list_groups(&self) -> Result<v1::ListGroupsResponse, ClientError> {
         let timeout = self.cluster.request_timeout;
-        ask!(self, "list consumer groups", Safe, timeout, groups.list_groups, v1::ListGroupsRequest::default())
+        call_any_node!(
+            self,
+            "list consumer groups",
+            Safe,
+            timeout,
+            groups.list_groups,
+            v1::ListGroupsRequest::default()
+        )
     }
 
     /// A consumer group: its members, who holds which partition, how far it is.
@@ -345,7 +359,7 @@ impl Admin {
     pub async fn describe_group(&self, group: impl Into<String>) -> Result<v1::DescribeGroupResponse, ClientError> {
         let request = v1::DescribeGroupRequest { group: group.into(), direct: false };
         let timeout = self.cluster.request_timeout;
-        ask!(self, "describe the consumer group", Safe, timeout, groups.describe_group, request)
+        call_any_node!(self, "describe the consumer group", Safe, timeout, groups.describe_group, request)
     }
 
     /// Sets offsets of a consumer group by hand: all of them or none. Without `force` only while it has no members; with
@@ -360,7 +374,7 @@ impl Admin {
         force: bool,
     ) -> Result<(), ClientError> {
         let request = v1::ResetGroupRequest { group: group.into(), entries, force, direct: false };
-        ask!(self, "reset the consumer group", Unsent, CHANGE_TIMEOUT, groups.reset_group, request).map(drop)
+        call_any_node!(self, "reset the consumer group", Unsent, CHANGE_TIMEOUT, groups.reset_group, request).map(drop)
     }
 
     /// Forgets a consumer group without members, and its offsets.
@@ -369,7 +383,8 @@ impl Admin {
     /// No such group; members that are there.
     pub async fn delete_group(&self, group: impl Into<String>) -> Result<(), ClientError> {
         let request = v1::DeleteGroupRequest { group: group.into(), direct: false };
-        ask!(self, "delete the consumer group", Unsent, CHANGE_TIMEOUT, groups.delete_group, request).map(drop)
+        call_any_node!(self, "delete the consumer group", Unsent, CHANGE_TIMEOUT, groups.delete_group, request)
+            .map(drop)
     }
 
     /// The offset of the first batch with a record at or after a time, in milliseconds since the Unix epoch; the high
@@ -381,7 +396,7 @@ impl Admin {
         let topic_id = Bytes::copy_from_slice(topic_id.as_bytes());
         let request = v1::OffsetsRequest { topic_id, partition, at_time_ms: Some(time_ms) };
         let timeout = self.cluster.request_timeout;
-        let found = ask!(self, "find an offset by time", Safe, timeout, broker.offsets, request)?;
+        let found = call_any_node!(self, "find an offset by time", Safe, timeout, broker.offsets, request)?;
         found.offset_at_time.ok_or_else(|| ClientError::Protocol("the answer lacks the offset at that time".to_owned()))
     }
 
@@ -394,8 +409,8 @@ impl Admin {
         let address = self.cluster.address_of(NodeId::new(node)).ok_or_else(unknown)?;
         let timeout = self.cluster.request_timeout;
         let call = Call { what: "describe replicas", repeat: Repeat::Safe, timeout };
-        let ask =
+        let send =
             |channel| async { pool::admin(channel).describe_replicas(v1::DescribeReplicasRequest::default()).await };
-        Ok(self.cluster.call_at(call, &address, ask).await?.replicas)
+        Ok(self.cluster.call_at(call, &address, send).await?.replicas)
     }
 }

@@ -95,9 +95,12 @@ mod partitioner;
 mod patterns;
 mod producer;
 mod record;
+mod report;
 mod resilience;
 mod runtime;
 mod schedule;
+#[cfg(test)]
+mod test_support;
 
 #[cfg(feature = "cloudevents")]
 pub use cloudevents;
@@ -133,11 +136,9 @@ pub use self::{
             RequesterBuilder, RequesterStats, Responder, ResponderBuilder, ResponderError,
         },
     },
-    producer::{
-        Attempt, Delivered, Delivery, DeliveryReport, LastStored, Producer, ProducerBuilder, ProducerStats,
-        RetryDecision, Verdict,
-    },
+    producer::{Delivered, Delivery, LastStored, Producer, ProducerBuilder, ProducerStats},
     record::Record,
+    report::{Attempt, AttemptOutcome, DeliveryReport, RetryDecision},
     resilience::{
         breaker::{BreakerState, CircuitBreaker},
         broker_health::BrokerStats,
@@ -152,7 +153,7 @@ pub use self::runtime::env;
 
 // The first release's names for these types. Programs that use them keep compiling.
 pub use self::{
-    DeadLetterFilter as LetterSelection, DeadLetterMetadata as LetterStory, DeadLetterPolicy as DeadLetter,
-    DeadLetterReader as Letters, DeadLetterRecord as Letter, RequestStatus as RequestFate, RetryDecision as NextStep,
-    ScheduleTime as Moment,
+    AttemptOutcome as Verdict, DeadLetterFilter as LetterSelection, DeadLetterMetadata as LetterStory,
+    DeadLetterPolicy as DeadLetter, DeadLetterReader as Letters, DeadLetterRecord as Letter,
+    RequestStatus as RequestFate, RetryDecision as NextStep, ScheduleTime as Moment,
 };

@@ -11,6 +11,48 @@ use std::{
 };
 
 use busbar_proto::PartitionId;
+use tokio::time::Instant;
+
+/// A producer's choice of partition for keyless records, and the loads that the choice is based on.
+#[derive(Debug)]
+pub(crate) struct Partitioner {
+    pub(crate) sticky: Sticky,
+    loads: Box<[Load]>,
+    /// The origin of the loads' millisecond timestamps.
+    zero: Instant,
+}
+
+impl Partitioner {
+    pub(crate) fn new(partitions: u32, first: PartitionId, now: Instant) -> Self {
+        Self { sticky: Sticky::new(first), loads: (0..partitions).map(|_| Load::default()).collect(), zero: now }
+    }
+
+    pub(crate) fn load(&self, partition: PartitionId) -> &Load {
+        &self.loads[partition.get() as usize]
+    }
+
+    /// Records the latency of an acknowledgement.
+    pub(crate) fn acknowledged(&self, partition: PartitionId, took: Duration, now: Instant) {
+        self.load(partition).acknowledged(took, self.elapsed_ms(now));
+    }
+
+    /// Chooses the next sticky partition, among those with a leader if there are any.
+    pub(crate) fn move_on(
+        &self,
+        batch_bytes: usize,
+        now: Instant,
+        random: u64,
+        has_leader: impl Fn(PartitionId) -> bool,
+    ) -> PartitionId {
+        let now_ms = self.elapsed_ms(now);
+        let cost = |partition| has_leader(partition).then(|| self.load(partition).cost(batch_bytes, now_ms))?;
+        self.sticky.move_on(self.loads.len() as u32, random, cost)
+    }
+
+    fn elapsed_ms(&self, now: Instant) -> u64 {
+        now.saturating_duration_since(self.zero).as_millis() as u64
+    }
+}
 
 /// The partition that keyless records stick to, and how many batches of it were begun for them.
 #[derive(Debug)]
@@ -183,6 +225,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
         fn a_choice_is_in_range_and_usable_if_any_is(random: u64, usable in prop::collection::vec(any::<bool>(), 1..20)) {
             let cost = |partition: PartitionId| usable[partition.get() as usize].then_some(1);

@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn moments_become_times() {
+    fn schedule_times_convert_to_unix_time() {
         assert_eq!(ScheduleTime::at(UNIX_EPOCH + Duration::from_millis(17)), ScheduleTime::AtMs(17));
         assert_eq!(ScheduleTime::at(UNIX_EPOCH - Duration::from_secs(1)), ScheduleTime::AtMs(0));
         assert_eq!(ScheduleTime::AtMs(-5).unix_ms(9), 0);

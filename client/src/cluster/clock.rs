@@ -48,7 +48,7 @@ impl ClusterClock {
 
     /// A broker has told its time, in answer to what it was asked so long ago. Whether our clock is found to be
     /// wrong, and was not before.
-    pub(crate) fn told(&mut self, broker_ms: i64, now: Instant, own_ms: i64, round_trip: Duration) -> bool {
+    pub(crate) fn observe(&mut self, broker_ms: i64, now: Instant, own_ms: i64, round_trip: Duration) -> bool {
         let was_wrong = self.ahead_ms != 0;
         let latest_ms = broker_ms.saturating_add(millis(round_trip));
         let ours_is_good =
@@ -78,39 +78,41 @@ mod tests {
 
     #[test]
     fn an_hour_off_is_noticed_once_and_corrected() {
-        let (mut timekeeper, now) = (ClusterClock::default(), Instant::now());
-        assert_eq!(timekeeper.unix_ms(now, 77), 77, "nothing is known yet");
+        let (mut clock, now) = (ClusterClock::default(), Instant::now());
+        assert_eq!(clock.unix_ms(now, 77), 77, "nothing is known yet");
         let trip = Duration::from_millis(20);
-        assert!(!timekeeper.told(1_000_000, now, 1_000_300, trip));
-        assert_eq!((timekeeper.unix_ms(now, 0), timekeeper.ahead_ms()), (1_000_300, 0), "ours is as good");
+        assert!(!clock.observe(1_000_000, now, 1_000_300, trip));
+        assert_eq!((clock.unix_ms(now, 0), clock.ahead_ms()), (1_000_300, 0), "ours is as good");
         for off in [HOUR_MS, -HOUR_MS] {
             let own_ms = 1_000_000 + off;
-            assert!(timekeeper.told(1_000_000, now, own_ms, trip));
-            assert!(!timekeeper.told(1_000_000, now, own_ms, trip), "told already");
-            let found = timekeeper.unix_ms(now, own_ms);
+            assert!(clock.observe(1_000_000, now, own_ms, trip));
+            assert!(!clock.observe(1_000_000, now, own_ms, trip), "told already");
+            let found = clock.unix_ms(now, own_ms);
             assert!((1_000_000..=1_000_020).contains(&found), "{found}");
-            assert!((timekeeper.ahead_ms() - off).abs() <= 20);
-            assert!(!timekeeper.told(1_000_000, now, 1_000_000, trip));
+            assert!((clock.ahead_ms() - off).abs() <= 20);
+            assert!(!clock.observe(1_000_000, now, 1_000_000, trip));
         }
     }
 
     #[test]
-    fn a_wall_clock_that_is_set_between_two_answers_moves_nothing() {
-        let (mut timekeeper, now) = (ClusterClock::default(), Instant::now());
-        timekeeper.told(5000, now, 5000, Duration::ZERO);
+    fn a_wall_clock_jump_between_responses_has_no_effect() {
+        let (mut clock, now) = (ClusterClock::default(), Instant::now());
+        clock.observe(5000, now, 5000, Duration::ZERO);
         let later = now + Duration::from_secs(2);
-        assert_eq!(timekeeper.unix_ms(later, 5000 + HOUR_MS), 7000);
-        assert_eq!(timekeeper.unix_ms_unless_wrong(later, 6900), 6900);
-        timekeeper.told(5000, now, HOUR_MS, Duration::ZERO);
-        assert_eq!(timekeeper.unix_ms_unless_wrong(later, 6900), 7000, "ours was put right meanwhile");
+        assert_eq!(clock.unix_ms(later, 5000 + HOUR_MS), 7000);
+        assert_eq!(clock.unix_ms_unless_wrong(later, 6900), 6900);
+        clock.observe(5000, now, HOUR_MS, Duration::ZERO);
+        assert_eq!(clock.unix_ms_unless_wrong(later, 6900), 7000, "ours was put right meanwhile");
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
-        fn whatever_is_told_gives_a_time(told: i64, own: i64, trip_ms: u64, later_ms in 0..u64::from(u32::MAX)) {
-            let (mut timekeeper, now) = (ClusterClock::default(), Instant::now());
-            timekeeper.told(told, now, own, Duration::from_millis(trip_ms));
-            timekeeper.unix_ms(now + Duration::from_millis(later_ms), own);
+        fn any_reported_time_is_handled(broker: i64, own: i64, trip_ms: u64, later_ms in 0..u64::from(u32::MAX)) {
+            let (mut clock, now) = (ClusterClock::default(), Instant::now());
+            clock.observe(broker, now, own, Duration::from_millis(trip_ms));
+            clock.unix_ms(now + Duration::from_millis(later_ms), own);
         }
     }
 }

@@ -4,13 +4,15 @@
 
 pub(crate) mod address;
 pub(crate) mod clock;
+pub(crate) mod error;
 pub(crate) mod pool;
 pub(crate) mod topic;
 pub(crate) mod watch;
+mod watch_state;
 use std::{
-    collections::{BTreeMap, BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet},
     future::Future,
-    sync::{Arc, Weak},
+    sync::Arc,
     time::Duration,
 };
 
@@ -21,20 +23,25 @@ use tokio::time::Instant;
 use tonic::{Response, Status, transport::Channel};
 
 use crate::{
-    cluster::{address::Address, clock::ClusterClock, pool::Pool, watch::TopicWatch},
-    error::{ClientError, TransportError},
+    cluster::{
+        address::Address,
+        clock::ClusterClock,
+        error::{ClientError, TransportError},
+        pool::Pool,
+        watch_state::WatchRegistry,
+    },
     resilience::{
-        broker_health::{BrokerHealth, Guards},
-        retry::{Backoff, BackoffPolicy},
+        RETRY_BACKOFF,
+        broker_health::{BrokerHealth, HealthPolicy},
     },
     runtime::{env::Env, task::Tasks},
 };
 
 /// Waiting time of one node's answer to what may be asked of several.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// A node that has not answered for so long gets company: the next is asked too, and the first answer counts. A
 /// node that is frozen or whose packets vanish costs this much, not a timeout.
-const NEXT_NODE_AFTER: Duration = Duration::from_millis(250);
+const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Shared by all parts of a client.
 #[derive(Debug)]
@@ -45,10 +52,10 @@ pub(crate) struct Cluster {
     pub(crate) request_timeout: Duration,
     bootstrap: Vec<Address>,
     nodes: Mutex<Nodes>,
-    timekeeper: Mutex<ClusterClock>,
-    pub(crate) topics: Mutex<HashMap<String, Weak<TopicWatch>>>,
+    clock: Mutex<ClusterClock>,
+    topics: Mutex<WatchRegistry>,
     /// How the brokers fare, for all producers with the default guards.
-    pub(crate) destinations: Arc<BrokerHealth>,
+    pub(crate) broker_health: Arc<BrokerHealth>,
 }
 
 #[derive(Debug, Default)]
@@ -79,26 +86,26 @@ pub(crate) struct Call {
 }
 
 /// How one node answered.
-enum Answer<T> {
+enum NodeResult<T> {
     Done(T),
     Failed(ClientError),
     /// Ask the next node; after the last, wait as advised and begin anew.
     Next {
         error: ClientError,
         wait: Option<Duration>,
-        word: Word,
+        node_status: NodeStatus,
     },
 }
 
 /// What is to be thought of a node that has not done what was asked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Word {
+enum NodeStatus {
     Unreachable,
     /// The connection broke under the call: the node may be there again at once.
     Broken,
     /// It does not know the topic, or the partition. It may lag behind, and the others know it.
-    Hearsay,
-    NotNow,
+    UnknownTopic,
+    Busy,
 }
 
 /// What a round over all nodes came to, when none did what was asked.
@@ -108,7 +115,7 @@ struct Round {
     /// The longest that one of them advised.
     wait: Option<Duration>,
     /// Whether any could be reached.
-    anybody: bool,
+    any_reachable: bool,
     /// Whether any was lost while it was asked.
     broken: bool,
     /// There is no such topic or partition, as far as one knows.
@@ -132,17 +139,17 @@ impl Cluster {
             request_timeout,
             bootstrap,
             nodes: Mutex::default(),
-            timekeeper: Mutex::default(),
+            clock: Mutex::default(),
             topics: Mutex::default(),
-            destinations: Arc::new(BrokerHealth::new(Guards::default())),
+            broker_health: Arc::new(BrokerHealth::new(HealthPolicy::default())),
         })
     }
 
     /// A broker has told its time, in answer to what it was asked so long ago; 0 = it did not.
     pub(crate) fn told_time(&self, broker_ms: i64, round_trip: Duration) {
-        let mut timekeeper = self.timekeeper.lock();
-        if broker_ms > 0 && timekeeper.told(broker_ms, self.env.now(), self.env.unix_ms(), round_trip) {
-            let ahead_ms = timekeeper.ahead_ms();
+        let mut clock = self.clock.lock();
+        if broker_ms > 0 && clock.observe(broker_ms, self.env.now(), self.env.unix_ms(), round_trip) {
+            let ahead_ms = clock.ahead_ms();
             tracing::warn!(
                 ahead_ms,
                 "the clock of this machine differs from the brokers': delays and expiry go by theirs"
@@ -152,17 +159,17 @@ impl Cluster {
 
     /// Milliseconds since the Unix epoch by the brokers' clock, for who hears of it all the time.
     pub(crate) fn time_ms(&self, now: Instant, own_ms: i64) -> i64 {
-        self.timekeeper.lock().unix_ms(now, own_ms)
+        self.clock.lock().unix_ms(now, own_ms)
     }
 
     /// The same for who does not.
     pub(crate) fn time_ms_unless_wrong(&self) -> i64 {
-        self.timekeeper.lock().unix_ms_unless_wrong(self.env.now(), self.env.unix_ms())
+        self.clock.lock().unix_ms_unless_wrong(self.env.now(), self.env.unix_ms())
     }
 
     /// How far our clock is ahead of the brokers', in milliseconds.
     pub(crate) fn clock_ahead_ms(&self) -> i64 {
-        self.timekeeper.lock().ahead_ms()
+        self.clock.lock().ahead_ms()
     }
 
     /// Takes over what a node says about the others. A node that left the cluster is forgotten.
@@ -228,17 +235,17 @@ impl Cluster {
     /// Asks the nodes in turn until one does it, one refuses for good, or the time is up. The first round in which
     /// no node can be reached ends it: with nobody there, waiting is the caller's decision. Where a connection broke there is
     /// one more.
-    pub(crate) async fn call<T, F>(&self, call: Call, ask: impl Fn(Channel) -> F) -> Result<T, ClientError>
+    pub(crate) async fn call<T, F>(&self, call: Call, send: impl Fn(Channel) -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let deadline = self.env.now() + call.timeout;
-        let mut backoff = Backoff::new(BackoffPolicy::default());
-        let mut is_patient = true;
+        let mut backoff = RETRY_BACKOFF;
+        let mut may_retry_broken = true;
         loop {
             let addresses = self.candidates();
-            let Round { last, wait, anybody, broken, unknown, known } =
-                match self.ask_all(call, &addresses, deadline, &ask).await {
+            let Round { last, wait, any_reachable, broken, unknown, known } =
+                match self.try_all_nodes(call, &addresses, deadline, &send).await {
                     Ok(outcome) => return outcome,
                     Err(round) => round,
                 };
@@ -246,13 +253,13 @@ impl Cluster {
                 return Err(unknown);
             }
             let last = last.unwrap_or(ClientError::Closed);
-            if !(anybody || broken && std::mem::take(&mut is_patient)) {
+            if !(any_reachable || broken && std::mem::take(&mut may_retry_broken)) {
                 return Err(match last {
                     ClientError::Unreachable { source, .. } => ClientError::Unreachable { addresses, source },
                     other => other,
                 });
             }
-            let resume = self.env.now() + backoff.failed(self.env.random(), wait);
+            let resume = self.env.now() + backoff.next_jittered(self.env.random(), wait);
             if resume >= deadline {
                 return Err(timeout(call, &last));
             }
@@ -261,38 +268,38 @@ impl Cluster {
     }
 
     /// One round: each node after the one before has failed or, where that does no harm, has kept us waiting.
-    async fn ask_all<T, F>(
+    async fn try_all_nodes<T, F>(
         &self,
         call: Call,
         addresses: &[Address],
         deadline: Instant,
-        ask: &impl Fn(Channel) -> F,
+        send: &impl Fn(Channel) -> F,
     ) -> Result<Result<T, ClientError>, Round>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut round = Round::default();
         let mut waiting = addresses.iter();
-        let mut asked = FuturesUnordered::new();
-        asked.extend(waiting.next().map(|address| self.ask_one(call, address, deadline, ask)));
-        while !asked.is_empty() {
-            let company = call.repeat == Repeat::Safe && waiting.len() > 0;
-            let answer = tokio::select! {
+        let mut in_flight = FuturesUnordered::new();
+        in_flight.extend(waiting.next().map(|address| self.try_node(call, address, deadline, send)));
+        while !in_flight.is_empty() {
+            let may_hedge = call.repeat == Repeat::Safe && waiting.len() > 0;
+            let response = tokio::select! {
                 biased;
-                answer = asked.next() => answer,
-                () = tokio::time::sleep(NEXT_NODE_AFTER), if company => None,
+                response = in_flight.next() => response,
+                () = tokio::time::sleep(HEDGE_DELAY), if may_hedge => None,
             };
-            match answer {
-                Some(Answer::Done(answer)) => return Ok(Ok(answer)),
-                Some(Answer::Failed(error)) => return Ok(Err(error)),
-                Some(Answer::Next { error, word: Word::Hearsay, .. }) => {
-                    round.anybody = true;
+            match response {
+                Some(NodeResult::Done(response)) => return Ok(Ok(response)),
+                Some(NodeResult::Failed(error)) => return Ok(Err(error)),
+                Some(NodeResult::Next { error, node_status: NodeStatus::UnknownTopic, .. }) => {
+                    round.any_reachable = true;
                     round.unknown = Some(error);
                 }
-                Some(Answer::Next { error, wait, word }) => {
-                    let unreachable = word != Word::NotNow;
-                    round.broken |= word == Word::Broken;
-                    round.anybody |= !unreachable;
+                Some(NodeResult::Next { error, wait, node_status }) => {
+                    let unreachable = node_status != NodeStatus::Busy;
+                    round.broken |= node_status == NodeStatus::Broken;
+                    round.any_reachable |= !unreachable;
                     round.known |= !unreachable;
                     round.wait = round.wait.max(wait);
                     // One that may have done it speaks for those that were not reached.
@@ -301,7 +308,7 @@ impl Cluster {
                 }
                 None => {}
             }
-            asked.extend(waiting.next().map(|address| self.ask_one(call, address, deadline, ask)));
+            in_flight.extend(waiting.next().map(|address| self.try_node(call, address, deadline, send)));
         }
         Err(round)
     }
@@ -311,82 +318,82 @@ impl Cluster {
         &self,
         call: Call,
         address: &Address,
-        ask: impl Fn(Channel) -> F,
+        send: impl Fn(Channel) -> F,
     ) -> Result<T, ClientError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        match self.ask_one(call, address, self.env.now() + call.timeout, &ask).await {
-            Answer::Done(answer) => Ok(answer),
-            Answer::Failed(error) | Answer::Next { error, .. } => Err(error),
+        match self.try_node(call, address, self.env.now() + call.timeout, &send).await {
+            NodeResult::Done(response) => Ok(response),
+            NodeResult::Failed(error) | NodeResult::Next { error, .. } => Err(error),
         }
     }
 
-    async fn ask_one<T, F>(
+    async fn try_node<T, F>(
         &self,
         call: Call,
         address: &Address,
         deadline: Instant,
-        ask: &impl Fn(Channel) -> F,
-    ) -> Answer<T>
+        send: &impl Fn(Channel) -> F,
+    ) -> NodeResult<T>
     where
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let channel = match self.pool.channel(address) {
             Ok(channel) => channel,
-            Err(error) => return Answer::Failed(error),
+            Err(error) => return NodeResult::Failed(error),
         };
         // A change may take its time; a read is asked elsewhere sooner.
-        let patience = match call.repeat {
-            Repeat::Safe => ANSWER_TIMEOUT.min(call.timeout),
+        let node_timeout = match call.repeat {
+            Repeat::Safe => RESPONSE_TIMEOUT.min(call.timeout),
             Repeat::Unsent => call.timeout,
         };
-        let until = deadline.min(self.env.now() + patience);
-        let mut word = Word::Unreachable;
-        let failure = match tokio::time::timeout_at(until, ask(channel)).await {
-            Ok(Ok(answer)) => {
+        let until = deadline.min(self.env.now() + node_timeout);
+        let mut node_status = NodeStatus::Unreachable;
+        let failure = match tokio::time::timeout_at(until, send(channel)).await {
+            Ok(Ok(response)) => {
                 self.prefer(address);
-                return Answer::Done(answer.into_inner());
+                return NodeResult::Done(response.into_inner());
             }
             Ok(Err(status)) => match Refusal::from_status(&status) {
                 Some(refusal) => return refused(call, refusal),
-                None if status.source_is_missing() => return no_broker(address, &status),
+                None if status.source_is_missing() => return not_a_broker(address, &status),
                 None => {
                     let failure = TransportError::of(&status);
-                    word = if failure.was_connected() { Word::Broken } else { word };
+                    node_status = if failure.was_connected() { NodeStatus::Broken } else { node_status };
                     failure
                 }
             },
-            Err(_) => TransportError::timed_out(patience),
+            Err(_) => TransportError::timed_out(node_timeout),
         };
         if failure.was_connected() && call.repeat == Repeat::Unsent {
             let address = address.clone();
-            return Answer::Failed(ClientError::Interrupted { what: call.what, address, source: failure });
+            return NodeResult::Failed(ClientError::Interrupted { what: call.what, address, source: failure });
         }
         let error = ClientError::Unreachable { addresses: vec![address.clone()], source: failure };
-        Answer::Next { error, wait: None, word }
+        NodeResult::Next { error, wait: None, node_status }
     }
 }
 
-fn refused<T>(call: Call, refusal: Refusal) -> Answer<T> {
-    let word = match refusal.reason {
-        Reason::UnknownTopic | Reason::UnknownPartition if call.repeat == Repeat::Safe => Word::Hearsay,
-        _ => Word::NotNow,
+fn refused<T>(call: Call, refusal: Refusal) -> NodeResult<T> {
+    let node_status = match refusal.reason {
+        Reason::UnknownTopic | Reason::UnknownPartition if call.repeat == Repeat::Safe => NodeStatus::UnknownTopic,
+        _ => NodeStatus::Busy,
     };
-    let again = word == Word::Hearsay
+    let again = node_status == NodeStatus::UnknownTopic
         || refusal.reason.is_retryable() && (call.repeat == Repeat::Safe || refusal.reason.has_no_side_effects());
     let wait = refusal.retry_after;
     let error = ClientError::Refused(refusal);
     match again {
-        true => Answer::Next { error, wait, word },
-        false => Answer::Failed(error),
+        true => NodeResult::Next { error, wait, node_status },
+        false => NodeResult::Failed(error),
     }
 }
 
-fn no_broker<T>(address: &Address, status: &Status) -> Answer<T> {
-    let said = format!("{:?} {}", status.code(), status.message());
-    let text = format!("{address} is no broker's port for clients: it answered {}", said.trim_end());
-    Answer::Next { error: ClientError::Protocol(text), wait: None, word: Word::Unreachable }
+fn not_a_broker<T>(address: &Address, status: &Status) -> NodeResult<T> {
+    let response = format!("{:?} {}", status.code(), status.message());
+    let text = format!("{address} is no broker's port for clients: it answered {}", response.trim_end());
+    NodeResult::Next { error: ClientError::Protocol(text), wait: None, node_status: NodeStatus::Unreachable }
 }
 
 fn timeout(call: Call, last: &ClientError) -> ClientError {

@@ -22,7 +22,10 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use crate::{cluster::address::Address, error::ClientError, runtime::env::Dialer};
+use crate::{
+    cluster::{address::Address, error::ClientError},
+    runtime::env::Dialer,
+};
 
 /// Bytes in flight towards us on one stream: above bandwidth x delay of a fast network, so that it never waits.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
@@ -32,7 +35,7 @@ const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
 const DATA_KEEP_ALIVE: KeepAlive =
     KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(5), while_idle: true };
 /// Short, as whoever tells of new leaders must not be the one that is frozen; only while somebody watches.
-const NEWS_KEEP_ALIVE: KeepAlive =
+const METADATA_KEEP_ALIVE: KeepAlive =
     KeepAlive { interval: Duration::from_millis(400), timeout: Duration::from_millis(600), while_idle: false };
 
 /// Streams on one connection. A broker takes 256 calls at once on each unless told otherwise, proxies fewer, and whatever
@@ -54,14 +57,14 @@ struct KeepAlive {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 enum Lane {
     Data,
-    News,
+    Metadata,
 }
 
 impl Lane {
     const fn keep_alive(self) -> KeepAlive {
         match self {
             Self::Data => DATA_KEEP_ALIVE,
-            Self::News => NEWS_KEEP_ALIVE,
+            Self::Metadata => METADATA_KEEP_ALIVE,
         }
     }
 }
@@ -102,31 +105,31 @@ impl Pool {
 
     /// The same as [`Self::channel`], for news of the cluster: breaks soon after its node stops answering.
     pub(crate) fn news_channel(&self, address: &Address) -> Result<Channel, ClientError> {
-        self.connection(address, Lane::News, usize::MAX).map(|(channel, _)| channel)
+        self.connection(address, Lane::Metadata, usize::MAX).map(|(channel, _)| channel)
     }
 
     /// The same, for a stream.
     pub(crate) fn news_stream(&self, address: &Address) -> Result<(Channel, Place), ClientError> {
-        self.connection(address, Lane::News, STREAMS_MAX)
+        self.connection(address, Lane::Metadata, STREAMS_MAX)
     }
 
     /// The first connection with fewer than so many streams, and a place on it.
     fn connection(&self, address: &Address, lane: Lane, streams: usize) -> Result<(Channel, Place), ClientError> {
         let mut all = self.connections.lock();
         let connections = all.entry((address.clone(), lane)).or_default();
-        connections.more.retain(|place| place.strong_count() > 0);
+        connections.more.retain(|permit| permit.strong_count() > 0);
         // One place on the first is the pool's own.
-        let first = connections.first.iter().filter(|place| Arc::strong_count(place) <= streams).cloned();
-        let more = connections.more.iter().filter(|place| place.strong_count() < streams).filter_map(Weak::upgrade);
-        if let Some(place) = first.chain(more).next() {
-            return Ok((Channel::clone(&place), place));
+        let first = connections.first.iter().filter(|permit| Arc::strong_count(permit) <= streams).cloned();
+        let more = connections.more.iter().filter(|permit| permit.strong_count() < streams).filter_map(Weak::upgrade);
+        if let Some(permit) = first.chain(more).next() {
+            return Ok((Channel::clone(&permit), permit));
         }
-        let place = Arc::new(self.connect(address, lane.keep_alive())?);
+        let permit = Arc::new(self.connect(address, lane.keep_alive())?);
         match connections.first {
-            Some(_) => connections.more.push(Arc::downgrade(&place)),
-            None => connections.first = Some(place.clone()),
+            Some(_) => connections.more.push(Arc::downgrade(&permit)),
+            None => connections.first = Some(permit.clone()),
         }
-        Ok((Channel::clone(&place), place))
+        Ok((Channel::clone(&permit), permit))
     }
 
     fn connect(&self, address: &Address, keep_alive: KeepAlive) -> Result<Channel, ClientError> {
@@ -185,12 +188,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn streams_that_have_no_room_get_a_connection_that_ends_with_them() {
+    async fn excess_streams_get_a_connection_that_closes_with_them() {
         let pool = Pool::new(Duration::from_secs(1), None);
         let address: Address = "127.0.0.1:1".parse().expect("an address");
         let open = || pool.stream(&address).expect("connected when used").1;
         let mut first: Vec<Place> = (0..STREAMS_MAX).map(|_| open()).collect();
-        assert!(first.iter().all(|place| Arc::ptr_eq(place, &first[0])));
+        assert!(first.iter().all(|permit| Arc::ptr_eq(permit, &first[0])));
         let more = [open(), open()];
         assert!(Arc::ptr_eq(&more[0], &more[1]) && !Arc::ptr_eq(&more[0], &first[0]));
         let second = Arc::downgrade(&more[0]);

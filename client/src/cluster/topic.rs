@@ -38,7 +38,7 @@ impl Route {
     /// Failures in a row after which hearsay does not cut a backoff short any more.
     const HINTS_AT_ONCE: u32 = 3;
 
-    pub(crate) fn is_worth_hurrying(self, failures: u32) -> bool {
+    pub(crate) fn may_skip_backoff(self, failures: u32) -> bool {
         !self.hinted || failures <= Self::HINTS_AT_ONCE
     }
 }
@@ -96,7 +96,7 @@ impl TopicView {
     }
 
     /// The topic is gone for good; whether that was news.
-    pub(crate) fn lose(&mut self) -> bool {
+    pub(crate) fn mark_deleted(&mut self) -> bool {
         !std::mem::replace(&mut self.gone, true)
     }
 
@@ -113,17 +113,17 @@ impl TopicView {
             }
             self.compacted = matches!(config.cleanup(), v1::Cleanup::Compact | v1::Cleanup::Both);
         }
-        for news in &topic.partitions {
-            let Some(known) = self.leaders.get_mut(news.partition as usize) else { continue };
-            if let Some(replicas) = self.replicas.get_mut(news.partition as usize) {
-                let named = news.replicas.iter().take(limits::REPLICAS_MAX as usize);
+        for update in &topic.partitions {
+            let Some(known) = self.leaders.get_mut(update.partition as usize) else { continue };
+            if let Some(replicas) = self.replicas.get_mut(update.partition as usize) {
+                let named = update.replicas.iter().take(limits::REPLICAS_MAX as usize);
                 *replicas = named.map(|&node| NodeId::new(node)).collect();
             }
             // A leader unknown to the answering node may still lead: what is known stays, an attempt will tell.
-            let names_one = news.leader > 0;
-            let newer = news.epoch > known.epoch || (news.epoch == known.epoch && !known.hinted);
+            let names_one = update.leader > 0;
+            let newer = update.epoch > known.epoch || (update.epoch == known.epoch && !known.hinted);
             if names_one && newer {
-                *known = Leader { node: Some(NodeId::new(news.leader)), epoch: news.epoch, hinted: false };
+                *known = Leader { node: Some(NodeId::new(update.leader)), epoch: update.epoch, hinted: false };
             }
         }
         *self != before
@@ -159,7 +159,7 @@ mod tests {
     }
 
     #[test]
-    fn lagging_news_do_not_undo_newer_ones() {
+    fn stale_metadata_does_not_undo_newer_metadata() {
         let mut view = TopicView::new(&topic(1, 5)).expect("a view");
         for (leader, epoch, want) in [(2, 4, 1), (2, 5, 2), (3, 7, 3), (1, 6, 3), (0, 7, 3), (0, 9, 3), (2, 8, 2)] {
             view.merge(&topic(leader, epoch));
@@ -169,13 +169,13 @@ mod tests {
 
     #[test]
     fn the_settings_that_were_changed_last_count() {
-        let told = |changes, max_batch_bytes| {
+        let topic_with = |changes, max_batch_bytes| {
             let config = Some(v1::TopicConfig { max_batch_bytes, ..Default::default() });
             v1::Topic { config, changes, ..topic(1, 5) }
         };
-        let mut view = TopicView::new(&told(1, 4_000)).expect("a view");
+        let mut view = TopicView::new(&topic_with(1, 4_000)).expect("a view");
         for (changes, max_batch_bytes, want) in [(2, 8_000, 8_000), (1, 4_000, 8_000), (4, 2_000, 2_000)] {
-            view.merge(&told(changes, max_batch_bytes));
+            view.merge(&topic_with(changes, max_batch_bytes));
             assert_eq!(view.batch_bytes_max, want, "after {changes} changes");
         }
     }
@@ -193,16 +193,16 @@ mod tests {
     }
 
     #[test]
-    fn a_namesake_is_another_topic() {
+    fn a_topic_with_the_same_name_is_another_topic() {
         let mut view = TopicView::new(&topic(1, 5)).expect("a view");
         assert!(!view.merge(&v1::Topic { id: vec![8; 16].into(), ..topic(2, 9) }));
         assert_eq!(view.leader(P0), node(1));
-        assert!(view.lose() && !view.lose());
+        assert!(view.mark_deleted() && !view.mark_deleted());
         assert_eq!(view.leader(P0), None);
     }
 
     #[test]
-    fn answers_without_sense_are_refused() {
+    fn invalid_metadata_is_refused() {
         assert_eq!(TopicView::new(&v1::Topic { id: vec![7; 3].into(), ..topic(1, 1) }), None);
         assert_eq!(TopicView::new(&v1::Topic { partitions: vec![], ..topic(1, 1) }), None);
     }

@@ -29,13 +29,15 @@ use tokio::{sync::Notify, time::Instant};
 use crate::{
     cluster::{Call, Cluster, Repeat, pool, topic::Route, watch::TopicWatch},
     consumer::{
-        feed::Feed,
-        inbox::{FetchedBatch, Inbox, Item},
-        opening::{AssignmentEpoch, FeedId, SubscriptionId},
+        inbox::{Inbox, Item},
+        opening::{AssignmentEpoch, StreamId, SubscriptionId},
         selection::{ReadFrom, Selection, choose},
-        subscription::{self, Fault, StartAt, Subscription},
+        start::StartAt,
+        subscribe_stream::SubscribeStream,
+        subscription::{self, MessageError, Subscription},
     },
     error::ConsumeError,
+    record::FetchedBatch,
     runtime::{
         task::{Kind, Tasks},
         timer::Timer,
@@ -55,17 +57,17 @@ pub(crate) struct Core {
     /// Something happened to a subscription that somebody may wait for.
     pub(crate) changed: Notify,
     pub(crate) selection: Selection,
-    book: RwLock<Book>,
+    registry: RwLock<Subscriptions>,
     /// With [`ReadFrom::Any`]: which replica each partition is read from.
     sources: Mutex<BTreeMap<PartitionId, NodeId>>,
-    feeds: Mutex<HashMap<NodeId, Arc<Feed>>>,
-    next_feed: AtomicU64,
-    alarm: Timer,
+    streams: Mutex<HashMap<NodeId, Arc<SubscribeStream>>>,
+    next_stream: AtomicU64,
+    timer: Timer,
 }
 
 /// Who is read, and what those that were left behind came to.
 #[derive(Debug, Default)]
-struct Book {
+struct Subscriptions {
     subscriptions: BTreeMap<PartitionId, Arc<Mutex<Subscription>>>,
     /// Openings of subscriptions that are gone. Grows with the partitions of the topic only.
     openings: BTreeMap<PartitionId, u32>,
@@ -88,11 +90,11 @@ impl Core {
             inbox,
             changed: Notify::new(),
             selection,
-            book: RwLock::new(Book { subscriptions, openings: BTreeMap::new() }),
+            registry: RwLock::new(Subscriptions { subscriptions, openings: BTreeMap::new() }),
             sources: Mutex::default(),
-            feeds: Mutex::default(),
-            next_feed: AtomicU64::new(0),
-            alarm: Timer::new(cluster.env.now()),
+            streams: Mutex::default(),
+            next_stream: AtomicU64::new(0),
+            timer: Timer::new(cluster.env.now()),
             cluster,
             topic,
         })
@@ -110,30 +112,30 @@ impl Core {
     /// Reads one more partition, as a stay of its own.
     pub(crate) fn add(&self, subscription: Subscription, assignment_epoch: AssignmentEpoch) {
         let partition = subscription.partition();
-        let mut book = self.book.write();
-        let opening = book.openings.remove(&partition).unwrap_or(0);
-        let subscription = Arc::new(Mutex::new(subscription.of_tenure(assignment_epoch, opening)));
-        let former = book.subscriptions.insert(partition, subscription);
-        assert!(former.is_none(), "a partition is read once");
-        drop(book);
-        self.alarm.ring();
+        let mut registry = self.registry.write();
+        let opening = registry.openings.remove(&partition).unwrap_or(0);
+        let subscription = Arc::new(Mutex::new(subscription.with_assignment(assignment_epoch, opening)));
+        let previous = registry.subscriptions.insert(partition, subscription);
+        assert!(previous.is_none(), "a partition is read once");
+        drop(registry);
+        self.timer.wake_now();
     }
 
     /// Reads a partition no more, if this stay still lasts. What it put into the inbox is left there.
     pub(crate) fn remove(&self, partition: PartitionId, assignment_epoch: AssignmentEpoch) {
-        let mut book = self.book.write();
-        let Some(subscription) = book.subscriptions.get(&partition).cloned() else { return };
+        let mut registry = self.registry.write();
+        let Some(subscription) = registry.subscriptions.get(&partition).cloned() else { return };
         let mut subscription = subscription.lock();
         if subscription.assignment_epoch() != assignment_epoch {
             return;
         }
-        if let Some(feed) = subscription.fed_by() {
-            self.close(feed, subscription.id());
+        if let Some(stream) = subscription.stream_id() {
+            self.close(stream, subscription.id());
         }
-        subscription.retire();
+        subscription.close();
         self.sources.lock().remove(&partition);
-        book.subscriptions.remove(&partition);
-        book.openings.insert(partition, subscription.opening());
+        registry.subscriptions.remove(&partition);
+        registry.openings.insert(partition, subscription.opening());
     }
 
     /// Another bound for the bytes that each partition holds.
@@ -142,15 +144,15 @@ impl Core {
     }
 
     fn all(&self) -> Vec<Arc<Mutex<Subscription>>> {
-        self.book.read().subscriptions.values().cloned().collect()
+        self.registry.read().subscriptions.values().cloned().collect()
     }
 
     pub(crate) fn one(&self, partition: PartitionId) -> Option<Arc<Mutex<Subscription>>> {
-        self.book.read().subscriptions.get(&partition).cloned()
+        self.registry.read().subscriptions.get(&partition).cloned()
     }
 
     /// Opens what is due, moves what is led elsewhere, gives up what was not answered.
-    fn tend(self: &Arc<Self>, subscription: &mut Subscription, now: Instant) {
+    fn maintain(self: &Arc<Self>, subscription: &mut Subscription, now: Instant) {
         if self.topic.view().gone {
             return self.end(subscription);
         }
@@ -158,20 +160,20 @@ impl Core {
         if let Some(old) = route.and_then(|route| subscription.follow(route)) {
             self.close(old, subscription.id());
         }
-        if let Some(feed) = subscription.fed_by().filter(|_| subscription.is_overdue(now)) {
-            self.close(feed, subscription.id());
-            subscription.lost(feed, now, self.cluster.env.random());
+        if let Some(stream) = subscription.stream_id().filter(|_| subscription.is_overdue(now)) {
+            self.close(stream, subscription.id());
+            subscription.lost(stream, now, self.cluster.env.random());
         }
         subscription.tick(now);
         if let Some(route) = route.filter(|_| subscription.is_due()) {
-            let feed = self.feed_to(route.leader);
-            let opening = subscription.subscribe(feed.id, now);
+            let stream = self.stream_to(route.leader);
+            let opening = subscription.subscribe(stream.id, now);
             let topic_id = Bytes::copy_from_slice(self.topic.view().id.as_bytes());
-            if !feed.subscribe(topic_id, opening, &self.selection) {
-                subscription.lost(feed.id, now, self.cluster.env.random());
+            if !stream.subscribe(topic_id, opening, &self.selection) {
+                subscription.lost(stream.id, now, self.cluster.env.random());
             }
         }
-        self.alarm.set(subscription.wake_at());
+        self.timer.set(subscription.wake_at());
     }
 
     /// The node that a partition is read from.
@@ -192,7 +194,7 @@ impl Core {
         // A leader that only told where to begin was not chosen.
         let source = source.filter(|_| sources.contains_key(&partition));
         // One that failed before may serve well by now, and have nothing to send.
-        let serves_well = subscription.failures() == 0 || subscription.fed_by().is_some();
+        let serves_well = subscription.failures() == 0 || subscription.stream_id().is_some();
         if let Some(source) = source.filter(|source| serves_well && replicas.contains(source)) {
             return to(source);
         }
@@ -205,46 +207,46 @@ impl Core {
 
     /// The topic is gone: the application is told, each time that it asks for more.
     fn end(&self, subscription: &mut Subscription) {
-        if let Some(feed) = subscription.fed_by() {
-            self.close(feed, subscription.id());
+        if let Some(stream) = subscription.stream_id() {
+            self.close(stream, subscription.id());
         }
         if subscription.halt() {
             let text = "the topic was deleted; build another consumer once there is a topic of that name";
             let refusal = Refusal::new(Reason::UnknownTopic, text);
-            self.tell(subscription, self.refused(subscription, refusal));
+            self.report_error(subscription, self.refused(subscription, refusal));
             self.changed.notify_waiters();
         }
     }
 
     /// Puts a fault where the application will find it.
-    fn tell(&self, subscription: &Subscription, fault: ConsumeError) {
-        self.inbox.put([Item::Fault(subscription.partition(), subscription.assignment_epoch(), fault)]);
+    fn report_error(&self, subscription: &Subscription, error: ConsumeError) {
+        self.inbox.put([Item::Fault(subscription.partition(), subscription.assignment_epoch(), error)]);
     }
 
-    fn feed_to(self: &Arc<Self>, node: NodeId) -> Arc<Feed> {
-        let mut feeds = self.feeds.lock();
-        if let Some(feed) = feeds.get(&node).filter(|feed| feed.is_open()) {
-            return feed.clone();
+    fn stream_to(self: &Arc<Self>, node: NodeId) -> Arc<SubscribeStream> {
+        let mut streams = self.streams.lock();
+        if let Some(stream) = streams.get(&node).filter(|stream| stream.is_open()) {
+            return stream.clone();
         }
-        let id = FeedId { node, number: self.next_feed.fetch_add(1, Ordering::Relaxed) };
+        let id = StreamId { node, number: self.next_stream.fetch_add(1, Ordering::Relaxed) };
         let capacity = REQUESTS_MIN + REQUESTS_PER_PARTITION * self.topic.view().partitions() as usize;
-        let feed = Feed::open(self, id, capacity);
-        feeds.insert(node, feed.clone());
-        feed
+        let stream = SubscribeStream::open(self, id, capacity);
+        streams.insert(node, stream.clone());
+        stream
     }
 
-    fn existing(&self, feed: FeedId) -> Option<Arc<Feed>> {
-        self.feeds.lock().get(&feed.node).filter(|existing| existing.id == feed).cloned()
+    fn existing(&self, stream: StreamId) -> Option<Arc<SubscribeStream>> {
+        self.streams.lock().get(&stream.node).filter(|existing| existing.id == stream).cloned()
     }
 
-    fn close(&self, feed: FeedId, id: SubscriptionId) {
-        if let Some(feed) = self.existing(feed) {
-            feed.close(id);
+    fn close(&self, stream: StreamId, id: SubscriptionId) {
+        if let Some(stream) = self.existing(stream) {
+            stream.close(id);
         }
     }
 
     /// A node sent something.
-    pub(crate) fn heard(self: &Arc<Self>, feed: FeedId, event: v1::SubscribeResponse) {
+    pub(crate) fn handle_response(self: &Arc<Self>, stream: StreamId, event: v1::SubscribeResponse) {
         let id = SubscriptionId::from_wire(event.subscription);
         let Some(subscription) = self.one(id.partition()) else { return };
         let Some(event) = event.event else { return };
@@ -254,31 +256,31 @@ impl Core {
             _ => (Ok(Vec::new()), 0),
         };
         let mut subscription = subscription.lock();
-        if subscription.id() != id || subscription.fed_by() != Some(feed) {
+        if subscription.id() != id || subscription.stream_id() != Some(stream) {
             return; // Closed before this came.
         }
         match event {
             Event::Opened(opened) => {
                 let skipped = subscription.skipped();
                 subscription.opened(Offset::new(opened.start_offset), Offset::new(opened.high_watermark));
-                self.inbox.miss(subscription.skipped() - skipped);
+                self.inbox.add_missed(subscription.skipped() - skipped);
                 self.changed.notify_waiters();
             }
             Event::Batches(batches) => {
-                self.take(&mut subscription, feed, bytes, checked, Offset::new(batches.high_watermark));
+                self.take(&mut subscription, stream, bytes, checked, Offset::new(batches.high_watermark));
             }
-            Event::CaughtUp(caught_up) => subscription.heard(Offset::new(caught_up.high_watermark)),
-            Event::Passed(passed) => self.pass(&mut subscription, feed, passed),
-            Event::Ended(error) => self.ended(&mut subscription, feed.node, Refusal::from_wire(error)),
+            Event::CaughtUp(caught_up) => subscription.observe_high_watermark(Offset::new(caught_up.high_watermark)),
+            Event::Passed(passed) => self.pass(&mut subscription, stream, passed),
+            Event::Ended(error) => self.ended(&mut subscription, stream.node, Refusal::from_wire(error)),
         }
     }
 
     fn take(
         self: &Arc<Self>,
         subscription: &mut Subscription,
-        feed: FeedId,
+        stream: StreamId,
         bytes: u64,
-        checked: Result<subscription::Checked, Fault>,
+        checked: Result<subscription::Checked, MessageError>,
         high_watermark: Offset,
     ) {
         let (partition, assignment_epoch) = (subscription.partition(), subscription.assignment_epoch());
@@ -290,34 +292,39 @@ impl Core {
                 let credit = subscription.refill();
                 self.grant(subscription, credit);
             }
-            Err(fault) => self.refuse(subscription, feed, fault),
+            Err(error) => self.refuse(subscription, stream, error),
         }
     }
 
-    fn pass(self: &Arc<Self>, subscription: &mut Subscription, feed: FeedId, passed: v1::subscribe_response::Passed) {
+    fn pass(
+        self: &Arc<Self>,
+        subscription: &mut Subscription,
+        stream: StreamId,
+        passed: v1::subscribe_response::Passed,
+    ) {
         let (partition, assignment_epoch) = (subscription.partition(), subscription.assignment_epoch());
         let (next, end) = (Offset::new(passed.next_offset), Offset::new(passed.high_watermark));
         match subscription.passed(next, end) {
-            Ok(place) => {
+            Ok(position) => {
                 let item = |from| Item::Batch(FetchedBatch { partition, assignment_epoch, batch: None, from });
-                self.inbox.put(place.map(item));
+                self.inbox.put(position.map(item));
                 let credit = subscription.refill();
                 self.grant(subscription, credit);
             }
-            Err(fault) => self.refuse(subscription, feed, fault),
+            Err(error) => self.refuse(subscription, stream, error),
         }
     }
 
     /// What a node sent can't be accepted: opened anew, and the application is told if that goes on.
-    fn refuse(self: &Arc<Self>, subscription: &mut Subscription, feed: FeedId, fault: Fault) {
+    fn refuse(self: &Arc<Self>, subscription: &mut Subscription, stream: StreamId, error: MessageError) {
         let partition = subscription.partition();
-        tracing::warn!(topic = %self.topic.name, %partition, node = %feed.node, %fault, "message refused; opening anew");
-        self.close(feed, subscription.id());
+        tracing::warn!(topic = %self.topic.name, %partition, node = %stream.node, %error, "message refused; opening anew");
+        self.close(stream, subscription.id());
         let now = self.cluster.env.now();
-        if let Some(fault) = subscription.faulty(fault, now, self.cluster.env.random()) {
-            self.tell(subscription, self.corrupt(subscription, &fault));
+        if let Some(error) = subscription.reject_message(error, now, self.cluster.env.random()) {
+            self.report_error(subscription, self.corrupt(subscription, &error));
         }
-        self.alarm.set(subscription.wake_at());
+        self.timer.set(subscription.wake_at());
     }
 
     fn ended(self: &Arc<Self>, subscription: &mut Subscription, node: NodeId, refusal: Refusal) {
@@ -325,16 +332,16 @@ impl Core {
         tracing::debug!(topic = %self.topic.name, %partition, %node, %refusal, "subscription ended");
         match refusal.reason {
             Reason::NotLeader => self.topic.hint(partition, node, refusal.leader),
-            Reason::NoLeader => self.topic.doubt(),
+            Reason::NoLeader => self.topic.request_refresh(),
             Reason::OffsetOutOfRange => self.look_for_log_start(partition),
             _ => {}
         }
         let now = self.cluster.env.now();
         if let Some(refusal) = subscription.ended(refusal, now, self.cluster.env.random()) {
-            self.tell(subscription, self.refused(subscription, refusal));
+            self.report_error(subscription, self.refused(subscription, refusal));
             self.changed.notify_waiters();
         }
-        self.tend(subscription, now);
+        self.maintain(subscription, now);
     }
 
     /// Asks the leader for the bounds, to tell an offset that retention removed from one that is not there yet.
@@ -354,34 +361,34 @@ impl Core {
             let Some(subscription) = core.one(partition) else { return };
             let mut subscription = subscription.lock();
             let wanted = match subscription.next() {
-                StartAt::Offset(wanted) if wanted < bounds.log_start && subscription.fed_by().is_none() => wanted,
+                StartAt::Offset(wanted) if wanted < bounds.log_start && subscription.stream_id().is_none() => wanted,
                 _ => return,
             };
             let (end, skipped) = (Offset::new(bounds.high_watermark), subscription.skipped());
             if !subscription.below_log_start(Offset::new(bounds.log_start), end) {
                 let text = format!("offset {wanted} is gone, the log starts at {}", bounds.log_start);
                 let refusal = Refusal::new(Reason::OffsetOutOfRange, text);
-                core.tell(&subscription, core.refused(&subscription, refusal));
+                core.report_error(&subscription, core.refused(&subscription, refusal));
             }
-            core.inbox.miss(subscription.skipped() - skipped);
-            core.tend(&mut subscription, core.cluster.env.now());
+            core.inbox.add_missed(subscription.skipped() - skipped);
+            core.maintain(&mut subscription, core.cluster.env.now());
         });
     }
 
     /// A stream is gone, and with it every subscription on it.
-    pub(crate) fn feed_lost(self: &Arc<Self>, feed: FeedId) {
+    pub(crate) fn stream_lost(self: &Arc<Self>, stream: StreamId) {
         {
-            let mut feeds = self.feeds.lock();
-            if feeds.get(&feed.node).is_some_and(|existing| existing.id == feed) {
-                feeds.remove(&feed.node);
+            let mut streams = self.streams.lock();
+            if streams.get(&stream.node).is_some_and(|existing| existing.id == stream) {
+                streams.remove(&stream.node);
             }
         }
         let now = self.cluster.env.now();
         for subscription in self.all() {
             let mut subscription = subscription.lock();
-            if subscription.lost(feed, now, self.cluster.env.random()) {
-                self.topic.doubt();
-                self.tend(&mut subscription, now);
+            if subscription.lost(stream, now, self.cluster.env.random()) {
+                self.topic.request_refresh();
+                self.maintain(&mut subscription, now);
             }
         }
     }
@@ -395,8 +402,8 @@ impl Core {
         }
         let credit = subscription.consumed(bytes as u64);
         self.grant(&mut subscription, credit);
-        if subscription.fed_by().is_none() {
-            self.alarm.ring(); // It may have waited for room.
+        if subscription.stream_id().is_none() {
+            self.timer.wake_now(); // It may have waited for room.
         }
     }
 
@@ -404,35 +411,35 @@ impl Core {
     pub(crate) fn resume(&self, partition: PartitionId) {
         if let Some(subscription) = self.one(partition) {
             subscription.lock().resume();
-            self.alarm.ring();
+            self.timer.wake_now();
         }
     }
 
     fn grant(&self, subscription: &mut Subscription, credit: Option<u64>) {
-        let (Some(credit), Some(feed)) = (credit, subscription.fed_by()) else { return };
-        let sent = self.existing(feed).is_some_and(|feed| feed.grant(subscription.id(), credit));
+        let (Some(credit), Some(stream)) = (credit, subscription.stream_id()) else { return };
+        let sent = self.existing(stream).is_some_and(|stream| stream.grant(subscription.id(), credit));
         if !sent {
             // The queue is full or the stream is going: granted with the next batch consumed, or anew.
-            subscription.keep(credit);
+            subscription.revoke_credit(credit);
         }
     }
 
     /// Looks after what time brings, and after news of leaders.
     pub(crate) async fn upkeep(self: Arc<Self>) {
-        let mut news = self.topic.subscribe();
+        let mut metadata = self.topic.subscribe();
         loop {
-            if self.topic.view().gone && self.book.read().subscriptions.is_empty() {
+            if self.topic.view().gone && self.registry.read().subscriptions.is_empty() {
                 return;
             }
-            self.alarm.begin_sweep();
+            self.timer.begin_sweep();
             let now = self.cluster.env.now();
             for subscription in self.all() {
-                self.tend(&mut subscription.lock(), now);
+                self.maintain(&mut subscription.lock(), now);
             }
             tokio::select! {
-                () = self.alarm.wait() => {}
+                () = self.timer.wait() => {}
                 // Ends only with the topic's watch, which we hold.
-                _ = news.changed() => {}
+                _ = metadata.changed() => {}
             }
         }
     }
@@ -448,12 +455,12 @@ impl Core {
         ConsumeError::Refused { topic: self.topic.name.to_string(), partition, position, refusal }
     }
 
-    fn corrupt(&self, subscription: &Subscription, fault: &Fault) -> ConsumeError {
+    fn corrupt(&self, subscription: &Subscription, error: &MessageError) -> ConsumeError {
         let offset = match subscription.next() {
             StartAt::Offset(offset) => offset,
             StartAt::Earliest | StartAt::Latest | StartAt::Time(_) => 0,
         };
         let partition = subscription.partition().get();
-        ConsumeError::Corrupt { topic: self.topic.name.to_string(), partition, offset, fault: fault.to_string() }
+        ConsumeError::Corrupt { topic: self.topic.name.to_string(), partition, offset, fault: error.to_string() }
     }
 }

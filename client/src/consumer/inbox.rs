@@ -8,30 +8,14 @@ use std::{
     task::{Context, Poll},
 };
 
-use busbar_proto::{Offset, PartitionId, limits};
-use bytes::Bytes;
+use busbar_proto::{Offset, PartitionId};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
-use crate::{consumer::opening::AssignmentEpoch, error::ConsumeError};
-
-/// One checked batch, or word of what the broker's filter passed over.
-#[derive(Debug)]
-pub(crate) struct FetchedBatch {
-    pub(crate) partition: PartitionId,
-    pub(crate) assignment_epoch: AssignmentEpoch,
-    /// `None`: there is nothing that is wanted below `from`, and it costs [`limits::PASSED_CREDIT_BYTES`].
-    pub(crate) batch: Option<Bytes>,
-    /// Records below this were handed out before, or are not wanted.
-    pub(crate) from: Offset,
-}
-
-impl FetchedBatch {
-    /// Bytes of credit that it holds.
-    pub(crate) fn bytes(&self) -> usize {
-        self.batch.as_ref().map_or(limits::PASSED_CREDIT_BYTES, Bytes::len)
-    }
-}
+use crate::{
+    error::ConsumeError,
+    record::{AssignmentEpoch, FetchedBatch},
+};
 
 /// What the reader gets.
 #[derive(Debug)]
@@ -55,7 +39,7 @@ impl Inbox {
     }
 
     /// So many records will never come: retention has removed them.
-    pub(crate) fn miss(&self, records: u64) {
+    pub(crate) fn add_missed(&self, records: u64) {
         self.missed.fetch_add(records, Ordering::Relaxed);
     }
 
@@ -65,8 +49,8 @@ impl Inbox {
     }
 
     /// As [`beginnings`], of what is here.
-    pub(crate) fn beginnings(&self) -> Vec<(PartitionId, Offset)> {
-        beginnings(&self.items.lock()).collect()
+    pub(crate) fn first_offsets(&self) -> Vec<(PartitionId, Offset)> {
+        first_offsets(&self.items.lock()).collect()
     }
 
     /// Makes the reader look again, at whatever it looks at besides.
@@ -97,9 +81,9 @@ impl Inbox {
 }
 
 /// The first offset that counts of each batch, the last batch first.
-pub(crate) fn beginnings(items: &VecDeque<Item>) -> impl Iterator<Item = (PartitionId, Offset)> {
+pub(crate) fn first_offsets(items: &VecDeque<Item>) -> impl Iterator<Item = (PartitionId, Offset)> {
     items.iter().rev().filter_map(|item| match item {
-        Item::Batch(parcel) if parcel.batch.is_some() => Some((parcel.partition, parcel.from)),
+        Item::Batch(fetched) if fetched.batch.is_some() => Some((fetched.partition, fetched.from)),
         Item::Batch(_) | Item::Fault(..) => None,
     })
 }

@@ -10,11 +10,13 @@
 //! | `selection` | filter, choice of replica (pure) |
 //! | `record` | a record as the application sees it |
 
+mod builder;
 mod core;
-mod feed;
 mod inbox;
 pub(crate) mod opening;
-mod record;
+mod start;
+mod subscribe_stream;
+
 pub(crate) mod selection;
 pub(crate) mod subscription;
 
@@ -29,21 +31,21 @@ use busbar_proto::{
     batch::{BatchError, Records, records},
 };
 
+pub use self::{
+    builder::ConsumerBuilder,
+    selection::ReadFrom,
+    start::{OnLoss, StartAt},
+};
 pub(crate) use self::{
     core::Core,
-    inbox::{FetchedBatch, Inbox, Item},
+    inbox::{Inbox, Item},
 };
-use self::{opening::AssignmentEpoch, selection::Selection, subscription::Subscription};
-pub use self::{
-    record::ConsumedRecord,
-    selection::ReadFrom,
-    subscription::{OnLoss, StartAt},
-};
+use self::{opening::AssignmentEpoch, subscription::Subscription};
+pub use crate::record::ConsumedRecord;
+pub(crate) use crate::record::FetchedBatch;
 use crate::{
-    cluster::{Cluster, watch::TopicWatch},
     context,
     error::{ClientError, ConsumeError},
-    runtime::task::Kind,
 };
 
 /// Reads a topic's partitions: order per partition, every record once, starting where it was told.
@@ -106,7 +108,7 @@ impl Consumer {
                 return next.map(Some);
             }
             match self.items.pop_front() {
-                Some(Item::Batch(parcel)) => self.open(parcel)?,
+                Some(Item::Batch(fetched)) => self.open(fetched)?,
                 Some(Item::Fault(partition, _, fault)) => {
                     self.core.resume(partition);
                     return Err(fault);
@@ -130,7 +132,7 @@ impl Consumer {
                 return Ok(None);
             }
             match self.items.pop_front() {
-                Some(Item::Batch(parcel)) => self.open(parcel)?,
+                Some(Item::Batch(fetched)) => self.open(fetched)?,
                 Some(Item::Fault(partition, _, fault)) => {
                     self.core.resume(partition);
                     return Err(fault);
@@ -143,7 +145,7 @@ impl Consumer {
     /// Per partition: the next offset that [`Self::next`] will return. Partitions whose start is not known yet
     /// are left out.
     pub fn positions(&self) -> BTreeMap<u32, u64> {
-        let placed = |subscription: &Subscription| match (subscription.is_placed(), subscription.next()) {
+        let placed = |subscription: &Subscription| match (subscription.has_position(), subscription.next()) {
             (true, StartAt::Offset(next)) => Some(next),
             _ => None,
         };
@@ -151,8 +153,8 @@ impl Consumer {
         let mut positions: BTreeMap<_, _> = fetched.map(|(partition, next)| (partition.get(), next)).collect();
         // What is fetched but not returned yet counts as not read; where nothing is, the place may have moved with retention.
         // The inbox is looked at after the places: what comes in between begins where they are.
-        let received = self.core.inbox.beginnings().into_iter();
-        let waiting = received.chain(inbox::beginnings(&self.items));
+        let received = self.core.inbox.first_offsets().into_iter();
+        let waiting = received.chain(inbox::first_offsets(&self.items));
         // A batch of which everything was returned stays until the next call: it says nothing any more.
         let unread = self.reading.iter().filter(|reading| reading.records.clone().next().is_some());
         let reading = unread.map(|reading| (reading.partition, reading.next));
@@ -196,6 +198,24 @@ impl Consumer {
         }
     }
 
+    async fn wait_for_ends(&self) -> Result<(), ClientError> {
+        let timeout = self.core.cluster.request_timeout;
+        let deadline = self.core.cluster.env.now() + timeout;
+        loop {
+            let changed = self.core.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            let open = self.core.read(|subscription| matches!(subscription.next(), StartAt::Latest | StartAt::Time(_)));
+            let Some((partition, _)) = open.into_iter().find(|&(_, open)| open) else { return Ok(()) };
+            if tokio::time::timeout_at(deadline, changed).await.is_err() {
+                let topic = self.topic();
+                let what = format!("find the end of partition {partition} of {topic:?}");
+                let last = "its leader did not open the subscription; `busbar cluster status` shows leaders".to_owned();
+                return Err(ClientError::Timeout { what, waited: timeout, last });
+            }
+        }
+    }
+
     /// The next record of the batch that is open; closes the batch at its end.
     fn next_of_batch(&mut self) -> Option<Result<ConsumedRecord, ConsumeError>> {
         let reading = self.reading.as_mut()?;
@@ -209,8 +229,9 @@ impl Consumer {
                     if let Some(&since_ms) = self.since_ms.get(&reading.partition) {
                         // What comes after the end that there was counts, whatever its time.
                         let subscription = self.core.one(reading.partition);
-                        let was_there = subscription.is_some_and(|known| known.lock().was_there(view.offset));
-                        if was_there && view.timestamp_ms < since_ms {
+                        let existed_at_start =
+                            subscription.is_some_and(|known| known.lock().existed_at_start(view.offset));
+                        if existed_at_start && view.timestamp_ms < since_ms {
                             continue;
                         }
                         self.since_ms.remove(&reading.partition);
@@ -234,10 +255,10 @@ impl Consumer {
         }
     }
 
-    fn open(&mut self, parcel: FetchedBatch) -> Result<(), ConsumeError> {
-        let bytes = parcel.bytes();
-        context::received(&self.core.topic.name, None, &parcel);
-        let FetchedBatch { partition, assignment_epoch: _, batch, from } = parcel;
+    fn open(&mut self, fetched: FetchedBatch) -> Result<(), ConsumeError> {
+        let bytes = fetched.bytes();
+        context::received(&self.core.topic.name, None, &fetched);
+        let FetchedBatch { partition, assignment_epoch: _, batch, from } = fetched;
         let Some(batch) = batch else {
             self.core.consumed(partition, AssignmentEpoch::default(), bytes);
             return Ok(());
@@ -269,158 +290,6 @@ impl Consumer {
             partition: partition.get(),
             offset: offset.get(),
             fault,
-        }
-    }
-}
-
-/// Options of a [`Consumer`]; `build` makes it.
-///
-/// ```no_run
-/// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use busbar_client::StartAt;
-///
-/// let builder = client.consumer("orders").from(StartAt::Latest).partitions([0, 1]);
-/// let consumer = builder.filter("region = 'eu'").credit_bytes(1 << 20).build().await?;
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Debug)]
-#[must_use = "a builder does nothing until build() is called"]
-pub struct ConsumerBuilder {
-    cluster: Arc<Cluster>,
-    topic: String,
-    from: StartAt,
-    on_loss: OnLoss,
-    partitions: Option<Vec<u32>>,
-    starts: BTreeMap<u32, StartAt>,
-    credit_bytes: usize,
-    filter: Option<String>,
-    read_from: ReadFrom,
-}
-
-impl ConsumerBuilder {
-    pub(crate) fn new(cluster: Arc<Cluster>, topic: String) -> Self {
-        Self {
-            cluster,
-            topic,
-            from: StartAt::default(),
-            on_loss: OnLoss::default(),
-            partitions: None,
-            starts: BTreeMap::new(),
-            credit_bytes: 8 << 20,
-            filter: None,
-            read_from: ReadFrom::default(),
-        }
-    }
-
-    /// Where to begin in every partition. Default: earliest.
-    pub fn from(mut self, from: StartAt) -> Self {
-        self.from = from;
-        self
-    }
-
-    /// Where to begin in one partition: to go on where [`Consumer::positions`] said.
-    pub fn from_in(mut self, partition: u32, from: StartAt) -> Self {
-        self.starts.insert(partition, from);
-        self
-    }
-
-    /// The partitions to read. Default: all.
-    pub fn partitions(mut self, partitions: impl Into<Vec<u32>>) -> Self {
-        self.partitions = Some(partitions.into());
-        self
-    }
-
-    /// Bytes received and not read yet, all partitions together; each gets an equal part, but at least one batch
-    /// of the topic's largest size. Default 8 MiB.
-    pub fn credit_bytes(mut self, credit_bytes: usize) -> Self {
-        self.credit_bytes = credit_bytes;
-        self
-    }
-
-    /// Only records whose headers match, such as `ce_type = 'order.created' and region in ('eu', 'us')`: the language
-    /// is described at [`Filter`](crate::Filter). Batches in which none can match are not sent (as far as their producer
-    /// told, see [`ProducerBuilder::digest`](crate::ProducerBuilder::digest)), other records are left out here.
-    /// Default: all records.
-    pub fn filter(mut self, filter: impl Into<String>) -> Self {
-        self.filter = Some(filter.into());
-        self
-    }
-
-    /// Which replica of a partition is read. Default: its leader.
-    pub fn read_from(mut self, read_from: ReadFrom) -> Self {
-        self.read_from = read_from;
-        self
-    }
-
-    /// What to do when retention has removed the records that would come next. Default: go on at the log start
-    /// and count ([`Consumer::skipped`]).
-    pub fn on_loss(mut self, on_loss: OnLoss) -> Self {
-        self.on_loss = on_loss;
-        self
-    }
-
-    /// Looks the topic up and starts reading. With [`StartAt::Latest`] and [`StartAt::Time`] it returns once every
-    /// partition's beginning is known: whatever is published after that will be read.
-    ///
-    /// # Errors
-    /// No such topic (the broker names the closest) or partition; a filter that does not parse; nobody answers; with
-    /// `Latest` or `Time`, a partition without a leader.
-    pub async fn build(self) -> Result<Consumer, ClientError> {
-        let Self { cluster, topic, from, on_loss, partitions, starts, credit_bytes, filter, read_from } = self;
-        let selection = Selection::new(filter.as_deref(), read_from)?;
-        let topic = TopicWatch::open(&cluster, &topic).await?;
-        let (count, batch_bytes_max) = {
-            let view = topic.view();
-            (view.partitions(), view.batch_bytes_max)
-        };
-        let chosen = partitions.unwrap_or_else(|| (0..count).collect());
-        if let Some(unknown) = chosen.iter().chain(starts.keys()).find(|&&partition| partition >= count) {
-            let found = unknown.to_string();
-            return Err(ClientError::InvalidOption {
-                option: "partitions",
-                found,
-                rule: "the topic has fewer partitions; they are numbered from 0",
-            });
-        }
-        if chosen.is_empty() {
-            let (option, rule) = ("partitions", "at least one");
-            return Err(ClientError::InvalidOption { option, found: "empty".to_owned(), rule });
-        }
-        let since_ms = chosen.iter().filter_map(|partition| match starts.get(partition).unwrap_or(&from) {
-            StartAt::Time(time_ms) => Some((PartitionId::new(*partition), *time_ms)),
-            StartAt::Earliest | StartAt::Latest | StartAt::Offset(_) => None,
-        });
-        let since_ms = since_ms.collect();
-        let window = (credit_bytes / chosen.len()).max(batch_bytes_max) as u64;
-        let subscriptions = chosen.iter().map(|partition| {
-            let start = starts.get(partition).copied().unwrap_or(from);
-            Subscription::new(PartitionId::new(*partition), start, on_loss, window)
-        });
-        let tasks = cluster.tasks.child();
-        let core = Core::new(cluster, topic, tasks, Arc::default(), selection, subscriptions);
-        core.tasks.spawn(Kind::ConsumerUpkeep, core.clone().upkeep());
-        let consumer = Consumer { core, items: VecDeque::new(), reading: None, filtered: 0, since_ms };
-        consumer.wait_for_ends().await?;
-        Ok(consumer)
-    }
-}
-
-impl Consumer {
-    async fn wait_for_ends(&self) -> Result<(), ClientError> {
-        let timeout = self.core.cluster.request_timeout;
-        let deadline = self.core.cluster.env.now() + timeout;
-        loop {
-            let changed = self.core.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            let open = self.core.read(|subscription| matches!(subscription.next(), StartAt::Latest | StartAt::Time(_)));
-            let Some((partition, _)) = open.into_iter().find(|&(_, open)| open) else { return Ok(()) };
-            if tokio::time::timeout_at(deadline, changed).await.is_err() {
-                let topic = self.topic();
-                let what = format!("find the end of partition {partition} of {topic:?}");
-                let last = "its leader did not open the subscription; `busbar cluster status` shows leaders".to_owned();
-                return Err(ClientError::Timeout { what, waited: timeout, last });
-            }
         }
     }
 }

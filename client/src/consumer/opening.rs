@@ -3,21 +3,8 @@
 
 use busbar_proto::{NodeId, PartitionId, limits};
 
-use super::subscription::StartAt;
-
-/// Tells one stay of a partition with a consumer from the stays before: what is left of those must not count.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct AssignmentEpoch(u64);
-
-impl AssignmentEpoch {
-    pub(crate) const fn new(raw: u64) -> Self {
-        Self(raw)
-    }
-
-    pub(crate) const fn get(self) -> u64 {
-        self.0
-    }
-}
+use super::start::StartAt;
+pub(crate) use crate::record::AssignmentEpoch;
 
 /// Names one opening of one subscription on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,7 +34,7 @@ const _: () = assert!(limits::PARTITIONS_PER_TOPIC_MAX <= 1 << SubscriptionId::P
 
 /// Names one stream to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FeedId {
+pub(crate) struct StreamId {
     pub(crate) node: NodeId,
     pub(crate) number: u64,
 }

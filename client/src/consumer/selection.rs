@@ -68,7 +68,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_least_loaded_is_read_and_what_failed_is_left() {
+    fn the_least_loaded_replica_is_chosen_and_a_failed_one_avoided() {
         let nodes = [1, 2, 3].map(NodeId::new);
         let pick = |nodes: &[NodeId], failed, load: [usize; 3], random| {
             let serves = |node: NodeId| load[node.get() as usize - 1];

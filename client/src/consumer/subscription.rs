@@ -18,92 +18,41 @@ use std::time::Duration;
 
 use busbar_proto::{
     NodeId, Offset, PartitionId, Reason, Refusal,
+    backoff::Backoff,
     batch::{BatchError, BatchHeader, split, verify},
     limits,
 };
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::opening::{AssignmentEpoch, FeedId, Opening, SubscriptionId};
-use crate::{
-    cluster::topic::Route,
-    resilience::retry::{Backoff, BackoffPolicy},
+use super::{
+    opening::{AssignmentEpoch, Opening, StreamId, SubscriptionId},
+    start::{OnLoss, StartAt},
 };
+use crate::{cluster::topic::Route, resilience::RETRY_BACKOFF};
 
 /// Failures in a row at one place before the application is told.
-const STRIKES_MAX: u32 = 8;
+const ERRORS_IN_A_ROW_MAX: u32 = 8;
 /// Time for the answer to an open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Where to begin.
-///
-/// ```no_run
-/// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use busbar_client::StartAt;
-///
-/// let news = client.consumer("orders").from(StartAt::Latest).build().await?;
-/// let rest = client.consumer("orders").from(StartAt::Earliest).from_in(3, StartAt::Offset(17)).build().await?;
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum StartAt {
-    /// At the log start: everything that is stored.
-    #[default]
-    Earliest,
-    /// At the end: only what is published from now on.
-    Latest,
-    /// At this offset.
-    Offset(u64),
-    /// At the first record, in the order of the log, whose time is this or later, in milliseconds since the Unix epoch; at
-    /// the end where there is none. Times are the producers': from there on nothing is left out, whatever its time. A
-    /// group begins with the whole batch that this record is in.
-    Time(i64),
-}
-
-impl StartAt {
-    /// Whether only the leader knows where that is: the others may not have come to the end yet.
-    pub(crate) fn needs_leader(self) -> bool {
-        matches!(self, Self::Latest | Self::Time(_))
-    }
-}
-
-/// What to do when retention has removed the records that would come next.
-///
-/// ```no_run
-/// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use busbar_client::OnLoss;
-///
-/// let consumer = client.consumer("orders").on_loss(OnLoss::Fail).build().await?;
-/// # Ok(()) }
-/// ```
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum OnLoss {
-    /// Go on at the log start and count what was left out.
-    #[default]
-    Earliest,
-    /// Go on at the end.
-    Latest,
-    /// Return an error from `next()`.
-    Fail,
-}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Idle,
     Opening {
-        feed: FeedId,
+        stream: StreamId,
         since: Instant,
     },
     Open {
-        feed: FeedId,
+        stream: StreamId,
     },
-    Paused {
+    BackingOff {
         until: Instant,
     },
     /// The application has been told of a fault and must come back first.
     Halted,
     /// Over: the partition is read no more, or by another subscription.
-    Retired,
+    Closed,
 }
 
 /// Batches of one message, checked but not yet placed.
@@ -114,7 +63,7 @@ pub(crate) type Accepted = Vec<(Bytes, Offset)>;
 
 /// Why a message was not accepted; the subscription is opened anew.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum Fault {
+pub(crate) enum MessageError {
     #[error("a batch begins at offset {found}, expected was {expected}")]
     Gap { expected: Offset, found: Offset },
     #[error("{0}")]
@@ -149,7 +98,7 @@ pub(crate) struct Subscription {
     first_end: Option<Offset>,
     skipped: u64,
     backoff: Backoff,
-    strikes: u32,
+    errors_in_a_row: u32,
     /// The replica that was read last lags behind our place: the leader does not.
     lagged: bool,
 }
@@ -170,14 +119,14 @@ impl Subscription {
             high_watermark: None,
             first_end: None,
             skipped: 0,
-            backoff: Backoff::new(BackoffPolicy::default()),
-            strikes: 0,
+            backoff: RETRY_BACKOFF,
+            errors_in_a_row: 0,
             lagged: false,
         }
     }
 
     /// The same, for this stay, after a former one that came to this opening: its ids must not be used again.
-    pub(crate) fn of_tenure(self, assignment_epoch: AssignmentEpoch, opening: u32) -> Self {
+    pub(crate) fn with_assignment(self, assignment_epoch: AssignmentEpoch, opening: u32) -> Self {
         Self { assignment_epoch, opening, ..self }
     }
 
@@ -232,21 +181,21 @@ impl Subscription {
     }
 
     /// The stream that feeds it, or will.
-    pub(crate) fn fed_by(&self) -> Option<FeedId> {
+    pub(crate) fn stream_id(&self) -> Option<StreamId> {
         match self.phase {
-            Phase::Opening { feed, .. } | Phase::Open { feed } => Some(feed),
-            Phase::Idle | Phase::Paused { .. } | Phase::Halted | Phase::Retired => None,
+            Phase::Opening { stream, .. } | Phase::Open { stream } => Some(stream),
+            Phase::Idle | Phase::BackingOff { .. } | Phase::Halted | Phase::Closed => None,
         }
     }
 
     /// Whether it was ever opened, so that its place is known.
-    pub(crate) fn is_placed(&self) -> bool {
+    pub(crate) fn has_position(&self) -> bool {
         self.high_watermark.is_some()
     }
 
     /// Ends a pause that is over.
     pub(crate) fn tick(&mut self, now: Instant) {
-        if matches!(self.phase, Phase::Paused { until } if until <= now) {
+        if matches!(self.phase, Phase::BackingOff { until } if until <= now) {
             self.phase = Phase::Idle;
         }
     }
@@ -257,20 +206,20 @@ impl Subscription {
     }
 
     /// Opens it on a stream. Only when [`Self::is_due`].
-    pub(crate) fn subscribe(&mut self, feed: FeedId, now: Instant) -> Opening {
+    pub(crate) fn subscribe(&mut self, stream: StreamId, now: Instant) -> Opening {
         assert!(self.is_due(), "a subscription is opened once");
         // Wraps within the bits beside the partition; a stream that old is long gone.
         self.opening = self.opening.wrapping_add(1);
         let credit = self.window.saturating_sub(self.held);
         self.granted = credit as i64;
-        self.phase = Phase::Opening { feed, since: now };
+        self.phase = Phase::Opening { stream, since: now };
         Opening { id: self.id(), from: self.next, credit }
     }
 
     /// The broker names the first offset that will come.
     pub(crate) fn opened(&mut self, start: Offset, high_watermark: Offset) {
-        let Phase::Opening { feed, .. } = self.phase else { return };
-        self.phase = Phase::Open { feed };
+        let Phase::Opening { stream, .. } = self.phase else { return };
+        self.phase = Phase::Open { stream };
         self.lagged = false;
         if let StartAt::Offset(wanted) = self.next {
             self.skipped += start.distance_from(Offset::new(wanted));
@@ -281,11 +230,11 @@ impl Subscription {
             StartAt::Earliest | StartAt::Latest | StartAt::Time(_) => StartAt::Offset(start.get()),
         };
         self.first_end = self.first_end.or(Some(high_watermark));
-        self.heard(high_watermark);
+        self.observe_high_watermark(high_watermark);
     }
 
     /// Whether a record was stored already when the partition was opened first.
-    pub(crate) fn was_there(&self, offset: Offset) -> bool {
+    pub(crate) fn existed_at_start(&self, offset: Offset) -> bool {
         self.first_end.is_some_and(|end| offset < end)
     }
 
@@ -293,20 +242,22 @@ impl Subscription {
     pub(crate) fn batches(
         &mut self,
         bytes: u64,
-        checked: Result<Checked, Fault>,
+        checked: Result<Checked, MessageError>,
         high_watermark: Offset,
-    ) -> Result<Accepted, Fault> {
-        let (Phase::Open { .. }, StartAt::Offset(next)) = (self.phase, self.next) else { return Err(Fault::NotOpen) };
+    ) -> Result<Accepted, MessageError> {
+        let (Phase::Open { .. }, StartAt::Offset(next)) = (self.phase, self.next) else {
+            return Err(MessageError::NotOpen);
+        };
         let left = self.granted.saturating_sub_unsigned(bytes);
         if left < -(limits::MESSAGE_BYTES_MAX as i64) {
-            return Err(Fault::OverCredit { bytes, credit: self.granted });
+            return Err(MessageError::OverCredit { bytes, credit: self.granted });
         }
         let mut next = Offset::new(next);
         let mut accepted = Vec::new();
         let mut stale_bytes = 0;
         for (header, batch) in checked? {
             if header.base_offset > next {
-                return Err(Fault::Gap { expected: next, found: header.base_offset });
+                return Err(MessageError::Gap { expected: next, found: header.base_offset });
             }
             if header.next_offset() <= next {
                 stale_bytes += batch.len() as u64;
@@ -318,34 +269,36 @@ impl Subscription {
         self.granted = left;
         self.held += bytes - stale_bytes;
         self.next = StartAt::Offset(next.get());
-        self.heard(high_watermark);
+        self.observe_high_watermark(high_watermark);
         if !accepted.is_empty() {
-            self.backoff.succeeded();
-            self.strikes = 0;
+            self.backoff.reset();
+            self.errors_in_a_row = 0;
         }
         Ok(accepted)
     }
 
     /// The broker says that there is nothing below `next` that is wanted and left. Returns the place, if that is news.
-    pub(crate) fn passed(&mut self, next: Offset, high_watermark: Offset) -> Result<Option<Offset>, Fault> {
-        let (Phase::Open { .. }, StartAt::Offset(at)) = (self.phase, self.next) else { return Err(Fault::NotOpen) };
+    pub(crate) fn passed(&mut self, next: Offset, high_watermark: Offset) -> Result<Option<Offset>, MessageError> {
+        let (Phase::Open { .. }, StartAt::Offset(at)) = (self.phase, self.next) else {
+            return Err(MessageError::NotOpen);
+        };
         if next > high_watermark {
-            return Err(Fault::BeyondEnd { next, end: high_watermark });
+            return Err(MessageError::BeyondEnd { next, end: high_watermark });
         }
         self.granted = self.granted.saturating_sub_unsigned(limits::PASSED_CREDIT_BYTES as u64);
-        self.heard(high_watermark);
+        self.observe_high_watermark(high_watermark);
         if next.get() <= at {
             return Ok(None);
         }
         self.held += limits::PASSED_CREDIT_BYTES as u64;
         self.next = StartAt::Offset(next.get());
-        self.backoff.succeeded();
-        self.strikes = 0;
+        self.backoff.reset();
+        self.errors_in_a_row = 0;
         Ok(Some(next))
     }
 
     /// The broker told how far the partition reaches.
-    pub(crate) fn heard(&mut self, high_watermark: Offset) {
+    pub(crate) fn observe_high_watermark(&mut self, high_watermark: Offset) {
         self.high_watermark = self.high_watermark.max(Some(high_watermark));
     }
 
@@ -367,43 +320,43 @@ impl Subscription {
     }
 
     /// Credit that could not be sent after all.
-    pub(crate) fn keep(&mut self, credit: u64) {
+    pub(crate) fn revoke_credit(&mut self, credit: u64) {
         self.granted = self.granted.saturating_sub_unsigned(credit);
     }
 
     /// A stream is gone. Whether it was the one that fed this.
-    pub(crate) fn lost(&mut self, feed: FeedId, now: Instant, random: u64) -> bool {
-        let mine = self.fed_by() == Some(feed);
+    pub(crate) fn lost(&mut self, stream: StreamId, now: Instant, random: u64) -> bool {
+        let mine = self.stream_id() == Some(stream);
         if mine {
-            self.pause(None, now, random);
+            self.back_off(None, now, random);
         }
         mine
     }
 
     /// Takes over who leads now. If that is news, it is opened there at once; returns the stream that fed it.
-    pub(crate) fn follow(&mut self, route: Route) -> Option<FeedId> {
+    pub(crate) fn follow(&mut self, route: Route) -> Option<StreamId> {
         if self.leader.replace(route.leader) == Some(route.leader) {
             return None;
         }
-        let old = self.fed_by();
-        let paused = matches!(self.phase, Phase::Paused { .. });
-        if old.is_some() || (paused && route.is_worth_hurrying(self.backoff.failures())) {
+        let old = self.stream_id();
+        let paused = matches!(self.phase, Phase::BackingOff { .. });
+        if old.is_some() || (paused && route.may_skip_backoff(self.backoff.failures())) {
             self.phase = Phase::Idle;
         }
         old
     }
 
     /// A message could not be accepted. Returns the fault when it has come too often.
-    pub(crate) fn faulty(&mut self, fault: Fault, now: Instant, random: u64) -> Option<Fault> {
-        self.pause(None, now, random);
-        self.halt_if(self.strikes + 1 >= STRIKES_MAX).then_some(fault)
+    pub(crate) fn reject_message(&mut self, error: MessageError, now: Instant, random: u64) -> Option<MessageError> {
+        self.back_off(None, now, random);
+        self.halt_if(self.errors_in_a_row + 1 >= ERRORS_IN_A_ROW_MAX).then_some(error)
     }
 
     /// The broker ended it. Returns the refusal when the application must know.
     pub(crate) fn ended(&mut self, refusal: Refusal, now: Instant, random: u64) -> Option<Refusal> {
-        self.pause(refusal.retry_after, now, random);
+        self.back_off(refusal.retry_after, now, random);
         self.lagged |= refusal.reason == Reason::NotLeader;
-        let out = self.strikes + 1 >= STRIKES_MAX;
+        let out = self.errors_in_a_row + 1 >= ERRORS_IN_A_ROW_MAX;
         let halt = match refusal.reason {
             // A leader that is new may not know yet how far the log reaches, a node that is new no topics, and
             // another replica may serve what this one can't read.
@@ -416,12 +369,12 @@ impl Subscription {
 
     /// Nothing will come any more. Whether that is news to the application.
     pub(crate) fn halt(&mut self) -> bool {
-        !matches!(self.phase, Phase::Halted | Phase::Retired) && self.halt_if(true)
+        !matches!(self.phase, Phase::Halted | Phase::Closed) && self.halt_if(true)
     }
 
     /// It ends for good.
-    pub(crate) fn retire(&mut self) {
-        self.phase = Phase::Retired;
+    pub(crate) fn close(&mut self) {
+        self.phase = Phase::Closed;
     }
 
     /// The application has been told of the fault and asks for more.
@@ -434,7 +387,7 @@ impl Subscription {
     /// The offset asked for lies below the log start: goes on where [`OnLoss`] says. Whether it does go on.
     pub(crate) fn below_log_start(&mut self, log_start: Offset, end: Offset) -> bool {
         let StartAt::Offset(wanted) = self.next else { return true };
-        if self.phase == Phase::Retired {
+        if self.phase == Phase::Closed {
             return true;
         }
         let target = match self.on_loss {
@@ -448,7 +401,7 @@ impl Subscription {
         self.skipped += target.distance_from(Offset::new(wanted));
         self.next = StartAt::Offset(wanted.max(target.get()));
         self.phase = Phase::Idle;
-        self.strikes = 0;
+        self.errors_in_a_row = 0;
         true
     }
 
@@ -460,19 +413,19 @@ impl Subscription {
     /// When to look again, apart from news.
     pub(crate) fn wake_at(&self) -> Option<Instant> {
         match self.phase {
-            Phase::Paused { until } => Some(until),
+            Phase::BackingOff { until } => Some(until),
             Phase::Opening { since, .. } => Some(since + OPEN_TIMEOUT),
-            Phase::Idle | Phase::Open { .. } | Phase::Halted | Phase::Retired => None,
+            Phase::Idle | Phase::Open { .. } | Phase::Halted | Phase::Closed => None,
         }
     }
 
-    fn pause(&mut self, advice: Option<Duration>, now: Instant, random: u64) {
-        self.phase = Phase::Paused { until: now + self.backoff.failed(random, advice) };
+    fn back_off(&mut self, retry_after: Option<Duration>, now: Instant, random: u64) {
+        self.phase = Phase::BackingOff { until: now + self.backoff.next_jittered(random, retry_after) };
     }
 
     /// Counts a failure at this place, and stops there if `halt`.
     fn halt_if(&mut self, halt: bool) -> bool {
-        self.strikes = if halt { 0 } else { self.strikes + 1 };
+        self.errors_in_a_row = if halt { 0 } else { self.errors_in_a_row + 1 };
         if halt {
             self.phase = Phase::Halted;
         }
@@ -481,7 +434,7 @@ impl Subscription {
 }
 
 /// Cuts a message into batches and checks each one's checksum.
-pub(crate) fn check(message: Bytes) -> Result<Checked, Fault> {
+pub(crate) fn check(message: Bytes) -> Result<Checked, MessageError> {
     let check = |cut: Result<(BatchHeader, Bytes), BatchError>| {
         let (_, batch) = cut?;
         Ok((verify(&batch, limits::BATCH_BYTES_MAX as usize)?, batch))
@@ -490,5 +443,4 @@ pub(crate) fn check(message: Bytes) -> Result<Checked, Fault> {
 }
 
 #[cfg(test)]
-#[path = "subscription_tests.rs"]
 mod tests;

@@ -12,7 +12,7 @@ use busbar_proto::limits;
 const MEMBERS_MAX: usize = 180;
 
 /// Whether it may be passed on.
-pub(crate) fn is_sound(text: &str) -> bool {
+pub(crate) fn is_valid(text: &str) -> bool {
     let members = || text.split(',');
     text.len() <= limits::BAGGAGE_BYTES_MAX && members().count() <= MEMBERS_MAX && members().all(is_member)
 }
@@ -50,7 +50,7 @@ mod tests {
 
     #[test]
     fn the_rules_of_the_format() {
-        for (text, sound) in [
+        for (text, valid) in [
             ("user=42".to_owned(), true),
             ("user=42,region=eu%20west;priority=low;hot , b = 1 ".to_owned(), true),
             ("empty=".to_owned(), true),
@@ -67,14 +67,16 @@ mod tests {
             (vec!["a=1"; 181].join(","), false),
             (format!("a={}", "x".repeat(limits::BAGGAGE_BYTES_MAX)), false),
         ] {
-            assert_eq!(is_sound(&text), sound, "{text:?}");
+            assert_eq!(is_valid(&text), valid, "{text:?}");
         }
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
-        fn any_text_is_read_without_harm(text: String) {
-            is_sound(&text);
+        fn no_text_causes_a_panic(text: String) {
+            is_valid(&text);
         }
     }
 }

@@ -8,8 +8,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 
-use super::record::sound;
-use crate::{consumer::ConsumedRecord, record::Record};
+use super::record::count_if_malformed;
+use crate::record::{ConsumedRecord, Record};
 
 const DEADLINE: &str = "busbar-deadline";
 
@@ -61,7 +61,7 @@ impl Record {
     /// The deadline that travels with it.
     pub(crate) fn deadline_ms(&self) -> Option<i64> {
         let (_, value) = self.headers.iter().rfind(|(name, _)| name == DEADLINE)?;
-        sound(parse(value))
+        count_if_malformed(parse(value))
     }
 
     /// Takes over the deadline of what caused it, unless its own is earlier.
@@ -98,7 +98,7 @@ impl ConsumedRecord {
     }
 
     pub(crate) fn deadline_ms(&self) -> Option<i64> {
-        sound(parse(self.header(DEADLINE)?))
+        count_if_malformed(parse(self.header(DEADLINE)?))
     }
 }
 
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_deadline_travels_and_is_kept_to() {
+    fn a_deadline_propagates_and_limits_sending() {
         let record = Record::new("x").deadline(at(9000)).deadline(at(5000));
         assert_eq!((record.headers.len(), record.send_before_ms, record.deadline_ms()), (1, Some(5000), Some(5000)));
         let read = consumed(&record);
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_deadline_is_as_if_it_were_not_there() {
+    fn a_malformed_deadline_is_ignored() {
         for value in ["", "-5", "+5", "5.0", "soon", "99999999999999999999"] {
             let read = consumed(&Record::new("x").header(DEADLINE, value));
             assert_eq!(read.deadline(), None, "{value:?}");

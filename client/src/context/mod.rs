@@ -22,7 +22,7 @@ mod tracestate;
 
 use busbar_proto::batch::BatchHeader;
 
-use crate::consumer::FetchedBatch;
+use crate::record::FetchedBatch;
 
 #[cfg(all(test, feature = "cloudevents"))]
 pub(crate) use self::record::tests::consumed;
@@ -32,11 +32,11 @@ pub use self::{
 };
 
 /// A batch reached the application: counted, and traced.
-pub(crate) fn received(topic: &str, group: Option<&str>, parcel: &FetchedBatch) {
-    let Some(batch) = &parcel.batch else { return };
+pub(crate) fn received(topic: &str, group: Option<&str>, fetched: &FetchedBatch) {
+    let Some(batch) = &fetched.batch else { return };
     if let Ok(header) = BatchHeader::parse(batch) {
-        metrics::consumed(topic, header.next_offset().distance_from(parcel.from));
-        spans::received(topic, group, parcel.partition, batch, parcel.from);
+        metrics::consumed(topic, header.next_offset().distance_from(fetched.from));
+        spans::received(topic, group, fetched.partition, batch, fetched.from);
     }
 }
 

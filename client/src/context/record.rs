@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use bytes::Bytes;
 
 use super::{BAGGAGE, TRACEPARENT, TRACESTATE, TraceParent, baggage, tracestate};
-use crate::{consumer::ConsumedRecord, record::Record};
+use crate::record::{ConsumedRecord, Record};
 
 static MALFORMED: AtomicU64 = AtomicU64::new(0);
 
@@ -17,7 +17,7 @@ pub fn malformed_contexts() -> u64 {
 }
 
 /// `Some` if it is sound; counts it otherwise.
-pub(super) fn sound<T>(read: Option<T>) -> Option<T> {
+pub(super) fn count_if_malformed<T>(read: Option<T>) -> Option<T> {
     MALFORMED.fetch_add(u64::from(read.is_none()), Ordering::Relaxed);
     read
 }
@@ -38,9 +38,9 @@ impl Record {
     #[must_use]
     pub fn trace_context(mut self, traceparent: &str, tracestate: &str) -> Self {
         self.headers.retain(|(name, _)| name != TRACEPARENT && name != TRACESTATE);
-        let Some(parent) = sound(traceparent.parse::<TraceParent>().ok()) else { return self };
+        let Some(parent) = count_if_malformed(traceparent.parse::<TraceParent>().ok()) else { return self };
         self.headers.push((TRACEPARENT.to_owned(), Bytes::from(parent.to_string())));
-        if !tracestate.is_empty() && sound(tracestate::is_sound(tracestate).then_some(())).is_some() {
+        if !tracestate.is_empty() && count_if_malformed(tracestate::is_valid(tracestate).then_some(())).is_some() {
             self.headers.push((TRACESTATE.to_owned(), Bytes::copy_from_slice(tracestate.as_bytes())));
         }
         self
@@ -50,7 +50,7 @@ impl Record {
     #[must_use]
     pub fn baggage(mut self, baggage: &str) -> Self {
         self.headers.retain(|(name, _)| name != BAGGAGE);
-        if sound(baggage::is_sound(baggage).then_some(())).is_some() {
+        if count_if_malformed(baggage::is_valid(baggage).then_some(())).is_some() {
             self.headers.push((BAGGAGE.to_owned(), Bytes::copy_from_slice(baggage.as_bytes())));
         }
         self
@@ -75,26 +75,26 @@ impl Record {
     #[cfg(feature = "opentelemetry")]
     pub(crate) fn traceparent(&self) -> Option<TraceParent> {
         let (_, value) = self.headers.iter().rfind(|(name, _)| name == TRACEPARENT)?;
-        sound(TraceParent::parse(value))
+        count_if_malformed(TraceParent::parse(value))
     }
 }
 
 impl ConsumedRecord {
     /// Which trace it belongs to and what caused it, if that is told, and well-formed.
     pub fn traceparent(&self) -> Option<TraceParent> {
-        sound(TraceParent::parse(self.header(TRACEPARENT)?))
+        count_if_malformed(TraceParent::parse(self.header(TRACEPARENT)?))
     }
 
     /// What tracing systems have added to [`Self::traceparent`]; `None` without that.
     pub fn tracestate(&self) -> Option<&str> {
         let state = self.header(TRACESTATE)?;
         self.traceparent()?;
-        sound(std::str::from_utf8(state).ok().filter(|state| tracestate::is_sound(state)))
+        count_if_malformed(std::str::from_utf8(state).ok().filter(|state| tracestate::is_valid(state)))
     }
 
     /// The W3C baggage that came along.
     pub fn baggage(&self) -> Option<&str> {
-        sound(std::str::from_utf8(self.header(BAGGAGE)?).ok().filter(|baggage| baggage::is_sound(baggage)))
+        count_if_malformed(std::str::from_utf8(self.header(BAGGAGE)?).ok().filter(|baggage| baggage::is_valid(baggage)))
     }
 }
 
@@ -121,7 +121,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_context_travels_and_the_last_word_counts() {
+    fn a_context_propagates_and_the_last_value_wins() {
         let record = Record::new("x").trace_context(PARENT, "a=1").baggage("user=1");
         let record = record.trace_context(PARENT, "b=2").baggage("user=2");
         let read = consumed(&record);
@@ -135,7 +135,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn what_is_malformed_is_left_out_and_counted() {
+    fn malformed_headers_are_dropped_and_counted() {
         let before = malformed_contexts();
         let record = Record::new("x").trace_context("nonsense", "a=1").baggage("");
         assert!(record.headers.is_empty());

@@ -151,7 +151,7 @@ mod tests {
     #[test]
     fn the_rules_of_the_format() {
         let zeros = "0".repeat(32);
-        for (text, sound) in [
+        for (text, valid) in [
             (format!("00-{TRACE}-{PARENT}-01"), true),
             (format!("00-{TRACE}-{PARENT}-ff"), true),
             (format!("00-{TRACE}-{PARENT}-01-"), false),
@@ -168,15 +168,17 @@ mod tests {
             (format!("00_{TRACE}-{PARENT}-01"), false),
             (String::new(), false),
         ] {
-            assert_eq!(TraceParent::parse(text.as_bytes()).is_some(), sound, "{text}");
+            assert_eq!(TraceParent::parse(text.as_bytes()).is_some(), valid, "{text}");
         }
         let later = TraceParent::parse(format!("cc-{TRACE}-{PARENT}-ff").as_bytes()).expect("sound");
         assert_eq!(later.to_string(), format!("00-{TRACE}-{PARENT}-01"));
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
-        fn what_is_written_is_read(trace_id: [u8; 16], parent_id: [u8; 8], sampled: bool) {
+        fn formatting_and_parsing_round_trip(trace_id: [u8; 16], parent_id: [u8; 8], sampled: bool) {
             let Some(parent) = TraceParent::new(trace_id, parent_id, sampled) else { return Ok(()) };
             let text = parent.to_string();
             prop_assert_eq!(text.len(), TraceParent::BYTES);
@@ -185,7 +187,7 @@ mod tests {
         }
 
         #[test]
-        fn one_wrong_byte_is_noticed_or_another_sound_text(at in 0_usize..55, byte: u8) {
+        fn a_changed_byte_is_rejected_or_gives_another_valid_header(at in 0_usize..55, byte: u8) {
             let mut text = format!("00-{TRACE}-{PARENT}-01").into_bytes();
             text[at] = byte;
             if let Some(read) = TraceParent::parse(&text) {
@@ -196,7 +198,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_without_harm(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
+        fn no_bytes_cause_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..80)) {
             let _ = TraceParent::parse(&bytes);
         }
     }

@@ -15,16 +15,16 @@ const KEY_BYTES_MAX: usize = 256;
 const VALUE_BYTES_MAX: usize = 256;
 
 /// Whether it may be passed on.
-pub(crate) fn is_sound(text: &str) -> bool {
+pub(crate) fn is_valid(text: &str) -> bool {
     if text.len() > limits::TRACESTATE_BYTES_MAX {
         return false;
     }
     let mut keys = BTreeSet::new();
     let members = text.split(',').map(|member| member.trim_matches([' ', '\t']));
     for member in members.filter(|member| !member.is_empty()) {
-        let sound =
+        let valid =
             member.split_once('=').is_some_and(|(key, value)| is_key(key) && is_value(value) && keys.insert(key));
-        if !sound || keys.len() > MEMBERS_MAX {
+        if !valid || keys.len() > MEMBERS_MAX {
             return false;
         }
     }
@@ -60,7 +60,7 @@ mod tests {
     #[test]
     fn the_rules_of_the_format() {
         let many = |count: usize| (0..count).map(|number| format!("v{number}=x")).collect::<Vec<_>>().join(",");
-        for (text, sound) in [
+        for (text, valid) in [
             ("rojo=00f067aa0ba902b7,congo=t61rcWkgMzE".to_owned(), true),
             ("fw529a3039@dt=FfAQj, \t a=1".to_owned(), true),
             ("a=1,,b=2,".to_owned(), true),
@@ -80,22 +80,24 @@ mod tests {
             (format!("{}=1", "a".repeat(257)), false),
             (" ".repeat(limits::TRACESTATE_BYTES_MAX + 1), false),
         ] {
-            assert_eq!(is_sound(&text), sound, "{text:?}");
+            assert_eq!(is_valid(&text), valid, "{text:?}");
         }
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(128))]
+
         #[test]
-        fn distinct_members_of_the_alphabet_are_sound(
+        fn distinct_well_formed_members_are_valid(
             members in prop::collection::btree_map("[a-z0-9][a-z0-9_*/-]{0,20}(@[a-z][a-z0-9]{0,10})?", "[!-+.-<>-~]{1,20}", 0..32),
         ) {
             let text = members.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(",");
-            prop_assert!(is_sound(&text), "{}", text);
+            prop_assert!(is_valid(&text), "{}", text);
         }
 
         #[test]
-        fn any_text_is_read_without_harm(text: String) {
-            is_sound(&text);
+        fn no_text_causes_a_panic(text: String) {
+            is_valid(&text);
         }
     }
 }

@@ -63,7 +63,10 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
-    use crate::{consumer::ConsumedRecord, context::consumed, record::Record};
+    use crate::{
+        context::consumed,
+        record::{ConsumedRecord, Record},
+    };
 
     #[derive(Clone, Debug)]
     enum Payload {
@@ -131,6 +134,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(128))]
+
         #[test]
         fn an_event_survives_binary_mode(event in event()) {
             let record = Record::from_event(&event).expect("written");
@@ -149,7 +154,7 @@ mod tests {
         }
 
         #[test]
-        fn any_record_is_read_without_harm(
+        fn no_record_causes_a_panic(
             headers in prop::collection::vec(("(ce_)?(specversion|id|type|source|time|dataschema|x)|content-type", prop_oneof![
                 Just(b"1.0".to_vec()), Just(STRUCTURED.into()), Just(b"application/json".to_vec()), prop::collection::vec(any::<u8>(), 0..20),
             ]), 0..8),
@@ -161,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_event_says_why() {
+    fn a_record_that_is_not_an_event_gives_the_reason() {
         let plain = read(&Record::new("x").header(CONTENT_TYPE, "text/plain")).to_event();
         assert!(matches!(plain, Err(EventError::NotAnEvent)), "{plain:?}");
         let base = || Record::new("x").header(SPEC_VERSION, "1.0").header("ce_id", "1").header("ce_source", "/s");
@@ -176,8 +181,8 @@ mod tests {
             let error = read(&record).to_event().expect_err("malformed").to_string();
             assert!(error.contains(want), "{want}: {error}");
         }
-        let sound = read(&base().header("ce_type", "t").header(CONTENT_TYPE, "text/plain; charset=utf-8"));
-        let event = sound.to_event().expect("an event");
+        let valid = read(&base().header("ce_type", "t").header(CONTENT_TYPE, "text/plain; charset=utf-8"));
+        let event = valid.to_event().expect("an event");
         assert_eq!((event.ty(), event.datacontenttype()), ("t", Some("text/plain; charset=utf-8")));
     }
 }

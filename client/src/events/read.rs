@@ -13,7 +13,7 @@ use cloudevents::{
 };
 
 use super::{CONTENT_TYPE, EventError, PREFIX, SPEC_VERSION, STRUCTURED};
-use crate::consumer::ConsumedRecord;
+use crate::record::ConsumedRecord;
 
 impl ConsumedRecord {
     /// The CloudEvent that this record is, in binary or structured mode. In binary mode data is read as bytes, and an

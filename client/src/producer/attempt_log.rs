@@ -9,9 +9,9 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::{NodeId, Refusal};
 use tokio::time::Instant;
 
-use crate::producer::{
-    report::{Attempt, DeliveryReport, RetryDecision, Story, Verdict},
-    window::LinkId,
+use crate::{
+    producer::window::StreamId,
+    report::{Attempt, AttemptOutcome, DeliveryReport, ReportInner, RetryDecision},
 };
 
 const FIRST_KEPT: usize = 4;
@@ -25,18 +25,18 @@ pub(crate) struct AttemptLog {
     begun: Instant,
     attempts: Vec<Attempt>,
     total: u32,
-    open: Option<Open>,
+    open: Option<InFlight>,
     parked: Duration,
 }
 
 /// An attempt under way.
 #[derive(Clone, Copy, Debug)]
-struct Open {
-    link: LinkId,
+struct InFlight {
+    stream_id: StreamId,
     node: NodeId,
     sent: Instant,
     /// That node has had it before.
-    again: bool,
+    is_retry: bool,
 }
 
 /// Where and when a story ends.
@@ -54,16 +54,16 @@ impl AttemptLog {
     }
 
     /// Another attempt begins.
-    pub(crate) fn sent(&mut self, link: LinkId, node: NodeId, now: Instant) {
-        self.unanswered("it was sent again", now);
-        let again = self.was_sent_to(node);
+    pub(crate) fn sent(&mut self, stream_id: StreamId, node: NodeId, now: Instant) {
+        self.no_response("it was sent again", now);
+        let is_retry = self.was_sent_to(node);
         let begun = self.begun;
         if let Some(before) = self.attempts.last_mut() {
             let after = now.saturating_duration_since(begun + before.at + before.took);
             before.next = RetryDecision::SentAgain { after };
         }
         self.total = self.total.saturating_add(1);
-        self.open = Some(Open { link, node, sent: now, again });
+        self.open = Some(InFlight { stream_id, node, sent: now, is_retry });
     }
 
     /// It was held back since then, as far as it was there.
@@ -73,8 +73,8 @@ impl AttemptLog {
     }
 
     /// Whether the attempt under way, on that stream if one is named, is a retry at its node.
-    pub(crate) fn is_retry(&self, link: Option<LinkId>) -> bool {
-        self.open.is_some_and(|open| open.again && link.is_none_or(|link| open.link == link))
+    pub(crate) fn is_retry(&self, stream_id: Option<StreamId>) -> bool {
+        self.open.is_some_and(|open| open.is_retry && stream_id.is_none_or(|stream_id| open.stream_id == stream_id))
     }
 
     /// Whether that node has had it.
@@ -86,57 +86,57 @@ impl AttemptLog {
     /// The broker refused it.
     pub(crate) fn refused(&mut self, refusal: &Refusal, now: Instant) {
         let Refusal { reason, message, .. } = refusal;
-        self.close(now, || Verdict::Refused { reason: *reason, message: cut(message) });
+        self.close(now, || AttemptOutcome::Refused { reason: *reason, message: truncate(message) });
     }
 
     /// No answer to the attempt under way will be awaited any more.
-    pub(crate) fn unanswered(&mut self, why: &str, now: Instant) {
-        self.close(now, || Verdict::Unanswered { why: cut(why) });
+    pub(crate) fn no_response(&mut self, why: &str, now: Instant) {
+        self.close(now, || AttemptOutcome::Unanswered { why: truncate(why) });
     }
 
     /// The same, with words that are made only where they are needed.
-    pub(crate) fn unanswered_for(&mut self, why: impl FnOnce() -> String, now: Instant) {
-        self.close(now, || Verdict::Unanswered { why: why() });
+    pub(crate) fn no_response_with(&mut self, why: impl FnOnce() -> String, now: Instant) {
+        self.close(now, || AttemptOutcome::Unanswered { why: why() });
     }
 
     /// The same, if it went out on that stream.
-    pub(crate) fn link_lost(&mut self, link: LinkId, why: &str, now: Instant) {
-        if self.open.is_some_and(|open| open.link == link) {
-            self.unanswered(why, now);
+    pub(crate) fn stream_lost(&mut self, stream_id: StreamId, why: &str, now: Instant) {
+        if self.open.is_some_and(|open| open.stream_id == stream_id) {
+            self.no_response(why, now);
         }
     }
 
     /// The broker has it. The answer may be that of an attempt that was given up.
-    pub(crate) fn stored(mut self, offset: u64, duplicate: bool, epilogue: ReportContext) -> DeliveryReport {
-        let verdict = if duplicate { Verdict::Duplicate } else { Verdict::Acknowledged };
+    pub(crate) fn stored(mut self, offset: u64, duplicate: bool, report_context: ReportContext) -> DeliveryReport {
+        let verdict = if duplicate { AttemptOutcome::Duplicate } else { AttemptOutcome::Acknowledged };
         if self.open.is_some() {
-            self.close(epilogue.now, || verdict);
+            self.close(report_context.now, || verdict);
         } else if let Some(late) = self.attempts.last_mut() {
-            late.took = epilogue.now.saturating_duration_since(self.begun + late.at);
+            late.took = report_context.now.saturating_duration_since(self.begun + late.at);
             late.verdict = verdict;
         }
-        self.end(Some(offset), epilogue)
+        self.end(Some(offset), report_context)
     }
 
     /// It is not stored, or may not be.
-    pub(crate) fn failed(mut self, epilogue: ReportContext) -> DeliveryReport {
-        self.unanswered("the time for it was up", epilogue.now);
-        self.end(None, epilogue)
+    pub(crate) fn failed(mut self, report_context: ReportContext) -> DeliveryReport {
+        self.no_response("the time for it was up", report_context.now);
+        self.end(None, report_context)
     }
 
-    fn end(mut self, offset: Option<u64>, epilogue: ReportContext) -> DeliveryReport {
-        let ReportContext { topic, partition, now, now_ms } = epilogue;
+    fn end(mut self, offset: Option<u64>, report_context: ReportContext) -> DeliveryReport {
+        let ReportContext { topic, partition, now, now_ms } = report_context;
         if let Some(last) = self.attempts.last_mut() {
             last.next = if offset.is_some() { RetryDecision::Delivered } else { RetryDecision::GaveUp };
         }
         let took = now.saturating_duration_since(self.begun);
         let begun_ms = now_ms.saturating_sub(i64::try_from(took.as_millis()).unwrap_or(i64::MAX));
         let Self { attempts, total, parked, .. } = self;
-        DeliveryReport::new(Story { topic, partition, offset, begun_ms, took, parked, attempts, total })
+        DeliveryReport::new(ReportInner { topic, partition, offset, begun_ms, took, parked, attempts, total })
     }
 
-    fn close(&mut self, now: Instant, verdict: impl FnOnce() -> Verdict) {
-        let Some(Open { node, sent, .. }) = self.open.take() else { return };
+    fn close(&mut self, now: Instant, verdict: impl FnOnce() -> AttemptOutcome) {
+        let Some(InFlight { node, sent, .. }) = self.open.take() else { return };
         if self.attempts.len() == FIRST_KEPT + LAST_KEPT {
             self.attempts.remove(FIRST_KEPT);
         }
@@ -151,7 +151,7 @@ impl AttemptLog {
     }
 }
 
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text[..text.floor_char_boundary(MESSAGE_BYTES_MAX)].to_owned()
 }
 
@@ -162,26 +162,26 @@ mod tests {
 
     use super::*;
 
-    fn epilogue(now: Instant) -> ReportContext {
+    fn report_context(now: Instant) -> ReportContext {
         ReportContext { topic: "orders".into(), partition: 3, now, now_ms: 1_000_000 }
     }
 
-    fn link(number: u64) -> LinkId {
-        LinkId(number)
+    fn stream_id(number: u64) -> StreamId {
+        StreamId(number)
     }
 
     #[test]
-    fn a_story_is_told_attempt_by_attempt() {
+    fn a_report_lists_every_attempt() {
         let begun = Instant::now();
         let at = |ms| begun + Duration::from_millis(ms);
-        let mut diary = AttemptLog::new(begun);
-        diary.sent(link(1), NodeId::new(1), at(5));
-        diary.refused(&Refusal::new(Reason::Overloaded, "too much"), at(7));
-        diary.sent(link(1), NodeId::new(1), at(20));
-        diary.link_lost(link(9), "another stream", at(21));
-        diary.link_lost(link(1), "it closed the stream", at(30));
-        diary.sent(link(2), NodeId::new(2), at(30));
-        let report = diary.stored(70, true, epilogue(at(34)));
+        let mut attempt_log = AttemptLog::new(begun);
+        attempt_log.sent(stream_id(1), NodeId::new(1), at(5));
+        attempt_log.refused(&Refusal::new(Reason::Overloaded, "too much"), at(7));
+        attempt_log.sent(stream_id(1), NodeId::new(1), at(20));
+        attempt_log.stream_lost(stream_id(9), "another stream", at(21));
+        attempt_log.stream_lost(stream_id(1), "it closed the stream", at(30));
+        attempt_log.sent(stream_id(2), NodeId::new(2), at(30));
+        let report = attempt_log.stored(70, true, report_context(at(34)));
         assert_eq!(
             report.to_string(),
             "partition 3 of \"orders\": 3 attempts, 34.0ms in all, first sent after 5.0ms\n  \
@@ -196,40 +196,42 @@ mod tests {
     }
 
     #[test]
-    fn what_was_never_sent_says_so() {
+    fn a_batch_that_was_never_sent_is_reported_as_such() {
         let begun = Instant::now();
-        let report = AttemptLog::new(begun).failed(epilogue(begun + Duration::from_secs(30)));
+        let report = AttemptLog::new(begun).failed(report_context(begun + Duration::from_secs(30)));
         assert_eq!(report.to_string(), "partition 3 of \"orders\": never sent, given up after 30.0s");
     }
 
     #[test]
-    fn an_answer_to_an_attempt_that_was_given_up_counts() {
+    fn a_late_response_to_an_abandoned_attempt_counts() {
         let begun = Instant::now();
-        let mut diary = AttemptLog::new(begun);
-        diary.sent(link(1), NodeId::new(1), begun);
-        diary.unanswered("another node leads", begun + Duration::from_secs(1));
-        let report = diary.stored(0, false, epilogue(begun + Duration::from_secs(2)));
-        assert_eq!(report.attempts()[0].verdict, Verdict::Acknowledged);
+        let mut attempt_log = AttemptLog::new(begun);
+        attempt_log.sent(stream_id(1), NodeId::new(1), begun);
+        attempt_log.no_response("another node leads", begun + Duration::from_secs(1));
+        let report = attempt_log.stored(0, false, report_context(begun + Duration::from_secs(2)));
+        assert_eq!(report.attempts()[0].verdict, AttemptOutcome::Acknowledged);
         assert_eq!(report.attempts()[0].took, Duration::from_secs(2));
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
-        fn however_many_attempts_the_first_and_the_last_are_kept(count in 0_u32..100) {
+        fn the_first_and_last_attempts_are_kept(count in 0_u32..100) {
             let begun = Instant::now();
-            let mut diary = AttemptLog::new(begun);
+            let mut attempt_log = AttemptLog::new(begun);
             let endless = "é".repeat(1000);
             for attempt in 0..count {
-                diary.sent(link(attempt.into()), NodeId::new(1), begun);
-                diary.refused(&Refusal::new(Reason::Overloaded, endless.clone()), begun);
+                attempt_log.sent(stream_id(attempt.into()), NodeId::new(1), begun);
+                attempt_log.refused(&Refusal::new(Reason::Overloaded, endless.clone()), begun);
             }
-            let report = diary.failed(epilogue(begun));
+            let report = attempt_log.failed(report_context(begun));
             prop_assert_eq!(report.attempt_count(), count);
             let numbers: Vec<_> = report.attempts().iter().map(|attempt| attempt.number).collect();
             let want: Vec<_> = (1..=count).filter(|&number| number <= 4 || number + 12 > count).collect();
             prop_assert_eq!(numbers, want);
             for attempt in report.attempts() {
-                let Verdict::Refused { message, .. } = &attempt.verdict else { panic!("{attempt:?}") };
+                let AttemptOutcome::Refused { message, .. } = &attempt.verdict else { panic!("{attempt:?}") };
                 prop_assert!(message.len() <= 256);
             }
         }

@@ -19,7 +19,7 @@ use busbar_proto::{
 };
 use tokio::time::Instant;
 
-use crate::{producer::ticket::Ticket, record::Record};
+use crate::{producer::completion::Completion, record::Record};
 
 /// How records are gathered.
 #[derive(Clone, Debug)]
@@ -43,12 +43,12 @@ pub(crate) struct BatcherOptions {
 
 /// A batch that is being filled or waits.
 #[derive(Debug)]
-pub(crate) struct Gathered {
+pub(crate) struct PendingBatch {
     pub(crate) builder: BatchBuilder,
     pub(crate) digest: DigestBuilder,
     /// Of a compacted topic.
     pub(crate) keys: Option<KeyDigestBuilder>,
-    pub(crate) ticket: Arc<Ticket>,
+    pub(crate) completion: Arc<Completion>,
     /// Buffer space its records hold.
     pub(crate) held_bytes: usize,
     pub(crate) begun: Instant,
@@ -58,7 +58,7 @@ pub(crate) struct Gathered {
 }
 
 /// Records whose own deadlines are this close share a batch, and the earliest deadline.
-const DEADLINES_ALIKE: Duration = Duration::from_millis(10);
+const DEADLINE_TOLERANCE: Duration = Duration::from_millis(10);
 
 /// A record's times.
 #[derive(Clone, Copy, Debug)]
@@ -70,8 +70,8 @@ pub(crate) struct Times {
 
 /// Where a record was put.
 #[derive(Debug)]
-pub(crate) struct Placed {
-    pub(crate) ticket: Arc<Ticket>,
+pub(crate) struct Appended {
+    pub(crate) completion: Arc<Completion>,
     pub(crate) index: u32,
 }
 
@@ -86,8 +86,8 @@ pub(crate) struct TooLarge {
 #[derive(Debug)]
 pub(crate) struct Batcher {
     options: BatcherOptions,
-    open: Option<Gathered>,
-    full: VecDeque<Gathered>,
+    open: Option<PendingBatch>,
+    full: VecDeque<PendingBatch>,
     held_bytes: usize,
     /// Somebody flushes: the open batch does not wait for company.
     expedite: bool,
@@ -111,9 +111,9 @@ impl Batcher {
         !self.open.as_ref().is_some_and(|open| self.fits(open, record, send_before))
     }
 
-    fn fits(&self, open: &Gathered, record: &Record, send_before: Option<Instant>) -> bool {
-        let room = self.options.batch_bytes.saturating_sub(record.bytes_max());
-        open.builder.estimated_bytes() <= room && !open.is_full() && open.is_as_urgent(send_before)
+    fn fits(&self, open: &PendingBatch, record: &Record, send_before: Option<Instant>) -> bool {
+        let bytes_max = self.options.batch_bytes.saturating_sub(record.bytes_max());
+        open.builder.estimated_bytes() <= bytes_max && !open.is_full() && open.has_similar_deadline(send_before)
     }
 
     /// Buffer space that the records here hold.
@@ -132,43 +132,44 @@ impl Batcher {
         times: Times,
         held_bytes: usize,
         now: impl FnOnce() -> Instant,
-    ) -> Result<Placed, TooLarge> {
+    ) -> Result<Appended, TooLarge> {
         let Times { timestamp_ms, send_before } = times;
         if self.begins_batch(record, send_before) {
             self.full.extend(self.open.take());
         }
         if let Some(open) = &mut self.open {
-            if let Some(placed) = open.push(record, timestamp_ms, held_bytes) {
+            if let Some(appended) = open.push(record, timestamp_ms, held_bytes) {
                 open.send_before = open.send_before.min(send_before);
                 self.held_bytes += held_bytes;
-                return Ok(placed);
+                return Ok(appended);
             }
             self.full.extend(self.open.take());
         }
-        let mut fresh = Gathered { send_before, ..Gathered::new(&self.options, now()) };
+        let mut fresh = PendingBatch { send_before, ..PendingBatch::new(&self.options, now()) };
         let limit = self.options.batch_bytes_max;
         let too_large = TooLarge { bytes: HEADER_BYTES + record.bytes_max(), limit };
-        let placed = fresh.push(record, timestamp_ms, held_bytes).ok_or(too_large)?;
+        let appended = fresh.push(record, timestamp_ms, held_bytes).ok_or(too_large)?;
         self.open = Some(fresh);
         self.held_bytes += held_bytes;
-        Ok(placed)
+        Ok(appended)
     }
 
     /// Whether [`Self::take`] has something to send while `in_flight` batches are under way.
     pub(crate) fn is_ready(&self, in_flight: usize, now: Instant) -> bool {
-        let has_lingered = |open: &Gathered| now >= open.begun + self.options.linger;
+        let has_lingered = |open: &PendingBatch| now >= open.begun + self.options.linger;
         let is_eager = in_flight < self.options.eager_batches && self.open.as_ref().is_some_and(has_lingered);
         self.has_full() || self.expedite || is_eager
     }
 
     /// Whether the oldest batch can't grow any more.
     pub(crate) fn has_full(&self) -> bool {
-        let is_full = |open: &Gathered| open.builder.estimated_bytes() >= self.options.batch_bytes || open.is_full();
+        let is_full =
+            |open: &PendingBatch| open.builder.estimated_bytes() >= self.options.batch_bytes || open.is_full();
         !self.full.is_empty() || self.open.as_ref().is_some_and(is_full)
     }
 
     /// The oldest batch.
-    pub(crate) fn take(&mut self) -> Option<Gathered> {
+    pub(crate) fn take(&mut self) -> Option<PendingBatch> {
         let next = self.full.pop_front().or_else(|| self.open.take());
         self.expedite &= self.open.is_some();
         self.held_bytes -= next.as_ref().map_or(0, |next| next.held_bytes);
@@ -176,7 +177,7 @@ impl Batcher {
     }
 
     /// Batches whose deadline has passed, or that of their records.
-    pub(crate) fn expired(&mut self, now: Instant) -> Vec<Gathered> {
+    pub(crate) fn expired(&mut self, now: Instant) -> Vec<PendingBatch> {
         let mut expired = VecDeque::new();
         if self.full.iter().any(|batch| batch.is_expired(now)) {
             (expired, self.full) = self.full.drain(..).partition(|batch| batch.is_expired(now));
@@ -197,28 +198,28 @@ impl Batcher {
         let idle = in_flight < self.options.eager_batches;
         let linger = self.open.as_ref().filter(|_| idle).map(|open| open.begun + self.options.linger);
         let deadline = self.oldest().map(|oldest| oldest.deadline);
-        let own = self.full.iter().chain(&self.open).filter_map(|gathered| gathered.send_before);
+        let own = self.full.iter().chain(&self.open).filter_map(|pending| pending.send_before);
         linger.into_iter().chain(deadline).chain(own).min()
     }
 
     /// Tickets of everything that waits, oldest first.
-    pub(crate) fn tickets(&self) -> impl Iterator<Item = &Arc<Ticket>> {
-        self.full.iter().chain(&self.open).map(|gathered| &gathered.ticket)
+    pub(crate) fn completions(&self) -> impl Iterator<Item = &Arc<Completion>> {
+        self.full.iter().chain(&self.open).map(|pending| &pending.completion)
     }
 
-    fn oldest(&self) -> Option<&Gathered> {
+    fn oldest(&self) -> Option<&PendingBatch> {
         self.full.front().or(self.open.as_ref())
     }
 }
 
-impl Gathered {
+impl PendingBatch {
     fn new(options: &BatcherOptions, now: Instant) -> Self {
         let &BatcherOptions { compression, batch_bytes_max, delivery_timeout, ref digest, compacted, .. } = options;
         Self {
             builder: BatchBuilder::new(BatchOptions { compression, max_bytes: batch_bytes_max }),
             digest: DigestBuilder::new(digest.clone()),
             keys: compacted.then(KeyDigestBuilder::new),
-            ticket: Arc::default(),
+            completion: Arc::default(),
             held_bytes: 0,
             begun: now,
             deadline: now + delivery_timeout,
@@ -236,15 +237,15 @@ impl Gathered {
     }
 
     /// Whether a record that may be sent until then belongs here.
-    fn is_as_urgent(&self, send_before: Option<Instant>) -> bool {
+    fn has_similar_deadline(&self, send_before: Option<Instant>) -> bool {
         match (self.send_before, send_before) {
             (None, None) => true,
-            (Some(ours), Some(its)) => ours.max(its) - ours.min(its) <= DEADLINES_ALIKE,
+            (Some(ours), Some(its)) => ours.max(its) - ours.min(its) <= DEADLINE_TOLERANCE,
             _ => false,
         }
     }
 
-    fn push(&mut self, record: &Record, timestamp_ms: i64, held_bytes: usize) -> Option<Placed> {
+    fn push(&mut self, record: &Record, timestamp_ms: i64, held_bytes: usize) -> Option<Appended> {
         let index = self.builder.record_count();
         let Record { key, value, headers, tombstone, .. } = record;
         let value = (!tombstone).then_some(&value[..]);
@@ -254,7 +255,7 @@ impl Gathered {
             keys.push(key, *tombstone);
         }
         self.held_bytes += held_bytes;
-        Some(Placed { ticket: self.ticket.clone(), index })
+        Some(Appended { completion: self.completion.clone(), index })
     }
 }
 
@@ -279,7 +280,7 @@ mod tests {
         })
     }
 
-    fn push(batcher: &mut Batcher, bytes: usize, now: Instant) -> Result<Placed, TooLarge> {
+    fn push(batcher: &mut Batcher, bytes: usize, now: Instant) -> Result<Appended, TooLarge> {
         push_before(batcher, bytes, now, None)
     }
 
@@ -288,12 +289,12 @@ mod tests {
         bytes: usize,
         now: Instant,
         send_before: Option<Instant>,
-    ) -> Result<Placed, TooLarge> {
+    ) -> Result<Appended, TooLarge> {
         batcher.push(&Record::new(vec![7; bytes]), Times { timestamp_ms: 0, send_before }, bytes, || now)
     }
 
     #[test]
-    fn records_of_like_deadlines_share_a_batch_that_goes_with_the_earliest() {
+    fn records_with_similar_deadlines_share_a_batch_and_the_earliest_deadline() {
         let now = Instant::now();
         let at = |ms| Some(now + Duration::from_millis(ms));
         let mut batcher = batcher(LINGER);
@@ -303,7 +304,7 @@ mod tests {
             assert_eq!(batcher.wake_at(0), wake_at);
         }
         let counts =
-            |batches: Vec<Gathered>| batches.iter().map(|batch| batch.builder.record_count()).collect::<Vec<_>>();
+            |batches: Vec<PendingBatch>| batches.iter().map(|batch| batch.builder.record_count()).collect::<Vec<_>>();
         assert_eq!(counts(batcher.expired(now + Duration::from_millis(3))), [1]);
         assert_eq!(counts(batcher.expired(now + Duration::from_millis(995))), [2, 1]);
         assert_eq!(batcher.take().map(|rest| rest.send_before), Some(None));
@@ -311,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_open_waits_for_an_idle_window_and_the_linger_time() {
+    fn the_open_batch_waits_for_an_idle_window_and_the_linger_time() {
         let now = Instant::now();
         let mut lingering = batcher(LINGER);
         push(&mut lingering, 10, now).expect("room");
@@ -326,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_batch_waits_for_nothing_but_room() {
+    fn a_full_batch_is_ready_at_once() {
         let now = Instant::now();
         let mut batcher = batcher(LINGER);
         for _ in 0..4 {
@@ -338,7 +339,7 @@ mod tests {
     }
 
     #[test]
-    fn batches_of_a_compacted_topic_have_few_records_and_tell_their_keys() {
+    fn batches_of_a_compacted_topic_have_a_record_limit_and_a_key_digest() {
         let now = Instant::now();
         let mut batcher = batcher(LINGER);
         batcher.options.compacted = true;
@@ -354,8 +355,8 @@ mod tests {
         let sizes: Vec<_> = std::iter::from_fn(|| batcher.take()).collect();
         let counts: Vec<_> = sizes.iter().map(|batch| batch.builder.record_count() as usize).collect();
         assert_eq!(counts, [most, 1]);
-        let told = sizes[0].keys.as_ref().map(KeyDigestBuilder::build).expect("keys");
-        let digest = busbar_proto::compaction::KeyDigest::decode(&told).expect("sound");
+        let encoded = sizes[0].keys.as_ref().map(KeyDigestBuilder::build).expect("keys");
+        let digest = busbar_proto::compaction::KeyDigest::decode(&encoded).expect("sound");
         let tombstones: Vec<bool> = digest.iter().map(|record| record.tombstone).collect();
         assert_eq!((tombstones.len(), tombstones.iter().position(|is| *is)), (most, Some(0)));
     }
@@ -373,15 +374,17 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
         fn order_is_kept_and_batches_fit(sizes in prop::collection::vec(0_usize..1500, 1..100)) {
             let start = Instant::now();
             let mut batcher = batcher(Duration::ZERO);
-            let mut placed = Vec::new();
+            let mut appended = Vec::new();
             for (&size, step) in sizes.iter().zip(0..) {
-                placed.push(push(&mut batcher, size, start + Duration::from_millis(step)).expect("fits"));
+                appended.push(push(&mut batcher, size, start + Duration::from_millis(step)).expect("fits"));
             }
-            let mut placed = placed.into_iter();
+            let mut appended = appended.into_iter();
             prop_assert_eq!(batcher.held_bytes(), sizes.iter().sum::<usize>());
             let (mut held, mut deadline) = (0, start);
             while let Some(batch) = batcher.take() {
@@ -391,11 +394,11 @@ mod tests {
                 prop_assert!(batch.deadline >= deadline);
                 deadline = batch.deadline;
                 held += batch.held_bytes;
-                for (index, place) in (0..count).zip(placed.by_ref()) {
-                    prop_assert!(place.index == index && Arc::ptr_eq(&place.ticket, &batch.ticket));
+                for (index, record) in (0..count).zip(appended.by_ref()) {
+                    prop_assert!(record.index == index && Arc::ptr_eq(&record.completion, &batch.completion));
                 }
             }
-            prop_assert!(placed.next().is_none() && batcher.held_bytes() == 0);
+            prop_assert!(appended.next().is_none() && batcher.held_bytes() == 0);
             prop_assert_eq!(held, sizes.iter().sum::<usize>());
         }
     }

@@ -28,12 +28,12 @@ pub(super) struct BufferPool {
     /// There are fewer of them, or a partition is stuck no more, or nothing is taken any more.
     changed: Notify,
     /// One for each partition, and the last for records that may go to any.
-    lines: Box<[Line]>,
+    wait_queues: Box<[WaitQueue]>,
 }
 
 /// Those who wait for one partition, or for any.
 #[derive(Debug, Default)]
-pub(super) struct Line {
+pub(super) struct WaitQueue {
     stuck: AtomicBool,
     waiting: AtomicUsize,
     /// Whoever has it is the first; given on in the order of asking.
@@ -42,30 +42,30 @@ pub(super) struct Line {
 
 /// A place in a line; given up when dropped.
 #[derive(Debug)]
-pub(super) struct Place<'a> {
-    line: &'a Line,
+pub(super) struct Waiter<'a> {
+    line: &'a WaitQueue,
 }
 
-impl Drop for Place<'_> {
+impl Drop for Waiter<'_> {
     fn drop(&mut self) {
         self.line.waiting.fetch_sub(1, Ordering::Release);
     }
 }
 
-impl Line {
+impl WaitQueue {
     /// Whether somebody waits, so that whoever comes now must wait, too.
-    pub(super) fn is_used(&self) -> bool {
+    pub(super) fn has_waiters(&self) -> bool {
         self.waiting.load(Ordering::Acquire) > 0
     }
 
     /// A place at the end, from now on.
-    pub(super) fn join(&self) -> Place<'_> {
+    pub(super) fn join(&self) -> Waiter<'_> {
         self.waiting.fetch_add(1, Ordering::AcqRel);
-        Place { line: self }
+        Waiter { line: self }
     }
 }
 
-impl<'a> Place<'a> {
+impl<'a> Waiter<'a> {
     /// Waits until nobody is before us. Cancel safe: dropped, the place is given up.
     pub(super) async fn first(&self) -> MutexGuard<'a, ()> {
         self.line.first.lock().await
@@ -83,7 +83,7 @@ impl BufferPool {
             parked_max: parked_max as u64,
             parked: AtomicU64::new(0),
             changed: Notify::new(),
-            lines: (0..=partitions).map(|_| Line::default()).collect(),
+            wait_queues: (0..=partitions).map(|_| WaitQueue::default()).collect(),
         }
     }
 
@@ -98,17 +98,17 @@ impl BufferPool {
     }
 
     /// Where those wait who want to go to a partition, or to any.
-    pub(super) fn line(&self, partition: Option<PartitionId>) -> &Line {
-        let last = self.lines.len() - 1;
-        &self.lines[partition.map_or(last, |partition| (partition.get() as usize).min(last))]
+    pub(super) fn line(&self, partition: Option<PartitionId>) -> &WaitQueue {
+        let last = self.wait_queues.len() - 1;
+        &self.wait_queues[partition.map_or(last, |partition| (partition.get() as usize).min(last))]
     }
 
     /// Whether so many bytes might be taken now, for a partition or for any; only [`Self::reserve`] is certain.
     pub(super) fn seems_open(&self, partition: Option<PartitionId>, bytes: usize) -> bool {
-        let stuck = |line: &Line| line.stuck.load(Ordering::Acquire);
+        let stuck = |line: &WaitQueue| line.stuck.load(Ordering::Acquire);
         let all_stuck = match partition {
             Some(_) => stuck(self.line(partition)),
-            None => self.lines.split_last().is_some_and(|(_, lines)| lines.iter().all(stuck)),
+            None => self.wait_queues.split_last().is_some_and(|(_, wait_queues)| wait_queues.iter().all(stuck)),
         };
         !all_stuck || self.fits(self.parked.load(Ordering::Acquire), bytes)
     }
@@ -167,73 +167,75 @@ mod tests {
 
     #[test]
     fn stuck_partitions_share_a_bound_and_others_have_none() {
-        let room = BufferPool::new(3, 1000, 500);
+        let buffer = BufferPool::new(3, 1000, 500);
         let (mut first, mut second) = (0, 0);
-        room.recount(P0, &mut first, Some(300));
-        assert!(room.seems_open(Some(P0), 200) && !room.seems_open(Some(P0), 201));
-        assert!(room.seems_open(Some(P1), 900) && room.seems_open(None, 900));
-        room.recount(P1, &mut second, Some(0));
-        assert!(!room.seems_open(Some(P1), 201), "together");
-        assert!(room.reserve(200) && !room.reserve(1));
+        buffer.recount(P0, &mut first, Some(300));
+        assert!(buffer.seems_open(Some(P0), 200) && !buffer.seems_open(Some(P0), 201));
+        assert!(buffer.seems_open(Some(P1), 900) && buffer.seems_open(None, 900));
+        buffer.recount(P1, &mut second, Some(0));
+        assert!(!buffer.seems_open(Some(P1), 201), "together");
+        assert!(buffer.reserve(200) && !buffer.reserve(1));
         second += 200;
-        assert_eq!(room.parked(), 500);
-        room.recount(P1, &mut second, None);
-        assert!(room.seems_open(Some(P1), 900) && room.reserve(200) && room.parked() == 500);
+        assert_eq!(buffer.parked(), 500);
+        buffer.recount(P1, &mut second, None);
+        assert!(buffer.seems_open(Some(P1), 900) && buffer.reserve(200) && buffer.parked() == 500);
     }
 
     #[test]
     fn a_record_above_the_share_passes_alone_and_one_partition_has_it_all() {
-        let room = BufferPool::new(2, 1000, 100);
-        assert!(room.reserve(700) && !room.reserve(1));
+        let buffer = BufferPool::new(2, 1000, 100);
+        assert!(buffer.reserve(700) && !buffer.reserve(1));
         let single = BufferPool::new(1, 1000, 100);
         assert!(single.reserve(700) && single.reserve(300));
     }
 
     #[test]
     fn keyless_records_wait_only_when_every_partition_is_stuck() {
-        let room = BufferPool::new(2, 1000, 100);
+        let buffer = BufferPool::new(2, 1000, 100);
         let (mut first, mut second) = (0, 0);
-        room.recount(P0, &mut first, Some(100));
-        assert!(room.seems_open(None, 1));
-        room.recount(P1, &mut second, Some(0));
-        assert!(!room.seems_open(None, 1));
+        buffer.recount(P0, &mut first, Some(100));
+        assert!(buffer.seems_open(None, 1));
+        buffer.recount(P1, &mut second, Some(0));
+        assert!(!buffer.seems_open(None, 1));
     }
 
     #[tokio::test]
-    async fn a_line_goes_on_in_order_and_a_place_is_given_up_when_dropped() {
-        let line = Line::default();
+    async fn waiters_proceed_in_order_and_leave_when_dropped() {
+        let line = WaitQueue::default();
         let (first, second, third) = (line.join(), line.join(), line.join());
-        let turn = first.first().await;
+        let front = first.first().await;
         let (mut dropped, mut waits) = (Box::pin(second.first()), Box::pin(third.first()));
         assert!(futures::poll!(&mut dropped).is_pending() && futures::poll!(&mut waits).is_pending());
-        drop(turn);
+        drop(front);
         assert!(futures::poll!(&mut waits).is_pending(), "the second is before it");
         drop(dropped);
-        assert!(futures::poll!(&mut waits).is_ready() && line.is_used());
+        assert!(futures::poll!(&mut waits).is_ready() && line.has_waiters());
         drop(waits);
         drop((first, second, third));
-        assert!(!line.is_used());
+        assert!(!line.has_waiters());
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         /// Reservations never go above the bound, and what is counted is always the sum of what is stuck.
         #[test]
         fn the_sum_is_that_of_the_stuck_partitions(
             steps in prop::collection::vec((0_u32..3, prop::option::of(0_u64..400), 1_usize..200), 1..200),
         ) {
-            let room = BufferPool::new(3, 10_000, 500);
+            let buffer = BufferPool::new(3, 10_000, 500);
             let mut counted = [0_u64; 3];
             let mut stuck = [false; 3];
             for (partition, stuck_with, bytes) in steps {
                 let at = partition as usize;
-                room.recount(PartitionId::new(partition), &mut counted[at], stuck_with);
+                buffer.recount(PartitionId::new(partition), &mut counted[at], stuck_with);
                 stuck[at] = stuck_with.is_some();
-                let before = room.parked();
-                if stuck[at] && room.reserve(bytes) {
+                let before = buffer.parked();
+                if stuck[at] && buffer.reserve(bytes) {
                     counted[at] += bytes as u64;
-                    prop_assert!(before == 0 || room.parked() <= 500);
+                    prop_assert!(before == 0 || buffer.parked() <= 500);
                 }
-                prop_assert_eq!(room.parked(), counted.iter().sum::<u64>());
+                prop_assert_eq!(buffer.parked(), counted.iter().sum::<u64>());
             }
         }
     }

@@ -9,12 +9,12 @@ use super::{
     batcher::BatcherOptions,
     core::{Core, CoreOptions},
     identity::Named,
-    shard::{Shard, ShardOptions},
+    partition_queue::{PartitionQueue, QueueOptions},
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
     error::ClientError,
-    resilience::{breaker::CircuitBreaker, broker_health::Guards, budget::RetryBudget},
+    resilience::{breaker::CircuitBreaker, broker_health::HealthPolicy, budget::RetryBudget},
     runtime::{env::FAR, task::Kind},
 };
 
@@ -28,7 +28,7 @@ const BATCH_BYTES_MIN: usize = 1 << 10;
 const PARKED_BYTES_MIN: usize = 1 << 10;
 const NAME_RULE: &str = "1 to 249 of a-z A-Z 0-9 . _ -, and neither \".\" nor \"..\"";
 /// How long a stream may stay silent before it is given up and opened anew.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Options of a [`Producer`]; `build` makes it.
 ///
@@ -56,8 +56,8 @@ pub struct ProducerBuilder {
     buffer_bytes: usize,
     parked_bytes: Option<usize>,
     delivery_timeout: Duration,
-    answer_timeout: Duration,
-    guards: Guards,
+    response_timeout: Duration,
+    health_policy: HealthPolicy,
     digest: Vec<String>,
 }
 
@@ -76,8 +76,8 @@ impl ProducerBuilder {
             buffer_bytes: 32 << 20,
             parked_bytes: None,
             delivery_timeout: Duration::from_secs(30),
-            answer_timeout: ANSWER_TIMEOUT,
-            guards: Guards::default(),
+            response_timeout: RESPONSE_TIMEOUT,
+            health_policy: HealthPolicy::default(),
             digest: DigestNames::EVENTS.map(str::to_owned).into(),
         }
     }
@@ -163,9 +163,14 @@ impl ProducerBuilder {
     }
 
     /// How long a stream may owe answers and say nothing before it is given up and its batches are sent again. Default 10 s.
-    pub fn answer_timeout(mut self, timeout: Duration) -> Self {
-        self.answer_timeout = timeout;
+    pub fn response_timeout(mut self, timeout: Duration) -> Self {
+        self.response_timeout = timeout;
         self
+    }
+
+    /// The same as [`Self::response_timeout`].
+    pub fn answer_timeout(self, timeout: Duration) -> Self {
+        self.response_timeout(timeout)
     }
 
     /// How many batches may be sent again to one broker; `None` = any number. What is over it waits. A batch that
@@ -173,7 +178,7 @@ impl ProducerBuilder {
     /// hundred batches sent, shared by all producers of the client that have default guards; a producer with settings
     /// of its own counts alone, for itself and its clones.
     pub fn retry_budget(mut self, budget: impl Into<Option<RetryBudget>>) -> Self {
-        self.guards.retry_budget = budget.into();
+        self.health_policy.retry_budget = budget.into();
         self
     }
 
@@ -182,7 +187,7 @@ impl ProducerBuilder {
     /// 20 or more answers within 10 s were failures. Shared as [`Self::retry_budget`]; a partition's breaker is the
     /// producer's own.
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
-        self.guards.circuit_breaker = breaker.into();
+        self.health_policy.circuit_breaker = breaker.into();
         self
     }
 
@@ -194,10 +199,11 @@ impl ProducerBuilder {
     pub async fn build(self) -> Result<Producer, ClientError> {
         self.check()?;
         let Self { cluster, topic, name, linger, batch_bytes, compression, .. } = self;
-        let Self { in_flight, eager_batches, buffer_bytes, parked_bytes, delivery_timeout, answer_timeout, .. } = self;
-        let Self { guards, digest, steady, .. } = self;
-        let [linger, delivery_timeout, answer_timeout] =
-            [linger, delivery_timeout, answer_timeout].map(|time| time.min(FAR));
+        let Self { in_flight, eager_batches, buffer_bytes, parked_bytes, delivery_timeout, response_timeout, .. } =
+            self;
+        let Self { health_policy, digest, steady, .. } = self;
+        let [linger, delivery_timeout, response_timeout] =
+            [linger, delivery_timeout, response_timeout].map(|time| time.min(FAR));
         let digest = DigestNames::new(digest.iter().map(String::as_str))?;
         let topic = TopicWatch::open(&cluster, &topic).await?;
         let (batch_bytes_max, compacted, limit_changed) = {
@@ -226,26 +232,26 @@ impl ProducerBuilder {
             in_flight_max,
             buffer_bytes,
             parked_bytes,
-            answer_timeout,
+            response_timeout,
             batch_bytes,
             batch_bytes_max,
             steady,
-            guards,
+            health_policy,
             compacted,
             named,
         };
         let name = topic.name.clone();
-        let (circuit_breaker, now) = (guards.circuit_breaker, cluster.env.now());
+        let (circuit_breaker, now) = (health_policy.circuit_breaker, cluster.env.now());
         let named = identity.is_some();
-        let shard_options = ShardOptions { batching, in_flight_max, circuit_breaker, named, limit_changed, now };
+        let queue_options = QueueOptions { batching, in_flight_max, circuit_breaker, named, limit_changed, now };
         let core = Core::new(cluster, topic, options, |partition| {
-            let mut shard = Shard::new(name.clone(), partition, shard_options.clone());
+            let mut queue = PartitionQueue::new(name.clone(), partition, queue_options.clone());
             if let Some(identity) = identity {
-                shard.window.identify(identity);
+                queue.window.identify(identity);
             }
-            shard
+            queue
         });
-        core.tasks.spawn(Kind::ProducerUpkeep, core.clone().upkeep());
+        core.tasks.spawn(Kind::ProducerMaintenance, core.clone().run_maintenance());
         Ok(Producer { handle: Arc::new(Handle { core, buffer_bytes }) })
     }
 

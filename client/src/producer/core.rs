@@ -11,10 +11,9 @@
 //! announced outside all locks; buffer permits held = bytes held by unfinished records (`room`).
 
 use std::{
-    collections::{BTreeMap, HashMap},
     sync::{
-        Arc, OnceLock,
-        atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+        Arc,
+        atomic::{AtomicBool, AtomicUsize, Ordering},
     },
     time::Duration,
 };
@@ -26,27 +25,29 @@ use tokio::time::Instant;
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
     context::metrics,
-    partitioner::{Load, Sticky},
+    partitioner::Partitioner,
     producer::{
         buffer_pool::BufferPool,
-        departure::Departure,
-        identity::Named,
-        link::{Correlation, Link, Outgoing},
+        clock_skew::ClockSkew,
+        completion::Delivery,
+        identity::{self, IdentityState, Named},
+        outcome::{AbortReason, FinishedBatch},
+        partition_queue::{Clock, PartitionQueue},
+        publish_stream::{Correlation, Outgoing, PublishStream, PublishStreams},
+        scheduler::Scheduler,
         sealed::SealedBatch,
-        shard::{Clock, Ending, Finished, Shard},
+        send_slots::{SendSlots, SlotState},
+        send_state::SendState,
         stats::Counters,
-        ticket::Delivery,
-        turns::Turns,
-        window::LinkId,
     },
-    resilience::broker_health::{BrokerHealth, Guards, Hold, Obstacle},
+    resilience::broker_health::{BlockReason, Blocked, BrokerHealth, HealthPolicy},
     runtime::{task::Tasks, timer::Timer},
 };
 
 /// A leader that leaves a batch unanswered for this long may be frozen: other nodes are asked who leads, and again
 /// as long as it stays silent. Its stream is kept until one of them names another, or the answer timeout is over.
-const DOUBT_AFTER: Duration = Duration::from_secs(1);
-const DOUBT_AGAIN: Duration = Duration::from_millis(500);
+const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Bounds that the core itself applies.
 #[derive(Clone, Debug)]
@@ -54,13 +55,13 @@ pub(crate) struct CoreOptions {
     pub(crate) in_flight_max: usize,
     pub(crate) buffer_bytes: usize,
     pub(crate) parked_bytes: usize,
-    pub(crate) answer_timeout: Duration,
+    pub(crate) response_timeout: Duration,
     pub(crate) batch_bytes: usize,
     /// The topic's limit that the shards begin with.
     pub(crate) batch_bytes_max: usize,
     /// It is taken over anew only when somebody else calls [`Core::follow_limit`].
     pub(crate) steady: bool,
-    pub(crate) guards: Guards,
+    pub(crate) health_policy: HealthPolicy,
     /// Each record needs a key.
     pub(crate) compacted: bool,
     pub(crate) named: Option<Named>,
@@ -71,32 +72,20 @@ pub(crate) struct Core {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) topic: Arc<TopicWatch>,
     pub(crate) tasks: Tasks,
-    pub(super) room: BufferPool,
+    pub(super) buffer: BufferPool,
     pub(crate) counters: Counters,
     pub(super) options: CoreOptions,
-    pub(super) shards: Box<[Mutex<Shard>]>,
+    pub(super) queues: Box<[Mutex<PartitionQueue>]>,
     /// Bytes that a batch of the topic may have, as the shards go by it.
     batch_bytes_max: AtomicUsize,
-    pub(super) links: Mutex<HashMap<NodeId, Arc<Link>>>,
-    /// Of each node that has led a partition.
-    pub(super) turns: Mutex<BTreeMap<NodeId, Turns>>,
+    pub(super) streams: PublishStreams,
+    scheduler: Scheduler,
     /// The client's, or our own with guards of our own.
-    pub(crate) destinations: Arc<BrokerHealth>,
-    next_link: AtomicU64,
-    pub(super) sticky: Sticky,
-    loads: Box<[Load]>,
-    /// Milliseconds are counted from here.
-    zero: Instant,
-    pub(super) alarm: Timer,
-    /// Somebody is asking for a producer id.
-    pub(super) identifying: AtomicBool,
-    /// A broker called a deadline passed early: whether its clock is far off, another attempt tells.
-    pub(super) doubted: AtomicBool,
-    /// A broker's clock disagrees with ours so much that deadlines are not sent any more.
-    pub(super) skewed: AtomicBool,
-    pub(super) named: Option<Named>,
-    /// Another instance has our name; how we were told.
-    pub(super) fenced: OnceLock<Refusal>,
+    pub(crate) broker_health: Arc<BrokerHealth>,
+    pub(super) partitioner: Partitioner,
+    timer: Timer,
+    pub(super) identity: IdentityState,
+    pub(super) clock_skew: ClockSkew,
     closed: AtomicBool,
     /// The topic is gone, and everything that was queued for it has been told.
     pub(super) gone: AtomicBool,
@@ -107,32 +96,26 @@ impl Core {
         cluster: Arc<Cluster>,
         topic: Arc<TopicWatch>,
         options: CoreOptions,
-        shard: impl Fn(PartitionId) -> Shard,
+        queue: impl Fn(PartitionId) -> PartitionQueue,
     ) -> Arc<Self> {
         let partitions = topic.view().partitions();
         let first = PartitionId::new((cluster.env.random() % u64::from(partitions)) as u32);
         Arc::new(Self {
             tasks: cluster.tasks.child(),
-            room: BufferPool::new(partitions, options.buffer_bytes, options.parked_bytes),
+            buffer: BufferPool::new(partitions, options.buffer_bytes, options.parked_bytes),
             counters: Counters::default(),
-            shards: (0..partitions).map(|partition| Mutex::new(shard(PartitionId::new(partition)))).collect(),
+            queues: (0..partitions).map(|partition| Mutex::new(queue(PartitionId::new(partition)))).collect(),
             batch_bytes_max: AtomicUsize::new(options.batch_bytes_max),
-            links: Mutex::default(),
-            turns: Mutex::default(),
-            destinations: match options.guards == cluster.destinations.guards() {
-                true => cluster.destinations.clone(),
-                false => Arc::new(BrokerHealth::new(options.guards)),
+            streams: PublishStreams::default(),
+            scheduler: Scheduler::new(partitions),
+            broker_health: match options.health_policy == cluster.broker_health.health_policy() {
+                true => cluster.broker_health.clone(),
+                false => Arc::new(BrokerHealth::new(options.health_policy)),
             },
-            next_link: AtomicU64::new(0),
-            sticky: Sticky::new(first),
-            loads: (0..partitions).map(|_| Load::default()).collect(),
-            zero: cluster.env.now(),
-            alarm: Timer::new(cluster.env.now()),
-            identifying: AtomicBool::new(false),
-            doubted: AtomicBool::new(false),
-            skewed: AtomicBool::new(false),
-            named: options.named.clone(),
-            fenced: OnceLock::new(),
+            partitioner: Partitioner::new(partitions, first, cluster.env.now()),
+            timer: Timer::new(cluster.env.now()),
+            identity: IdentityState::new(options.named.clone()),
+            clock_skew: ClockSkew::default(),
             closed: AtomicBool::new(false),
             gone: AtomicBool::new(false),
             cluster,
@@ -142,7 +125,7 @@ impl Core {
     }
 
     pub(crate) fn partitions(&self) -> u32 {
-        self.shards.len() as u32
+        self.queues.len() as u32
     }
 
     pub(crate) fn batch_bytes_max(&self) -> usize {
@@ -154,8 +137,8 @@ impl Core {
         let limit = self.topic.view().batch_bytes_max;
         if self.batch_bytes_max.swap(limit, Ordering::Relaxed) != limit {
             let now = self.cluster.env.now();
-            for shard in &self.shards {
-                shard.lock().limit(self.options.batch_bytes.min(limit), limit, now);
+            for queue in &self.queues {
+                queue.lock().limit(self.options.batch_bytes.min(limit), limit, now);
             }
         }
         limit
@@ -165,14 +148,20 @@ impl Core {
         self.closed.load(Ordering::Acquire)
     }
 
-    pub(crate) fn is_fenced(&self) -> bool {
-        self.fenced.get().is_some()
+    /// Another instance has our name: nothing is sent any more. What is under way is waited for, as it may be stored;
+    /// then all that is left is told.
+    pub(super) fn fence(&self, refusal: Refusal) {
+        if self.identity.fenced.set(refusal).is_ok() {
+            tracing::warn!(producer = ?self.identity.name(), "another instance took over");
+            self.buffer.close();
+            self.timer.wake_now();
+        }
     }
 
     /// No record is taken from now on; calls of `send()` that wait for space end.
     pub(crate) fn refuse_records(&self) {
         self.closed.store(true, Ordering::Release);
-        self.room.close();
+        self.buffer.close();
     }
 
     pub(super) fn clock(&self, now: Instant) -> Clock {
@@ -180,80 +169,78 @@ impl Core {
         Clock { now, now_ms: env.unix_ms(), random: env.random() }
     }
 
-    pub(super) fn load(&self, partition: PartitionId) -> &Load {
-        &self.loads[partition.get() as usize]
-    }
-
-    pub(super) fn load_ms(&self, now: Instant) -> u64 {
-        now.saturating_duration_since(self.zero).as_millis() as u64
-    }
-
     /// Panics never: a partition is checked where it comes in.
-    pub(super) fn shard(&self, partition: PartitionId) -> &Mutex<Shard> {
-        &self.shards[partition.get() as usize]
+    pub(super) fn queue(&self, partition: PartitionId) -> &Mutex<PartitionQueue> {
+        &self.queues[partition.get() as usize]
     }
 
     /// Sends what may be sent, and sets the alarm for what may be later.
-    pub(super) fn pump(self: &Arc<Self>, shard: &mut Shard, now: Instant) {
-        shard.follow(self.topic.view().route(shard.partition), now);
-        shard.window.tick(now);
-        if self.is_fenced() {
-            self.end_fenced(shard, now);
-            self.weigh(shard, now);
+    pub(super) fn dispatch(self: &Arc<Self>, queue: &mut PartitionQueue, now: Instant) {
+        queue.follow(self.topic.view().route(queue.partition), now);
+        queue.window.tick(now);
+        if self.identity.is_fenced() {
+            self.drain_fenced(queue, now);
+            self.update_stuck_bytes(queue, now);
             return;
         }
-        self.fill_window(shard, now);
-        while let Some((node, again)) = shard.destination(now) {
-            if let Err(Hold { obstacle, until }) = self.destinations.admit(node, shard.breaker.as_mut(), again, now) {
-                self.hold(shard, obstacle, now);
-                self.give_up_turn(node, shard.partition);
-                self.alarm.set(Some(until));
+        self.fill_window(queue, now);
+        while let Some((node, again)) = queue.destination(now) {
+            if let Err(Blocked { blocked_by, until }) =
+                self.broker_health.admit(node, queue.breaker.as_mut(), again, now)
+            {
+                self.park(queue, blocked_by, now);
+                self.scheduler.release(node, queue.partition);
+                self.timer.set(Some(until));
                 break;
             }
-            let link = self.link_of(shard, node);
-            let partition = shard.partition;
-            let Some(flight) = shard.send(&link, now) else { break };
-            self.counters.sent(flight.attempts);
-            let correlation = Correlation { partition, attempt: flight.attempt_id() };
-            let request = self.request(correlation, &flight.batch, self.told(flight.deadlines, flight.attempts));
-            flight.batch.departure = Departure::default();
-            if !link.put(Outgoing { request, departure: flight.batch.departure.clone() }) {
-                shard.link = None;
-                shard.link_lost(link.id, &link.closed(), self.clock(now));
+            let stream = self.stream_of(queue, node);
+            let partition = queue.partition;
+            let Some(entry) = queue.send(&stream, now) else { break };
+            self.counters.sent(entry.attempts);
+            let correlation = Correlation { partition, attempt: entry.attempt_id() };
+            let request = self.request(
+                correlation,
+                &entry.batch,
+                self.clock_skew.deadline_to_send(entry.deadlines, entry.attempts),
+            );
+            entry.batch.send_state = SendState::default();
+            if !stream.put(Outgoing { request, send_state: entry.batch.send_state.clone() }) {
+                queue.stream = None;
+                queue.stream_lost(stream.id, &stream.closed(), self.clock(now));
             }
-            self.fill_window(shard, now);
+            self.fill_window(queue, now);
         }
-        if shard.wants_identity() {
-            match shard.heir {
-                Some(heir) => self.install(shard, heir),
-                None => self.identify(),
+        if queue.wants_identity() {
+            match queue.next_identity {
+                Some(next_identity) => identity::start_fencing(self, queue, next_identity),
+                None => identity::start_allocation(self),
             }
         }
-        self.weigh(shard, now);
-        self.alarm.set(shard.window.wake_at(self.options.answer_timeout));
-        self.alarm.set(shard.window.sent_at().map(|sent| (sent + DOUBT_AFTER).max(now + DOUBT_AGAIN)));
-        self.alarm.set(shard.batcher.wake_at(shard.ahead()));
+        self.update_stuck_bytes(queue, now);
+        self.timer.set(queue.window.wake_at(self.options.response_timeout));
+        self.timer.set(queue.window.sent_at().map(|sent| (sent + SUSPECT_AFTER).max(now + REFRESH_INTERVAL)));
+        self.timer.set(queue.batcher.wake_at(queue.ahead()));
     }
 
     /// Notes whether a partition gets anything done, and what its records count for if it does not. After whatever
     /// changes that.
-    pub(super) fn weigh(&self, shard: &mut Shard, now: Instant) {
-        shard.judge(now, DOUBT_AFTER);
-        self.load(shard.partition).hold_back(shard.stuck);
-        let stuck_with = shard.stuck.then(|| shard.held_bytes() as u64);
-        self.room.recount(shard.partition, &mut shard.counted_bytes, stuck_with);
+    pub(super) fn update_stuck_bytes(&self, queue: &mut PartitionQueue, now: Instant) {
+        queue.update_stuck(now, SUSPECT_AFTER);
+        self.partitioner.load(queue.partition).hold_back(queue.stuck);
+        let stuck_with = queue.stuck.then(|| queue.held_bytes() as u64);
+        self.buffer.recount(queue.partition, &mut queue.counted_bytes, stuck_with);
     }
 
     /// Nothing is sent; once nothing is under way, the upkeep tells the rest.
-    fn end_fenced(&self, shard: &Shard, now: Instant) {
-        if shard.window.sent_at().is_none() && !shard.is_empty() {
-            self.alarm.ring();
+    fn drain_fenced(&self, queue: &PartitionQueue, now: Instant) {
+        if queue.window.sent_at().is_none() && !queue.is_empty() {
+            self.timer.wake_now();
         }
-        self.alarm.set(shard.window.wake_at(self.options.answer_timeout).map(|at| at.max(now + DOUBT_AGAIN)));
+        self.timer.set(queue.window.wake_at(self.options.response_timeout).map(|at| at.max(now + REFRESH_INTERVAL)));
     }
 
     fn request(&self, correlation: Correlation, batch: &SealedBatch, deadline: Instant) -> v1::PublishRequest {
-        let skewed = self.skewed.load(Ordering::Relaxed);
+        let skewed = self.clock_skew.is_confirmed();
         v1::PublishRequest {
             correlation: correlation.pack(),
             topic_id: bytes::Bytes::copy_from_slice(self.topic.view().id.as_bytes()),
@@ -264,125 +251,145 @@ impl Core {
         }
     }
 
-    fn hold(&self, shard: &mut Shard, obstacle: Obstacle, now: Instant) {
-        if shard.park(obstacle, now) {
-            tracing::debug!(partition = %shard.partition, %obstacle, "held back");
-            self.counters.held(obstacle);
+    fn park(&self, queue: &mut PartitionQueue, blocked_by: BlockReason, now: Instant) {
+        if queue.park(blocked_by, now) {
+            tracing::debug!(partition = %queue.partition, %blocked_by, "held back");
+            self.counters.held(blocked_by);
         }
     }
 
     /// The link to the shard's leader.
-    fn link_of(self: &Arc<Self>, shard: &mut Shard, node: NodeId) -> Arc<Link> {
-        match &shard.link {
-            Some(link) if link.node == node && link.is_open() => link.clone(),
-            _ => shard.link.insert(self.link_to(node)).clone(),
+    fn stream_of(self: &Arc<Self>, queue: &mut PartitionQueue, node: NodeId) -> Arc<PublishStream> {
+        match &queue.stream {
+            Some(stream) if stream.node == node && stream.is_open() => stream.clone(),
+            _ => queue.stream.insert(self.streams.get_or_open(self, node)).clone(),
         }
     }
 
-    fn link_to(self: &Arc<Self>, node: NodeId) -> Arc<Link> {
-        let mut links = self.links.lock();
-        if let Some(link) = links.get(&node).filter(|link| link.is_open()) {
-            return link.clone();
+    /// Moves due batches into a partition's window while it has capacity. A batch that is not full needs a send slot.
+    fn fill_window(&self, queue: &mut PartitionQueue, now: Instant) {
+        queue.renew();
+        while queue.may_fill(now) && (queue.batcher.has_full() || self.scheduler.acquire(queue, &self.timer, now)) {
+            queue.admit_oldest();
         }
-        let id = LinkId(self.next_link.fetch_add(1, Ordering::Relaxed));
-        let link = Link::open(self, id, node, self.shards.len() * self.options.in_flight_max);
-        links.insert(node, link.clone());
-        link
+    }
+
+    /// Updates a node's send slots, then grants the free ones. Call it outside all locks.
+    pub(super) fn update_slots(self: &Arc<Self>, node: NodeId, now: Instant, update: impl FnOnce(&mut SendSlots)) {
+        if self.scheduler.update(node, update) {
+            self.grant_slots(node, now);
+        }
+    }
+
+    /// Lets waiting partitions send while the node has free slots. Call it outside all locks.
+    fn grant_slots(self: &Arc<Self>, node: NodeId, now: Instant) {
+        while let Some(partition) = self.scheduler.next_waiter(node, &self.timer, now) {
+            let mut queue = self.queue(partition).lock();
+            if queue.slot == SlotState::Waiting(node) {
+                queue.slot = SlotState::Granted;
+                self.dispatch(&mut queue, now);
+                // The batch may have filled up and been sent meanwhile. An unused slot is not kept for later.
+                if queue.slot == SlotState::Granted {
+                    queue.slot = SlotState::Idle;
+                }
+            }
+        }
     }
 
     /// Looks after everything that time brings, and after news of leaders and of brokers, which other producers of the
     /// client may bring.
-    pub(crate) async fn upkeep(self: Arc<Self>) {
-        let mut news = self.topic.subscribe();
-        let mut guards = self.destinations.subscribe();
+    pub(crate) async fn run_maintenance(self: Arc<Self>) {
+        let mut metadata = self.topic.subscribe();
+        let mut health = self.broker_health.subscribe();
         loop {
             self.sweep();
             tokio::select! {
-                () = self.alarm.wait() => {}
+                () = self.timer.wait() => {}
                 // End only with the topic's watch and the guards, which we hold.
-                _ = news.changed() => {}
-                _ = guards.changed() => {}
+                _ = metadata.changed() => {}
+                _ = health.changed() => {}
             }
         }
     }
 
     fn sweep(self: &Arc<Self>) {
-        self.alarm.begin_sweep();
+        self.timer.begin_sweep();
         let now = self.cluster.env.now();
         if self.topic.view().gone {
-            return self.give_up();
+            return self.abort_for_deleted_topic();
         }
         if !self.options.steady {
             self.follow_limit();
         }
-        for shard in &self.shards {
+        for queue in &self.queues {
             let mut finished = Vec::new();
-            let unheard = {
-                let mut shard = shard.lock();
-                shard.expired(self.clock(now), &mut finished);
-                if let Some(refusal) = self.fenced.get().filter(|_| shard.window.sent_at().is_none()) {
-                    shard.abandon(&Ending::Fenced(refusal.clone()), self.clock(now), &mut finished);
+            let silent = {
+                let mut queue = queue.lock();
+                queue.expired(self.clock(now), &mut finished);
+                if let Some(refusal) = self.identity.fenced.get().filter(|_| queue.window.sent_at().is_none()) {
+                    queue.abandon(&AbortReason::Fenced(refusal.clone()), self.clock(now), &mut finished);
                 }
-                let heard_at = shard.link.as_ref().map(|link| link.heard_at());
-                if let Some(heard_at) = heard_at {
-                    shard.window.heard(heard_at);
+                let last_response_at = queue.stream.as_ref().map(|stream| stream.last_response_at());
+                if let Some(last_response_at) = last_response_at {
+                    queue.window.observe_response(last_response_at);
                 }
-                self.pump(&mut shard, now);
-                if shard.window.is_overdue(now, DOUBT_AFTER) {
-                    self.topic.doubt();
+                self.dispatch(&mut queue, now);
+                if queue.window.is_overdue(now, SUSPECT_AFTER) {
+                    self.topic.request_refresh();
                 }
-                shard.link.clone().filter(|_| shard.window.is_unheard(now, self.options.answer_timeout))
+                queue.stream.clone().filter(|_| queue.window.is_stream_silent(now, self.options.response_timeout))
             };
-            if let Some(link) = unheard {
-                link.cut();
+            if let Some(stream) = silent {
+                stream.abort();
             }
-            self.announce(finished);
+            self.complete(finished);
         }
-        self.call_all(now);
+        // Slots also expire by timeout.
+        self.scheduler.nodes().into_iter().for_each(|node| self.grant_slots(node, now));
     }
 
     /// Sends all that waits for company, and returns a receipt for each unfinished batch.
     pub(crate) fn expedite(self: &Arc<Self>) -> Vec<Delivery> {
         let now = self.cluster.env.now();
-        let mut receipts = Vec::new();
-        for shard in &self.shards {
-            let mut shard = shard.lock();
-            shard.batcher.expedite();
-            self.pump(&mut shard, now);
-            receipts.extend(shard.tickets().map(|ticket| Delivery::new(ticket.clone(), 0)));
+        let mut deliveries = Vec::new();
+        for queue in &self.queues {
+            let mut queue = queue.lock();
+            queue.batcher.expedite();
+            self.dispatch(&mut queue, now);
+            deliveries.extend(queue.completions().map(|completion| Delivery::new(completion.clone(), 0)));
         }
-        receipts
+        deliveries
     }
 
     /// The topic is gone: nothing is stored any more, and everybody who waits is told now.
-    fn give_up(&self) {
+    fn abort_for_deleted_topic(&self) {
         // Before the round: a record that comes behind us is refused under its shard's lock.
         self.gone.store(true, Ordering::Release);
-        self.room.wake();
-        self.end(&Ending::TopicGone);
+        self.buffer.wake();
+        self.abort_all(&AbortReason::TopicGone);
     }
 
     /// Ends everything at once; what is unfinished is told so.
     pub(crate) fn abandon(&self) {
         self.refuse_records();
         self.tasks.stop();
-        self.end(&Ending::Dropped);
+        self.abort_all(&AbortReason::Dropped);
     }
 
-    fn end(&self, ending: &Ending) {
+    fn abort_all(&self, reason: &AbortReason) {
         let clock = self.clock(self.cluster.env.now());
-        for shard in &self.shards {
+        for queue in &self.queues {
             let mut finished = Vec::new();
             {
-                let mut shard = shard.lock();
-                shard.abandon(ending, clock, &mut finished);
-                self.weigh(&mut shard, clock.now);
+                let mut queue = queue.lock();
+                queue.abandon(reason, clock, &mut finished);
+                self.update_stuck_bytes(&mut queue, clock.now);
             }
-            self.announce(finished);
+            self.complete(finished);
         }
     }
 
-    pub(super) fn announce(&self, finished: impl IntoIterator<Item = Finished>) {
+    pub(super) fn complete(&self, finished: impl IntoIterator<Item = FinishedBatch>) {
         for finished in finished {
             self.counters.finished(&finished);
             let (took, error) = match &finished.outcome {
@@ -390,12 +397,12 @@ impl Core {
                 Err(error) => (error.report().took(), Some(error)),
             };
             metrics::sent(&self.topic.name, finished.records, took, error);
-            self.load(finished.partition).finished(finished.held_bytes);
-            if let Some(took) = finished.answered_within {
-                self.load(finished.partition).acknowledged(took, self.load_ms(self.cluster.env.now()));
+            self.partitioner.load(finished.partition).finished(finished.held_bytes);
+            if let Some(took) = finished.latency {
+                self.partitioner.acknowledged(finished.partition, took, self.cluster.env.now());
             }
-            self.room.space.add_permits(finished.held_bytes);
-            finished.ticket.resolve(finished.outcome);
+            self.buffer.space.add_permits(finished.held_bytes);
+            finished.completion.resolve(finished.outcome);
         }
     }
 }

@@ -15,37 +15,37 @@
 //! | `sealed`, `ticket`, `stats` | a batch's bytes, its receipt, the counters |
 //! | `story`, `report` | what happened to a batch, while it happens and told in the end |
 
-mod answers;
 pub(crate) mod attempt_log;
 mod batcher;
 mod buffer_pool;
 mod builder;
+mod clock_skew;
+mod completion;
 mod core;
-mod departure;
+mod enqueue;
 mod identity;
-mod line;
-mod link;
-mod report;
+mod outcome;
+mod partition_queue;
+mod publish_stream;
+mod responses;
+mod scheduler;
 mod sealed;
-mod shard;
+mod send_slots;
+mod send_state;
 mod stats;
-mod taking;
-mod ticket;
-mod turns;
 mod window;
 
 use std::{future::IntoFuture, sync::Arc};
 
 use busbar_proto::PartitionId;
 
-use self::core::Core;
 pub use self::{
     builder::ProducerBuilder,
+    completion::{Delivered, Delivery},
     identity::LastStored,
-    report::{Attempt, DeliveryReport, RetryDecision, Verdict},
     stats::ProducerStats,
-    ticket::{Delivered, Delivery},
 };
+use self::{core::Core, enqueue::Enqueue};
 use crate::{
     context::spans::SendSpan,
     error::{ClientError, DeliveryError, SendError, TrySendError},
@@ -105,10 +105,11 @@ impl Producer {
         record.note_times(|| self.handle.core.cluster.time_ms_unless_wrong());
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
         let span = SendSpan::begin(self.topic(), &mut record);
-        let taken = self.take(&record).await;
+        let accepted = self.accept(&record).await;
         // There was no room for it in its own time.
-        let taken = taken.and_then(|taken| taken.map_or_else(|| self.handle.core.never_taken(&record, begun), Ok));
-        match taken {
+        let accepted = accepted
+            .and_then(|accepted| accepted.map_or_else(|| self.enqueue(&record).expired_before_enqueue(begun), Ok));
+        match accepted {
             Ok(delivery) => Ok(delivery.traced(span)),
             Err(error) => {
                 span.refused(&error);
@@ -120,10 +121,10 @@ impl Producer {
     /// As [`Self::send`]; `None` when the record's own deadline passed before there was room for it.
     pub(crate) async fn send_in_time(&self, mut record: Record) -> Result<Option<Delivery>, SendError> {
         let span = SendSpan::begin(self.topic(), &mut record);
-        match self.take(&record).await {
+        match self.accept(&record).await {
             Ok(Some(delivery)) => Ok(Some(delivery.traced(span))),
             Ok(None) => {
-                span.take_back(&mut record);
+                span.undo(&mut record);
                 Ok(None)
             }
             Err(error) => {
@@ -143,10 +144,10 @@ impl Producer {
         record.note_times(|| self.handle.core.cluster.time_ms_unless_wrong());
         let span = SendSpan::begin(self.topic(), &mut record);
         let held_bytes = self.held_bytes(&record);
-        match held_bytes.and_then(|held_bytes| self.handle.core.take_now(&record, held_bytes)) {
+        match held_bytes.and_then(|held_bytes| self.enqueue(&record).try_run(held_bytes)) {
             Ok(Some(delivery)) => Ok(delivery.traced(span)),
             Ok(None) => {
-                span.take_back(&mut record);
+                span.undo(&mut record);
                 record.headers.truncate(as_given.0);
                 (record.deliver_at, record.expires_at) = (as_given.1, as_given.2);
                 Err(TrySendError::Full(Box::new(record)))
@@ -165,8 +166,8 @@ impl Producer {
     /// The first failure among them; the others are reported by their own receipts.
     pub async fn flush(&self) -> Result<(), DeliveryError> {
         let mut flushed = Ok(());
-        for receipt in self.handle.core.expedite() {
-            let outcome = receipt.into_future().await;
+        for delivery in self.handle.core.expedite() {
+            let outcome = delivery.into_future().await;
             flushed = flushed.and(outcome.map(drop));
         }
         flushed
@@ -188,14 +189,14 @@ impl Producer {
     /// What it has done so far.
     pub fn stats(&self) -> ProducerStats {
         let core = &self.handle.core;
-        core.counters.read(core.room.used(), core.room.parked())
+        core.counters.read(core.buffer.used(), core.buffer.parked())
     }
 
     /// How the brokers fare that were sent to by this producer, or by another one with the same guards: those with
     /// default settings share them with all others of their client.
     pub fn brokers(&self) -> Vec<BrokerStats> {
         let core = &self.handle.core;
-        core.destinations.stats(core.cluster.env.now())
+        core.broker_health.stats(core.cluster.env.now())
     }
 
     /// The topic it publishes to.
@@ -205,7 +206,7 @@ impl Producer {
 
     /// Its name, if it has one.
     pub fn name(&self) -> Option<&str> {
-        self.handle.core.named.as_ref().map(|named| &*named.name)
+        self.handle.core.identity.name()
     }
 
     /// The last record that a partition has stored of this producer's name, by this instance or one before; `None`
@@ -234,12 +235,12 @@ impl Producer {
     /// # Errors
     /// This producer has no name; no such partition; `PRODUCER_FENCED`; nobody answers.
     pub async fn last_stored(&self, partition: u32) -> Result<Option<LastStored>, ClientError> {
-        self.handle.core.last_stored(PartitionId::new(partition)).await
+        identity::last_stored(&self.handle.core, PartitionId::new(partition)).await
     }
 
     /// Whether the topic keeps the newest record of each key only.
     pub(crate) fn is_compacted(&self) -> bool {
-        self.handle.core.is_compacted()
+        self.handle.core.options.compacted
     }
 
     /// How many partitions the topic has.
@@ -260,13 +261,17 @@ impl Producer {
     /// As [`Self::send`], without a span: the record stays as it is.
     pub(crate) async fn send_as_it_is(&self, record: &Record) -> Result<Delivery, SendError> {
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
-        let taken = self.take(record).await?;
-        taken.map_or_else(|| self.handle.core.never_taken(record, begun), Ok)
+        let accepted = self.accept(record).await?;
+        accepted.map_or_else(|| self.enqueue(record).expired_before_enqueue(begun), Ok)
     }
 
-    async fn take(&self, record: &Record) -> Result<Option<Delivery>, SendError> {
+    async fn accept(&self, record: &Record) -> Result<Option<Delivery>, SendError> {
         let held_bytes = self.held_bytes(record)?;
-        self.handle.core.take(record, held_bytes).await
+        self.enqueue(record).run(held_bytes).await
+    }
+
+    fn enqueue<'a>(&'a self, record: &'a Record) -> Enqueue<'a> {
+        Enqueue { core: &self.handle.core, record }
     }
 
     /// Buffer space for a record. One that no batch could hold is refused before it waits for space.

@@ -7,7 +7,7 @@ use busbar_proto::batch::{BatchHeader, HEADER_BYTES, ProducerState};
 use bytes::{Bytes, BytesMut};
 
 use crate::producer::{
-    attempt_log::AttemptLog, batcher::Gathered, departure::Departure, ticket::Ticket, window::Sealed,
+    attempt_log::AttemptLog, batcher::PendingBatch, completion::Completion, send_state::SendState, window::Sealed,
 };
 
 /// The checksum covers everything from the attributes on.
@@ -20,22 +20,22 @@ pub(crate) struct SealedBatch {
     pub(crate) digest: Bytes,
     /// What is told of their keys; empty unless the topic is compacted.
     pub(crate) keys: Bytes,
-    pub(crate) ticket: Arc<Ticket>,
+    pub(crate) completion: Arc<Completion>,
     /// Buffer space its records hold.
     pub(crate) held_bytes: usize,
     pub(crate) records: u32,
-    pub(crate) diary: AttemptLog,
+    pub(crate) attempt_log: AttemptLog,
     /// Of the last attempt.
-    pub(crate) departure: Departure,
+    pub(crate) send_state: SendState,
 }
 
 impl SealedBatch {
-    pub(crate) fn seal(gathered: Gathered, producer: ProducerState) -> Self {
-        let Gathered { builder, digest, keys, ticket, held_bytes, begun, .. } = gathered;
-        let (records, diary) = (builder.record_count(), AttemptLog::new(begun));
+    pub(crate) fn seal(pending: PendingBatch, producer: ProducerState) -> Self {
+        let PendingBatch { builder, digest, keys, completion, held_bytes, begun, .. } = pending;
+        let (records, attempt_log) = (builder.record_count(), AttemptLog::new(begun));
         let keys = keys.map_or_else(Bytes::new, |keys| keys.build());
-        let (bytes, digest, departure) = (builder.build(producer), digest.build(), Departure::default());
-        Self { bytes, digest, keys, ticket, held_bytes, records, diary, departure }
+        let (bytes, digest, send_state) = (builder.build(producer), digest.build(), SendState::default());
+        Self { bytes, digest, keys, completion, held_bytes, records, attempt_log, send_state }
     }
 }
 
@@ -44,12 +44,12 @@ impl Sealed for SealedBatch {
         self.bytes = with_producer(&self.bytes, producer);
     }
 
-    fn may_have_left(&self) -> bool {
-        self.departure.has_left()
+    fn may_have_been_sent(&self) -> bool {
+        self.send_state.was_sent()
     }
 
-    fn take_back(&self) -> bool {
-        self.departure.call_back()
+    fn cancel_send(&self) -> bool {
+        self.send_state.cancel()
     }
 }
 

@@ -6,8 +6,8 @@ use std::{
 };
 
 use crate::{
-    producer::{shard::Finished, ticket::Stored},
-    resilience::broker_health::Obstacle,
+    producer::{completion::Stored, outcome::FinishedBatch},
+    resilience::broker_health::BlockReason,
 };
 
 /// What a producer has done so far.
@@ -49,6 +49,14 @@ pub struct ProducerStats {
     pub waited: Duration,
 }
 
+impl ProducerStats {
+    /// How often an exhausted retry budget delayed a partition's retries: the field
+    /// [`retries_held`](Self::retries_held).
+    pub fn retries_throttled(&self) -> u64 {
+        self.retries_held
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct Counters {
     records: AtomicU64,
@@ -73,10 +81,10 @@ impl Counters {
         counter.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn held(&self, by: Obstacle) {
+    pub(crate) fn held(&self, by: BlockReason) {
         let counter = match by {
-            Obstacle::PartitionBreaker | Obstacle::BrokerBreaker(_) => &self.parked,
-            Obstacle::RetryBudget(_) => &self.retries_held,
+            BlockReason::PartitionBreaker | BlockReason::BrokerBreaker(_) => &self.parked,
+            BlockReason::RetryBudget(_) => &self.retries_held,
         };
         counter.fetch_add(1, Ordering::Relaxed);
     }
@@ -85,7 +93,7 @@ impl Counters {
         self.breakers_opened.fetch_add(1, Ordering::Relaxed);
     }
 
-    pub(crate) fn finished(&self, finished: &Finished) {
+    pub(crate) fn finished(&self, finished: &FinishedBatch) {
         let records = u64::from(finished.records);
         match finished.outcome {
             Ok(Stored { duplicate, .. }) => {

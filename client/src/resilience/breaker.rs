@@ -14,12 +14,13 @@
 
 use std::time::Duration;
 
+use busbar_proto::backoff::{Backoff, jitter};
 use tokio::time::Instant;
 
 use crate::resilience::sliding_window::SlidingWindow;
 
 /// A probe without a verdict for this long may be followed by another.
-const PROBE_PATIENCE: Duration = Duration::from_secs(2);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Openings in a row after which the time does not grow any more, whatever its limits are.
 const DOUBLINGS_MAX: u32 = 16;
 
@@ -70,6 +71,17 @@ impl CircuitBreaker {
     pub fn after(consecutive_failures: u32) -> Self {
         Self { consecutive_failures, ..Self::default() }
     }
+
+    /// The field [`min_answers`](Self::min_answers).
+    pub fn min_responses(&self) -> u32 {
+        self.min_answers
+    }
+
+    /// Sets the field [`min_answers`](Self::min_answers).
+    #[must_use]
+    pub fn with_min_responses(self, responses: u32) -> Self {
+        Self { min_answers: responses, ..self }
+    }
 }
 
 /// Whether a circuit breaker lets work through.
@@ -109,7 +121,7 @@ enum State {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Answers {
+struct Responses {
     good: u32,
     bad: u32,
 }
@@ -118,15 +130,15 @@ struct Answers {
 pub(crate) struct Breaker {
     policy: CircuitBreaker,
     state: State,
-    answers: SlidingWindow<Answers>,
+    responses: SlidingWindow<Responses>,
     failures_in_a_row: u32,
     openings_in_a_row: u32,
 }
 
 impl Breaker {
     pub(crate) fn new(policy: CircuitBreaker, now: Instant) -> Self {
-        let answers = SlidingWindow::new(policy.span, now);
-        Self { policy, state: State::Closed, answers, failures_in_a_row: 0, openings_in_a_row: 0 }
+        let responses = SlidingWindow::new(policy.span, now);
+        Self { policy, state: State::Closed, responses, failures_in_a_row: 0, openings_in_a_row: 0 }
     }
 
     pub(crate) fn state(&self) -> BreakerState {
@@ -144,9 +156,7 @@ impl Breaker {
         }
         match self.state {
             State::Open { until } => Err(until),
-            State::HalfOpen { probing_since: Some(since) } if since + PROBE_PATIENCE > now => {
-                Err(since + PROBE_PATIENCE)
-            }
+            State::HalfOpen { probing_since: Some(since) } if since + PROBE_TIMEOUT > now => Err(since + PROBE_TIMEOUT),
             State::Closed | State::HalfOpen { .. } => Ok(()),
         }
     }
@@ -165,7 +175,7 @@ impl Breaker {
 
     /// A good answer. Whether it closed the breaker.
     pub(crate) fn succeeded(&mut self, now: Instant) -> bool {
-        self.answers.now(now).good += 1;
+        self.responses.now(now).good += 1;
         self.failures_in_a_row = 0;
         let closes = matches!(self.state, State::HalfOpen { .. });
         if closes {
@@ -176,7 +186,7 @@ impl Breaker {
 
     /// A bad answer, or none. Whether it opened the breaker.
     pub(crate) fn failed(&mut self, failure: Failure, now: Instant, random: u64) -> bool {
-        self.answers.now(now).bad += 1;
+        self.responses.now(now).bad += 1;
         if failure == Failure::Hard {
             self.failures_in_a_row = self.failures_in_a_row.saturating_add(1);
         }
@@ -195,7 +205,8 @@ impl Breaker {
     }
 
     fn share_is_bad(&self) -> bool {
-        let sum = |of: fn(&Answers) -> u32| self.answers.slots().iter().map(|slot| u64::from(of(slot))).sum::<u64>();
+        let sum =
+            |of: fn(&Responses) -> u32| self.responses.slots().iter().map(|slot| u64::from(of(slot))).sum::<u64>();
         let (good, bad) = (sum(|slot| slot.good), sum(|slot| slot.bad));
         let all = good + bad;
         all >= u64::from(self.policy.min_answers.max(1)) && bad * 100 >= all * u64::from(self.policy.failure_percent)
@@ -203,13 +214,11 @@ impl Breaker {
 
     /// Between three quarters and all of the doubled time, so that many clients do not probe as one.
     fn time_open(&self, random: u64) -> Duration {
-        let doubled = 1_u32 << self.openings_in_a_row.min(DOUBLINGS_MAX);
-        let whole = self.policy.open_min.saturating_mul(doubled).min(self.policy.open_max);
-        let quarter = (whole / 4).as_nanos().min(u128::from(u64::MAX));
-        whole - Duration::from_nanos(((quarter * u128::from(random)) >> 64) as u64)
+        let backoff = Backoff::new(self.policy.open_min, self.policy.open_max);
+        let whole = backoff.after(self.openings_in_a_row.min(DOUBLINGS_MAX)).delay();
+        whole - jitter(whole / 4, random)
     }
 }
 
 #[cfg(test)]
-#[path = "breaker_tests.rs"]
 mod tests;

@@ -43,12 +43,12 @@ pub struct BrokerStats {
 
 /// What brokers and partitions are guarded by; `None` = not.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Guards {
+pub(crate) struct HealthPolicy {
     pub(crate) retry_budget: Option<RetryBudget>,
     pub(crate) circuit_breaker: Option<CircuitBreaker>,
 }
 
-impl Default for Guards {
+impl Default for HealthPolicy {
     fn default() -> Self {
         Self { retry_budget: Some(RetryBudget::default()), circuit_breaker: Some(CircuitBreaker::default()) }
     }
@@ -56,13 +56,13 @@ impl Default for Guards {
 
 /// What keeps a batch from being sent.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Obstacle {
+pub(crate) enum BlockReason {
     PartitionBreaker,
     BrokerBreaker(NodeId),
     RetryBudget(NodeId),
 }
 
-impl std::fmt::Display for Obstacle {
+impl std::fmt::Display for BlockReason {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::PartitionBreaker => f.write_str("the partition's circuit breaker is open"),
@@ -74,54 +74,54 @@ impl std::fmt::Display for Obstacle {
 
 /// Not now.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Hold {
-    pub(crate) obstacle: Obstacle,
+pub(crate) struct Blocked {
+    pub(crate) blocked_by: BlockReason,
     /// Ask again then.
     pub(crate) until: Instant,
 }
 
 #[derive(Debug)]
-struct Destination {
+struct NodeHealth {
     budget: Option<Budget>,
     breaker: Option<Breaker>,
 }
 
 #[derive(Debug)]
 pub(crate) struct BrokerHealth {
-    guards: Guards,
+    health_policy: HealthPolicy,
     /// Grows with the nodes of the cluster only.
-    nodes: Mutex<BTreeMap<NodeId, Destination>>,
+    nodes: Mutex<BTreeMap<NodeId, NodeHealth>>,
     /// Counts what may matter to batches that are held back.
-    news: watch::Sender<u64>,
+    changes: watch::Sender<u64>,
 }
 
 impl BrokerHealth {
-    pub(crate) fn new(guards: Guards) -> Self {
-        Self { guards, nodes: Mutex::default(), news: watch::Sender::new(0) }
+    pub(crate) fn new(health_policy: HealthPolicy) -> Self {
+        Self { health_policy, nodes: Mutex::default(), changes: watch::Sender::new(0) }
     }
 
-    pub(crate) fn guards(&self) -> Guards {
-        self.guards
+    pub(crate) fn health_policy(&self) -> HealthPolicy {
+        self.health_policy
     }
 
     /// Changes when what is held back should be looked at again: a breaker opened or closed, a spent budget got
     /// something back.
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
-        self.news.subscribe()
+        self.changes.subscribe()
     }
 
-    fn tell(&self) {
-        self.news.send_modify(|count| *count += 1);
+    fn notify(&self) {
+        self.changes.send_modify(|count| *count += 1);
     }
 
-    fn with<T>(&self, node: NodeId, now: Instant, look: impl FnOnce(&mut Destination) -> T) -> T {
+    fn with<T>(&self, node: NodeId, now: Instant, update: impl FnOnce(&mut NodeHealth) -> T) -> T {
         let mut nodes = self.nodes.lock();
-        let Guards { retry_budget, circuit_breaker } = self.guards;
-        let fresh = || Destination {
+        let HealthPolicy { retry_budget, circuit_breaker } = self.health_policy;
+        let fresh = || NodeHealth {
             budget: retry_budget.map(|policy| Budget::new(policy, now)),
             breaker: circuit_breaker.map(|policy| Breaker::new(policy, now)),
         };
-        look(nodes.entry(node).or_insert_with(fresh))
+        update(nodes.entry(node).or_insert_with(fresh))
     }
 
     /// Whether a batch may be sent to a node now; if so it counts as sent. `again` = that node has had it before.
@@ -131,20 +131,20 @@ impl BrokerHealth {
         partition: Option<&mut Breaker>,
         again: bool,
         now: Instant,
-    ) -> Result<(), Hold> {
-        let held_by = |obstacle| move |until| Hold { obstacle, until };
+    ) -> Result<(), Blocked> {
+        let held_by = |blocked_by| move |until| Blocked { blocked_by, until };
         let mut partition = partition;
         if let Some(breaker) = &mut partition {
-            breaker.check(now).map_err(held_by(Obstacle::PartitionBreaker))?;
+            breaker.check(now).map_err(held_by(BlockReason::PartitionBreaker))?;
         }
-        self.with(node, now, |destination| {
-            let Destination { budget, breaker } = destination;
+        self.with(node, now, |health| {
+            let NodeHealth { budget, breaker } = health;
             if let Some(breaker) = breaker {
-                breaker.check(now).map_err(held_by(Obstacle::BrokerBreaker(node)))?;
+                breaker.check(now).map_err(held_by(BlockReason::BrokerBreaker(node)))?;
             }
             match budget {
                 Some(budget) if again => {
-                    budget.check(now).map_err(held_by(Obstacle::RetryBudget(node)))?;
+                    budget.check(now).map_err(held_by(BlockReason::RetryBudget(node)))?;
                     budget.withdraw(now);
                 }
                 Some(budget) => budget.deposit(now),
@@ -157,44 +157,44 @@ impl BrokerHealth {
 
     /// So many retries at a node did no harm.
     pub(crate) fn refund(&self, node: NodeId, retries: usize, now: Instant) {
-        let had_none = self.with(node, now, |destination| {
-            let Some(budget) = destination.budget.as_mut() else { return false };
+        let had_none = self.with(node, now, |health| {
+            let Some(budget) = health.budget.as_mut() else { return false };
             let was_spent = budget.left(now) == 0;
             (0..retries).for_each(|_| budget.refund(now));
             was_spent && retries > 0
         });
         if had_none {
-            self.tell();
+            self.notify();
         }
     }
 
     /// A node did what it was asked.
     pub(crate) fn succeeded(&self, node: NodeId, now: Instant) {
-        let breaker_closed = self
-            .with(node, now, |destination| destination.breaker.as_mut().is_some_and(|breaker| breaker.succeeded(now)));
+        let breaker_closed =
+            self.with(node, now, |health| health.breaker.as_mut().is_some_and(|breaker| breaker.succeeded(now)));
         if breaker_closed {
-            self.tell();
+            self.notify();
         }
     }
 
     /// A node failed. Whether that opened its breaker.
     pub(crate) fn failed(&self, node: NodeId, failure: Failure, now: Instant, random: u64) -> bool {
-        let opened = self.with(node, now, |destination| {
-            destination.breaker.as_mut().is_some_and(|breaker| breaker.failed(failure, now, random))
+        let opened = self.with(node, now, |health| {
+            health.breaker.as_mut().is_some_and(|breaker| breaker.failed(failure, now, random))
         });
         if opened {
             // Others may wait for the verdict on a probe that was not theirs.
-            self.tell();
+            self.notify();
         }
         opened
     }
 
     /// How each node fares.
     pub(crate) fn stats(&self, now: Instant) -> Vec<BrokerStats> {
-        let stats = |(node, destination): (&NodeId, &mut Destination)| BrokerStats {
+        let stats = |(node, health): (&NodeId, &mut NodeHealth)| BrokerStats {
             node: node.get(),
-            breaker: destination.breaker.as_ref().map_or(BreakerState::Closed, Breaker::state),
-            retries_left: destination.budget.as_mut().map(|budget| budget.left(now)),
+            breaker: health.breaker.as_ref().map_or(BreakerState::Closed, Breaker::state),
+            retries_left: health.budget.as_mut().map(|budget| budget.left(now)),
         };
         self.nodes.lock().iter_mut().map(stats).collect()
     }
@@ -202,35 +202,35 @@ impl BrokerHealth {
 
 /// What an answer says of who gave it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Word {
-    Works,
-    Fails(Failure),
+pub(crate) enum HealthSignal {
+    Healthy,
+    Failed(Failure),
     /// It is about another batch, or about time.
-    Nothing,
+    Neutral,
 }
 
 /// What a refusal says of the node that answered.
-pub(crate) fn word_on_broker(reason: Reason) -> Word {
+pub(crate) fn broker_signal(reason: Reason) -> HealthSignal {
     match reason {
-        Reason::DiskFull | Reason::ShuttingDown | Reason::Internal => Word::Fails(Failure::Hard),
+        Reason::DiskFull | Reason::ShuttingDown | Reason::Internal => HealthSignal::Failed(Failure::Hard),
         Reason::Overloaded | Reason::OutcomeUnknown | Reason::NoLeader | Reason::StorageCorrupt => {
-            Word::Fails(Failure::Soft)
+            HealthSignal::Failed(Failure::Soft)
         }
-        Reason::SequenceGap | Reason::DeadlineExceeded => Word::Nothing,
+        Reason::SequenceGap | Reason::DeadlineExceeded => HealthSignal::Neutral,
         // It looked at the request and had nothing against it but the request, or knew that another leads.
-        _ => Word::Works,
+        _ => HealthSignal::Healthy,
     }
 }
 
 /// What a refusal says of the partition.
-pub(crate) fn word_on_partition(reason: Reason) -> Word {
+pub(crate) fn partition_signal(reason: Reason) -> HealthSignal {
     match reason {
-        Reason::Overloaded => Word::Fails(Failure::Soft),
+        Reason::Overloaded => HealthSignal::Failed(Failure::Soft),
         Reason::NotLeader | Reason::NoLeader | Reason::OutcomeUnknown | Reason::StorageCorrupt | Reason::Internal => {
-            Word::Fails(Failure::Hard)
+            HealthSignal::Failed(Failure::Hard)
         }
-        Reason::CorruptBatch | Reason::BatchTooLarge | Reason::ProducerFenced => Word::Works,
-        _ => Word::Nothing,
+        Reason::CorruptBatch | Reason::BatchTooLarge | Reason::ProducerFenced => HealthSignal::Healthy,
+        _ => HealthSignal::Neutral,
     }
 }
 
@@ -242,68 +242,69 @@ mod tests {
 
     const NODE: NodeId = NodeId::new(1);
 
-    fn destinations(retries_per_second: u32) -> BrokerHealth {
-        BrokerHealth::new(Guards {
+    fn broker_health(retries_per_second: u32) -> BrokerHealth {
+        BrokerHealth::new(HealthPolicy {
             retry_budget: Some(RetryBudget::new(retries_per_second, 0)),
             circuit_breaker: Some(CircuitBreaker::after(1)),
         })
     }
 
-    fn obstacle(admitted: Result<(), Hold>) -> Option<Obstacle> {
-        admitted.err().map(|hold| hold.obstacle)
+    fn blocked_by(admitted: Result<(), Blocked>) -> Option<BlockReason> {
+        admitted.err().map(|hold| hold.blocked_by)
     }
 
     #[test]
-    fn all_guards_must_agree_and_who_refuses_takes_nothing_from_the_others() {
+    fn every_check_must_pass_and_a_blocked_batch_consumes_no_budget() {
         let now = Instant::now();
-        let destinations = destinations(1);
+        let broker_health = broker_health(1);
         let mut partition = Breaker::new(CircuitBreaker::after(1), now);
         assert!(partition.failed(Failure::Hard, now, 0));
         for _ in 0..100 {
-            let admitted = destinations.admit(NODE, Some(&mut partition), true, now);
-            assert_eq!(obstacle(admitted), Some(Obstacle::PartitionBreaker));
+            let admitted = broker_health.admit(NODE, Some(&mut partition), true, now);
+            assert_eq!(blocked_by(admitted), Some(BlockReason::PartitionBreaker));
         }
-        assert_eq!(destinations.admit(NODE, None, true, now).map_err(|hold| hold.obstacle), Ok(()));
-        assert_eq!(destinations.stats(now)[0].retries_left, Some(9));
-        assert!(destinations.failed(NODE, Failure::Hard, now, 0));
-        assert_eq!(obstacle(destinations.admit(NODE, None, true, now)), Some(Obstacle::BrokerBreaker(NODE)));
-        assert_eq!(destinations.stats(now)[0].retries_left, Some(9));
+        assert_eq!(broker_health.admit(NODE, None, true, now).map_err(|hold| hold.blocked_by), Ok(()));
+        assert_eq!(broker_health.stats(now)[0].retries_left, Some(9));
+        assert!(broker_health.failed(NODE, Failure::Hard, now, 0));
+        assert_eq!(blocked_by(broker_health.admit(NODE, None, true, now)), Some(BlockReason::BrokerBreaker(NODE)));
+        assert_eq!(broker_health.stats(now)[0].retries_left, Some(9));
         // Another node has guards of its own.
-        assert_eq!(obstacle(destinations.admit(NodeId::new(2), None, true, now)), None);
+        assert_eq!(blocked_by(broker_health.admit(NodeId::new(2), None, true, now)), None);
     }
 
     #[test]
-    fn a_spent_budget_holds_retries_only_and_lets_no_probe_pass_unsent() {
+    fn a_spent_budget_blocks_only_retries_and_does_not_use_up_the_probe() {
         let now = Instant::now();
-        let destinations = destinations(0);
-        assert!(destinations.failed(NODE, Failure::Hard, now, 0));
+        let broker_health = broker_health(0);
+        assert!(broker_health.failed(NODE, Failure::Hard, now, 0));
         let later = now + Duration::from_secs(1);
-        assert_eq!(obstacle(destinations.admit(NODE, None, true, later)), Some(Obstacle::RetryBudget(NODE)));
-        assert_eq!(obstacle(destinations.admit(NODE, None, false, later)), None, "it is the probe");
-        assert_eq!(obstacle(destinations.admit(NODE, None, false, later)), Some(Obstacle::BrokerBreaker(NODE)));
-        destinations.succeeded(NODE, later);
-        assert_eq!(obstacle(destinations.admit(NODE, None, false, later)), None);
+        assert_eq!(blocked_by(broker_health.admit(NODE, None, true, later)), Some(BlockReason::RetryBudget(NODE)));
+        assert_eq!(blocked_by(broker_health.admit(NODE, None, false, later)), None, "it is the probe");
+        assert_eq!(blocked_by(broker_health.admit(NODE, None, false, later)), Some(BlockReason::BrokerBreaker(NODE)));
+        broker_health.succeeded(NODE, later);
+        assert_eq!(blocked_by(broker_health.admit(NODE, None, false, later)), None);
     }
 
     #[test]
-    fn whoever_waits_hears_of_what_may_let_it_go_on() {
+    fn subscribers_are_notified_of_changes_that_may_unblock_them() {
         let now = Instant::now();
-        let destinations = destinations(1);
-        let mut news = destinations.subscribe();
-        let mut heard = || std::mem::replace(&mut news, destinations.subscribe()).has_changed().expect("a sender");
-        destinations.succeeded(NODE, now);
-        destinations.refund(NODE, 1, now);
-        assert!(!heard(), "nobody was held back");
-        assert!(destinations.failed(NODE, Failure::Hard, now, 0));
-        assert!(heard(), "it opened");
-        assert!(!destinations.failed(NODE, Failure::Hard, now, 0));
-        assert!(!heard(), "it is open already");
+        let broker_health = broker_health(1);
+        let mut changes = broker_health.subscribe();
+        let mut notified =
+            || std::mem::replace(&mut changes, broker_health.subscribe()).has_changed().expect("a sender");
+        broker_health.succeeded(NODE, now);
+        broker_health.refund(NODE, 1, now);
+        assert!(!notified(), "nobody was held back");
+        assert!(broker_health.failed(NODE, Failure::Hard, now, 0));
+        assert!(notified(), "it opened");
+        assert!(!broker_health.failed(NODE, Failure::Hard, now, 0));
+        assert!(!notified(), "it is open already");
         let later = now + Duration::from_secs(1);
-        assert_eq!(obstacle(destinations.admit(NODE, None, false, later)), None);
-        destinations.succeeded(NODE, later);
-        assert!(heard(), "it closed");
-        while destinations.admit(NODE, None, true, later).is_ok() {}
-        destinations.refund(NODE, 1, later);
-        assert!(heard(), "the spent budget got something back");
+        assert_eq!(blocked_by(broker_health.admit(NODE, None, false, later)), None);
+        broker_health.succeeded(NODE, later);
+        assert!(notified(), "it closed");
+        while broker_health.admit(NODE, None, true, later).is_ok() {}
+        broker_health.refund(NODE, 1, later);
+        assert!(notified(), "the spent budget got something back");
     }
 }

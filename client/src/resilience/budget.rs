@@ -48,7 +48,7 @@ impl RetryBudget {
 }
 
 #[derive(Clone, Copy, Debug, Default)]
-struct Moved {
+struct Balance {
     earned: i64,
     /// Negative where more was given back than spent.
     spent: i64,
@@ -58,25 +58,25 @@ struct Moved {
 pub(crate) struct Budget {
     policy: RetryBudget,
     reserve: i64,
-    moved: SlidingWindow<Moved>,
+    balances: SlidingWindow<Balance>,
 }
 
 impl Budget {
     pub(crate) fn new(policy: RetryBudget, now: Instant) -> Self {
         let always = i64::from(policy.min_per_second).saturating_mul(RETRY);
         let reserve = always.saturating_mul(i64::try_from(policy.span.as_millis()).unwrap_or(i64::MAX)) / 1000;
-        Self { policy, reserve, moved: SlidingWindow::new(policy.span, now) }
+        Self { policy, reserve, balances: SlidingWindow::new(policy.span, now) }
     }
 
     /// A batch is sent for the first time.
     pub(crate) fn deposit(&mut self, now: Instant) {
-        self.moved.now(now).earned += i64::from(self.policy.percent);
+        self.balances.now(now).earned += i64::from(self.policy.percent);
     }
 
     /// Retries that are allowed now.
     pub(crate) fn left(&mut self, now: Instant) -> u64 {
-        self.moved.now(now);
-        let sum = |of: fn(&Moved) -> i64| self.moved.slots().iter().map(of).sum::<i64>();
+        self.balances.now(now);
+        let sum = |of: fn(&Balance) -> i64| self.balances.slots().iter().map(of).sum::<i64>();
         // What is given back outlives what was spent: it never makes more than there was.
         let balance = self.reserve.saturating_add(sum(|slot| slot.earned)) - sum(|slot| slot.spent).max(0);
         u64::try_from(balance / RETRY).unwrap_or(0)
@@ -85,19 +85,19 @@ impl Budget {
     /// Whether a retry is allowed now; if not, when to ask again.
     pub(crate) fn check(&mut self, now: Instant) -> Result<(), Instant> {
         match self.left(now) {
-            0 => Err(self.moved.next_slot()),
+            0 => Err(self.balances.next_slot()),
             _ => Ok(()),
         }
     }
 
     /// A batch is sent again. Only after [`Self::check`].
     pub(crate) fn withdraw(&mut self, now: Instant) {
-        self.moved.now(now).spent += RETRY;
+        self.balances.now(now).spent += RETRY;
     }
 
     /// A retry did no harm.
     pub(crate) fn refund(&mut self, now: Instant) {
-        self.moved.now(now).spent -= RETRY;
+        self.balances.now(now).spent -= RETRY;
     }
 }
 
@@ -112,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tenth_of_a_second_is_always_worth_one_and_a_batch_a_fifth() {
+    fn the_reserve_allows_ten_retries_and_five_batches_earn_one() {
         let now = Instant::now();
         let mut budget = Budget::new(RetryBudget::new(1, 20), now);
         assert_eq!(budget.left(now), 10);
@@ -150,6 +150,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
         fn retries_never_exceed_the_budget_in_any_span(
             steps in prop::collection::vec((0_u64..400, any::<bool>()), 1..400),

@@ -5,3 +5,10 @@ pub(crate) mod broker_health;
 pub(crate) mod budget;
 pub(crate) mod retry;
 pub(crate) mod sliding_window;
+
+use std::time::Duration;
+
+use busbar_proto::backoff::Backoff;
+
+/// The client's default backoff between retries. Callers add full jitter.
+pub(crate) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));

@@ -57,6 +57,8 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
         fn counts_what_is_young_and_forgets_what_is_old(steps in prop::collection::vec(0_u64..3000, 1..200)) {
             let span = Duration::from_secs(10);

@@ -12,13 +12,13 @@ pub(crate) enum Kind {
     /// Follows one topic's leaders.
     TopicWatch,
     /// One Publish stream to one node.
-    PublishLink,
+    PublishStream,
     /// A producer's timers.
-    ProducerUpkeep,
+    ProducerMaintenance,
     /// Asks for a producer id.
     Identify,
     /// One Subscribe stream to one node.
-    SubscribeFeed,
+    SubscribeStream,
     /// A consumer's timers.
     ConsumerUpkeep,
     /// Asks for the bounds of a partition.

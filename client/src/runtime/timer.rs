@@ -17,31 +17,33 @@ pub(crate) struct Timer {
     /// Microseconds are counted from here.
     zero: Instant,
     due_us: AtomicU64,
-    rung: AtomicBool,
+    woken: AtomicBool,
     /// The sleeper must look at the fields above again.
-    look: Notify,
+    changed: Notify,
 }
 
 impl Timer {
     pub(crate) fn new(now: Instant) -> Self {
-        Self { zero: now, due_us: AtomicU64::new(NEVER), rung: AtomicBool::new(false), look: Notify::new() }
+        Self { zero: now, due_us: AtomicU64::new(NEVER), woken: AtomicBool::new(false), changed: Notify::new() }
     }
 
     /// Makes sure that the sleeper wakes at `at`.
     pub(crate) fn set(&self, at: Option<Instant>) {
         let Some(at) = at else { return };
         // Rounded up: a sleeper that wakes too early would find nothing to do and come back at once.
-        let wish = at.saturating_duration_since(self.zero).as_nanos().div_ceil(1000);
-        let wish = u64::try_from(wish).unwrap_or(NEVER - 1);
-        if wish < self.due_us.load(Ordering::Acquire) && wish < self.due_us.fetch_min(wish, Ordering::AcqRel) {
-            self.look.notify_one();
+        let requested = at.saturating_duration_since(self.zero).as_nanos().div_ceil(1000);
+        let requested = u64::try_from(requested).unwrap_or(NEVER - 1);
+        if requested < self.due_us.load(Ordering::Acquire)
+            && requested < self.due_us.fetch_min(requested, Ordering::AcqRel)
+        {
+            self.changed.notify_one();
         }
     }
 
     /// Wakes the sleeper now.
-    pub(crate) fn ring(&self) {
-        self.rung.store(true, Ordering::Release);
-        self.look.notify_one();
+    pub(crate) fn wake_now(&self) {
+        self.woken.store(true, Ordering::Release);
+        self.changed.notify_one();
     }
 
     /// Forgets all wishes; the sweep that follows sets them anew.
@@ -51,14 +53,14 @@ impl Timer {
 
     /// Returns when something is due or the alarm was rung. Cancel safe.
     pub(crate) async fn wait(&self) {
-        while !self.rung.swap(false, Ordering::AcqRel) {
+        while !self.woken.swap(false, Ordering::AcqRel) {
             let due = self.due_us.load(Ordering::Acquire);
             if due == NEVER {
-                self.look.notified().await;
+                self.changed.notified().await;
                 continue;
             }
             tokio::select! {
-                () = self.look.notified() => {}
+                () = self.changed.notified() => {}
                 () = tokio::time::sleep_until(self.zero + Duration::from_micros(due)) => return,
             }
         }
@@ -70,34 +72,34 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn wakes_at_the_earliest_wish() {
+    async fn wakes_at_the_earliest_requested_time() {
         let start = Instant::now();
-        let alarm = Timer::new(start);
-        alarm.set(Some(start + Duration::from_millis(50)));
-        alarm.set(Some(start + Duration::from_millis(20)));
-        alarm.set(Some(start + Duration::from_millis(90)));
-        alarm.set(None);
-        alarm.wait().await;
+        let timer = Timer::new(start);
+        timer.set(Some(start + Duration::from_millis(50)));
+        timer.set(Some(start + Duration::from_millis(20)));
+        timer.set(Some(start + Duration::from_millis(90)));
+        timer.set(None);
+        timer.wait().await;
         assert_eq!(start.elapsed(), Duration::from_millis(20));
     }
 
     #[tokio::test(start_paused = true)]
-    async fn an_earlier_wish_moves_a_sleeper_and_a_ring_wakes_it() {
+    async fn an_earlier_time_or_wake_now_interrupts_the_sleep() {
         let start = Instant::now();
-        let alarm = Timer::new(start);
+        let timer = Timer::new(start);
         let set_later = async {
             tokio::time::sleep(Duration::from_millis(5)).await;
-            alarm.set(Some(start + Duration::from_millis(7)));
+            timer.set(Some(start + Duration::from_millis(7)));
         };
-        tokio::join!(alarm.wait(), set_later);
+        tokio::join!(timer.wait(), set_later);
         assert_eq!(start.elapsed(), Duration::from_millis(7));
 
-        alarm.begin_sweep();
-        let ring_later = async {
+        timer.begin_sweep();
+        let wake_later = async {
             tokio::time::sleep(Duration::from_millis(5)).await;
-            alarm.ring();
+            timer.wake_now();
         };
-        tokio::join!(alarm.wait(), ring_later);
+        tokio::join!(timer.wait(), wake_later);
         assert_eq!(start.elapsed(), Duration::from_millis(12));
     }
 }

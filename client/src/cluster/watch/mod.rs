@@ -6,23 +6,19 @@
 //! | `follower` | a WatchMetadata stream from one node, moved to another when that one breaks or falls silent |
 //! | `inquiry` | asking every node at once, when what the stream says is in doubt |
 
-mod follower;
-mod inquiry;
+mod refresh;
+mod stream;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering},
-};
+use std::sync::{Arc, atomic::AtomicBool};
 
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, v1};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
-use self::{follower::Follower, inquiry::Inquiry};
+use self::{refresh::MetadataRefresh, stream::WatchStream};
 use crate::{
-    cluster::{Call, Cluster, Repeat, pool, topic::TopicView},
-    error::ClientError,
-    resilience::retry::{Backoff, BackoffPolicy},
+    cluster::{Call, Cluster, Repeat, error::ClientError, pool, topic::TopicView, watch_state::WatchState},
+    resilience::RETRY_BACKOFF,
     runtime::task::Kind,
 };
 
@@ -30,43 +26,8 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct TopicWatch {
     pub(crate) name: Arc<str>,
-    shared: Arc<Shared>,
-    _stops_task: DropGuard,
-}
-
-/// What the watch's users, its follower and its inquiry share.
-#[derive(Debug)]
-struct Shared {
-    name: String,
-    view: watch::Sender<TopicView>,
-    doubted: Notify,
-    /// A node does not know our topic, or knows another of its name: it lags, or ours is gone.
-    suspect: AtomicBool,
-}
-
-/// What a node's answer says of our topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Heard {
-    /// It is there; whether anything about it was news.
-    Ours { news: bool },
-    /// There is none of its name, or another.
-    NotOurs,
-}
-
-impl Shared {
-    fn hear(&self, metadata: &v1::MetadataResponse) -> Heard {
-        match metadata.topics.iter().find(|topic| topic.name == self.name) {
-            Some(topic) if self.view.borrow().is_of(topic) => {
-                Heard::Ours { news: self.view.send_if_modified(|view| view.merge(topic)) }
-            }
-            _ => Heard::NotOurs,
-        }
-    }
-
-    fn suspect(&self) {
-        self.suspect.store(true, Ordering::Release);
-        self.doubted.notify_one();
-    }
+    state: Arc<WatchState>,
+    _running: Arc<DropGuard>,
 }
 
 impl TopicWatch {
@@ -77,56 +38,48 @@ impl TopicWatch {
     pub(crate) async fn open(cluster: &Arc<Cluster>, name: &str) -> Result<Arc<Self>, ClientError> {
         let view = first_view(cluster, name).await?;
         let mut topics = cluster.topics.lock();
-        topics.retain(|_, watch| watch.strong_count() > 0);
-        // A watch of an earlier topic of that name lives on with those that use it; nobody new may.
-        let shared = topics.get(name).and_then(std::sync::Weak::upgrade);
-        if let Some(shared) = shared.filter(|shared| shared.follows(view.id)) {
-            return Ok(shared);
+        if let Some((state, running)) = topics.find(name, view.id) {
+            return Ok(Arc::new(Self { name: name.into(), state, _running: running }));
         }
-        let shared = Arc::new(Shared {
+        let state = Arc::new(WatchState {
             name: name.to_owned(),
             view: watch::Sender::new(view),
-            doubted: Notify::new(),
+            refresh_requested: Notify::new(),
             suspect: AtomicBool::new(false),
         });
         let stop = CancellationToken::new();
-        let follower = Follower { cluster: cluster.clone(), shared: shared.clone() };
-        let inquiry = Inquiry { cluster: cluster.clone(), shared: shared.clone() };
+        let stream = WatchStream { cluster: cluster.clone(), state: state.clone() };
+        let refresh = MetadataRefresh { cluster: cluster.clone(), state: state.clone() };
         let stopped = stop.clone();
         cluster.tasks.spawn(Kind::TopicWatch, async move {
-            tokio::select! { () = stopped.cancelled() => {}, () = follower.run() => {}, () = inquiry.run() => {} }
+            tokio::select! { () = stopped.cancelled() => {}, () = stream.run() => {}, () = refresh.run() => {} }
         });
-        let watch = Arc::new(Self { name: name.into(), shared, _stops_task: stop.drop_guard() });
-        topics.insert(name.to_owned(), Arc::downgrade(&watch));
-        Ok(watch)
-    }
-
-    fn follows(&self, id: TopicId) -> bool {
-        let view = self.view();
-        view.id == id && !view.gone
+        let running = Arc::new(stop.drop_guard());
+        topics.insert(&state, &running);
+        Ok(Arc::new(Self { name: name.into(), state, _running: running }))
     }
 
     /// What is known now. Holds a read lock: look and let go.
     pub(crate) fn view(&self) -> watch::Ref<'_, TopicView> {
-        self.shared.view.borrow()
+        self.state.view.borrow()
     }
 
     /// Told of every change.
     pub(crate) fn subscribe(&self) -> watch::Receiver<TopicView> {
-        self.shared.view.subscribe()
+        self.state.view.subscribe()
     }
 
     /// A node refused to be the leader and perhaps named another.
     pub(crate) fn hint(&self, partition: PartitionId, refused_by: NodeId, leader: Option<NodeId>) {
-        self.shared.view.send_if_modified(|view| view.hint(partition, refused_by, leader));
+        self.state.view.send_if_modified(|view| view.hint(partition, refused_by, leader));
         if leader.is_none() {
-            self.doubt();
+            self.request_refresh();
         }
     }
 
     /// A leader does not lead, does not answer, or is gone: perhaps some node knows better.
-    pub(crate) fn doubt(&self) {
-        self.shared.doubted.notify_one();
+    pub(crate) fn request_refresh(&self) {
+        self.state.refresh_requested.notify_one();
     }
 }
 
@@ -135,25 +88,26 @@ async fn first_view(cluster: &Arc<Cluster>, name: &str) -> Result<TopicView, Cli
     let call = Call { what: "read the topic's metadata", repeat: Repeat::Safe, timeout: cluster.request_timeout };
     let request = || v1::MetadataRequest { topics: vec![name.to_owned()] };
     let mut unknown = None;
-    let mut backoff = Backoff::new(BackoffPolicy::default());
+    let mut backoff = RETRY_BACKOFF;
     for attempt in 0..cluster.candidates().len().max(2) {
         if attempt > 0 {
-            tokio::time::sleep(backoff.failed(cluster.env.random(), None)).await;
+            tokio::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
         }
-        let asked = cluster.call(call, |channel| async move { pool::broker(channel).metadata(request()).await }).await;
-        let answer = match asked {
+        let pending =
+            cluster.call(call, |channel| async move { pool::broker(channel).metadata(request()).await }).await;
+        let response = match pending {
             Err(ClientError::Refused(refusal)) if refusal.reason == Reason::UnknownTopic => {
                 unknown = Some(refusal);
                 cluster.prefer_another();
                 continue;
             }
-            answer => answer?,
+            response => response?,
         };
-        cluster.learn(&answer.nodes);
-        if let Some(topic) = answer.topics.iter().find(|topic| topic.name == name) {
-            let nonsense =
+        cluster.learn(&response.nodes);
+        if let Some(topic) = response.topics.iter().find(|topic| topic.name == name) {
+            let invalid =
                 || ClientError::Protocol(format!("the metadata of topic {name:?} has no legal id or partition"));
-            return TopicView::new(topic).ok_or_else(nonsense);
+            return TopicView::new(topic).ok_or_else(invalid);
         }
         cluster.prefer_another();
     }

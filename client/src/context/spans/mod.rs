@@ -26,7 +26,7 @@ pub(crate) use on::{SendSpan, SendSpans, committing, received, settling};
 
 use std::{fmt::Display, future::Future};
 
-use crate::{consumer::ConsumedRecord, record::Record};
+use crate::record::{ConsumedRecord, Record};
 
 impl Record {
     /// Created now for a topic, to be sent later, perhaps by another process: for records that are kept first, as in an

@@ -6,9 +6,8 @@ use busbar_proto::{Offset, PartitionId};
 use bytes::Bytes;
 
 use crate::{
-    consumer::ConsumedRecord,
     error::{DeliveryError, SendError},
-    record::Record,
+    record::{ConsumedRecord, Record},
 };
 
 #[derive(Debug)]
@@ -19,7 +18,7 @@ impl SendSpan {
         Self
     }
 
-    pub(crate) fn take_back(self, _record: &mut Record) {}
+    pub(crate) fn undo(self, _record: &mut Record) {}
 
     pub(crate) fn refused(self, _error: &SendError) {}
 }

@@ -10,9 +10,8 @@ use tracing::{Instrument, Span, field::Empty};
 #[cfg(feature = "opentelemetry")]
 use super::propagation;
 use crate::{
-    consumer::ConsumedRecord,
     error::{DeliveryError, SendError},
-    record::Record,
+    record::{ConsumedRecord, Record},
 };
 
 /// The span of one record's sending.
@@ -58,7 +57,7 @@ impl SendSpan {
     }
 
     /// The record was not taken now, but is given back as it came.
-    pub(crate) fn take_back(self, record: &mut Record) {
+    pub(crate) fn undo(self, record: &mut Record) {
         record.headers.truncate(record.headers.len() - self.injected);
         fail(&self.span, "full", &"the producer's buffer is full");
     }

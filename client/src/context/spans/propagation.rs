@@ -13,7 +13,7 @@ use opentelemetry::{
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use crate::{consumer::ConsumedRecord, record::Record};
+use crate::record::{ConsumedRecord, Record};
 
 /// Links that a span has at most; what is above that is left out by most of OpenTelemetry's implementations anyway.
 const LINKS_MAX: usize = 128;

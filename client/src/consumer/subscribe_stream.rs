@@ -15,9 +15,9 @@ use crate::{
     cluster::pool,
     consumer::{
         core::Core,
-        opening::{FeedId, Opening, SubscriptionId},
+        opening::{Opening, StreamId, SubscriptionId},
         selection::{ReadFrom, Selection},
-        subscription::StartAt,
+        start::StartAt,
     },
     error::TransportError,
     runtime::task::Kind,
@@ -25,20 +25,20 @@ use crate::{
 
 /// The consumer's end of a feed.
 #[derive(Debug)]
-pub(crate) struct Feed {
-    pub(crate) id: FeedId,
+pub(crate) struct SubscribeStream {
+    pub(crate) id: StreamId,
     requests: mpsc::Sender<SubscribeRequest>,
 }
 
-impl Feed {
+impl SubscribeStream {
     /// Starts connecting; requests may be put at once.
-    pub(crate) fn open(core: &Arc<Core>, id: FeedId, capacity: usize) -> Arc<Self> {
+    pub(crate) fn open(core: &Arc<Core>, id: StreamId, capacity: usize) -> Arc<Self> {
         let (requests, queue) = mpsc::channel(capacity);
         let core = core.clone();
-        core.tasks.clone().spawn(Kind::SubscribeFeed, async move {
+        core.tasks.clone().spawn(Kind::SubscribeStream, async move {
             let cause = run(&core, id, queue).await;
             tracing::debug!(node = %id.node, cause, "subscribe stream ended");
-            core.feed_lost(id);
+            core.stream_lost(id);
         });
         Arc::new(Self { id, requests })
     }
@@ -80,9 +80,9 @@ impl Feed {
 }
 
 /// Serves the stream until it ends; returns why.
-async fn run(core: &Arc<Core>, id: FeedId, queue: mpsc::Receiver<SubscribeRequest>) -> String {
+async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequest>) -> String {
     let Some(address) = core.cluster.address_of(id.node) else { return "its address is not known".to_owned() };
-    let (channel, _place) = match core.cluster.pool.stream(&address) {
+    let (channel, _permit) = match core.cluster.pool.stream(&address) {
         Ok(stream) => stream,
         Err(error) => return error.to_string(),
     };
@@ -92,7 +92,7 @@ async fn run(core: &Arc<Core>, id: FeedId, queue: mpsc::Receiver<SubscribeReques
     };
     loop {
         match events.message().await {
-            Ok(Some(event)) => core.heard(id, event),
+            Ok(Some(event)) => core.handle_response(id, event),
             Ok(None) => return "it closed the stream".to_owned(),
             Err(status) => return TransportError::of(&status).to_string(),
         }

@@ -1,9 +1,14 @@
-//! A record to publish.
+//! Records in their three forms: [`Record`] to publish, [`FetchedBatch`] as received, [`ConsumedRecord`] as read.
+
+mod consumed;
+mod fetched;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 
+pub use self::consumed::ConsumedRecord;
+pub(crate) use self::fetched::{AssignmentEpoch, FetchedBatch};
 use crate::schedule::{DELIVER_AT, EXPIRES_AT, ScheduleTime};
 
 /// Most bytes that a record's own framing takes in a batch: length, attributes, deltas, key and value length,
@@ -153,8 +158,8 @@ impl Record {
             return;
         }
         let now_ms = now_ms();
-        for (name, moment) in [(DELIVER_AT, self.deliver_at.take()), (EXPIRES_AT, self.expires_at.take())] {
-            let time = moment.map(|moment| (name.to_owned(), Bytes::from(moment.unix_ms(now_ms).to_string())));
+        for (name, time) in [(DELIVER_AT, self.deliver_at.take()), (EXPIRES_AT, self.expires_at.take())] {
+            let time = time.map(|time| (name.to_owned(), Bytes::from(time.unix_ms(now_ms).to_string())));
             self.headers.extend(time);
         }
     }

@@ -9,7 +9,7 @@
 
 use busbar_proto::{ProducerEpoch, ProducerId, Sequence, batch::ProducerState};
 
-use super::{Flight, Phase, Sealed, Window};
+use super::{Entry, Phase, Sealed, Window};
 
 /// Sequences run from 0 to `i32::MAX` and over again.
 const SEQUENCES: i64 = 1 << 31;
@@ -42,34 +42,34 @@ impl<B: Sealed> Window<B> {
 
     /// Whether a copy of a batch here may be on its way: a gap proves that it was not stored when that was told, not that
     /// it never will be.
-    pub(crate) fn is_in_doubt(&self) -> bool {
-        self.flights.iter().any(|flight| flight.unanswered)
+    pub(crate) fn has_uncertain_entries(&self) -> bool {
+        self.entries.iter().any(|entry| entry.maybe_stored)
     }
 
     /// Takes out what is stored after all, oldest first: `last` is the last sequence that the partition has under `epoch`.
-    pub(crate) fn take_stored(&mut self, epoch: ProducerEpoch, last: Sequence) -> Vec<Flight<B>> {
+    pub(crate) fn take_stored(&mut self, epoch: ProducerEpoch, last: Sequence) -> Vec<Entry<B>> {
         let is_ours = self.identity.is_some_and(|identity| identity.epoch == epoch);
-        let Some(first) = self.flights.front().filter(|_| is_ours).map(|flight| flight.sequence) else {
+        let Some(first) = self.entries.front().filter(|_| is_ours).map(|entry| entry.sequence) else {
             return Vec::new();
         };
         let stored = records_up_to(first, last);
         // By their places: what was between two of them may have been given up since.
         let is_stored =
-            |flight: &&Flight<B>| records_up_to(first, flight.sequence) + i64::from(flight.records) - 1 <= stored;
-        let count = self.flights.iter().take_while(is_stored).count();
-        self.flights.drain(..count).map(|flight| Flight { unanswered: true, ..flight }).collect()
+            |entry: &&Entry<B>| records_up_to(first, entry.sequence) + i64::from(entry.records) - 1 <= stored;
+        let count = self.entries.iter().take_while(is_stored).count();
+        self.entries.drain(..count).map(|entry| Entry { maybe_stored: true, ..entry }).collect()
     }
 
     /// Starts over as another producer: what is left is numbered from 0, in order.
     pub(crate) fn identify(&mut self, identity: Identity) {
         assert!(self.needs_identity(), "an identity is changed only while nothing is under way");
         let mut sequence = Sequence::new(0);
-        for flight in &mut self.flights {
-            flight.batch.reseal(ProducerState { id: identity.id, epoch: identity.epoch, sequence });
-            flight.sequence = sequence;
+        for entry in &mut self.entries {
+            entry.batch.reseal(ProducerState { id: identity.id, epoch: identity.epoch, sequence });
+            entry.sequence = sequence;
             // What led here has proved that it is not stored.
-            flight.unanswered = false;
-            sequence = sequence.advance(flight.records);
+            entry.maybe_stored = false;
+            sequence = sequence.advance(entry.records);
         }
         self.identity = Some(identity);
         self.next_sequence = sequence;

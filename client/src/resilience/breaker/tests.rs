@@ -37,7 +37,7 @@ fn failures_in_a_row_open_it_and_a_success_between_them_does_not() {
 }
 
 #[test]
-fn a_large_share_of_failures_opens_it_once_there_are_enough_answers() {
+fn a_high_failure_rate_opens_it_once_there_are_enough_responses() {
     let now = Instant::now();
     let mut breaker = Breaker::new(POLICY, now);
     for round in 0..5 {
@@ -61,7 +61,7 @@ fn one_probe_decides() {
         later = breaker.check(later).expect_err("open");
         assert_eq!(breaker.check(later), Ok(()));
         breaker.sent(later);
-        assert_eq!(breaker.check(later), Err(later + PROBE_PATIENCE), "one probe at a time");
+        assert_eq!(breaker.check(later), Err(later + PROBE_TIMEOUT), "one probe at a time");
         assert!(breaker.failed(Failure::Hard, later, WHOLE));
         assert_eq!(breaker.check(later), Err(later + Duration::from_millis(want_ms)));
     }
@@ -73,18 +73,20 @@ fn one_probe_decides() {
 }
 
 #[test]
-fn a_probe_whose_fate_is_never_known_does_not_close_it_for_ever() {
+fn a_probe_without_a_response_does_not_block_forever() {
     let now = Instant::now();
     let mut breaker = open(now);
     let later = now + POLICY.open_min;
     assert_eq!(breaker.check(later), Ok(()));
     breaker.sent(later);
-    assert_eq!(breaker.check(later + PROBE_PATIENCE), Ok(()));
+    assert_eq!(breaker.check(later + PROBE_TIMEOUT), Ok(()));
 }
 
 proptest! {
+    #![proptest_config(crate::test_support::cases(256))]
+
     #[test]
-    fn it_always_says_when_to_ask_again_and_lets_something_through_then(
+    fn a_blocked_caller_gets_through_at_the_returned_time(
         steps in prop::collection::vec((0_u8..4, 0_u64..400, any::<u64>()), 1..300),
     ) {
         let mut now = Instant::now();
@@ -103,14 +105,14 @@ proptest! {
                     Ok(()) => {
                         if breaker.state() == BreakerState::HalfOpen {
                             // Never two probes within the patience, unless a verdict came between.
-                            let too_early = sent_while_half_open.is_some_and(|last| last + PROBE_PATIENCE > now);
+                            let too_early = sent_while_half_open.is_some_and(|last| last + PROBE_TIMEOUT > now);
                             prop_assert!(!too_early);
                             sent_while_half_open = Some(now);
                         }
                         breaker.sent(now);
                     }
                     Err(again) => {
-                        prop_assert!(again > now && again <= now + PROBE_PATIENCE.max(POLICY.open_max));
+                        prop_assert!(again > now && again <= now + PROBE_TIMEOUT.max(POLICY.open_max));
                         prop_assert_ne!(breaker.state(), BreakerState::Closed);
                     }
                 },

@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 use crate::{
     context::spans::{SendSpan, SendSpans},
     error::DeliveryError,
-    producer::report::DeliveryReport,
+    report::DeliveryReport,
 };
 
 /// A record is stored, as durably as its topic demands.
@@ -51,35 +51,35 @@ pub struct Delivered {
 #[derive(Debug)]
 #[must_use = "a record is stored only once its delivery says so; await it, or drop it knowingly"]
 pub struct Delivery {
-    ticket: Arc<Ticket>,
+    completion: Arc<Completion>,
     index: u32,
     /// Our place among the ticket's wakers, once we have waited.
     slot: Option<usize>,
 }
 
 impl Delivery {
-    pub(crate) fn new(ticket: Arc<Ticket>, index: u32) -> Self {
-        Self { ticket, index, slot: None }
+    pub(crate) fn new(completion: Arc<Completion>, index: u32) -> Self {
+        Self { completion, index, slot: None }
     }
 
     /// The span ends with the record's outcome, which may be known already.
     pub(crate) fn traced(self, span: SendSpan) -> Self {
-        self.ticket.spans.add(self.index, span);
-        self.ticket.end_spans();
+        self.completion.spans.add(self.index, span);
+        self.completion.end_spans();
         self
     }
 
     /// Another receipt of the same record.
     pub(crate) fn another(&self) -> Self {
-        Self::new(self.ticket.clone(), self.index)
+        Self::new(self.completion.clone(), self.index)
     }
 
     /// The outcome, if it is known already.
     pub fn outcome(&self) -> Option<Result<Delivered, DeliveryError>> {
-        self.ticket.outcome.get().map(|outcome| self.place(outcome))
+        self.completion.outcome.get().map(|outcome| self.for_record(outcome))
     }
 
-    fn place(&self, outcome: &Outcome) -> Result<Delivered, DeliveryError> {
+    fn for_record(&self, outcome: &Outcome) -> Result<Delivered, DeliveryError> {
         let stored = outcome.as_ref().map_err(Clone::clone)?;
         Ok(Delivered {
             partition: stored.partition.get(),
@@ -95,8 +95,8 @@ impl Future for Delivery {
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let this = &mut *self;
-        if let Some(outcome) = this.ticket.wait(&mut this.slot, cx.waker()) {
-            return Poll::Ready(this.place(outcome));
+        if let Some(outcome) = this.completion.wait(&mut this.slot, cx.waker()) {
+            return Poll::Ready(this.for_record(outcome));
         }
         Poll::Pending
     }
@@ -116,14 +116,14 @@ pub(crate) struct Stored {
 
 /// A batch's outcome and who waits for it.
 #[derive(Debug, Default)]
-pub(crate) struct Ticket {
+pub(crate) struct Completion {
     outcome: OnceLock<Outcome>,
     waiting: Mutex<Vec<Waker>>,
     /// End with the outcome.
     spans: SendSpans,
 }
 
-impl Ticket {
+impl Completion {
     /// Sets the outcome and wakes everybody; a second outcome is ignored.
     pub(crate) fn resolve(&self, outcome: Outcome) {
         if self.outcome.set(outcome).is_ok() {
@@ -177,11 +177,11 @@ mod tests {
 
     #[tokio::test]
     async fn each_record_has_its_own_offset() {
-        let ticket = Arc::new(Ticket::default());
-        let deliveries: Vec<_> = (0..3).map(|index| Delivery::new(ticket.clone(), index)).collect();
+        let completion = Arc::new(Completion::default());
+        let deliveries: Vec<_> = (0..3).map(|index| Delivery::new(completion.clone(), index)).collect();
         assert_eq!(deliveries[0].outcome(), None);
         let all = futures::future::join_all(deliveries);
-        let resolve = async { ticket.resolve(Ok(stored(100))) };
+        let resolve = async { completion.resolve(Ok(stored(100))) };
         let (all, ()) = tokio::join!(all, resolve);
         let offsets: Vec<_> = all.into_iter().map(|delivered| delivered.expect("delivered").offset).collect();
         assert_eq!(offsets, [100, 101, 102]);
@@ -189,20 +189,20 @@ mod tests {
 
     #[tokio::test]
     async fn the_first_outcome_stays() {
-        let ticket = Arc::new(Ticket::default());
-        ticket.resolve(Err(DeliveryError::Closed { report: report() }));
-        ticket.resolve(Ok(stored(1)));
-        assert!(matches!(Delivery::new(ticket, 0).await, Err(DeliveryError::Closed { .. })));
+        let completion = Arc::new(Completion::default());
+        completion.resolve(Err(DeliveryError::Closed { report: report() }));
+        completion.resolve(Ok(stored(1)));
+        assert!(matches!(Delivery::new(completion, 0).await, Err(DeliveryError::Closed { .. })));
     }
 
     #[tokio::test]
     async fn a_delivery_polled_by_many_wakers_takes_one_slot() {
-        let ticket = Arc::new(Ticket::default());
-        let mut delivery = Delivery::new(ticket.clone(), 0);
+        let completion = Arc::new(Completion::default());
+        let mut delivery = Delivery::new(completion.clone(), 0);
         for _ in 0..100 {
             let polled = tokio::select! { biased; _ = &mut delivery => true, () = std::future::ready(()) => false };
             assert!(!polled);
         }
-        assert_eq!(ticket.waiting.lock().len(), 1);
+        assert_eq!(completion.waiting.lock().len(), 1);
     }
 }

@@ -26,38 +26,35 @@
 //!   clocks let one through, it is refused all the same once anything is stored under the next epoch; and before
 //!   anything is sent again that it could double, the partition is asked: see `succession`.
 
-mod succession;
+mod epoch_bump;
 
 use std::{collections::VecDeque, time::Duration};
 
-use busbar_proto::{Reason, Refusal, Sequence, batch::ProducerState};
+use busbar_proto::{Reason, Refusal, Sequence, backoff::Backoff, batch::ProducerState};
 use tokio::time::Instant;
 
-pub(crate) use self::succession::Identity;
-use crate::{
-    cluster::topic::Route,
-    resilience::retry::{Backoff, BackoffPolicy},
-};
+pub(crate) use self::epoch_bump::Identity;
+use crate::cluster::topic::Route;
 
 /// Gaps in a row at the front, each after all others were answered, that prove that the broker forgot us.
 const FRONT_GAPS_MAX: u32 = 3;
 
 /// A broker may call a deadline passed this much later than we do.
-const CLOCKS_APART: Duration = Duration::from_secs(1);
+const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 
 /// What a window holds.
 pub(crate) trait Sealed {
     /// Takes another identity and sequence; its bytes change.
     fn reseal(&mut self, producer: ProducerState);
     /// Whether the attempt under way may have left this machine.
-    fn may_have_left(&self) -> bool;
+    fn may_have_been_sent(&self) -> bool;
     /// The attempt under way is over: if it has not left, it never will. Whether it has.
-    fn take_back(&self) -> bool;
+    fn cancel_send(&self) -> bool;
 }
 
 /// Names the stream that an attempt went out on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct LinkId(pub(crate) u64);
+pub(crate) struct StreamId(pub(crate) u64);
 
 /// Numbers the batches of a window; the wire carries the lower half.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -72,16 +69,16 @@ pub(crate) struct AttemptId {
 
 /// A batch in the window.
 #[derive(Debug)]
-pub(crate) struct Flight<B> {
+pub(crate) struct Entry<B> {
     pub(crate) batch: B,
     pub(crate) deadlines: Deadlines,
     pub(crate) attempts: u32,
     serial: Serial,
     records: u32,
     sequence: Sequence,
-    under_way: Option<UnderWay>,
+    in_flight: Option<InFlight>,
     /// An attempt ended without an answer: it may have been stored.
-    unanswered: bool,
+    maybe_stored: bool,
 }
 
 /// Until when a batch is tried.
@@ -96,7 +93,7 @@ pub(crate) struct Deadlines {
 impl Deadlines {
     /// From then on no broker stores a copy that is still on its way.
     pub(crate) fn copies_until(&self) -> Instant {
-        self.send_before.map_or(self.delivery, |send_before| self.delivery.min(send_before + CLOCKS_APART))
+        self.send_before.map_or(self.delivery, |send_before| self.delivery.min(send_before + CLOCK_SKEW_MAX))
     }
 
     /// The earlier one: what a broker is told.
@@ -106,15 +103,15 @@ impl Deadlines {
 }
 
 #[derive(Clone, Copy, Debug)]
-struct UnderWay {
-    link: LinkId,
+struct InFlight {
+    stream_id: StreamId,
     since: Instant,
 }
 
-impl<B: Sealed> Flight<B> {
+impl<B: Sealed> Entry<B> {
     /// Whether it may be stored without our knowing.
     pub(crate) fn is_uncertain(&self) -> bool {
-        self.unanswered || (self.under_way.is_some() && self.batch.may_have_left())
+        self.maybe_stored || (self.in_flight.is_some() && self.batch.may_have_been_sent())
     }
 
     pub(crate) fn attempt_id(&self) -> AttemptId {
@@ -122,34 +119,34 @@ impl<B: Sealed> Flight<B> {
     }
 
     fn is_expired(&self, now: Instant) -> bool {
-        self.deadlines.delivery <= now || (self.under_way.is_none() && self.deadlines.earliest() <= now)
+        self.deadlines.delivery <= now || (self.in_flight.is_none() && self.deadlines.earliest() <= now)
     }
 
     /// The attempt under way is over, answered or given up.
-    fn land(&mut self, answered: bool) {
-        let is_unanswered = self.under_way.take().is_some() && self.batch.take_back() && !answered;
-        self.unanswered |= is_unanswered;
+    fn end_attempt(&mut self, responded: bool) {
+        let lost_response = self.in_flight.take().is_some() && self.batch.cancel_send() && !responded;
+        self.maybe_stored |= lost_response;
     }
 }
 
 /// What a refusal asks for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Verdict {
+pub(crate) enum RefusalAction {
     /// Another attempt, after at least `advice`; `stored` = perhaps, this one may have been stored.
-    Retry { perhaps_stored: bool, advice: Option<Duration> },
+    Retry { maybe_stored: bool, retry_after: Option<Duration> },
     /// Batches before it are missing at the broker.
     Gap,
     /// No attempt will do better.
-    Final { perhaps_stored: bool },
+    Final { maybe_stored: bool },
 }
 
-impl Verdict {
+impl RefusalAction {
     pub(crate) fn of(refusal: &Refusal) -> Self {
-        let perhaps_stored = !refusal.reason.has_no_side_effects();
+        let maybe_stored = !refusal.reason.has_no_side_effects();
         match refusal.reason {
             Reason::SequenceGap => Self::Gap,
-            reason if reason.is_retryable() => Self::Retry { perhaps_stored, advice: refusal.retry_after },
-            _ => Self::Final { perhaps_stored },
+            reason if reason.is_retryable() => Self::Retry { maybe_stored, retry_after: refusal.retry_after },
+            _ => Self::Final { maybe_stored },
         }
     }
 }
@@ -157,15 +154,15 @@ impl Verdict {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     Steady,
-    Settling { then: Then },
-    Paused { until: Instant },
+    Draining { then: AfterDrain },
+    BackingOff { until: Instant },
     Unidentified,
 }
 
 /// What follows once all answers are in.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Then {
-    Pause(Duration),
+enum AfterDrain {
+    Delay(Duration),
     Renew,
 }
 
@@ -184,46 +181,46 @@ pub(crate) struct Window<B> {
     identity: Option<Identity>,
     next_sequence: Sequence,
     next_serial: Serial,
-    flights: VecDeque<Flight<B>>,
+    entries: VecDeque<Entry<B>>,
     phase: Phase,
     hole: Option<Hole>,
     backoff: Backoff,
     front_gaps: u32,
     /// When the stream last answered anything, of whatever partition.
-    heard_at: Option<Instant>,
+    last_response_at: Option<Instant>,
 }
 
 impl<B: Sealed> Window<B> {
-    pub(crate) fn new(in_flight_max: usize, policy: BackoffPolicy) -> Self {
+    pub(crate) fn new(in_flight_max: usize, backoff: Backoff) -> Self {
         Self {
             in_flight_max,
             identity: None,
             next_sequence: Sequence::new(0),
             next_serial: Serial(0),
-            flights: VecDeque::new(),
+            entries: VecDeque::new(),
             phase: Phase::Unidentified,
             hole: None,
-            backoff: Backoff::new(policy),
+            backoff,
             front_gaps: 0,
-            heard_at: None,
+            last_response_at: None,
         }
     }
 
     pub(crate) fn len(&self) -> usize {
-        self.flights.len()
+        self.entries.len()
     }
 
-    pub(crate) fn flights(&self) -> impl Iterator<Item = &Flight<B>> {
-        self.flights.iter()
+    pub(crate) fn entries(&self) -> impl Iterator<Item = &Entry<B>> {
+        self.entries.iter()
     }
 
-    pub(crate) fn flights_mut(&mut self) -> impl Iterator<Item = &mut Flight<B>> {
-        self.flights.iter_mut()
+    pub(crate) fn entries_mut(&mut self) -> impl Iterator<Item = &mut Entry<B>> {
+        self.entries.iter_mut()
     }
 
     /// Whether another batch may be sealed.
     pub(crate) fn may_admit(&self) -> bool {
-        self.phase == Phase::Steady && self.hole.is_none() && self.flights.len() < self.in_flight_max
+        self.phase == Phase::Steady && self.hole.is_none() && self.entries.len() < self.in_flight_max
     }
 
     /// Seals a batch with the next sequences. Only when [`Self::may_admit`].
@@ -231,15 +228,15 @@ impl<B: Sealed> Window<B> {
         assert!(self.may_admit(), "the window is closed");
         let Some(Identity { id, epoch }) = self.identity else { unreachable!("steady without an identity") };
         let sequence = self.next_sequence;
-        self.flights.push_back(Flight {
+        self.entries.push_back(Entry {
             batch: seal(ProducerState { id, epoch, sequence }),
             deadlines,
             attempts: 0,
             serial: self.next_serial,
             records,
             sequence,
-            under_way: None,
-            unanswered: false,
+            in_flight: None,
+            maybe_stored: false,
         });
         self.next_serial = Serial(self.next_serial.0 + 1);
         self.next_sequence = sequence.advance(records);
@@ -251,169 +248,169 @@ impl<B: Sealed> Window<B> {
     }
 
     /// What [`Self::send`] would give.
-    pub(crate) fn next_waiting(&self, now: Instant) -> Option<&Flight<B>> {
-        let next = self.flights.iter().find(|flight| flight.under_way.is_none())?;
+    pub(crate) fn next_waiting(&self, now: Instant) -> Option<&Entry<B>> {
+        let next = self.entries.iter().find(|entry| entry.in_flight.is_none())?;
         // What has expired is taken out first.
         (self.phase == Phase::Steady && !next.is_expired(now)).then_some(next)
     }
 
     /// What is not under way.
-    pub(crate) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut Flight<B>> {
-        self.flights.iter_mut().filter(|flight| flight.under_way.is_none())
+    pub(crate) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut Entry<B>> {
+        self.entries.iter_mut().filter(|entry| entry.in_flight.is_none())
     }
 
     /// The next batch to put on `link`; it counts as under way from now on.
-    pub(crate) fn send(&mut self, link: LinkId, now: Instant) -> Option<&mut Flight<B>> {
+    pub(crate) fn send(&mut self, stream_id: StreamId, now: Instant) -> Option<&mut Entry<B>> {
         if self.phase != Phase::Steady {
             return None;
         }
-        let flight = self.flights.iter_mut().find(|flight| flight.under_way.is_none())?;
-        flight.under_way = Some(UnderWay { link, since: now });
-        flight.attempts = flight.attempts.saturating_add(1);
-        Some(flight)
+        let entry = self.entries.iter_mut().find(|entry| entry.in_flight.is_none())?;
+        entry.in_flight = Some(InFlight { stream_id, since: now });
+        entry.attempts = entry.attempts.saturating_add(1);
+        Some(entry)
     }
 
     /// The batch is stored. Also counts for an attempt that was given up: stored is stored.
-    pub(crate) fn acknowledged(&mut self, attempt: AttemptId, now: Instant) -> Option<Flight<B>> {
-        let at = self.flights.iter().position(|flight| flight.attempt_id().serial == attempt.serial)?;
-        let mut flight = self.flights.remove(at)?;
-        flight.land(true);
-        self.backoff.succeeded();
+    pub(crate) fn acknowledged(&mut self, attempt: AttemptId, now: Instant) -> Option<Entry<B>> {
+        let at = self.entries.iter().position(|entry| entry.attempt_id().serial == attempt.serial)?;
+        let mut entry = self.entries.remove(at)?;
+        entry.end_attempt(true);
+        self.backoff.reset();
         self.front_gaps = 0;
         // The broker took it, so it has everything before: the hole was none.
-        self.hole = self.hole.filter(|hole| hole.last > flight.serial);
-        self.settle(now);
-        Some(flight)
+        self.hole = self.hole.filter(|hole| hole.last > entry.serial);
+        self.finish_draining(now);
+        Some(entry)
     }
 
     /// The attempt was refused. Returns the batch when no attempt will do better.
     pub(crate) fn refused(
         &mut self,
         attempt: AttemptId,
-        verdict: Verdict,
+        action: RefusalAction,
         now: Instant,
         random: u64,
-    ) -> Option<Flight<B>> {
-        let at = self.flights.iter().position(|flight| flight.attempt_id() == attempt)?;
-        let flight = &mut self.flights[at];
-        let sent = flight.under_way?.since;
-        flight.land(true);
-        let gone = match verdict {
-            Verdict::Retry { perhaps_stored, advice } => {
-                flight.unanswered |= perhaps_stored;
-                self.retry(advice, random);
+    ) -> Option<Entry<B>> {
+        let at = self.entries.iter().position(|entry| entry.attempt_id() == attempt)?;
+        let entry = &mut self.entries[at];
+        let sent = entry.in_flight?.since;
+        entry.end_attempt(true);
+        let gone = match action {
+            RefusalAction::Retry { maybe_stored, retry_after } => {
+                entry.maybe_stored |= maybe_stored;
+                self.retry(retry_after, random);
                 None
             }
-            Verdict::Gap => {
+            RefusalAction::Gap => {
                 self.gap(at, sent, random);
                 None
             }
-            Verdict::Final { perhaps_stored } => {
-                flight.unanswered |= perhaps_stored;
+            RefusalAction::Final { maybe_stored } => {
+                entry.maybe_stored |= maybe_stored;
                 self.remove(at)
             }
         };
-        self.settle(now);
+        self.finish_draining(now);
         gone
     }
 
     /// The stream broke: what was under way on it may or may not be stored. Whether anything was.
-    pub(crate) fn link_lost(&mut self, link: LinkId, now: Instant, random: u64) -> bool {
-        let lost = |flight: &&mut Flight<B>| flight.under_way.is_some_and(|under_way| under_way.link == link);
-        let lost = self.flights.iter_mut().filter(lost).map(|flight| flight.land(false)).count() > 0;
+    pub(crate) fn stream_lost(&mut self, stream_id: StreamId, now: Instant, random: u64) -> bool {
+        let lost = |entry: &&mut Entry<B>| entry.in_flight.is_some_and(|in_flight| in_flight.stream_id == stream_id);
+        let lost = self.entries.iter_mut().filter(lost).map(|entry| entry.end_attempt(false)).count() > 0;
         if lost {
             self.retry(None, random);
-            self.settle(now);
+            self.finish_draining(now);
         }
         lost
     }
 
     /// Another node leads now: nothing is waited for, everything is sent again, there.
     pub(crate) fn leader_moved(&mut self, route: Route, now: Instant) {
-        self.flights.iter_mut().filter(|flight| flight.under_way.is_some()).for_each(|flight| flight.land(false));
-        self.settle(now);
-        self.hurry(route);
+        self.entries.iter_mut().filter(|entry| entry.in_flight.is_some()).for_each(|entry| entry.end_attempt(false));
+        self.finish_draining(now);
+        self.skip_backoff(route);
     }
 
     /// There was an election: a pause is over, unless it is hearsay and was hurried for often.
-    pub(crate) fn hurry(&mut self, route: Route) {
-        if matches!(self.phase, Phase::Paused { .. }) && route.is_worth_hurrying(self.backoff.failures()) {
+    pub(crate) fn skip_backoff(&mut self, route: Route) {
+        if matches!(self.phase, Phase::BackingOff { .. }) && route.may_skip_backoff(self.backoff.failures()) {
             self.phase = Phase::Steady;
         }
     }
 
     /// Removes the batches whose deadline has passed, oldest first.
-    pub(crate) fn expired(&mut self, now: Instant) -> Vec<Flight<B>> {
-        let gone: Vec<_> = (0..self.flights.len()).filter(|&at| self.flights[at].is_expired(now)).collect();
+    pub(crate) fn expired(&mut self, now: Instant) -> Vec<Entry<B>> {
+        let gone: Vec<_> = (0..self.entries.len()).filter(|&at| self.entries[at].is_expired(now)).collect();
         // From the back: where all go and none was stored, their sequences are simply used again.
         let mut expired: Vec<_> = gone.into_iter().rev().filter_map(|at| self.remove(at)).collect();
         expired.reverse();
-        self.settle(now);
+        self.finish_draining(now);
         expired
     }
 
     /// Ends a pause that is over.
     pub(crate) fn tick(&mut self, now: Instant) {
-        if matches!(self.phase, Phase::Paused { until } if until <= now) {
+        if matches!(self.phase, Phase::BackingOff { until } if until <= now) {
             self.phase = Phase::Steady;
         }
     }
 
     /// The stream that is used now has answered then, of whatever partition.
-    pub(crate) fn heard(&mut self, at: Instant) {
-        self.heard_at = Some(at);
+    pub(crate) fn observe_response(&mut self, at: Instant) {
+        self.last_response_at = Some(at);
     }
 
     /// Whether the oldest attempt under way has been without an answer for so long.
-    pub(crate) fn is_overdue(&self, now: Instant, patience: Duration) -> bool {
-        self.sent_at().is_some_and(|sent| sent + patience <= now)
+    pub(crate) fn is_overdue(&self, now: Instant, timeout: Duration) -> bool {
+        self.sent_at().is_some_and(|sent| sent + timeout <= now)
     }
 
     /// Whether its stream has not said anything at all for so long, either: one that still answers for other partitions is
     /// not given up for one that gets nothing done.
-    pub(crate) fn is_unheard(&self, now: Instant, answer_timeout: Duration) -> bool {
-        self.silent_since().is_some_and(|since| since + answer_timeout <= now)
+    pub(crate) fn is_stream_silent(&self, now: Instant, response_timeout: Duration) -> bool {
+        self.silent_since().is_some_and(|since| since + response_timeout <= now)
     }
 
     /// Since when nothing has come, while something should.
     fn silent_since(&self) -> Option<Instant> {
-        self.sent_at().map(|sent| self.heard_at.map_or(sent, |heard| heard.max(sent)))
+        self.sent_at().map(|sent| self.last_response_at.map_or(sent, |observe_response| observe_response.max(sent)))
     }
 
     /// When the oldest attempt under way was sent.
     pub(crate) fn sent_at(&self) -> Option<Instant> {
-        self.flights.iter().find_map(|flight| flight.under_way).map(|under_way| under_way.since)
+        self.entries.iter().find_map(|entry| entry.in_flight).map(|in_flight| in_flight.since)
     }
 
     /// When to look again, apart from news.
-    pub(crate) fn wake_at(&self, answer_timeout: Duration) -> Option<Instant> {
-        let deadline = self.flights.front().map(|flight| flight.deadlines.delivery);
-        let own = self.flights.iter().filter(|flight| flight.under_way.is_none());
-        let own = own.filter_map(|flight| flight.deadlines.send_before);
-        let overdue = self.silent_since().map(|since| since + answer_timeout);
-        let pause = match self.phase {
-            Phase::Paused { until } => Some(until),
+    pub(crate) fn wake_at(&self, response_timeout: Duration) -> Option<Instant> {
+        let deadline = self.entries.front().map(|entry| entry.deadlines.delivery);
+        let own = self.entries.iter().filter(|entry| entry.in_flight.is_none());
+        let own = own.filter_map(|entry| entry.deadlines.send_before);
+        let overdue = self.silent_since().map(|since| since + response_timeout);
+        let backoff_end = match self.phase {
+            Phase::BackingOff { until } => Some(until),
             _ => None,
         };
-        deadline.into_iter().chain(own).chain(overdue).chain(pause).min()
+        deadline.into_iter().chain(own).chain(overdue).chain(backoff_end).min()
     }
 
     /// Everything still here, when the producer ends.
-    pub(crate) fn drain(&mut self) -> impl Iterator<Item = Flight<B>> {
-        self.flights.drain(..).map(|mut flight| {
-            flight.land(false);
-            flight
+    pub(crate) fn drain(&mut self) -> impl Iterator<Item = Entry<B>> {
+        self.entries.drain(..).map(|mut entry| {
+            entry.end_attempt(false);
+            entry
         })
     }
 
-    fn retry(&mut self, advice: Option<Duration>, random: u64) {
+    fn retry(&mut self, retry_after: Option<Duration>, random: u64) {
         let delay = match self.phase {
             // One failure of many batches is one failure.
-            Phase::Settling { then: Then::Renew } | Phase::Unidentified => return,
-            Phase::Settling { then: Then::Pause(delay) } => delay.max(advice.unwrap_or_default()),
-            Phase::Steady | Phase::Paused { .. } => self.backoff.failed(random, advice),
+            Phase::Draining { then: AfterDrain::Renew } | Phase::Unidentified => return,
+            Phase::Draining { then: AfterDrain::Delay(delay) } => delay.max(retry_after.unwrap_or_default()),
+            Phase::Steady | Phase::BackingOff { .. } => self.backoff.next_jittered(random, retry_after),
         };
-        self.phase = Phase::Settling { then: Then::Pause(delay) };
+        self.phase = Phase::Draining { then: AfterDrain::Delay(delay) };
     }
 
     fn gap(&mut self, at: usize, sent: Instant, random: u64) {
@@ -423,47 +420,46 @@ impl<B: Sealed> Window<B> {
         self.front_gaps += 1;
         // What may be stored is never given another number: a gap that its own earlier attempt could explain
         // away is waited out until the deadline.
-        let forgotten = self.front_gaps >= FRONT_GAPS_MAX && !self.flights[0].unanswered;
+        let forgotten = self.front_gaps >= FRONT_GAPS_MAX && !self.entries[0].maybe_stored;
         // An answer may be old news: what counts is that no copy could be stored any more when we asked.
         let proven = self.hole.is_some_and(|hole| hole.copies_until <= Some(sent));
         match proven || forgotten {
-            true => self.phase = Phase::Settling { then: Then::Renew },
+            true => self.phase = Phase::Draining { then: AfterDrain::Renew },
             false => self.retry(None, random),
         }
     }
 
     /// Takes a batch out that was not acknowledged.
-    fn remove(&mut self, at: usize) -> Option<Flight<B>> {
-        let mut flight = self.flights.remove(at)?;
-        flight.land(false);
-        let copies_until = flight.is_uncertain().then(|| flight.deadlines.copies_until());
-        if at == self.flights.len() && copies_until.is_none() {
-            self.next_sequence = flight.sequence;
-            return Some(flight);
+    fn remove(&mut self, at: usize) -> Option<Entry<B>> {
+        let mut entry = self.entries.remove(at)?;
+        entry.end_attempt(false);
+        let copies_until = entry.is_uncertain().then(|| entry.deadlines.copies_until());
+        if at == self.entries.len() && copies_until.is_none() {
+            self.next_sequence = entry.sequence;
+            return Some(entry);
         }
-        let Hole { last, copies_until: earlier } = self.hole.unwrap_or(Hole { last: flight.serial, copies_until });
-        self.hole = Some(Hole { last: last.max(flight.serial), copies_until: earlier.max(copies_until) });
-        Some(flight)
+        let Hole { last, copies_until: earlier } = self.hole.unwrap_or(Hole { last: entry.serial, copies_until });
+        self.hole = Some(Hole { last: last.max(entry.serial), copies_until: earlier.max(copies_until) });
+        Some(entry)
     }
 
     /// Leaves [`Phase::Settling`] once nothing is under way, and asks for an identity once nobody is left who
     /// could tell what became of a hole.
-    fn settle(&mut self, now: Instant) {
-        if self.flights.iter().any(|flight| flight.under_way.is_some()) {
+    fn finish_draining(&mut self, now: Instant) {
+        if self.entries.iter().any(|entry| entry.in_flight.is_some()) {
             return;
         }
-        if self.hole.is_some() && self.flights.is_empty() {
+        if self.hole.is_some() && self.entries.is_empty() {
             self.phase = Phase::Unidentified;
         }
         self.phase = match self.phase {
-            Phase::Settling { then: Then::Pause(delay) } if delay.is_zero() => Phase::Steady,
-            Phase::Settling { then: Then::Pause(delay) } => Phase::Paused { until: now + delay },
-            Phase::Settling { then: Then::Renew } => Phase::Unidentified,
+            Phase::Draining { then: AfterDrain::Delay(delay) } if delay.is_zero() => Phase::Steady,
+            Phase::Draining { then: AfterDrain::Delay(delay) } => Phase::BackingOff { until: now + delay },
+            Phase::Draining { then: AfterDrain::Renew } => Phase::Unidentified,
             phase => phase,
         };
     }
 }
 
 #[cfg(test)]
-#[path = "window_tests.rs"]
 mod tests;

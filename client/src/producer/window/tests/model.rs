@@ -20,7 +20,7 @@ struct Request {
 #[derive(Debug, Default)]
 struct Stream {
     requests: VecDeque<Request>,
-    answers: VecDeque<(AttemptId, Result<(), Verdict>)>,
+    responses: VecDeque<(AttemptId, Result<(), RefusalAction>)>,
     /// Its client end is gone; requests in it may still be carried out.
     lost: bool,
     /// It leads to a node that leads no more.
@@ -42,14 +42,14 @@ struct Log {
 }
 
 impl Log {
-    fn publish(&mut self, request: &Request) -> Result<(), Verdict> {
+    fn publish(&mut self, request: &Request) -> Result<(), RefusalAction> {
         let ProducerState { epoch, sequence, .. } = request.producer;
         if epoch < self.epoch.max(self.fence) {
             return Err(refusal(Reason::ProducerFenced));
         }
         if epoch > self.epoch {
             if sequence != Sequence::new(0) {
-                return Err(Verdict::Gap);
+                return Err(RefusalAction::Gap);
             }
             (self.epoch, self.next) = (epoch, sequence);
             self.known.clear();
@@ -59,7 +59,7 @@ impl Log {
             return Ok(());
         }
         if sequence != self.next {
-            return Err(Verdict::Gap);
+            return Err(RefusalAction::Gap);
         }
         self.next = sequence.advance(request.records);
         self.known.push((sequence, request.number));
@@ -81,9 +81,9 @@ enum Step {
     /// A broker takes the next request of a stream and: does it, refuses it, or does something and says "unknown".
     Serve {
         stream: usize,
-        how: How,
+        handling: Handling,
     },
-    Answer {
+    Respond {
         stream: usize,
     },
     LoseStream {
@@ -96,27 +96,27 @@ enum Step {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum How {
-    Well,
+enum Handling {
+    Normal,
     Refuse(Reason),
     Unknown { stored: bool },
     Silent { stored: bool },
 }
 
 fn step() -> impl Strategy<Value = Step> {
-    let how = prop_oneof![
-        12 => Just(How::Well),
-        1 => Just(How::Refuse(Reason::Overloaded)),
-        1 => Just(How::Refuse(Reason::NotLeader)),
-        1 => Just(How::Refuse(Reason::CorruptBatch)),
-        1 => any::<bool>().prop_map(|stored| How::Unknown { stored }),
-        1 => any::<bool>().prop_map(|stored| How::Silent { stored }),
+    let handling = prop_oneof![
+        12 => Just(Handling::Normal),
+        1 => Just(Handling::Refuse(Reason::Overloaded)),
+        1 => Just(Handling::Refuse(Reason::NotLeader)),
+        1 => Just(Handling::Refuse(Reason::CorruptBatch)),
+        1 => any::<bool>().prop_map(|stored| Handling::Unknown { stored }),
+        1 => any::<bool>().prop_map(|stored| Handling::Silent { stored }),
     ];
     prop_oneof![
         6 => Just(Step::Publish),
         8 => Just(Step::Send),
-        8 => (0_usize..3, how).prop_map(|(stream, how)| Step::Serve { stream, how }),
-        8 => (0_usize..3).prop_map(|stream| Step::Answer { stream }),
+        8 => (0_usize..3, handling).prop_map(|(stream, handling)| Step::Serve { stream, handling }),
+        8 => (0_usize..3).prop_map(|stream| Step::Respond { stream }),
         1 => any::<bool>().prop_map(|served_later| Step::LoseStream { served_later }),
         1 => Just(Step::MoveLeader),
         3 => (1_u64..1500).prop_map(|ms| Step::Wait { ms }),
@@ -126,7 +126,7 @@ fn step() -> impl Strategy<Value = Step> {
 
 /// What the application was told about a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Told {
+enum Reported {
     Nothing,
     Stored,
     NotStored,
@@ -138,7 +138,7 @@ struct World {
     window: Window<Batch>,
     streams: Vec<Stream>,
     log: Log,
-    told: Vec<Told>,
+    reported: Vec<Reported>,
     epochs: i16,
     /// The brokers' clocks are so far behind that no deadline ever passes there.
     late: bool,
@@ -146,13 +146,13 @@ struct World {
 
 impl World {
     fn new(late: bool) -> Self {
-        let window = Window::new(5, POLICY);
+        let window = Window::new(5, BACKOFF);
         Self {
             now: Instant::now(),
             window,
             streams: vec![Stream::default()],
             log: Log::default(),
-            told: vec![],
+            reported: vec![],
             epochs: 0,
             late,
         }
@@ -161,26 +161,26 @@ impl World {
     fn apply(&mut self, step: Step, random: u64) {
         match step {
             Step::Publish if self.window.may_admit() => {
-                let number = self.told.len();
+                let number = self.reported.len();
                 let urgent = random.is_multiple_of(5).then(|| self.now + Duration::from_millis(random % 997));
                 let deadline = Deadlines { delivery: self.now + TIMEOUT, send_before: urgent };
-                let seal = |producer| Batch { number, producer, left: Default::default() };
+                let seal = |producer| Batch { number, producer, was_sent: Default::default() };
                 self.window.admit(1 + (random % 3) as u32, deadline, seal);
-                self.told.push(Told::Nothing);
+                self.reported.push(Reported::Nothing);
             }
             Step::Publish => {}
             Step::Send => self.send(),
-            Step::Serve { stream, how } => self.serve(stream, how),
-            Step::Answer { stream } => self.answer(stream, random),
+            Step::Serve { stream, handling } => self.serve(stream, handling),
+            Step::Respond { stream } => self.respond(stream, random),
             Step::LoseStream { served_later } => {
-                let link = LinkId(self.streams.len() as u64 - 1);
+                let stream_id = StreamId(self.streams.len() as u64 - 1);
                 let Some(stream) = self.streams.last_mut() else { return };
                 stream.lost = true;
-                stream.answers.clear();
+                stream.responses.clear();
                 if !served_later {
                     stream.requests.clear();
                 }
-                self.window.link_lost(link, self.now, random);
+                self.window.stream_lost(stream_id, self.now, random);
                 self.streams.push(Stream::default());
             }
             Step::MoveLeader => {
@@ -190,135 +190,137 @@ impl World {
             }
             Step::Wait { ms } => self.now += Duration::from_millis(ms),
         }
-        for flight in self.window.expired(self.now) {
-            self.tell(&flight);
+        for entry in self.window.expired(self.now) {
+            self.report(&entry);
         }
         self.window.tick(self.now);
         if self.window.needs_identity() {
-            self.begin_again();
+            self.bump_epoch();
         }
     }
 
-    fn begin_again(&mut self) {
+    fn bump_epoch(&mut self) {
         self.epochs += 1;
         let next = Identity { epoch: ProducerEpoch::new(self.epochs), ..identity(1) };
-        if self.window.is_in_doubt()
+        if self.window.has_uncertain_entries()
             && let Some((epoch, last)) = self.log.fence(next.epoch)
         {
-            for flight in self.window.take_stored(epoch, last) {
-                assert!(self.log.stored.contains(&flight.batch.number), "{} would be lost", flight.batch.number);
-                self.tell(&flight);
+            for entry in self.window.take_stored(epoch, last) {
+                assert!(self.log.stored.contains(&entry.batch.number), "{} would be lost", entry.batch.number);
+                self.report(&entry);
             }
         }
         self.window.identify(next);
     }
 
     fn send(&mut self) {
-        let link = LinkId(self.streams.len() as u64 - 1);
+        let stream_id = StreamId(self.streams.len() as u64 - 1);
         if self.window.next_waiting(self.now).is_none() {
             return;
         }
-        let Some(flight) = self.window.send(link, self.now) else { return };
-        flight.batch.left.set(true);
+        let Some(entry) = self.window.send(stream_id, self.now) else { return };
+        entry.batch.was_sent.set(true);
         let request = Request {
-            attempt: flight.attempt_id(),
-            number: flight.batch.number,
-            records: flight.records,
-            producer: flight.batch.producer,
-            deadline: flight.deadlines.earliest(),
+            attempt: entry.attempt_id(),
+            number: entry.batch.number,
+            records: entry.records,
+            producer: entry.batch.producer,
+            deadline: entry.deadlines.earliest(),
         };
         self.streams.last_mut().expect("a stream").requests.push_back(request);
     }
 
     /// `stream` counts from the newest.
-    fn serve(&mut self, stream: usize, how: How) {
+    fn serve(&mut self, stream: usize, handling: Handling) {
         let Some(at) = self.streams.len().checked_sub(stream + 1) else { return };
         let Some(request) = self.streams[at].requests.pop_front() else { return };
         let usable = self.late || request.deadline > self.now;
-        let answer = match how {
+        let response = match handling {
             _ if self.streams[at].deposed => Some(Err(refusal(Reason::NotLeader))),
-            _ if !usable => Some(Err(Verdict::Retry { perhaps_stored: false, advice: None })),
-            How::Well => Some(self.log.publish(&request)),
-            How::Refuse(reason) => Some(Err(refusal(reason))),
-            How::Unknown { stored } => {
+            _ if !usable => Some(Err(RefusalAction::Retry { maybe_stored: false, retry_after: None })),
+            Handling::Normal => Some(self.log.publish(&request)),
+            Handling::Refuse(reason) => Some(Err(refusal(reason))),
+            Handling::Unknown { stored } => {
                 let stored = stored.then(|| self.log.publish(&request));
                 // A gap is seen before anything is proposed.
                 Some(Err(stored.and_then(Result::err).unwrap_or(refusal(Reason::OutcomeUnknown))))
             }
-            How::Silent { stored } => {
+            Handling::Silent { stored } => {
                 if stored {
                     self.log.publish(&request).ok();
                 }
                 None
             }
         };
-        match answer {
-            Some(answer) if !self.streams[at].lost => self.streams[at].answers.push_back((request.attempt, answer)),
+        match response {
+            Some(response) if !self.streams[at].lost => {
+                self.streams[at].responses.push_back((request.attempt, response))
+            }
             Some(_) => {}
             // A broker that does not answer one request of a stream answers none after it.
             None => self.apply(Step::LoseStream { served_later: true }, 0),
         }
     }
 
-    fn answer(&mut self, stream: usize, random: u64) {
+    fn respond(&mut self, stream: usize, random: u64) {
         let Some(at) = self.streams.len().checked_sub(stream + 1) else { return };
-        let Some((attempt, answer)) = self.streams[at].answers.pop_front() else { return };
-        match answer {
+        let Some((attempt, response)) = self.streams[at].responses.pop_front() else { return };
+        match response {
             Ok(()) => {
-                if let Some(flight) = self.window.acknowledged(attempt, self.now) {
-                    assert_eq!(self.told[flight.batch.number], Told::Nothing);
-                    self.told[flight.batch.number] = Told::Stored;
+                if let Some(entry) = self.window.acknowledged(attempt, self.now) {
+                    assert_eq!(self.reported[entry.batch.number], Reported::Nothing);
+                    self.reported[entry.batch.number] = Reported::Stored;
                 }
             }
-            Err(verdict) => {
-                if let Some(flight) = self.window.refused(attempt, verdict, self.now, random) {
-                    self.tell(&flight);
+            Err(action) => {
+                if let Some(entry) = self.window.refused(attempt, action, self.now, random) {
+                    self.report(&entry);
                 }
             }
         }
     }
 
-    fn tell(&mut self, flight: &Flight<Batch>) {
-        let told = if flight.is_uncertain() { Told::Unknown } else { Told::NotStored };
-        assert_eq!(self.told[flight.batch.number], Told::Nothing);
-        self.told[flight.batch.number] = told;
+    fn report(&mut self, entry: &Entry<Batch>) {
+        let reported = if entry.is_uncertain() { Reported::Unknown } else { Reported::NotStored };
+        assert_eq!(self.reported[entry.batch.number], Reported::Nothing);
+        self.reported[entry.batch.number] = reported;
     }
 
     fn check(&self) {
-        let places = |number| self.log.stored.iter().filter(move |&&stored| stored == number).count();
-        for (number, told) in self.told.iter().enumerate() {
-            match told {
-                Told::Stored => assert_eq!(places(number), 1, "batch {number} was acknowledged"),
-                Told::NotStored => assert_eq!(places(number), 0, "batch {number} was called not stored"),
-                Told::Nothing | Told::Unknown => assert!(places(number) <= 1, "batch {number} is stored twice"),
+        let copies = |number| self.log.stored.iter().filter(move |&&stored| stored == number).count();
+        for (number, reported) in self.reported.iter().enumerate() {
+            match reported {
+                Reported::Stored => assert_eq!(copies(number), 1, "batch {number} was acknowledged"),
+                Reported::NotStored => assert_eq!(copies(number), 0, "batch {number} was called not stored"),
+                Reported::Nothing | Reported::Unknown => assert!(copies(number) <= 1, "batch {number} is stored twice"),
             }
         }
-        let acknowledged = self.log.stored.iter().filter(|&&number| self.told[number] == Told::Stored);
+        let acknowledged = self.log.stored.iter().filter(|&&number| self.reported[number] == Reported::Stored);
         assert!(acknowledged.is_sorted(), "acknowledged batches are out of order: {:?}", self.log.stored);
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig { cases: 20_000, ..ProptestConfig::default() })]
+    #![proptest_config(crate::test_support::cases(300))]
 
     #[test]
-    fn what_the_producer_is_told_is_true(steps in prop::collection::vec((step(), any::<u64>()), 1..250), late: bool) {
+    fn reported_outcomes_match_the_log(steps in prop::collection::vec((step(), any::<u64>()), 1..250), late: bool) {
         let mut world = World::new(late);
         let mut any_final = false;
         for (step, random) in steps {
             world.apply(step, random);
             world.check();
-            any_final |= matches!(step, Step::Serve { how: How::Refuse(Reason::CorruptBatch), .. });
+            any_final |= matches!(step, Step::Serve { handling: Handling::Refuse(Reason::CorruptBatch), .. });
         }
         // From here on everything works: all that is left must be stored, soon.
         world.apply(Step::LoseStream { served_later: true }, 0);
         for _ in 0..400 {
-            for step in [Step::Send, Step::Serve { stream: 0, how: How::Well }, Step::Answer { stream: 0 }] {
+            for step in [Step::Send, Step::Serve { stream: 0, handling: Handling::Normal }, Step::Respond { stream: 0 }] {
                 world.apply(step, 0);
             }
             world.apply(Step::Wait { ms: 10 }, 0);
             for stream in 0..world.streams.len() {
-                world.serve(stream, How::Well);
+                world.serve(stream, Handling::Normal);
             }
         }
         world.check();

@@ -26,11 +26,11 @@ use busbar_proto::Reason;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DeliveryReport(Arc<Story>);
+pub struct DeliveryReport(Arc<ReportInner>);
 
 /// What a [`DeliveryReport`] shares.
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Story {
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(crate) struct ReportInner {
     pub(crate) topic: Arc<str>,
     pub(crate) partition: u32,
     /// Of the batch's first record.
@@ -63,7 +63,7 @@ pub struct Attempt {
     /// How long until its verdict.
     pub took: Duration,
     /// What came of it.
-    pub verdict: Verdict,
+    pub verdict: AttemptOutcome,
     /// What was done next.
     pub next: RetryDecision,
 }
@@ -80,7 +80,7 @@ pub struct Attempt {
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
-pub enum Verdict {
+pub enum AttemptOutcome {
     /// The broker stored it.
     Acknowledged,
     /// The broker had stored it already.
@@ -122,9 +122,16 @@ pub enum RetryDecision {
     GaveUp,
 }
 
+impl Attempt {
+    /// The result of the attempt: the field [`verdict`](Self::verdict).
+    pub fn outcome(&self) -> &AttemptOutcome {
+        &self.verdict
+    }
+}
+
 impl DeliveryReport {
-    pub(crate) fn new(story: Story) -> Self {
-        Self(Arc::new(story))
+    pub(crate) fn new(inner: ReportInner) -> Self {
+        Self(Arc::new(inner))
     }
 
     /// The topic.
@@ -143,8 +150,13 @@ impl DeliveryReport {
     }
 
     /// When the batch was begun, by the client's clock.
-    pub fn begun(&self) -> SystemTime {
+    pub fn created_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(u64::try_from(self.0.begun_ms).unwrap_or(0))
+    }
+
+    /// The same as [`Self::created_at`].
+    pub fn begun(&self) -> SystemTime {
+        self.created_at()
     }
 
     /// Time from the batch's first record until its fate was known.
@@ -170,7 +182,7 @@ impl DeliveryReport {
 
 impl fmt::Display for DeliveryReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Story { topic, partition, took, parked, attempts, total, .. } = &*self.0;
+        let ReportInner { topic, partition, took, parked, attempts, total, .. } = &*self.0;
         write!(f, "partition {partition} of {topic:?}: ")?;
         match attempts.first() {
             None => write!(f, "never sent, given up after {took:.1?}")?,
@@ -199,12 +211,12 @@ impl fmt::Display for Attempt {
         let Self { number, node, at, took, verdict, next } = self;
         write!(f, "{number}: at +{at:.1?} to node {node}, ")?;
         match verdict {
-            Verdict::Acknowledged => write!(f, "acknowledged within {took:.1?}")?,
-            Verdict::Duplicate => write!(f, "known to be stored already, within {took:.1?}")?,
-            Verdict::Refused { reason, message } => {
+            AttemptOutcome::Acknowledged => write!(f, "acknowledged within {took:.1?}")?,
+            AttemptOutcome::Duplicate => write!(f, "known to be stored already, within {took:.1?}")?,
+            AttemptOutcome::Refused { reason, message } => {
                 write!(f, "{} within {took:.1?} ({message})", reason.as_str())?;
             }
-            Verdict::Unanswered { why } => write!(f, "no answer within {took:.1?} ({why})")?,
+            AttemptOutcome::Unanswered { why } => write!(f, "no answer within {took:.1?} ({why})")?,
         }
         match next {
             RetryDecision::Delivered => Ok(()),

@@ -1,0 +1,201 @@
+//! Errors of calls to the cluster: connecting, metadata and administration.
+
+use std::{error::Error, io, time::Duration};
+
+use busbar_proto::{
+    Reason, Refusal,
+    filter::{DigestNameError, FilterError},
+};
+use tonic::Status;
+
+use super::address::{Address, InvalidAddress};
+
+/// A call to the cluster failed: connecting, metadata, administration.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use busbar_client::{Client, Reason};
+///
+/// match client.admin().delete_topic("orders").await {
+///     Err(error) if error.reason() == Some(Reason::UnknownTopic) => println!("there was none"),
+///     Err(error) if error.is_retryable() => println!("later, perhaps: {error}"),
+///     done => done?,
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum ClientError {
+    /// The list of servers has a fault.
+    #[error(transparent)]
+    Address(#[from] InvalidAddress),
+    /// A broker said no, and why.
+    #[error("{}: {}", .0.reason.as_str(), .0.message)]
+    Refused(Refusal),
+    /// Nobody answered.
+    #[error(
+        "no broker answered at {}: {source}; start one with `busbar dev up` or give the right --server",
+        join(.addresses)
+    )]
+    Unreachable {
+        /// Who was asked.
+        addresses: Vec<Address>,
+        /// What a connection failed with: the last one, or one on which the call may have been seen.
+        source: TransportError,
+    },
+    /// The connection broke while the call was under way: what was asked may or may not be done.
+    #[error("{what}: the connection to {address} broke: {source}; it may or may not be done, so look before repeating")]
+    Interrupted {
+        /// The operation.
+        what: &'static str,
+        /// Who was asked.
+        address: Address,
+        /// What the connection broke with.
+        source: TransportError,
+    },
+    /// No answer within the time allowed.
+    #[error("{what}: no answer within {waited:?}; last: {last}")]
+    Timeout {
+        /// The operation.
+        what: String,
+        /// The time allowed.
+        waited: Duration,
+        /// What the last attempt met.
+        last: String,
+    },
+    /// An option is out of its range.
+    #[error("{option} is {found}: {rule}")]
+    InvalidOption {
+        /// The option.
+        option: &'static str,
+        /// Its value.
+        found: String,
+        /// What is allowed.
+        rule: &'static str,
+    },
+    /// Headers that can't be told beside batches.
+    #[error(transparent)]
+    Digest(#[from] DigestNameError),
+    /// A filter does not parse; the text points at the place.
+    #[error(transparent)]
+    Filter(#[from] FilterError),
+    /// A broker answered what makes no sense: it is of another version, or no broker.
+    #[error("{0}")]
+    Protocol(String),
+    /// The client, or the part of it that was used, is closed.
+    #[error("the client is closed")]
+    Closed,
+}
+
+impl ClientError {
+    /// Whether the same call may succeed later.
+    pub fn is_retryable(&self) -> bool {
+        match self {
+            Self::Refused(refusal) => refusal.reason.is_retryable(),
+            Self::Unreachable { .. } | Self::Interrupted { .. } | Self::Timeout { .. } => true,
+            Self::Address(_) | Self::InvalidOption { .. } | Self::Digest(_) | Self::Filter(_) => false,
+            Self::Protocol(_) | Self::Closed => false,
+        }
+    }
+
+    /// Whether it is certain that nothing was changed.
+    pub fn has_no_side_effects(&self) -> bool {
+        match self {
+            Self::Refused(refusal) => refusal.reason.has_no_side_effects(),
+            // A call that was answered by nobody may have been seen all the same.
+            Self::Unreachable { source, .. } => !source.was_connected(),
+            Self::Interrupted { .. } | Self::Timeout { .. } | Self::Protocol(_) => false,
+            Self::Address(_) | Self::Closed => true,
+            Self::InvalidOption { .. } | Self::Digest(_) | Self::Filter(_) => true,
+        }
+    }
+
+    /// The broker's reason, where a broker refused.
+    pub fn reason(&self) -> Option<Reason> {
+        match self {
+            Self::Refused(refusal) => Some(refusal.reason),
+            _ => None,
+        }
+    }
+}
+
+impl From<Refusal> for ClientError {
+    fn from(refusal: Refusal) -> Self {
+        Self::Refused(refusal)
+    }
+}
+
+/// A connection failed; the text is the root cause ("connection refused").
+///
+/// ```no_run
+/// # async fn example() {
+/// use busbar_client::{Client, ClientError};
+///
+/// if let Err(ClientError::Unreachable { source, .. }) = Client::connect("broker-1:7400").await {
+///     println!("{source}; was there a connection: {}", source.was_connected());
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct TransportError {
+    text: String,
+    connected: bool,
+}
+
+impl TransportError {
+    /// Of a status that carries no refusal.
+    pub(crate) fn of(status: &Status) -> Self {
+        let mut connected = true;
+        let mut text = status.message().to_owned();
+        let mut next = status.source();
+        while let Some(cause) = next {
+            connected &= !cause.is::<tonic::ConnectError>();
+            text = match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
+                Some(io::ErrorKind::ConnectionRefused) => "connection refused".to_owned(),
+                Some(io::ErrorKind::ConnectionReset) => "connection reset".to_owned(),
+                Some(io::ErrorKind::TimedOut) => "timed out".to_owned(),
+                _ => cause.to_string(),
+            };
+            next = cause.source();
+        }
+        Self { text, connected }
+    }
+
+    pub(crate) fn timed_out(waited: Duration) -> Self {
+        Self { text: format!("no answer within {waited:?}"), connected: true }
+    }
+
+    /// Whether there was a connection, so that the request may have been seen.
+    pub fn was_connected(&self) -> bool {
+        self.connected
+    }
+}
+
+fn join(addresses: &[Address]) -> String {
+    addresses.iter().map(Address::as_str).collect::<Vec<_>>().join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unreachable_says_what_where_and_what_to_do() {
+        let address: Address = "127.0.0.1:7400".parse().expect("an address");
+        let source = TransportError { text: "connection refused".into(), connected: false };
+        assert_eq!(
+            ClientError::Unreachable { addresses: vec![address], source }.to_string(),
+            "no broker answered at 127.0.0.1:7400: connection refused; start one with `busbar dev up` or give the right --server"
+        );
+    }
+
+    #[test]
+    fn a_call_that_connected_may_have_had_effects() {
+        let refused = TransportError { text: "connection refused".into(), connected: false };
+        for (source, certain) in [(refused, true), (TransportError::timed_out(Duration::from_secs(1)), false)] {
+            let error = ClientError::Unreachable { addresses: Vec::new(), source };
+            assert_eq!((error.is_retryable(), error.has_no_side_effects()), (true, certain), "{error}");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! The stream behind a watch: WatchMetadata from one node, then from another when it breaks, falls silent or is not
+//! answered. It runs on the news connection, whose pings tell a quiet cluster from a frozen node within a second.
+
+use std::{sync::Arc, sync::atomic::Ordering, time::Duration};
+
+use busbar_proto::{Reason, Refusal, backoff::Backoff, v1};
+use tonic::Status;
+
+use crate::{
+    cluster::{
+        Cluster,
+        address::Address,
+        pool,
+        watch_state::{TopicLookup, WatchState},
+    },
+    resilience::RETRY_BACKOFF,
+};
+
+/// Time for the first answer of a stream; later ones come when there are news. Every round over all nodes in vain
+/// doubles it: nodes may be slow together.
+const FIRST_RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
+const FIRST_RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(8);
+
+pub(super) struct WatchStream {
+    pub(super) cluster: Arc<Cluster>,
+    pub(super) state: Arc<WatchState>,
+}
+
+/// How it went so far.
+struct RetryState {
+    backoff: Backoff,
+    first_response_timeout: Backoff,
+}
+
+impl WatchStream {
+    pub(super) async fn run(self) {
+        let mut retry = RetryState {
+            backoff: RETRY_BACKOFF,
+            first_response_timeout: Backoff::new(FIRST_RESPONSE_TIMEOUT_MIN, FIRST_RESPONSE_TIMEOUT_MAX),
+        };
+        loop {
+            for address in self.cluster.candidates() {
+                if let Err(cause) = self.follow(&address, &mut retry).await {
+                    tracing::debug!(topic = self.state.name, %address, %cause, "metadata stream ended");
+                }
+                self.cluster.avoid(&address);
+                tokio::time::sleep(retry.backoff.next_jittered(self.cluster.env.random(), None)).await;
+            }
+            retry.first_response_timeout.next_delay();
+        }
+    }
+
+    /// One stream from one node, until it ends.
+    async fn follow(
+        &self,
+        address: &Address,
+        retry: &mut RetryState,
+    ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+        let request = v1::MetadataRequest { topics: vec![self.state.name.clone()] };
+        let (channel, _permit) = self.cluster.pool.news_stream(address)?;
+        let mut broker = pool::broker(channel);
+        let timeout = retry.first_response_timeout.delay();
+        let opened = tokio::time::timeout(timeout, broker.watch_metadata(request)).await?;
+        let mut updates = opened.map_err(|status| self.refused(status))?.into_inner();
+        let mut response =
+            tokio::time::timeout(timeout, updates.message()).await?.map_err(|status| self.refused(status))?;
+        while let Some(metadata) = response {
+            retry.backoff.reset();
+            retry.first_response_timeout.reset();
+            self.cluster.prefer(address);
+            self.cluster.learn(&metadata.nodes);
+            match self.state.apply(&metadata) {
+                TopicLookup::Found { .. } => self.state.suspect.store(false, Ordering::Release),
+                TopicLookup::Missing => self.state.suspect(),
+            }
+            response = updates.message().await.map_err(|status| self.refused(status))?;
+        }
+        Ok(())
+    }
+
+    /// A node that knows no topic of our name says so by ending the stream.
+    fn refused(&self, status: Status) -> Status {
+        if Refusal::from_status(&status).is_some_and(|refusal| refusal.reason == Reason::UnknownTopic) {
+            self.state.suspect();
+        }
+        status
+    }
+}

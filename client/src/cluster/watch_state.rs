@@ -1,0 +1,75 @@
+//! The state of topic watches. It is separate from `watch`, whose tasks need the `Cluster` that holds this registry.
+
+use std::{
+    collections::HashMap,
+    sync::{
+        Arc, Weak,
+        atomic::{AtomicBool, Ordering},
+    },
+};
+
+use busbar_proto::{TopicId, v1};
+use tokio::sync::{Notify, watch};
+use tokio_util::sync::DropGuard;
+
+use super::topic::TopicView;
+
+/// The running watches by topic name. A watch stops when the last user drops its [`DropGuard`].
+#[derive(Debug, Default)]
+pub(super) struct WatchRegistry {
+    by_name: HashMap<String, (Weak<WatchState>, Weak<DropGuard>)>,
+}
+
+impl WatchRegistry {
+    /// The running watch of this topic. A watch of a deleted topic with the same name gets no new users.
+    pub(super) fn find(&mut self, name: &str, id: TopicId) -> Option<(Arc<WatchState>, Arc<DropGuard>)> {
+        self.by_name.retain(|_, (_, running)| running.strong_count() > 0);
+        let (state, running) = self.by_name.get(name)?;
+        let (running, state) = (running.upgrade()?, state.upgrade()?);
+        state.follows(id).then_some((state, running))
+    }
+
+    pub(super) fn insert(&mut self, state: &Arc<WatchState>, running: &Arc<DropGuard>) {
+        self.by_name.insert(state.name.clone(), (Arc::downgrade(state), Arc::downgrade(running)));
+    }
+}
+
+/// What the watch's users, its follower and its inquiry share.
+#[derive(Debug)]
+pub(super) struct WatchState {
+    pub(super) name: String,
+    pub(super) view: watch::Sender<TopicView>,
+    pub(super) refresh_requested: Notify,
+    /// A node does not know our topic, or knows another of its name: it lags, or ours is gone.
+    pub(super) suspect: AtomicBool,
+}
+
+/// What a node's answer says of our topic.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum TopicLookup {
+    /// It is there; whether anything about it was news.
+    Found { changed: bool },
+    /// There is none of its name, or another.
+    Missing,
+}
+
+impl WatchState {
+    fn follows(&self, id: TopicId) -> bool {
+        let view = self.view.borrow();
+        view.id == id && !view.gone
+    }
+
+    pub(super) fn apply(&self, metadata: &v1::MetadataResponse) -> TopicLookup {
+        match metadata.topics.iter().find(|topic| topic.name == self.name) {
+            Some(topic) if self.view.borrow().is_of(topic) => {
+                TopicLookup::Found { changed: self.view.send_if_modified(|view| view.merge(topic)) }
+            }
+            _ => TopicLookup::Missing,
+        }
+    }
+
+    pub(super) fn suspect(&self) {
+        self.suspect.store(true, Ordering::Release);
+        self.refresh_requested.notify_one();
+    }
+}

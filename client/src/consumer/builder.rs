@@ -1,0 +1,147 @@
+//! A consumer's options, with their defaults and validation.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::Arc,
+};
+
+use busbar_proto::PartitionId;
+
+use super::{Consumer, Core, OnLoss, ReadFrom, StartAt, selection::Selection, subscription::Subscription};
+use crate::{
+    cluster::{Cluster, watch::TopicWatch},
+    error::ClientError,
+    runtime::task::Kind,
+};
+
+/// Options of a [`Consumer`]; `build` makes it.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// use busbar_client::StartAt;
+///
+/// let builder = client.consumer("orders").from(StartAt::Latest).partitions([0, 1]);
+/// let consumer = builder.filter("region = 'eu'").credit_bytes(1 << 20).build().await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "a builder does nothing until build() is called"]
+pub struct ConsumerBuilder {
+    cluster: Arc<Cluster>,
+    topic: String,
+    from: StartAt,
+    on_loss: OnLoss,
+    partitions: Option<Vec<u32>>,
+    starts: BTreeMap<u32, StartAt>,
+    credit_bytes: usize,
+    filter: Option<String>,
+    read_from: ReadFrom,
+}
+
+impl ConsumerBuilder {
+    pub(crate) fn new(cluster: Arc<Cluster>, topic: String) -> Self {
+        Self {
+            cluster,
+            topic,
+            from: StartAt::default(),
+            on_loss: OnLoss::default(),
+            partitions: None,
+            starts: BTreeMap::new(),
+            credit_bytes: 8 << 20,
+            filter: None,
+            read_from: ReadFrom::default(),
+        }
+    }
+
+    /// Where to begin in every partition. Default: earliest.
+    pub fn from(mut self, from: StartAt) -> Self {
+        self.from = from;
+        self
+    }
+
+    /// Where to begin in one partition: to go on where [`Consumer::positions`] said.
+    pub fn from_in(mut self, partition: u32, from: StartAt) -> Self {
+        self.starts.insert(partition, from);
+        self
+    }
+
+    /// The partitions to read. Default: all.
+    pub fn partitions(mut self, partitions: impl Into<Vec<u32>>) -> Self {
+        self.partitions = Some(partitions.into());
+        self
+    }
+
+    /// Bytes received and not read yet, all partitions together; each gets an equal part, but at least one batch
+    /// of the topic's largest size. Default 8 MiB.
+    pub fn credit_bytes(mut self, credit_bytes: usize) -> Self {
+        self.credit_bytes = credit_bytes;
+        self
+    }
+
+    /// Only records whose headers match, such as `ce_type = 'order.created' and region in ('eu', 'us')`: the language
+    /// is described at [`Filter`](crate::Filter). Batches in which none can match are not sent (as far as their producer
+    /// told, see [`ProducerBuilder::digest`](crate::ProducerBuilder::digest)), other records are left out here.
+    /// Default: all records.
+    pub fn filter(mut self, filter: impl Into<String>) -> Self {
+        self.filter = Some(filter.into());
+        self
+    }
+
+    /// Which replica of a partition is read. Default: its leader.
+    pub fn read_from(mut self, read_from: ReadFrom) -> Self {
+        self.read_from = read_from;
+        self
+    }
+
+    /// What to do when retention has removed the records that would come next. Default: go on at the log start
+    /// and count ([`Consumer::skipped`]).
+    pub fn on_loss(mut self, on_loss: OnLoss) -> Self {
+        self.on_loss = on_loss;
+        self
+    }
+
+    /// Looks the topic up and starts reading. With [`StartAt::Latest`] and [`StartAt::Time`] it returns once every
+    /// partition's beginning is known: whatever is published after that will be read.
+    ///
+    /// # Errors
+    /// No such topic (the broker names the closest) or partition; a filter that does not parse; nobody answers; with
+    /// `Latest` or `Time`, a partition without a leader.
+    pub async fn build(self) -> Result<Consumer, ClientError> {
+        let Self { cluster, topic, from, on_loss, partitions, starts, credit_bytes, filter, read_from } = self;
+        let selection = Selection::new(filter.as_deref(), read_from)?;
+        let topic = TopicWatch::open(&cluster, &topic).await?;
+        let (count, batch_bytes_max) = {
+            let view = topic.view();
+            (view.partitions(), view.batch_bytes_max)
+        };
+        let chosen = partitions.unwrap_or_else(|| (0..count).collect());
+        if let Some(unknown) = chosen.iter().chain(starts.keys()).find(|&&partition| partition >= count) {
+            let found = unknown.to_string();
+            return Err(ClientError::InvalidOption {
+                option: "partitions",
+                found,
+                rule: "the topic has fewer partitions; they are numbered from 0",
+            });
+        }
+        if chosen.is_empty() {
+            let (option, rule) = ("partitions", "at least one");
+            return Err(ClientError::InvalidOption { option, found: "empty".to_owned(), rule });
+        }
+        let since_ms = chosen.iter().filter_map(|partition| match starts.get(partition).unwrap_or(&from) {
+            StartAt::Time(time_ms) => Some((PartitionId::new(*partition), *time_ms)),
+            StartAt::Earliest | StartAt::Latest | StartAt::Offset(_) => None,
+        });
+        let since_ms = since_ms.collect();
+        let window = (credit_bytes / chosen.len()).max(batch_bytes_max) as u64;
+        let subscriptions = chosen.iter().map(|partition| {
+            let start = starts.get(partition).copied().unwrap_or(from);
+            Subscription::new(PartitionId::new(*partition), start, on_loss, window)
+        });
+        let tasks = cluster.tasks.child();
+        let core = Core::new(cluster, topic, tasks, Arc::default(), selection, subscriptions);
+        core.tasks.spawn(Kind::ConsumerUpkeep, core.clone().upkeep());
+        let consumer = Consumer { core, items: VecDeque::new(), reading: None, filtered: 0, since_ms };
+        consumer.wait_for_ends().await?;
+        Ok(consumer)
+    }
+}

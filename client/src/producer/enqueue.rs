@@ -1,0 +1,221 @@
+//! Taking records: who waits for room, and which partition a record goes to.
+//!
+//! ```text
+//!  send() --> line of its partition? --no--> buffer space --> its partition has room? --yes--> batcher
+//!                   | somebody waits there                        | no: it is stuck, and has its share
+//!                   '------> wait for one's turn, then for room <-'
+//! ```
+//! Invariants: nobody waits with buffer space in hand; a record that waits is nowhere but in its caller's hands, so that a
+//! call that is dropped leaves nothing behind; a record for a partition that gets things done never waits behind one for
+//! a partition that does not.
+
+use std::sync::{Arc, atomic::Ordering};
+
+use busbar_proto::{PartitionId, partition_of_key};
+use tokio::{
+    sync::{SemaphorePermit, TryAcquireError},
+    time::Instant,
+};
+
+use crate::{
+    error::SendError,
+    producer::{batcher::Times, completion::Delivery, core::Core, partition_queue::PartitionQueue},
+    record::Record,
+};
+
+/// A producer is busy while so much is unfinished.
+const BUSY_BYTES: u64 = 32 << 10;
+/// Batches that keyless records then begin in one partition, one after the other.
+const STICKY_BATCHES: u64 = 3;
+
+/// One record on its way into a partition's queue.
+pub(super) struct Enqueue<'a> {
+    pub(super) core: &'a Arc<Core>,
+    pub(super) record: &'a Record,
+}
+
+impl Enqueue<'_> {
+    /// Takes a record; waits for room, but not beyond the record's own deadline: then `None`. Cancel safe.
+    pub(super) async fn run(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
+        if let Some(delivery) = self.try_run(held_bytes)? {
+            return Ok(Some(delivery));
+        }
+        let begun = self.core.cluster.env.now();
+        let waiting = self.wait_and_append(held_bytes);
+        let accepted = match self.record.send_before_ms.map(|deadline_ms| self.core.cluster.env.at_unix_ms(deadline_ms))
+        {
+            None => waiting.await.map(Some),
+            Some(deadline) => tokio::time::timeout_at(deadline, waiting).await.ok().transpose(),
+        };
+        self.core.counters.waited(self.core.cluster.env.now() - begun);
+        accepted
+    }
+
+    /// The delivery of a record that there was no room for before its own deadline.
+    pub(super) fn expired_before_enqueue(&self, begun: Option<Instant>) -> Result<Delivery, SendError> {
+        let partition = self.required_partition()?.unwrap_or_else(|| self.core.partitioner.sticky.current());
+        let now = self.core.cluster.env.now();
+        let finished =
+            self.core.queue(partition).lock().expired_before_enqueue(begun.unwrap_or(now), self.core.clock(now));
+        self.core.counters.taken();
+        let delivery = Delivery::new(finished.completion.clone(), 0);
+        self.core.complete([finished]);
+        Ok(delivery)
+    }
+
+    /// Takes a record if there is room now.
+    pub(super) fn try_run(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
+        let required = self.required_partition()?;
+        if self.core.buffer.line(required).has_waiters() || !self.core.buffer.seems_open(required, held_bytes as usize)
+        {
+            return if self.core.buffer.space.is_closed() { Err(self.core.identity.closed_error()) } else { Ok(None) };
+        }
+        match self.core.buffer.space.try_acquire_many(held_bytes) {
+            Ok(space) => self.append_with_permit(required, space),
+            Err(TryAcquireError::Closed) => Err(self.core.identity.closed_error()),
+            Err(TryAcquireError::NoPermits) => Ok(None),
+        }
+    }
+
+    async fn wait_and_append(&self, held_bytes: u32) -> Result<Delivery, SendError> {
+        let required = self.required_partition()?;
+        let line = self.core.buffer.line(required);
+        if !line.has_waiters() && self.core.buffer.seems_open(required, held_bytes as usize) {
+            // The buffer is full: all wait for it in one line, whatever their partition.
+            let space = self.space(held_bytes).await?;
+            if !line.has_waiters()
+                && let Some(delivery) = self.append_with_permit(required, space)?
+            {
+                return Ok(delivery);
+            }
+        }
+        self.wait_in_order(required, held_bytes).await
+    }
+
+    /// The partition is stuck: behind whoever waits for it.
+    async fn wait_in_order(&self, required: Option<PartitionId>, held_bytes: u32) -> Result<Delivery, SendError> {
+        let waiter = self.core.buffer.line(required).join();
+        let _front = waiter.first().await;
+        loop {
+            let change = self.core.buffer.change();
+            tokio::pin!(change);
+            // From here on no change is missed.
+            change.as_mut().enable();
+            self.check_open()?;
+            if self.core.buffer.seems_open(required, held_bytes as usize) {
+                let space = self.space(held_bytes).await?;
+                if let Some(delivery) = self.append_with_permit(required, space)? {
+                    return Ok(delivery);
+                }
+            }
+            // There is one to come: something is parked, and will be stored or given up.
+            change.await;
+        }
+    }
+
+    async fn space(&self, held_bytes: u32) -> Result<SemaphorePermit<'_>, SendError> {
+        self.core.buffer.space.acquire_many(held_bytes).await.map_err(|_| self.core.identity.closed_error())
+    }
+
+    /// The partition that the record must go to, if it may not go to any.
+    fn required_partition(&self) -> Result<Option<PartitionId>, SendError> {
+        if self.record.key.is_none() && self.core.options.compacted {
+            return Err(SendError::KeyRequired { topic: self.core.topic.name.to_string() });
+        }
+        let partitions = self.core.partitions();
+        match (self.record.partition, &self.record.key) {
+            (Some(partition), _) if partition >= partitions => {
+                let topic = self.core.topic.name.to_string();
+                Err(SendError::UnknownPartition { topic, partition, partitions })
+            }
+            (Some(partition), _) => Ok(Some(PartitionId::new(partition))),
+            (None, Some(key)) => Ok(Some(partition_of_key(key, partitions))),
+            (None, None) => Ok(None),
+        }
+    }
+
+    fn check_open(&self) -> Result<(), SendError> {
+        if self.core.is_closed() || self.core.identity.is_fenced() {
+            return Err(self.core.identity.closed_error());
+        }
+        match self.core.gone.load(Ordering::Acquire) {
+            true => Err(SendError::TopicGone { topic: self.core.topic.name.to_string() }),
+            false => Ok(()),
+        }
+    }
+
+    /// Puts a record into a batch, with its buffer space; `None`, and the space is free again, when its partition is
+    /// stuck and has its share.
+    fn append_with_permit(
+        &self,
+
+        required: Option<PartitionId>,
+        space: SemaphorePermit<'_>,
+    ) -> Result<Option<Delivery>, SendError> {
+        let delivery = self.append(required, space.num_permits())?;
+        if delivery.is_some() {
+            // Given back with the record's outcome.
+            space.forget();
+            self.core.counters.taken();
+        }
+        Ok(delivery)
+    }
+
+    fn append(&self, required: Option<PartitionId>, held_bytes: usize) -> Result<Option<Delivery>, SendError> {
+        let times = Times {
+            timestamp_ms: self.record.timestamp_ms.unwrap_or_else(|| self.core.cluster.env.unix_ms()),
+            send_before: self.record.send_before_ms.map(|deadline_ms| self.core.cluster.env.at_unix_ms(deadline_ms)),
+        };
+        let mut partition = required.unwrap_or_else(|| self.core.partitioner.sticky.current());
+        let mut queue = self.core.queue(partition).lock();
+        // Any other partition is better than one that is stuck.
+        let leave = |queue: &PartitionQueue| {
+            let begins = queue.batcher.begins_batch(self.record, times.send_before);
+            queue.stuck
+                || (begins && !self.core.partitioner.sticky.may_begin(queue.partition, self.sticky_batches(held_bytes)))
+        };
+        if required.is_none() && leave(&queue) {
+            drop(queue);
+            partition = self.move_on();
+            queue = self.core.queue(partition).lock();
+            self.core.partitioner.sticky.may_begin(partition, 1);
+        }
+        self.check_open()?;
+        if queue.stuck {
+            if !self.core.buffer.reserve(held_bytes) {
+                return Ok(None);
+            }
+            queue.counted_bytes += held_bytes as u64;
+        }
+        let begins = queue.batcher.begins_batch(self.record, times.send_before);
+        let appended = match queue.batcher.push(self.record, times, held_bytes, || self.core.cluster.env.now()) {
+            Ok(appended) => appended,
+            Err(too_large) => {
+                self.core.update_stuck_bytes(&mut queue, self.core.cluster.env.now());
+                let (bytes, limit) = (too_large.bytes, too_large.limit);
+                return Err(SendError::TooLarge { topic: self.core.topic.name.to_string(), bytes, limit });
+            }
+        };
+        self.core.partitioner.load(partition).taken(held_bytes);
+        // Most records join a batch that waits for the window: nothing is to be done for them.
+        let now = self.core.cluster.env.now();
+        if begins || queue.may_fill(now) {
+            self.core.dispatch(&mut queue, now);
+        }
+        Ok(Some(Delivery::new(appended.completion, appended.index)))
+    }
+
+    /// How many batches are begun for keyless records before they move on. The first one goes at once where nothing is under way,
+    /// with one record in it: at a low rate that spreads records evenly; a busy producer would send a wide topic little else.
+    fn sticky_batches(&self, held_bytes: usize) -> u64 {
+        let others = self.core.buffer.used().saturating_sub(held_bytes as u64);
+        if others < BUSY_BYTES { 1 } else { STICKY_BATCHES }
+    }
+
+    fn move_on(&self) -> PartitionId {
+        let view = self.core.topic.view();
+        let env = &self.core.cluster.env;
+        let has_leader = |partition| view.leader(partition).is_some();
+        self.core.partitioner.move_on(self.core.options.batch_bytes, env.now(), env.random(), has_leader)
+    }
+}
