@@ -1,5 +1,5 @@
-//! Administration: topics, placement, nodes. Any node is asked and forwards changes itself. A change whose
-//! connection broke is never repeated here, as it may have been done: the error says so.
+//! Administration of topics, placement, nodes and groups. Any node accepts a request and forwards changes itself. A
+//! change whose connection broke is never retried here, because it may have been applied; the error says so.
 
 use std::{fmt, str::FromStr, sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{
     error::ClientError,
 };
 
-/// Time allowed to a change, which the catalog's leader must replicate first.
+/// The timeout for a change, which the catalog's leader must replicate first.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// What an acknowledgement of a topic's records means.
@@ -24,15 +24,15 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Durability {
-    /// Fsynced on a majority of the replicas.
+    /// Fsynced on a quorum of the replicas.
     #[default]
     Fsync,
-    /// In the memory or page cache of a majority; fsync follows within the flush interval.
+    /// In the memory or page cache of a quorum; fsync follows within the flush interval.
     Replicated,
 }
 
 impl Durability {
-    /// The word for it in options and output.
+    /// The name used in options and output.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Fsync => "fsync",
@@ -40,7 +40,7 @@ impl Durability {
         }
     }
 
-    /// Of a topic's configuration; unspecified means fsync.
+    /// The durability of a topic's configuration; unspecified means fsync.
     pub fn of(config: &v1::TopicConfig) -> Self {
         match config.durability() {
             v1::Durability::Replicated => Self::Replicated,
@@ -55,7 +55,7 @@ impl fmt::Display for Durability {
     }
 }
 
-/// A word that names no durability.
+/// The text is not the name of a durability.
 ///
 /// ```
 /// use busbar_client::Durability;
@@ -78,7 +78,7 @@ impl FromStr for Durability {
     }
 }
 
-/// What becomes of a topic's old records.
+/// How a topic's old records are removed.
 ///
 /// ```
 /// use busbar_client::{Cleanup, TopicOptions};
@@ -88,13 +88,13 @@ impl FromStr for Durability {
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Cleanup {
-    /// Retention removes them; without one they stay.
+    /// Retention removes them. Without a retention limit they stay.
     #[default]
     Delete,
-    /// The newest record of each key stays for ever, older ones go: the topic is a table that can be read again from the
-    /// start. Each record needs a key; [`Record::tombstone`](crate::Record::tombstone) deletes one.
+    /// Compaction keeps the newest record of each key forever and removes older ones, so the topic can be reread as a
+    /// table. Each record needs a key; [`Record::tombstone`](crate::Record::tombstone) deletes a key.
     Compact,
-    /// Older ones go, and so does everything that is beyond retention.
+    /// Both compaction and retention apply.
     Both,
 }
 
@@ -118,7 +118,7 @@ impl fmt::Display for Cleanup {
     }
 }
 
-/// How a topic is created.
+/// The settings of a new topic.
 ///
 /// ```
 /// use busbar_client::{Durability, TopicOptions};
@@ -133,7 +133,7 @@ impl fmt::Display for Cleanup {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopicOptions {
-    /// Number of partitions, for good. Default 1.
+    /// The number of partitions, which cannot be changed later. Default 1.
     pub partitions: u32,
     /// Replicas of each partition. Default 3.
     pub replicas: u32,
@@ -141,11 +141,11 @@ pub struct TopicOptions {
     pub durability: Durability,
     /// Bytes that a partition keeps; `None` = no limit.
     pub retention_bytes: Option<u64>,
-    /// Milliseconds that a record is kept; `None` = for ever.
+    /// Milliseconds that a record is kept; `None` = forever.
     pub retention_ms: Option<u64>,
     /// Bytes of the largest batch; `None` = 1 MiB.
     pub max_batch_bytes: Option<u32>,
-    /// What becomes of old records. Default: retention removes them.
+    /// How old records are removed. Default: by retention.
     pub cleanup: Cleanup,
 }
 
@@ -163,8 +163,8 @@ impl Default for TopicOptions {
     }
 }
 
-/// What is to change of a topic that exists; `None` stays as it is. Durability, cleanup and the number of partitions are
-/// for good; replicas are moved ([`Admin::move_partition`]).
+/// Changes to an existing topic; `None` leaves a setting as it is. Durability, cleanup and the number of partitions
+/// cannot be changed. [`Admin::move_partition`] moves replicas.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
@@ -178,9 +178,9 @@ impl Default for TopicOptions {
 pub struct TopicChanges {
     /// Bytes that a partition keeps; 0 = no limit.
     pub retention_bytes: Option<u64>,
-    /// Milliseconds that a record is kept; 0 = for ever.
+    /// Milliseconds that a record is kept; 0 = forever.
     pub retention_ms: Option<u64>,
-    /// Bytes of the largest batch; 0 = 1 MiB. Producers that run go by it within moments.
+    /// Bytes of the largest batch; 0 = 1 MiB. Running producers adopt it within moments.
     pub max_batch_bytes: Option<u32>,
 }
 
@@ -202,8 +202,8 @@ pub struct Admin {
     cluster: Arc<Cluster>,
 }
 
-/// Makes a method that sends one request to any node.
-macro_rules! call_any_node {
+/// Sends one request to any node.
+macro_rules! call {
     ($self:ident, $what:literal, $repeat:ident, $timeout:expr, $stub:ident.$rpc:ident, $request:expr) => {{
         let call = Call { what: $what, repeat: Repeat::$repeat, timeout: $timeout };
         let request = $request;
@@ -220,10 +220,10 @@ impl Admin {
         Self { cluster }
     }
 
-    /// Creates a topic; returns when it is placed, perhaps before every partition has a leader.
+    /// Creates a topic. Returns once its replicas are placed, possibly before every partition has a leader.
     ///
     /// # Errors
-    /// A name that is taken or illegal, more replicas than nodes, a number out of range.
+    /// The name is taken or invalid, there are more replicas than nodes, or a number is out of range.
     pub async fn create_topic(&self, name: impl Into<String>, options: TopicOptions) -> Result<v1::Topic, ClientError> {
         let TopicOptions { partitions, replicas, durability, retention_bytes, retention_ms, max_batch_bytes, .. } =
             options;
@@ -240,38 +240,43 @@ impl Admin {
             cleanup: options.cleanup.to_wire().into(),
         };
         let request = v1::CreateTopicRequest { name: name.into(), partitions, config: Some(config) };
-        let created = call_any_node!(self, "create the topic", Unsent, CHANGE_TIMEOUT, admin.create_topic, request)?;
-        created.topic.ok_or_else(|| ClientError::Protocol("the topic was created, but the answer lacks it".to_owned()))
+        let created = call!(self, "create the topic", Unsent, CHANGE_TIMEOUT, admin.create_topic, request)?;
+        created
+            .topic
+            .ok_or_else(|| ClientError::Protocol("the topic was created, but the response lacks it".to_owned()))
     }
 
     /// Deletes a topic and its records.
     ///
     /// # Errors
-    /// No such topic.
+    /// The topic does not exist.
     pub async fn delete_topic(&self, name: impl Into<String>) -> Result<(), ClientError> {
         let request = v1::DeleteTopicRequest { name: name.into() };
-        call_any_node!(self, "delete the topic", Unsent, CHANGE_TIMEOUT, admin.delete_topic, request).map(drop)
+        call!(self, "delete the topic", Unsent, CHANGE_TIMEOUT, admin.delete_topic, request).map(drop)
     }
 
-    /// Changes settings of a topic that is in use; returns the topic as it is then. A shorter retention removes what is
-    /// beyond it for good.
+    /// Changes the settings of a live topic and returns the result. A shorter retention permanently removes the records
+    /// beyond it.
     ///
     /// # Errors
-    /// No such topic, nothing to change, a number out of range, a retention for a topic that is compacted only.
+    /// The topic does not exist, no change is given, a number is out of range, or a retention is set for a topic that
+    /// is only compacted.
     pub async fn alter_topic(&self, name: impl Into<String>, changes: TopicChanges) -> Result<v1::Topic, ClientError> {
         let TopicChanges { retention_bytes, retention_ms, max_batch_bytes } = changes;
         let request = v1::AlterTopicRequest { name: name.into(), retention_bytes, retention_ms, max_batch_bytes };
-        let altered = call_any_node!(self, "change the topic", Unsent, CHANGE_TIMEOUT, admin.alter_topic, request)?;
-        altered.topic.ok_or_else(|| ClientError::Protocol("the topic was changed, but the answer lacks it".to_owned()))
+        let altered = call!(self, "change the topic", Unsent, CHANGE_TIMEOUT, admin.alter_topic, request)?;
+        altered
+            .topic
+            .ok_or_else(|| ClientError::Protocol("the topic was changed, but the response lacks it".to_owned()))
     }
 
-    /// All topics, by name.
+    /// All topics, sorted by name.
     ///
     /// # Errors
-    /// Nobody answers.
+    /// No broker responds.
     pub async fn list_topics(&self) -> Result<Vec<v1::Topic>, ClientError> {
         let timeout = self.cluster.request_timeout;
-        let listed = call_any_node!(self, "list topics", Safe, timeout, admin.list_topics, v1::ListTopicsRequest {})?;
+        let listed = call!(self, "list topics", Safe, timeout, admin.list_topics, v1::ListTopicsRequest {})?;
         let mut topics = listed.topics;
         topics.sort_by(|a, b| a.name.cmp(&b.name));
         Ok(topics)
@@ -280,34 +285,27 @@ impl Admin {
     /// A topic's configuration and the state of its partitions, from their leaders.
     ///
     /// # Errors
-    /// No such topic.
+    /// The topic does not exist.
     pub async fn describe_topic(&self, name: impl Into<String>) -> Result<v1::DescribeTopicResponse, ClientError> {
         let request = v1::DescribeTopicRequest { name: name.into() };
         let timeout = self.cluster.request_timeout;
-        call_any_node!(self, "describe the topic", Safe, timeout, admin.describe_topic, request)
+        call!(self, "describe the topic", Safe, timeout, admin.describe_topic, request)
     }
 
     /// Nodes, leaders and lag of the whole cluster.
     ///
     /// # Errors
-    /// Nobody answers.
+    /// No broker responds.
     pub async fn describe_cluster(&self) -> Result<v1::DescribeClusterResponse, ClientError> {
         let timeout = self.cluster.request_timeout;
-        call_any_node!(
-            self,
-            "describe the cluster",
-            Safe,
-            timeout,
-            admin.describe_cluster,
-            v1::DescribeClusterRequest {}
-        )
+        call!(self, "describe the cluster", Safe, timeout, admin.describe_cluster, v1::DescribeClusterRequest {})
     }
 
-    /// Places a partition on other nodes; returns when the move is recorded, not when it is done. A move that is under way
-    /// is turned there.
+    /// Moves a partition to other nodes. Returns when the move is recorded, not when it is complete. A move in progress
+    /// is redirected to these nodes.
     ///
     /// # Errors
-    /// No such topic, partition or node.
+    /// The topic, the partition or a node does not exist.
     pub async fn move_partition(
         &self,
         topic: impl Into<String>,
@@ -315,58 +313,51 @@ impl Admin {
         to: Vec<u64>,
     ) -> Result<(), ClientError> {
         let request = v1::MovePartitionRequest { topic: topic.into(), partition, to };
-        call_any_node!(self, "move the partition", Unsent, CHANGE_TIMEOUT, admin.move_partition, request).map(drop)
+        call!(self, "move the partition", Unsent, CHANGE_TIMEOUT, admin.move_partition, request).map(drop)
     }
 
-    /// Moves every replica off a node; returns the number of moves recorded.
+    /// Moves every replica off a node. Returns the number of moves recorded.
     ///
     /// # Errors
-    /// No such node; too few nodes left.
+    /// The node does not exist, or too few nodes would be left.
     pub async fn drain_node(&self, node: u64) -> Result<u32, ClientError> {
         let request = v1::DrainNodeRequest { node };
-        call_any_node!(self, "drain the node", Unsent, CHANGE_TIMEOUT, admin.drain_node, request).map(|done| done.moves)
+        call!(self, "drain the node", Unsent, CHANGE_TIMEOUT, admin.drain_node, request).map(|done| done.moves)
     }
 
-    /// Forgets a node that holds no replica. Its id is never used again.
+    /// Removes a node that holds no replica. Its id is never reused.
     ///
     /// # Errors
-    /// No such node; replicas left on it.
+    /// The node does not exist or still holds replicas.
     pub async fn remove_node(&self, node: u64) -> Result<(), ClientError> {
         let request = v1::RemoveNodeRequest { node };
-        call_any_node!(self, "remove the node", Unsent, CHANGE_TIMEOUT, admin.remove_node, request).map(drop)
+        call!(self, "remove the node", Unsent, CHANGE_TIMEOUT, admin.remove_node, request).map(drop)
     }
 
-    /// All consumer groups, and the shards whose groups are missing because nobody answered for them.
+    /// All consumer groups, and the shards that did not respond, whose groups are missing from the list.
     ///
     /// # Errors
-    /// Nobody answers.
+    /// No broker responds.
     pub async fn list_groups(&self) -> Result<v1::ListGroupsResponse, ClientError> {
         let timeout = self.cluster.request_timeout;
-        call_any_node!(
-            self,
-            "list consumer groups",
-            Safe,
-            timeout,
-            groups.list_groups,
-            v1::ListGroupsRequest::default()
-        )
+        call!(self, "list consumer groups", Safe, timeout, groups.list_groups, v1::ListGroupsRequest::default())
     }
 
-    /// A consumer group: its members, who holds which partition, how far it is.
+    /// A consumer group's members, partition assignments and offsets.
     ///
     /// # Errors
-    /// No such group.
+    /// The group does not exist.
     pub async fn describe_group(&self, group: impl Into<String>) -> Result<v1::DescribeGroupResponse, ClientError> {
         let request = v1::DescribeGroupRequest { group: group.into(), direct: false };
         let timeout = self.cluster.request_timeout;
-        call_any_node!(self, "describe the consumer group", Safe, timeout, groups.describe_group, request)
+        call!(self, "describe the consumer group", Safe, timeout, groups.describe_group, request)
     }
 
-    /// Sets offsets of a consumer group by hand: all of them or none. Without `force` only while it has no members; with
-    /// it they lose their claims, and begin anew at these offsets.
+    /// Sets offsets of a consumer group atomically. Without `force`, the group must have no members. With `force`, the
+    /// members lose their claims and restart at these offsets.
     ///
     /// # Errors
-    /// No such group or topic; members that are there.
+    /// The group or a topic does not exist, or the group has members.
     pub async fn reset_group(
         &self,
         group: impl Into<String>,
@@ -374,36 +365,37 @@ impl Admin {
         force: bool,
     ) -> Result<(), ClientError> {
         let request = v1::ResetGroupRequest { group: group.into(), entries, force, direct: false };
-        call_any_node!(self, "reset the consumer group", Unsent, CHANGE_TIMEOUT, groups.reset_group, request).map(drop)
+        call!(self, "reset the consumer group", Unsent, CHANGE_TIMEOUT, groups.reset_group, request).map(drop)
     }
 
-    /// Forgets a consumer group without members, and its offsets.
+    /// Deletes a consumer group without members, and its offsets.
     ///
     /// # Errors
-    /// No such group; members that are there.
+    /// The group does not exist or has members.
     pub async fn delete_group(&self, group: impl Into<String>) -> Result<(), ClientError> {
         let request = v1::DeleteGroupRequest { group: group.into(), direct: false };
-        call_any_node!(self, "delete the consumer group", Unsent, CHANGE_TIMEOUT, groups.delete_group, request)
-            .map(drop)
+        call!(self, "delete the consumer group", Unsent, CHANGE_TIMEOUT, groups.delete_group, request).map(drop)
     }
 
     /// The offset of the first batch with a record at or after a time, in milliseconds since the Unix epoch; the high
-    /// watermark if there is none. Records of that batch before it may be older.
+    /// watermark if there is none. Earlier records of that batch may be older.
     ///
     /// # Errors
-    /// No such topic or partition, or its leader does not answer.
+    /// The topic or partition does not exist, or its leader does not respond.
     pub async fn offset_at(&self, topic_id: TopicId, partition: u32, time_ms: i64) -> Result<u64, ClientError> {
         let topic_id = Bytes::copy_from_slice(topic_id.as_bytes());
         let request = v1::OffsetsRequest { topic_id, partition, at_time_ms: Some(time_ms) };
         let timeout = self.cluster.request_timeout;
-        let found = call_any_node!(self, "find an offset by time", Safe, timeout, broker.offsets, request)?;
-        found.offset_at_time.ok_or_else(|| ClientError::Protocol("the answer lacks the offset at that time".to_owned()))
+        let found = call!(self, "find an offset by time", Safe, timeout, broker.offsets, request)?;
+        found
+            .offset_at_time
+            .ok_or_else(|| ClientError::Protocol("the response lacks the offset at that time".to_owned()))
     }
 
-    /// State of the replicas on one node, asked of that node itself.
+    /// The state of the replicas on one node, as reported by that node.
     ///
     /// # Errors
-    /// No such node is known, or it does not answer.
+    /// The node is unknown or does not respond.
     pub async fn describe_replicas(&self, node: u64) -> Result<Vec<v1::ReplicaState>, ClientError> {
         let unknown = || ClientError::Protocol(format!("no node {node} is known; `busbar cluster status` lists them"));
         let address = self.cluster.address_of(NodeId::new(node)).ok_or_else(unknown)?;

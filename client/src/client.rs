@@ -1,4 +1,4 @@
-//! The entrance: a [`Client`] knows a cluster and makes producers, consumers and the admin handle from it.
+//! The entry point: a [`Client`] connects to a cluster and creates producers, consumers and the admin handle.
 
 use std::{sync::Arc, time::Duration};
 
@@ -22,9 +22,9 @@ use crate::{
     },
 };
 
-/// A connection to a cluster: through the nodes it was given, and all others that it learns of.
+/// A connection to a cluster, through the given nodes and all others that it discovers.
 ///
-/// Cheap to clone; clones share connections. Producers and consumers keep what they need of it alive.
+/// Cheap to clone; clones share connections. Producers and consumers keep working after the client is dropped.
 ///
 /// ```no_run
 /// # async fn example() -> Result<(), busbar_client::ClientError> {
@@ -40,10 +40,10 @@ pub struct Client {
 }
 
 impl Client {
-    /// Connects to a cluster by a comma-separated list of `host:port`; any of its nodes will do.
+    /// Connects to a cluster through a comma-separated list of `host:port`; any of its nodes will do.
     ///
     /// # Errors
-    /// A list with a fault, or nobody answers.
+    /// The list is invalid, or no broker responds.
     pub async fn connect(servers: impl Into<String>) -> Result<Self, ClientError> {
         Self::builder().servers(servers).build().await
     }
@@ -83,18 +83,18 @@ impl Client {
         Replier::new(self.cluster.clone())
     }
 
-    /// A relay: publishes the rows of an application's outbox, each once. One relay of a name works at a time; its
-    /// producers are named `<name>.<topic>`, so a name has no dots.
+    /// A relay: publishes each row of an application's outbox once. Only one relay with a given name runs at a time.
+    /// Its producers are named `<name>.<topic>`, so the name must not contain dots.
     pub fn outbox_relay<S: OutboxStore>(&self, name: impl Into<String>, store: S) -> RelayBuilder<S> {
         RelayBuilder::new(self.cluster.clone(), name.into(), store)
     }
 
-    /// A topic of dead letters: to read them, and to replay them.
+    /// A dead-letter topic, for reading and replaying its records.
     pub fn dead_letters(&self, topic: impl Into<String>) -> DeadLetters {
         DeadLetters::new(self.cluster.clone(), topic.into())
     }
 
-    /// Administration.
+    /// The handle for administration.
     pub fn admin(&self) -> Admin {
         Admin::new(self.cluster.clone())
     }
@@ -138,19 +138,19 @@ impl ClientBuilder {
         self
     }
 
-    /// Time for a connection to come up. Default 5 s.
+    /// The timeout for establishing a connection. Default 5 s.
     pub fn connect_timeout(mut self, timeout: Duration) -> Self {
         self.connect_timeout = timeout;
         self
     }
 
-    /// Time for a request other than publishing to be done, retries included. Default 15 s.
+    /// The timeout for any request other than publishing, retries included. Default 15 s.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout;
         self
     }
 
-    /// Clock, randomness, and how brokers are reached: for simulations, tests, tunnels.
+    /// The clock, randomness and dialer, for simulations, tests and tunnels.
     pub fn env(mut self, env: Env) -> Self {
         self.env = env;
         self
@@ -159,7 +159,7 @@ impl ClientBuilder {
     /// Connects to any of the servers. Must be called inside a tokio runtime, which the client's tasks then use.
     ///
     /// # Errors
-    /// A list with a fault, or nobody answers.
+    /// The list is invalid, or no broker responds.
     pub async fn build(self) -> Result<Client, ClientError> {
         let Self { servers, connect_timeout, request_timeout, env } = self;
         let request_timeout = request_timeout.min(FAR);

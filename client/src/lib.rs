@@ -5,43 +5,43 @@
 //! # async fn example() -> Result<(), Box<dyn std::error::Error>> {
 //! use busbar_client::{Client, Record};
 //!
-//! let client = Client::connect("127.0.0.1:7400").await?; // any node leads to the whole cluster
+//! let client = Client::connect("127.0.0.1:7400").await?; // any node will do; the rest are discovered
 //!
 //! let producer = client.producer("orders").build().await?;
 //! let delivery = producer.send(Record::new("12.50").key("customer-7")).await?; // waits only when the buffer is full
-//! println!("stored at offset {}", delivery.await?.offset); // on the disks of a majority by now
+//! println!("stored at offset {}", delivery.await?.offset); // now on the disks of a quorum
 //! producer.close().await?;
 //!
 //! let mut consumer = client.group("billing").topics(["orders"]).build().await?;
 //! while let Some(record) = consumer.next().await? {
 //!     println!("{:?} pays {:?}", record.key(), record.value());
-//!     record.ack()?; // what is not acknowledged comes again, also after a crash
+//!     record.ack()?; // unacknowledged records are redelivered, also after a crash
 //! }
 //! # Ok(()) }
 //! ```
-//! `busbar dev up` starts a cluster to try this on, `busbar topic create orders` makes the topic.
+//! `busbar dev up` starts a cluster to try this on, `busbar topic create orders` creates the topic.
 //!
 //! # Where to begin
 //! | to | use |
 //! |---|---|
 //! | publish | [`Client::producer`] |
 //! | process records, each acknowledged on its own, the work shared by several processes | [`Client::group`] |
-//! | read for yourself: everything again, the newest, or from a place that you keep | [`Client::consumer`] |
-//! | ask and get an answer | [`Client::requester`], [`Client::responder`] |
+//! | read without a group: from the start, the end, or a position that you store | [`Client::consumer`] |
+//! | send a request and get a reply | [`Client::requester`], [`Client::responder`] |
 //! | publish what a database transaction has written, if and only if it commits | [`Client::outbox_relay`] |
-//! | look at what a group has given up, and publish it again | [`Client::dead_letters`] |
-//! | make topics, look at the cluster | [`Client::admin`] |
+//! | inspect and replay a group's dead letters | [`Client::dead_letters`] |
+//! | create topics, inspect the cluster | [`Client::admin`] |
 //!
-//! All of these share the client's connections and what it knows of the brokers: make one [`Client`] and clone it.
+//! All of these share the client's connections and metadata: create one [`Client`] and clone it.
 //!
-//! # What became of a record
-//! A [`Delivery`] resolves to its partition and offset once the record is stored for good. Else it is a
-//! [`DeliveryError`] and says whether the record is certainly *not* stored (rejected) or may be (unknown: no answer
-//! within 30 s of retries). Both carry a [`DeliveryReport`]: every attempt, to which node, how long it took, why there
-//! was another.
+//! # The outcome of a record
+//! A [`Delivery`] resolves to the record's partition and offset once it is stored durably. Otherwise it fails with a
+//! [`DeliveryError`], which says whether the record is certainly *not* stored (rejected) or may be (unknown: no
+//! response within 30 s of retries). Both results carry a [`DeliveryReport`] with every attempt: its node, its
+//! duration, and why it was retried.
 //!
-//! Errors of calls tell whether the same call may succeed later (`is_retryable`), and, where it would have changed
-//! something, whether it is certain that nothing was changed (`has_no_side_effects`).
+//! Errors report whether the same call may succeed later (`is_retryable`) and, for a call that changes something,
+//! whether it is certain that nothing was changed (`has_no_side_effects`).
 //!
 //! # What is done for you
 //! | | default | change it |
@@ -51,7 +51,7 @@
 //! | retries with backoff and jitter | for 30 s | [`ProducerBuilder::delivery_timeout`] |
 //! | batches that grow with the load | no waiting | [`ProducerBuilder::linger`], [`ProducerBuilder::batch_bytes`] |
 //! | backpressure | `send` waits beyond 32 MiB | [`ProducerBuilder::buffer_bytes`], [`Producer::try_send`] |
-//! | room for healthy partitions while one is sick | half of the buffer | [`ProducerBuilder::parked_bytes`] |
+//! | buffer kept for healthy partitions while one is stuck | half of the buffer | [`ProducerBuilder::parked_bytes`] |
 //! | a retry budget for each broker | 10 a second and 20 % | [`ProducerBuilder::retry_budget`] |
 //! | circuit breakers for brokers and partitions | on | [`ProducerBuilder::circuit_breaker`] |
 //! | an identity that outlives restarts, one instance at a time | with a name | [`ProducerBuilder::name`] |
@@ -59,13 +59,13 @@
 //! | flow control | 8 MiB ahead | [`ConsumerBuilder::credit_bytes`] |
 //! | redelivery with backoff, leases | 5 deliveries, 30 s | [`GroupBuilder::max_deliveries`], [`GroupBuilder::lease`] |
 //! | dead letters | to `<topic>.dlq` | [`GroupBuilder::dead_letter`] |
-//! | many records at once, those of a key in order | when asked for | [`GroupConsumer::for_each_concurrent`] |
+//! | many records at once, those of a key in order | opt-in | [`GroupConsumer::for_each_concurrent`] |
 //! | duplicates dropped, also after a crash | off | [`GroupBuilder::dedup`] |
 //! | only records whose headers match | off | [`GroupBuilder::filter`] |
 //! | **everywhere** | | |
 //! | discovery and failover | on | |
-//! | delays and expiry | when asked for | [`Record::deliver_after`], [`Record::ttl`] |
-//! | deadlines that travel with what is published because of a record | when asked for | [`Record::deadline`] |
+//! | delays and expiry | opt-in | [`Record::deliver_after`], [`Record::ttl`] |
+//! | deadlines that propagate to the records that a record causes | opt-in | [`Record::deadline`] |
 //!
 //! `docs/CLIENT.md` explains each of them, with what it costs and how to see it act.
 //!
@@ -73,14 +73,23 @@
 //! | feature | adds |
 //! |---|---|
 //! | `tracing` | spans of sending, receiving, processing and settling |
-//! | `opentelemetry` | the trace context on records by itself, and metrics |
+//! | `opentelemetry` | automatic trace context on records, and metrics |
 //! | `cloudevents` | CloudEvents in and out |
 
-// How the modules build on each other. Never here: knowledge of the broker's insides, but for busbar-proto's words.
+// Layers, top first. A module imports only from lower layers. All it knows of the broker comes from busbar-proto.
 //
-//  client ─▶ group, request ─▶ producer, consumer, admin ─▶ watch (topic), cluster (nodes) ─▶ destinations, pool
-//            window, batcher, subscription, partitioner, retry, budget, breaker: pure state machines, no I/O, no clock
-//            env: clock and randomness · task: the only place that spawns
+//   client                       the entry point
+//   patterns                     request/reply, outbox, dead letters
+//   group                        consumer groups
+//   producer, consumer, admin
+//   context, events              trace context, deadlines, spans, metrics; CloudEvents
+//   error                        all error types; re-exports those of cluster
+//   cluster                      nodes, connections, topic metadata, the brokers' clock
+//   record, report, resilience   records; delivery reports; backoff, retry budgets, circuit breakers
+//   partitioner, schedule, runtime (env: clock and randomness; task: the only place that spawns; timer)
+//
+// Pure state machines, without I/O or a clock: the windows, batcher, send_slots, subscription, partitioner, breaker,
+// budget.
 
 mod admin;
 mod client;

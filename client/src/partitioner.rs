@@ -1,7 +1,9 @@
-//! Which partition a record goes to. Keyed records: by their key (`busbar_proto::keys`). Keyless ones stick to one partition for a batch, or for a few
-//! while the producer is busy, so that batches are large, and then move on to the better of two that chance picks: the one with less work ahead.
-//! Two choices spread load nearly as well as looking at all partitions, and unlike it never make all producers run
-//! to the same one. Pure: randomness and costs are given.
+//! Chooses the partition for keyless records; `busbar_proto::partition_of_key` chooses it for keyed ones. Pure: the
+//! caller supplies randomness and costs.
+//!
+//! Keyless records stick to one partition for a batch, or for a few while the producer is busy, so that batches are
+//! large. They then move to the less loaded of two random partitions. Two choices spread load almost as well as
+//! checking all partitions, and never send all producers to the same one.
 //!
 //! Invariant: a chosen partition is below the topic's number of partitions.
 
@@ -54,7 +56,7 @@ impl Partitioner {
     }
 }
 
-/// The partition that keyless records stick to, and how many batches of it were begun for them.
+/// The partition that keyless records stick to, and how many batches they have started in it.
 #[derive(Debug)]
 pub(crate) struct Sticky(AtomicU64);
 
@@ -69,8 +71,8 @@ impl Sticky {
         PartitionId::new(self.0.load(Ordering::Relaxed) as u32)
     }
 
-    /// A record of `partition` is about to begin a batch: `true` for the first `batches` since it became the
-    /// current one, `false` when it is time to move on.
+    /// Counts a batch that is about to start in `partition`. Returns `true` for the first `batches` since it became the
+    /// current partition, and `false` when it is time to move on.
     pub(crate) fn may_begin(&self, partition: PartitionId, batches: u64) -> bool {
         let begin = |now: u64| {
             let is_current = now as u32 == partition.get();
@@ -79,7 +81,7 @@ impl Sticky {
         self.0.fetch_update(Ordering::Relaxed, Ordering::Relaxed, begin).is_ok()
     }
 
-    /// Moves on to the cheaper of two random partitions; `None` = nothing can be sent there now.
+    /// Moves to the cheaper of two random partitions. A cost of `None` means that the partition is unavailable.
     pub(crate) fn move_on(
         &self,
         partitions: u32,
@@ -101,7 +103,7 @@ fn choose(partitions: u32, random: u64, cost: impl Fn(PartitionId) -> Option<u64
         (Some(of_first), Some(of_second)) if of_second < of_first => second,
         (Some(_), _) => first,
         (None, Some(_)) => second,
-        // Rare, so all are looked at.
+        // This is rare, so check all partitions.
         (None, None) => {
             let round = (0..partitions).map(|step| PartitionId::new((first.get() + step) % partitions));
             round.into_iter().find(|&partition| cost(partition).is_some()).unwrap_or(first)
@@ -109,24 +111,24 @@ fn choose(partitions: u32, random: u64, cost: impl Fn(PartitionId) -> Option<u64
     }
 }
 
-/// The work ahead of a partition and how fast it gets done, for [`Sticky::move_on`]. Updated without a lock: a cost
-/// that is a little off only makes a choice a little worse.
+/// A partition's backlog and latency, for [`Sticky::move_on`]. Updated without a lock: a slightly wrong cost only makes
+/// a choice slightly worse.
 #[derive(Debug, Default)]
 pub(crate) struct Load {
     outstanding_bytes: AtomicU64,
-    /// A slow answer counts at once, fast ones make up for it by and by.
+    /// The acknowledgement latency. It rises at once and falls gradually.
     ack_us: AtomicU64,
-    /// When that was learned, in milliseconds of the caller's time.
+    /// When it was last updated, in milliseconds of the caller's time.
     acked_ms: AtomicU64,
     held_back: AtomicBool,
 }
 
 impl Load {
-    /// What an answer takes as long as none is known, and at least: differences below are noise.
+    /// The initial and minimum latency. Differences below it are noise.
     const ACK_US_MIN: u64 = 2_000;
-    /// A new sample's share when it is faster: one eighth.
+    /// The weight of a faster sample: one eighth.
     const SMOOTHING_SHIFT: u32 = 3;
-    /// Time in which half of a slow answer is forgotten: a partition that nobody sends to is tried again.
+    /// The half-life of the latency, so that an unused partition is tried again.
     const HALF_LIFE_MS: u64 = 2_000;
 
     pub(crate) fn taken(&self, bytes: usize) {
@@ -148,12 +150,12 @@ impl Load {
         self.acked_ms.store(now_ms, Ordering::Relaxed);
     }
 
-    /// Nothing can be sent there for now, or it can again.
+    /// Sets whether the partition is unavailable.
     pub(crate) fn hold_back(&self, held_back: bool) {
         self.held_back.store(held_back, Ordering::Relaxed);
     }
 
-    /// Work ahead of another batch of `bytes`, in byte-microseconds; `None` = it would not even be sent.
+    /// The cost of another batch of `bytes`, in byte-microseconds; `None` if the partition is unavailable.
     pub(crate) fn cost(&self, bytes: usize, now_ms: u64) -> Option<u64> {
         let ahead = self.outstanding_bytes.load(Ordering::Relaxed).saturating_add(bytes as u64);
         let cost = ahead.saturating_mul(self.ack_us(now_ms).max(Self::ACK_US_MIN));
@@ -202,7 +204,7 @@ mod tests {
         };
         let even = shares(|_| Some(1));
         assert!(even.iter().all(|&share| (850..1150).contains(&share)), "{even:?}");
-        // The dearest of all never wins, the cheapest wins whenever it is picked: twice as often as chance.
+        // The costliest never wins. The cheapest wins whenever it is picked, which is twice its even share.
         let steps = shares(|partition| Some(u64::from(partition.get())));
         assert!(steps.is_sorted_by(|a, b| a > b) && steps[7] == 0 && (1800..2200).contains(&steps[0]), "{steps:?}");
         let one_out = shares(|partition| (partition.get() != 2).then_some(1));
@@ -217,7 +219,7 @@ mod tests {
         load.acknowledged(Duration::from_millis(10), 0);
         assert_eq!(load.cost(10, 0), Some(1_000_000));
         load.acknowledged(Duration::from_millis(2), 0);
-        assert_eq!(load.cost(10, 0), Some(900_000), "faster answers count by and by");
+        assert_eq!(load.cost(10, 0), Some(900_000), "faster responses count gradually");
         load.finished(90);
         assert_eq!(load.cost(10, Load::HALF_LIFE_MS), Some(45_000), "slow ones are forgotten");
         load.hold_back(true);

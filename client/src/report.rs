@@ -1,5 +1,5 @@
-//! What a producer tells about a delivery: every attempt, what came of it and what was done next. One report per
-//! batch, shared by its records; it is written once the batch's fate is known and never changes.
+//! Delivery reports: every attempt, its outcome, and what the producer did next. The records of a batch share one
+//! report, which is written once the batch's outcome is known and never changes.
 
 use std::{
     fmt,
@@ -9,13 +9,13 @@ use std::{
 
 use busbar_proto::Reason;
 
-/// The story of a record's batch. Cheap to clone; all records of a batch share it.
+/// The attempts to deliver a record's batch. Cheap to clone; all records of a batch share it.
 ///
-/// Printed, it tells a person what happened, a line an attempt:
+/// It prints one line per attempt:
 ///
 /// ```text
 /// partition 0 of "orders": 2 attempts, 1.2s in all, first sent after 0ns
-///   1: at +0ns to node 1, no answer within 1.1s (the stream to node 1 ended: it closed the stream); sent again after 12ms
+///   1: at +0ns to node 1, no response within 1.1s (node 2 is the new leader); sent again after 12ms
 ///   2: at +1.1s to node 2, acknowledged within 3ms
 /// ```
 ///
@@ -28,12 +28,12 @@ use busbar_proto::Reason;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DeliveryReport(Arc<ReportInner>);
 
-/// What a [`DeliveryReport`] shares.
+/// The data that the clones of a [`DeliveryReport`] share.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct ReportInner {
     pub(crate) topic: Arc<str>,
     pub(crate) partition: u32,
-    /// Of the batch's first record.
+    /// The offset of the batch's first record.
     pub(crate) offset: Option<u64>,
     pub(crate) begun_ms: i64,
     pub(crate) took: Duration,
@@ -42,83 +42,83 @@ pub(crate) struct ReportInner {
     pub(crate) total: u32,
 }
 
-/// One sending of a batch to one broker.
+/// One attempt to send a batch to one broker.
 ///
 /// ```no_run
 /// # fn example(report: busbar_client::DeliveryReport) {
 /// for attempt in report.attempts() {
-///     println!("{} to node {}: {:?}", attempt.number, attempt.node, attempt.verdict);
+///     println!("{} to node {}: {:?}", attempt.number, attempt.node, attempt.outcome());
 /// }
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Attempt {
-    /// Counts from 1.
+    /// The attempt's number, from 1.
     pub number: u32,
     /// The broker's node id.
     pub node: u64,
-    /// When it was sent, after the batch was begun.
+    /// When it was sent, relative to the creation of the batch.
     pub at: Duration,
-    /// How long until its verdict.
+    /// Time until its outcome was known.
     pub took: Duration,
-    /// What came of it.
+    /// Its outcome.
     pub verdict: AttemptOutcome,
-    /// What was done next.
+    /// What the producer did next.
     pub next: RetryDecision,
 }
 
-/// What came of an attempt.
+/// The outcome of an attempt.
 ///
 /// ```no_run
 /// # fn example(report: busbar_client::DeliveryReport) {
-/// use busbar_client::Verdict;
+/// use busbar_client::{Attempt, AttemptOutcome};
 ///
-/// let silent = report.attempts().iter().filter(|attempt| matches!(attempt.verdict, Verdict::Unanswered { .. }));
-/// println!("{} attempts were left unanswered", silent.count());
+/// let is_lost = |attempt: &&Attempt| matches!(attempt.outcome(), AttemptOutcome::Unanswered { .. });
+/// println!("{} attempts got no response", report.attempts().iter().filter(is_lost).count());
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AttemptOutcome {
-    /// The broker stored it.
+    /// The broker stored the batch.
     Acknowledged,
-    /// The broker had stored it already.
+    /// The broker had stored the batch already.
     Duplicate,
-    /// The broker refused it.
+    /// The broker refused the batch.
     Refused {
-        /// The stable reason.
+        /// The stable error code.
         reason: Reason,
-        /// What the broker said, cut at 256 bytes.
+        /// The broker's message, truncated to 256 bytes.
         message: String,
     },
-    /// There was no answer.
+    /// No response arrived.
     Unanswered {
-        /// Why none is awaited any more, cut at 256 bytes.
+        /// Why the producer stopped waiting, truncated to 256 bytes.
         why: String,
     },
 }
 
-/// What was done after an attempt.
+/// What the producer did after an attempt.
 ///
 /// ```no_run
 /// # fn example(report: busbar_client::DeliveryReport) {
-/// use busbar_client::NextStep;
+/// use busbar_client::RetryDecision;
 ///
-/// let gave_up = report.attempts().last().is_some_and(|attempt| attempt.next == NextStep::GaveUp);
+/// let gave_up = report.attempts().last().is_some_and(|attempt| attempt.next == RetryDecision::GaveUp);
 /// # }
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RetryDecision {
-    /// Nothing: it is stored.
+    /// No retry: the batch is stored.
     Delivered,
     /// The same bytes were sent again.
     SentAgain {
-        /// Time between the verdict and that.
+        /// Time from the outcome to the retry.
         after: Duration,
     },
-    /// Nothing: the delivery was given up.
+    /// No retry: the producer gave up.
     GaveUp,
 }
 
@@ -144,12 +144,12 @@ impl DeliveryReport {
         self.0.partition
     }
 
-    /// The offset of the batch's first record, where it is known to be stored.
+    /// The offset of the batch's first record, if the batch is known to be stored.
     pub fn base_offset(&self) -> Option<u64> {
         self.0.offset
     }
 
-    /// When the batch was begun, by the client's clock.
+    /// When the batch was created, by the client's clock.
     pub fn created_at(&self) -> SystemTime {
         UNIX_EPOCH + Duration::from_millis(u64::try_from(self.0.begun_ms).unwrap_or(0))
     }
@@ -159,22 +159,22 @@ impl DeliveryReport {
         self.created_at()
     }
 
-    /// Time from the batch's first record until its fate was known.
+    /// Time from the batch's first record until its outcome was known.
     pub fn took(&self) -> Duration {
         self.0.took
     }
 
-    /// Of that: how long it was held back by a circuit breaker or a spent retry budget, without an attempt.
+    /// The part of [`Self::took`] in which a circuit breaker or a spent retry budget blocked the batch.
     pub fn parked(&self) -> Duration {
         self.0.parked
     }
 
-    /// The attempts, oldest first. Of many, the first 4 and the last 12 are kept.
+    /// The attempts, oldest first. If there were many, only the first 4 and the last 12 are kept.
     pub fn attempts(&self) -> &[Attempt] {
         &self.0.attempts
     }
 
-    /// Times the batch was sent, those that are not kept included.
+    /// How often the batch was sent, including the attempts that are not kept.
     pub fn attempt_count(&self) -> u32 {
         self.0.total
     }
@@ -212,11 +212,11 @@ impl fmt::Display for Attempt {
         write!(f, "{number}: at +{at:.1?} to node {node}, ")?;
         match verdict {
             AttemptOutcome::Acknowledged => write!(f, "acknowledged within {took:.1?}")?,
-            AttemptOutcome::Duplicate => write!(f, "known to be stored already, within {took:.1?}")?,
+            AttemptOutcome::Duplicate => write!(f, "acknowledged as a duplicate within {took:.1?}")?,
             AttemptOutcome::Refused { reason, message } => {
                 write!(f, "{} within {took:.1?} ({message})", reason.as_str())?;
             }
-            AttemptOutcome::Unanswered { why } => write!(f, "no answer within {took:.1?} ({why})")?,
+            AttemptOutcome::Unanswered { why } => write!(f, "no response within {took:.1?} ({why})")?,
         }
         match next {
             RetryDecision::Delivered => Ok(()),

@@ -1,11 +1,11 @@
-//! When a record may be delivered to a group: not before a time, and not from a time on. Pure.
+//! A record's delivery time and expiry time for consumer groups. Pure.
 //!
 //! | header | value |
 //! |---|---|
-//! | `busbar-deliver-at` | not before this: milliseconds since the Unix epoch, decimal |
-//! | `busbar-expires-at` | not from this on, the same |
+//! | `busbar-deliver-at` | the earliest delivery time, in decimal milliseconds since the Unix epoch |
+//! | `busbar-expires-at` | the time from which the record is not delivered, in the same form |
 //!
-//! Invariant: what can't be read counts as not there; of several headers of one name the last counts.
+//! Invariants: a malformed header is treated as absent; the last header of a name wins.
 
 use std::{
     str,
@@ -17,12 +17,12 @@ use bytes::Bytes;
 pub(crate) const DELIVER_AT: &str = "busbar-deliver-at";
 pub(crate) const EXPIRES_AT: &str = "busbar-expires-at";
 
-/// A moment that a record names.
+/// The time of a record's delivery or expiry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ScheduleTime {
     /// At this time, in milliseconds since the Unix epoch.
     AtMs(i64),
-    /// So long after the call that sends the record.
+    /// This long after the call that sends the record.
     In(Duration),
 }
 
@@ -42,17 +42,17 @@ impl ScheduleTime {
     }
 }
 
-/// The times of a record, as it carries them.
+/// The delivery and expiry times in a record's headers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Times {
-    /// Not to be delivered before this, in milliseconds since the Unix epoch.
+    /// The earliest delivery time, in milliseconds since the Unix epoch.
     pub(crate) due_ms: Option<i64>,
-    /// Not to be delivered from this on.
+    /// The time from which the record is not delivered.
     pub(crate) expires_ms: Option<i64>,
 }
 
 impl Times {
-    /// Of a record's headers, and how many of them can't be read.
+    /// Reads the times from a record's headers. Also returns the number of malformed ones.
     pub(crate) fn read<'a>(header: impl Fn(&str) -> Option<&'a Bytes>) -> (Self, u32) {
         let (mut times, mut malformed) = (Self::default(), 0);
         for (name, time) in [(DELIVER_AT, &mut times.due_ms), (EXPIRES_AT, &mut times.expires_ms)] {
@@ -64,19 +64,19 @@ impl Times {
         (times, malformed)
     }
 
-    /// Whether it must wait for its time.
+    /// Whether the record is not due yet.
     pub(crate) fn is_early(&self, now_ms: i64) -> bool {
         self.due_ms.is_some_and(|due_ms| due_ms > now_ms)
     }
 
-    /// Whether it will not be delivered any more: it has expired, or will have when it is due.
+    /// Whether the record has expired, or will have by the time it is due.
     pub(crate) fn is_over(&self, now_ms: i64) -> bool {
         let earliest_ms = self.due_ms.map_or(now_ms, |due_ms| due_ms.max(now_ms));
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= earliest_ms)
     }
 }
 
-/// A header's value: digits only, so that there is one way to write a time.
+/// Parses a header's value. Only digits are allowed, so that a time has one spelling.
 pub(crate) fn parse(text: &[u8]) -> Option<i64> {
     let digits = text.iter().all(u8::is_ascii_digit);
     str::from_utf8(text).ok().filter(|_| digits)?.parse().ok()

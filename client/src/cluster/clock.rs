@@ -1,18 +1,17 @@
-//! What time it is for all clients alike, whatever their own clocks show: the brokers tell theirs when a client connects, and
-//! the members of a group with every heartbeat. Pure: clocks are given.
+//! The brokers' time, which all clients share whatever their own clocks show. Brokers report it when a client connects,
+//! and to group members with every heartbeat. Pure: the caller supplies the clocks.
 //!
 //! ```text
-//!  ours:    asked ............. answered      the broker's clock shows, at `answered`, something between its
-//!  broker:           stamped                  stamp and the stamp + (answered - asked)
+//!  client:  sent ............. received      at `received`, the broker's clock is between the stamp
+//!  broker:          stamped                  and the stamp + (received - sent)
 //! ```
-//! Invariant: between two answers the time goes on with the monotonic clock, so that a wall clock that is set meanwhile
-//! moves nothing.
+//! Invariant: between two responses, time advances with the monotonic clock, so a wall clock jump has no effect.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-/// Clocks that differ by less, in milliseconds, are taken for equal: ours then, which is steadier.
+/// If the clocks differ by less than this, the local one is used, because it is steadier.
 const TOLERANCE_MS: i64 = 500;
 
 /// A point in time on the monotonic clock and in milliseconds since the Unix epoch.
@@ -36,18 +35,19 @@ impl ClusterClock {
         unix_ms.saturating_add(millis(now.saturating_duration_since(at)))
     }
 
-    /// As [`Self::unix_ms`], for who hears of the brokers' clock rarely: by our wall clock unless that was found wrong.
+    /// As [`Self::unix_ms`], for callers that rarely get the brokers' time: uses the local wall clock unless it was
+    /// found to be wrong.
     pub(crate) fn unix_ms_unless_wrong(&self, now: Instant, own_ms: i64) -> i64 {
         if self.ahead_ms == 0 { own_ms } else { self.unix_ms(now, own_ms) }
     }
 
-    /// How far our wall clock is ahead of the brokers', in milliseconds; 0 while they differ by little.
+    /// How far the local wall clock is ahead of the brokers', in milliseconds; 0 within the tolerance.
     pub(crate) fn ahead_ms(&self) -> i64 {
         self.ahead_ms
     }
 
-    /// A broker has told its time, in answer to what it was asked so long ago. Whether our clock is found to be
-    /// wrong, and was not before.
+    /// Records a broker's time from a response that took `round_trip`. Returns `true` if the local clock has just been
+    /// found to be wrong.
     pub(crate) fn observe(&mut self, broker_ms: i64, now: Instant, own_ms: i64, round_trip: Duration) -> bool {
         let was_wrong = self.ahead_ms != 0;
         let latest_ms = broker_ms.saturating_add(millis(round_trip));
@@ -55,7 +55,7 @@ impl ClusterClock {
             own_ms >= broker_ms.saturating_sub(TOLERANCE_MS) && own_ms <= latest_ms.saturating_add(TOLERANCE_MS);
         let unix_ms = match ours_is_good {
             true => own_ms,
-            // Of what it may be, the nearest to ours.
+            // The possible value nearest to the local clock.
             false => own_ms.clamp(broker_ms, latest_ms),
         };
         self.ahead_ms = own_ms.saturating_sub(unix_ms);
@@ -82,11 +82,11 @@ mod tests {
         assert_eq!(clock.unix_ms(now, 77), 77, "nothing is known yet");
         let trip = Duration::from_millis(20);
         assert!(!clock.observe(1_000_000, now, 1_000_300, trip));
-        assert_eq!((clock.unix_ms(now, 0), clock.ahead_ms()), (1_000_300, 0), "ours is as good");
+        assert_eq!((clock.unix_ms(now, 0), clock.ahead_ms()), (1_000_300, 0), "the local clock is accurate");
         for off in [HOUR_MS, -HOUR_MS] {
             let own_ms = 1_000_000 + off;
             assert!(clock.observe(1_000_000, now, own_ms, trip));
-            assert!(!clock.observe(1_000_000, now, own_ms, trip), "told already");
+            assert!(!clock.observe(1_000_000, now, own_ms, trip), "reported once");
             let found = clock.unix_ms(now, own_ms);
             assert!((1_000_000..=1_000_020).contains(&found), "{found}");
             assert!((clock.ahead_ms() - off).abs() <= 20);
@@ -102,7 +102,7 @@ mod tests {
         assert_eq!(clock.unix_ms(later, 5000 + HOUR_MS), 7000);
         assert_eq!(clock.unix_ms_unless_wrong(later, 6900), 6900);
         clock.observe(5000, now, HOUR_MS, Duration::ZERO);
-        assert_eq!(clock.unix_ms_unless_wrong(later, 6900), 7000, "ours was put right meanwhile");
+        assert_eq!(clock.unix_ms_unless_wrong(later, 6900), 7000, "the local clock was corrected meanwhile");
     }
 
     proptest! {

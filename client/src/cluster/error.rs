@@ -17,8 +17,8 @@ use super::address::{Address, InvalidAddress};
 /// use busbar_client::{Client, Reason};
 ///
 /// match client.admin().delete_topic("orders").await {
-///     Err(error) if error.reason() == Some(Reason::UnknownTopic) => println!("there was none"),
-///     Err(error) if error.is_retryable() => println!("later, perhaps: {error}"),
+///     Err(error) if error.reason() == Some(Reason::UnknownTopic) => println!("no such topic"),
+///     Err(error) if error.is_retryable() => println!("retry later: {error}"),
 ///     done => done?,
 /// }
 /// # Ok(()) }
@@ -26,41 +26,41 @@ use super::address::{Address, InvalidAddress};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ClientError {
-    /// The list of servers has a fault.
+    /// The list of servers is invalid.
     #[error(transparent)]
     Address(#[from] InvalidAddress),
-    /// A broker said no, and why.
+    /// A broker refused the call.
     #[error("{}: {}", .0.reason.as_str(), .0.message)]
     Refused(Refusal),
-    /// Nobody answered.
+    /// No broker responded.
     #[error(
         "no broker answered at {}: {source}; start one with `busbar dev up` or give the right --server",
         join(.addresses)
     )]
     Unreachable {
-        /// Who was asked.
+        /// Where the call was sent.
         addresses: Vec<Address>,
-        /// What a connection failed with: the last one, or one on which the call may have been seen.
+        /// The last connection error, or that of a connection on which the call may have been received.
         source: TransportError,
     },
-    /// The connection broke while the call was under way: what was asked may or may not be done.
-    #[error("{what}: the connection to {address} broke: {source}; it may or may not be done, so look before repeating")]
+    /// The connection broke during the call, so the operation may or may not have been applied.
+    #[error("{what}: the connection to {address} broke: {source}; it may have been applied, so check before retrying")]
     Interrupted {
         /// The operation.
         what: &'static str,
-        /// Who was asked.
+        /// Where the call was sent.
         address: Address,
-        /// What the connection broke with.
+        /// The connection error.
         source: TransportError,
     },
-    /// No answer within the time allowed.
-    #[error("{what}: no answer within {waited:?}; last: {last}")]
+    /// No response arrived within the timeout.
+    #[error("{what}: no response within {waited:?}; last: {last}")]
     Timeout {
         /// The operation.
         what: String,
-        /// The time allowed.
+        /// The timeout.
         waited: Duration,
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
     /// An option is out of its range.
@@ -70,16 +70,16 @@ pub enum ClientError {
         option: &'static str,
         /// Its value.
         found: String,
-        /// What is allowed.
+        /// The allowed values.
         rule: &'static str,
     },
-    /// Headers that can't be told beside batches.
+    /// The header names for the batch digest are invalid.
     #[error(transparent)]
     Digest(#[from] DigestNameError),
-    /// A filter does not parse; the text points at the place.
+    /// A filter does not parse; the message gives the position.
     #[error(transparent)]
     Filter(#[from] FilterError),
-    /// A broker answered what makes no sense: it is of another version, or no broker.
+    /// The response is invalid: the peer runs an incompatible version or is not a broker.
     #[error("{0}")]
     Protocol(String),
     /// The client, or the part of it that was used, is closed.
@@ -102,7 +102,7 @@ impl ClientError {
     pub fn has_no_side_effects(&self) -> bool {
         match self {
             Self::Refused(refusal) => refusal.reason.has_no_side_effects(),
-            // A call that was answered by nobody may have been seen all the same.
+            // A call without a response may still have been received.
             Self::Unreachable { source, .. } => !source.was_connected(),
             Self::Interrupted { .. } | Self::Timeout { .. } | Self::Protocol(_) => false,
             Self::Address(_) | Self::Closed => true,
@@ -110,7 +110,7 @@ impl ClientError {
         }
     }
 
-    /// The broker's reason, where a broker refused.
+    /// The broker's error code, if a broker refused the call.
     pub fn reason(&self) -> Option<Reason> {
         match self {
             Self::Refused(refusal) => Some(refusal.reason),
@@ -132,7 +132,7 @@ impl From<Refusal> for ClientError {
 /// use busbar_client::{Client, ClientError};
 ///
 /// if let Err(ClientError::Unreachable { source, .. }) = Client::connect("broker-1:7400").await {
-///     println!("{source}; was there a connection: {}", source.was_connected());
+///     println!("{source}; connected: {}", source.was_connected());
 /// }
 /// # }
 /// ```
@@ -144,7 +144,7 @@ pub struct TransportError {
 }
 
 impl TransportError {
-    /// Of a status that carries no refusal.
+    /// The error for a status that carries no refusal.
     pub(crate) fn of(status: &Status) -> Self {
         let mut connected = true;
         let mut text = status.message().to_owned();
@@ -163,10 +163,10 @@ impl TransportError {
     }
 
     pub(crate) fn timed_out(waited: Duration) -> Self {
-        Self { text: format!("no answer within {waited:?}"), connected: true }
+        Self { text: format!("no response within {waited:?}"), connected: true }
     }
 
-    /// Whether there was a connection, so that the request may have been seen.
+    /// Whether a connection was established, so that the request may have been received.
     pub fn was_connected(&self) -> bool {
         self.connected
     }

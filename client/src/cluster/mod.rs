@@ -1,6 +1,5 @@
-//! Who the brokers are: the bootstrap list and every node learned since, and calls that any node answers, with
-//! failover from one to the next. Learned nodes outlive the bootstrap list: once connected, a client survives
-//! every bootstrap node being gone.
+//! The client's view of the cluster: the bootstrap list, the nodes discovered since, and calls that any node can serve,
+//! with failover between nodes. Once connected, a client keeps working even if every bootstrap node is gone.
 
 pub(crate) mod address;
 pub(crate) mod clock;
@@ -37,10 +36,10 @@ use crate::{
     runtime::{env::Env, task::Tasks},
 };
 
-/// Waiting time of one node's answer to what may be asked of several.
+/// How long to wait for one node's response to a call that other nodes could serve.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// A node that has not answered for so long gets company: the next is asked too, and the first answer counts. A
-/// node that is frozen or whose packets vanish costs this much, not a timeout.
+/// If a node has not responded after this long, the call is also sent to the next node and the first response wins. A
+/// frozen or unreachable node then costs this delay, not a timeout.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
 
 /// Shared by all parts of a client.
@@ -54,25 +53,25 @@ pub(crate) struct Cluster {
     nodes: Mutex<Nodes>,
     clock: Mutex<ClusterClock>,
     topics: Mutex<WatchRegistry>,
-    /// How the brokers fare, for all producers with the default guards.
+    /// Broker health, shared by all producers with the default policy.
     pub(crate) broker_health: Arc<BrokerHealth>,
 }
 
 #[derive(Debug, Default)]
 struct Nodes {
     by_id: BTreeMap<NodeId, Address>,
-    /// Not heard of lately, says the node that told of them.
+    /// Nodes that the last metadata reported as not alive.
     silent: BTreeSet<NodeId>,
-    /// Answered last.
+    /// The node that responded last.
     preferred: Option<Address>,
 }
 
-/// What may be done again after a connection broke under a call.
+/// Whether a call may be repeated after its connection broke.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Repeat {
-    /// The call reads, or does the same when done twice.
+    /// Always: the call is a read or is idempotent.
     Safe,
-    /// Only when it certainly was not sent.
+    /// Only if it certainly was not sent.
     Unsent,
 }
 
@@ -85,11 +84,11 @@ pub(crate) struct Call {
     pub(crate) timeout: Duration,
 }
 
-/// How one node answered.
+/// The result of a call to one node.
 enum NodeResult<T> {
     Done(T),
     Failed(ClientError),
-    /// Ask the next node; after the last, wait as advised and begin anew.
+    /// Try the next node. After the last one, wait for at least `wait` and start another round.
     Next {
         error: ClientError,
         wait: Option<Duration>,
@@ -97,30 +96,30 @@ enum NodeResult<T> {
     },
 }
 
-/// What is to be thought of a node that has not done what was asked.
+/// Why a node did not serve a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum NodeStatus {
     Unreachable,
-    /// The connection broke under the call: the node may be there again at once.
+    /// The connection broke during the call. The node may be reachable again at once.
     Broken,
-    /// It does not know the topic, or the partition. It may lag behind, and the others know it.
+    /// The node does not know the topic or partition. It may lag behind other nodes that do.
     UnknownTopic,
-    Busy,
+    Refused,
 }
 
-/// What a round over all nodes came to, when none did what was asked.
+/// The summary of a round in which no node served the call.
 #[derive(Default)]
 struct Round {
     last: Option<ClientError>,
-    /// The longest that one of them advised.
+    /// The longest delay that a node requested.
     wait: Option<Duration>,
-    /// Whether any could be reached.
+    /// Whether any node was reachable.
     any_reachable: bool,
-    /// Whether any was lost while it was asked.
+    /// Whether any connection broke during the call.
     broken: bool,
-    /// There is no such topic or partition, as far as one knows.
+    /// The error of a node that does not know the topic or partition.
     unknown: Option<ClientError>,
-    /// One has it.
+    /// Whether some node knows it.
     known: bool,
 }
 
@@ -145,34 +144,34 @@ impl Cluster {
         })
     }
 
-    /// A broker has told its time, in answer to what it was asked so long ago; 0 = it did not.
+    /// Records a broker's time from a response that took `round_trip`. 0 means that the broker sent none.
     pub(crate) fn told_time(&self, broker_ms: i64, round_trip: Duration) {
         let mut clock = self.clock.lock();
         if broker_ms > 0 && clock.observe(broker_ms, self.env.now(), self.env.unix_ms(), round_trip) {
             let ahead_ms = clock.ahead_ms();
             tracing::warn!(
                 ahead_ms,
-                "the clock of this machine differs from the brokers': delays and expiry go by theirs"
+                "the local clock differs from the brokers' clock; delays and expiry use the brokers' time"
             );
         }
     }
 
-    /// Milliseconds since the Unix epoch by the brokers' clock, for who hears of it all the time.
+    /// Milliseconds since the Unix epoch by the brokers' clock, for callers that get their time regularly.
     pub(crate) fn time_ms(&self, now: Instant, own_ms: i64) -> i64 {
         self.clock.lock().unix_ms(now, own_ms)
     }
 
-    /// The same for who does not.
+    /// As [`Self::time_ms`], for callers that rarely get the brokers' time.
     pub(crate) fn time_ms_unless_wrong(&self) -> i64 {
         self.clock.lock().unix_ms_unless_wrong(self.env.now(), self.env.unix_ms())
     }
 
-    /// How far our clock is ahead of the brokers', in milliseconds.
+    /// How far the local clock is ahead of the brokers', in milliseconds.
     pub(crate) fn clock_ahead_ms(&self) -> i64 {
         self.clock.lock().ahead_ms()
     }
 
-    /// Takes over what a node says about the others. A node that left the cluster is forgotten.
+    /// Replaces the known nodes with those in a metadata response. Nodes that left the cluster are forgotten.
     pub(crate) fn learn(&self, nodes: &[v1::Node]) {
         if nodes.is_empty() {
             return;
@@ -184,7 +183,7 @@ impl Cluster {
         known.silent = silent.collect();
     }
 
-    /// Whether a node is there, and was heard of lately by the one that told of it.
+    /// Whether the node is a member and the last metadata reported it as alive.
     pub(crate) fn is_alive(&self, node: NodeId) -> bool {
         let nodes = self.nodes.lock();
         nodes.by_id.contains_key(&node) && !nodes.silent.contains(&node)
@@ -194,7 +193,7 @@ impl Cluster {
         self.nodes.lock().by_id.get(&node).cloned()
     }
 
-    /// Every address worth asking, the one that answered last first, the others in random order.
+    /// All known addresses: the node that responded last, then the others in random order.
     pub(crate) fn candidates(&self) -> Vec<Address> {
         let nodes = self.nodes.lock();
         let mut known: Vec<_> = nodes.by_id.values().chain(&self.bootstrap).cloned().collect();
@@ -222,19 +221,19 @@ impl Cluster {
         self.nodes.lock().preferred = Some(address.clone());
     }
 
-    /// This one does not answer: calls begin with another, unless another was preferred meanwhile.
+    /// Stops preferring a node that does not respond, unless another node is preferred already.
     pub(crate) fn avoid(&self, address: &Address) {
         self.nodes.lock().preferred.take_if(|preferred| preferred == address);
     }
 
-    /// The next call begins with any node.
+    /// Lets the next call start with any node.
     pub(crate) fn prefer_another(&self) {
         self.nodes.lock().preferred = None;
     }
 
-    /// Asks the nodes in turn until one does it, one refuses for good, or the time is up. The first round in which
-    /// no node can be reached ends it: with nobody there, waiting is the caller's decision. Where a connection broke there is
-    /// one more.
+    /// Tries the nodes in rounds until one serves the call, one refuses it permanently, or the timeout expires. The
+    /// first round without a reachable node ends the call, because the caller decides whether to wait for a cluster
+    /// that is down. A broken connection allows one more round.
     pub(crate) async fn call<T, F>(&self, call: Call, send: impl Fn(Channel) -> F) -> Result<T, ClientError>
     where
         F: Future<Output = Result<Response<T>, Status>>,
@@ -267,7 +266,7 @@ impl Cluster {
         }
     }
 
-    /// One round: each node after the one before has failed or, where that does no harm, has kept us waiting.
+    /// One round. Tries the next node when the previous one has failed or, for a repeatable call, is slow.
     async fn try_all_nodes<T, F>(
         &self,
         call: Call,
@@ -297,12 +296,12 @@ impl Cluster {
                     round.unknown = Some(error);
                 }
                 Some(NodeResult::Next { error, wait, node_status }) => {
-                    let unreachable = node_status != NodeStatus::Busy;
+                    let unreachable = node_status != NodeStatus::Refused;
                     round.broken |= node_status == NodeStatus::Broken;
                     round.any_reachable |= !unreachable;
                     round.known |= !unreachable;
                     round.wait = round.wait.max(wait);
-                    // One that may have done it speaks for those that were not reached.
+                    // The error of a node that may have executed the call outranks those of unreachable nodes.
                     let seen = round.last.take().filter(|last| unreachable && !last.has_no_side_effects());
                     round.last = Some(seen.unwrap_or(error));
                 }
@@ -313,7 +312,7 @@ impl Cluster {
         Err(round)
     }
 
-    /// Asks one node, once.
+    /// Calls one node, once.
     pub(crate) async fn call_at<T, F>(
         &self,
         call: Call,
@@ -343,7 +342,7 @@ impl Cluster {
             Ok(channel) => channel,
             Err(error) => return NodeResult::Failed(error),
         };
-        // A change may take its time; a read is asked elsewhere sooner.
+        // A change may take long; a read moves on to another node sooner.
         let node_timeout = match call.repeat {
             Repeat::Safe => RESPONSE_TIMEOUT.min(call.timeout),
             Repeat::Unsent => call.timeout,
@@ -378,7 +377,7 @@ impl Cluster {
 fn refused<T>(call: Call, refusal: Refusal) -> NodeResult<T> {
     let node_status = match refusal.reason {
         Reason::UnknownTopic | Reason::UnknownPartition if call.repeat == Repeat::Safe => NodeStatus::UnknownTopic,
-        _ => NodeStatus::Busy,
+        _ => NodeStatus::Refused,
     };
     let again = node_status == NodeStatus::UnknownTopic
         || refusal.reason.is_retryable() && (call.repeat == Repeat::Safe || refusal.reason.has_no_side_effects());
@@ -392,19 +391,19 @@ fn refused<T>(call: Call, refusal: Refusal) -> NodeResult<T> {
 
 fn not_a_broker<T>(address: &Address, status: &Status) -> NodeResult<T> {
     let response = format!("{:?} {}", status.code(), status.message());
-    let text = format!("{address} is no broker's port for clients: it answered {}", response.trim_end());
+    let text = format!("{address} is not a broker's client port: it responded with {}", response.trim_end());
     NodeResult::Next { error: ClientError::Protocol(text), wait: None, node_status: NodeStatus::Unreachable }
 }
 
 fn timeout(call: Call, last: &ClientError) -> ClientError {
     match last {
-        // What the broker said helps more than how long we asked.
+        // The broker's refusal is more useful than the elapsed time.
         ClientError::Refused(refusal) => ClientError::Refused(refusal.clone()),
         last => ClientError::Timeout { what: call.what.to_owned(), waited: call.timeout, last: last.to_string() },
     }
 }
 
-/// Tells a status made by a peer from one made here when a connection failed.
+/// Distinguishes a status sent by a peer from one created locally for a failed connection.
 trait MadeByPeer {
     fn source_is_missing(&self) -> bool;
 }

@@ -1,8 +1,8 @@
-//! Connections: two per broker address, more where one has no room for another stream; shared by everything of one
-//! client, connected when first used and again whenever they broke. The only place that knows how one is tuned.
+//! The connection pool: two connections per broker address, and more when one reaches its stream limit. A whole client
+//! shares them. They connect on first use and reconnect after a failure. All connection tuning is here.
 //!
-//! News of the cluster travel apart from records: a connection full of records answers a ping late, and one that
-//! must notice a frozen node within a second may not be one whose loss costs a window of batches.
+//! Metadata and records use separate connections. A connection full of records responds to pings late, and one that
+//! must detect a frozen node within a second must not cost a window of batches when it is closed.
 
 use std::{
     collections::HashMap,
@@ -27,25 +27,25 @@ use crate::{
     runtime::env::Dialer,
 };
 
-/// Bytes in flight towards us on one stream: above bandwidth x delay of a fast network, so that it never waits.
+/// The receive window of one stream. It exceeds the bandwidth-delay product of a fast network, so it never stalls.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
-/// The same for all streams of a connection.
+/// The receive window of a whole connection.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
-/// A peer that vanished without a word is noticed after one interval and one timeout.
+/// A peer that disappears silently is detected after one interval and one timeout.
 const DATA_KEEP_ALIVE: KeepAlive =
     KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(5), while_idle: true };
-/// Short, as whoever tells of new leaders must not be the one that is frozen; only while somebody watches.
+/// Short, so that leader changes are not awaited from a frozen node. Pings are sent only while a stream is open.
 const METADATA_KEEP_ALIVE: KeepAlive =
     KeepAlive { interval: Duration::from_millis(400), timeout: Duration::from_millis(600), while_idle: false };
 
-/// Streams on one connection. A broker takes 256 calls at once on each unless told otherwise, proxies fewer, and whatever
-/// comes on top waits for one of them to end, which streams do not.
+/// Streams per connection. A broker allows 256 concurrent calls per connection by default, and proxies fewer. Further
+/// calls wait for one to finish, which a stream never does.
 const STREAMS_MAX: usize = 64;
 
 const _: () = assert!(STREAM_WINDOW_BYTES as usize >= limits::BATCH_BYTES_MAX as usize);
 const _: () = assert!(CONNECTION_WINDOW_BYTES >= STREAM_WINDOW_BYTES);
 
-/// How a connection finds out that its peer is gone.
+/// How a connection detects that its peer is gone.
 #[derive(Clone, Copy, Debug)]
 struct KeepAlive {
     interval: Duration,
@@ -69,22 +69,22 @@ impl Lane {
     }
 }
 
-/// A stream's place on its connection: held as long as the stream lasts.
+/// A stream's permit on its connection, held for the life of the stream.
 pub(crate) type Place = Arc<Channel>;
 
 /// The connections to one address.
 #[derive(Default)]
 struct Connections {
-    /// Stays, with or without streams; calls that end soon go there.
+    /// Kept with or without streams. Short calls use it.
     first: Option<Place>,
-    /// Each stays as long as it has a stream.
+    /// Each is kept as long as it has a stream.
     more: Vec<Weak<Channel>>,
 }
 
 pub(crate) struct Pool {
     connect_timeout: Duration,
     dialer: Option<Arc<dyn Dialer>>,
-    /// Grows with the addresses of the cluster's nodes, and with the streams that are open at once.
+    /// Grows with the number of node addresses and of concurrently open streams.
     connections: Mutex<HashMap<(Address, Lane), Connections>>,
 }
 
@@ -93,32 +93,32 @@ impl Pool {
         Self { connect_timeout, dialer, connections: Mutex::new(HashMap::new()) }
     }
 
-    /// The channel to a broker, for calls that end soon; connects when used. Must be called inside the runtime.
+    /// The channel to a broker for short calls. It connects on first use. Must be called inside the runtime.
     pub(crate) fn channel(&self, address: &Address) -> Result<Channel, ClientError> {
         self.connection(address, Lane::Data, usize::MAX).map(|(channel, _)| channel)
     }
 
-    /// The same, for a stream.
+    /// The same for a stream, with its permit.
     pub(crate) fn stream(&self, address: &Address) -> Result<(Channel, Place), ClientError> {
         self.connection(address, Lane::Data, STREAMS_MAX)
     }
 
-    /// The same as [`Self::channel`], for news of the cluster: breaks soon after its node stops answering.
+    /// As [`Self::channel`], for metadata: the connection breaks soon after its node stops responding.
     pub(crate) fn news_channel(&self, address: &Address) -> Result<Channel, ClientError> {
         self.connection(address, Lane::Metadata, usize::MAX).map(|(channel, _)| channel)
     }
 
-    /// The same, for a stream.
+    /// The same for a stream, with its permit.
     pub(crate) fn news_stream(&self, address: &Address) -> Result<(Channel, Place), ClientError> {
         self.connection(address, Lane::Metadata, STREAMS_MAX)
     }
 
-    /// The first connection with fewer than so many streams, and a place on it.
+    /// The first connection with fewer than `streams` streams, and a permit on it.
     fn connection(&self, address: &Address, lane: Lane, streams: usize) -> Result<(Channel, Place), ClientError> {
         let mut all = self.connections.lock();
         let connections = all.entry((address.clone(), lane)).or_default();
         connections.more.retain(|permit| permit.strong_count() > 0);
-        // One place on the first is the pool's own.
+        // The pool itself holds one reference to the first connection.
         let first = connections.first.iter().filter(|permit| Arc::strong_count(permit) <= streams).cloned();
         let more = connections.more.iter().filter(|permit| permit.strong_count() < streams).filter_map(Weak::upgrade);
         if let Some(permit) = first.chain(more).next() {
@@ -134,7 +134,7 @@ impl Pool {
 
     fn connect(&self, address: &Address, keep_alive: KeepAlive) -> Result<Channel, ClientError> {
         let endpoint = Endpoint::from_shared(address.uri())
-            .map_err(|error| ClientError::Protocol(format!("{address} is no address to connect to: {error}")))?;
+            .map_err(|error| ClientError::Protocol(format!("{address} is not a valid address: {error}")))?;
         let endpoint = endpoint
             .tcp_nodelay(true)
             .connect_timeout(self.connect_timeout)
@@ -198,7 +198,7 @@ mod tests {
         assert!(Arc::ptr_eq(&more[0], &more[1]) && !Arc::ptr_eq(&more[0], &first[0]));
         let second = Arc::downgrade(&more[0]);
         drop(more);
-        assert!(second.upgrade().is_none(), "nobody needs it any more");
+        assert!(second.upgrade().is_none(), "it closes with its last stream");
         first.pop();
         assert!(Arc::ptr_eq(&open(), &first[0]));
     }

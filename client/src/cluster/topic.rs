@@ -1,41 +1,41 @@
-//! What is known of one topic: its id, its limits and who leads each partition. Pure: news are merged as they
-//! arrive from nodes that may lag behind one another.
+//! The metadata of one topic: its id, its limits and each partition's leader. Pure. Updates are merged as they arrive
+//! from nodes that may lag behind one another.
 //!
-//! Invariant: a partition's known epoch and the number of changes of the settings never fall, so news from a lagging node
-//! never undo newer ones.
+//! Invariant: a partition's epoch and the version of the settings never decrease, so stale metadata never replaces
+//! newer metadata.
 
 use busbar_proto::{NodeId, PartitionId, TopicId, limits, v1};
 
-/// One topic as last heard.
+/// The latest known metadata of one topic.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TopicView {
     pub(crate) id: TopicId,
     pub(crate) batch_bytes_max: usize,
-    /// Superseded records go: each needs a key.
+    /// The topic is compacted, so each record needs a key.
     pub(crate) compacted: bool,
-    /// How often its settings were changed, as last heard.
+    /// The version of the settings: how often they were changed.
     changes: u64,
     /// By partition number.
     leaders: Vec<Leader>,
-    /// By partition number: who has a copy, as last heard.
+    /// The replicas, by partition number.
     replicas: Vec<Vec<NodeId>>,
-    /// Deleted, whether or not another topic has its name by now.
+    /// The topic was deleted, even if another topic now has its name.
     pub(crate) gone: bool,
 }
 
-/// Whom to ask about a partition.
+/// The node to send a partition's requests to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Route {
     pub(crate) leader: NodeId,
-    /// Of the metadata that named it; a larger one is a later election.
+    /// The leader's epoch in the metadata. A larger one means a later election.
     pub(crate) epoch: u64,
-    /// Named by a node that refused, not by the metadata. Two nodes that name one another must not make us run
-    /// between them: hearsay cuts a backoff short only a few times in a row.
+    /// The leader comes from a refusal's hint, not from metadata. Two nodes that name each other must not cause a busy
+    /// loop, so a hint skips the backoff only a few times in a row.
     pub(crate) hinted: bool,
 }
 
 impl Route {
-    /// Failures in a row after which hearsay does not cut a backoff short any more.
+    /// Consecutive failures after which a hint does not skip the backoff.
     const HINTS_AT_ONCE: u32 = 3;
 
     pub(crate) fn may_skip_backoff(self, failures: u32) -> bool {
@@ -47,12 +47,12 @@ impl Route {
 struct Leader {
     node: Option<NodeId>,
     epoch: u64,
-    /// Named by the node that no longer leads, ahead of the metadata: news of the same epoch don't undo it.
+    /// The previous leader named this one before the metadata did. Metadata of the same epoch does not replace it.
     hinted: bool,
 }
 
 impl TopicView {
-    /// From a first answer; `None` when it has no legal id or no partition.
+    /// The view from a first response; `None` if its id or partition count is invalid.
     pub(crate) fn new(topic: &v1::Topic) -> Option<Self> {
         let id = TopicId::from_slice(&topic.id)?;
         if topic.partitions.is_empty() || topic.partitions.len() > limits::PARTITIONS_PER_TOPIC_MAX as usize {
@@ -66,7 +66,7 @@ impl TopicView {
         Some(view)
     }
 
-    /// Whether its settings are not those that it was created with.
+    /// Whether the settings were changed after the topic was created.
     pub(crate) fn is_changed(&self) -> bool {
         self.changes > 0
     }
@@ -79,28 +79,28 @@ impl TopicView {
         self.route(partition).map(|route| route.leader)
     }
 
-    /// Whom to ask, and whether that is hearsay.
+    /// The partition's leader, and whether it is only a hint.
     pub(crate) fn route(&self, partition: PartitionId) -> Option<Route> {
         let known = self.leaders.get(partition.get() as usize).filter(|_| !self.gone)?;
         known.node.map(|leader| Route { leader, epoch: known.epoch, hinted: known.hinted })
     }
 
-    /// Who has a copy of a partition, as last heard; a node that has none any more says so.
+    /// The last known replicas of a partition. A node that has dropped its replica refuses requests.
     pub(crate) fn replicas(&self, partition: PartitionId) -> &[NodeId] {
         self.replicas.get(partition.get() as usize).map_or(&[], Vec::as_slice)
     }
 
-    /// Whether this is news of our topic, not of a namesake.
+    /// Whether the metadata describes this topic, and not another with the same name.
     pub(crate) fn is_of(&self, topic: &v1::Topic) -> bool {
         TopicId::from_slice(&topic.id) == Some(self.id)
     }
 
-    /// The topic is gone for good; whether that was news.
+    /// Marks the topic as deleted. Returns whether that is a change.
     pub(crate) fn mark_deleted(&mut self) -> bool {
         !std::mem::replace(&mut self.gone, true)
     }
 
-    /// Takes over what is newer; whether anything was. A namesake tells nothing.
+    /// Merges newer metadata and returns whether anything changed. Ignores another topic with the same name.
     pub(crate) fn merge(&mut self, topic: &v1::Topic) -> bool {
         let before = self.clone();
         if !self.is_of(topic) {
@@ -119,7 +119,8 @@ impl TopicView {
                 let named = update.replicas.iter().take(limits::REPLICAS_MAX as usize);
                 *replicas = named.map(|&node| NodeId::new(node)).collect();
             }
-            // A leader unknown to the answering node may still lead: what is known stays, an attempt will tell.
+            // If the responding node knows no leader, the known one may still lead. Keep it; the next attempt will
+            // show.
             let names_one = update.leader > 0;
             let newer = update.epoch > known.epoch || (update.epoch == known.epoch && !known.hinted);
             if names_one && newer {
@@ -129,7 +130,7 @@ impl TopicView {
         *self != before
     }
 
-    /// A node refused to be the leader and perhaps named another; whether that was news.
+    /// Handles a `NOT_LEADER` refusal and its optional hint. Returns whether the leader changed.
     pub(crate) fn hint(&mut self, partition: PartitionId, refused_by: NodeId, leader: Option<NodeId>) -> bool {
         let Some(known) = self.leaders.get_mut(partition.get() as usize) else { return false };
         match leader {
@@ -183,10 +184,10 @@ mod tests {
     #[test]
     fn a_hint_holds_until_a_newer_epoch() {
         let mut view = TopicView::new(&topic(1, 5)).expect("a view");
-        assert!(!view.hint(P0, NodeId::new(2), node(3)), "not from a node that we don't take for the leader");
+        assert!(!view.hint(P0, NodeId::new(2), node(3)), "only the known leader may hint");
         assert!(!view.hint(P0, NodeId::new(1), None));
         assert!(view.hint(P0, NodeId::new(1), node(2)));
-        assert!(!view.merge(&topic(1, 5)), "the old leader of the same epoch is no news");
+        assert!(!view.merge(&topic(1, 5)), "metadata of the same epoch does not replace a hint");
         assert_eq!(view.leader(P0), node(2));
         assert!(view.merge(&topic(3, 6)));
         assert_eq!(view.leader(P0), node(3));

@@ -34,22 +34,22 @@ impl WatchRegistry {
     }
 }
 
-/// What the watch's users, its follower and its inquiry share.
+/// The state that a watch's users, stream and refresh task share.
 #[derive(Debug)]
 pub(super) struct WatchState {
     pub(super) name: String,
     pub(super) view: watch::Sender<TopicView>,
     pub(super) refresh_requested: Notify,
-    /// A node does not know our topic, or knows another of its name: it lags, or ours is gone.
+    /// A node does not know the topic, or knows another with its name. Either the node lags or the topic was deleted.
     pub(super) suspect: AtomicBool,
 }
 
-/// What a node's answer says of our topic.
+/// What a node's metadata says about the watched topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TopicLookup {
-    /// It is there; whether anything about it was news.
+    /// The topic exists; `changed` is whether the view was updated.
     Found { changed: bool },
-    /// There is none of its name, or another.
+    /// No topic has its name, or a different one does.
     Missing,
 }
 

@@ -14,7 +14,7 @@ use crate::{
     runtime::task::Kind,
 };
 
-/// Options of a [`Consumer`]; `build` makes it.
+/// Options of a [`Consumer`]; `build` creates it.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -53,13 +53,13 @@ impl ConsumerBuilder {
         }
     }
 
-    /// Where to begin in every partition. Default: earliest.
+    /// Where to start in every partition. Default: earliest.
     pub fn from(mut self, from: StartAt) -> Self {
         self.from = from;
         self
     }
 
-    /// Where to begin in one partition: to go on where [`Consumer::positions`] said.
+    /// Where to start in one partition, for example to resume from [`Consumer::positions`].
     pub fn from_in(mut self, partition: u32, from: StartAt) -> Self {
         self.starts.insert(partition, from);
         self
@@ -71,17 +71,17 @@ impl ConsumerBuilder {
         self
     }
 
-    /// Bytes received and not read yet, all partitions together; each gets an equal part, but at least one batch
-    /// of the topic's largest size. Default 8 MiB.
+    /// The limit on bytes received and not read yet, over all partitions. Each gets an equal share, but at least the
+    /// topic's largest batch size. Default 8 MiB.
     pub fn credit_bytes(mut self, credit_bytes: usize) -> Self {
         self.credit_bytes = credit_bytes;
         self
     }
 
-    /// Only records whose headers match, such as `ce_type = 'order.created' and region in ('eu', 'us')`: the language
-    /// is described at [`Filter`](crate::Filter). Batches in which none can match are not sent (as far as their producer
-    /// told, see [`ProducerBuilder::digest`](crate::ProducerBuilder::digest)), other records are left out here.
-    /// Default: all records.
+    /// Returns only records whose headers match, such as `ce_type = 'order.created' and region in ('eu', 'us')`.
+    /// [`Filter`](crate::Filter) describes the language. The broker skips batches whose digest rules out a match (see
+    /// [`ProducerBuilder::digest`](crate::ProducerBuilder::digest)), and the client filters the rest. Default: all
+    /// records.
     pub fn filter(mut self, filter: impl Into<String>) -> Self {
         self.filter = Some(filter.into());
         self
@@ -93,19 +93,19 @@ impl ConsumerBuilder {
         self
     }
 
-    /// What to do when retention has removed the records that would come next. Default: go on at the log start
-    /// and count ([`Consumer::skipped`]).
+    /// What to do when retention has removed the next records. Default: continue at the log start and count them in
+    /// [`Consumer::skipped`].
     pub fn on_loss(mut self, on_loss: OnLoss) -> Self {
         self.on_loss = on_loss;
         self
     }
 
-    /// Looks the topic up and starts reading. With [`StartAt::Latest`] and [`StartAt::Time`] it returns once every
-    /// partition's beginning is known: whatever is published after that will be read.
+    /// Looks up the topic and starts reading. With [`StartAt::Latest`] or [`StartAt::Time`], it returns once every
+    /// partition's start offset is known, so every record published afterwards will be read.
     ///
     /// # Errors
-    /// No such topic (the broker names the closest) or partition; a filter that does not parse; nobody answers; with
-    /// `Latest` or `Time`, a partition without a leader.
+    /// The topic (the broker suggests the closest name) or a partition does not exist; the filter does not parse; no
+    /// broker responds; with `Latest` or `Time`, a partition has no leader.
     pub async fn build(self) -> Result<Consumer, ClientError> {
         let Self { cluster, topic, from, on_loss, partitions, starts, credit_bytes, filter, read_from } = self;
         let selection = Selection::new(filter.as_deref(), read_from)?;

@@ -1,14 +1,14 @@
-//! What a consumer and its tasks share: the subscriptions, the feeds and the inbox.
+//! The state that a consumer and its tasks share: the subscriptions, the streams and the inbox.
 //!
 //! ```text
-//!  feed --> heard --> subscription (lock) --> inbox --> next()
-//!  next() --> consumed --> subscription (lock) --credit--> feed
-//!  upkeep --> sweep: leaders, pauses, opens without answer --> each subscription
+//!  stream      --> handle_response --> subscription (lock) --> inbox --> next()
+//!  next()      --> consumed --> subscription (lock) --credit--> stream
+//!  maintenance --> sweep: leaders, backoffs, overdue opens --> each subscription
 //! ```
-//! Partitions may come and go: each stay is a tenure, and what is left of an earlier one reaches nobody.
+//! Partitions may be added and removed. Each assignment has an epoch, and data from an earlier epoch is discarded.
 //!
-//! Invariants: locks are taken in the order book, subscription, then feeds or inbox, never two subscriptions at once;
-//! a batch is put into the inbox under the lock that placed it, so a later stream can't overtake an earlier one.
+//! Invariants: locks are taken in the order registry, subscription, then streams or inbox, and never two subscriptions
+//! at once. A batch enters the inbox under the lock that accepted it, so a later stream cannot overtake an earlier one.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -44,7 +44,7 @@ use crate::{
     },
 };
 
-/// Requests that wait for one stream: an open, a close and some credits for each partition.
+/// The capacity of a stream's request queue: an open, a close and some credits for each partition.
 const REQUESTS_PER_PARTITION: usize = 4;
 const REQUESTS_MIN: usize = 16;
 
@@ -54,7 +54,7 @@ pub(crate) struct Core {
     pub(crate) topic: Arc<TopicWatch>,
     pub(crate) tasks: Tasks,
     pub(crate) inbox: Arc<Inbox>,
-    /// Something happened to a subscription that somebody may wait for.
+    /// Notified when a subscription opens or halts.
     pub(crate) changed: Notify,
     pub(crate) selection: Selection,
     registry: RwLock<Subscriptions>,
@@ -65,16 +65,16 @@ pub(crate) struct Core {
     timer: Timer,
 }
 
-/// Who is read, and what those that were left behind came to.
+/// The current subscriptions, and the opening counters of removed ones.
 #[derive(Debug, Default)]
 struct Subscriptions {
     subscriptions: BTreeMap<PartitionId, Arc<Mutex<Subscription>>>,
-    /// Openings of subscriptions that are gone. Grows with the partitions of the topic only.
+    /// The last opening of each removed subscription. Bounded by the topic's partition count.
     openings: BTreeMap<PartitionId, u32>,
 }
 
 impl Core {
-    /// Reads a topic's partitions into `inbox`, perhaps beside others of other topics.
+    /// Reads a topic's partitions into `inbox`, which other topics may share.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         topic: Arc<TopicWatch>,
@@ -100,16 +100,16 @@ impl Core {
         })
     }
 
-    /// Looks at every subscription, one after the other.
-    pub(crate) fn read<T>(&self, look: impl Fn(&Subscription) -> T) -> Vec<(PartitionId, T)> {
-        let look = |subscription: Arc<Mutex<Subscription>>| {
+    /// Applies a function to each subscription, one at a time.
+    pub(crate) fn read<T>(&self, inspect: impl Fn(&Subscription) -> T) -> Vec<(PartitionId, T)> {
+        let inspect = |subscription: Arc<Mutex<Subscription>>| {
             let subscription = subscription.lock();
-            (subscription.partition(), look(&subscription))
+            (subscription.partition(), inspect(&subscription))
         };
-        self.all().into_iter().map(look).collect()
+        self.all().into_iter().map(inspect).collect()
     }
 
-    /// Reads one more partition, as a stay of its own.
+    /// Starts reading another partition under this assignment epoch.
     pub(crate) fn add(&self, subscription: Subscription, assignment_epoch: AssignmentEpoch) {
         let partition = subscription.partition();
         let mut registry = self.registry.write();
@@ -121,7 +121,7 @@ impl Core {
         self.timer.wake_now();
     }
 
-    /// Reads a partition no more, if this stay still lasts. What it put into the inbox is left there.
+    /// Stops reading a partition if it still has this assignment epoch. Its batches stay in the inbox.
     pub(crate) fn remove(&self, partition: PartitionId, assignment_epoch: AssignmentEpoch) {
         let mut registry = self.registry.write();
         let Some(subscription) = registry.subscriptions.get(&partition).cloned() else { return };
@@ -138,7 +138,7 @@ impl Core {
         registry.openings.insert(partition, subscription.opening());
     }
 
-    /// Another bound for the bytes that each partition holds.
+    /// Sets the credit window of every partition.
     pub(crate) fn resize(&self, window: u64) {
         self.all().iter().for_each(|subscription| subscription.lock().resize(window));
     }
@@ -151,7 +151,7 @@ impl Core {
         self.registry.read().subscriptions.get(&partition).cloned()
     }
 
-    /// Opens what is due, moves what is led elsewhere, gives up what was not answered.
+    /// Opens the subscription if it is due, moves it to a new leader, and abandons an overdue open.
     fn maintain(self: &Arc<Self>, subscription: &mut Subscription, now: Instant) {
         if self.topic.view().gone {
             return self.end(subscription);
@@ -188,12 +188,12 @@ impl Core {
         if replicas.is_empty() {
             return view.route(partition);
         }
-        // Like hearsay: going from one to the next cuts a backoff short a few times only.
+        // Treated like a hint: switching replicas skips the backoff only a few times.
         let to = |leader| Some(Route { leader, epoch: 0, hinted: true });
         let mut sources = self.sources.lock();
-        // A leader that only told where to begin was not chosen.
+        // A leader that only resolved the start offset is not a chosen replica.
         let source = source.filter(|_| sources.contains_key(&partition));
-        // One that failed before may serve well by now, and have nothing to send.
+        // A replica that failed earlier may be healthy again and just have nothing to send.
         let serves_well = subscription.failures() == 0 || subscription.stream_id().is_some();
         if let Some(source) = source.filter(|source| serves_well && replicas.contains(source)) {
             return to(source);
@@ -205,7 +205,7 @@ impl Core {
         to(chosen)
     }
 
-    /// The topic is gone: the application is told, each time that it asks for more.
+    /// The topic was deleted: reports that to the application each time it reads on.
     fn end(&self, subscription: &mut Subscription) {
         if let Some(stream) = subscription.stream_id() {
             self.close(stream, subscription.id());
@@ -218,7 +218,7 @@ impl Core {
         }
     }
 
-    /// Puts a fault where the application will find it.
+    /// Puts an error into the inbox for the application.
     fn report_error(&self, subscription: &Subscription, error: ConsumeError) {
         self.inbox.put([Item::Fault(subscription.partition(), subscription.assignment_epoch(), error)]);
     }
@@ -245,19 +245,19 @@ impl Core {
         }
     }
 
-    /// A node sent something.
+    /// Handles a message from a node.
     pub(crate) fn handle_response(self: &Arc<Self>, stream: StreamId, event: v1::SubscribeResponse) {
         let id = SubscriptionId::from_wire(event.subscription);
         let Some(subscription) = self.one(id.partition()) else { return };
         let Some(event) = event.event else { return };
-        // The checksums of a large message take a while: not under the lock.
+        // Verifying the checksums of a large message takes a while, so do it outside the lock.
         let (checked, bytes) = match &event {
             Event::Batches(batches) => (subscription::check(batches.batches.clone()), batches.batches.len() as u64),
             _ => (Ok(Vec::new()), 0),
         };
         let mut subscription = subscription.lock();
         if subscription.id() != id || subscription.stream_id() != Some(stream) {
-            return; // Closed before this came.
+            return; // The subscription was closed before this message arrived.
         }
         match event {
             Event::Opened(opened) => {
@@ -315,10 +315,10 @@ impl Core {
         }
     }
 
-    /// What a node sent can't be accepted: opened anew, and the application is told if that goes on.
+    /// Rejects a message and reopens the subscription. Reports the error to the application if it persists.
     fn refuse(self: &Arc<Self>, subscription: &mut Subscription, stream: StreamId, error: MessageError) {
         let partition = subscription.partition();
-        tracing::warn!(topic = %self.topic.name, %partition, node = %stream.node, %error, "message refused; opening anew");
+        tracing::warn!(topic = %self.topic.name, %partition, node = %stream.node, %error, "invalid message; reopening");
         self.close(stream, subscription.id());
         let now = self.cluster.env.now();
         if let Some(error) = subscription.reject_message(error, now, self.cluster.env.random()) {
@@ -333,7 +333,7 @@ impl Core {
         match refusal.reason {
             Reason::NotLeader => self.topic.hint(partition, node, refusal.leader),
             Reason::NoLeader => self.topic.request_refresh(),
-            Reason::OffsetOutOfRange => self.look_for_log_start(partition),
+            Reason::OffsetOutOfRange => self.fetch_log_start(partition),
             _ => {}
         }
         let now = self.cluster.env.now();
@@ -344,8 +344,8 @@ impl Core {
         self.maintain(subscription, now);
     }
 
-    /// Asks the leader for the bounds, to tell an offset that retention removed from one that is not there yet.
-    fn look_for_log_start(self: &Arc<Self>, partition: PartitionId) {
+    /// Fetches the partition's bounds, to distinguish an offset that retention removed from one not yet written.
+    fn fetch_log_start(self: &Arc<Self>, partition: PartitionId) {
         let core = self.clone();
         self.tasks.spawn(Kind::Bounds, async move {
             let timeout = core.cluster.request_timeout;
@@ -356,7 +356,7 @@ impl Core {
                 let request = request.clone();
                 async move { pool::broker(channel).offsets(request).await }
             };
-            // Without an answer the subscription goes on as after any failure.
+            // Without a response, the subscription retries as after any failure.
             let Ok(bounds) = core.cluster.call(call, ask).await else { return };
             let Some(subscription) = core.one(partition) else { return };
             let mut subscription = subscription.lock();
@@ -375,7 +375,7 @@ impl Core {
         });
     }
 
-    /// A stream is gone, and with it every subscription on it.
+    /// Handles a closed stream, which ends every subscription on it.
     pub(crate) fn stream_lost(self: &Arc<Self>, stream: StreamId) {
         {
             let mut streams = self.streams.lock();
@@ -393,7 +393,7 @@ impl Core {
         }
     }
 
-    /// The application is done with a batch of that many bytes.
+    /// Releases the credit of a batch that the application has read.
     pub(crate) fn consumed(&self, partition: PartitionId, assignment_epoch: AssignmentEpoch, bytes: usize) {
         let Some(subscription) = self.one(partition) else { return };
         let mut subscription = subscription.lock();
@@ -403,11 +403,11 @@ impl Core {
         let credit = subscription.consumed(bytes as u64);
         self.grant(&mut subscription, credit);
         if subscription.stream_id().is_none() {
-            self.timer.wake_now(); // It may have waited for room.
+            self.timer.wake_now(); // The subscription may be waiting for free credit to reopen.
         }
     }
 
-    /// The application has been told of a fault and wants to go on.
+    /// Resumes a halted subscription after the application has received its error.
     pub(crate) fn resume(&self, partition: PartitionId) {
         if let Some(subscription) = self.one(partition) {
             subscription.lock().resume();
@@ -419,12 +419,12 @@ impl Core {
         let (Some(credit), Some(stream)) = (credit, subscription.stream_id()) else { return };
         let sent = self.existing(stream).is_some_and(|stream| stream.grant(subscription.id(), credit));
         if !sent {
-            // The queue is full or the stream is going: granted with the next batch consumed, or anew.
+            // The queue is full or the stream is closing. The credit is granted after the next batch, or on reopening.
             subscription.revoke_credit(credit);
         }
     }
 
-    /// Looks after what time brings, and after news of leaders.
+    /// The maintenance task. It sweeps on timers and on metadata changes.
     pub(crate) async fn upkeep(self: Arc<Self>) {
         let mut metadata = self.topic.subscribe();
         loop {
@@ -438,7 +438,7 @@ impl Core {
             }
             tokio::select! {
                 () = self.timer.wait() => {}
-                // Ends only with the topic's watch, which we hold.
+                // Fails only when the topic watch is dropped, and `self` holds it.
                 _ = metadata.changed() => {}
             }
         }

@@ -1,6 +1,5 @@
-//! What the feeds have received and the application has not read yet: batches in the order of arrival, one
-//! reader. Not bounded by itself: the credit granted to brokers bounds it, and a broker that exceeds its credit
-//! is cut off before its bytes get here.
+//! Batches that the streams have received and the application has not read yet, in arrival order, for one reader. The
+//! credit granted to brokers bounds it: a broker that exceeds its credit is cut off before its bytes get here.
 
 use std::{
     collections::VecDeque,
@@ -17,7 +16,7 @@ use crate::{
     record::{AssignmentEpoch, FetchedBatch},
 };
 
-/// What the reader gets.
+/// A batch or an error for the reader.
 #[derive(Debug)]
 pub(crate) enum Item {
     Batch(FetchedBatch),
@@ -28,7 +27,7 @@ pub(crate) enum Item {
 pub(crate) struct Inbox {
     items: Mutex<VecDeque<Item>>,
     reader: AtomicWaker,
-    /// Records that retention removed before they could come.
+    /// Records that retention removed before they were fetched.
     missed: AtomicU64,
 }
 
@@ -38,38 +37,38 @@ impl Inbox {
         self.reader.wake();
     }
 
-    /// So many records will never come: retention has removed them.
+    /// Counts records that retention removed before they were fetched.
     pub(crate) fn add_missed(&self, records: u64) {
         self.missed.fetch_add(records, Ordering::Relaxed);
     }
 
-    /// How many will never come.
+    /// The total of [`Self::add_missed`].
     pub(crate) fn missed(&self) -> u64 {
         self.missed.load(Ordering::Relaxed)
     }
 
-    /// As [`beginnings`], of what is here.
+    /// [`first_offsets`] of the batches in the inbox.
     pub(crate) fn first_offsets(&self) -> Vec<(PartitionId, Offset)> {
         first_offsets(&self.items.lock()).collect()
     }
 
-    /// Makes the reader look again, at whatever it looks at besides.
+    /// Wakes the reader, so that it checks its other event sources.
     pub(crate) fn wake(&self) {
         self.reader.wake();
     }
 
-    /// Whom to wake from now on: for a reader that looks at more than this inbox.
+    /// Registers the reader's waker, for a reader that polls more than this inbox.
     pub(crate) fn register(&self, cx: &Context<'_>) {
         self.reader.register(cx.waker());
     }
 
-    /// Swaps everything there is into `into`, which is empty; waits while there is nothing. Cancel safe.
+    /// Swaps all items into `into`, which must be empty. Pending while there are none. Cancel safe.
     pub(crate) fn poll_take(&self, into: &mut VecDeque<Item>, cx: &mut Context<'_>) -> Poll<()> {
         if self.take(into) {
             return Poll::Ready(());
         }
         self.reader.register(cx.waker());
-        // Put between the look above and the registration: looked for again.
+        // Check again: an item may have arrived before the waker was registered.
         if self.take(into) { Poll::Ready(()) } else { Poll::Pending }
     }
 
@@ -80,7 +79,7 @@ impl Inbox {
     }
 }
 
-/// The first offset that counts of each batch, the last batch first.
+/// The first wanted offset of each batch, the last batch first.
 pub(crate) fn first_offsets(items: &VecDeque<Item>) -> impl Iterator<Item = (PartitionId, Offset)> {
     items.iter().rev().filter_map(|item| match item {
         Item::Batch(fetched) if fetched.batch.is_some() => Some((fetched.partition, fetched.from)),

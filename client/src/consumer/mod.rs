@@ -1,23 +1,23 @@
-//! Consuming: [`Consumer`] reads partitions in order, by credit, whatever happens to connections and leaders.
+//! Consuming: [`Consumer`] reads partitions in order with credit-based flow control, across lost connections and leader
+//! changes.
 //!
-//! | file | owns |
+//! | module | job |
 //! |---|---|
-//! | `subscription` | one partition: place, credit, retries (pure) |
-//! | `opening` | names of stays, openings and streams |
-//! | `core` | all subscriptions, the feeds; who calls whom |
-//! | `feed` | one Subscribe stream |
-//! | `inbox` | what is received and not read yet |
-//! | `selection` | filter, choice of replica (pure) |
-//! | `record` | a record as the application sees it |
+//! | `builder`, `start` | options; where to start in a partition |
+//! | `subscription` | one partition: position, credit, retries (pure) |
+//! | `opening` | the ids of openings and streams |
+//! | `core` | all subscriptions and streams; maintenance |
+//! | `subscribe_stream` | one Subscribe stream |
+//! | `inbox` | batches received and not read yet |
+//! | `selection` | the filter and the choice of replica (pure) |
 
 mod builder;
 mod core;
 mod inbox;
 pub(crate) mod opening;
+pub(crate) mod selection;
 mod start;
 mod subscribe_stream;
-
-pub(crate) mod selection;
 pub(crate) mod subscription;
 
 use std::{
@@ -48,10 +48,11 @@ use crate::{
     error::{ClientError, ConsumeError},
 };
 
-/// Reads a topic's partitions: order per partition, every record once, starting where it was told.
+/// Reads a topic's partitions from a chosen start: each record once, in order within its partition.
 ///
-/// Memory is bounded by the credit: what the application has not read yet. Without groups and acknowledgements,
-/// the application keeps its place itself ([`Consumer::positions`]) and starts there again ([`StartAt::Offset`]).
+/// The credit bounds the memory for records that the application has not read yet. There are no groups or
+/// acknowledgements: the application stores its own position ([`Consumer::positions`]) and resumes from it
+/// ([`StartAt::Offset`]).
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -66,16 +67,16 @@ use crate::{
 #[derive(Debug)]
 pub struct Consumer {
     core: Arc<Core>,
-    /// Taken from the inbox in one go.
+    /// Items taken from the inbox in one swap.
     items: VecDeque<Item>,
     reading: Option<Reading>,
     /// Records received that the filter does not match.
     filtered: u64,
-    /// Partitions that begin at a time, until a record of that time has come: batches begin earlier.
+    /// Partitions that start at a timestamp, until a record that new arrives. The first batch may hold older records.
     since_ms: BTreeMap<PartitionId, i64>,
 }
 
-/// The batch that records are taken from.
+/// The batch that is being read.
 #[derive(Debug)]
 struct Reading {
     partition: PartitionId,
@@ -93,15 +94,16 @@ impl Drop for Consumer {
 }
 
 impl Consumer {
-    /// The next record; waits for one. `None` after [`Self::close`].
+    /// Waits for the next record. Returns `None` after [`Self::close`].
     ///
-    /// Cancel safe: a call that was dropped while it waited loses no record.
+    /// Cancel safe: dropping the call while it waits loses no record.
     ///
     /// # Errors
-    /// [`ConsumeError`], when a partition can't be read without somebody doing something; the other partitions are
-    /// read on. Calling again tries again.
+    /// [`ConsumeError`] if a partition cannot be read without intervention. The other partitions continue, and the next
+    /// call retries.
     pub async fn next(&mut self) -> Result<Option<ConsumedRecord>, ConsumeError> {
-        // Who reads a backlog always finds a record: whatever else the task looks at, such as a signal to end, would wait for it.
+        // With a backlog a record is always ready. Yield, so that the task's other work, such as shutdown, is not
+        // starved.
         tokio::task::coop::consume_budget().await;
         loop {
             if let Some(next) = self.next_of_batch() {
@@ -142,20 +144,21 @@ impl Consumer {
         }
     }
 
-    /// Per partition: the next offset that [`Self::next`] will return. Partitions whose start is not known yet
-    /// are left out.
+    /// For each partition, the next offset that [`Self::next`] will return. Partitions whose start is not known yet are
+    /// omitted.
     pub fn positions(&self) -> BTreeMap<u32, u64> {
-        let placed = |subscription: &Subscription| match (subscription.has_position(), subscription.next()) {
+        let position = |subscription: &Subscription| match (subscription.has_position(), subscription.next()) {
             (true, StartAt::Offset(next)) => Some(next),
             _ => None,
         };
-        let fetched = self.core.read(placed).into_iter().filter_map(|(partition, next)| Some((partition, next?)));
+        let fetched = self.core.read(position).into_iter().filter_map(|(partition, next)| Some((partition, next?)));
         let mut positions: BTreeMap<_, _> = fetched.map(|(partition, next)| (partition.get(), next)).collect();
-        // What is fetched but not returned yet counts as not read; where nothing is, the place may have moved with retention.
-        // The inbox is looked at after the places: what comes in between begins where they are.
+        // Fetched records that are not returned yet count as unread. Without any, retention may have moved the
+        // position. The inbox is read after the positions: a batch that arrives in between starts at its partition's
+        // position.
         let received = self.core.inbox.first_offsets().into_iter();
         let waiting = received.chain(inbox::first_offsets(&self.items));
-        // A batch of which everything was returned stays until the next call: it says nothing any more.
+        // A fully read batch stays open until the next call, and must not set the position.
         let unread = self.reading.iter().filter(|reading| reading.records.clone().next().is_some());
         let reading = unread.map(|reading| (reading.partition, reading.next));
         for (partition, next) in waiting.chain(reading) {
@@ -164,7 +167,7 @@ impl Consumer {
         positions
     }
 
-    /// Per partition: records that are stored and not returned yet, as far as the broker has told.
+    /// For each partition, the stored records that are not returned yet, by the last known high watermark.
     pub fn lag(&self) -> BTreeMap<u32, u64> {
         let positions = self.positions();
         let ends = self.core.read(Subscription::high_watermark).into_iter();
@@ -177,18 +180,18 @@ impl Consumer {
         self.core.read(Subscription::skipped).into_iter().map(|(_, skipped)| skipped).sum()
     }
 
-    /// Records received and left out because the filter does not match them. Those of batches in which none could match
-    /// are not counted: the broker did not send them.
+    /// Records that were received and dropped because they do not match the filter. Batches that the broker skipped are
+    /// not counted.
     pub fn filtered(&self) -> u64 {
         self.filtered
     }
 
-    /// The topic it reads.
+    /// The topic that the consumer reads.
     pub fn topic(&self) -> &str {
         &self.core.topic.name
     }
 
-    /// Ends all streams. What was received already is still returned by [`Self::next`], then `None`.
+    /// Closes all streams. [`Self::next`] still returns the records already received, then `None`.
     pub async fn close(&mut self) {
         self.core.tasks.stop();
         self.core.tasks.ended().await;
@@ -216,7 +219,7 @@ impl Consumer {
         }
     }
 
-    /// The next record of the batch that is open; closes the batch at its end.
+    /// The next record of the open batch. Closes the batch at its end.
     fn next_of_batch(&mut self) -> Option<Result<ConsumedRecord, ConsumeError>> {
         let reading = self.reading.as_mut()?;
         loop {
@@ -227,7 +230,7 @@ impl Consumer {
                     }
                     reading.next = view.offset.advance(1);
                     if let Some(&since_ms) = self.since_ms.get(&reading.partition) {
-                        // What comes after the end that there was counts, whatever its time.
+                        // Records stored after the subscription first opened are returned whatever their timestamp.
                         let subscription = self.core.one(reading.partition);
                         let existed_at_start =
                             subscription.is_some_and(|known| known.lock().existed_at_start(view.offset));
@@ -281,10 +284,10 @@ impl Consumer {
         }
     }
 
-    /// A batch whose checksum is right but whose content can't be read: its producer wrote it so. It is passed
-    /// over, as it will never become readable.
+    /// The error for a batch with a valid checksum that cannot be decoded, because its producer wrote it that way. It
+    /// will never become readable, so it is skipped.
     fn undecodable(&self, partition: PartitionId, offset: Offset, fault: &BatchError) -> ConsumeError {
-        let fault = format!("{fault}; the rest of its batch is passed over");
+        let fault = format!("{fault}; the rest of its batch is skipped");
         ConsumeError::Corrupt {
             topic: self.topic().to_owned(),
             partition: partition.get(),

@@ -1,12 +1,12 @@
-//! The names of one opening of a subscription: whose stay it belongs to, which stream feeds it, what it is called on the
-//! wire. What is left of an earlier opening is told from the present one by these.
+//! The ids of one opening of a subscription: its assignment epoch, its stream and its id on the wire. They distinguish
+//! the current opening's messages from stale ones.
 
 use busbar_proto::{NodeId, PartitionId, limits};
 
 use super::start::StartAt;
 pub(crate) use crate::record::AssignmentEpoch;
 
-/// Names one opening of one subscription on the wire.
+/// Identifies one opening of one subscription on the wire.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SubscriptionId(u32);
 
@@ -32,14 +32,14 @@ impl SubscriptionId {
 
 const _: () = assert!(limits::PARTITIONS_PER_TOPIC_MAX <= 1 << SubscriptionId::PARTITION_BITS);
 
-/// Names one stream to one node.
+/// Identifies one stream to one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct StreamId {
     pub(crate) node: NodeId,
     pub(crate) number: u64,
 }
 
-/// What opens a subscription.
+/// The parameters of a request to open a subscription.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Opening {
     pub(crate) id: SubscriptionId,

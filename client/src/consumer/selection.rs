@@ -1,5 +1,5 @@
-//! Which records a consumer wants, and which replicas it reads them from. The choice of a replica is pure: who is there,
-//! how many partitions each serves already, and chance, are given.
+//! Which records a consumer wants, and which replicas it reads from. The choice of replica is pure: the caller supplies
+//! the live replicas, their load and a random number.
 
 use std::sync::Arc;
 
@@ -20,16 +20,16 @@ use busbar_proto::{
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ReadFrom {
-    /// Its leader: what is acknowledged is read at once.
+    /// The leader: acknowledged records are readable at once.
     #[default]
     Leader,
-    /// Any: the one that serves the fewest of this consumer's partitions, another when it fails. What is read is as
-    /// durable as elsewhere, and comes a little later than from the leader (about a heartbeat when traffic is thin). A
-    /// replica that hears of no leader ends its readers, which go on elsewhere.
+    /// The replica that serves the fewest of this consumer's partitions, and another if it fails. Records are as
+    /// durable as from the leader, but arrive slightly later (about one heartbeat when traffic is low). A replica that
+    /// loses contact with the leader closes its subscriptions, which move to another replica.
     Any,
 }
 
-/// What is asked of every subscription of a consumer.
+/// The settings that apply to every subscription of a consumer.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Selection {
     pub(crate) filter: Option<Arc<Filter>>,
@@ -42,14 +42,14 @@ impl Selection {
         Ok(Self { filter, read_from })
     }
 
-    /// Whether a record is wanted: exactly, where the broker only knew what its batch may hold.
+    /// Whether a record matches the filter. This check is exact; the broker checks only the batch's digest.
     pub(crate) fn wants(&self, record: &RecordView) -> bool {
         self.filter.as_ref().is_none_or(|filter| filter.matches(|name| record.header(name).map(|value| &value[..])))
     }
 }
 
-/// The replica to read next: the one that `serves` the fewest, by chance among equals; not the one that just failed, if
-/// there is another.
+/// The next replica to read from: the one that `serves` the fewest partitions, chosen at random among equals. Avoids
+/// the replica that just failed if there is another.
 pub(crate) fn choose(
     replicas: &[NodeId],
     failed: Option<NodeId>,

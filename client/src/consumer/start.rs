@@ -1,12 +1,12 @@
 //! Where a consumer starts in a partition, and where it continues when retention has removed its next records.
 
-/// Where to begin.
+/// Where to start reading a partition.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
 /// use busbar_client::StartAt;
 ///
-/// let news = client.consumer("orders").from(StartAt::Latest).build().await?;
+/// let latest = client.consumer("orders").from(StartAt::Latest).build().await?;
 /// let rest = client.consumer("orders").from(StartAt::Earliest).from_in(3, StartAt::Offset(17)).build().await?;
 /// # Ok(()) }
 /// ```
@@ -19,14 +19,14 @@ pub enum StartAt {
     Latest,
     /// At this offset.
     Offset(u64),
-    /// At the first record, in the order of the log, whose time is this or later, in milliseconds since the Unix epoch; at
-    /// the end where there is none. Times are the producers': from there on nothing is left out, whatever its time. A
-    /// group begins with the whole batch that this record is in.
+    /// At the first record in log order whose timestamp is this or later, in milliseconds since the Unix epoch; at the
+    /// end if there is none. Producers set the timestamps, so no later record is skipped, whatever its timestamp. A
+    /// group starts with the whole batch that contains the record.
     Time(i64),
 }
 
 impl StartAt {
-    /// Whether only the leader knows where that is: the others may not have come to the end yet.
+    /// Whether only the leader can resolve this position, because followers may not have the end of the log yet.
     pub(crate) fn needs_leader(self) -> bool {
         matches!(self, Self::Latest | Self::Time(_))
     }
@@ -43,10 +43,10 @@ impl StartAt {
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum OnLoss {
-    /// Go on at the log start and count what was left out.
+    /// Continue at the log start and count the skipped records.
     #[default]
     Earliest,
-    /// Go on at the end.
+    /// Continue at the end.
     Latest,
     /// Return an error from `next()`.
     Fail,

@@ -1,5 +1,5 @@
-//! One Subscribe stream to one node, carrying every partition that the node leads for this consumer. A feed that
-//! broke is never mended: the consumer opens another.
+//! One Subscribe stream to one node, which carries all partitions that the consumer reads from that node. A broken
+//! stream is never reused: the consumer opens another.
 
 use std::sync::Arc;
 
@@ -23,7 +23,7 @@ use crate::{
     runtime::task::Kind,
 };
 
-/// The consumer's end of a feed.
+/// The consumer's end of a stream.
 #[derive(Debug)]
 pub(crate) struct SubscribeStream {
     pub(crate) id: StreamId,
@@ -31,7 +31,7 @@ pub(crate) struct SubscribeStream {
 }
 
 impl SubscribeStream {
-    /// Starts connecting; requests may be put at once.
+    /// Starts connecting; requests may be queued at once.
     pub(crate) fn open(core: &Arc<Core>, id: StreamId, capacity: usize) -> Arc<Self> {
         let (requests, queue) = mpsc::channel(capacity);
         let core = core.clone();
@@ -47,10 +47,10 @@ impl SubscribeStream {
         !self.requests.is_closed()
     }
 
-    /// Asks for a partition; `false` when the stream is broken or stuck.
+    /// Opens a subscription. Returns `false` if the stream is broken or its queue is full.
     pub(crate) fn subscribe(&self, topic_id: Bytes, opening: Opening, selection: &Selection) -> bool {
         let Opening { id, from, credit } = opening;
-        // Where the end is only the leader knows: one that leads no more must not answer for it.
+        // Only the current leader knows the end of the log; a deposed one must not report it.
         let any_replica = selection.read_from == ReadFrom::Any && !from.needs_leader();
         let from = match from {
             StartAt::Earliest => From::Earliest(true),
@@ -69,7 +69,7 @@ impl SubscribeStream {
         self.put(id, Action::Credit(credit))
     }
 
-    /// Ends a subscription. One that does not get through is ended by its stale id: what comes is ignored.
+    /// Closes a subscription. If the request is lost, the subscription's messages are ignored by their stale id.
     pub(crate) fn close(&self, id: SubscriptionId) {
         self.put(id, Action::Close(Close {}));
     }
@@ -79,9 +79,9 @@ impl SubscribeStream {
     }
 }
 
-/// Serves the stream until it ends; returns why.
+/// Runs the stream until it closes, and returns the cause.
 async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequest>) -> String {
-    let Some(address) = core.cluster.address_of(id.node) else { return "its address is not known".to_owned() };
+    let Some(address) = core.cluster.address_of(id.node) else { return "the node's address is unknown".to_owned() };
     let (channel, _permit) = match core.cluster.pool.stream(&address) {
         Ok(stream) => stream,
         Err(error) => return error.to_string(),
@@ -93,7 +93,7 @@ async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequ
     loop {
         match events.message().await {
             Ok(Some(event)) => core.handle_response(id, event),
-            Ok(None) => return "it closed the stream".to_owned(),
+            Ok(None) => return "the node closed it".to_owned(),
             Err(status) => return TransportError::of(&status).to_string(),
         }
     }

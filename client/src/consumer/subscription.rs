@@ -1,18 +1,17 @@
-//! One partition as a consumer reads it: where it is, which stream feeds it, and how many bytes may come. Pure:
-//! time and randomness are given.
+//! One partition of a consumer: its position, its stream and its credit. Pure: the caller supplies time and randomness.
 //!
 //! ```text
 //!             subscribe              opened                batches
 //!  [ idle ] -----------> [ opening ] -------> [ open ] ---------------> inbox
 //!     ^                       |                   |
-//!     +----- [ paused ] <-----'-------------------+   ended, stream lost, gap, corrupt
-//!     '----- [ halted ] <-------------------------'   ... too often: until next() has told the application
+//!     +--- [ backing off ] <--'-------------------+   ended, stream lost, gap, corrupt
+//!     '----- [ halted ] <-------------------------'   ... too often: until next() has returned the error
 //! ```
 //! Invariants:
-//! - `next` is the offset after the last record put into the inbox; batches are taken in order, each record
-//!   once, none left out unless the log start moved past it (counted in `skipped`);
-//! - held + granted <= window: what waits in the inbox and what may still come. Batches are never cut, so a
-//!   broker may overdraw by one message; the debt is carried in `granted`, on both sides.
+//! - `next` is the offset after the last record put into the inbox. Batches are accepted in order and each record once.
+//!   No record is omitted unless the log start moved past it (counted in `skipped`).
+//! - held + granted <= window, for the bytes in the inbox and those that may still arrive. Batches are never split, so
+//!   a broker may overdraw by one message; both sides carry that debt in `granted`.
 
 use std::time::Duration;
 
@@ -31,9 +30,9 @@ use super::{
 };
 use crate::{cluster::topic::Route, resilience::RETRY_BACKOFF};
 
-/// Failures in a row at one place before the application is told.
+/// Consecutive failures at one position before the error is reported to the application.
 const ERRORS_IN_A_ROW_MAX: u32 = 8;
-/// Time for the answer to an open.
+/// The timeout for the response to an open.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -49,30 +48,30 @@ enum Phase {
     BackingOff {
         until: Instant,
     },
-    /// The application has been told of a fault and must come back first.
+    /// An error was reported; the subscription waits until the application reads on.
     Halted,
-    /// Over: the partition is read no more, or by another subscription.
+    /// The partition was removed, or another subscription reads it.
     Closed,
 }
 
-/// Batches of one message, checked but not yet placed.
+/// The batches of one message, verified but not yet accepted.
 pub(crate) type Checked = Vec<(BatchHeader, Bytes)>;
 
-/// A batch that the inbox gets, and the first offset of it that counts.
+/// Batches for the inbox, each with its first wanted offset.
 pub(crate) type Accepted = Vec<(Bytes, Offset)>;
 
-/// Why a message was not accepted; the subscription is opened anew.
+/// Why a message was rejected. The subscription is then reopened.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MessageError {
-    #[error("a batch begins at offset {found}, expected was {expected}")]
+    #[error("a batch begins at offset {found}, expected {expected}")]
     Gap { expected: Offset, found: Offset },
     #[error("{0}")]
     Batch(#[from] BatchError),
-    #[error("{bytes} bytes came with a credit of {credit}")]
+    #[error("received {bytes} bytes with a credit of only {credit}")]
     OverCredit { bytes: u64, credit: i64 },
-    #[error("records came before the subscription was opened")]
+    #[error("records arrived before the subscription was opened")]
     NotOpen,
-    #[error("records up to {next} were passed over, which are stored up to {end}")]
+    #[error("the broker skipped records up to {next}, beyond the high watermark {end}")]
     BeyondEnd { next: Offset, end: Offset },
 }
 
@@ -82,24 +81,24 @@ pub(crate) struct Subscription {
     assignment_epoch: AssignmentEpoch,
     on_loss: OnLoss,
     window: u64,
-    /// Where to go on; an offset once it is known.
+    /// The next position to fetch; an offset once it is known.
     next: StartAt,
     phase: Phase,
     /// Counts openings; a part of the id, so that a stale stream's messages are recognised.
     opening: u32,
-    /// Whom it was to read when it was last looked at: who led, if it reads from leaders.
+    /// The node last chosen to read from: the leader, unless any replica may be read.
     leader: Option<NodeId>,
     /// Bytes that the broker may still send; negative when its last batch was larger than what was left.
     granted: i64,
     /// Bytes in the inbox.
     held: u64,
     high_watermark: Option<Offset>,
-    /// Where the partition ended when it was opened first.
+    /// The high watermark when the subscription first opened.
     first_end: Option<Offset>,
     skipped: u64,
     backoff: Backoff,
     errors_in_a_row: u32,
-    /// The replica that was read last lags behind our place: the leader does not.
+    /// The replica last read lags behind the position, so the leader is read next.
     lagged: bool,
 }
 
@@ -125,7 +124,7 @@ impl Subscription {
         }
     }
 
-    /// The same, for this stay, after a former one that came to this opening: its ids must not be used again.
+    /// Sets the assignment epoch, and continues the previous assignment's opening counter so that no id is reused.
     pub(crate) fn with_assignment(self, assignment_epoch: AssignmentEpoch, opening: u32) -> Self {
         Self { assignment_epoch, opening, ..self }
     }
@@ -138,7 +137,7 @@ impl Subscription {
         self.opening
     }
 
-    /// Another bound for the bytes that it holds. What is granted already may still come.
+    /// Sets the credit window. Bytes already granted may still arrive.
     pub(crate) fn resize(&mut self, window: u64) {
         self.window = window;
     }
@@ -151,17 +150,17 @@ impl Subscription {
         self.partition
     }
 
-    /// The node that it reads, or would.
+    /// The node that the subscription reads from, or will.
     pub(crate) fn source(&self) -> Option<NodeId> {
         self.leader
     }
 
-    /// Whether it must be read from the leader next, whatever it read from before.
+    /// Whether the next opening must go to the leader.
     pub(crate) fn needs_leader(&self) -> bool {
         self.lagged || self.next.needs_leader()
     }
 
-    /// Failures in a row.
+    /// Consecutive failures.
     pub(crate) fn failures(&self) -> u32 {
         self.backoff.failures()
     }
@@ -180,7 +179,7 @@ impl Subscription {
         self.skipped
     }
 
-    /// The stream that feeds it, or will.
+    /// The stream on which the subscription is open or opening.
     pub(crate) fn stream_id(&self) -> Option<StreamId> {
         match self.phase {
             Phase::Opening { stream, .. } | Phase::Open { stream } => Some(stream),
@@ -188,27 +187,27 @@ impl Subscription {
         }
     }
 
-    /// Whether it was ever opened, so that its place is known.
+    /// Whether the subscription was ever opened, so that its position is known.
     pub(crate) fn has_position(&self) -> bool {
         self.high_watermark.is_some()
     }
 
-    /// Ends a pause that is over.
+    /// Ends the backoff if it has elapsed.
     pub(crate) fn tick(&mut self, now: Instant) {
         if matches!(self.phase, Phase::BackingOff { until } if until <= now) {
             self.phase = Phase::Idle;
         }
     }
 
-    /// Whether it may be opened: nothing feeds it, no pause, and half of the window is free.
+    /// Whether the subscription may be opened: it is idle and half of the window is free.
     pub(crate) fn is_due(&self) -> bool {
         self.phase == Phase::Idle && self.held <= self.window / 2
     }
 
-    /// Opens it on a stream. Only when [`Self::is_due`].
+    /// Opens the subscription on a stream. Requires [`Self::is_due`].
     pub(crate) fn subscribe(&mut self, stream: StreamId, now: Instant) -> Opening {
         assert!(self.is_due(), "a subscription is opened once");
-        // Wraps within the bits beside the partition; a stream that old is long gone.
+        // Wraps within the id's bits above the partition. A stream that old has long been closed.
         self.opening = self.opening.wrapping_add(1);
         let credit = self.window.saturating_sub(self.held);
         self.granted = credit as i64;
@@ -216,7 +215,7 @@ impl Subscription {
         Opening { id: self.id(), from: self.next, credit }
     }
 
-    /// The broker names the first offset that will come.
+    /// Handles the response to an open, which names the first offset that will arrive.
     pub(crate) fn opened(&mut self, start: Offset, high_watermark: Offset) {
         let Phase::Opening { stream, .. } = self.phase else { return };
         self.phase = Phase::Open { stream };
@@ -224,7 +223,7 @@ impl Subscription {
         if let StartAt::Offset(wanted) = self.next {
             self.skipped += start.distance_from(Offset::new(wanted));
         }
-        // Never back: a stream that begins below sends what is cut off on arrival.
+        // Never move back: records below the position are dropped on arrival.
         self.next = match self.next {
             StartAt::Offset(wanted) => StartAt::Offset(wanted.max(start.get())),
             StartAt::Earliest | StartAt::Latest | StartAt::Time(_) => StartAt::Offset(start.get()),
@@ -233,12 +232,12 @@ impl Subscription {
         self.observe_high_watermark(high_watermark);
     }
 
-    /// Whether a record was stored already when the partition was opened first.
+    /// Whether the record was already stored when the subscription first opened.
     pub(crate) fn existed_at_start(&self, offset: Offset) -> bool {
         self.first_end.is_some_and(|end| offset < end)
     }
 
-    /// Takes a message's batches, as far as they are new. Either all of them are accepted or none.
+    /// Accepts the new batches of a message: all of them or none.
     pub(crate) fn batches(
         &mut self,
         bytes: u64,
@@ -277,7 +276,7 @@ impl Subscription {
         Ok(accepted)
     }
 
-    /// The broker says that there is nothing below `next` that is wanted and left. Returns the place, if that is news.
+    /// Handles a range below `next` that the broker's filter skipped. Returns the new position if it advanced.
     pub(crate) fn passed(&mut self, next: Offset, high_watermark: Offset) -> Result<Option<Offset>, MessageError> {
         let (Phase::Open { .. }, StartAt::Offset(at)) = (self.phase, self.next) else {
             return Err(MessageError::NotOpen);
@@ -297,12 +296,12 @@ impl Subscription {
         Ok(Some(next))
     }
 
-    /// The broker told how far the partition reaches.
+    /// Records a high watermark from the broker.
     pub(crate) fn observe_high_watermark(&mut self, high_watermark: Offset) {
         self.high_watermark = self.high_watermark.max(Some(high_watermark));
     }
 
-    /// The application is done with `bytes`; returns credit that is worth sending.
+    /// Releases `bytes` that the application has read. Returns credit that is worth sending.
     pub(crate) fn consumed(&mut self, bytes: u64) -> Option<u64> {
         self.held = self.held.saturating_sub(bytes);
         self.refill()
@@ -319,12 +318,12 @@ impl Subscription {
         Some(free)
     }
 
-    /// Credit that could not be sent after all.
+    /// Takes back credit that could not be sent.
     pub(crate) fn revoke_credit(&mut self, credit: u64) {
         self.granted = self.granted.saturating_sub_unsigned(credit);
     }
 
-    /// A stream is gone. Whether it was the one that fed this.
+    /// Handles a closed stream. Returns whether the subscription was on it.
     pub(crate) fn lost(&mut self, stream: StreamId, now: Instant, random: u64) -> bool {
         let mine = self.stream_id() == Some(stream);
         if mine {
@@ -333,7 +332,7 @@ impl Subscription {
         mine
     }
 
-    /// Takes over who leads now. If that is news, it is opened there at once; returns the stream that fed it.
+    /// Adopts the current route. If the node changed, the subscription is due there at once; returns its old stream.
     pub(crate) fn follow(&mut self, route: Route) -> Option<StreamId> {
         if self.leader.replace(route.leader) == Some(route.leader) {
             return None;
@@ -346,20 +345,20 @@ impl Subscription {
         old
     }
 
-    /// A message could not be accepted. Returns the fault when it has come too often.
+    /// Handles a rejected message. Returns the error once it has occurred too often.
     pub(crate) fn reject_message(&mut self, error: MessageError, now: Instant, random: u64) -> Option<MessageError> {
         self.back_off(None, now, random);
         self.halt_if(self.errors_in_a_row + 1 >= ERRORS_IN_A_ROW_MAX).then_some(error)
     }
 
-    /// The broker ended it. Returns the refusal when the application must know.
+    /// Handles the broker's closing of the subscription. Returns the refusal if the application must see it.
     pub(crate) fn ended(&mut self, refusal: Refusal, now: Instant, random: u64) -> Option<Refusal> {
         self.back_off(refusal.retry_after, now, random);
         self.lagged |= refusal.reason == Reason::NotLeader;
         let out = self.errors_in_a_row + 1 >= ERRORS_IN_A_ROW_MAX;
         let halt = match refusal.reason {
-            // A leader that is new may not know yet how far the log reaches, a node that is new no topics, and
-            // another replica may serve what this one can't read.
+            // A new leader may not know the end of the log yet, a new node may not know the topic, and another replica
+            // may serve what this one cannot read.
             Reason::OffsetOutOfRange | Reason::UnknownTopic | Reason::UnknownPartition | Reason::StorageCorrupt => out,
             reason if reason.is_retryable() => return None,
             _ => true,
@@ -367,24 +366,24 @@ impl Subscription {
         self.halt_if(halt).then_some(refusal)
     }
 
-    /// Nothing will come any more. Whether that is news to the application.
+    /// Halts the subscription. Returns `false` if it was already halted or closed.
     pub(crate) fn halt(&mut self) -> bool {
         !matches!(self.phase, Phase::Halted | Phase::Closed) && self.halt_if(true)
     }
 
-    /// It ends for good.
+    /// Closes the subscription permanently.
     pub(crate) fn close(&mut self) {
         self.phase = Phase::Closed;
     }
 
-    /// The application has been told of the fault and asks for more.
+    /// Resumes after the application has received the error.
     pub(crate) fn resume(&mut self) {
         if self.phase == Phase::Halted {
             self.phase = Phase::Idle;
         }
     }
 
-    /// The offset asked for lies below the log start: goes on where [`OnLoss`] says. Whether it does go on.
+    /// Applies [`OnLoss`] to a position below the log start. Returns whether reading continues.
     pub(crate) fn below_log_start(&mut self, log_start: Offset, end: Offset) -> bool {
         let StartAt::Offset(wanted) = self.next else { return true };
         if self.phase == Phase::Closed {
@@ -405,12 +404,12 @@ impl Subscription {
         true
     }
 
-    /// The open was not answered in time.
+    /// Whether the response to the open is overdue.
     pub(crate) fn is_overdue(&self, now: Instant) -> bool {
         matches!(self.phase, Phase::Opening { since, .. } if since + OPEN_TIMEOUT <= now)
     }
 
-    /// When to look again, apart from news.
+    /// When the subscription next needs a check, if no message arrives first.
     pub(crate) fn wake_at(&self) -> Option<Instant> {
         match self.phase {
             Phase::BackingOff { until } => Some(until),
@@ -423,7 +422,7 @@ impl Subscription {
         self.phase = Phase::BackingOff { until: now + self.backoff.next_jittered(random, retry_after) };
     }
 
-    /// Counts a failure at this place, and stops there if `halt`.
+    /// Counts a failure at this position, and halts if `halt` is set.
     fn halt_if(&mut self, halt: bool) -> bool {
         self.errors_in_a_row = if halt { 0 } else { self.errors_in_a_row + 1 };
         if halt {
@@ -433,7 +432,7 @@ impl Subscription {
     }
 }
 
-/// Cuts a message into batches and checks each one's checksum.
+/// Splits a message into batches and verifies their checksums.
 pub(crate) fn check(message: Bytes) -> Result<Checked, MessageError> {
     let check = |cut: Result<(BatchHeader, Bytes), BatchError>| {
         let (_, batch) = cut?;

@@ -1,17 +1,16 @@
-//! The header `baggage`: names and values that an application sends along, percent-encoded. Pure. Only its form is
+//! The W3C `baggage` header: percent-encoded names and values that an application propagates. Pure. Only the syntax is
 //! checked.
 //!
 //! ```text
 //!  user=42,region=eu%20west;priority=low       names = tokens, values = printable ASCII, properties behind ';'
 //! ```
-//! W3C Baggage.
 
 use busbar_proto::limits;
 
-/// Members: W3C asks for at least 64; OpenTelemetry's implementations allow so many.
+/// W3C requires support for at least 64 members; OpenTelemetry's implementations allow this many.
 const MEMBERS_MAX: usize = 180;
 
-/// Whether it may be passed on.
+/// Whether the header is valid and may be propagated.
 pub(crate) fn is_valid(text: &str) -> bool {
     let members = || text.split(',');
     text.len() <= limits::BAGGAGE_BYTES_MAX && members().count() <= MEMBERS_MAX && members().all(is_member)
@@ -37,7 +36,7 @@ fn is_token(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte))
 }
 
-/// Printable ASCII but space, `"`, `,`, `;` and `\`.
+/// Printable ASCII except space, `"`, `,`, `;` and `\`.
 fn is_value(value: &str) -> bool {
     value.bytes().all(|byte| matches!(byte, b'!'..=b'~') && !b"\",;\\".contains(&byte))
 }

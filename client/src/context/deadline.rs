@@ -1,8 +1,8 @@
-//! The deadline that travels with a record, from whoever set it over all hops: the header `busbar-deadline`, milliseconds
-//! since the Unix epoch, decimal. Brokers don't read it; every client that sends such a record does, and every consumer
-//! may.
+//! The deadline that propagates with a record over all hops: the header `busbar-deadline`, in decimal milliseconds
+//! since the Unix epoch. Brokers ignore it. Every client that sends such a record honours it, and consumers may read
+//! it.
 //!
-//! Invariants: of several headers of that name the last counts; passing a deadline on never makes it later.
+//! Invariants: the last header of that name wins; propagation never makes a deadline later.
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -20,9 +20,11 @@ fn parse(value: &[u8]) -> Option<i64> {
 }
 
 impl Record {
-    /// Of use until then, here and wherever it leads: told to consumers ([`ConsumedRecord::deadline`]), passed on by
-    /// [`Record::context_of`], and kept to in sending, as by [`Record::send_before`]. The last one set travels, the earliest
-    /// is kept to in sending. A request's deadline is set by [`Requester::request`](crate::Requester::request) itself, to this one if it is earlier.
+    /// Sets a deadline for this record and all work that it causes. Consumers can read it
+    /// ([`ConsumedRecord::deadline`]), [`Record::context_of`] propagates it, and the producer honours it as with
+    /// [`Record::send_before`]. If it is set several times, the last value propagates and the earliest limits sending.
+    /// [`Requester::request`](crate::Requester::request) sets a request's deadline itself, and uses this one if it is
+    /// earlier.
     ///
     /// ```
     /// use std::time::{Duration, SystemTime};
@@ -38,7 +40,7 @@ impl Record {
         self
     }
 
-    /// Without a deadline, be it its own or that of what caused it: for what must be sent however late it is.
+    /// Removes the deadline, whether set or inherited. For records that must be sent however late they are.
     ///
     /// ```
     /// # use std::time::SystemTime;
@@ -58,13 +60,13 @@ impl Record {
         self.send_before_ms = Some(self.send_before_ms.map_or(deadline_ms, |own| own.min(deadline_ms)));
     }
 
-    /// The deadline that travels with it.
+    /// The deadline in the record's header.
     pub(crate) fn deadline_ms(&self) -> Option<i64> {
         let (_, value) = self.headers.iter().rfind(|(name, _)| name == DEADLINE)?;
         count_if_malformed(parse(value))
     }
 
-    /// Takes over the deadline of what caused it, unless its own is earlier.
+    /// Inherits the deadline of the record that caused this one, unless its own is earlier.
     pub(super) fn inherit_deadline(&mut self, cause: &ConsumedRecord) {
         if let Some(theirs) = cause.deadline_ms() {
             self.set_deadline_ms(self.deadline_ms().map_or(theirs, |own| own.min(theirs)));
@@ -73,13 +75,13 @@ impl Record {
 }
 
 impl ConsumedRecord {
-    /// The moment after which nobody has any use for what it leads to, by the clock of whoever set it; `None` if none
-    /// was set. To be trusted as far as the clocks agree.
+    /// The time after which work caused by this record is useless; `None` if no deadline was set. It comes from the
+    /// sender's clock, so it is only as accurate as the clocks agree.
     pub fn deadline(&self) -> Option<SystemTime> {
         UNIX_EPOCH.checked_add(Duration::from_millis(u64::try_from(self.deadline_ms()?).ok()?))
     }
 
-    /// What is left of it at `now`: zero once it has passed, `None` if none was set.
+    /// The time left until the deadline at `now`: zero once it has passed, `None` if none was set.
     ///
     /// ```no_run
     /// # async fn example(mut consumer: busbar_client::Consumer) -> Result<(), Box<dyn std::error::Error>> {

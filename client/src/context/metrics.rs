@@ -1,21 +1,21 @@
-//! The client's metrics by OpenTelemetry's conventions for messaging, through the meter provider that the application
-//! has set (`opentelemetry::global::set_meter_provider`) before the first of them is used. Without the feature
-//! `opentelemetry` everything here compiles to nothing.
+//! The client's metrics, following OpenTelemetry's messaging conventions. They use the meter provider that the
+//! application has set (`opentelemetry::global::set_meter_provider`) before the first one is recorded. Without the
+//! feature `opentelemetry`, this module compiles to nothing.
 //!
-//! | metric | counts |
+//! | metric | measures |
 //! |---|---|
-//! | `messaging.client.operation.duration` | seconds from a batch's first record until its fate is known |
-//! | `messaging.client.sent.messages` | records whose fate is known |
+//! | `messaging.client.operation.duration` | seconds from a batch's first record until its outcome is known |
+//! | `messaging.client.sent.messages` | records whose outcome is known |
 //! | `messaging.client.consumed.messages` | records handed to the application's consumers |
-//! | `messaging.process.duration` | seconds of processing a record |
+//! | `messaging.process.duration` | seconds spent processing a record |
 //!
-//! Invariant: a closed set of labels: system, operation, topic, and the kind of error where there is one.
+//! Invariant: the set of labels is closed: system, operation, topic and, for failures, the kind of error.
 
 use std::time::Duration;
 
 use crate::error::DeliveryError;
 
-/// The fate of a batch is known.
+/// Records the outcome of a batch.
 pub(crate) fn sent(topic: &str, records: u32, took: Duration, error: Option<&DeliveryError>) {
     #[cfg(feature = "opentelemetry")]
     on::sent(topic, records, took, error.map(DeliveryError::kind));
@@ -23,7 +23,7 @@ pub(crate) fn sent(topic: &str, records: u32, took: Duration, error: Option<&Del
     let _ = (topic, records, took, error);
 }
 
-/// A consumer has a batch of so many records to hand out.
+/// Counts the records of a batch that a consumer is about to return.
 pub(crate) fn consumed(topic: &str, records: u64) {
     #[cfg(feature = "opentelemetry")]
     on::consumed(topic, records);
@@ -31,7 +31,7 @@ pub(crate) fn consumed(topic: &str, records: u64) {
     let _ = (topic, records);
 }
 
-/// A record has been processed.
+/// Records the processing time of a record.
 #[cfg(feature = "tracing")]
 pub(crate) fn processed(topic: &str, took: Duration, error: Option<&'static str>) {
     #[cfg(feature = "opentelemetry")]
@@ -49,7 +49,7 @@ mod on {
         metrics::{Counter, Histogram},
     };
 
-    /// As the conventions advise.
+    /// The bucket boundaries that the conventions recommend.
     const SECONDS: [f64; 14] = [0.005, 0.01, 0.025, 0.05, 0.075, 0.1, 0.25, 0.5, 0.75, 1.0, 2.5, 5.0, 7.5, 10.0];
 
     struct Instruments {

@@ -1,16 +1,15 @@
-//! The context that travels with a record: which trace it belongs to (W3C `traceparent`, `tracestate`) and what the
-//! application adds to it (`baggage`), in headers of these names, as other clients' instrumentations have them; and until
-//! when anybody has use for what it leads to (`busbar-deadline`).
+//! The context that propagates with a record: its trace (W3C `traceparent`, `tracestate`), the application's `baggage`,
+//! and its deadline (`busbar-deadline`). The W3C headers have the names that other clients' instrumentation uses.
 //!
-//! | file | owns |
+//! | module | job |
 //! |---|---|
 //! | `traceparent`, `tracestate`, `baggage` | the three formats (pure) |
 //! | `record` | writing them to records and reading them |
-//! | `deadline` | the deadline that travels |
-//! | `spans` | spans of sending and processing; nothing at all without the feature `tracing` |
-//! | `metrics` | the OpenTelemetry metrics of the client; nothing at all without the feature `opentelemetry` |
+//! | `deadline` | the propagated deadline |
+//! | `spans` | spans for sending and processing; empty without the feature `tracing` |
+//! | `metrics` | the client's OpenTelemetry metrics; empty without the feature `opentelemetry` |
 //!
-//! Invariant: what is malformed is left out and counted; it never fails a record.
+//! Invariant: a malformed header is dropped and counted; it never fails a record.
 
 mod baggage;
 mod deadline;
@@ -31,7 +30,7 @@ pub use self::{
     traceparent::{MalformedTraceParent, TraceParent},
 };
 
-/// A batch reached the application: counted, and traced.
+/// Counts and traces a batch that has reached the application.
 pub(crate) fn received(topic: &str, group: Option<&str>, fetched: &FetchedBatch) {
     let Some(batch) = &fetched.batch else { return };
     if let Ok(header) = BatchHeader::parse(batch) {

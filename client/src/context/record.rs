@@ -1,5 +1,5 @@
-//! The three context headers on records: written when they are sound, read when they are sound, else as if they were
-//! not there. A record that is being built knows no client, so what was left out is counted for the whole process.
+//! Writes and reads the three context headers on records. A malformed header is treated as absent. A record under
+//! construction has no client, so malformed headers are counted per process.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -10,23 +10,22 @@ use crate::record::{ConsumedRecord, Record};
 
 static MALFORMED: AtomicU64 = AtomicU64::new(0);
 
-/// Context headers that were malformed and therefore left out, when records were built and each time that such a header
-/// was read, in this process.
+/// How many malformed context headers this process has dropped, counting each write and each read.
 pub fn malformed_contexts() -> u64 {
     MALFORMED.load(Ordering::Relaxed)
 }
 
-/// `Some` if it is sound; counts it otherwise.
+/// Returns the parsed value, and counts `None` as a malformed header.
 pub(super) fn count_if_malformed<T>(read: Option<T>) -> Option<T> {
     MALFORMED.fetch_add(u64::from(read.is_none()), Ordering::Relaxed);
     read
 }
 
 impl Record {
-    /// Of this trace, in the words of W3C Trace Context; `tracestate` may be empty. Overrules what it had. A
-    /// malformed `traceparent` is left out, and the `tracestate` with it.
+    /// Sets the W3C Trace Context, replacing any earlier one; `tracestate` may be empty. A malformed `traceparent` is
+    /// dropped together with the `tracestate`.
     ///
-    /// With the feature `opentelemetry` this happens by itself; a context that was set here is kept, and linked.
+    /// With the feature `opentelemetry` the context is set automatically; a context set here is kept and linked.
     ///
     /// ```
     /// use busbar_client::Record;
@@ -46,7 +45,7 @@ impl Record {
         self
     }
 
-    /// With this W3C baggage: `user=42,region=eu`. Overrules what it had; malformed, it is left out.
+    /// Sets the W3C baggage, such as `user=42,region=eu`, replacing any earlier one. Malformed baggage is dropped.
     #[must_use]
     pub fn baggage(mut self, baggage: &str) -> Self {
         self.headers.retain(|(name, _)| name != BAGGAGE);
@@ -56,9 +55,9 @@ impl Record {
         self
     }
 
-    /// Of the same trace as a record that was read, with the same baggage, and no later deadline
-    /// ([`Record::deadline`]): for what is published because of it. What must be published however late it is takes
-    /// [`Record::without_deadline`] after that.
+    /// Copies the trace context, the baggage and the deadline ([`Record::deadline`]) of the record that caused this
+    /// one. An earlier deadline of its own is kept. For a record that must be published however late it is, call
+    /// [`Record::without_deadline`] afterwards.
     #[must_use]
     pub fn context_of(mut self, cause: &ConsumedRecord) -> Self {
         self.headers.retain(|(name, _)| ![TRACEPARENT, TRACESTATE, BAGGAGE].contains(&name.as_str()));
@@ -80,19 +79,19 @@ impl Record {
 }
 
 impl ConsumedRecord {
-    /// Which trace it belongs to and what caused it, if that is told, and well-formed.
+    /// The record's trace and parent span, if the header is present and valid.
     pub fn traceparent(&self) -> Option<TraceParent> {
         count_if_malformed(TraceParent::parse(self.header(TRACEPARENT)?))
     }
 
-    /// What tracing systems have added to [`Self::traceparent`]; `None` without that.
+    /// The vendor data that accompanies [`Self::traceparent`]; `None` without a valid `traceparent`.
     pub fn tracestate(&self) -> Option<&str> {
         let state = self.header(TRACESTATE)?;
         self.traceparent()?;
         count_if_malformed(std::str::from_utf8(state).ok().filter(|state| tracestate::is_valid(state)))
     }
 
-    /// The W3C baggage that came along.
+    /// The record's W3C baggage.
     pub fn baggage(&self) -> Option<&str> {
         count_if_malformed(std::str::from_utf8(self.header(BAGGAGE)?).ok().filter(|baggage| baggage::is_valid(baggage)))
     }
@@ -113,10 +112,10 @@ pub(crate) mod tests {
     /// The record as a consumer reads it.
     pub(crate) fn consumed(record: &Record) -> ConsumedRecord {
         let mut builder = BatchBuilder::new(BatchOptions::default());
-        builder.push(0, record.key.as_deref(), Some(&record.value), &record.headers).expect("room");
+        builder.push(0, record.key.as_deref(), Some(&record.value), &record.headers).expect("fits");
         let mut batch = BytesMut::from(&builder.build(ProducerState::NONE)[..]);
         stamp(&mut batch, Offset::new(0), 1);
-        let view = records(batch.freeze()).expect("sound").next().expect("one").expect("sound");
+        let view = records(batch.freeze()).expect("valid").next().expect("one").expect("valid");
         ConsumedRecord::new("t".into(), PartitionId::new(0), view)
     }
 
@@ -144,7 +143,7 @@ pub(crate) mod tests {
         let forged = Record::new("x").header(TRACEPARENT, "nonsense").header(TRACESTATE, "a=1");
         let read = consumed(&forged.header(BAGGAGE, vec![0xff]));
         assert_eq!((read.traceparent(), read.tracestate(), read.baggage()), (None, None, None));
-        // Three when written; the parent twice when read, the baggage once. Other tests count, too.
+        // Three on writing; on reading, the parent twice and the baggage once. Other tests add to the count.
         assert!(malformed_contexts() >= before + 6);
         let plain = consumed(&Record::new("x"));
         assert_eq!((plain.traceparent(), plain.tracestate(), plain.baggage()), (None, None, None));

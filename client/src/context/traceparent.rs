@@ -26,29 +26,29 @@ pub struct TraceParent {
     flags: u8,
 }
 
-/// A text that is no `traceparent`.
+/// The text is not a valid `traceparent`.
 ///
 /// ```
 /// use busbar_client::TraceParent;
 ///
-/// assert!("00-0-0-00".parse::<TraceParent>().unwrap_err().to_string().starts_with("no traceparent"));
+/// assert!("00-0-0-00".parse::<TraceParent>().unwrap_err().to_string().starts_with("invalid traceparent"));
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("no traceparent: write 00-<32 hex digits>-<16 hex digits>-<2 hex digits>, neither id all zeros")]
+#[error("invalid traceparent: expected 00-<32 hex digits>-<16 hex digits>-<2 hex digits>, neither id all zeros")]
 pub struct MalformedTraceParent;
 
 impl TraceParent {
-    /// Bytes of the text of version 00.
+    /// The length of a version 00 header.
     const BYTES: usize = 55;
-    /// Of the flags, version 00 knows this one.
+    /// The only flag that version 00 defines.
     const SAMPLED: u8 = 1;
 
-    /// Of these ids; `None` when one of them is all zeros.
+    /// A `traceparent` with these ids; `None` if either is all zeros.
     pub fn new(trace_id: [u8; 16], parent_id: [u8; 8], sampled: bool) -> Option<Self> {
         Self { trace_id, parent_id, flags: u8::from(sampled) }.checked()
     }
 
-    /// The trace.
+    /// The trace id.
     pub fn trace_id(&self) -> [u8; 16] {
         self.trace_id
     }
@@ -75,10 +75,10 @@ impl TraceParent {
         let ends = match version {
             0xff => false,
             0 => rest.is_empty(),
-            // What a later version has behind is not ours to understand.
+            // Ignore the fields that a later version appends.
             _ => rest.is_empty() || rest[0] == b'-',
         };
-        // A later version's flags may mean something else, but for the one we know.
+        // A later version's other flags may have different meanings.
         let flags = if version == 0 { flags } else { flags & Self::SAMPLED };
         Self { trace_id, parent_id, flags }.checked().filter(|_| ends)
     }
@@ -170,7 +170,7 @@ mod tests {
         ] {
             assert_eq!(TraceParent::parse(text.as_bytes()).is_some(), valid, "{text}");
         }
-        let later = TraceParent::parse(format!("cc-{TRACE}-{PARENT}-ff").as_bytes()).expect("sound");
+        let later = TraceParent::parse(format!("cc-{TRACE}-{PARENT}-ff").as_bytes()).expect("valid");
         assert_eq!(later.to_string(), format!("00-{TRACE}-{PARENT}-01"));
     }
 

@@ -1,10 +1,9 @@
-//! The header `tracestate`: what tracing systems add to a trace, one member each. Pure. Only its form is checked; the
-//! members mean something to their systems alone.
+//! The W3C `tracestate` header (Trace Context, Levels 1 and 2): vendor data of a trace, one member per tracing system.
+//! Pure. Only the syntax is checked; the members are opaque.
 //!
 //! ```text
 //!  vendor=value,tenant@vendor=value       up to 32 members, each key once
 //! ```
-//! W3C Trace Context, Level 1 and 2.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +13,7 @@ const MEMBERS_MAX: usize = 32;
 const KEY_BYTES_MAX: usize = 256;
 const VALUE_BYTES_MAX: usize = 256;
 
-/// Whether it may be passed on.
+/// Whether the header is valid and may be propagated.
 pub(crate) fn is_valid(text: &str) -> bool {
     if text.len() > limits::TRACESTATE_BYTES_MAX {
         return false;
@@ -31,7 +30,7 @@ pub(crate) fn is_valid(text: &str) -> bool {
     true
 }
 
-/// Lower-case letters, digits and `_-*/`, beginning with a letter or digit; a tenant before the system's name, with `@`.
+/// Lower-case letters, digits and `_-*/`, starting with a letter or digit; optionally `tenant@system`.
 fn is_key(key: &str) -> bool {
     let part = |part: &str| {
         let begins = part.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit());

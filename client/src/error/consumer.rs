@@ -2,7 +2,7 @@
 
 use busbar_proto::Refusal;
 
-/// A consumer can't go on as it is. Calling `next()` again tries again.
+/// A consumer cannot read a partition. Calling `next()` again retries.
 ///
 /// ```no_run
 /// # async fn example(mut consumer: busbar_client::Consumer) {
@@ -18,7 +18,7 @@ use busbar_proto::Refusal;
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConsumeError {
-    /// A broker ended the subscription for good.
+    /// A broker closed the subscription permanently.
     #[error("partition {partition} of {topic:?}, at offset {position}: {}: {}", .refusal.reason.as_str(), .refusal.message)]
     Refused {
         /// The topic.
@@ -27,10 +27,10 @@ pub enum ConsumeError {
         partition: u32,
         /// The next offset wanted.
         position: String,
-        /// Why.
+        /// The cause.
         refusal: Refusal,
     },
-    /// Bytes that are no sound batch were received again and again.
+    /// The consumer repeatedly received bytes that are not a valid batch.
     #[error(
         "partition {partition} of {topic:?}, at offset {offset}: {fault}; `busbar topic describe {topic}` names its replicas: check the disks"
     )]
@@ -47,7 +47,7 @@ pub enum ConsumeError {
 }
 
 impl ConsumeError {
-    /// Whether calling `next()` again may help without anyone doing something.
+    /// Whether calling `next()` again may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Refused { refusal, .. } => refusal.reason.is_retryable(),
@@ -55,7 +55,7 @@ impl ConsumeError {
         }
     }
 
-    /// Always: reading changes nothing.
+    /// Always `true`: reading changes nothing.
     pub fn has_no_side_effects(&self) -> bool {
         true
     }

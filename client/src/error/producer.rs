@@ -4,7 +4,7 @@ use busbar_proto::{Reason, Refusal};
 
 use crate::{record::Record, report::DeliveryReport};
 
-/// A record was not taken: it will never be stored.
+/// The producer did not accept a record. It will never be stored.
 ///
 /// ```no_run
 /// # async fn example(producer: busbar_client::Producer) {
@@ -23,20 +23,20 @@ pub enum SendError {
     /// The producer is closed.
     #[error("the producer is closed")]
     Closed,
-    /// Another instance of this producer's name took over: this one is over.
+    /// Another instance has taken this producer's name, so this instance has stopped.
     #[error("this producer is fenced: {}", .refusal.message)]
     Fenced {
-        /// How a broker said so.
+        /// The broker's refusal.
         refusal: Refusal,
     },
-    /// The record fits no batch of the topic.
+    /// The record exceeds the topic's batch limit.
     #[error(
-        "a record of {bytes} bytes is over the {limit} bytes (max_batch_bytes) that topic {topic:?} allows a batch: send less, or raise the limit with `busbar topic set`"
+        "a record of {bytes} bytes exceeds the batch limit of topic {topic:?}, {limit} bytes (max_batch_bytes): send less, or raise the limit with `busbar topic set`"
     )]
     TooLarge {
         /// The topic.
         topic: String,
-        /// Bytes of the batch it would make alone.
+        /// The size of a batch with only this record.
         bytes: usize,
         /// The topic's limit.
         limit: usize,
@@ -46,9 +46,9 @@ pub enum SendError {
     UnknownPartition {
         /// The topic.
         topic: String,
-        /// The one named by the record.
+        /// The partition that the record names.
         partition: u32,
-        /// How many there are.
+        /// The topic's number of partitions.
         partitions: u32,
     },
     /// The topic is compacted, and the record has no key.
@@ -57,7 +57,7 @@ pub enum SendError {
         /// The topic.
         topic: String,
     },
-    /// The topic was deleted, whether or not there is another of its name by now.
+    /// The topic was deleted, even if another topic now has its name.
     #[error("topic {topic:?} was deleted: build another producer once there is a topic of that name")]
     TopicGone {
         /// The topic.
@@ -65,31 +65,31 @@ pub enum SendError {
     },
 }
 
-/// `try_send` did not take the record.
+/// `try_send` did not accept the record.
 ///
 /// ```no_run
 /// # fn example(producer: busbar_client::Producer) {
 /// match producer.try_send("paid") {
 ///     Ok(delivery) => drop(delivery),
 ///     Err(error) => match error.into_record() {
-///         Some(record) => println!("no room now for {record:?}"),
-///         None => println!("it would never be taken"),
+///         Some(record) => println!("the buffer is full; returned {record:?}"),
+///         None => println!("the record was refused"),
 ///     },
 /// }
 /// # }
 /// ```
 #[derive(Clone, Debug, thiserror::Error)]
 pub enum TrySendError {
-    /// No buffer space now; here is the record back.
+    /// The buffer is full. The record is returned.
     #[error("the producer's buffer is full: await a delivery, or use send(), which waits")]
     Full(Box<Record>),
-    /// It would never be taken.
+    /// The record would never be accepted.
     #[error(transparent)]
     Refused(#[from] SendError),
 }
 
 impl TrySendError {
-    /// The record, where the buffer was full.
+    /// The record, if the buffer was full.
     pub fn into_record(self) -> Option<Record> {
         match self {
             Self::Full(record) => Some(*record),
@@ -98,12 +98,12 @@ impl TrySendError {
     }
 }
 
-/// A record was taken but no acknowledgement was received.
+/// A record was accepted but not acknowledged.
 ///
 /// ```no_run
 /// # async fn example(producer: busbar_client::Producer) -> Result<(), busbar_client::SendError> {
 /// if let Err(error) = producer.send("paid").await?.await {
-///     println!("stored for certain: no; perhaps: {}", !error.has_no_side_effects());
+///     println!("not acknowledged; possibly stored: {}", !error.has_no_side_effects());
 ///     println!("{}", error.report());
 /// }
 /// # Ok(()) }
@@ -111,53 +111,53 @@ impl TrySendError {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum DeliveryError {
-    /// It is certain: not stored, and it never will be.
+    /// The record is not stored and never will be.
     #[error("not stored: {refusal}")]
     Rejected {
-        /// Why.
+        /// The cause.
         refusal: Refusal,
-        /// What was tried.
+        /// The attempts that were made.
         report: DeliveryReport,
     },
-    /// It may or may not be stored: it was sent, and no answer was received in time.
+    /// The record may or may not be stored: it was sent, and no response arrived in time.
     #[error("may or may not be stored after {} attempts: {last}", .report.attempt_count())]
     Unknown {
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: Refusal,
-        /// What was tried.
+        /// The attempts that were made.
         report: DeliveryReport,
     },
-    /// Another instance of this producer's name took over before the record was stored: it is not stored, and this
-    /// producer is over.
+    /// Another instance took this producer's name before the record was stored. The record is not stored, and this
+    /// instance has stopped.
     #[error("not stored, as this producer is fenced: {}", .refusal.message)]
     Fenced {
-        /// How a broker said so.
+        /// The broker's refusal.
         refusal: Refusal,
-        /// What was tried.
+        /// The attempts that were made.
         report: DeliveryReport,
     },
-    /// The topic was deleted, whether or not there is another of its name by now. If an attempt had stored the
-    /// record, it went with the topic, and may have been read before.
+    /// The topic was deleted, even if another topic now has its name. If an attempt had stored the record, it was
+    /// deleted with the topic, and may have been read before that.
     #[error(
         "not stored: topic {:?} was deleted; build another producer once there is a topic of that name",
         .report.topic()
     )]
     TopicGone {
-        /// Whether it may have been stored, and read.
+        /// Whether the record may have been stored and read.
         perhaps_read: bool,
-        /// What was tried.
+        /// The attempts that were made.
         report: DeliveryReport,
     },
     /// The producer was closed or dropped before the record was sent: not stored.
     #[error("not stored: the producer was dropped before it was sent; call close() to deliver what is queued")]
     Closed {
-        /// What was tried.
+        /// The attempts that were made.
         report: DeliveryReport,
     },
 }
 
 impl SendError {
-    /// One word for what went wrong, for labels.
+    /// A short name for the error, for metric labels.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Closed => "closed",
@@ -171,7 +171,7 @@ impl SendError {
 }
 
 impl DeliveryError {
-    /// One word for what went wrong, for labels: the reason, `closed`.
+    /// A short name for the error, for metric labels: the error code, or `closed`.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Rejected { refusal, .. } | Self::Fenced { refusal, .. } => refusal.reason.as_str(),
@@ -181,7 +181,7 @@ impl DeliveryError {
         }
     }
 
-    /// Whether sending the record again makes sense. After [`Self::Unknown`] that may store it twice.
+    /// Whether sending the record again may succeed. After [`Self::Unknown`], that may store it twice.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Rejected { refusal, .. } => {
@@ -192,12 +192,12 @@ impl DeliveryError {
         }
     }
 
-    /// Whether it is certain that the record is not stored and never will be, and that nobody has read it.
+    /// Whether it is certain that the record is not stored, never will be, and was never read.
     pub fn has_no_side_effects(&self) -> bool {
         !matches!(self, Self::Unknown { .. } | Self::TopicGone { perhaps_read: true, .. })
     }
 
-    /// Every attempt, what came of it and what was done next.
+    /// Every attempt, its outcome, and what the producer did next.
     pub fn report(&self) -> &DeliveryReport {
         match self {
             Self::Rejected { report, .. }

@@ -1,16 +1,12 @@
-//! CloudEvents on records, by the Kafka protocol binding: events of `cloudevents-sdk` in and out.
+//! Converts between records and the events of `cloudevents-sdk`, following the CloudEvents Kafka protocol binding.
 //!
 //! ```text
 //!  binary      ce_specversion ce_id ce_source ce_type ce_... content-type | value = the event's data
 //!  structured  content-type: application/cloudevents+json                 | value = the whole event as JSON
 //! ```
-//! | file | owns |
-//! |---|---|
-//! | `write` | an event becomes a record |
-//! | `read` | a record becomes an event |
 //!
-//! Invariants: the attribute `partitionkey` becomes the record's key, so that events of equal ones keep their order;
-//! whatever a record holds, reading it ends in an event or an error.
+//! Invariants: the attribute `partitionkey` becomes the record's key, so events with equal values keep their order;
+//! reading any record gives an event or an error, never a panic.
 
 mod read;
 mod write;
@@ -19,15 +15,15 @@ use cloudevents::message;
 
 /// Header of an event's data type (binary), or of the event itself (structured).
 const CONTENT_TYPE: &str = "content-type";
-/// Beginning of [`CONTENT_TYPE`] in structured mode.
+/// The prefix of [`CONTENT_TYPE`] in structured mode.
 const STRUCTURED: &str = "application/cloudevents+json";
-/// What names of headers begin with that are an event's attributes.
+/// The prefix of the headers that hold an event's attributes.
 const PREFIX: &str = "ce_";
 const SPEC_VERSION: &str = "ce_specversion";
 /// The attribute that becomes the key.
 const PARTITION_KEY: &str = "partitionkey";
 
-/// An event could not be written, or a record is none.
+/// An event could not be written, or a record is not an event.
 ///
 /// ```no_run
 /// # fn example(record: busbar_client::ConsumedRecord) {
@@ -43,16 +39,16 @@ const PARTITION_KEY: &str = "partitionkey";
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum EventError {
-    /// The record is no event: it has neither a header `ce_specversion` nor a content type of an event.
-    #[error("the record is no CloudEvent: no header ce_specversion, and content-type is not {STRUCTURED}")]
+    /// The record is not an event: it has neither a `ce_specversion` header nor an event content type.
+    #[error("the record is not a CloudEvent: no header ce_specversion, and content-type is not {STRUCTURED}")]
     NotAnEvent,
     /// A header that should be text is not UTF-8.
-    #[error("header {name} of the event is no UTF-8")]
+    #[error("header {name} of the event is not UTF-8")]
     NotText {
         /// The header.
         name: String,
     },
-    /// The SDK refuses it: an attribute is missing, unknown or malformed, or the JSON is.
+    /// The SDK rejected the event: an attribute is missing, unknown or malformed, or the JSON is invalid.
     #[error("the event is malformed: {0}")]
     Malformed(#[from] message::Error),
 }
@@ -172,11 +168,11 @@ mod tests {
         let base = || Record::new("x").header(SPEC_VERSION, "1.0").header("ce_id", "1").header("ce_source", "/s");
         for (record, want) in [
             (base(), "type"),
-            (base().header("ce_type", vec![0xff]), "header ce_type of the event is no UTF-8"),
+            (base().header("ce_type", vec![0xff]), "header ce_type of the event is not UTF-8"),
             (Record::new("x").header(SPEC_VERSION, "7.0"), "7.0"),
             (base().header("ce_type", "t").header("ce_time", "noon"), "time"),
             (Record::new("{").header(CONTENT_TYPE, STRUCTURED), "malformed"),
-            (Record::new("[]").header(CONTENT_TYPE, "application/cloudevents-batch+json"), "no CloudEvent"),
+            (Record::new("[]").header(CONTENT_TYPE, "application/cloudevents-batch+json"), "not a CloudEvent"),
         ] {
             let error = read(&record).to_event().expect_err("malformed").to_string();
             assert!(error.contains(want), "{want}: {error}");

@@ -1,4 +1,4 @@
-//! A record becomes an event.
+//! Converts a record to an event.
 
 use std::{collections::BTreeMap, str};
 
@@ -16,11 +16,11 @@ use super::{CONTENT_TYPE, EventError, PREFIX, SPEC_VERSION, STRUCTURED};
 use crate::record::ConsumedRecord;
 
 impl ConsumedRecord {
-    /// The CloudEvent that this record is, in binary or structured mode. In binary mode data is read as bytes, and an
-    /// empty value as no data; extensions are read as text.
+    /// Reads the record as a CloudEvent in binary or structured mode. In binary mode, data is read as bytes, an empty
+    /// value as no data, and extensions as text.
     ///
     /// # Errors
-    /// It is no event, or a malformed one.
+    /// The record is not an event, or the event is malformed.
     pub fn to_event(&self) -> std::result::Result<Event, EventError> {
         let content_type = self.header(CONTENT_TYPE);
         if content_type.is_some_and(|found| is_structured(found)) {
@@ -28,7 +28,7 @@ impl ConsumedRecord {
         }
         let version = text(SPEC_VERSION, self.header(SPEC_VERSION).ok_or(EventError::NotAnEvent)?)?;
         let content_type = content_type.map(|found| text(CONTENT_TYPE, found)).transpose()?;
-        // Of several headers of one name the last counts.
+        // The last header of a name wins.
         let mut attributes = BTreeMap::new();
         for (header, value) in self.headers().filter(|(header, _)| *header != SPEC_VERSION) {
             if let Some(name) = header.strip_prefix(PREFIX) {
@@ -40,7 +40,7 @@ impl ConsumedRecord {
     }
 }
 
-/// The media type itself, or with parameters behind it.
+/// Whether this is the structured media type, with or without parameters.
 fn is_structured(content_type: &[u8]) -> bool {
     content_type.get(..STRUCTURED.len()).is_some_and(|found| found.eq_ignore_ascii_case(STRUCTURED.as_bytes()))
         && matches!(content_type.get(STRUCTURED.len()), None | Some(b';' | b' '))

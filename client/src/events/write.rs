@@ -1,4 +1,4 @@
-//! An event becomes a record.
+//! Converts an event to a record.
 
 use bytes::Bytes;
 use cloudevents::{
@@ -21,7 +21,8 @@ impl Record {
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
     /// use busbar_client::{Record, cloudevents::{EventBuilder, EventBuilderV10}};
     ///
-    /// let event = EventBuilderV10::new().id("17").source("/shop").ty("order.paid").data("text/plain", "12.50").build()?;
+    /// let builder = EventBuilderV10::new().id("17").source("/shop").ty("order.paid");
+    /// let event = builder.data("text/plain", "12.50").build()?;
     /// let record = Record::from_event(&event)?;
     /// assert_eq!(record.value, "12.50");
     /// # Ok(()) }

@@ -1,8 +1,7 @@
-//! Writes down what happens to one batch while it happens; becomes its [`DeliveryReport`] in the end. Pure: the time
-//! is given. Costs the untroubled batch one small allocation.
+//! Records the attempts of one batch and turns them into its [`DeliveryReport`]. Pure: the caller supplies the time. A
+//! batch without retries costs one small allocation.
 //!
-//! Invariants: at most [`FIRST_KEPT`] + [`LAST_KEPT`] attempts are kept, however many there are; at most one is open,
-//! the last.
+//! Invariants: at most [`FIRST_KEPT`] + [`LAST_KEPT`] attempts are kept; only the last attempt can be in flight.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +18,7 @@ const LAST_KEPT: usize = 12;
 /// Bytes of a broker's message that are kept.
 const MESSAGE_BYTES_MAX: usize = 256;
 
-/// The open book of a batch.
+/// The attempts of a batch so far.
 #[derive(Debug)]
 pub(crate) struct AttemptLog {
     begun: Instant,
@@ -29,17 +28,17 @@ pub(crate) struct AttemptLog {
     parked: Duration,
 }
 
-/// An attempt under way.
+/// An attempt in flight.
 #[derive(Clone, Copy, Debug)]
 struct InFlight {
     stream_id: StreamId,
     node: NodeId,
     sent: Instant,
-    /// That node has had it before.
+    /// The batch was sent to this node before.
     is_retry: bool,
 }
 
-/// Where and when a story ends.
+/// The partition and the time at which a report is finished.
 #[derive(Clone, Debug)]
 pub(crate) struct ReportContext {
     pub(crate) topic: Arc<str>,
@@ -53,7 +52,7 @@ impl AttemptLog {
         Self { begun, attempts: Vec::new(), total: 0, open: None, parked: Duration::ZERO }
     }
 
-    /// Another attempt begins.
+    /// Starts another attempt.
     pub(crate) fn sent(&mut self, stream_id: StreamId, node: NodeId, now: Instant) {
         self.no_response("it was sent again", now);
         let is_retry = self.was_sent_to(node);
@@ -66,61 +65,61 @@ impl AttemptLog {
         self.open = Some(InFlight { stream_id, node, sent: now, is_retry });
     }
 
-    /// It was held back since then, as far as it was there.
+    /// Adds the time for which the batch was blocked: from `since`, or from its creation or last attempt if later.
     pub(crate) fn parked(&mut self, since: Instant, now: Instant) {
         let ended = self.attempts.last().map_or(self.begun, |last| self.begun + last.at + last.took);
         self.parked += now.saturating_duration_since(since.max(ended));
     }
 
-    /// Whether the attempt under way, on that stream if one is named, is a retry at its node.
+    /// Whether the attempt in flight is a retry at the same node, and on this stream if one is given.
     pub(crate) fn is_retry(&self, stream_id: Option<StreamId>) -> bool {
         self.open.is_some_and(|open| open.is_retry && stream_id.is_none_or(|stream_id| open.stream_id == stream_id))
     }
 
-    /// Whether that node has had it.
+    /// Whether the batch was ever sent to this node.
     pub(crate) fn was_sent_to(&self, node: NodeId) -> bool {
         self.open.is_some_and(|open| open.node == node)
             || self.attempts.iter().any(|attempt| attempt.node == node.get())
     }
 
-    /// The broker refused it.
+    /// Ends the attempt in flight with the broker's refusal.
     pub(crate) fn refused(&mut self, refusal: &Refusal, now: Instant) {
         let Refusal { reason, message, .. } = refusal;
         self.close(now, || AttemptOutcome::Refused { reason: *reason, message: truncate(message) });
     }
 
-    /// No answer to the attempt under way will be awaited any more.
+    /// Ends the attempt in flight without a response.
     pub(crate) fn no_response(&mut self, why: &str, now: Instant) {
         self.close(now, || AttemptOutcome::Unanswered { why: truncate(why) });
     }
 
-    /// The same, with words that are made only where they are needed.
+    /// As [`Self::no_response`], but builds the text only if an attempt is in flight.
     pub(crate) fn no_response_with(&mut self, why: impl FnOnce() -> String, now: Instant) {
         self.close(now, || AttemptOutcome::Unanswered { why: why() });
     }
 
-    /// The same, if it went out on that stream.
+    /// As [`Self::no_response`], if the attempt was sent on this stream.
     pub(crate) fn stream_lost(&mut self, stream_id: StreamId, why: &str, now: Instant) {
         if self.open.is_some_and(|open| open.stream_id == stream_id) {
             self.no_response(why, now);
         }
     }
 
-    /// The broker has it. The answer may be that of an attempt that was given up.
+    /// The report of a stored batch. The acknowledgement may belong to an abandoned attempt.
     pub(crate) fn stored(mut self, offset: u64, duplicate: bool, report_context: ReportContext) -> DeliveryReport {
-        let verdict = if duplicate { AttemptOutcome::Duplicate } else { AttemptOutcome::Acknowledged };
+        let outcome = if duplicate { AttemptOutcome::Duplicate } else { AttemptOutcome::Acknowledged };
         if self.open.is_some() {
-            self.close(report_context.now, || verdict);
+            self.close(report_context.now, || outcome);
         } else if let Some(late) = self.attempts.last_mut() {
             late.took = report_context.now.saturating_duration_since(self.begun + late.at);
-            late.verdict = verdict;
+            late.verdict = outcome;
         }
         self.end(Some(offset), report_context)
     }
 
-    /// It is not stored, or may not be.
+    /// The report of a batch that is not stored, or may not be.
     pub(crate) fn failed(mut self, report_context: ReportContext) -> DeliveryReport {
-        self.no_response("the time for it was up", report_context.now);
+        self.no_response("its deadline passed", report_context.now);
         self.end(None, report_context)
     }
 
@@ -135,7 +134,7 @@ impl AttemptLog {
         DeliveryReport::new(ReportInner { topic, partition, offset, begun_ms, took, parked, attempts, total })
     }
 
-    fn close(&mut self, now: Instant, verdict: impl FnOnce() -> AttemptOutcome) {
+    fn close(&mut self, now: Instant, outcome: impl FnOnce() -> AttemptOutcome) {
         let Some(InFlight { node, sent, .. }) = self.open.take() else { return };
         if self.attempts.len() == FIRST_KEPT + LAST_KEPT {
             self.attempts.remove(FIRST_KEPT);
@@ -145,7 +144,7 @@ impl AttemptLog {
             node: node.get(),
             at: sent.saturating_duration_since(self.begun),
             took: now.saturating_duration_since(sent),
-            verdict: verdict(),
+            verdict: outcome(),
             next: RetryDecision::GaveUp,
         });
     }
@@ -186,8 +185,8 @@ mod tests {
             report.to_string(),
             "partition 3 of \"orders\": 3 attempts, 34.0ms in all, first sent after 5.0ms\n  \
              1: at +5.0ms to node 1, OVERLOADED within 2.0ms (too much); sent again after 13.0ms\n  \
-             2: at +20.0ms to node 1, no answer within 10.0ms (it closed the stream); sent again after 0.0ns\n  \
-             3: at +30.0ms to node 2, known to be stored already, within 4.0ms"
+             2: at +20.0ms to node 1, no response within 10.0ms (it closed the stream); sent again after 0.0ns\n  \
+             3: at +30.0ms to node 2, acknowledged as a duplicate within 4.0ms"
         );
         assert_eq!(
             (report.base_offset(), report.begun()),

@@ -1,13 +1,12 @@
-//! Where a partition's records gather until they are sent: one open batch that grows, behind full ones that wait
-//! for room in the window. Pure: the time is given.
+//! Collects a partition's records into batches: one open batch that grows, behind full ones that wait for capacity in
+//! the window. Pure: the caller supplies the time.
 //!
 //! ```text
 //!  push --> [ open ] --full--> [ full ][ full ] --take--> window
-//!              `---- take: its turn, after the linger or a flush ---^
+//!              `-- take: with a slot, after linger or a flush ------^
 //! ```
-//! Invariants: batches leave in the order in which they were begun; a batch has at least one record; deadlines
-//! never decrease from front to back; the records of a batch may be sent until about the same time; `held_bytes` is the
-//! sum of the batches'.
+//! Invariants: batches leave in creation order; a batch has at least one record; delivery deadlines never decrease from
+//! front to back; the records of a batch have about the same send deadline; `held_bytes` is the sum over all batches.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -21,7 +20,7 @@ use tokio::time::Instant;
 
 use crate::{producer::completion::Completion, record::Record};
 
-/// How records are gathered.
+/// How records are batched.
 #[derive(Clone, Debug)]
 pub(crate) struct BatcherOptions {
     /// A batch this large is full.
@@ -29,24 +28,24 @@ pub(crate) struct BatcherOptions {
     /// The topic's limit; only a single record may make a batch larger than `batch_bytes`.
     pub(crate) batch_bytes_max: usize,
     pub(crate) compression: Compression,
-    /// A batch waits this long for company even when nothing is in flight.
+    /// How long a batch waits for more records even when nothing is in flight.
     pub(crate) linger: Duration,
     /// A batch that is not full is sent while fewer than this many are in flight.
     pub(crate) eager_batches: usize,
-    /// From a batch's first record to its end.
+    /// Time from a batch's first record until its outcome must be known.
     pub(crate) delivery_timeout: Duration,
-    /// Headers whose values are told beside the batch.
+    /// Headers whose values go into the batch's digest.
     pub(crate) digest: DigestNames,
-    /// The topic is compacted: keys are told, too, and batches have few records.
+    /// The topic is compacted: batches carry a key digest and have a record limit.
     pub(crate) compacted: bool,
 }
 
-/// A batch that is being filled or waits.
+/// A batch that is being filled or waits for the window.
 #[derive(Debug)]
 pub(crate) struct PendingBatch {
     pub(crate) builder: BatchBuilder,
     pub(crate) digest: DigestBuilder,
-    /// Of a compacted topic.
+    /// The key digest, for a compacted topic.
     pub(crate) keys: Option<KeyDigestBuilder>,
     pub(crate) completion: Arc<Completion>,
     /// Buffer space its records hold.
@@ -57,18 +56,18 @@ pub(crate) struct PendingBatch {
     pub(crate) send_before: Option<Instant>,
 }
 
-/// Records whose own deadlines are this close share a batch, and the earliest deadline.
+/// Records whose send deadlines are this close share a batch, which takes the earliest deadline.
 const DEADLINE_TOLERANCE: Duration = Duration::from_millis(10);
 
-/// A record's times.
+/// A record's timestamp and deadline.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Times {
     pub(crate) timestamp_ms: i64,
-    /// Its own deadline.
+    /// The record's own send deadline.
     pub(crate) send_before: Option<Instant>,
 }
 
-/// Where a record was put.
+/// The batch that a record was appended to, and its index there.
 #[derive(Debug)]
 pub(crate) struct Appended {
     pub(crate) completion: Arc<Completion>,
@@ -78,7 +77,7 @@ pub(crate) struct Appended {
 /// A record that fits no batch of the topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct TooLarge {
-    /// Bytes of the batch that it would make alone.
+    /// Size of a batch with only this record.
     pub(crate) bytes: usize,
     pub(crate) limit: usize,
 }
@@ -89,7 +88,7 @@ pub(crate) struct Batcher {
     open: Option<PendingBatch>,
     full: VecDeque<PendingBatch>,
     held_bytes: usize,
-    /// Somebody flushes: the open batch does not wait for company.
+    /// A flush is in progress: the open batch does not wait for more records.
     expedite: bool,
 }
 
@@ -98,15 +97,15 @@ impl Batcher {
         Self { options, open: None, full: VecDeque::new(), held_bytes: 0, expedite: false }
     }
 
-    /// How large batches may be from now on; whether that is more than before. What is gathered already stays as it is, and
-    /// a batch that is full by this is added to no more.
+    /// Sets the batch size limits and returns whether the topic's limit rose. Existing batches stay as they are; one
+    /// that is full under the new limit takes no more records.
     pub(crate) fn limit(&mut self, batch_bytes: usize, batch_bytes_max: usize) -> bool {
         let before = std::mem::replace(&mut self.options.batch_bytes_max, batch_bytes_max);
         self.options.batch_bytes = batch_bytes;
         batch_bytes_max > before
     }
 
-    /// Whether this record, the next, begins a batch.
+    /// Whether appending this record would start a new batch.
     pub(crate) fn begins_batch(&self, record: &Record, send_before: Option<Instant>) -> bool {
         !self.open.as_ref().is_some_and(|open| self.fits(open, record, send_before))
     }
@@ -125,7 +124,7 @@ impl Batcher {
         self.open.is_none() && self.full.is_empty()
     }
 
-    /// Adds a record that holds `held_bytes` of the buffer. `now` is asked only when a batch begins.
+    /// Appends a record that holds `held_bytes` of the buffer. Calls `now` only when a batch starts.
     pub(crate) fn push(
         &mut self,
         record: &Record,
@@ -154,7 +153,7 @@ impl Batcher {
         Ok(appended)
     }
 
-    /// Whether [`Self::take`] has something to send while `in_flight` batches are under way.
+    /// Whether a batch is ready for [`Self::take`] while `in_flight` batches are in flight.
     pub(crate) fn is_ready(&self, in_flight: usize, now: Instant) -> bool {
         let has_lingered = |open: &PendingBatch| now >= open.begun + self.options.linger;
         let is_eager = in_flight < self.options.eager_batches && self.open.as_ref().is_some_and(has_lingered);
@@ -168,7 +167,7 @@ impl Batcher {
         !self.full.is_empty() || self.open.as_ref().is_some_and(is_full)
     }
 
-    /// The oldest batch.
+    /// Removes the oldest batch.
     pub(crate) fn take(&mut self) -> Option<PendingBatch> {
         let next = self.full.pop_front().or_else(|| self.open.take());
         self.expedite &= self.open.is_some();
@@ -176,7 +175,7 @@ impl Batcher {
         next
     }
 
-    /// Batches whose deadline has passed, or that of their records.
+    /// Removes the batches whose delivery deadline or send deadline has passed.
     pub(crate) fn expired(&mut self, now: Instant) -> Vec<PendingBatch> {
         let mut expired = VecDeque::new();
         if self.full.iter().any(|batch| batch.is_expired(now)) {
@@ -188,12 +187,12 @@ impl Batcher {
         expired.into()
     }
 
-    /// The open batch is sent as soon as the window has room, and it has its turn.
+    /// Sends the open batch as soon as the window has capacity and the partition has a send slot.
     pub(crate) fn expedite(&mut self) {
         self.expedite = self.open.is_some();
     }
 
-    /// When to look again, apart from news: the end of the linger time, or the first deadline.
+    /// When the batcher next needs a check: the end of the linger time, or the first deadline.
     pub(crate) fn wake_at(&self, in_flight: usize) -> Option<Instant> {
         let idle = in_flight < self.options.eager_batches;
         let linger = self.open.as_ref().filter(|_| idle).map(|open| open.begun + self.options.linger);
@@ -202,7 +201,7 @@ impl Batcher {
         linger.into_iter().chain(deadline).chain(own).min()
     }
 
-    /// Tickets of everything that waits, oldest first.
+    /// The completions of all batches, oldest first.
     pub(crate) fn completions(&self) -> impl Iterator<Item = &Arc<Completion>> {
         self.full.iter().chain(&self.open).map(|pending| &pending.completion)
     }
@@ -227,7 +226,7 @@ impl PendingBatch {
         }
     }
 
-    /// Whether it has as many records as it may.
+    /// Whether the batch has reached the record limit of a compacted topic.
     fn is_full(&self) -> bool {
         self.keys.as_ref().is_some_and(|keys| keys.len() >= limits::COMPACTED_BATCH_RECORDS_MAX as usize)
     }
@@ -236,7 +235,7 @@ impl PendingBatch {
         self.deadline <= now || self.send_before.is_some_and(|deadline| deadline <= now)
     }
 
-    /// Whether a record that may be sent until then belongs here.
+    /// Whether a record with this send deadline may share the batch.
     fn has_similar_deadline(&self, send_before: Option<Instant>) -> bool {
         match (self.send_before, send_before) {
             (None, None) => true,
@@ -300,7 +299,7 @@ mod tests {
         let mut batcher = batcher(LINGER);
         for (deadline, wake_at) in [(at(1000), at(5)), (at(995), at(5)), (None, at(5)), (at(3), at(3)), (at(50), at(3))]
         {
-            push_before(&mut batcher, 10, now, deadline).expect("room");
+            push_before(&mut batcher, 10, now, deadline).expect("fits");
             assert_eq!(batcher.wake_at(0), wake_at);
         }
         let counts =
@@ -315,11 +314,11 @@ mod tests {
     fn the_open_batch_waits_for_an_idle_window_and_the_linger_time() {
         let now = Instant::now();
         let mut lingering = batcher(LINGER);
-        push(&mut lingering, 10, now).expect("room");
+        push(&mut lingering, 10, now).expect("fits");
         assert!(!lingering.is_ready(0, now));
         assert_eq!(lingering.wake_at(0), Some(now + LINGER));
         assert!(lingering.is_ready(0, now + LINGER));
-        assert!(!lingering.is_ready(1, now + LINGER), "one is in flight: it gathers");
+        assert!(!lingering.is_ready(1, now + LINGER), "it keeps batching while one is in flight");
         lingering.expedite();
         assert!(lingering.is_ready(1, now), "a flush does not wait");
         assert_eq!(lingering.take().map(|batch| batch.builder.record_count()), Some(1));
@@ -331,7 +330,7 @@ mod tests {
         let now = Instant::now();
         let mut batcher = batcher(LINGER);
         for _ in 0..4 {
-            push(&mut batcher, 400, now).expect("room");
+            push(&mut batcher, 400, now).expect("fits");
         }
         assert!(batcher.is_ready(4, now));
         assert_eq!(batcher.take().map(|batch| batch.builder.record_count()), Some(2));
@@ -349,14 +348,14 @@ mod tests {
                 0 => Record::tombstone("gone"),
                 _ => Record::new("v").key(nr.to_string()),
             };
-            batcher.push(&record, Times { timestamp_ms: 0, send_before: None }, 1, || now).expect("room");
+            batcher.push(&record, Times { timestamp_ms: 0, send_before: None }, 1, || now).expect("fits");
             assert_eq!(batcher.is_ready(4, now), nr >= most - 1, "the {nr}-th");
         }
         let sizes: Vec<_> = std::iter::from_fn(|| batcher.take()).collect();
         let counts: Vec<_> = sizes.iter().map(|batch| batch.builder.record_count() as usize).collect();
         assert_eq!(counts, [most, 1]);
         let encoded = sizes[0].keys.as_ref().map(KeyDigestBuilder::build).expect("keys");
-        let digest = busbar_proto::compaction::KeyDigest::decode(&encoded).expect("sound");
+        let digest = busbar_proto::compaction::KeyDigest::decode(&encoded).expect("valid");
         let tombstones: Vec<bool> = digest.iter().map(|record| record.tombstone).collect();
         assert_eq!((tombstones.len(), tombstones.iter().position(|is| *is)), (most, Some(0)));
     }
@@ -365,7 +364,7 @@ mod tests {
     fn one_record_may_be_as_large_as_the_topic_allows() {
         let now = Instant::now();
         let mut batcher = batcher(Duration::ZERO);
-        push(&mut batcher, 10, now).expect("room");
+        push(&mut batcher, 10, now).expect("fits");
         push(&mut batcher, 1800, now).expect("a batch of its own");
         let too_large = push(&mut batcher, 2000, now).map(|_| ()).expect_err("over the topic's limit");
         assert_eq!(too_large.limit, 2000);

@@ -1,16 +1,16 @@
-//! Room for records: bytes of buffer for all that is unfinished, and how much of it records of stuck partitions may take.
-//! A partition is stuck while it gets nothing done: held back by a guard, without a leader, between two attempts, or
-//! unanswered for long. Without that second bound the records of one sick broker would fill the buffer, and nothing
-//! could be published to the healthy ones.
+//! The producer's buffer budget: bytes for all unfinished records, and the share of them that stuck partitions may
+//! hold. A partition is stuck while it makes no progress: it is blocked by a breaker or retry budget, has no leader, is
+//! backing off, or has had no response for a long time. Without the share, one failing broker's records would fill the
+//! buffer and block publishing to the healthy brokers.
 //!
 //! ```text
 //!  |<------------------------ buffer ------------------------>|
 //!  [ of stuck partitions ........ <= parked max ]
 //!  [ of all others ....................... whatever is free   ]
 //! ```
-//! Invariants: a reservation for a stuck partition never takes their sum above the maximum, unless it is the only one;
-//! what a partition already had when it became stuck may; those who wait for one partition go in the order in which they
-//! came, and nobody who comes later goes before them.
+//! Invariants: a reservation for a stuck partition never takes the stuck total above the maximum, unless it is the only
+//! one; bytes that a partition held when it became stuck may exceed it; callers that wait for one partition proceed in
+//! arrival order, and no later caller overtakes them.
 
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 
@@ -23,24 +23,24 @@ pub(super) struct BufferPool {
     pub(super) space: Semaphore,
     buffer_bytes: usize,
     parked_max: u64,
-    /// Bytes of stuck partitions.
+    /// Bytes held by stuck partitions.
     parked: AtomicU64,
-    /// There are fewer of them, or a partition is stuck no more, or nothing is taken any more.
+    /// Notified when `parked` falls, a partition stops being stuck, or the pool closes.
     changed: Notify,
-    /// One for each partition, and the last for records that may go to any.
+    /// One for each partition; the last is for records that may go to any partition.
     wait_queues: Box<[WaitQueue]>,
 }
 
-/// Those who wait for one partition, or for any.
+/// The callers that wait for one partition, or for any.
 #[derive(Debug, Default)]
 pub(super) struct WaitQueue {
     stuck: AtomicBool,
     waiting: AtomicUsize,
-    /// Whoever has it is the first; given on in the order of asking.
+    /// Held by the waiter at the front. The mutex is fair, so waiters get it in arrival order.
     first: Mutex<()>,
 }
 
-/// A place in a line; given up when dropped.
+/// A position in a wait queue; released on drop.
 #[derive(Debug)]
 pub(super) struct Waiter<'a> {
     line: &'a WaitQueue,
@@ -53,12 +53,12 @@ impl Drop for Waiter<'_> {
 }
 
 impl WaitQueue {
-    /// Whether somebody waits, so that whoever comes now must wait, too.
+    /// Whether a caller is waiting, so that a new one must wait too.
     pub(super) fn has_waiters(&self) -> bool {
         self.waiting.load(Ordering::Acquire) > 0
     }
 
-    /// A place at the end, from now on.
+    /// Joins the queue at the back.
     pub(super) fn join(&self) -> Waiter<'_> {
         self.waiting.fetch_add(1, Ordering::AcqRel);
         Waiter { line: self }
@@ -66,15 +66,15 @@ impl WaitQueue {
 }
 
 impl<'a> Waiter<'a> {
-    /// Waits until nobody is before us. Cancel safe: dropped, the place is given up.
+    /// Waits until this waiter is at the front. Cancel safe: dropping the future gives up the position.
     pub(super) async fn first(&self) -> MutexGuard<'a, ()> {
         self.line.first.lock().await
     }
 }
 
 impl BufferPool {
-    /// `parked_max` = bytes that records of stuck partitions may take; no matter with one partition, which has no
-    /// other to spare.
+    /// `parked_max` is the share of stuck partitions in bytes. It is ignored for a single partition, because there is
+    /// no other partition to protect.
     pub(super) fn new(partitions: u32, buffer_bytes: usize, parked_max: usize) -> Self {
         let parked_max = if partitions == 1 { buffer_bytes } else { parked_max };
         Self {
@@ -92,18 +92,18 @@ impl BufferPool {
         self.buffer_bytes.saturating_sub(self.space.available_permits()) as u64
     }
 
-    /// Of these: of stuck partitions.
+    /// The part of [`Self::used`] that stuck partitions hold.
     pub(super) fn parked(&self) -> u64 {
         self.parked.load(Ordering::Relaxed)
     }
 
-    /// Where those wait who want to go to a partition, or to any.
+    /// The wait queue of a partition, or of records that may go to any.
     pub(super) fn line(&self, partition: Option<PartitionId>) -> &WaitQueue {
         let last = self.wait_queues.len() - 1;
         &self.wait_queues[partition.map_or(last, |partition| (partition.get() as usize).min(last))]
     }
 
-    /// Whether so many bytes might be taken now, for a partition or for any; only [`Self::reserve`] is certain.
+    /// Whether `bytes` are probably available for a partition, or for any. Only [`Self::reserve`] is certain.
     pub(super) fn seems_open(&self, partition: Option<PartitionId>, bytes: usize) -> bool {
         let stuck = |line: &WaitQueue| line.stuck.load(Ordering::Acquire);
         let all_stuck = match partition {
@@ -113,7 +113,7 @@ impl BufferPool {
         !all_stuck || self.fits(self.parked.load(Ordering::Acquire), bytes)
     }
 
-    /// Takes bytes for a stuck partition, if its share has them.
+    /// Reserves bytes for a stuck partition if they fit the share.
     pub(super) fn reserve(&self, bytes: usize) -> bool {
         let more = |parked: u64| self.fits(parked, bytes).then(|| parked + bytes as u64);
         self.parked.fetch_update(Ordering::AcqRel, Ordering::Acquire, more).is_ok()
@@ -124,7 +124,7 @@ impl BufferPool {
         parked == 0 || parked + bytes as u64 <= self.parked_max
     }
 
-    /// A partition, whose records counted for `counted` bytes, is stuck with so many now, or is not stuck.
+    /// Updates a partition's part of the stuck total from `counted` to `stuck_with`; `None` means it is not stuck.
     pub(super) fn recount(&self, partition: PartitionId, counted: &mut u64, stuck_with: Option<u64>) {
         let now = stuck_with.unwrap_or(0);
         let before = std::mem::replace(counted, now);
@@ -139,18 +139,18 @@ impl BufferPool {
         }
     }
 
-    /// Resolves at the next change from now on, also before it is awaited, once it is enabled.
+    /// Resolves at the next change. Once enabled, it also sees a change that happens before it is awaited.
     pub(super) fn change(&self) -> Notified<'_> {
         self.changed.notified()
     }
 
-    /// Nothing is taken any more: whoever waits is to look why.
+    /// Closes the pool and wakes all waiters.
     pub(super) fn close(&self) {
         self.space.close();
         self.wake();
     }
 
-    /// Whoever waits for a partition is to look again.
+    /// Wakes the callers that wait for a partition, so that they check again.
     pub(super) fn wake(&self) {
         self.changed.notify_waiters();
     }
@@ -218,7 +218,7 @@ mod tests {
     proptest! {
         #![proptest_config(crate::test_support::cases(256))]
 
-        /// Reservations never go above the bound, and what is counted is always the sum of what is stuck.
+        /// Reservations never exceed the share, and the total always equals the sum over the stuck partitions.
         #[test]
         fn the_sum_is_that_of_the_stuck_partitions(
             steps in prop::collection::vec((0_u32..3, prop::option::of(0_u64..400), 1_usize..200), 1..200),

@@ -1,4 +1,4 @@
-//! Options of a producer: their ranges and defaults, and the making of one.
+//! A producer's options, with their defaults and validation.
 
 use std::{sync::Arc, time::Duration};
 
@@ -18,7 +18,7 @@ use crate::{
     runtime::{env::FAR, task::Kind},
 };
 
-/// Batches in flight per partition that a broker can tell apart as duplicates.
+/// Batches in flight per partition for which a broker can detect duplicates.
 const IN_FLIGHT_MAX: usize = 5;
 /// A buffer smaller than this could not hold a useful batch.
 const BUFFER_BYTES_MIN: usize = 64 << 10;
@@ -27,10 +27,10 @@ const BUFFER_BYTES_MAX: usize = u32::MAX as usize;
 const BATCH_BYTES_MIN: usize = 1 << 10;
 const PARKED_BYTES_MIN: usize = 1 << 10;
 const NAME_RULE: &str = "1 to 249 of a-z A-Z 0-9 . _ -, and neither \".\" nor \"..\"";
-/// How long a stream may stay silent before it is given up and opened anew.
+/// How long a stream may stay silent before it is closed and reopened.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Options of a [`Producer`]; `build` makes it.
+/// Options of a [`Producer`]; `build` creates it.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -82,26 +82,30 @@ impl ProducerBuilder {
         }
     }
 
-    /// Names the producer: it keeps its identity across restarts, and **one instance at a time** may have the name.
-    /// `build` claims it; the instance that had it is fenced: its records come to [`DeliveryError::Fenced`](crate::DeliveryError::Fenced) and
-    /// [`SendError::Fenced`](crate::SendError::Fenced), and it never claims the name again by itself. Rules as for topic names; any topic. See
-    /// [`Producer::last_stored`] for going on after a crash.
+    /// Names the producer. It keeps its identity across restarts, and **only one instance at a time** has the name.
+    ///
+    /// `build` claims the name and fences the previous instance. That instance's records fail with
+    /// [`DeliveryError::Fenced`](crate::DeliveryError::Fenced) or [`SendError::Fenced`](crate::SendError::Fenced), and
+    /// it never reclaims the name by itself. Names follow the rules of topic names and are not tied to a topic. See
+    /// [`Producer::last_stored`] for resuming after a crash.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
         self
     }
 
-    /// How long a batch waits for company when nothing is in flight. Default 0: an idle producer sends at once, a
-    /// busy one batches by itself.
+    /// How long a batch waits for more records when nothing is in flight. Default 0: an idle producer sends at once,
+    /// and a busy one batches anyway.
     pub fn linger(mut self, linger: Duration) -> Self {
         self.linger = linger;
         self
     }
 
-    /// Headers that consumers are meant to filter by: which values they have is told beside each batch, so that brokers
-    /// need not send it to those who want none of its records. Default: `ce_type`, `ce_source` and `ce_subject`, the
-    /// attributes of CloudEvents. At most 16 names of at most 64 bytes; with more than 16 different values in a batch, or
-    /// long ones, the batch is sent to everyone. Filters on other headers work, too: on the consumer's side only.
+    /// The headers that consumers filter by. Each batch carries a digest of their values, so that brokers can skip the
+    /// batch for consumers that want none of its records. Default: the CloudEvents attributes `ce_type`, `ce_source`
+    /// and `ce_subject`.
+    ///
+    /// At most 16 names of at most 64 bytes. A batch with more than 16 distinct values, or long ones, is sent to every
+    /// consumer. Filters on other headers work too, but only on the consumer's side.
     pub fn digest(mut self, headers: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.digest = headers.into_iter().map(Into::into).collect();
         self
@@ -113,8 +117,8 @@ impl ProducerBuilder {
         self
     }
 
-    /// The topic's limit may change at any time: this producer takes it over only in [`Producer::follow_limit`], for one
-    /// who reckons with which records share a batch.
+    /// Adopts a change of the topic's batch limit only in [`Producer::follow_limit`]. For callers that depend on which
+    /// records share a batch.
     pub(crate) fn steady(mut self) -> Self {
         self.steady = true;
         self
@@ -132,37 +136,39 @@ impl ProducerBuilder {
         self
     }
 
-    /// A batch that is not full is sent while fewer than this many are in flight. Default 1: wait for the answer,
-    /// gathering. More = lower latency at middling rates, smaller batches. In a topic with more than 32 partitions such batches
-    /// also take turns, once a broker has as many under way as keep it at work.
+    /// A batch that is not full is sent while fewer than this many are in flight. Default 1: records accumulate until
+    /// the response arrives. Higher values give lower latency at moderate rates, and smaller batches. In a topic with
+    /// more than 32 partitions, such batches also wait for a send slot once a broker has enough in flight to stay busy.
     pub fn eager_batches(mut self, batches: usize) -> Self {
         self.eager_batches = batches;
         self
     }
 
-    /// Bytes of unfinished records; then `send` waits. Default 32 MiB.
+    /// Bytes of unfinished records above which `send` waits. Default 32 MiB.
     pub fn buffer_bytes(mut self, buffer_bytes: usize) -> Self {
         self.buffer_bytes = buffer_bytes;
         self
     }
 
-    /// Bytes of the buffer that records of partitions may take which get nothing done, all of these together: behind an
-    /// open circuit breaker or a spent retry budget, without a leader, between two attempts, or unanswered for a second.
-    /// A record beyond that waits in `send` (`try_send` gives it back), so that records for other partitions still pass;
-    /// those without a key go elsewhere anyway. Default: half of [`Self::buffer_bytes`]; all of it turns the bound off. A
-    /// topic with one partition has none.
+    /// The share of the buffer, in bytes, that all stuck partitions together may hold. A partition is stuck while it is
+    /// behind an open circuit breaker or a spent retry budget, has no leader, is between two attempts, or has had no
+    /// response for a second.
+    ///
+    /// A record beyond the share waits in `send` (`try_send` returns it), so that records for other partitions still
+    /// pass. Records without a key go to another partition anyway. Default: half of [`Self::buffer_bytes`]; the whole
+    /// buffer turns the limit off. A topic with one partition has no limit.
     pub fn parked_bytes(mut self, parked_bytes: usize) -> Self {
         self.parked_bytes = Some(parked_bytes);
         self
     }
 
-    /// Time from a batch's first record until its fate is decided, retries included. Default 30 s.
+    /// Time from a batch's first record until its outcome is decided, retries included. Default 30 s.
     pub fn delivery_timeout(mut self, timeout: Duration) -> Self {
         self.delivery_timeout = timeout;
         self
     }
 
-    /// How long a stream may owe answers and say nothing before it is given up and its batches are sent again. Default 10 s.
+    /// How long a stream with batches in flight may stay silent before it is closed and they are resent. Default 10 s.
     pub fn response_timeout(mut self, timeout: Duration) -> Self {
         self.response_timeout = timeout;
         self
@@ -173,29 +179,31 @@ impl ProducerBuilder {
         self.response_timeout(timeout)
     }
 
-    /// How many batches may be sent again to one broker; `None` = any number. What is over it waits. A batch that
-    /// goes to a node for the first time, as after an election, is no retry. Default: 10 a second, and 20 for each
-    /// hundred batches sent, shared by all producers of the client that have default guards; a producer with settings
-    /// of its own counts alone, for itself and its clones.
+    /// Limits the retries to one broker; `None` means no limit. Retries over the budget wait. A batch that goes to a
+    /// node for the first time, for example after an election, is not a retry.
+    ///
+    /// Default: 10 per second plus 20 per hundred batches sent. All producers of a client with the default budget and
+    /// circuit breaker share them. A producer with other settings has its own, shared only with its clones.
     pub fn retry_budget(mut self, budget: impl Into<Option<RetryBudget>>) -> Self {
         self.health_policy.retry_budget = budget.into();
         self
     }
 
-    /// When batches are held back from a broker or a partition that fails; `None` = never. They wait for it to
-    /// recover until their delivery timeout, without attempts. Default: after 5 failures in a row, or when half of
-    /// 20 or more answers within 10 s were failures. Shared as [`Self::retry_budget`]; a partition's breaker is the
-    /// producer's own.
+    /// When to stop sending to a failing broker or partition; `None` means never. Batches then wait for it to recover,
+    /// without attempts, until their delivery timeout.
+    ///
+    /// Default: after 5 consecutive failures, or when half of 20 or more responses within 10 s were failures. A
+    /// broker's breaker is shared like [`Self::retry_budget`]; a partition's breaker belongs to the producer.
     pub fn circuit_breaker(mut self, breaker: impl Into<Option<CircuitBreaker>>) -> Self {
         self.health_policy.circuit_breaker = breaker.into();
         self
     }
 
-    /// Looks the topic up and starts the producer.
+    /// Looks up the topic and starts the producer.
     ///
     /// # Errors
-    /// An option out of range; no such topic (the broker names the closest); a name that is none, or one too many;
-    /// nobody answers.
+    /// An option is out of range; the topic does not exist (the broker suggests the closest name); the producer name is
+    /// invalid or exceeds the limit on names; no broker responds.
     pub async fn build(self) -> Result<Producer, ClientError> {
         self.check()?;
         let Self { cluster, topic, name, linger, batch_bytes, compression, .. } = self;
@@ -207,7 +215,7 @@ impl ProducerBuilder {
         let digest = DigestNames::new(digest.iter().map(String::as_str))?;
         let topic = TopicWatch::open(&cluster, &topic).await?;
         let (batch_bytes_max, compacted, limit_changed) = {
-            // One look: a second lock of the same kind could wait for a writer who waits for the first.
+            // Take the read lock once: a second one could wait for a writer that waits for the first.
             let view = topic.view();
             (view.batch_bytes_max, view.compacted, view.is_changed())
         };

@@ -1,5 +1,5 @@
-//! The receipt of a record. All records of a batch share one [`Ticket`]: the batch's outcome is stored once, and
-//! each [`Delivery`] adds its own place in the batch.
+//! The future of a record's outcome. All records of a batch share one [`Completion`], which stores the batch's outcome
+//! once; each [`Delivery`] adds the record's index in the batch.
 //!
 //! Invariant: an outcome is set once and never changes.
 
@@ -19,7 +19,7 @@ use crate::{
     report::DeliveryReport,
 };
 
-/// A record is stored, as durably as its topic demands.
+/// A record was stored, as durably as its topic requires.
 ///
 /// ```no_run
 /// # async fn example(producer: busbar_client::Producer) -> Result<(), Box<dyn std::error::Error>> {
@@ -31,29 +31,29 @@ use crate::{
 pub struct Delivered {
     /// The partition it was stored in.
     pub partition: u32,
-    /// Its offset there, for ever.
+    /// Its offset in that partition, which never changes.
     pub offset: u64,
     /// An earlier attempt had stored it already; it is stored once.
     pub duplicate: bool,
-    /// How it got there.
+    /// The attempts that delivered it.
     pub report: DeliveryReport,
 }
 
-/// Resolves when the record's fate is known. Dropping it does not take the record back. Cancel safe.
+/// Resolves to the record's outcome. Dropping it does not cancel the record. Cancel safe.
 ///
 /// ```no_run
 /// # async fn example(producer: busbar_client::Producer) -> Result<(), Box<dyn std::error::Error>> {
-/// let first = producer.send("one").await?; // both are under way together
+/// let first = producer.send("one").await?; // both are in flight together
 /// let second = producer.send("two").await?;
 /// println!("{} and {}", first.await?.offset, second.await?.offset);
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
-#[must_use = "a record is stored only once its delivery says so; await it, or drop it knowingly"]
+#[must_use = "a record is stored only once its delivery says so; await it, or drop it explicitly"]
 pub struct Delivery {
     completion: Arc<Completion>,
     index: u32,
-    /// Our place among the ticket's wakers, once we have waited.
+    /// This future's index among the completion's wakers, once it has been polled.
     slot: Option<usize>,
 }
 
@@ -69,7 +69,7 @@ impl Delivery {
         self
     }
 
-    /// Another receipt of the same record.
+    /// Another future for the same record.
     pub(crate) fn another(&self) -> Self {
         Self::new(self.completion.clone(), self.index)
     }
@@ -102,7 +102,7 @@ impl Future for Delivery {
     }
 }
 
-/// How a batch ended.
+/// The outcome of a batch.
 pub(crate) type Outcome = Result<Stored, DeliveryError>;
 
 /// Where a batch is stored.
@@ -114,17 +114,17 @@ pub(crate) struct Stored {
     pub(crate) report: DeliveryReport,
 }
 
-/// A batch's outcome and who waits for it.
+/// A batch's outcome and the tasks that wait for it.
 #[derive(Debug, Default)]
 pub(crate) struct Completion {
     outcome: OnceLock<Outcome>,
     waiting: Mutex<Vec<Waker>>,
-    /// End with the outcome.
+    /// The spans that end with the outcome.
     spans: SendSpans,
 }
 
 impl Completion {
-    /// Sets the outcome and wakes everybody; a second outcome is ignored.
+    /// Sets the outcome and wakes all waiters. A second outcome is ignored.
     pub(crate) fn resolve(&self, outcome: Outcome) {
         if self.outcome.set(outcome).is_ok() {
             let waiting = std::mem::take(&mut *self.waiting.lock());
@@ -144,7 +144,7 @@ impl Completion {
             return Some(outcome);
         }
         let mut waiting = self.waiting.lock();
-        // Set before the wakers are taken: looking again under their lock leaves no gap.
+        // The outcome is set before the wakers are taken, so checking again under their lock misses no wake-up.
         if let Some(outcome) = self.outcome.get() {
             return Some(outcome);
         }

@@ -1,14 +1,14 @@
-//! What a producer's handles and tasks share: the partitions, the buffer budget and the links.
+//! The state that a producer's handles and tasks share, and the dispatch of batches from its partitions to its streams.
 //!
 //! ```text
-//!  send() --> shard (lock) --pump--> link queue --> stream --> node
-//!  link   --> answered / link_lost --> shard (lock) --pump--> ...
-//!  upkeep --> sweep: deadlines, pauses, lingers, leaders --> each shard --pump--> ...
+//!  send()      --> Enqueue         --> queue (lock) --dispatch--> stream --> node
+//!  stream      --> ResponseHandler --> queue (lock) --dispatch--> ...
+//!  maintenance --> sweep: deadlines, backoffs, linger, leaders --> each queue --dispatch--> ...
 //! ```
-//! Whoever changes a shard pumps it: there is no task between a record and its stream.
+//! The task that changes a queue also dispatches it, so no other task sits between a record and its stream.
 //!
-//! Invariants: locks are taken in the order shard, then links or turns, never two shards at once; outcomes are
-//! announced outside all locks; buffer permits held = bytes held by unfinished records (`room`).
+//! Invariants: a queue is locked before the streams or the scheduler, and never two queues at once; outcomes are
+//! completed outside all locks; the buffer permits held equal the bytes of unfinished records.
 
 use std::{
     sync::{
@@ -44,12 +44,12 @@ use crate::{
     runtime::{task::Tasks, timer::Timer},
 };
 
-/// A leader that leaves a batch unanswered for this long may be frozen: other nodes are asked who leads, and again
-/// as long as it stays silent. Its stream is kept until one of them names another, or the answer timeout is over.
+/// A leader that does not respond to a batch for this long may be frozen. The metadata is then refreshed, repeatedly
+/// while it stays silent. Its stream is kept until a node names another leader or the response timeout expires.
 const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Bounds that the core itself applies.
+/// The options that the core itself applies.
 #[derive(Clone, Debug)]
 pub(crate) struct CoreOptions {
     pub(crate) in_flight_max: usize,
@@ -57,9 +57,9 @@ pub(crate) struct CoreOptions {
     pub(crate) parked_bytes: usize,
     pub(crate) response_timeout: Duration,
     pub(crate) batch_bytes: usize,
-    /// The topic's limit that the shards begin with.
+    /// The topic's batch limit when the producer starts.
     pub(crate) batch_bytes_max: usize,
-    /// It is taken over anew only when somebody else calls [`Core::follow_limit`].
+    /// The limit is updated only by an explicit call of [`Core::follow_limit`].
     pub(crate) steady: bool,
     pub(crate) health_policy: HealthPolicy,
     /// Each record needs a key.
@@ -76,18 +76,18 @@ pub(crate) struct Core {
     pub(crate) counters: Counters,
     pub(super) options: CoreOptions,
     pub(super) queues: Box<[Mutex<PartitionQueue>]>,
-    /// Bytes that a batch of the topic may have, as the shards go by it.
+    /// The topic's batch limit in bytes, as the queues currently apply it.
     batch_bytes_max: AtomicUsize,
     pub(super) streams: PublishStreams,
     scheduler: Scheduler,
-    /// The client's, or our own with guards of our own.
+    /// Shared with the client, unless this producer has its own policy.
     pub(crate) broker_health: Arc<BrokerHealth>,
     pub(super) partitioner: Partitioner,
     timer: Timer,
     pub(super) identity: IdentityState,
     pub(super) clock_skew: ClockSkew,
     closed: AtomicBool,
-    /// The topic is gone, and everything that was queued for it has been told.
+    /// The topic was deleted, and all queued records have been failed.
     pub(super) gone: AtomicBool,
 }
 
@@ -132,7 +132,7 @@ impl Core {
         self.batch_bytes_max.load(Ordering::Relaxed)
     }
 
-    /// Takes over how large a batch of the topic may be now, and returns it.
+    /// Adopts the topic's current batch limit and returns it.
     pub(crate) fn follow_limit(&self) -> usize {
         let limit = self.topic.view().batch_bytes_max;
         if self.batch_bytes_max.swap(limit, Ordering::Relaxed) != limit {
@@ -148,17 +148,17 @@ impl Core {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Another instance has our name: nothing is sent any more. What is under way is waited for, as it may be stored;
-    /// then all that is left is told.
+    /// Stops sending because another instance has the name. Batches in flight may be stored, so they are awaited; then
+    /// all remaining batches fail.
     pub(super) fn fence(&self, refusal: Refusal) {
         if self.identity.fenced.set(refusal).is_ok() {
-            tracing::warn!(producer = ?self.identity.name(), "another instance took over");
+            tracing::warn!(producer = ?self.identity.name(), "producer fenced: another instance took over its name");
             self.buffer.close();
             self.timer.wake_now();
         }
     }
 
-    /// No record is taken from now on; calls of `send()` that wait for space end.
+    /// Accepts no more records, and fails the calls of `send()` that wait for buffer space.
     pub(crate) fn refuse_records(&self) {
         self.closed.store(true, Ordering::Release);
         self.buffer.close();
@@ -169,12 +169,12 @@ impl Core {
         Clock { now, now_ms: env.unix_ms(), random: env.random() }
     }
 
-    /// Panics never: a partition is checked where it comes in.
+    /// Never panics: partition numbers are validated on entry.
     pub(super) fn queue(&self, partition: PartitionId) -> &Mutex<PartitionQueue> {
         &self.queues[partition.get() as usize]
     }
 
-    /// Sends what may be sent, and sets the alarm for what may be later.
+    /// Sends the batches that may be sent now, and sets the timer for the rest.
     pub(super) fn dispatch(self: &Arc<Self>, queue: &mut PartitionQueue, now: Instant) {
         queue.follow(self.topic.view().route(queue.partition), now);
         queue.window.tick(now);
@@ -222,8 +222,7 @@ impl Core {
         self.timer.set(queue.batcher.wake_at(queue.ahead()));
     }
 
-    /// Notes whether a partition gets anything done, and what its records count for if it does not. After whatever
-    /// changes that.
+    /// Updates whether a partition is stuck and how many bytes it then holds. Call it after every change to either.
     pub(super) fn update_stuck_bytes(&self, queue: &mut PartitionQueue, now: Instant) {
         queue.update_stuck(now, SUSPECT_AFTER);
         self.partitioner.load(queue.partition).hold_back(queue.stuck);
@@ -231,7 +230,7 @@ impl Core {
         self.buffer.recount(queue.partition, &mut queue.counted_bytes, stuck_with);
     }
 
-    /// Nothing is sent; once nothing is under way, the upkeep tells the rest.
+    /// A fenced producer sends nothing. Once nothing is in flight, the maintenance task fails the remaining batches.
     fn drain_fenced(&self, queue: &PartitionQueue, now: Instant) {
         if queue.window.sent_at().is_none() && !queue.is_empty() {
             self.timer.wake_now();
@@ -253,12 +252,12 @@ impl Core {
 
     fn park(&self, queue: &mut PartitionQueue, blocked_by: BlockReason, now: Instant) {
         if queue.park(blocked_by, now) {
-            tracing::debug!(partition = %queue.partition, %blocked_by, "held back");
+            tracing::debug!(partition = %queue.partition, %blocked_by, "partition blocked");
             self.counters.held(blocked_by);
         }
     }
 
-    /// The link to the shard's leader.
+    /// The stream to the partition's leader.
     fn stream_of(self: &Arc<Self>, queue: &mut PartitionQueue, node: NodeId) -> Arc<PublishStream> {
         match &queue.stream {
             Some(stream) if stream.node == node && stream.is_open() => stream.clone(),
@@ -296,8 +295,8 @@ impl Core {
         }
     }
 
-    /// Looks after everything that time brings, and after news of leaders and of brokers, which other producers of the
-    /// client may bring.
+    /// The maintenance task. It sweeps on timers, on metadata changes, and on changes of broker health, which other
+    /// producers of the client may cause.
     pub(crate) async fn run_maintenance(self: Arc<Self>) {
         let mut metadata = self.topic.subscribe();
         let mut health = self.broker_health.subscribe();
@@ -305,7 +304,7 @@ impl Core {
             self.sweep();
             tokio::select! {
                 () = self.timer.wait() => {}
-                // End only with the topic's watch and the guards, which we hold.
+                // These fail only when the topic watch or the broker health is dropped, and `self` holds both.
                 _ = metadata.changed() => {}
                 _ = health.changed() => {}
             }
@@ -348,7 +347,7 @@ impl Core {
         self.scheduler.nodes().into_iter().for_each(|node| self.grant_slots(node, now));
     }
 
-    /// Sends all that waits for company, and returns a receipt for each unfinished batch.
+    /// Sends all lingering batches, and returns a delivery for each unfinished batch.
     pub(crate) fn expedite(self: &Arc<Self>) -> Vec<Delivery> {
         let now = self.cluster.env.now();
         let mut deliveries = Vec::new();
@@ -361,15 +360,15 @@ impl Core {
         deliveries
     }
 
-    /// The topic is gone: nothing is stored any more, and everybody who waits is told now.
+    /// Fails all unfinished records because the topic was deleted.
     fn abort_for_deleted_topic(&self) {
-        // Before the round: a record that comes behind us is refused under its shard's lock.
+        // Set before the loop, so that a record that arrives later is refused under its queue's lock.
         self.gone.store(true, Ordering::Release);
         self.buffer.wake();
         self.abort_all(&AbortReason::TopicGone);
     }
 
-    /// Ends everything at once; what is unfinished is told so.
+    /// Stops the producer at once and fails all unfinished records.
     pub(crate) fn abandon(&self) {
         self.refuse_records();
         self.tasks.stop();

@@ -1,13 +1,12 @@
-//! Taking records: who waits for room, and which partition a record goes to.
+//! Accepts a record: waits for buffer space, chooses the partition and appends the record to its batcher.
 //!
 //! ```text
-//!  send() --> line of its partition? --no--> buffer space --> its partition has room? --yes--> batcher
-//!                   | somebody waits there                        | no: it is stuck, and has its share
-//!                   '------> wait for one's turn, then for room <-'
+//!  send() --> waiters for its partition? --no--> buffer space --> partition accepts it? --yes--> batcher
+//!                   | yes                                            | no: stuck, and the share is used up
+//!                   '------> wait in order, then for the share <-----'
 //! ```
-//! Invariants: nobody waits with buffer space in hand; a record that waits is nowhere but in its caller's hands, so that a
-//! call that is dropped leaves nothing behind; a record for a partition that gets things done never waits behind one for
-//! a partition that does not.
+//! Invariants: no caller holds buffer space while it waits; a waiting record exists only in its caller, so a dropped
+//! call leaves nothing behind; a record for a healthy partition never waits behind one for a stuck partition.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -23,9 +22,9 @@ use crate::{
     record::Record,
 };
 
-/// A producer is busy while so much is unfinished.
+/// A producer with this many unfinished bytes is busy.
 const BUSY_BYTES: u64 = 32 << 10;
-/// Batches that keyless records then begin in one partition, one after the other.
+/// How many consecutive batches of keyless records a busy producer starts in one partition.
 const STICKY_BATCHES: u64 = 3;
 
 /// One record on its way into a partition's queue.
@@ -35,7 +34,7 @@ pub(super) struct Enqueue<'a> {
 }
 
 impl Enqueue<'_> {
-    /// Takes a record; waits for room, but not beyond the record's own deadline: then `None`. Cancel safe.
+    /// Accepts the record, waiting for buffer space. Returns `None` if its deadline passes first. Cancel safe.
     pub(super) async fn run(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
         if let Some(delivery) = self.try_run(held_bytes)? {
             return Ok(Some(delivery));
@@ -51,7 +50,7 @@ impl Enqueue<'_> {
         accepted
     }
 
-    /// The delivery of a record that there was no room for before its own deadline.
+    /// The failed delivery of a record whose deadline passed while it waited for buffer space.
     pub(super) fn expired_before_enqueue(&self, begun: Option<Instant>) -> Result<Delivery, SendError> {
         let partition = self.required_partition()?.unwrap_or_else(|| self.core.partitioner.sticky.current());
         let now = self.core.cluster.env.now();
@@ -63,7 +62,7 @@ impl Enqueue<'_> {
         Ok(delivery)
     }
 
-    /// Takes a record if there is room now.
+    /// Accepts the record if there is buffer space now.
     pub(super) fn try_run(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
         let required = self.required_partition()?;
         if self.core.buffer.line(required).has_waiters() || !self.core.buffer.seems_open(required, held_bytes as usize)
@@ -81,7 +80,7 @@ impl Enqueue<'_> {
         let required = self.required_partition()?;
         let line = self.core.buffer.line(required);
         if !line.has_waiters() && self.core.buffer.seems_open(required, held_bytes as usize) {
-            // The buffer is full: all wait for it in one line, whatever their partition.
+            // The buffer is full. All callers wait on the semaphore in order, whatever their partition.
             let space = self.space(held_bytes).await?;
             if !line.has_waiters()
                 && let Some(delivery) = self.append_with_permit(required, space)?
@@ -92,14 +91,14 @@ impl Enqueue<'_> {
         self.wait_in_order(required, held_bytes).await
     }
 
-    /// The partition is stuck: behind whoever waits for it.
+    /// Waits behind the earlier callers of a stuck partition.
     async fn wait_in_order(&self, required: Option<PartitionId>, held_bytes: u32) -> Result<Delivery, SendError> {
         let waiter = self.core.buffer.line(required).join();
         let _front = waiter.first().await;
         loop {
             let change = self.core.buffer.change();
             tokio::pin!(change);
-            // From here on no change is missed.
+            // From here on, no change is missed.
             change.as_mut().enable();
             self.check_open()?;
             if self.core.buffer.seems_open(required, held_bytes as usize) {
@@ -108,7 +107,7 @@ impl Enqueue<'_> {
                     return Ok(delivery);
                 }
             }
-            // There is one to come: something is parked, and will be stored or given up.
+            // A change will come: the records of stuck partitions are eventually stored or failed.
             change.await;
         }
     }
@@ -117,7 +116,7 @@ impl Enqueue<'_> {
         self.core.buffer.space.acquire_many(held_bytes).await.map_err(|_| self.core.identity.closed_error())
     }
 
-    /// The partition that the record must go to, if it may not go to any.
+    /// The partition that the record must go to; `None` if any will do.
     fn required_partition(&self) -> Result<Option<PartitionId>, SendError> {
         if self.record.key.is_none() && self.core.options.compacted {
             return Err(SendError::KeyRequired { topic: self.core.topic.name.to_string() });
@@ -144,8 +143,8 @@ impl Enqueue<'_> {
         }
     }
 
-    /// Puts a record into a batch, with its buffer space; `None`, and the space is free again, when its partition is
-    /// stuck and has its share.
+    /// Appends the record and keeps its buffer space. Returns `None` and frees the space if the partition is stuck and
+    /// the share is used up.
     fn append_with_permit(
         &self,
 
@@ -154,7 +153,7 @@ impl Enqueue<'_> {
     ) -> Result<Option<Delivery>, SendError> {
         let delivery = self.append(required, space.num_permits())?;
         if delivery.is_some() {
-            // Given back with the record's outcome.
+            // The space is released with the record's outcome.
             space.forget();
             self.core.counters.taken();
         }
@@ -197,7 +196,7 @@ impl Enqueue<'_> {
             }
         };
         self.core.partitioner.load(partition).taken(held_bytes);
-        // Most records join a batch that waits for the window: nothing is to be done for them.
+        // Most records join a batch that already waits for the window, and need no dispatch.
         let now = self.core.cluster.env.now();
         if begins || queue.may_fill(now) {
             self.core.dispatch(&mut queue, now);
@@ -205,8 +204,9 @@ impl Enqueue<'_> {
         Ok(Some(Delivery::new(appended.completion, appended.index)))
     }
 
-    /// How many batches are begun for keyless records before they move on. The first one goes at once where nothing is under way,
-    /// with one record in it: at a low rate that spreads records evenly; a busy producer would send a wide topic little else.
+    /// How many batches keyless records start before they move to another partition. With nothing in flight, the first
+    /// batch leaves at once with one record. At a low rate that spreads records evenly, but a busy producer would send
+    /// little except such batches to a topic with many partitions.
     fn sticky_batches(&self, held_bytes: usize) -> u64 {
         let others = self.core.buffer.used().saturating_sub(held_bytes as u64);
         if others < BUSY_BYTES { 1 } else { STICKY_BATCHES }

@@ -1,9 +1,9 @@
-//! Who the producer is to the brokers: asks the cluster for an id, for the shards that have none, and for epochs of one
-//! with a name. Never decides when one is needed; the window does. And has partitions refuse what was sent under older
-//! epochs, where that could double what is sent again.
+//! The producer's id and epoch. Requests an id for partitions that have none, and new epochs for a named producer. Also
+//! fences older epochs in a partition, where their batches could duplicate resent ones. The window decides when a new
+//! identity is needed.
 //!
-//! A producer with a name claims it once, when it is built, and its older instance is fenced by that. From then on it
-//! asks for further epochs only as the instance that it is: once another one has the name, it is told so and ends.
+//! A named producer claims its name once, when it is built, which fences the previous instance. It requests further
+//! epochs only as that instance: once another instance has the name, the request is refused and the producer stops.
 
 use std::sync::{
     Arc, OnceLock,
@@ -26,7 +26,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub(crate) struct Named {
     pub(crate) name: Arc<str>,
-    /// What tells it from others of its name; never 0, which means "none".
+    /// Distinguishes this instance from others with the same name. Never 0, which means "none".
     number: u64,
 }
 
@@ -42,11 +42,11 @@ pub(crate) struct Named {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LastStored {
-    /// Its offset.
+    /// The record's offset.
     pub offset: u64,
-    /// The producer's epoch that it was written under.
+    /// The producer epoch that the record was written under.
     pub epoch: i16,
-    /// Its place, from 0, among what was written to the partition under that epoch; wraps after `i32::MAX`.
+    /// The record's sequence number in the partition under that epoch. Starts at 0 and wraps after `i32::MAX`.
     pub sequence: i32,
 }
 
@@ -56,7 +56,7 @@ impl Named {
         Self { name: name.into(), number: random.max(1) }
     }
 
-    /// Takes the name, or an epoch after `renews` while it is ours.
+    /// Claims the name. With `renews`, requests a later epoch, provided that this instance still has the name.
     pub(crate) async fn claim(
         &self,
         cluster: &Cluster,
@@ -103,7 +103,7 @@ impl IdentityState {
     }
 }
 
-/// Asks the cluster for a producer id or epoch, for every shard that wants one.
+/// Starts a task that requests a producer id or epoch for every partition that needs one.
 pub(super) fn start_allocation(core: &Arc<Core>) {
     if core.identity.allocating.swap(true, Ordering::AcqRel) {
         return;
@@ -111,13 +111,13 @@ pub(super) fn start_allocation(core: &Arc<Core>) {
     let (tasks, core) = (&core.tasks, core.clone());
     tasks.spawn(Kind::Identify, async move {
         let identity = allocate(&core).await;
-        // Before the round: a shard that comes to want one behind us starts another task.
+        // Cleared before the loop, so that a partition that needs an identity later starts another task.
         core.identity.allocating.store(false, Ordering::Release);
         let Some(identity) = identity else { return };
         let now = core.cluster.env.now();
         for queue in &core.queues {
             let mut queue = queue.lock();
-            // It may go on by itself by now, and one that came to want another epoch meanwhile may have this one.
+            // The queue may be able to bump its epoch itself by now, or may already have this identity.
             queue.renew();
             let is_new = queue.window.identity().is_none_or(|ours| ours != identity);
             if queue.window.needs_identity() && queue.next_identity.is_none() && is_new {
@@ -128,7 +128,7 @@ pub(super) fn start_allocation(core: &Arc<Core>) {
     });
 }
 
-/// `None` once another instance has our name, or none of its epochs is left.
+/// Requests an identity. Returns `None` if another instance has the name or its epochs are exhausted.
 async fn allocate(core: &Core) -> Option<Identity> {
     let mut backoff = RETRY_BACKOFF;
     loop {
@@ -147,7 +147,7 @@ async fn allocate(core: &Core) -> Option<Identity> {
             Err(error) => error.to_string(),
         };
         tracing::debug!(error, "no producer id yet");
-        let last = Refusal::new(Reason::NoLeader, format!("no producer id could be had: {error}"));
+        let last = Refusal::new(Reason::NoLeader, format!("could not allocate a producer id: {error}"));
         core.queues.iter().map(Mutex::lock).filter(|queue| queue.window.needs_identity()).for_each(|mut queue| {
             queue.last = Some(last.clone());
         });
@@ -155,7 +155,7 @@ async fn allocate(core: &Core) -> Option<Identity> {
     }
 }
 
-/// Has a shard's partition refuse all of the producer's epochs before its heir's; then the shard goes on as that.
+/// Starts a task that fences all epochs before `next_identity` in the partition, then switches the queue to it.
 pub(super) fn start_fencing(core: &Arc<Core>, queue: &mut PartitionQueue, next_identity: Identity) {
     if std::mem::replace(&mut queue.is_fencing, true) {
         return;
@@ -175,8 +175,8 @@ pub(super) fn start_fencing(core: &Arc<Core>, queue: &mut PartitionQueue, next_i
     });
 }
 
-/// What the partition has of the producer once it refuses epochs before this one; `None` when nobody waits for that any
-/// more.
+/// Fences the earlier epochs and returns the producer's last stored record. Returns `None` if the queue stops waiting
+/// for this epoch bump.
 async fn fence_before(core: &Core, partition: PartitionId, next_identity: Identity) -> Option<Option<LastStored>> {
     let mut backoff = RETRY_BACKOFF;
     while core.queue(partition).lock().waits_for(next_identity) {
@@ -185,7 +185,7 @@ async fn fence_before(core: &Core, partition: PartitionId, next_identity: Identi
             Err(error) => error,
         };
         if !core.queue(partition).lock().waits_for(next_identity) {
-            // It may have stored something as a later one of ours, which refuses this one: nobody took over.
+            // The refusal may come from a later epoch of this same instance, which is not a takeover.
             return None;
         }
         match error.reason() {
@@ -194,27 +194,27 @@ async fn fence_before(core: &Core, partition: PartitionId, next_identity: Identi
                 core.fence(Refusal::new(Reason::ProducerFenced, text));
                 return None;
             }
-            // An older broker does that for named producers only: then it must do without.
+            // An older broker fences only named producers, so continue without fencing.
             Some(Reason::FailedPrecondition | Reason::ProducerFenced) => return Some(None),
-            _ => tracing::debug!(%partition, %error, "older epochs are not refused yet"),
+            _ => tracing::debug!(%partition, %error, "could not fence older epochs yet"),
         }
         tokio::time::sleep(backoff.next_jittered(core.cluster.env.random(), None)).await;
     }
     None
 }
 
-/// Of the shards that want another.
+/// The newest epoch among the partitions that need a new one.
 fn newest_epoch(core: &Core) -> Option<ProducerEpoch> {
     let queues = core.queues.iter().map(Mutex::lock).filter(|queue| queue.window.needs_identity());
     queues.filter_map(|queue| queue.window.identity()).map(|identity| identity.epoch).max()
 }
 
-/// What a partition has stored of us last.
+/// The last record of this producer that the partition has stored.
 pub(super) async fn last_stored(core: &Core, partition: PartitionId) -> Result<Option<LastStored>, ClientError> {
     let queue = core.queues.get(partition.get() as usize).filter(|_| core.identity.named.is_some());
     let Some(identity) = queue.and_then(|queue| queue.lock().window.identity()) else {
         let found = format!("partition {partition}");
-        let rule = "last_stored() is for the partitions of a producer that has a name";
+        let rule = "last_stored() needs a named producer and an existing partition";
         return Err(ClientError::InvalidOption { option: "partition", found, rule });
     };
     fence_and_read(core, partition, identity).await
@@ -263,5 +263,5 @@ async fn request_identity(
 }
 
 fn invalid_identity() -> ClientError {
-    ClientError::Protocol("a broker gave a negative producer id or an epoch out of range".to_owned())
+    ClientError::Protocol("a broker returned a negative producer id or an epoch out of range".to_owned())
 }

@@ -1,19 +1,20 @@
-//! Publishing: [`Producer`] takes records, batches them per partition and delivers each batch exactly once per
-//! partition order, whatever happens to connections and leaders on the way.
+//! Publishing: [`Producer`] batches records per partition and stores each batch exactly once and in order, across lost
+//! connections and leader changes.
 //!
-//! | file | owns |
+//! | module | job |
 //! |---|---|
-//! | `builder` | options, and what is made of them |
-//! | `batcher` | records that gather (pure) |
-//! | `window` | batches under way: sequences, retries, order (pure) |
-//! | `shard` | one partition: batcher + window + leader |
-//! | `taking`, `room` | who waits for room; the buffer, and the share of it that stuck partitions may have |
-//! | `turns`, `line` | whose turn it is to send a batch that could still grow (pure); who asks and who is called |
-//! | `core` | all partitions, the links; who calls whom |
-//! | `link`, `departure`, `answers` | one Publish stream; whether a request has left on it; what comes back |
+//! | `builder` | options |
+//! | `enqueue`, `buffer_pool` | accepting a record; the buffer, and the share of it that stuck partitions may hold |
+//! | `batcher` | collecting records into batches (pure) |
+//! | `window` | batches in flight: sequence numbers, retries, order (pure) |
+//! | `partition_queue` | one partition: batcher, window and leader |
+//! | `send_slots`, `scheduler` | the limit on partial batches in flight to one node (pure), and to all nodes |
+//! | `core` | the shared state; dispatch and maintenance |
+//! | `publish_stream`, `send_state` | the Publish streams; whether a request has been sent |
+//! | `responses`, `clock_skew` | handling responses; detecting a broker's wrong clock |
 //! | `identity` | the producer id and its epochs |
-//! | `sealed`, `ticket`, `stats` | a batch's bytes, its receipt, the counters |
-//! | `story`, `report` | what happened to a batch, while it happens and told in the end |
+//! | `sealed`, `attempt_log` | a batch's bytes; its attempts |
+//! | `outcome`, `completion`, `stats` | a batch's result; the futures that wait for it; the counters |
 
 pub(crate) mod attempt_log;
 mod batcher;
@@ -53,14 +54,14 @@ use crate::{
     resilience::broker_health::BrokerStats,
 };
 
-/// Publishes to one topic. Cheap to clone; clones share buffer, order and streams.
+/// Publishes to one topic. Cheap to clone; clones share the buffer, the ordering and the streams.
 ///
-/// Idempotent: a record is stored once, however often it is sent again. Records of one partition (and so of one
-/// key) are stored in the order of their `send` calls; with several tasks sending, a record whose call had returned
-/// before another's began is stored before that one. After a [`DeliveryError::Unknown`] that record alone is in
-/// doubt: later ones go on, in order.
+/// The producer is idempotent: a record is stored once, however often it is retried. Records of one partition, and so
+/// of one key, are stored in the order of their `send` calls. With several tasks, a record whose call returned before
+/// another call began is stored first. After a [`DeliveryError::Unknown`] only that record is uncertain; later records
+/// continue in order.
 ///
-/// Dropping the last clone gives up what is queued; [`Producer::close`] delivers it first.
+/// Dropping the last clone discards the queued records; [`Producer::close`] delivers them first.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -77,7 +78,7 @@ pub struct Producer {
     handle: Arc<Handle>,
 }
 
-/// Ends the producer with its last clone. Apart from [`Core`], which its tasks hold too.
+/// Stops the producer when its last clone is dropped. Separate from [`Core`], which the tasks hold too.
 #[derive(Debug)]
 struct Handle {
     core: Arc<Core>,
@@ -91,22 +92,23 @@ impl Drop for Handle {
 }
 
 impl Producer {
-    /// Takes a record; waits while the buffer is full, or while the record's partition gets nothing done and the
-    /// records of such partitions have their share of it ([`ProducerBuilder::parked_bytes`]). The receipt resolves when
-    /// the record's fate is known.
+    /// Accepts a record and returns a [`Delivery`] that resolves to its outcome. Waits while the buffer is full, or
+    /// while the record's partition is stuck and stuck partitions hold their whole share
+    /// ([`ProducerBuilder::parked_bytes`]).
     ///
-    /// Cancel safe: a record whose `send` was dropped while it waited is not sent. A record with a deadline of its own
-    /// waits no longer than that: its delivery then says so.
+    /// Cancel safe: if the call is dropped while it waits, the record is not sent. A record with its own deadline waits
+    /// no longer than that, and its delivery then fails.
     ///
     /// # Errors
-    /// [`SendError`]: closed, too large for the topic, or no such partition. The record will never be stored.
+    /// [`SendError`]: the producer is closed, the record is too large for the topic, or the partition does not exist.
+    /// The record will never be stored.
     pub async fn send(&self, record: impl Into<Record>) -> Result<Delivery, SendError> {
         let mut record = record.into();
         record.note_times(|| self.handle.core.cluster.time_ms_unless_wrong());
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
         let span = SendSpan::begin(self.topic(), &mut record);
         let accepted = self.accept(&record).await;
-        // There was no room for it in its own time.
+        // `None`: the record's deadline passed while it waited for buffer space.
         let accepted = accepted
             .and_then(|accepted| accepted.map_or_else(|| self.enqueue(&record).expired_before_enqueue(begun), Ok));
         match accepted {
@@ -118,7 +120,7 @@ impl Producer {
         }
     }
 
-    /// As [`Self::send`]; `None` when the record's own deadline passed before there was room for it.
+    /// As [`Self::send`], but returns `None` if the record's deadline passed while it waited for buffer space.
     pub(crate) async fn send_in_time(&self, mut record: Record) -> Result<Option<Delivery>, SendError> {
         let span = SendSpan::begin(self.topic(), &mut record);
         match self.accept(&record).await {
@@ -134,10 +136,10 @@ impl Producer {
         }
     }
 
-    /// Takes a record if there is room for it now, and gives it back if not.
+    /// Accepts a record if there is buffer space now, and returns it otherwise.
     ///
     /// # Errors
-    /// [`TrySendError::Full`] with the record, or the same as [`Self::send`].
+    /// [`TrySendError::Full`] with the record, or the errors of [`Self::send`].
     pub fn try_send(&self, record: impl Into<Record>) -> Result<Delivery, TrySendError> {
         let mut record = record.into();
         let as_given = (record.headers.len(), record.deliver_at, record.expires_at);
@@ -159,11 +161,11 @@ impl Producer {
         }
     }
 
-    /// Sends what was taken so far without waiting for company, and waits until the fate of all of it is known.
-    /// Batches of a topic with many partitions still take turns. Cancel safe.
+    /// Sends all accepted records without lingering, and waits for their outcomes. In a topic with many partitions,
+    /// batches still wait for send slots. Cancel safe.
     ///
     /// # Errors
-    /// The first failure among them; the others are reported by their own receipts.
+    /// The first failure among those records. The other failures are reported by their own deliveries.
     pub async fn flush(&self) -> Result<(), DeliveryError> {
         let mut flushed = Ok(());
         for delivery in self.handle.core.expedite() {
@@ -173,8 +175,8 @@ impl Producer {
         flushed
     }
 
-    /// Takes no more records, delivers what is queued, and ends the producer (for all clones). Cancelled, it takes
-    /// no more records; calling it again goes on.
+    /// Stops accepting records, delivers the queued ones, and stops the producer for all clones. If the call is
+    /// cancelled, the producer still accepts no records, and another call continues the close.
     ///
     /// # Errors
     /// As [`Self::flush`].
@@ -186,36 +188,36 @@ impl Producer {
         flushed
     }
 
-    /// What it has done so far.
+    /// The producer's counters.
     pub fn stats(&self) -> ProducerStats {
         let core = &self.handle.core;
         core.counters.read(core.buffer.used(), core.buffer.parked())
     }
 
-    /// How the brokers fare that were sent to by this producer, or by another one with the same guards: those with
-    /// default settings share them with all others of their client.
+    /// The health of the brokers that this producer has sent to. With the default retry budget and circuit breaker, it
+    /// includes the brokers of the client's other producers with those defaults.
     pub fn brokers(&self) -> Vec<BrokerStats> {
         let core = &self.handle.core;
         core.broker_health.stats(core.cluster.env.now())
     }
 
-    /// The topic it publishes to.
+    /// The topic that the producer publishes to.
     pub fn topic(&self) -> &str {
         &self.handle.core.topic.name
     }
 
-    /// Its name, if it has one.
+    /// The producer's name, if it has one.
     pub fn name(&self) -> Option<&str> {
         self.handle.core.identity.name()
     }
 
-    /// The last record that a partition has stored of this producer's name, by this instance or one before; `None`
-    /// when there is none, or none that is remembered (for a week). First, older instances are fenced in the
-    /// partition for good, so what they have under way can't change the answer any more.
+    /// The last record that a partition has stored under this producer's name, from this instance or an earlier one.
+    /// `None` if there is none, or the broker has forgotten it (after a week). The call first fences older instances in
+    /// the partition permanently, so their batches in flight cannot change the result.
     ///
-    /// What a relay asks before its first `send`, so that it goes on where the last one was stopped: an instance
-    /// sends each partition's records in order and stops at the first that fails, so all up to this one are stored
-    /// and none after. To know which one it is, put a number of your own into a header and read the record.
+    /// A relay calls this before its first `send` to resume where the previous instance stopped. An instance sends each
+    /// partition's records in order and stops at the first failure, so all records up to this one are stored, and none
+    /// after it. To identify the record, put your own number into a header and read the record.
     ///
     /// ```no_run
     /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -233,7 +235,7 @@ impl Producer {
     /// ```
     ///
     /// # Errors
-    /// This producer has no name; no such partition; `PRODUCER_FENCED`; nobody answers.
+    /// The producer has no name; the partition does not exist; `PRODUCER_FENCED`; no broker responds.
     pub async fn last_stored(&self, partition: u32) -> Result<Option<LastStored>, ClientError> {
         identity::last_stored(&self.handle.core, PartitionId::new(partition)).await
     }
@@ -248,17 +250,17 @@ impl Producer {
         self.handle.core.partitions()
     }
 
-    /// Bytes that a batch of the topic may have.
+    /// The topic's batch limit in bytes.
     pub(crate) fn batch_bytes_max(&self) -> usize {
         self.handle.core.batch_bytes_max()
     }
 
-    /// As [`Self::batch_bytes_max`], after taking over what the topic is set to now: a steady producer does that here only.
+    /// Adopts the topic's current batch limit and returns it. A steady producer adopts it only here.
     pub(crate) fn follow_limit(&self) -> usize {
         self.handle.core.follow_limit()
     }
 
-    /// As [`Self::send`], without a span: the record stays as it is.
+    /// As [`Self::send`], but without a span, so the record is not modified.
     pub(crate) async fn send_as_it_is(&self, record: &Record) -> Result<Delivery, SendError> {
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
         let accepted = self.accept(record).await?;
@@ -274,7 +276,7 @@ impl Producer {
         Enqueue { core: &self.handle.core, record }
     }
 
-    /// Buffer space for a record. One that no batch could hold is refused before it waits for space.
+    /// The buffer space that a record needs. A record too large for any batch is refused before it waits for space.
     fn held_bytes(&self, record: &Record) -> Result<u32, SendError> {
         let limit = self.batch_bytes_max();
         let payload = record.value.len() + record.key.as_ref().map_or(0, bytes::Bytes::len);

@@ -7,13 +7,13 @@ use busbar_proto::{PartitionId, Reason, Refusal};
 use super::completion::{Completion, Outcome};
 use crate::{error::DeliveryError, report::DeliveryReport};
 
-/// A batch whose fate is known.
+/// A batch whose outcome is known.
 #[derive(Debug)]
 pub(crate) struct FinishedBatch {
     pub(crate) partition: PartitionId,
-    /// How long the acknowledging node took.
+    /// How long the node took to acknowledge it.
     pub(crate) latency: Option<Duration>,
-    /// It took another attempt at the same node, which did no harm.
+    /// It was acknowledged on a retry at the same node, so the retry budget is refunded.
     pub(crate) retried: bool,
     pub(crate) completion: Arc<Completion>,
     pub(crate) outcome: Outcome,
@@ -21,14 +21,14 @@ pub(crate) struct FinishedBatch {
     pub(crate) records: u32,
 }
 
-/// Why a producer gives up what it holds.
+/// Why a producer aborts its unfinished batches.
 #[derive(Clone, Debug)]
 pub(crate) enum AbortReason {
-    /// The application dropped it.
+    /// The application dropped the producer.
     Dropped,
-    /// Its topic is gone.
+    /// The topic was deleted.
     TopicGone,
-    /// Another instance has its name.
+    /// Another instance has the producer's name.
     Fenced(Refusal),
 }
 
@@ -37,7 +37,7 @@ impl AbortReason {
         match self {
             Self::Dropped if uncertain => DeliveryError::Unknown { last: dropped(), report },
             Self::Dropped => DeliveryError::Closed { report },
-            // Wherever it was stored is gone too.
+            // If the batch was stored, it was deleted with the topic.
             Self::TopicGone => DeliveryError::TopicGone { perhaps_read: uncertain, report },
             Self::Fenced(refusal) if uncertain => DeliveryError::Unknown { last: refusal.clone(), report },
             Self::Fenced(refusal) => DeliveryError::Fenced { refusal: refusal.clone(), report },
@@ -46,5 +46,5 @@ impl AbortReason {
 }
 
 fn dropped() -> Refusal {
-    Refusal::new(Reason::OutcomeUnknown, "the producer was dropped before the answer came; call close() first")
+    Refusal::new(Reason::OutcomeUnknown, "the producer was dropped before the response arrived; call close() first")
 }

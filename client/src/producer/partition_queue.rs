@@ -1,5 +1,5 @@
-//! One partition of a producer: its batcher, its window, and who leads it. Everything here happens under the
-//! partition's lock and is short: nothing waits, no waker is called, what is finished is handed back.
+//! One partition of a producer: its batcher, its window and its leader. Everything here runs under the partition's lock
+//! and is short: nothing waits, no waker is called, and finished batches are returned to the caller.
 
 use std::{sync::Arc, time::Duration};
 
@@ -28,19 +28,19 @@ use crate::{
     },
 };
 
-/// Attempts after which a node's word that it knows no such topic is believed: it may be catching up.
+/// Attempts after which an unknown-topic refusal is final. Until then the node may be catching up.
 const UNKNOWN_TOPIC_ATTEMPTS: u16 = 3;
-/// How long a leader may take to hear that the topic's batches may be larger than before.
+/// How long a leader may take to learn that the topic's batch limit was raised.
 const LIMIT_PROPAGATION_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Debug)]
 pub(crate) struct PartitionQueue {
     pub(crate) topic: Arc<str>,
     pub(crate) partition: PartitionId,
-    /// Its producer has a name, so another instance may take over.
+    /// The producer has a name, so another instance may fence it.
     named: bool,
     pub(crate) batcher: Batcher,
-    /// When we heard that batches may be larger than before, if they ever were not.
+    /// When the producer learned that the batch limit was raised, if it ever was.
     limit_raised_at: Option<Instant>,
     pub(crate) window: Window<SealedBatch>,
     pub(crate) slot: SlotState,
@@ -48,23 +48,23 @@ pub(crate) struct PartitionQueue {
     pub(crate) leader: Option<NodeId>,
     pub(crate) stream: Option<Arc<PublishStream>>,
     pub(crate) epoch: u64,
-    /// `None` = not guarded.
+    /// `None` if circuit breakers are off.
     pub(crate) breaker: Option<Breaker>,
-    /// What keeps it from sending, and since when.
+    /// What blocks sending, and since when.
     pub(crate) parked: Option<(BlockReason, Instant)>,
-    /// It gets nothing done: since something kept it from that, and until something is acknowledged.
+    /// The partition makes no progress. Set when it is blocked or overdue, and cleared by an acknowledgement.
     pub(crate) stuck: bool,
-    /// What its records count for among those of stuck partitions.
+    /// This partition's part of the buffer pool's stuck total.
     pub(crate) counted_bytes: u64,
-    /// What the last failure was, for the report of a batch that fails in the end.
+    /// The last failure, for the error of a batch that fails in the end.
     pub(crate) last: Option<Refusal>,
-    /// Who it goes on as once its partition refuses older epochs.
+    /// The identity to switch to once the partition has fenced the older epochs.
     pub(crate) next_identity: Option<Identity>,
-    /// The partition is being told so.
+    /// The request that fences them is in progress.
     pub(crate) is_fencing: bool,
 }
 
-/// What time it is, and a random number: all that a step of a shard needs from outside.
+/// The time and a random number: all the outside input that a queue operation needs.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     pub(crate) now: Instant,
@@ -72,14 +72,14 @@ pub(crate) struct Clock {
     pub(crate) random: u64,
 }
 
-/// Bounds of a shard.
+/// The options of a partition queue.
 #[derive(Clone, Debug)]
 pub(crate) struct QueueOptions {
     pub(crate) batching: BatcherOptions,
     pub(crate) in_flight_max: usize,
     pub(crate) circuit_breaker: Option<CircuitBreaker>,
     pub(crate) named: bool,
-    /// The limit of batches was changed at some time, perhaps a moment ago.
+    /// The topic's batch limit has been changed, possibly a moment ago.
     pub(crate) limit_changed: bool,
     pub(crate) now: Instant,
 }
@@ -108,13 +108,13 @@ impl PartitionQueue {
         }
     }
 
-    /// Takes over who leads now; everything under way elsewhere is sent again.
+    /// Adopts the current leader. Batches in flight to another node are resent.
     pub(crate) fn follow(&mut self, route: Option<Route>, now: Instant) {
         let Some(route) = route else { return };
         let elected = route.epoch > self.epoch;
         self.epoch = self.epoch.max(route.epoch);
         if elected && let Some(breaker) = &mut self.breaker {
-            // What came before the election says nothing of what comes after it.
+            // Failures before the election say nothing about the new leader.
             breaker.reset(now);
         }
         if self.leader == Some(route.leader) {
@@ -125,19 +125,19 @@ impl PartitionQueue {
         }
         self.leader = Some(route.leader);
         self.stream = None;
-        let moved = || format!("node {} leads now", route.leader);
+        let moved = || format!("node {} is the new leader", route.leader);
         self.window.entries_mut().for_each(|entry| entry.batch.attempt_log.no_response_with(moved, now));
         self.window.leader_moved(route, now);
     }
 
-    /// How large batches may be from now on.
+    /// Sets the batch size limits.
     pub(crate) fn limit(&mut self, batch_bytes: usize, batch_bytes_max: usize, now: Instant) {
         if self.batcher.limit(batch_bytes, batch_bytes_max) {
             self.limit_raised_at = Some(now);
         }
     }
 
-    /// The next batch to put on the link; it counts as under way from now on.
+    /// The next batch to send on the stream. It counts as in flight from now on.
     pub(crate) fn send(&mut self, stream: &PublishStream, now: Instant) -> Option<&mut Entry<SealedBatch>> {
         self.unpark(now);
         let entry = self.window.send(stream.id, now)?;
@@ -145,13 +145,13 @@ impl PartitionQueue {
         Some(entry)
     }
 
-    /// Where the next batch would go, if there is one, and whether that node has had it.
+    /// The node for the next batch, if there is one, and whether the batch was sent to that node before.
     pub(crate) fn destination(&self, now: Instant) -> Option<(NodeId, bool)> {
         let (node, entry) = (self.leader?, self.window.next_waiting(now)?);
         Some((node, entry.batch.attempt_log.was_sent_to(node)))
     }
 
-    /// It may not be sent now. Whether that is news.
+    /// Marks the partition as blocked. Returns `true` if it was not blocked before.
     pub(crate) fn park(&mut self, blocked_by: BlockReason, now: Instant) -> bool {
         let since = self.parked.map_or(now, |(_, since)| since);
         self.parked.replace((blocked_by, since)).is_none()
@@ -163,7 +163,7 @@ impl PartitionQueue {
         }
     }
 
-    /// A stream broke. Whether something was under way on it, and how many retries among it never left.
+    /// Handles a broken stream. If batches were in flight on it, returns how many of them were retries never sent.
     pub(crate) fn stream_lost(&mut self, stream: StreamId, cause: &Refusal, clock: Clock) -> Option<usize> {
         let Clock { now, random, .. } = clock;
         let unsent = |entry: &&Entry<SealedBatch>| {
@@ -178,7 +178,7 @@ impl PartitionQueue {
         lost.then_some(unsent)
     }
 
-    /// Goes on under the next epoch of its own id, if it needs one. Of a named producer's epochs the cluster decides.
+    /// Bumps the epoch if the window needs a new identity. A named producer gets its epochs from the cluster instead.
     pub(crate) fn renew(&mut self) {
         if !self.window.needs_identity() {
             return;
@@ -189,9 +189,9 @@ impl PartitionQueue {
         }
     }
 
-    /// Begins again: what may still be on its way under the epoch before is refused once something is stored under this one,
-    /// so that it comes neither twice nor behind others. Where that could be a copy of what is sent now, it is refused first:
-    /// [`Self::inherit`] follows.
+    /// Switches to a new identity. Once anything is stored under the new epoch, the broker refuses requests still in
+    /// transit under the old one, so they cannot be duplicated or reordered. If such a request could be a copy of a
+    /// batch to resend, the old epoch is fenced first, and [`Self::finish_epoch_bump`] completes the switch.
     pub(crate) fn switch_identity(&mut self, next: Identity) {
         let is_renewal = self.window.identity().is_some_and(|identity| identity.id == next.id);
         self.next_identity = Some(next).filter(|_| is_renewal && self.window.has_uncertain_entries());
@@ -200,8 +200,8 @@ impl PartitionQueue {
         }
     }
 
-    /// The partition refuses all epochs before the heir's from now on, and has stored the producer's records up to `last`.
-    /// Goes on as the heir; returns what is stored.
+    /// Switches to `next_identity` after the partition has fenced all earlier epochs. `last` is the producer's last
+    /// stored record. Returns the batches that turn out to be stored.
     pub(crate) fn finish_epoch_bump(
         &mut self,
         next_identity: Identity,
@@ -215,7 +215,7 @@ impl PartitionQueue {
             self.window.take_stored(ProducerEpoch::new(epoch), Sequence::new(sequence))
         });
         let refusal =
-            || Refusal::new(Reason::SequenceTooOld, "an attempt without an answer has stored it, nobody knows where");
+            || Refusal::new(Reason::SequenceTooOld, "an attempt without a response stored it at an unknown offset");
         let stored = stored.into_iter().flatten();
         let finished = stored.map(|entry| self.failed(entry, refusal(), clock)).collect();
         self.next_identity = None;
@@ -223,7 +223,7 @@ impl PartitionQueue {
         finished
     }
 
-    /// Moves the oldest batch into the window. Only when [`Self::may_fill`].
+    /// Moves the oldest batch into the window. Requires [`Self::may_fill`].
     pub(crate) fn admit_oldest(&mut self) {
         let Some(pending) = self.batcher.take() else { return };
         let deadlines = Deadlines { delivery: pending.deadline, send_before: pending.send_before };
@@ -231,28 +231,28 @@ impl PartitionQueue {
         self.window.admit(records, deadlines, |producer| SealedBatch::seal(pending, producer));
     }
 
-    /// Whether a batch is due that the window has room for.
+    /// Whether a batch is due and the window has capacity for it.
     pub(crate) fn may_fill(&self, now: Instant) -> bool {
         self.window.may_admit() && self.batcher.is_ready(self.ahead(), now)
     }
 
-    /// Batches that are before the open one: countless while it waits for news, of room in the window or of its turn.
+    /// The number of batches ahead of the open one; `usize::MAX` while it waits for the window or for a send slot.
     pub(crate) fn ahead(&self) -> usize {
         let waits = !self.window.may_admit() || matches!(self.slot, SlotState::Waiting(_));
         if waits { usize::MAX } else { self.window.len() }
     }
 
-    /// Whether there is anything that an identity would help.
+    /// Whether unfinished batches are waiting for an identity.
     pub(crate) fn wants_identity(&self) -> bool {
         self.window.needs_identity() && !self.is_empty()
     }
 
-    /// Whether it still is to go on as this heir: it may have gone on without, and be past it.
+    /// Whether the queue still waits to switch to this identity. It may have moved on to a later one.
     pub(crate) fn waits_for(&self, next_identity: Identity) -> bool {
         self.next_identity == Some(next_identity) && self.wants_identity()
     }
 
-    /// Decides whether it is stuck; an answer that is overdue by `patience` is none.
+    /// Updates `stuck`. A response that is overdue by `timeout` counts as missing.
     pub(crate) fn update_stuck(&mut self, now: Instant, timeout: Duration) {
         let waits_to_try_again = !self.window.is_steady() && !self.window.needs_identity();
         let held_back =
@@ -311,7 +311,7 @@ impl PartitionQueue {
             Reason::BatchTooLarge if self.limit_raised_at.is_some_and(|since| now < since + LIMIT_PROPAGATION_TIME) => {
                 again
             }
-            // By the broker's clock. Ours decides when to give up.
+            // The deadline passed by the broker's clock. The local clock decides when to give up.
             Reason::DeadlineExceeded => again,
             _ => RefusalAction::of(&refusal),
         };
@@ -324,7 +324,7 @@ impl PartitionQueue {
         finished
     }
 
-    /// Batches whose delivery deadline has passed, oldest first.
+    /// Fails the batches whose deadline has passed, oldest first.
     pub(crate) fn expired(&mut self, clock: Clock, finish: &mut Vec<FinishedBatch>) {
         for entry in self.window.expired(clock.now) {
             let refusal = match entry.deadlines.delivery <= clock.now {
@@ -343,7 +343,7 @@ impl PartitionQueue {
         }
     }
 
-    /// Everything that is left, when the producer ends before it is delivered.
+    /// Fails all remaining batches when the producer stops.
     pub(crate) fn abandon(&mut self, reason: &AbortReason, clock: Clock, finish: &mut Vec<FinishedBatch>) {
         let entries: Vec<_> = self.window.drain().collect();
         for entry in entries {
@@ -355,12 +355,12 @@ impl PartitionQueue {
         }
     }
 
-    /// Tickets of everything unfinished.
+    /// The completions of all unfinished batches.
     pub(crate) fn completions(&self) -> impl Iterator<Item = &Arc<Completion>> {
         self.window.entries().map(|entry| &entry.batch.completion).chain(self.batcher.completions())
     }
 
-    /// Several batches under way that fail together are one failure.
+    /// Batches in flight that fail together count as one failure.
     pub(crate) fn is_first_failure(&self) -> bool {
         self.window.is_steady()
     }
@@ -403,7 +403,7 @@ impl PartitionQueue {
         FinishedBatch { partition, latency: None, retried: false, completion, outcome, held_bytes, records }
     }
 
-    /// A record that there was no room for before its own deadline.
+    /// The outcome of a record whose deadline passed while it waited for buffer space.
     pub(crate) fn expired_before_enqueue(&self, begun: Instant, clock: Clock) -> FinishedBatch {
         let Self { topic, partition, last, .. } = self;
         let why = match (&self.parked, last) {
@@ -431,13 +431,13 @@ impl PartitionQueue {
         ReportContext { topic: self.topic.clone(), partition: self.partition.get(), now, now_ms }
     }
 
-    /// For what its own deadline keeps from being sent.
+    /// The error for a batch whose records' own deadline passed before it was sent.
     fn record_deadline_refusal(&self) -> Refusal {
         let Self { topic, partition, parked, last, .. } = self;
         let why = match (parked, last) {
             (Some((blocked_by, _)), _) => blocked_by.to_string(),
             (None, Some(last)) => format!("last: {last}"),
-            (None, None) => "too little time, or too much before it".to_owned(),
+            (None, None) => "the deadline was too short, or too many records were queued ahead".to_owned(),
         };
         let message = format!("partition {partition} of {topic:?}: not sent before the record's own deadline: {why}");
         Refusal::new(Reason::DeadlineExceeded, message)

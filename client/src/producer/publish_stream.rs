@@ -1,5 +1,5 @@
-//! One Publish stream to one node, carrying every partition that the node leads for this producer. A link that
-//! broke is never mended: the producer opens another.
+//! One Publish stream to one node, which carries all of the producer's partitions that the node leads. A broken stream
+//! is never reused: the producer opens another.
 
 use std::{
     collections::HashMap,
@@ -56,25 +56,25 @@ impl PublishStreams {
     }
 }
 
-/// The producer's end of a link.
+/// The producer's end of a stream.
 #[derive(Debug)]
 pub(crate) struct PublishStream {
     pub(crate) id: StreamId,
     pub(crate) node: NodeId,
     outgoing: mpsc::Sender<Outgoing>,
-    /// Given up, or over.
+    /// Cancelled when the stream is aborted or has closed.
     abort: CancellationToken,
     last_response_at: Arc<Mutex<Instant>>,
 }
 
-/// A batch on its way.
+/// A request in the stream's queue.
 #[derive(Debug)]
 pub(crate) struct Outgoing {
     pub(crate) request: v1::PublishRequest,
     pub(crate) send_state: SendState,
 }
 
-/// Names an attempt on the wire: partition, batch and attempt in one number.
+/// Identifies an attempt on the wire: partition, batch and attempt in one number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Correlation {
     pub(crate) partition: PartitionId,
@@ -96,7 +96,7 @@ impl Correlation {
 }
 
 impl PublishStream {
-    /// Starts connecting; batches may be put at once. `capacity` = batches that can be under way together.
+    /// Starts connecting; batches may be queued at once. `capacity` is the most batches in flight.
     fn open(core: &Arc<Core>, id: StreamId, node: NodeId, capacity: usize) -> Arc<Self> {
         let (outgoing, queue) = mpsc::channel(capacity);
         let last_response_at = Arc::new(Mutex::new(core.cluster.env.now()));
@@ -112,16 +112,16 @@ impl PublishStream {
             let cause = tokio::select! {
                 biased;
                 cause = run(&core, node, queue, &last_response_at) => cause,
-                () = abort.cancelled() => lost(node, "it did not answer in time"),
+                () = abort.cancelled() => lost(node, "the node did not respond in time"),
             };
-            // The transport may hold the queue for longer: what is put there from now on would be lost without a word.
+            // The transport may keep the queue alive, and a batch queued from now on would be lost silently.
             abort.cancel();
             ResponseHandler { core: &core, node }.stream_lost(id, cause);
         });
         stream
     }
 
-    /// Queues a batch; `false` when the link is broken.
+    /// Queues a batch. Returns `false` if the stream is broken.
     pub(crate) fn put(&self, outgoing: Outgoing) -> bool {
         self.outgoing.try_send(outgoing).is_ok()
     }
@@ -130,35 +130,35 @@ impl PublishStream {
         !self.outgoing.is_closed() && !self.abort.is_cancelled()
     }
 
-    /// When its node last said something, or when it was opened.
+    /// When the node last responded, or when the stream was opened.
     pub(crate) fn last_response_at(&self) -> Instant {
         *self.last_response_at.lock()
     }
 
-    /// Why nothing can be put on it any more.
+    /// The refusal for a batch that could not be queued.
     pub(crate) fn closed(&self) -> Refusal {
         lost(self.node, "it is closed")
     }
 
-    /// Gives the stream up; everything under way on it is lost.
+    /// Aborts the stream. All attempts in flight on it are lost.
     pub(crate) fn abort(&self) {
         self.abort.cancel();
     }
 }
 
-/// Serves the stream until it ends; returns why.
+/// Runs the stream until it closes, and returns the cause.
 async fn run(
     core: &Arc<Core>,
     node: NodeId,
     queue: mpsc::Receiver<Outgoing>,
     last_response_at: &Mutex<Instant>,
 ) -> Refusal {
-    let Some(address) = core.cluster.address_of(node) else { return lost(node, "its address is not known") };
+    let Some(address) = core.cluster.address_of(node) else { return lost(node, "the node's address is unknown") };
     let (channel, _permit) = match core.cluster.pool.stream(&address) {
         Ok(stream) => stream,
         Err(error) => return lost(node, &error.to_string()),
     };
-    // Who polls this may outlive the stream, and the producer: what was called back must not leave then.
+    // The task that polls this may outlive the stream and the producer. It must not send cancelled requests.
     let requests =
         ReceiverStream::new(queue).filter_map(|outgoing| outgoing.send_state.mark_sent().then_some(outgoing.request));
     let mut responses = match pool::broker(channel).publish(requests).await {
@@ -171,8 +171,8 @@ async fn run(
                 *last_response_at.lock() = core.cluster.env.now();
                 ResponseHandler { core, node }.handle(response);
             }
-            Ok(None) => return lost(node, "it closed the stream"),
-            // Whatever has ended the stream: batches that were on it may be stored.
+            Ok(None) => return lost(node, "the node closed it"),
+            // Whatever closed the stream, the batches on it may be stored.
             Err(status) => return Refusal { reason: Reason::OutcomeUnknown, ..failure(&address, &status) },
         }
     }

@@ -1,5 +1,5 @@
-//! What nodes say, and that they fell silent: each answer goes to its batch, to the topic's watch (who leads), and to
-//! the node's circuit breaker and retry budget. Never decides what becomes of a batch; its window does.
+//! Handles publish responses and lost streams. Each response updates its batch, the topic's leader metadata, and the
+//! node's circuit breaker and retry budget. The batch's window decides what happens to the batch.
 
 use std::sync::Arc;
 
@@ -32,16 +32,16 @@ pub(super) struct ResponseHandler<'a> {
 }
 
 impl ResponseHandler<'_> {
-    /// A node answered an attempt.
+    /// Handles the node's response to an attempt.
     pub(super) fn handle(&self, response: v1::PublishResponse) {
         let Self { core, node } = *self;
         let Correlation { partition, attempt } = Correlation::unpack(response.correlation);
         let Some(queue) = core.queues.get(partition.get() as usize) else {
-            tracing::warn!(%node, %partition, "a broker answered for a partition that was not asked; answer ignored");
+            tracing::warn!(%node, %partition, "ignoring a publish response for an unknown partition");
             return;
         };
         let now = core.cluster.env.now();
-        // Such an answer waits for no disk, and says nothing of how long the others should take.
+        // The response to a duplicate waits for no disk, so it is not a latency sample.
         let is_duplicate = matches!(&response.outcome, Some(Response::Acknowledged(stored)) if stored.duplicate);
         let finished = match response.outcome {
             Some(Response::Acknowledged(stored)) => {
@@ -57,7 +57,7 @@ impl ResponseHandler<'_> {
             }
             Some(Response::Error(error)) => self.refused(queue, attempt, Refusal::from_wire(error), now),
             None => {
-                let malformed = Refusal::new(Reason::Internal, format!("node {node} answered without an outcome"));
+                let malformed = Refusal::new(Reason::Internal, format!("node {node} responded without an outcome"));
                 self.refused(queue, attempt, malformed, now)
             }
         };
@@ -96,7 +96,7 @@ impl ResponseHandler<'_> {
         let fenced =
             (refusal.reason == Reason::ProducerFenced && core.identity.name().is_some()).then(|| refusal.clone());
         let finished = queue.refused(attempt, refusal, core.clock(now));
-        // Not for an attempt that was given up: under another epoch it may be as good as ever.
+        // Not for an abandoned attempt: the producer may still be valid under a newer epoch.
         if let Some(refusal) = fenced.filter(|_| finished.is_some()) {
             core.fence(refusal);
         }
@@ -112,13 +112,13 @@ impl ResponseHandler<'_> {
         }
     }
 
-    /// A link ended; `cause` says how, for those whose batches fail in the end.
+    /// Handles a closed stream. `cause` becomes the error of batches that fail in the end.
     pub(super) fn stream_lost(&self, id: StreamId, cause: Refusal) {
         let Self { core, node } = *self;
         tracing::debug!(%node, %cause, "publish stream ended");
         core.streams.remove(id, node);
         let now = core.cluster.env.now();
-        // Once, before anything is sent again: however many partitions it carried, it is one failure.
+        // A lost stream is one failure, however many partitions it carried. Count it before anything is resent.
         let (mut lost, mut unsent_retries) = (Vec::new(), 0);
         for queue in &core.queues {
             if let Some(unsent) = queue.lock().stream_lost(id, &cause, core.clock(now)) {

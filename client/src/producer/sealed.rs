@@ -1,5 +1,4 @@
-//! A sealed batch: the bytes that are sent, byte for byte the same at every attempt, until it must take another
-//! identity.
+//! A sealed batch: the bytes to send. They are identical in every attempt until the producer's identity changes.
 
 use std::sync::Arc;
 
@@ -16,16 +15,16 @@ const CHECKED_FROM: usize = 21;
 #[derive(Debug)]
 pub(crate) struct SealedBatch {
     pub(crate) bytes: Bytes,
-    /// What is told of its records' headers.
+    /// The digest of the records' headers.
     pub(crate) digest: Bytes,
-    /// What is told of their keys; empty unless the topic is compacted.
+    /// The digest of the records' keys; empty unless the topic is compacted.
     pub(crate) keys: Bytes,
     pub(crate) completion: Arc<Completion>,
     /// Buffer space its records hold.
     pub(crate) held_bytes: usize,
     pub(crate) records: u32,
     pub(crate) attempt_log: AttemptLog,
-    /// Of the last attempt.
+    /// The state of the last attempt's request.
     pub(crate) send_state: SendState,
 }
 
@@ -53,8 +52,8 @@ impl Sealed for SealedBatch {
     }
 }
 
-/// The same records under another producer and sequence. The earlier bytes may still sit in a dead stream's
-/// queue, so they are left as they are.
+/// A copy of the batch with another producer identity and sequence number. The original may still be in a dead stream's
+/// queue, so it is not modified.
 fn with_producer(batch: &[u8], producer: ProducerState) -> Bytes {
     let Ok(mut header) = BatchHeader::parse(batch) else { unreachable!("a batch that we built") };
     header.producer_id = producer.id;
@@ -84,12 +83,12 @@ mod tests {
             sequence: Sequence::new(sequence),
         };
         let mut builder = BatchBuilder::new(BatchOptions::default());
-        builder.push::<&str, &[u8]>(5, Some(b"k"), Some(b"v"), &[]).expect("room");
+        builder.push::<&str, &[u8]>(5, Some(b"k"), Some(b"v"), &[]).expect("fits");
         let first = builder.build(producer(1, 70));
         let second = with_producer(&first, producer(2, 0));
-        let header = verify(&second, 1 << 20).expect("a sound batch");
+        let header = verify(&second, 1 << 20).expect("a valid batch");
         assert_eq!((header.producer_id.get(), header.base_sequence.get()), (2, 0));
-        let read = |batch| records(batch).expect("records").collect::<Result<Vec<_>, _>>().expect("sound");
+        let read = |batch| records(batch).expect("records").collect::<Result<Vec<_>, _>>().expect("valid");
         assert_eq!(read(first), read(second));
     }
 }

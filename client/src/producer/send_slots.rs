@@ -1,67 +1,68 @@
-//! Whose turn it is to send a batch that is not full to one node. Pure: the time is given.
+//! Limits the partial batches in flight to one node. Pure: the caller supplies the time.
 //!
-//! A batch costs three raft cores the same whatever its size, and it grows only while it is here. A producer that had one
-//! under way for each of a thousand partitions would keep most of its buffer in the brokers' queues, in small batches. So only
-//! as many are under way as keep the node at work; the other partitions wait in line, and gather.
+//! A batch costs three Raft cores the same whatever its size, and it can grow only in the producer. With a batch in
+//! flight for each of a thousand partitions, most of the buffer would sit in the brokers' queues as small batches. So
+//! only enough batches are in flight to keep the node busy. The other partitions wait for a slot and keep batching.
 //!
 //! ```text
-//!   ask ──▶ [ line, oldest first ] ── call ──▶ [ places ] ──▶ answered, or held for too long
+//!   acquire ──▶ [ waiters, oldest first ] ── next_waiter ──▶ [ slots ] ──▶ response or timeout
 //! ```
-//! How many that is depends on the way to the node. As in TCP Vegas (Brakmo and Peterson, 1995) the quickest answer stands for
-//! an empty way: there are more places while answers are about as quick, and fewer once they show a queue.
+//! The number of slots depends on the network path. As in TCP Vegas (Brakmo and Peterson, 1995), the lowest latency
+//! stands for a path without a queue. Slots are added while responses are about that fast, and removed when they show
+//! queueing.
 //!
-//! A partition in line can't be told from a healthy one, and takes of the buffer what it likes. So a place that gets no answer
-//! is followed by two: a line of thousands is through, and its partitions known to be stuck, within seconds.
+//! A waiting partition looks healthy and may use any amount of buffer. So a slot that times out is replaced by two:
+//! thousands of waiters get a slot, and are found to be stuck, within seconds.
 //!
-//! Invariants: nobody passes the line; a place ends by itself, so whoever is in line is called whatever becomes of the batches
-//! before it, provided that [`Turns::call`] is asked after each answer and at [`Turns::wake_at`].
+//! Invariants: no partition overtakes a waiter. Slots time out, so every waiter gets one whatever happens to earlier
+//! batches, provided that [`SendSlots::next_waiter`] is called after each response and at [`SendSlots::wake_at`].
 
 use std::{collections::VecDeque, time::Duration};
 
 use busbar_proto::{NodeId, PartitionId};
 use tokio::time::Instant;
 
-/// Places that there always are. A topic with no more partitions has no use for turns.
+/// The minimum number of slots. A topic with at most this many partitions uses no slots.
 pub(super) const SLOTS_MIN: usize = 32;
-/// An answer that takes up to so many times as long as the quickest has not stood in a queue.
+/// A response within this multiple of the lowest latency was not queued.
 const QUEUEING_FACTOR: u32 = 2;
-/// A batch that takes so many times as long as the slower ones of late waits for a lost replica rather than for the node, and
-/// gives up its place. A fixed time would not do: a node that is slower than that would be sent more for it.
+/// A batch that takes this multiple of the recent peak latency is waiting for a lost replica, not for the node, and
+/// loses its slot. A fixed timeout would send more batches to a node that is slower than the timeout.
 const TIMEOUT_FACTOR: u32 = 4;
 const TIMEOUT_MIN: Duration = Duration::from_millis(250);
 const TIMEOUT_MAX: Duration = Duration::from_secs(2);
-/// Quicker answers make up for a slow one by this part each: a round of them does not quite.
+/// Each faster response lowers the peak latency by this fraction, so one round does not quite erase it.
 const DECAY_DIVISOR: u32 = SLOTS_MIN as u32;
 
-/// Where a partition stands.
+/// A partition's state with respect to send slots.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) enum SlotState {
-    /// In no line.
+    /// Not waiting for a slot.
     #[default]
     Idle,
-    /// In the line for this node.
+    /// Waiting for a slot of this node.
     Waiting(NodeId),
-    /// Its turn has come; only for as long as its lock is held.
+    /// Granted a slot. This state lasts only while the partition's lock is held.
     Granted,
 }
 
-/// See the module.
+/// The send slots of one node and the partitions that wait for them.
 #[derive(Debug, Default)]
 pub(super) struct SendSlots {
-    /// Who has a place, and since when; oldest first.
+    /// The partitions that hold a slot, and since when; oldest first.
     in_flight: VecDeque<(PartitionId, Instant)>,
     waiters: VecDeque<PartitionId>,
-    /// Places beyond [`PLACES_MIN`], in halves: a round of quick answers doubles the places, a round of slow ones halves them.
+    /// Slots beyond [`SLOTS_MIN`], in halves. A round of fast responses doubles the slots; a slow round halves them.
     extra_half_slots: usize,
     min_latency: Option<Duration>,
-    /// How long the slower answers have taken of late.
+    /// The recent peak latency, which decays.
     peak_latency: Duration,
-    /// Places that have ended by themselves since a late answer has shown that the node is only slow.
+    /// Slots that have timed out since a late response last showed that the node is only slow.
     timed_out: usize,
 }
 
 impl SendSlots {
-    /// Takes a place if one is free and nobody waits; else joins the line, which the partition must not be in.
+    /// Takes a slot if one is free and has no waiters; otherwise queues the partition, which must not be queued yet.
     pub(super) fn acquire_or_wait(&mut self, partition: PartitionId, now: Instant) -> bool {
         let is_free = self.waiters.is_empty() && self.has_free_slot(now);
         match is_free {
@@ -71,29 +72,29 @@ impl SendSlots {
         is_free
     }
 
-    /// Takes the first out of the line if a place is free. It may have nothing to send any more: else it [enters](Self::enter).
+    /// Dequeues the first waiter if a slot is free. If it still has a batch to send, it calls [`Self::occupy`].
     pub(super) fn next_waiter(&mut self, now: Instant) -> Option<PartitionId> {
         if self.has_free_slot(now) { self.waiters.pop_front() } else { None }
     }
 
-    /// Takes a place.
+    /// Takes a slot.
     pub(super) fn occupy(&mut self, partition: PartitionId, now: Instant) {
         self.in_flight.push_back((partition, now));
     }
 
-    /// Gives up the partition's place, if it has one.
+    /// Releases the partition's slot, if it has one.
     pub(super) fn release(&mut self, partition: PartitionId) {
         if let Some(at) = self.in_flight.iter().position(|(holder, _)| *holder == partition) {
             self.in_flight.remove(at);
         }
     }
 
-    /// The stream has ended: nothing is under way, and the next one may take another way.
+    /// Resets everything but the waiters after the stream closed. The next stream may take another network path.
     pub(super) fn reset(&mut self) {
         *self = Self { waiters: std::mem::take(&mut self.waiters), ..Self::default() };
     }
 
-    /// The node has stored a batch, and said so after so long.
+    /// Records the latency of an acknowledgement.
     pub(super) fn record_latency(&mut self, took: Duration) {
         if took >= TIMEOUT_MIN {
             self.timed_out = 0;
@@ -107,7 +108,7 @@ impl SendSlots {
         }
     }
 
-    /// When a place ends by itself, if somebody waits for that.
+    /// When the oldest slot times out, if a partition is waiting.
     pub(super) fn wake_at(&self) -> Option<Instant> {
         let (_, since) = self.in_flight.front().filter(|_| !self.waiters.is_empty())?;
         Some(*since + self.slot_timeout())
@@ -132,7 +133,7 @@ mod tests {
 
     const MS: Duration = Duration::from_millis(1);
 
-    /// So many partitions ask, in the order of their numbers.
+    /// Slots after this many partitions have requested one, in order.
     fn with_requests(partitions: u32, now: Instant) -> SendSlots {
         let mut slots = SendSlots::default();
         let at_once = (0..partitions).filter(|&number| slots.acquire_or_wait(PartitionId::new(number), now)).count();
@@ -140,14 +141,14 @@ mod tests {
         slots
     }
 
-    /// Those who are called now; each enters.
+    /// Grants all free slots and returns the partitions that got one.
     fn grant(slots: &mut SendSlots, now: Instant) -> Vec<u32> {
         std::iter::from_fn(|| slots.next_waiter(now).inspect(|next| slots.occupy(*next, now)))
             .map(PartitionId::get)
             .collect()
     }
 
-    /// All that is under way is answered after `took`; how much is under way then.
+    /// Responds to all batches in flight after `took`. Returns how many are in flight afterwards.
     fn round(slots: &mut SendSlots, now: &mut Instant, took: Duration) -> usize {
         *now += took;
         for (partition, _) in slots.in_flight.clone() {
@@ -164,14 +165,14 @@ mod tests {
         let mut slots = with_requests(34, now);
         assert!(grant(&mut slots, now).is_empty());
         slots.release(PartitionId::new(999));
-        assert!(grant(&mut slots, now).is_empty(), "a full batch had no place");
+        assert!(grant(&mut slots, now).is_empty(), "a full batch holds no slot");
         slots.release(PartitionId::new(7));
-        assert!(!slots.acquire_or_wait(PartitionId::new(7), now), "nobody passes the line");
+        assert!(!slots.acquire_or_wait(PartitionId::new(7), now), "no partition overtakes a waiter");
         for partition in 0..3 {
             slots.release(PartitionId::new(partition));
         }
         assert_eq!(grant(&mut slots, now), [32, 33, 7]);
-        assert_eq!(slots.wake_at(), None, "nobody waits");
+        assert_eq!(slots.wake_at(), None, "there are no waiters");
     }
 
     #[test]
@@ -187,7 +188,7 @@ mod tests {
         assert_eq!(grant(&mut slots, now + TIMEOUT_MIN * 3).len(), SLOTS_MIN);
     }
 
-    /// Or the slower a node is, the more small batches it would get.
+    /// Otherwise a slower node would get more small batches.
     #[test]
     fn the_slot_timeout_follows_a_slow_node() {
         let mut now = Instant::now();

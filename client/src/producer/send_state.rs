@@ -1,5 +1,6 @@
-//! Whether one attempt's request has left this machine. Decided once, and for good: what was called back while it waited
-//! in a stream's queue stays here, however long that queue lives on. So "not stored" can be said of it for certain.
+//! Whether an attempt's request has left this machine. The decision is final: a request that was cancelled in a
+//! stream's queue is never sent, however long the queue lives. The producer can therefore report "not stored" with
+//! certainty.
 
 use std::sync::{
     Arc,
@@ -10,7 +11,7 @@ const WAITING: u8 = 0;
 const SENT: u8 = 1;
 const CANCELLED: u8 = 2;
 
-/// See the module. Clones are the same attempt's.
+/// The state of one attempt's request: waiting, sent or cancelled. Clones share it.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct SendState(Arc<AtomicU8>);
 
@@ -20,17 +21,16 @@ impl SendState {
         before.map_or_else(|decided| decided, |_| state)
     }
 
-    /// The transport takes it; false when it must not.
+    /// Hands the request to the transport. Returns `false` if it was cancelled and must not be sent.
     pub(crate) fn mark_sent(&self) -> bool {
         self.decide(SENT) == SENT
     }
 
-    /// Keeps it here, if it has not left; whether it has.
+    /// Cancels the request unless it was sent. Returns whether it was sent.
     pub(crate) fn cancel(&self) -> bool {
         self.decide(CANCELLED) == SENT
     }
 
-    /// Whether it has left.
     pub(crate) fn was_sent(&self) -> bool {
         self.0.load(Ordering::Acquire) == SENT
     }

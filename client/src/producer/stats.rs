@@ -1,4 +1,4 @@
-//! A producer's counters. They only grow, except for what is buffered now.
+//! A producer's statistics. All only increase, except the buffered bytes.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -10,7 +10,7 @@ use crate::{
     resilience::broker_health::BlockReason,
 };
 
-/// What a producer has done so far.
+/// A producer's counters.
 ///
 /// ```no_run
 /// # fn example(producer: busbar_client::Producer) {
@@ -21,31 +21,30 @@ use crate::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ProducerStats {
-    /// Records taken.
+    /// Records accepted.
     pub records: u64,
     /// Records acknowledged.
     pub acknowledged: u64,
-    /// Of those: records that an earlier attempt had stored already.
+    /// Acknowledged records that an earlier attempt had stored already.
     pub duplicates: u64,
-    /// Records rejected or of unknown fate.
+    /// Records that were rejected or whose outcome is unknown.
     pub failed: u64,
     /// Batches sent, each counted once.
     pub batches: u64,
-    /// Times a batch was sent again.
+    /// How often a batch was resent.
     pub retries: u64,
-    /// Times that a partition's batches were held back by an open circuit breaker.
+    /// How often an open circuit breaker blocked a partition's batches.
     pub parked: u64,
-    /// Times that a partition's retries were held back by a spent retry budget.
+    /// How often a spent retry budget blocked a partition's retries. Also [`Self::retries_throttled`].
     pub retries_held: u64,
-    /// Times that a failure of this producer's opened a broker's circuit breaker.
+    /// How often a failure of this producer opened a broker's circuit breaker.
     pub breakers_opened: u64,
     /// Bytes of buffer that unfinished records hold now.
     pub buffered_bytes: u64,
-    /// Of these: bytes of records whose partition gets nothing done now (see [`ProducerBuilder::parked_bytes`]).
-    ///
-    /// [`ProducerBuilder::parked_bytes`]: crate::ProducerBuilder::parked_bytes
+    /// The part of `buffered_bytes` that stuck partitions hold. See
+    /// [`ProducerBuilder::parked_bytes`](crate::ProducerBuilder::parked_bytes).
     pub parked_bytes: u64,
-    /// Time that calls of `send()` have spent waiting for room, together.
+    /// Total time that calls of `send()` have waited for buffer space.
     pub waited: Duration,
 }
 

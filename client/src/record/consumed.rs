@@ -1,5 +1,5 @@
-//! A record as a consumer hands it out. It shares memory with the batch it came in: a record that is kept for
-//! long keeps its whole batch; copy what you keep.
+//! A record as a consumer returns it. It shares memory with its batch, so keeping the record keeps the whole batch
+//! alive. Copy the data that you keep for long.
 
 use std::sync::Arc;
 
@@ -14,8 +14,8 @@ static EMPTY: Bytes = Bytes::new();
 ///
 /// ```no_run
 /// # fn example(record: busbar_client::ConsumedRecord) {
-/// let place = (record.topic(), record.partition(), record.offset());
-/// println!("{place:?}: {:?} = {:?}, from {:?}", record.key(), record.value(), record.header("region"));
+/// let position = (record.topic(), record.partition(), record.offset());
+/// println!("{position:?}: {:?} = {:?}, from {:?}", record.key(), record.value(), record.header("region"));
 /// # }
 /// ```
 #[derive(Clone, Debug)]
@@ -30,12 +30,12 @@ impl ConsumedRecord {
         Self { topic, partition, view }
     }
 
-    /// The same in memory of its own.
+    /// A copy that shares no memory with the batch.
     pub(crate) fn detached(&self) -> Self {
         Self { topic: self.topic.clone(), partition: self.partition, view: self.view.detached() }
     }
 
-    /// Bytes of what it carries.
+    /// Bytes of the key, the value and the headers.
     pub(crate) fn payload_bytes(&self) -> usize {
         let headers = self.headers().map(|(name, value)| name.len() + value.len()).sum::<usize>();
         self.view.key.as_ref().map_or(0, Bytes::len) + self.value().len() + headers
@@ -56,7 +56,7 @@ impl ConsumedRecord {
         self.view.offset.get()
     }
 
-    /// Milliseconds since the Unix epoch, as the producer said.
+    /// The producer's timestamp, in milliseconds since the Unix epoch.
     pub fn timestamp_ms(&self) -> i64 {
         self.view.timestamp_ms
     }
@@ -86,13 +86,14 @@ impl ConsumedRecord {
         self.view.header(name)
     }
 
-    /// Not to be delivered by a group before this, in milliseconds since the Unix epoch; `None` without such a header, or
-    /// when it can't be read. See [`Record::deliver_after`](crate::Record::deliver_after).
+    /// The earliest time at which a group delivers the record, in milliseconds since the Unix epoch. `None` if the
+    /// header is missing or malformed. See [`Record::deliver_after`](crate::Record::deliver_after).
     pub fn deliver_at_ms(&self) -> Option<i64> {
         self.header(DELIVER_AT).and_then(|text| schedule::parse(text))
     }
 
-    /// Not to be delivered by a group from this on, as [`Self::deliver_at_ms`]. See [`Record::ttl`](crate::Record::ttl).
+    /// The time from which a group does not deliver the record, in the form of [`Self::deliver_at_ms`]. See
+    /// [`Record::ttl`](crate::Record::ttl).
     pub fn expires_at_ms(&self) -> Option<i64> {
         self.header(EXPIRES_AT).and_then(|text| schedule::parse(text))
     }

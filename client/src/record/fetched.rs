@@ -3,7 +3,7 @@
 use busbar_proto::{Offset, PartitionId, limits};
 use bytes::Bytes;
 
-/// Tells one stay of a partition with a consumer from the stays before: what is left of those must not count.
+/// Distinguishes one assignment of a partition to a consumer from earlier ones, whose data must be ignored.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct AssignmentEpoch(u64);
 
@@ -17,14 +17,14 @@ impl AssignmentEpoch {
     }
 }
 
-/// One checked batch, or word of what the broker's filter passed over.
+/// One verified batch, or a range that the broker's filter skipped.
 #[derive(Debug)]
 pub(crate) struct FetchedBatch {
     pub(crate) partition: PartitionId,
     pub(crate) assignment_epoch: AssignmentEpoch,
-    /// `None`: there is nothing that is wanted below `from`, and it costs [`limits::PASSED_CREDIT_BYTES`].
+    /// `None` means that no record below `from` matches. Such a range costs [`limits::PASSED_CREDIT_BYTES`].
     pub(crate) batch: Option<Bytes>,
-    /// Records below this were handed out before, or are not wanted.
+    /// Records below this offset were returned before or are not wanted.
     pub(crate) from: Offset,
 }
 

@@ -14,10 +14,10 @@ use crate::schedule::{DELIVER_AT, EXPIRES_AT, ScheduleTime};
 /// Most bytes that a record's own framing takes in a batch: length, attributes, deltas, key and value length,
 /// header count, each a varint at its longest.
 const FRAMING_BYTES_MAX: usize = 40;
-/// The same for each header: two lengths.
+/// The most framing bytes of each header: two lengths.
 const HEADER_FRAMING_BYTES_MAX: usize = 10;
 
-/// A record to publish: a value, and what goes with it.
+/// A record to publish: a value with an optional key, headers and times.
 ///
 /// ```
 /// use busbar_client::Record;
@@ -27,35 +27,35 @@ const HEADER_FRAMING_BYTES_MAX: usize = 10;
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Record {
-    /// Where it goes; `None` = by key, or wherever there is room when there is no key either.
+    /// The partition. `None` chooses by key or, without a key, by load.
     pub partition: Option<u32>,
-    /// Records of equal key go to one partition and keep their order.
+    /// Records with equal keys go to one partition and keep their order.
     pub key: Option<Bytes>,
     /// The payload.
     pub value: Bytes,
-    /// There is no value, not even an empty one: the key is deleted. See [`Record::tombstone`].
+    /// The value is null, not empty, which deletes the key. See [`Record::tombstone`].
     pub tombstone: bool,
     /// Names and values, in order; names may repeat.
     pub headers: Vec<(String, Bytes)>,
     /// Milliseconds since the Unix epoch; `None` = now.
     pub timestamp_ms: Option<i64>,
-    /// Milliseconds since the Unix epoch from which on it is not sent any more; `None` = only the producer's
-    /// delivery timeout counts.
+    /// The time from which the record is not sent, in milliseconds since the Unix epoch. With `None`, only the
+    /// producer's delivery timeout applies.
     pub send_before_ms: Option<i64>,
-    /// Consumer groups do not deliver it before this.
+    /// Consumer groups do not deliver the record before this time.
     pub deliver_at: Option<ScheduleTime>,
-    /// Consumer groups do not deliver it from this on.
+    /// Consumer groups do not deliver the record from this time on.
     pub expires_at: Option<ScheduleTime>,
 }
 
 impl Record {
-    /// A record of this value.
+    /// A record with this value.
     pub fn new(value: impl Into<Bytes>) -> Self {
         Self { value: value.into(), ..Self::default() }
     }
 
-    /// A record that deletes a key: its value is null. In a topic with key compaction every older record of the key goes,
-    /// and so does this one, when all who read on have had time to see it.
+    /// A record with a null value, which deletes a key. In a compacted topic, all older records of the key are removed.
+    /// The tombstone itself is removed once active readers have had time to see it.
     ///
     /// ```
     /// use busbar_client::Record;
@@ -67,37 +67,38 @@ impl Record {
         Self { key: Some(key.into()), tombstone: true, ..Self::default() }
     }
 
-    /// With this key.
+    /// Sets the key.
     #[must_use]
     pub fn key(mut self, key: impl Into<Bytes>) -> Self {
         self.key = Some(key.into());
         self
     }
 
-    /// With one more header.
+    /// Appends a header.
     #[must_use]
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.headers.push((name.into(), value.into()));
         self
     }
 
-    /// To this partition, whatever the key.
+    /// Sends the record to this partition, whatever its key.
     #[must_use]
     pub fn partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// With this time, in milliseconds since the Unix epoch.
+    /// Sets the timestamp, in milliseconds since the Unix epoch.
     #[must_use]
     pub fn timestamp_ms(mut self, timestamp_ms: i64) -> Self {
         self.timestamp_ms = Some(timestamp_ms);
         self
     }
 
-    /// Of no use to its topic from then on: it is not sent (again) after that, and its delivery then says so. What is
-    /// under way at that moment is waited for. Kept to 10 ms: it may be given up that much too early. Of several such
-    /// times the earliest counts. Nobody is told; [`Record::deadline`] travels with the record.
+    /// Sets a time after which the record is not sent or resent; its delivery then fails. An attempt in flight at that
+    /// time is awaited. The record may be failed up to 10 ms early. If it is set several times, the earliest wins.
+    ///
+    /// This time stays in the producer; [`Record::deadline`] propagates with the record.
     ///
     /// ```
     /// # use std::time::{Duration, SystemTime};
@@ -112,9 +113,9 @@ impl Record {
         self
     }
 
-    /// Consumer groups deliver it so long after it was sent, at the earliest: it is stored at once, and waits in the
-    /// client that reads it while others go on. Both times are by the brokers' clock,
-    /// as far as clients are told. Written as the header `busbar-deliver-at`. A consumer without a group gets it at once.
+    /// Consumer groups deliver the record no sooner than `delay` after it was sent. It is stored at once, and waits in
+    /// the consuming client while other records proceed. Both clients use the brokers' clock, as far as they know it.
+    /// Written as the header `busbar-deliver-at`. A consumer without a group gets the record at once.
     ///
     /// ```
     /// # use std::time::Duration;
@@ -129,30 +130,30 @@ impl Record {
         self
     }
 
-    /// As [`Self::deliver_after`], at this time.
+    /// As [`Self::deliver_after`], with an absolute time.
     #[must_use]
     pub fn deliver_at(mut self, time: SystemTime) -> Self {
         self.deliver_at = Some(ScheduleTime::at(time));
         self
     }
 
-    /// Of no use so long after it was sent: consumer groups do not deliver it from then on, neither for the first time nor
-    /// again. It is counted, or dead-lettered ([`GroupBuilder::expired`](crate::GroupBuilder::expired)). Written as the header
-    /// `busbar-expires-at`. One that is delivered in time may be acknowledged later.
+    /// The record expires `ttl` after it was sent. From then on, consumer groups neither deliver nor redeliver it; they
+    /// count it or dead-letter it ([`GroupBuilder::expired`](crate::GroupBuilder::expired)). A record that was
+    /// delivered in time may be acknowledged later. Written as the header `busbar-expires-at`.
     #[must_use]
     pub fn ttl(mut self, ttl: Duration) -> Self {
         self.expires_at = Some(ScheduleTime::In(ttl));
         self
     }
 
-    /// As [`Self::ttl`], from this time on.
+    /// As [`Self::ttl`], with an absolute time.
     #[must_use]
     pub fn expires_at(mut self, time: SystemTime) -> Self {
         self.expires_at = Some(ScheduleTime::at(time));
         self
     }
 
-    /// Writes its times as headers, as of now. Once: they are gone from the record then.
+    /// Converts `deliver_at` and `expires_at` into headers, relative to now, and clears both fields.
     pub(crate) fn note_times(&mut self, now_ms: impl FnOnce() -> i64) {
         if self.deliver_at.is_none() && self.expires_at.is_none() {
             return;
@@ -164,7 +165,7 @@ impl Record {
         }
     }
 
-    /// Bytes it takes in a batch, at most.
+    /// The most bytes that the record takes in a batch.
     pub(crate) fn bytes_max(&self) -> usize {
         let headers: usize =
             self.headers.iter().map(|(name, value)| name.len() + value.len() + HEADER_FRAMING_BYTES_MAX).sum();

@@ -1,5 +1,5 @@
-//! Keeps work away from what does not work: closed while things go well, open after too many failures, half open to
-//! try one thing. Pure: time and randomness are given.
+//! A circuit breaker: closed while requests succeed, open after too many failures, and half open to try one probe.
+//! Pure: the caller supplies time and randomness.
 //!
 //! ```text
 //!              too many failures in a row, or too large a share of them
@@ -9,8 +9,8 @@
 //!       '---------------------------- [ half open ] <-------------------'    | twice as long
 //!                                            '-------------------------------'
 //! ```
-//! Invariants: nothing is let through while open; half open lets one probe through, and another only when the first
-//! has been without a verdict for too long.
+//! Invariants: nothing passes while the breaker is open. Half open admits one probe, and another only if the first
+//! times out.
 
 use std::time::Duration;
 
@@ -19,9 +19,9 @@ use tokio::time::Instant;
 
 use crate::resilience::sliding_window::SlidingWindow;
 
-/// A probe without a verdict for this long may be followed by another.
+/// If a probe has no result after this long, another may follow.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Openings in a row after which the time does not grow any more, whatever its limits are.
+/// Consecutive openings after which the open time stops growing, whatever its limits are.
 const DOUBLINGS_MAX: u32 = 16;
 
 /// When a producer stops sending to a broker or a partition that fails, and for how long.
@@ -39,17 +39,17 @@ const DOUBLINGS_MAX: u32 = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct CircuitBreaker {
-    /// Failures in a row that open it; several batches that fail together count as one. Default 5.
+    /// Consecutive failures that open the breaker. Batches that fail together count as one. Default 5.
     pub consecutive_failures: u32,
-    /// Share of failures, in percent, that opens it. Default 50.
+    /// The failure rate, in percent, that opens the breaker. Default 50.
     pub failure_percent: u32,
-    /// Answers below which a share says nothing. Default 20.
+    /// The fewest responses for which the failure rate counts. Default 20.
     pub min_answers: u32,
-    /// Answers this old do not count any more. Default 10 s.
+    /// The time window for the failure rate. Default 10 s.
     pub span: Duration,
-    /// How long it stays open at first; doubled by each probe that fails. Default 250 ms.
+    /// How long the breaker stays open at first. Each failed probe doubles it. Default 250 ms.
     pub open_min: Duration,
-    /// The longest that it stays open without a probe. Default 2 s.
+    /// The longest time that the breaker stays open without a probe. Default 2 s.
     pub open_max: Duration,
 }
 
@@ -67,7 +67,7 @@ impl Default for CircuitBreaker {
 }
 
 impl CircuitBreaker {
-    /// Opens after so many failures in a row; the rest as by default.
+    /// A breaker that opens after this many consecutive failures, with defaults for the rest.
     pub fn after(consecutive_failures: u32) -> Self {
         Self { consecutive_failures, ..Self::default() }
     }
@@ -96,20 +96,20 @@ impl CircuitBreaker {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BreakerState {
-    /// It does.
+    /// Requests pass.
     Closed,
-    /// It does not.
+    /// Requests are blocked.
     Open,
-    /// It tries whether things are better.
+    /// One probe may pass, to test for recovery.
     HalfOpen,
 }
 
-/// What a failure says.
+/// The severity of a failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Failure {
-    /// It does not work.
+    /// The target is not working.
     Hard,
-    /// It works, but not for everything: counts towards the share only.
+    /// The target works in part. Counts only towards the failure rate.
     Soft,
 }
 
@@ -149,7 +149,7 @@ impl Breaker {
         }
     }
 
-    /// Whether something may be sent now; if not, when to ask again.
+    /// Whether a request may be sent now; if not, when to check again.
     pub(crate) fn check(&mut self, now: Instant) -> Result<(), Instant> {
         if matches!(self.state, State::Open { until } if until <= now) {
             self.state = State::HalfOpen { probing_since: None };
@@ -161,19 +161,19 @@ impl Breaker {
         }
     }
 
-    /// Something is sent. Only after [`Self::check`].
+    /// Records a sent request. Call it only after [`Self::check`].
     pub(crate) fn sent(&mut self, now: Instant) {
         if let State::HalfOpen { probing_since } = &mut self.state {
             *probing_since = Some(now);
         }
     }
 
-    /// Begins anew: what failed has been replaced.
+    /// Resets the breaker, because the failing target was replaced.
     pub(crate) fn reset(&mut self, now: Instant) {
         *self = Self::new(self.policy, now);
     }
 
-    /// A good answer. Whether it closed the breaker.
+    /// Records a success. Returns whether it closed the breaker.
     pub(crate) fn succeeded(&mut self, now: Instant) -> bool {
         self.responses.now(now).good += 1;
         self.failures_in_a_row = 0;
@@ -184,7 +184,7 @@ impl Breaker {
         closes
     }
 
-    /// A bad answer, or none. Whether it opened the breaker.
+    /// Records an error or a missing response. Returns whether it opened the breaker.
     pub(crate) fn failed(&mut self, failure: Failure, now: Instant, random: u64) -> bool {
         self.responses.now(now).bad += 1;
         if failure == Failure::Hard {
@@ -192,7 +192,7 @@ impl Breaker {
         }
         let opens = match self.state {
             State::Closed => self.failures_in_a_row >= self.policy.consecutive_failures || self.share_is_bad(),
-            // Only what was sent since it opened says something about now.
+            // Only a probe sent since the breaker opened shows the current state.
             State::HalfOpen { probing_since } => probing_since.is_some(),
             State::Open { .. } => false,
         };
@@ -212,7 +212,7 @@ impl Breaker {
         all >= u64::from(self.policy.min_answers.max(1)) && bad * 100 >= all * u64::from(self.policy.failure_percent)
     }
 
-    /// Between three quarters and all of the doubled time, so that many clients do not probe as one.
+    /// Between three quarters and all of the backoff, so that many clients do not probe at the same time.
     fn time_open(&self, random: u64) -> Duration {
         let backoff = Backoff::new(self.policy.open_min, self.policy.open_max);
         let whole = backoff.after(self.openings_in_a_row.min(DOUBLINGS_MAX)).delay();

@@ -1,14 +1,13 @@
-//! The brokers that producers send to: how each has fared, and whether it may be sent more. A broker's circuit breaker
-//! and retry budget live here, shared by all partitions that it leads and by all producers of a client: a broker that
-//! struggles gets a bounded extra load from the whole client, however many producers it has. A partition's own breaker
-//! comes along from its shard, so that both say yes or nothing is sent.
+//! The health of the brokers that producers send to. Each broker has one circuit breaker and one retry budget, shared
+//! by all its partitions and all producers of a client. A struggling broker therefore gets bounded extra load from the
+//! whole client. The caller passes in the partition's own breaker, and a batch is sent only if both allow it.
 //!
 //! ```text
-//!  producer A --sent, failed, succeeded--> [ node 1: breaker, budget ] --news--> every producer that waits
+//!  producer A --sent, failed, succeeded--> [ node 1: breaker, budget ] --notifies--> every waiting producer
 //!  producer B --sent, failed, succeeded--> [ node 2: breaker, budget ]
 //! ```
-//! Invariants: the lock is taken under a shard's, never around one, and nothing waits under it; whatever may let a parked
-//! batch go on earlier than it was told is news.
+//! Invariants: the lock is taken after a partition queue's, never before, and nothing waits under it. Every change that
+//! may unblock a batch early notifies the subscribers.
 
 use std::collections::BTreeMap;
 
@@ -21,7 +20,7 @@ use crate::resilience::{
     budget::{Budget, RetryBudget},
 };
 
-/// How a broker fares, as all producers see it that share its guards.
+/// A broker's health, as seen by all producers that share its circuit breaker and retry budget.
 ///
 /// ```no_run
 /// # fn example(producer: busbar_client::Producer) {
@@ -37,11 +36,11 @@ pub struct BrokerStats {
     pub node: u64,
     /// Its circuit breaker.
     pub breaker: BreakerState,
-    /// Batches that may be sent to it again now; `None` without a retry budget.
+    /// The retries that the budget allows now; `None` without a retry budget.
     pub retries_left: Option<u64>,
 }
 
-/// What brokers and partitions are guarded by; `None` = not.
+/// The retry budget and circuit breaker for brokers and partitions; `None` turns one off.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HealthPolicy {
     pub(crate) retry_budget: Option<RetryBudget>,
@@ -72,11 +71,11 @@ impl std::fmt::Display for BlockReason {
     }
 }
 
-/// Not now.
+/// Why a batch may not be sent now, and for how long.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Blocked {
     pub(crate) blocked_by: BlockReason,
-    /// Ask again then.
+    /// When to check again.
     pub(crate) until: Instant,
 }
 
@@ -89,9 +88,9 @@ struct NodeHealth {
 #[derive(Debug)]
 pub(crate) struct BrokerHealth {
     health_policy: HealthPolicy,
-    /// Grows with the nodes of the cluster only.
+    /// Bounded by the number of nodes in the cluster.
     nodes: Mutex<BTreeMap<NodeId, NodeHealth>>,
-    /// Counts what may matter to batches that are held back.
+    /// Counts the changes that may affect blocked batches.
     changes: watch::Sender<u64>,
 }
 
@@ -104,8 +103,8 @@ impl BrokerHealth {
         self.health_policy
     }
 
-    /// Changes when what is held back should be looked at again: a breaker opened or closed, a spent budget got
-    /// something back.
+    /// Changes when blocked batches should be checked again: a breaker opened or closed, or a spent budget was
+    /// refunded.
     pub(crate) fn subscribe(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
@@ -124,7 +123,8 @@ impl BrokerHealth {
         update(nodes.entry(node).or_insert_with(fresh))
     }
 
-    /// Whether a batch may be sent to a node now; if so it counts as sent. `again` = that node has had it before.
+    /// Checks whether a batch may be sent to a node now, and if so counts it as sent. `again` means that it was sent to
+    /// that node before.
     pub(crate) fn admit(
         &self,
         node: NodeId,
@@ -155,7 +155,7 @@ impl BrokerHealth {
         })
     }
 
-    /// So many retries at a node did no harm.
+    /// Refunds retries that were acknowledged or never sent.
     pub(crate) fn refund(&self, node: NodeId, retries: usize, now: Instant) {
         let had_none = self.with(node, now, |health| {
             let Some(budget) = health.budget.as_mut() else { return false };
@@ -168,7 +168,7 @@ impl BrokerHealth {
         }
     }
 
-    /// A node did what it was asked.
+    /// Records a success of the node.
     pub(crate) fn succeeded(&self, node: NodeId, now: Instant) {
         let breaker_closed =
             self.with(node, now, |health| health.breaker.as_mut().is_some_and(|breaker| breaker.succeeded(now)));
@@ -177,19 +177,19 @@ impl BrokerHealth {
         }
     }
 
-    /// A node failed. Whether that opened its breaker.
+    /// Records a failure of the node. Returns whether it opened the breaker.
     pub(crate) fn failed(&self, node: NodeId, failure: Failure, now: Instant, random: u64) -> bool {
         let opened = self.with(node, now, |health| {
             health.breaker.as_mut().is_some_and(|breaker| breaker.failed(failure, now, random))
         });
         if opened {
-            // Others may wait for the verdict on a probe that was not theirs.
+            // Other producers may be waiting for the result of this probe.
             self.notify();
         }
         opened
     }
 
-    /// How each node fares.
+    /// The health of each node.
     pub(crate) fn stats(&self, now: Instant) -> Vec<BrokerStats> {
         let stats = |(node, health): (&NodeId, &mut NodeHealth)| BrokerStats {
             node: node.get(),
@@ -200,16 +200,16 @@ impl BrokerHealth {
     }
 }
 
-/// What an answer says of who gave it.
+/// What a response says about the health of a broker or partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum HealthSignal {
     Healthy,
     Failed(Failure),
-    /// It is about another batch, or about time.
+    /// The refusal concerns another batch or a deadline.
     Neutral,
 }
 
-/// What a refusal says of the node that answered.
+/// What a refusal says about the node that sent it.
 pub(crate) fn broker_signal(reason: Reason) -> HealthSignal {
     match reason {
         Reason::DiskFull | Reason::ShuttingDown | Reason::Internal => HealthSignal::Failed(Failure::Hard),
@@ -217,12 +217,12 @@ pub(crate) fn broker_signal(reason: Reason) -> HealthSignal {
             HealthSignal::Failed(Failure::Soft)
         }
         Reason::SequenceGap | Reason::DeadlineExceeded => HealthSignal::Neutral,
-        // It looked at the request and had nothing against it but the request, or knew that another leads.
+        // The node processed the request and found an error in it, or knows that another node leads.
         _ => HealthSignal::Healthy,
     }
 }
 
-/// What a refusal says of the partition.
+/// What a refusal says about the partition.
 pub(crate) fn partition_signal(reason: Reason) -> HealthSignal {
     match reason {
         Reason::Overloaded => HealthSignal::Failed(Failure::Soft),
@@ -268,7 +268,7 @@ mod tests {
         assert!(broker_health.failed(NODE, Failure::Hard, now, 0));
         assert_eq!(blocked_by(broker_health.admit(NODE, None, true, now)), Some(BlockReason::BrokerBreaker(NODE)));
         assert_eq!(broker_health.stats(now)[0].retries_left, Some(9));
-        // Another node has guards of its own.
+        // Another node has its own breaker and budget.
         assert_eq!(blocked_by(broker_health.admit(NodeId::new(2), None, true, now)), None);
     }
 
@@ -294,7 +294,7 @@ mod tests {
             || std::mem::replace(&mut changes, broker_health.subscribe()).has_changed().expect("a sender");
         broker_health.succeeded(NODE, now);
         broker_health.refund(NODE, 1, now);
-        assert!(!notified(), "nobody was held back");
+        assert!(!notified(), "nothing was blocked");
         assert!(broker_health.failed(NODE, Failure::Hard, now, 0));
         assert!(notified(), "it opened");
         assert!(!broker_health.failed(NODE, Failure::Hard, now, 0));
@@ -305,6 +305,6 @@ mod tests {
         assert!(notified(), "it closed");
         while broker_health.admit(NODE, None, true, later).is_ok() {}
         broker_health.refund(NODE, 1, later);
-        assert!(notified(), "the spent budget got something back");
+        assert!(notified(), "the spent budget was refunded");
     }
 }

@@ -1,10 +1,11 @@
-//! How much may be sent again: a share of what is sent, and a little always, so that retries can't multiply the load
-//! of a broker that struggles. After Finagle's retry budget, with one addition: a retry that was acknowledged, or
-//! never left this machine, did no harm and costs nothing. Without it a broker that restarts with many partitions
-//! would get their batches back at the pace of one that fails. Pure: the time is given.
+//! The retry budget: a share of the batches sent plus a small reserve, so that retries cannot multiply the load on a
+//! struggling broker. Pure: the caller supplies the time.
 //!
-//! Invariant: a retry is allowed only while, within the span that ends with it, retries that cost <= `min_per_second`
-//! x span + `percent` of what was sent.
+//! It follows Finagle's retry budget, with one addition: a retry that was acknowledged, or never left this machine, is
+//! refunded. Otherwise a restarted broker with many partitions would get their batches as slowly as a failing one.
+//!
+//! Invariant: a retry is allowed only while, over the preceding span, unrefunded retries <= `min_per_second` x span +
+//! `percent` of the batches sent.
 
 use std::time::Duration;
 
@@ -12,10 +13,10 @@ use tokio::time::Instant;
 
 use crate::resilience::sliding_window::SlidingWindow;
 
-/// What a retry costs; a first attempt brings `percent` of it.
+/// The cost of a retry. A first attempt earns `percent`.
 const RETRY: i64 = 100;
 
-/// How many batches a producer may send again to one broker.
+/// How many batches a producer may resend to one broker.
 ///
 /// ```
 /// use busbar_client::RetryBudget;
@@ -26,7 +27,7 @@ const RETRY: i64 = 100;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct RetryBudget {
-    /// What was sent this long ago does not count any more. Default 10 s.
+    /// The time window over which batches and retries are counted. Default 10 s.
     pub span: Duration,
     /// Retries a second that are always allowed. Default 10.
     pub min_per_second: u32,
@@ -41,7 +42,7 @@ impl Default for RetryBudget {
 }
 
 impl RetryBudget {
-    /// With these; the span stays 10 s.
+    /// A budget with these rates and the default span of 10 s.
     pub fn new(min_per_second: u32, percent: u32) -> Self {
         Self { min_per_second, percent, ..Self::default() }
     }
@@ -50,7 +51,7 @@ impl RetryBudget {
 #[derive(Clone, Copy, Debug, Default)]
 struct Balance {
     earned: i64,
-    /// Negative where more was given back than spent.
+    /// Negative if more was refunded than spent.
     spent: i64,
 }
 
@@ -68,7 +69,7 @@ impl Budget {
         Self { policy, reserve, balances: SlidingWindow::new(policy.span, now) }
     }
 
-    /// A batch is sent for the first time.
+    /// Records a batch's first attempt.
     pub(crate) fn deposit(&mut self, now: Instant) {
         self.balances.now(now).earned += i64::from(self.policy.percent);
     }
@@ -77,12 +78,12 @@ impl Budget {
     pub(crate) fn left(&mut self, now: Instant) -> u64 {
         self.balances.now(now);
         let sum = |of: fn(&Balance) -> i64| self.balances.slots().iter().map(of).sum::<i64>();
-        // What is given back outlives what was spent: it never makes more than there was.
+        // A refund expires later than its retry, and must not raise the balance above its original value.
         let balance = self.reserve.saturating_add(sum(|slot| slot.earned)) - sum(|slot| slot.spent).max(0);
         u64::try_from(balance / RETRY).unwrap_or(0)
     }
 
-    /// Whether a retry is allowed now; if not, when to ask again.
+    /// Whether a retry is allowed now; if not, when to check again.
     pub(crate) fn check(&mut self, now: Instant) -> Result<(), Instant> {
         match self.left(now) {
             0 => Err(self.balances.next_slot()),
@@ -90,12 +91,12 @@ impl Budget {
         }
     }
 
-    /// A batch is sent again. Only after [`Self::check`].
+    /// Records a retry. Call it only after [`Self::check`].
     pub(crate) fn withdraw(&mut self, now: Instant) {
         self.balances.now(now).spent += RETRY;
     }
 
-    /// A retry did no harm.
+    /// Refunds a retry that was acknowledged or never sent.
     pub(crate) fn refund(&mut self, now: Instant) {
         self.balances.now(now).spent -= RETRY;
     }
@@ -137,7 +138,7 @@ mod tests {
         }
         (0..5).for_each(|_| budget.withdraw(now));
         (0..5).for_each(|_| budget.refund(after(now, 5_000)));
-        // What was spent is forgotten before what was given back.
+        // The retries expire before their refunds.
         for ms in [5_000, 9_000, 11_000, 20_000] {
             assert_eq!(budget.left(after(now, ms)), 10);
         }

@@ -1,7 +1,6 @@
-//! Counts of the last so many seconds, in slots that are dropped as a whole once they are too old. Pure: the time is
-//! given.
+//! Counts over a sliding time span, in slots that expire as a whole. Pure: the caller supplies the time.
 //!
-//! Invariant: a slot read is younger than the span; what was counted is forgotten after the span, at most one slot
+//! Invariant: every slot that is read is younger than the span. A count expires after the span, or at most one slot
 //! earlier.
 
 use std::time::Duration;
@@ -14,7 +13,7 @@ const SLOTS: usize = 20;
 pub(crate) struct SlidingWindow<T> {
     zero: Instant,
     slot: Duration,
-    /// Slots begun since zero.
+    /// The number of the current slot, counted from `zero`.
     current: u64,
     slots: [T; SLOTS],
 }
@@ -26,7 +25,7 @@ impl<T: Copy + Default> SlidingWindow<T> {
         Self { zero: now, slot, current: 0, slots: [T::default(); SLOTS] }
     }
 
-    /// The slot that counts now. Time that runs backwards counts as standing still.
+    /// The current slot. Time that runs backwards is treated as standing still.
     pub(crate) fn now(&mut self, now: Instant) -> &mut T {
         let begun = now.saturating_duration_since(self.zero).as_nanos() / self.slot.as_nanos();
         let begun = u64::try_from(begun).unwrap_or(u64::MAX);
@@ -38,12 +37,12 @@ impl<T: Copy + Default> SlidingWindow<T> {
         &mut self.slots[(self.current % SLOTS as u64) as usize]
     }
 
-    /// All slots that still count, as of the last [`Self::now`].
+    /// All unexpired slots, as of the last [`Self::now`].
     pub(crate) fn slots(&self) -> &[T] {
         &self.slots
     }
 
-    /// When the slot that counts now is over, as of the last [`Self::now`].
+    /// When the current slot ends, as of the last [`Self::now`].
     pub(crate) fn next_slot(&self) -> Instant {
         let slots = u32::try_from(self.current.saturating_add(1)).unwrap_or(u32::MAX);
         self.zero + self.slot.saturating_mul(slots)

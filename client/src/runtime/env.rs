@@ -1,7 +1,8 @@
-//! The seams to the outside: wall and monotonic clock, and randomness. The client's logic takes both from here,
-//! so that a simulation can run it under a seed, and connections as well if it wants to. Timers are tokio's, which a simulation pauses and steps itself.
+//! The client's injected dependencies: the wall and monotonic clocks, randomness and, optionally, connections. A
+//! simulation replaces them to run the client from a seed. Timers are tokio's, which a simulation pauses and advances
+//! itself.
 //!
-//! Never used for secrets: [`Entropy`] spreads retries and partitions, nothing else.
+//! [`Entropy`] only spreads retries and partitions. It is never used for secrets.
 
 use std::{
     fmt, io,
@@ -18,15 +19,15 @@ use tokio::{
     time::Instant,
 };
 
-/// Later than any timeout. What an application allows beyond that is as good as this, and can be added to a point in time.
+/// Longer than any real timeout. Longer durations are capped to it, so that adding them to an instant cannot overflow.
 pub(crate) const FAR: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// What time it is.
+/// A source of time.
 ///
 /// ```
 /// use busbar_client::env::Clock;
 ///
-/// /// A clock whose calendar is an hour late.
+/// /// A wall clock that is an hour behind.
 /// struct Late;
 ///
 /// impl Clock for Late {
@@ -47,12 +48,12 @@ pub trait Clock: Send + Sync {
     fn unix_ms(&self) -> i64;
 }
 
-/// Where random numbers come from.
+/// A source of random numbers.
 ///
 /// ```
 /// use busbar_client::env::Entropy;
 ///
-/// /// Chance as tests like it.
+/// /// A constant, for tests.
 /// struct Always(u64);
 ///
 /// impl Entropy for Always {
@@ -67,21 +68,21 @@ pub trait Entropy: Send + Sync {
     fn next_u64(&self) -> u64;
 }
 
-/// A connection to a broker: bytes both ways.
+/// A bidirectional byte stream to a broker.
 pub trait Connection: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Connection for T {}
 
-/// A connection on its way.
+/// A connection attempt in progress.
 pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn Connection>>> + Send>>;
 
-/// How brokers are reached, where plain TCP is not it: through a tunnel, a proxy, or a simulated network.
+/// Connects to brokers by other means than plain TCP: a tunnel, a proxy or a simulated network.
 ///
 /// ```
 /// use busbar_client::env::{Connection, Dialer, Dialing};
 /// use tokio::net::UnixStream;
 ///
-/// /// Brokers behind sockets in a folder, one named after each address.
+/// /// Brokers behind sockets in a directory, one named after each address.
 /// struct Sockets;
 ///
 /// impl Dialer for Sockets {
@@ -93,7 +94,7 @@ pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn Connection>>> 
 /// # let _: &dyn Dialer = &Sockets;
 /// ```
 pub trait Dialer: Send + Sync {
-    /// Connects to a broker's `host:port`. The client's connect timeout goes on top.
+    /// Connects to a broker's `host:port`. The client's connect timeout still applies.
     fn dial(&self, address: &str) -> Dialing;
 }
 
@@ -116,12 +117,12 @@ pub struct Env {
 }
 
 impl Env {
-    /// The real ones.
+    /// The system's clock and randomness.
     pub fn system() -> Self {
         Self::new(Arc::new(SystemClock), Arc::new(SystemEntropy))
     }
 
-    /// Any others.
+    /// An environment with this clock and randomness.
     pub fn new(clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>) -> Self {
         Self { clock, entropy, dialer: None }
     }
@@ -148,14 +149,14 @@ impl Env {
         self.entropy.next_u64()
     }
 
-    /// Monotonic time at Unix milliseconds `unix_ms`, as this clock sees both now; never before now.
+    /// Converts Unix milliseconds to monotonic time, using the current offset between the clocks. Never before now.
     pub(crate) fn at_unix_ms(&self, unix_ms: i64) -> Instant {
         let left = u64::try_from(unix_ms.saturating_sub(self.unix_ms())).unwrap_or(0);
         let now = self.now();
         now.checked_add(Duration::from_millis(left)).unwrap_or(now + FAR)
     }
 
-    /// Unix milliseconds at monotonic time `at`, as this clock sees both now.
+    /// Converts monotonic time to Unix milliseconds, using the current offset between the clocks.
     pub(crate) fn unix_ms_at(&self, at: Instant) -> u64 {
         let left = at.saturating_duration_since(self.now());
         let now = u64::try_from(self.unix_ms()).unwrap_or(0);

@@ -1,41 +1,41 @@
-//! The only place of the client that starts tasks. A task ends when it is done or, at its next await, when its
-//! [`Tasks`] are stopped; none outlives the client, producer or consumer that started it.
+//! The only place where the client spawns tasks. A task exits when it is done, or at its next await after its [`Tasks`]
+//! are stopped. No task outlives the client, producer or consumer that started it.
 
 use std::future::Future;
 
 use tokio::runtime::Handle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// What a task is for. All kinds are cut short at their next await when stopped: none holds what must be saved.
+/// What a task is for. Every kind may be cancelled at an await, because none holds state that must be saved.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Kind {
-    /// Follows one topic's leaders.
+    /// Watches one topic's leaders.
     TopicWatch,
     /// One Publish stream to one node.
     PublishStream,
     /// A producer's timers.
     ProducerMaintenance,
-    /// Asks for a producer id.
+    /// Requests a producer id or epoch, or fences older epochs.
     Identify,
     /// One Subscribe stream to one node.
     SubscribeStream,
     /// A consumer's timers.
     ConsumerUpkeep,
-    /// Asks for the bounds of a partition.
+    /// Fetches the bounds of a partition.
     Bounds,
     /// A group member's stream to its coordinator.
     GroupSession,
     /// A group member's commits and revocations.
     GroupUpkeep,
-    /// Begins with partitions that a group member was given.
+    /// Opens the partitions that were assigned to a group member.
     GroupOpening,
     /// Stores a group's dead letters.
     Undertaker,
     /// Reads a requester's replies.
     Replies,
-    /// Settles a group's request once the fate of its reply is known.
+    /// Settles a group's request once the outcome of its reply is known.
     SettleRequest,
-    /// Delivers the last replies of a producer that makes room for another.
+    /// Delivers the last replies of a producer that is evicted for another.
     ReplyProducerEnd,
 }
 
@@ -48,7 +48,7 @@ pub(crate) struct Tasks {
 }
 
 impl Tasks {
-    /// For the runtime of the caller, which must be inside one.
+    /// Tasks on the current runtime. Must be called inside one.
     pub(crate) fn new() -> Self {
         Self { runtime: Handle::current(), tracker: TaskTracker::new(), stop: CancellationToken::new() }
     }
@@ -60,7 +60,7 @@ impl Tasks {
 
     /// Starts a task; it may be called from any thread.
     pub(crate) fn spawn(&self, kind: Kind, task: impl Future<Output = ()> + Send + 'static) {
-        // Each future around this one would have room for it twice, and it would be copied into all of them.
+        // Box the task: each enclosing future would otherwise hold two copies of it.
         let (stop, task) = (self.stop.clone(), Box::pin(task));
         let until_stopped = async move {
             tokio::select! {
@@ -72,7 +72,7 @@ impl Tasks {
         self.tracker.spawn_on(until_stopped, &self.runtime);
     }
 
-    /// Tells every task to end.
+    /// Signals every task to stop.
     pub(crate) fn stop(&self) {
         self.stop.cancel();
         self.tracker.close();
@@ -82,7 +82,7 @@ impl Tasks {
         self.stop.is_cancelled()
     }
 
-    /// Waits, after [`Self::stop`], until every task has ended. Cancel safe.
+    /// Waits, after [`Self::stop`], until every task has exited. Cancel safe.
     pub(crate) async fn ended(&self) {
         self.tracker.wait().await;
     }

@@ -1,7 +1,7 @@
-//! One timer for many state machines: whoever changes one tells when it next wants to be looked at, and the
-//! upkeep task sleeps until the earliest of these. Setting an alarm that is not the earliest costs one load.
+//! One timer for many state machines. A task that changes one sets the time of its next check, and the maintenance task
+//! sleeps until the earliest such time. Setting a time that is not the earliest costs one atomic load.
 //!
-//! Invariant: `due` is never later than the earliest wish set since the last [`Timer::begin_sweep`].
+//! Invariant: `due_us` is never later than the earliest time set since the last [`Timer::begin_sweep`].
 
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering},
@@ -18,7 +18,7 @@ pub(crate) struct Timer {
     zero: Instant,
     due_us: AtomicU64,
     woken: AtomicBool,
-    /// The sleeper must look at the fields above again.
+    /// Notifies the sleeper that the fields above have changed.
     changed: Notify,
 }
 
@@ -46,12 +46,12 @@ impl Timer {
         self.changed.notify_one();
     }
 
-    /// Forgets all wishes; the sweep that follows sets them anew.
+    /// Clears the timer. The sweep that follows sets it again.
     pub(crate) fn begin_sweep(&self) {
         self.due_us.store(NEVER, Ordering::Release);
     }
 
-    /// Returns when something is due or the alarm was rung. Cancel safe.
+    /// Returns when the timer is due or [`Self::wake_now`] was called. Cancel safe.
     pub(crate) async fn wait(&self) {
         while !self.woken.swap(false, Ordering::AcqRel) {
             let due = self.due_us.load(Ordering::Acquire);

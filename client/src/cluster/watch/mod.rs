@@ -1,10 +1,10 @@
-//! Follows one topic: who leads its partitions, and whether it is still there. Producers and consumers of a topic
-//! share one watch; it ends with the last of them.
+//! Watches one topic: its partitions' leaders, and whether it still exists. The producers and consumers of a topic
+//! share one watch, which stops when the last of them is dropped.
 //!
-//! | file | owns |
+//! | module | job |
 //! |---|---|
-//! | `follower` | a WatchMetadata stream from one node, moved to another when that one breaks or falls silent |
-//! | `inquiry` | asking every node at once, when what the stream says is in doubt |
+//! | `stream` | a WatchMetadata stream from one node, moved to another when it breaks or goes silent |
+//! | `refresh` | querying all nodes at once when the stream's metadata may be stale |
 
 mod refresh;
 mod stream;
@@ -22,7 +22,7 @@ use crate::{
     runtime::task::Kind,
 };
 
-/// A topic's view, kept current.
+/// A handle to a topic's metadata, which is kept current.
 #[derive(Debug)]
 pub(crate) struct TopicWatch {
     pub(crate) name: Arc<str>,
@@ -31,10 +31,10 @@ pub(crate) struct TopicWatch {
 }
 
 impl TopicWatch {
-    /// The watch of a topic, started if nobody has one.
+    /// The topic's watch, which is started if none is running.
     ///
     /// # Errors
-    /// No such topic (the broker names the closest), or nobody answers.
+    /// The topic does not exist (the broker suggests the closest name), or no broker responds.
     pub(crate) async fn open(cluster: &Arc<Cluster>, name: &str) -> Result<Arc<Self>, ClientError> {
         let view = first_view(cluster, name).await?;
         let mut topics = cluster.topics.lock();
@@ -59,17 +59,17 @@ impl TopicWatch {
         Ok(Arc::new(Self { name: name.into(), state, _running: running }))
     }
 
-    /// What is known now. Holds a read lock: look and let go.
+    /// The current metadata. It holds a read lock, so drop it promptly.
     pub(crate) fn view(&self) -> watch::Ref<'_, TopicView> {
         self.state.view.borrow()
     }
 
-    /// Told of every change.
+    /// A receiver that is notified of every change.
     pub(crate) fn subscribe(&self) -> watch::Receiver<TopicView> {
         self.state.view.subscribe()
     }
 
-    /// A node refused to be the leader and perhaps named another.
+    /// Handles a `NOT_LEADER` refusal and its optional hint.
     pub(crate) fn hint(&self, partition: PartitionId, refused_by: NodeId, leader: Option<NodeId>) {
         self.state.view.send_if_modified(|view| view.hint(partition, refused_by, leader));
         if leader.is_none() {
@@ -77,13 +77,13 @@ impl TopicWatch {
         }
     }
 
-    /// A leader does not lead, does not answer, or is gone: perhaps some node knows better.
+    /// Requests a refresh from all nodes, because a leader was deposed, is silent or is gone.
     pub(crate) fn request_refresh(&self) {
         self.state.refresh_requested.notify_one();
     }
 }
 
-/// The topic from the first node that knows it. A node that does not may lag behind: the others are asked too.
+/// The metadata from the first node that knows the topic. A node that does not may lag, so others are tried too.
 async fn first_view(cluster: &Arc<Cluster>, name: &str) -> Result<TopicView, ClientError> {
     let call = Call { what: "read the topic's metadata", repeat: Repeat::Safe, timeout: cluster.request_timeout };
     let request = || v1::MetadataRequest { topics: vec![name.to_owned()] };
@@ -93,9 +93,8 @@ async fn first_view(cluster: &Arc<Cluster>, name: &str) -> Result<TopicView, Cli
         if attempt > 0 {
             tokio::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await;
         }
-        let pending =
-            cluster.call(call, |channel| async move { pool::broker(channel).metadata(request()).await }).await;
-        let response = match pending {
+        let result = cluster.call(call, |channel| async move { pool::broker(channel).metadata(request()).await }).await;
+        let response = match result {
             Err(ClientError::Refused(refusal)) if refusal.reason == Reason::UnknownTopic => {
                 unknown = Some(refusal);
                 cluster.prefer_another();
@@ -105,8 +104,9 @@ async fn first_view(cluster: &Arc<Cluster>, name: &str) -> Result<TopicView, Cli
         };
         cluster.learn(&response.nodes);
         if let Some(topic) = response.topics.iter().find(|topic| topic.name == name) {
-            let invalid =
-                || ClientError::Protocol(format!("the metadata of topic {name:?} has no legal id or partition"));
+            let invalid = || {
+                ClientError::Protocol(format!("the metadata of topic {name:?} has an invalid id or partition count"))
+            };
             return TopicView::new(topic).ok_or_else(invalid);
         }
         cluster.prefer_another();

@@ -1,8 +1,10 @@
-//! What is done when the watch's word is in doubt: every node is asked at once and all answers are merged, which is
-//! safe because a newer epoch always wins. It also decides that a topic is gone: one node that does not know it may
-//! lag behind, but not all nodes but one: a topic is made by a majority of the three that vote on the catalog.
+//! Refreshes metadata that may be stale: queries all nodes at once and merges the responses, which is safe because the
+//! newer epoch wins.
 //!
-//! Rounds are paced, so that doubts of a busy producer cost a broker a few calls a second at most.
+//! It also decides that a topic was deleted. One node that does not know the topic may be lagging, but all nodes except
+//! one cannot be: a quorum of the catalog's three voters commits a topic's creation.
+//!
+//! Rounds are paced, so that a busy producer costs a broker at most a few calls per second.
 
 use std::{sync::Arc, sync::atomic::Ordering, time::Duration};
 
@@ -16,9 +18,9 @@ use crate::cluster::{
     watch_state::{TopicLookup, WatchState},
 };
 
-/// Time for a node's answer. One that is late is missed in this round only.
+/// The timeout for a node's response. A late node is skipped in this round only.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
-/// Between two rounds; doubled by each that brought nothing.
+/// The delay between rounds. Each round without a change doubles it.
 const DELAY_MIN: Duration = Duration::from_millis(200);
 const DELAY_MAX: Duration = Duration::from_secs(2);
 
@@ -44,7 +46,7 @@ impl MetadataRefresh {
         }
     }
 
-    /// One round; whether it brought news.
+    /// Runs one round. Returns whether the metadata changed.
     async fn query_all_nodes(&self) -> bool {
         let addresses = self.cluster.members();
         let mut pending: FuturesUnordered<_> = addresses.iter().map(|address| self.query(address)).collect();
@@ -67,7 +69,7 @@ impl MetadataRefresh {
         any_change
     }
 
-    /// What one node says; `None` when it says nothing of use.
+    /// Queries one node. Returns `None` if it gives no usable response.
     async fn query(&self, address: &Address) -> Option<TopicLookup> {
         let request = v1::MetadataRequest { topics: vec![self.state.name.clone()] };
         let mut broker = pool::broker(self.cluster.pool.news_channel(address).ok()?);

@@ -1,5 +1,6 @@
-//! The stream behind a watch: WatchMetadata from one node, then from another when it breaks, falls silent or is not
-//! answered. It runs on the news connection, whose pings tell a quiet cluster from a frozen node within a second.
+//! The stream behind a watch: WatchMetadata from one node, and from another when it breaks, goes silent or never
+//! responds. It uses the metadata connection, whose pings distinguish a quiet cluster from a frozen node within a
+//! second.
 
 use std::{sync::Arc, sync::atomic::Ordering, time::Duration};
 
@@ -16,8 +17,8 @@ use crate::{
     resilience::RETRY_BACKOFF,
 };
 
-/// Time for the first answer of a stream; later ones come when there are news. Every round over all nodes in vain
-/// doubles it: nodes may be slow together.
+/// The timeout for a stream's first response; later responses come only with changes. Each failed round over all nodes
+/// doubles it, because all nodes may be slow at once.
 const FIRST_RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const FIRST_RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(8);
 
@@ -26,7 +27,7 @@ pub(super) struct WatchStream {
     pub(super) state: Arc<WatchState>,
 }
 
-/// How it went so far.
+/// The delays and timeouts, which grow with failures.
 struct RetryState {
     backoff: Backoff,
     first_response_timeout: Backoff,
@@ -50,7 +51,7 @@ impl WatchStream {
         }
     }
 
-    /// One stream from one node, until it ends.
+    /// Reads one stream from one node until it closes.
     async fn follow(
         &self,
         address: &Address,
@@ -78,7 +79,7 @@ impl WatchStream {
         Ok(())
     }
 
-    /// A node that knows no topic of our name says so by ending the stream.
+    /// A node that does not know the topic reports that by closing the stream.
     fn refused(&self, status: Status) -> Status {
         if Refusal::from_status(&status).is_some_and(|refusal| refusal.reason == Reason::UnknownTopic) {
             self.state.suspect();

@@ -18,7 +18,7 @@ fn stream(number: u64) -> StreamId {
 fn batch(base: u64, records: u32) -> (BatchHeader, Bytes) {
     let mut builder = BatchBuilder::new(BatchOptions::default());
     for _ in 0..records {
-        builder.push::<&str, &[u8]>(0, None, Some(b"value"), &[]).expect("room");
+        builder.push::<&str, &[u8]>(0, None, Some(b"value"), &[]).expect("fits");
     }
     let mut bytes = BytesMut::from(&builder.build(ProducerState::NONE)[..]);
     stamp(&mut bytes, Offset::new(base), 1);
@@ -50,7 +50,7 @@ fn ids_name_partition_and_opening() {
     let second = subscription.subscribe(stream(2), now).id;
     assert_ne!(first, second);
     assert_eq!(SubscriptionId::from_wire(second.get()).partition(), PARTITION);
-    assert!(!subscription.lost(stream(1), now, 0), "the first feed is not its own any more");
+    assert!(!subscription.lost(stream(1), now, 0), "it has left the first stream");
 }
 
 #[test]
@@ -59,11 +59,11 @@ fn a_filtered_range_advances_the_position_and_costs_credit() {
     let mut subscription = open_at(10, now);
     let end = Offset::new(100);
     assert_eq!(subscription.passed(Offset::new(30), end), Ok(Some(Offset::new(30))));
-    assert_eq!(subscription.passed(Offset::new(20), end), Ok(None), "no news");
+    assert_eq!(subscription.passed(Offset::new(20), end), Ok(None), "no change");
     assert_eq!(put(&mut subscription, vec![batch(25, 10)]), Ok(vec![30]), "what lies below is cut off");
     let beyond = Offset::new(101);
     assert_eq!(subscription.passed(beyond, end), Err(MessageError::BeyondEnd { next: beyond, end }));
-    // Every word costs: an application that does not read is not flooded.
+    // Each skipped range costs credit, so an application that does not read is not flooded.
     let events = WINDOW / limits::PASSED_CREDIT_BYTES as u64;
     let mut subscription = open_at(10, now);
     for event in 0..events {
@@ -143,9 +143,9 @@ fn a_new_leader_ends_the_backoff() {
     let now = Instant::now();
     let route = |leader| Route { leader: NodeId::new(leader), epoch: leader, hinted: false };
     let mut subscription = open_at(0, now);
-    assert_eq!(subscription.follow(route(1)), Some(stream(1)), "the first news moves it");
+    assert_eq!(subscription.follow(route(1)), Some(stream(1)), "the first route moves it");
     subscription.subscribe(stream(2), now);
-    assert_eq!(subscription.follow(route(1)), None, "no news");
+    assert_eq!(subscription.follow(route(1)), None, "no change");
     subscription.lost(stream(2), now, u64::MAX);
     assert!(!subscription.is_due());
     assert_eq!(subscription.follow(route(2)), None);
@@ -155,8 +155,8 @@ fn a_new_leader_ends_the_backoff() {
 proptest! {
     #![proptest_config(crate::test_support::cases(128))]
 
-    /// The broker sends while it has credit and may overdraw by one message; the application reads as it likes.
-    /// Both sides count alike, memory stays bounded, and neither ever waits for the other for ever.
+    /// The broker sends while it has credit and may overdraw by one message; the application reads at random. Both
+    /// sides agree on the credit, memory stays bounded, and they never deadlock.
     #[test]
     fn credit_is_bounded_and_never_stalls(steps in prop::collection::vec((any::<bool>(), 1_u32..60), 1..300)) {
         let now = Instant::now();

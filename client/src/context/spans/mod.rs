@@ -1,16 +1,16 @@
-//! Spans by OpenTelemetry's conventions for messaging. `on` is in the build with the feature `tracing`, `off` otherwise:
-//! types without size and functions without content.
+//! Spans that follow OpenTelemetry's messaging conventions. The feature `tracing` selects `on`; otherwise `off`
+//! supplies zero-sized types and empty functions.
 //!
-//! | span | type, kind | from, to |
+//! | span | type, kind | covers |
 //! |---|---|---|
-//! | `create {topic}` | create, producer | a moment: a record that is sent later got its context |
-//! | `send {topic}` | send, producer (client, if the record had a context) | `send()`, until the record's fate is known |
-//! | `receive {topic}` | receive, client | a moment: a batch reached the application |
+//! | `create {topic}` | create, producer | an instant: a record that is sent later gets its context |
+//! | `send {topic}` | send, producer (client if the record had a context) | from `send()` to the record's outcome |
+//! | `receive {topic}` | receive, client | an instant: a batch reaches the application |
 //! | `process {topic}` | process, consumer | the application's work on one record |
-//! | `ack`, `nack`, `reject {topic}` | settle, client | a word on one record of a group |
-//! | `commit {topic}` | settle, client | waiting until what was acknowledged is on record |
+//! | `ack`, `nack`, `reject {topic}` | settle, client | settling one record of a group |
+//! | `commit {topic}` | settle, client | waiting until the acknowledgements are committed |
 //!
-//! Invariant: a span of sending ends exactly once, with its record's outcome or when the producer ends.
+//! Invariant: a send span ends exactly once, with its record's outcome or when the producer stops.
 
 #[cfg(not(feature = "tracing"))]
 mod off;
@@ -29,10 +29,11 @@ use std::{fmt::Display, future::Future};
 use crate::record::{ConsumedRecord, Record};
 
 impl Record {
-    /// Created now for a topic, to be sent later, perhaps by another process: for records that are kept first, as in an
-    /// outbox. With the feature `opentelemetry`, a span `create {topic}` is made, and its context put on the record, which
-    /// its sending and processing are linked to from then on; a context that the record has already stays. A record that is
-    /// sent at once needs none of this: its `send` span is its creation. Without the feature `tracing`, nothing is done.
+    /// Marks a record as created now and sent later, perhaps by another process, as with an outbox.
+    ///
+    /// With the feature `opentelemetry`, this creates a span `create {topic}` and puts its context on the record; the
+    /// send and process spans link to it. A context that the record already has is kept. A record that is sent at once
+    /// does not need this, because its `send` span is its creation. Without the feature `tracing`, this does nothing.
     ///
     /// ```
     /// let record = busbar_client::Record::new("paid").created_for("orders");
@@ -51,9 +52,10 @@ impl Record {
 }
 
 impl ConsumedRecord {
-    /// Runs what processes this record. With the feature `tracing`, in a span `process {topic}`, which fails if the
-    /// processing does; with the feature `opentelemetry`, also linked to the span that sent the record (as its child,
-    /// where there is no current span), and measured (`messaging.process.duration`). Without both, nothing is added.
+    /// Runs the future that processes this record. With the feature `tracing`, it runs in a span `process {topic}`,
+    /// which fails if the processing fails. With the feature `opentelemetry`, the span is linked to the record's send
+    /// span (and is its child if there is no current span), and the time goes into `messaging.process.duration`.
+    /// Without these features, the future runs unchanged.
     ///
     /// ```no_run
     /// # async fn charge(_: &busbar_client::ConsumedRecord) -> Result<(), std::io::Error> { Ok(()) }
@@ -65,7 +67,7 @@ impl ConsumedRecord {
     /// ```
     ///
     /// # Errors
-    /// Those of the processing.
+    /// The error of `processing`.
     pub async fn process<T, E: Display>(&self, processing: impl Future<Output = Result<T, E>>) -> Result<T, E> {
         #[cfg(feature = "tracing")]
         return on::process(self, processing).await;
@@ -73,7 +75,7 @@ impl ConsumedRecord {
         processing.await
     }
 
-    /// The span `process {topic}` of this record, to be entered by whatever processes it. See [`Self::process`].
+    /// The span `process {topic}` for this record, which the processing code should enter. See [`Self::process`].
     #[cfg(feature = "tracing")]
     pub fn process_span(&self) -> tracing::Span {
         on::process_span(self)

@@ -14,16 +14,16 @@ use crate::{
     record::{ConsumedRecord, Record},
 };
 
-/// The span of one record's sending.
+/// The span of sending one record.
 #[derive(Debug)]
 pub(crate) struct SendSpan {
     span: Span,
-    /// Headers that were put behind the record's own.
+    /// How many headers were appended to the record's own.
     injected: usize,
 }
 
 impl SendSpan {
-    /// Begins it, and puts its context on the record, unless the record has one: then that is its creation.
+    /// Starts the span and puts its context on the record. If the record has a context, the span links to that.
     pub(crate) fn begin(topic: &str, record: &mut Record) -> Self {
         #[cfg(feature = "opentelemetry")]
         let created = record.traceparent().is_some();
@@ -56,13 +56,13 @@ impl SendSpan {
         Self { span, injected }
     }
 
-    /// The record was not taken now, but is given back as it came.
+    /// Removes the added headers from a record that is returned to the caller.
     pub(crate) fn undo(self, record: &mut Record) {
         record.headers.truncate(record.headers.len() - self.injected);
         fail(&self.span, "full", &"the producer's buffer is full");
     }
 
-    /// The record was not taken.
+    /// Ends the span of a record that was refused.
     pub(crate) fn refused(self, error: &SendError) {
         fail(&self.span, error.kind(), error);
     }
@@ -82,7 +82,7 @@ impl SendSpans {
         }
     }
 
-    /// The batch is stored in a partition from an offset on, or failed.
+    /// Ends the spans with the batch's partition and base offset, or with its error.
     pub(crate) fn end(&self, stored: Result<(u32, u64), &DeliveryError>) {
         let open = std::mem::take(&mut *self.open.lock());
         let count = open.len();
@@ -133,7 +133,7 @@ pub(super) fn created_for(record: Record, topic: &str) -> Record {
     record
 }
 
-/// A batch reached the application: a span of a moment, linked to what sent its records.
+/// Emits an instant span for a batch that reached the application, linked to its records' send spans.
 pub(crate) fn received(topic: &str, group: Option<&str>, partition: PartitionId, batch: &Bytes, from: Offset) {
     let span = tracing::info_span!(
         target: "busbar_client::receive",
@@ -152,14 +152,14 @@ pub(crate) fn received(topic: &str, group: Option<&str>, partition: PartitionId,
     if span.is_disabled() {
         return;
     }
-    // What can't be read is told where it is handed out.
+    // The consumer reports an undecodable batch when it reads it.
     let Ok(records) = records(batch.clone()) else { return };
     span.record("messaging.batch.message_count", records.header().next_offset().distance_from(from));
     #[cfg(feature = "opentelemetry")]
     propagation::link_batch(&span, topic, partition, records, from);
 }
 
-/// A word on a record of a group.
+/// Runs `settle` for a group's record in a span.
 pub(crate) fn settling<T, E: Display>(
     record: &ConsumedRecord,
     group: &str,
@@ -192,7 +192,7 @@ pub(crate) fn settling<T, E: Display>(
     settled
 }
 
-/// Waiting for a commit of a group.
+/// Waits for a group's commit in a span.
 pub(crate) async fn committing<T, E: Display>(
     topics: &[String],
     group: &str,

@@ -1,5 +1,5 @@
-//! OpenTelemetry's context on records, through the propagator that the application has set
-//! (`opentelemetry::global::set_text_map_propagator`): which headers there are is that propagator's choice.
+//! Puts OpenTelemetry's context on records through the application's propagator
+//! (`opentelemetry::global::set_text_map_propagator`), which chooses the headers.
 
 use std::sync::Arc;
 
@@ -15,7 +15,7 @@ use tracing_opentelemetry::OpenTelemetrySpanExt;
 
 use crate::record::{ConsumedRecord, Record};
 
-/// Links that a span has at most; what is above that is left out by most of OpenTelemetry's implementations anyway.
+/// The most links per span. Most OpenTelemetry implementations drop further ones anyway.
 const LINKS_MAX: usize = 128;
 
 /// Appends to a record's headers.
@@ -51,7 +51,7 @@ impl Extractor for ReadHeaders<'_> {
     }
 }
 
-/// Links the span to the context that the application has put on the record, its creation; no header is added.
+/// Links the span to the creation context that the application put on the record. Adds no header.
 pub(super) fn link_to_own(span: &Span, record: &mut Record) -> usize {
     let created = global::get_text_map_propagator(|propagator| {
         propagator.extract_with_context(&Context::new(), &Headers(&mut record.headers))
@@ -60,10 +60,10 @@ pub(super) fn link_to_own(span: &Span, record: &mut Record) -> usize {
     0
 }
 
-/// Puts the span's context on the record; how many headers that took.
+/// Puts the span's context on the record. Returns the number of headers added.
 pub(super) fn inject(span: &Span, record: &mut Record) -> usize {
     let own = record.headers.len();
-    // Without a layer for OpenTelemetry the span has no context; the application may have one all the same.
+    // Without an OpenTelemetry layer the span has no context, but the application may still have one.
     let mut context = span.context();
     if !context.span().span_context().is_valid() {
         context = Context::current();
@@ -74,7 +74,7 @@ pub(super) fn inject(span: &Span, record: &mut Record) -> usize {
     record.headers.len() - own
 }
 
-/// Links a span of receiving to what sent each record of a batch from an offset on, as far as links go.
+/// Links a receive span to the send spans of the batch's records from `from` on, up to the link limit.
 pub(super) fn link_batch(span: &Span, topic: &str, partition: PartitionId, records: Records, from: Offset) {
     let topic: Arc<str> = topic.into();
     let received = records.map_while(Result::ok).filter(|view| view.offset >= from).take(LINKS_MAX);
@@ -87,7 +87,7 @@ pub(super) fn link_batch(span: &Span, topic: &str, partition: PartitionId, recor
     }
 }
 
-/// Links a span of processing or settling to what sent the record; without a current span it becomes its child.
+/// Links a process or settle span to the record's send span, which becomes its parent if there is no current span.
 pub(super) fn link(span: &Span, record: &ConsumedRecord) {
     let created = global::get_text_map_propagator(|propagator| {
         propagator.extract_with_context(&Context::new(), &ReadHeaders(record))
@@ -95,7 +95,7 @@ pub(super) fn link(span: &Span, record: &ConsumedRecord) {
     let alone = Span::current().is_none() && !Context::current().span().span_context().is_valid();
     link_to(span, created.span().span_context());
     if alone && let Err(error) = span.set_parent(created) {
-        tracing::trace!(%error, "no parent for a span of processing");
+        tracing::trace!(%error, "could not set the parent of a process span");
     }
 }
 

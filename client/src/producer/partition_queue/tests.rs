@@ -1,4 +1,4 @@
-//! What a shard decides by itself, without a link.
+//! Decisions that a partition queue makes without a stream.
 
 use busbar_proto::{ProducerId, batch::Compression, filter::DigestNames};
 
@@ -9,7 +9,7 @@ fn identity(epoch: i16) -> Identity {
     Identity { id: ProducerId::new(7), epoch: ProducerEpoch::new(epoch) }
 }
 
-/// One whose batches are full with two of its records, and whose window has room for one batch.
+/// A queue whose batches hold two records and whose window holds one batch.
 fn queue(now: Instant) -> PartitionQueue {
     let batching = BatcherOptions {
         batch_bytes: 1000,
@@ -28,7 +28,7 @@ fn queue(now: Instant) -> PartitionQueue {
 
 fn push(queue: &mut PartitionQueue, now: Instant) {
     let times = Times { timestamp_ms: 0, send_before: None };
-    queue.batcher.push(&Record::new(vec![7; 400]), times, 400, || now).expect("room");
+    queue.batcher.push(&Record::new(vec![7; 400]), times, 400, || now).expect("fits");
 }
 
 #[test]
@@ -54,5 +54,5 @@ fn an_epoch_bump_is_awaited_until_it_is_replaced_or_the_queue_is_empty() {
     queue.next_identity = Some(identity(5));
     assert!(queue.waits_for(identity(5)) && !queue.waits_for(identity(6)));
     queue.batcher.take().expect("the record's batch");
-    assert!(!queue.waits_for(identity(5)), "for whom?");
+    assert!(!queue.waits_for(identity(5)), "no batch needs the identity");
 }

@@ -1,20 +1,20 @@
-//! How a window goes on as another producer, or as the same one under another epoch. Pure.
+//! How a window continues under a new producer id or epoch. Pure.
 //!
 //! ```text
-//!  a gap is proven --> [ unidentified ] --identify--> steady: what is left is numbered from 0
+//!  a gap is proven --> [ unidentified ] --identify--> steady: the remaining batches are numbered from 0
 //!                          |      ^
-//!                          '------'  in doubt: first the partition refuses the old numbers, and tells what it has of them
+//!                          '------'  uncertain batches: the partition fences the old epoch and reports what it stored
 //! ```
-//! Invariant: a batch that has a copy on its way is not given another number before that copy can't be stored any more.
+//! Invariant: a batch with a copy in transit is not renumbered while that copy can still be stored.
 
 use busbar_proto::{ProducerEpoch, ProducerId, Sequence, batch::ProducerState};
 
 use super::{Entry, Phase, Sealed, Window};
 
-/// Sequences run from 0 to `i32::MAX` and over again.
+/// Sequence numbers run from 0 to `i32::MAX` and wrap.
 const SEQUENCES: i64 = 1 << 31;
 
-/// Who the producer is.
+/// A producer id and epoch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Identity {
     pub(crate) id: ProducerId,
@@ -22,7 +22,7 @@ pub(crate) struct Identity {
 }
 
 impl Identity {
-    /// The same producer, begun again; `None` once its epochs are used up.
+    /// The same id with the next epoch; `None` if its epochs are exhausted.
     pub(crate) fn renewed(self) -> Option<Self> {
         let epoch = self.epoch.get().checked_add(1).map(ProducerEpoch::new)?;
         Some(Self { epoch, ..self })
@@ -35,39 +35,40 @@ impl<B: Sealed> Window<B> {
         self.phase == Phase::Unidentified
     }
 
-    /// Who it was last, or is.
+    /// The current identity, or the last one.
     pub(crate) fn identity(&self) -> Option<Identity> {
         self.identity
     }
 
-    /// Whether a copy of a batch here may be on its way: a gap proves that it was not stored when that was told, not that
-    /// it never will be.
+    /// Whether a copy of a batch may be in transit. A gap proves only that the batch was not stored when the broker
+    /// responded, not that it never will be.
     pub(crate) fn has_uncertain_entries(&self) -> bool {
         self.entries.iter().any(|entry| entry.maybe_stored)
     }
 
-    /// Takes out what is stored after all, oldest first: `last` is the last sequence that the partition has under `epoch`.
+    /// Removes the batches that turn out to be stored, oldest first. `last` is the partition's last sequence number
+    /// under `epoch`.
     pub(crate) fn take_stored(&mut self, epoch: ProducerEpoch, last: Sequence) -> Vec<Entry<B>> {
         let is_ours = self.identity.is_some_and(|identity| identity.epoch == epoch);
         let Some(first) = self.entries.front().filter(|_| is_ours).map(|entry| entry.sequence) else {
             return Vec::new();
         };
         let stored = records_up_to(first, last);
-        // By their places: what was between two of them may have been given up since.
+        // Compare sequence numbers, not counts: a batch in between may have been removed.
         let is_stored =
             |entry: &&Entry<B>| records_up_to(first, entry.sequence) + i64::from(entry.records) - 1 <= stored;
         let count = self.entries.iter().take_while(is_stored).count();
         self.entries.drain(..count).map(|entry| Entry { maybe_stored: true, ..entry }).collect()
     }
 
-    /// Starts over as another producer: what is left is numbered from 0, in order.
+    /// Restarts under a new identity and renumbers the remaining batches from 0, in order.
     pub(crate) fn identify(&mut self, identity: Identity) {
-        assert!(self.needs_identity(), "an identity is changed only while nothing is under way");
+        assert!(self.needs_identity(), "an identity is changed only while nothing is in flight");
         let mut sequence = Sequence::new(0);
         for entry in &mut self.entries {
             entry.batch.reseal(ProducerState { id: identity.id, epoch: identity.epoch, sequence });
             entry.sequence = sequence;
-            // What led here has proved that it is not stored.
+            // The steps before this call have proved that the batch is not stored.
             entry.maybe_stored = false;
             sequence = sequence.advance(entry.records);
         }

@@ -1,30 +1,32 @@
-//! The batches of one partition that are sealed and not yet answered, in sequence order. Decides what is sent
-//! when, what an answer means, and how order survives every failure. Pure: time and randomness are given.
+//! One partition's sealed, unacknowledged batches in sequence order. Decides what is sent when, what a response means,
+//! and how order survives failures. Pure: the caller supplies time and randomness.
 //!
 //! ```text
 //!            admit                send                  acknowledged
-//!  batcher ---------> [ waiting ] ----> [ under way ] --------------> done
-//!                          ^                 | refused, link lost, leader moved
+//!  batcher ---------> [ waiting ] ----> [ in flight ] --------------> done
+//!                          ^                 | refused, stream lost, leader moved
 //!                          '-----------------'
 //! ```
-//! | phase | sends? | left when |
+//! | phase | sends? | ends when |
 //! |---|---|---|
-//! | steady | yes | an answer asks for another attempt |
-//! | settling | no | every answer of the stream is in (or its link is lost): then nothing old can overtake |
-//! | paused | no | the backoff is over, or the leader moved |
-//! | unidentified | no | a producer id is given |
+//! | steady | yes | a response requires a retry |
+//! | draining | no | all responses have arrived or the stream is lost, so no old attempt can overtake a retry |
+//! | backing off | no | the backoff is over, or the leader moved |
+//! | unidentified | no | the window gets a producer id |
 //!
 //! Invariants:
-//! - flights are in sequence order, those under way before those that wait; sequences are dense;
-//! - a retried batch has the same sequence and the same bytes, so the broker stores it once;
-//! - **a hole is never sequenced over.** When a batch leaves without an acknowledgement (deadline, refusal), the
-//!   sequences after it may be unusable. No batch is admitted until the remaining ones have told: an
-//!   acknowledgement proves that the lost batch was stored after all; a sequence gap at the front, once no copy
-//!   of the lost batch can arrive any more, proves that nothing from there on is. Then the producer takes another
-//!   identity and the remaining batches restart from sequence 0, in order. This relies on a leader answering with a gap
-//!   only for what its committed log lacks, and on brokers refusing a batch whose deadline has passed. Should their
-//!   clocks let one through, it is refused all the same once anything is stored under the next epoch; and before
-//!   anything is sent again that it could double, the partition is asked: see `succession`.
+//! - Entries are in sequence order, those in flight before those that wait. Sequence numbers are dense.
+//! - A retry has the same sequence number and the same bytes, so the broker stores the batch once.
+//! - **No batch is numbered past a hole.** When a batch is removed without an acknowledgement (deadline, refusal), the
+//!   sequence numbers after it may be unusable. No batch is admitted until a response to a remaining one decides this.
+//!   An acknowledgement proves that the removed batch was stored. A sequence gap at the front, once no copy of the
+//!   removed batch can arrive, proves that nothing from there on is stored. The producer then takes a new identity and
+//!   renumbers the remaining batches from 0, in order.
+//!
+//! The last rule assumes that a leader reports a gap only for what its committed log lacks, and that brokers refuse a
+//! batch whose deadline has passed. If a wrong clock lets such a batch through, it is still refused once anything is
+//! stored under the next epoch. Before a batch that it could duplicate is resent, the old epoch is fenced: see
+//! `epoch_bump`.
 
 mod epoch_bump;
 
@@ -36,23 +38,23 @@ use tokio::time::Instant;
 pub(crate) use self::epoch_bump::Identity;
 use crate::cluster::topic::Route;
 
-/// Gaps in a row at the front, each after all others were answered, that prove that the broker forgot us.
+/// This many consecutive gaps at the front, each after a drain, prove that the broker has forgotten the producer.
 const FRONT_GAPS_MAX: u32 = 3;
 
-/// A broker may call a deadline passed this much later than we do.
+/// A broker may consider a deadline passed this much later than the client does.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(1);
 
-/// What a window holds.
+/// A batch as the window sees it.
 pub(crate) trait Sealed {
-    /// Takes another identity and sequence; its bytes change.
+    /// Rewrites the batch with another identity and sequence number.
     fn reseal(&mut self, producer: ProducerState);
-    /// Whether the attempt under way may have left this machine.
+    /// Whether the attempt in flight may have left this machine.
     fn may_have_been_sent(&self) -> bool;
-    /// The attempt under way is over: if it has not left, it never will. Whether it has.
+    /// Cancels the attempt in flight unless it was sent. Returns whether it was sent.
     fn cancel_send(&self) -> bool;
 }
 
-/// Names the stream that an attempt went out on.
+/// Identifies the stream that an attempt was sent on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct StreamId(pub(crate) u64);
 
@@ -60,7 +62,7 @@ pub(crate) struct StreamId(pub(crate) u64);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Serial(u64);
 
-/// Names one attempt of one batch of a window.
+/// Identifies one attempt of one batch in a window.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct AttemptId {
     pub(crate) serial: u32,
@@ -77,26 +79,26 @@ pub(crate) struct Entry<B> {
     records: u32,
     sequence: Sequence,
     in_flight: Option<InFlight>,
-    /// An attempt ended without an answer: it may have been stored.
+    /// An attempt ended without a definite response, so the batch may be stored.
     maybe_stored: bool,
 }
 
-/// Until when a batch is tried.
+/// The deadlines of a batch.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Deadlines {
-    /// Its fate must be known.
+    /// When its outcome must be known.
     pub(crate) delivery: Instant,
-    /// It may be sent, for the first time or again.
+    /// When it may last be sent or resent.
     pub(crate) send_before: Option<Instant>,
 }
 
 impl Deadlines {
-    /// From then on no broker stores a copy that is still on its way.
+    /// The time after which no broker stores a copy that is still in transit.
     pub(crate) fn copies_until(&self) -> Instant {
         self.send_before.map_or(self.delivery, |send_before| self.delivery.min(send_before + CLOCK_SKEW_MAX))
     }
 
-    /// The earlier one: what a broker is told.
+    /// The earlier deadline, which is sent to the broker.
     pub(crate) fn earliest(&self) -> Instant {
         self.send_before.map_or(self.delivery, |send_before| send_before.min(self.delivery))
     }
@@ -109,7 +111,7 @@ struct InFlight {
 }
 
 impl<B: Sealed> Entry<B> {
-    /// Whether it may be stored without our knowing.
+    /// Whether the batch may be stored without the producer knowing it.
     pub(crate) fn is_uncertain(&self) -> bool {
         self.maybe_stored || (self.in_flight.is_some() && self.batch.may_have_been_sent())
     }
@@ -122,21 +124,21 @@ impl<B: Sealed> Entry<B> {
         self.deadlines.delivery <= now || (self.in_flight.is_none() && self.deadlines.earliest() <= now)
     }
 
-    /// The attempt under way is over, answered or given up.
+    /// Ends the attempt in flight, with or without a response.
     fn end_attempt(&mut self, responded: bool) {
         let lost_response = self.in_flight.take().is_some() && self.batch.cancel_send() && !responded;
         self.maybe_stored |= lost_response;
     }
 }
 
-/// What a refusal asks for.
+/// What the window does about a refusal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum RefusalAction {
-    /// Another attempt, after at least `advice`; `stored` = perhaps, this one may have been stored.
+    /// Retry, after at least `retry_after`. With `maybe_stored`, the refused attempt may have been stored.
     Retry { maybe_stored: bool, retry_after: Option<Duration> },
-    /// Batches before it are missing at the broker.
+    /// The broker lacks earlier batches.
     Gap,
-    /// No attempt will do better.
+    /// A retry would fail too.
     Final { maybe_stored: bool },
 }
 
@@ -159,19 +161,19 @@ enum Phase {
     Unidentified,
 }
 
-/// What follows once all answers are in.
+/// What follows once all responses have arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum AfterDrain {
     Delay(Duration),
     Renew,
 }
 
-/// Where batches left unacknowledged, so that the sequences after them are in doubt.
+/// Batches that were removed unacknowledged, which makes the sequence numbers after them uncertain.
 #[derive(Clone, Copy, Debug)]
 struct Hole {
     /// The last of them.
     last: Serial,
-    /// Until then a copy in a dead stream may still be stored, and what follows it in that stream too.
+    /// Until then, a copy in a dead stream may still be stored, and so may the batches behind it in that stream.
     copies_until: Option<Instant>,
 }
 
@@ -186,7 +188,7 @@ pub(crate) struct Window<B> {
     hole: Option<Hole>,
     backoff: Backoff,
     front_gaps: u32,
-    /// When the stream last answered anything, of whatever partition.
+    /// When the stream last responded, for any partition.
     last_response_at: Option<Instant>,
 }
 
@@ -223,7 +225,7 @@ impl<B: Sealed> Window<B> {
         self.phase == Phase::Steady && self.hole.is_none() && self.entries.len() < self.in_flight_max
     }
 
-    /// Seals a batch with the next sequences. Only when [`Self::may_admit`].
+    /// Seals a batch with the next sequence numbers. Requires [`Self::may_admit`].
     pub(crate) fn admit(&mut self, records: u32, deadlines: Deadlines, seal: impl FnOnce(ProducerState) -> B) {
         assert!(self.may_admit(), "the window is closed");
         let Some(Identity { id, epoch }) = self.identity else { unreachable!("steady without an identity") };
@@ -242,24 +244,24 @@ impl<B: Sealed> Window<B> {
         self.next_sequence = sequence.advance(records);
     }
 
-    /// Whether nothing has failed since the last pause was over.
+    /// Whether nothing has failed since the last backoff ended.
     pub(crate) fn is_steady(&self) -> bool {
         self.phase == Phase::Steady
     }
 
-    /// What [`Self::send`] would give.
+    /// The batch that [`Self::send`] would return.
     pub(crate) fn next_waiting(&self, now: Instant) -> Option<&Entry<B>> {
         let next = self.entries.iter().find(|entry| entry.in_flight.is_none())?;
-        // What has expired is taken out first.
+        // Expired batches must be removed first.
         (self.phase == Phase::Steady && !next.is_expired(now)).then_some(next)
     }
 
-    /// What is not under way.
+    /// The batches that are not in flight.
     pub(crate) fn waiting_mut(&mut self) -> impl Iterator<Item = &mut Entry<B>> {
         self.entries.iter_mut().filter(|entry| entry.in_flight.is_none())
     }
 
-    /// The next batch to put on `link`; it counts as under way from now on.
+    /// The next batch to send on the stream. It counts as in flight from now on.
     pub(crate) fn send(&mut self, stream_id: StreamId, now: Instant) -> Option<&mut Entry<B>> {
         if self.phase != Phase::Steady {
             return None;
@@ -270,20 +272,20 @@ impl<B: Sealed> Window<B> {
         Some(entry)
     }
 
-    /// The batch is stored. Also counts for an attempt that was given up: stored is stored.
+    /// Removes a stored batch. The acknowledgement of an abandoned attempt counts too.
     pub(crate) fn acknowledged(&mut self, attempt: AttemptId, now: Instant) -> Option<Entry<B>> {
         let at = self.entries.iter().position(|entry| entry.attempt_id().serial == attempt.serial)?;
         let mut entry = self.entries.remove(at)?;
         entry.end_attempt(true);
         self.backoff.reset();
         self.front_gaps = 0;
-        // The broker took it, so it has everything before: the hole was none.
+        // The broker accepted this batch, so it has all earlier ones and there is no hole before it.
         self.hole = self.hole.filter(|hole| hole.last > entry.serial);
         self.finish_draining(now);
         Some(entry)
     }
 
-    /// The attempt was refused. Returns the batch when no attempt will do better.
+    /// Handles a refusal. Returns the batch if the refusal is final.
     pub(crate) fn refused(
         &mut self,
         attempt: AttemptId,
@@ -314,7 +316,7 @@ impl<B: Sealed> Window<B> {
         gone
     }
 
-    /// The stream broke: what was under way on it may or may not be stored. Whether anything was.
+    /// Handles a broken stream, whose batches may or may not be stored. Returns whether any were in flight on it.
     pub(crate) fn stream_lost(&mut self, stream_id: StreamId, now: Instant, random: u64) -> bool {
         let lost = |entry: &&mut Entry<B>| entry.in_flight.is_some_and(|in_flight| in_flight.stream_id == stream_id);
         let lost = self.entries.iter_mut().filter(lost).map(|entry| entry.end_attempt(false)).count() > 0;
@@ -325,14 +327,14 @@ impl<B: Sealed> Window<B> {
         lost
     }
 
-    /// Another node leads now: nothing is waited for, everything is sent again, there.
+    /// Abandons all attempts in flight, so that they are resent to the new leader without waiting.
     pub(crate) fn leader_moved(&mut self, route: Route, now: Instant) {
         self.entries.iter_mut().filter(|entry| entry.in_flight.is_some()).for_each(|entry| entry.end_attempt(false));
         self.finish_draining(now);
         self.skip_backoff(route);
     }
 
-    /// There was an election: a pause is over, unless it is hearsay and was hurried for often.
+    /// Ends the backoff after an election, unless the leader is only a hint and there have been many failures.
     pub(crate) fn skip_backoff(&mut self, route: Route) {
         if matches!(self.phase, Phase::BackingOff { .. }) && route.may_skip_backoff(self.backoff.failures()) {
             self.phase = Phase::Steady;
@@ -342,47 +344,47 @@ impl<B: Sealed> Window<B> {
     /// Removes the batches whose deadline has passed, oldest first.
     pub(crate) fn expired(&mut self, now: Instant) -> Vec<Entry<B>> {
         let gone: Vec<_> = (0..self.entries.len()).filter(|&at| self.entries[at].is_expired(now)).collect();
-        // From the back: where all go and none was stored, their sequences are simply used again.
+        // Remove from the back: if all expire and none was stored, their sequence numbers are simply reused.
         let mut expired: Vec<_> = gone.into_iter().rev().filter_map(|at| self.remove(at)).collect();
         expired.reverse();
         self.finish_draining(now);
         expired
     }
 
-    /// Ends a pause that is over.
+    /// Ends the backoff if it has elapsed.
     pub(crate) fn tick(&mut self, now: Instant) {
         if matches!(self.phase, Phase::BackingOff { until } if until <= now) {
             self.phase = Phase::Steady;
         }
     }
 
-    /// The stream that is used now has answered then, of whatever partition.
+    /// Records when the current stream last responded, for any partition.
     pub(crate) fn observe_response(&mut self, at: Instant) {
         self.last_response_at = Some(at);
     }
 
-    /// Whether the oldest attempt under way has been without an answer for so long.
+    /// Whether the oldest attempt in flight has had no response for `timeout`.
     pub(crate) fn is_overdue(&self, now: Instant, timeout: Duration) -> bool {
         self.sent_at().is_some_and(|sent| sent + timeout <= now)
     }
 
-    /// Whether its stream has not said anything at all for so long, either: one that still answers for other partitions is
-    /// not given up for one that gets nothing done.
+    /// Whether the whole stream has been silent for that long too. A stream that still responds for other partitions is
+    /// not closed because one partition is stuck.
     pub(crate) fn is_stream_silent(&self, now: Instant, response_timeout: Duration) -> bool {
         self.silent_since().is_some_and(|since| since + response_timeout <= now)
     }
 
-    /// Since when nothing has come, while something should.
+    /// Since when a response has been expected and none has arrived on the stream.
     fn silent_since(&self) -> Option<Instant> {
-        self.sent_at().map(|sent| self.last_response_at.map_or(sent, |observe_response| observe_response.max(sent)))
+        self.sent_at().map(|sent| self.last_response_at.map_or(sent, |last| last.max(sent)))
     }
 
-    /// When the oldest attempt under way was sent.
+    /// When the oldest attempt in flight was sent.
     pub(crate) fn sent_at(&self) -> Option<Instant> {
         self.entries.iter().find_map(|entry| entry.in_flight).map(|in_flight| in_flight.since)
     }
 
-    /// When to look again, apart from news.
+    /// When the window next needs a check, if no response arrives first.
     pub(crate) fn wake_at(&self, response_timeout: Duration) -> Option<Instant> {
         let deadline = self.entries.front().map(|entry| entry.deadlines.delivery);
         let own = self.entries.iter().filter(|entry| entry.in_flight.is_none());
@@ -395,7 +397,7 @@ impl<B: Sealed> Window<B> {
         deadline.into_iter().chain(own).chain(overdue).chain(backoff_end).min()
     }
 
-    /// Everything still here, when the producer ends.
+    /// Removes all batches when the producer stops.
     pub(crate) fn drain(&mut self) -> impl Iterator<Item = Entry<B>> {
         self.entries.drain(..).map(|mut entry| {
             entry.end_attempt(false);
@@ -405,7 +407,7 @@ impl<B: Sealed> Window<B> {
 
     fn retry(&mut self, retry_after: Option<Duration>, random: u64) {
         let delay = match self.phase {
-            // One failure of many batches is one failure.
+            // A failure of several batches counts once.
             Phase::Draining { then: AfterDrain::Renew } | Phase::Unidentified => return,
             Phase::Draining { then: AfterDrain::Delay(delay) } => delay.max(retry_after.unwrap_or_default()),
             Phase::Steady | Phase::BackingOff { .. } => self.backoff.next_jittered(random, retry_after),
@@ -418,10 +420,10 @@ impl<B: Sealed> Window<B> {
             return self.retry(None, random);
         }
         self.front_gaps += 1;
-        // What may be stored is never given another number: a gap that its own earlier attempt could explain
-        // away is waited out until the deadline.
+        // A batch that may be stored is never renumbered. If its own earlier attempt could explain the gap, it is
+        // retried until its deadline.
         let forgotten = self.front_gaps >= FRONT_GAPS_MAX && !self.entries[0].maybe_stored;
-        // An answer may be old news: what counts is that no copy could be stored any more when we asked.
+        // A response may be stale. It is proof only if no copy could be stored any more when the request was sent.
         let proven = self.hole.is_some_and(|hole| hole.copies_until <= Some(sent));
         match proven || forgotten {
             true => self.phase = Phase::Draining { then: AfterDrain::Renew },
@@ -429,7 +431,7 @@ impl<B: Sealed> Window<B> {
         }
     }
 
-    /// Takes a batch out that was not acknowledged.
+    /// Removes a batch that was not acknowledged.
     fn remove(&mut self, at: usize) -> Option<Entry<B>> {
         let mut entry = self.entries.remove(at)?;
         entry.end_attempt(false);
@@ -443,8 +445,8 @@ impl<B: Sealed> Window<B> {
         Some(entry)
     }
 
-    /// Leaves [`Phase::Settling`] once nothing is under way, and asks for an identity once nobody is left who
-    /// could tell what became of a hole.
+    /// Leaves [`Phase::Draining`] once nothing is in flight. Requires a new identity if there is a hole and no batch is
+    /// left whose response could resolve it.
     fn finish_draining(&mut self, now: Instant) {
         if self.entries.iter().any(|entry| entry.in_flight.is_some()) {
             return;

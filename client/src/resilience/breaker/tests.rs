@@ -13,7 +13,7 @@ const POLICY: CircuitBreaker = CircuitBreaker {
     open_max: Duration::from_millis(500),
 };
 
-/// Nothing is taken off the time that it stays open.
+/// The random number for which jitter does not shorten the open time.
 const WHOLE: u64 = 0;
 
 fn open(now: Instant) -> Breaker {
@@ -46,7 +46,7 @@ fn a_high_failure_rate_opens_it_once_there_are_enough_responses() {
         breaker.failed(Failure::Soft, now, WHOLE);
     }
     assert_eq!(breaker.state(), BreakerState::Open);
-    // What is old does not count.
+    // Old failures do not count.
     let mut breaker = Breaker::new(POLICY, now);
     assert!((0..9).all(|_| !breaker.failed(Failure::Soft, now, WHOLE)));
     assert!(!breaker.failed(Failure::Soft, now + POLICY.span * 2, WHOLE));
@@ -69,7 +69,7 @@ fn one_probe_decides() {
     assert_eq!(breaker.check(later), Ok(()));
     breaker.sent(later);
     assert!(breaker.succeeded(later) && breaker.check(later).is_ok());
-    assert!(!breaker.failed(Failure::Hard, later, WHOLE), "it begins anew");
+    assert!(!breaker.failed(Failure::Hard, later, WHOLE), "the count starts again");
 }
 
 #[test]
@@ -104,7 +104,7 @@ proptest! {
                 _ => match breaker.check(now) {
                     Ok(()) => {
                         if breaker.state() == BreakerState::HalfOpen {
-                            // Never two probes within the patience, unless a verdict came between.
+                            // Never two probes within the timeout, unless a result came in between.
                             let too_early = sent_while_half_open.is_some_and(|last| last + PROBE_TIMEOUT > now);
                             prop_assert!(!too_early);
                             sent_while_half_open = Some(now);
@@ -121,7 +121,8 @@ proptest! {
                 sent_while_half_open = None;
             }
         }
-        // However it was treated: who waits as told gets through, and a success closes it.
+        // After any history, a caller that waits until the returned time gets through, and a success closes the
+        // breaker.
         if let Err(again) = breaker.check(now) {
             prop_assert_eq!(breaker.check(again), Ok(()));
             breaker.sent(again);

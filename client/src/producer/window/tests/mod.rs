@@ -9,7 +9,7 @@ mod model;
 const TIMEOUT: Duration = Duration::from_secs(30);
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
 
-/// A batch that knows its number; what a real one would have in its bytes.
+/// A batch with a number and the producer state that a real batch has in its bytes.
 #[derive(Clone, Debug)]
 struct Batch {
     number: usize,
@@ -45,7 +45,7 @@ fn by_metadata(leader: u64) -> Route {
     Route { leader: busbar_proto::NodeId::new(leader), epoch: leader, hinted: false }
 }
 
-/// A window with `count` batches of one record under way on link 1.
+/// A window with `count` one-record batches in flight on stream 1.
 fn in_flight(count: usize, now: Instant) -> (Window<Batch>, Vec<AttemptId>) {
     let mut window = Window::new(5, BACKOFF);
     window.identify(identity(1));
@@ -65,7 +65,7 @@ fn a_refused_batch_and_its_successors_are_resent_after_all_responses() {
     let now = Instant::now();
     let (mut window, attempts) = in_flight(3, now);
     window.refused(attempts[0], refusal(Reason::Overloaded), now, 0);
-    assert!(window.next_waiting(now).is_none(), "two answers are to come");
+    assert!(window.next_waiting(now).is_none(), "two responses are pending");
     window.refused(attempts[1], RefusalAction::Gap, now, 0);
     window.refused(attempts[2], RefusalAction::Gap, now, 0);
     window.tick(now);
@@ -79,7 +79,7 @@ fn a_moved_leader_is_not_waited_for() {
     let (mut window, attempts) = in_flight(2, now);
     window.leader_moved(by_metadata(2), now);
     assert_eq!(window.send(StreamId(2), now).map(|entry| entry.batch.number), Some(0));
-    let late = window.acknowledged(attempts[1], now).expect("an answer of the old leader counts");
+    let late = window.acknowledged(attempts[1], now).expect("an acknowledgement from the old leader counts");
     assert_eq!(late.batch.number, 1);
     assert!(window.refused(attempts[0], RefusalAction::Gap, now, 0).is_none(), "but its refusals don't");
     assert_eq!(window.len(), 1);
@@ -137,13 +137,13 @@ fn a_gap_that_was_seen_before_the_last_copy_could_be_stored_proves_nothing() {
     let second = window.entries().nth(1).expect("the second").attempt_id();
     let later = now + Duration::from_secs(2);
     assert_eq!(window.expired(later).len(), 1);
-    // Sent, and perhaps answered, before the first one's copy was stored after all.
+    // This gap may have been reported before the first batch's copy was stored.
     window.refused(second, RefusalAction::Gap, later, 0);
     assert!(!window.needs_identity());
     window.tick(later);
     let again = window.send(StreamId(1), later).expect("the second again").attempt_id();
     window.refused(again, RefusalAction::Gap, later, 0);
-    assert!(window.needs_identity(), "asked after the deadline, it does");
+    assert!(window.needs_identity(), "a gap for a request sent after the deadline is proof");
 }
 
 #[test]
@@ -166,7 +166,7 @@ fn an_expired_batch_is_removed_and_the_rest_needs_a_new_identity() {
     assert!(window.acknowledged(first, later).is_some());
     window.refused(third, RefusalAction::Gap, later, 0);
     assert!(window.needs_identity());
-    // Under way, it is waited for.
+    // A batch in flight is awaited.
     let mut window = Window::new(5, BACKOFF);
     window.identify(identity(1));
     let deadlines = Deadlines { delivery: now + TIMEOUT, send_before: Some(later) };
@@ -224,7 +224,7 @@ fn a_missing_response_is_detected() {
     let nearly = now + timeout - Duration::from_millis(1);
     assert!(!window.is_overdue(nearly, timeout) && !window.is_stream_silent(nearly, timeout));
     assert!(window.is_overdue(now + timeout, timeout) && window.is_stream_silent(now + timeout, timeout));
-    // Other partitions were answered meanwhile.
+    // The stream responded for other partitions meanwhile.
     let responded_at = now + Duration::from_secs(3);
     window.observe_response(responded_at);
     assert!(window.is_overdue(now + timeout, timeout) && !window.is_stream_silent(now + timeout, timeout));
@@ -240,7 +240,7 @@ fn a_batch_found_stored_is_not_renumbered() {
     assert!(gone.is_some() && window.stream_lost(StreamId(1), now, 0));
     let again = window.send(StreamId(2), now).expect("the second again").attempt_id();
     window.refused(again, RefusalAction::Gap, now, 0);
-    assert!(window.needs_identity() && window.has_uncertain_entries(), "copies of both may be on their way");
+    assert!(window.needs_identity() && window.has_uncertain_entries(), "copies of both may be in transit");
     let (ours, other) = (ProducerEpoch::new(0), ProducerEpoch::new(1));
     assert!(window.take_stored(ours, Sequence::new(0)).is_empty(), "nothing of these");
     assert!(window.take_stored(other, Sequence::new(1)).is_empty());
@@ -258,7 +258,7 @@ fn a_removed_batch_does_not_shift_the_stored_range() {
     let (mut window, attempts) = in_flight(4, now);
     assert!(window.refused(attempts[1], RefusalAction::Final { maybe_stored: true }, now, 0).is_some());
     assert!(window.stream_lost(StreamId(1), now, 0));
-    // The first three are stored, and one of these is here no more.
+    // The first three are stored, and one of them has left the window.
     let stored = window.take_stored(ProducerEpoch::new(0), Sequence::new(2));
     assert_eq!(stored.iter().map(|entry| entry.batch.number).collect::<Vec<_>>(), [0, 2]);
     assert_eq!(window.entries().map(|entry| entry.batch.number).collect::<Vec<_>>(), [3], "it is sent again");

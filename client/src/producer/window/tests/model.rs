@@ -1,5 +1,5 @@
-//! The window against a model of a broker that does everything a broker may do: answer late, refuse, store and
-//! not answer, lose streams, move the leader. Whatever happens, what the producer was told must be true.
+//! The window against a model broker that responds late, refuses, stores without responding, loses streams and moves
+//! the leader. The outcomes reported to the application must always be true.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use proptest::prelude::*;
 
 use super::*;
 
-/// A request on its way, or buffered by a broker.
+/// A request in transit, or buffered by a broker.
 #[derive(Clone, Debug)]
 struct Request {
     attempt: AttemptId,
@@ -21,23 +21,23 @@ struct Request {
 struct Stream {
     requests: VecDeque<Request>,
     responses: VecDeque<(AttemptId, Result<(), RefusalAction>)>,
-    /// Its client end is gone; requests in it may still be carried out.
+    /// The client's end is closed; the requests in the stream may still be executed.
     lost: bool,
-    /// It leads to a node that leads no more.
+    /// The stream goes to a deposed leader.
     deposed: bool,
 }
 
-/// One partition's log, and what it knows of the producer.
+/// One partition's log and its producer state.
 #[derive(Debug, Default)]
 struct Log {
     /// Batch numbers in the order in which they were stored.
     stored: Vec<usize>,
     /// The epoch that wrote last; older ones are refused.
     epoch: ProducerEpoch,
-    /// Nor may anything before this one write.
+    /// Epochs before this one are refused too.
     fence: ProducerEpoch,
     next: Sequence,
-    /// (sequence, number) of what is stored under that epoch.
+    /// (sequence, number) of the batches stored under that epoch.
     known: Vec<(Sequence, usize)>,
 }
 
@@ -67,7 +67,7 @@ impl Log {
         Ok(())
     }
 
-    /// Refuses older epochs; the epoch and the sequence of the last record.
+    /// Fences older epochs. Returns the epoch and sequence number of the last record.
     fn fence(&mut self, epoch: ProducerEpoch) -> Option<(ProducerEpoch, Sequence)> {
         self.fence = epoch;
         (!self.known.is_empty()).then(|| (self.epoch, Sequence::new(self.next.get() - 1)))
@@ -78,7 +78,7 @@ impl Log {
 enum Step {
     Publish,
     Send,
-    /// A broker takes the next request of a stream and: does it, refuses it, or does something and says "unknown".
+    /// A broker handles the next request of a stream.
     Serve {
         stream: usize,
         handling: Handling,
@@ -97,7 +97,7 @@ enum Step {
 
 #[derive(Clone, Copy, Debug)]
 enum Handling {
-    Normal,
+    Apply,
     Refuse(Reason),
     Unknown { stored: bool },
     Silent { stored: bool },
@@ -105,7 +105,7 @@ enum Handling {
 
 fn step() -> impl Strategy<Value = Step> {
     let handling = prop_oneof![
-        12 => Just(Handling::Normal),
+        12 => Just(Handling::Apply),
         1 => Just(Handling::Refuse(Reason::Overloaded)),
         1 => Just(Handling::Refuse(Reason::NotLeader)),
         1 => Just(Handling::Refuse(Reason::CorruptBatch)),
@@ -124,7 +124,7 @@ fn step() -> impl Strategy<Value = Step> {
     ]
 }
 
-/// What the application was told about a batch.
+/// The outcome reported to the application for a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Reported {
     Nothing,
@@ -238,7 +238,7 @@ impl World {
         let response = match handling {
             _ if self.streams[at].deposed => Some(Err(refusal(Reason::NotLeader))),
             _ if !usable => Some(Err(RefusalAction::Retry { maybe_stored: false, retry_after: None })),
-            Handling::Normal => Some(self.log.publish(&request)),
+            Handling::Apply => Some(self.log.publish(&request)),
             Handling::Refuse(reason) => Some(Err(refusal(reason))),
             Handling::Unknown { stored } => {
                 let stored = stored.then(|| self.log.publish(&request));
@@ -257,7 +257,7 @@ impl World {
                 self.streams[at].responses.push_back((request.attempt, response))
             }
             Some(_) => {}
-            // A broker that does not answer one request of a stream answers none after it.
+            // A broker that does not respond to one request of a stream responds to no later one.
             None => self.apply(Step::LoseStream { served_later: true }, 0),
         }
     }
@@ -291,7 +291,7 @@ impl World {
         for (number, reported) in self.reported.iter().enumerate() {
             match reported {
                 Reported::Stored => assert_eq!(copies(number), 1, "batch {number} was acknowledged"),
-                Reported::NotStored => assert_eq!(copies(number), 0, "batch {number} was called not stored"),
+                Reported::NotStored => assert_eq!(copies(number), 0, "batch {number} was reported as not stored"),
                 Reported::Nothing | Reported::Unknown => assert!(copies(number) <= 1, "batch {number} is stored twice"),
             }
         }
@@ -312,20 +312,20 @@ proptest! {
             world.check();
             any_final |= matches!(step, Step::Serve { handling: Handling::Refuse(Reason::CorruptBatch), .. });
         }
-        // From here on everything works: all that is left must be stored, soon.
+        // From here on nothing fails, so all remaining batches must soon be stored.
         world.apply(Step::LoseStream { served_later: true }, 0);
         for _ in 0..400 {
-            for step in [Step::Send, Step::Serve { stream: 0, handling: Handling::Normal }, Step::Respond { stream: 0 }] {
+            for step in [Step::Send, Step::Serve { stream: 0, handling: Handling::Apply }, Step::Respond { stream: 0 }] {
                 world.apply(step, 0);
             }
             world.apply(Step::Wait { ms: 10 }, 0);
             for stream in 0..world.streams.len() {
-                world.serve(stream, Handling::Normal);
+                world.serve(stream, Handling::Apply);
             }
         }
         world.check();
-        // A batch refused for good while a copy of it may be in a dead stream holds up the others until that copy's
-        // deadline: safe, if slow, and nothing that a sound broker brings about.
+        // A batch refused permanently while a copy may be in a dead stream blocks the others until that copy's
+        // deadline. That is safe but slow, and a correct broker never causes it.
         if any_final {
             world.apply(Step::Wait { ms: 31_000 }, 0);
             world.check();
