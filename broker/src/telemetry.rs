@@ -1,34 +1,34 @@
-//! What the log is told of things that anybody can make happen as often as they like: one line in a while, with how many
-//! there were. Pure: the time is given.
+//! Rate limiting for log messages that clients can trigger at will: one line per interval, with the number of
+//! occurrences. Pure: the caller supplies the time.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Between two lines about the same thing.
-const EVERY: Duration = Duration::from_secs(10);
+/// The minimum time between two lines about the same event.
+const INTERVAL: Duration = Duration::from_secs(10);
 
-/// One kind of such things.
+/// Limits the log lines for one kind of event.
 #[derive(Debug, Default)]
 pub struct LogRateLimiter(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    told: Option<Instant>,
-    /// Since then.
-    untold: u64,
+    logged: Option<Instant>,
+    /// Occurrences since the last line.
+    pending: u64,
 }
 
 impl LogRateLimiter {
-    /// Notes that it has happened; how often since the last line, if it is time for another one.
+    /// Counts an occurrence. If a line is due, returns the number of occurrences since the last one.
     pub fn note(&self, now: Instant) -> Option<u64> {
         let mut state = self.0.lock();
-        state.untold += 1;
-        if state.told.is_some_and(|told| now.saturating_duration_since(told) < EVERY) {
+        state.pending += 1;
+        if state.logged.is_some_and(|logged| now.saturating_duration_since(logged) < INTERVAL) {
             return None;
         }
-        state.told = Some(now);
-        Some(std::mem::take(&mut state.untold))
+        state.logged = Some(now);
+        Some(std::mem::take(&mut state.pending))
     }
 }
 
@@ -37,10 +37,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_a_line_in_a_while_that_counts_all_of_it() {
-        let (seldom, zero) = (LogRateLimiter::default(), Instant::now());
-        let told: Vec<u64> =
-            (0..25_000).filter_map(|number| seldom.note(zero + Duration::from_millis(number))).collect();
-        assert_eq!(told, [1, 10_000, 10_000]);
+    fn a_flood_logs_one_line_per_interval_with_the_count() {
+        let (limiter, zero) = (LogRateLimiter::default(), Instant::now());
+        let logged: Vec<u64> =
+            (0..25_000).filter_map(|number| limiter.note(zero + Duration::from_millis(number))).collect();
+        assert_eq!(logged, [1, 10_000, 10_000]);
     }
 }

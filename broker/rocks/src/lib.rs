@@ -1,32 +1,32 @@
-//! The state store on RocksDB: the only crate that links it, so that the broker builds and tests without it.
-//! Every write is synced (RocksDB's default is not).
+//! The state store on RocksDB. Only this crate links RocksDB, so that the broker builds and tests without it. Every
+//! write is synced, which is not RocksDB's default.
 //!
-//! RocksDB waits for room on a full disk and goes on by itself. After any other write that failed it takes none until it is
-//! opened again, however well the disk is by then: that is told ([`StateStore::on_lost`]).
+//! RocksDB recovers from a full disk by itself. After any other failed write it refuses all writes until it is
+//! reopened, even if the disk has recovered. [`StateStore::on_lost`] reports that.
 
 use std::{ops::RangeInclusive, path::Path, sync::OnceLock};
 
 use busbar_broker::env::state::{LostHook, Pair, StateError, StateStore};
 use rocksdb::{DB, Direction, IteratorMode, Options, WriteBatch, WriteOptions};
 
-/// How RocksDB says that the disk is full.
+/// The text in RocksDB's error for a full disk.
 const FULL: &str = "No space left on device";
 
-/// A RocksDB instance in its own folder.
+/// A RocksDB instance in its own directory.
 pub struct RocksState {
     db: DB,
     lost: OnceLock<LostHook>,
 }
 
 impl RocksState {
-    /// Opens or creates the store in `folder`.
+    /// Opens or creates the store in `dir`.
     ///
     /// # Errors
-    /// When RocksDB can't open it; the folder may be deleted then: the state is rebuilt from the log.
-    pub fn open(folder: &Path) -> Result<Self, StateError> {
+    /// If RocksDB can't open it. The directory may then be deleted: the state is rebuilt from the log.
+    pub fn open(dir: &Path) -> Result<Self, StateError> {
         let mut options = Options::default();
         options.create_if_missing(true);
-        // Small state: bounded memory, few files, no background threads to speak of.
+        // The state is small: use little memory, few files and few background threads.
         options.set_write_buffer_size(4 << 20);
         options.set_max_write_buffer_number(2);
         options.set_max_open_files(64);
@@ -34,25 +34,25 @@ impl RocksState {
         options.set_keep_log_file_num(2);
         options.set_max_log_file_size(1 << 20);
         options.set_max_background_jobs(2);
-        let db = DB::open(&options, folder)
-            .map_err(|error| StateError(format!("can't open {}: {error}", folder.display())))?;
+        let db =
+            DB::open(&options, dir).map_err(|error| StateError(format!("can't open {}: {error}", dir.display())))?;
         Ok(Self { db, lost: OnceLock::new() })
     }
 
-    /// Opens an existing store without changing anything; writes fail.
+    /// Opens an existing store read-only. Writes fail.
     ///
     /// # Errors
-    /// There is none, or RocksDB can't open it.
-    pub fn open_read_only(folder: &Path) -> Result<Self, StateError> {
-        let db = DB::open_for_read_only(&Options::default(), folder, false)
-            .map_err(|error| StateError(format!("can't open {}: {error}", folder.display())))?;
+    /// If there is no store or RocksDB can't open it.
+    pub fn open_read_only(dir: &Path) -> Result<Self, StateError> {
+        let db = DB::open_for_read_only(&Options::default(), dir, false)
+            .map_err(|error| StateError(format!("can't open {}: {error}", dir.display())))?;
         Ok(Self { db, lost: OnceLock::new() })
     }
 
     fn written(&self, result: Result<(), rocksdb::Error>) -> Result<(), StateError> {
         result.map_err(failed).inspect_err(|error| {
             if let Some(lost) = self.lost.get().filter(|_| !error.0.contains(FULL)) {
-                lost(&format!("{error}; nothing more is stored until it is opened again"));
+                lost(&format!("{error}; the store refuses writes until it is reopened"));
             }
         })
     }
@@ -97,12 +97,12 @@ impl StateStore for RocksState {
     fn visit(
         &self,
         range: RangeInclusive<Vec<u8>>,
-        see: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+        visitor: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StateError> {
         let (first, last) = range.into_inner();
         for pair in self.db.iterator(IteratorMode::From(&first, Direction::Forward)) {
             let (key, value) = pair.map_err(failed)?;
-            if key.as_ref() > last.as_slice() || !see(&key, &value) {
+            if key.as_ref() > last.as_slice() || !visitor(&key, &value) {
                 break;
             }
         }
@@ -121,35 +121,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_are_shown_in_order_until_enough_is_seen() {
-        let folder = tempfile::tempdir().unwrap();
-        let store = RocksState::open(folder.path()).unwrap();
+    fn pairs_are_visited_in_order_until_the_visitor_stops() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = RocksState::open(dir.path()).unwrap();
         for key in [b"a", b"d", b"b", b"c", b"e"] {
             store.put(key, key).unwrap();
         }
         let range = || b"b".to_vec()..=b"d".to_vec();
         let mut seen = Vec::new();
-        let see = &mut |key: &[u8], value: &[u8]| {
+        let visitor = &mut |key: &[u8], value: &[u8]| {
             assert_eq!(key, value);
             seen.extend_from_slice(key);
             key != b"c"
         };
-        store.visit(range(), see).unwrap();
+        store.visit(range(), visitor).unwrap();
         assert_eq!(seen, b"bc");
         assert_eq!(store.scan(range()).unwrap().len(), 3);
     }
 
-    /// Without checkpoints no log is shortened any more, and a restart is all that helps.
+    /// Without checkpoints no log can be purged, and only a restart helps.
     #[test]
-    fn that_nothing_can_be_stored_any_more_is_told() {
-        let folder = tempfile::tempdir().unwrap();
-        RocksState::open(folder.path()).unwrap().put(b"a", b"1").unwrap();
-        let store = RocksState::open_read_only(folder.path()).unwrap();
-        let (tell, told) = mpsc::channel();
-        store.on_lost(Box::new(move |why: &str| tell.send(why.to_owned()).unwrap()));
+    fn a_permanent_write_failure_is_reported() {
+        let dir = tempfile::tempdir().unwrap();
+        RocksState::open(dir.path()).unwrap().put(b"a", b"1").unwrap();
+        let store = RocksState::open_read_only(dir.path()).unwrap();
+        let (report, reports) = mpsc::channel();
+        store.on_lost(Box::new(move |why: &str| report.send(why.to_owned()).unwrap()));
         assert_eq!(store.get(b"a").unwrap(), Some(b"1".to_vec()));
-        assert!(told.try_recv().is_err(), "nothing was lost so far");
+        assert!(reports.try_recv().is_err(), "no write has failed yet");
         assert!(store.put(b"a", b"2").is_err());
-        assert!(told.try_recv().is_ok());
+        assert!(reports.try_recv().is_ok());
     }
 }

@@ -1,70 +1,80 @@
-//! A partition's budget of publish bytes, and how long a publish waits for room in it. While one waits its stream is not read,
-//! and so what stands behind it there: that is the backpressure.
+//! A partition's budget of publish bytes, and how long a publish waits for it. While a publish waits, its stream is not
+//! read, which applies backpressure to the requests behind it.
 //!
-//! Invariants: nobody waits for a partition that gets nothing done. Where those behind are for other partitions, which may be as
-//! fast as ever, they wait for a third of the time at most: for a moment at first, and longer each time that this did not do, as
-//! whoever always left the line after a moment would never get in.
+//! Invariants: no publish waits for a stalled partition. A full partition blocks a multi-partition stream for at most a
+//! third of the time, because the other partitions may be healthy. The wait is short at first and doubles after each
+//! timeout: a publish that always left the queue after a short wait would never be admitted.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use busbar_proto::{LogIndex, Reason, Refusal};
+use busbar_proto::{LogIndex, Reason, Refusal, backoff::Backoff};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, TryAcquireError, watch};
 
 use crate::{env::Clock, raft::AppliedState};
 
-/// How long a publish waits while nothing is stored in its partition.
-const STANDSTILL_WAIT: Duration = Duration::from_millis(500);
-/// How long one waits that holds up others, at first and at most. After one has waited in vain none does for twice as long.
-const TURN: Duration = Duration::from_millis(250);
-const TURN_MAX: Duration = Duration::from_secs(4);
+/// How long a publish waits while its partition stores nothing.
+const STALL_TIMEOUT: Duration = Duration::from_millis(500);
+/// The first and the longest wait of a publish that blocks other partitions. After a timeout, no such publish waits for
+/// twice the length of that wait.
+const WAIT_MIN: Duration = Duration::from_millis(250);
+const WAIT_MAX: Duration = Duration::from_secs(4);
 
-/// See the module.
+/// Limits the bytes of one partition's publishes in flight.
 pub(crate) struct ByteBudget {
     budget: Arc<Semaphore>,
     clock: Arc<dyn Clock>,
-    /// The last entry that was applied when a publish had waited for nothing: until there is another, none waits.
-    standstill: Mutex<Option<LogIndex>>,
-    turn: Mutex<Turn>,
+    /// The last applied index when a stall was detected. No publish waits until a later entry is applied.
+    stalled_at: Mutex<Option<LogIndex>>,
+    next_wait: Mutex<WaitBackoff>,
 }
 
-/// The next wait of one that holds up others.
+/// When the next publish that blocks other partitions may wait, and for how long.
 #[derive(Clone, Copy)]
-struct Turn {
+struct WaitBackoff {
     from: Instant,
-    wait: Duration,
+    backoff: Backoff,
 }
 
-impl Turn {
-    /// After one has waited in vain until now.
-    fn after(self, now: Instant) -> Self {
-        Self { from: now + self.wait * 2, wait: (self.wait * 2).min(TURN_MAX) }
+impl WaitBackoff {
+    fn new(from: Instant) -> Self {
+        Self { from, backoff: Backoff::new(WAIT_MIN, WAIT_MAX) }
     }
 
-    /// At this time; `None` while there is none.
+    fn wait(self) -> Duration {
+        self.backoff.delay()
+    }
+
+    /// The next wait, after this one timed out at `now`.
+    fn after(mut self, now: Instant) -> Self {
+        self.from = now + self.backoff.next_delay() * 2;
+        self
+    }
+
+    /// The wait allowed at `now`; `None` during the delay after a timeout.
     fn at(self, now: Instant) -> Option<Self> {
         let late = now.checked_duration_since(self.from)?;
-        // That it was crowded is long ago.
-        Some(if late > TURN_MAX { Self { from: now, wait: TURN } } else { self })
+        // Start over if the last timeout was long ago.
+        Some(if late > WAIT_MAX { Self::new(now) } else { self })
     }
 }
 
 impl ByteBudget {
-    /// For so many bytes.
+    /// Creates a budget of `bytes`.
     pub(crate) fn new(bytes: usize, clock: Arc<dyn Clock>) -> Self {
-        let turn = Mutex::new(Turn { from: clock.now(), wait: TURN });
-        Self { budget: Arc::new(Semaphore::new(bytes)), clock, standstill: Mutex::default(), turn }
+        let next_wait = Mutex::new(WaitBackoff::new(clock.now()));
+        Self { budget: Arc::new(Semaphore::new(bytes)), clock, stalled_at: Mutex::default(), next_wait }
     }
 
-    /// Nobody gets in any more.
+    /// Refuses all current and future waiters.
     pub(crate) fn close(&self) {
         self.budget.close();
     }
 
-    /// Takes so many bytes, once they are there; `applied` tells what gets done. Cancel safe.
+    /// Waits for `bytes` of the budget and takes them. `applied` reports the partition's progress. Cancel safe.
     pub(crate) async fn take(
         &self,
         bytes: u32,
@@ -79,25 +89,25 @@ impl ByteBudget {
         if !blocks_other_partitions {
             return self.wait(bytes, applied()).await;
         }
-        let turn = *self.turn.lock();
-        let Some(turn) = turn.at(self.clock.now()) else { return Err(overloaded()) };
-        match tokio::time::timeout(turn.wait, self.wait(bytes, applied())).await {
+        let next_wait = *self.next_wait.lock();
+        let Some(next_wait) = next_wait.at(self.clock.now()) else { return Err(overloaded()) };
+        match tokio::time::timeout(next_wait.wait(), self.wait(bytes, applied())).await {
             Ok(waited) => waited,
             Err(_) => {
-                *self.turn.lock() = turn.after(self.clock.now());
+                *self.next_wait.lock() = next_wait.after(self.clock.now());
                 Err(overloaded())
             }
         }
     }
 
-    /// Waits as long as something is stored now and then.
+    /// Waits as long as the partition keeps applying entries.
     async fn wait(
         &self,
         bytes: u32,
         mut applied: watch::Receiver<AppliedState>,
     ) -> Result<OwnedSemaphorePermit, Refusal> {
         let last = applied.borrow().at.index;
-        if *self.standstill.lock() == Some(last) {
+        if *self.stalled_at.lock() == Some(last) {
             return Err(overloaded());
         }
         let permit = self.budget.clone().acquire_many_owned(bytes);
@@ -106,12 +116,12 @@ impl ByteBudget {
             tokio::select! {
                 biased;
                 permit = &mut permit => return permit.map_err(|_| stopping()),
-                change = tokio::time::timeout(STANDSTILL_WAIT, applied.changed()) => match change {
+                change = tokio::time::timeout(STALL_TIMEOUT, applied.changed()) => match change {
                     Ok(Ok(())) => {}
                     Ok(Err(_)) => return Err(stopping()),
                     Err(_) => {
                         let last = applied.borrow().at.index;
-                        *self.standstill.lock() = Some(last);
+                        *self.stalled_at.lock() = Some(last);
                         return Err(overloaded());
                     }
                 },
@@ -120,15 +130,15 @@ impl ByteBudget {
     }
 }
 
-/// What a publisher is told that has found no room in time.
+/// The error for a publish that was not admitted in time.
 pub(crate) fn overloaded() -> Refusal {
-    let message = "the publish budget is spent: the disk or a majority is too slow";
+    let message = "the publish budget is exhausted: the disk or the replica quorum is too slow";
     Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_millis(500))
 }
 
-/// What one is told whose partition leaves this node.
+/// The error for a publish whose replica is stopping.
 pub(crate) fn stopping() -> Refusal {
-    Refusal::new(Reason::ShuttingDown, "this node is stopping or gave the partition away: retry elsewhere")
+    Refusal::new(Reason::ShuttingDown, "this node is stopping or the partition has moved: retry on another node")
 }
 
 #[cfg(test)]
@@ -139,53 +149,53 @@ mod tests {
     use crate::env::SystemClock;
 
     #[test]
-    fn whoever_holds_up_others_waits_for_a_third_of_the_time_and_ever_longer() {
-        let began = SystemClock.now();
-        let (mut turn, mut waits) = (Turn { from: began, wait: TURN }, Vec::new());
-        let (mut now, end) = (began, began + Duration::from_secs(60));
+    fn blocking_waits_grow_and_take_a_third_of_the_time() {
+        let started = SystemClock.now();
+        let (mut next_wait, mut waits) = (WaitBackoff::new(started), Vec::new());
+        let (mut now, end) = (started, started + Duration::from_secs(60));
         while now < end {
-            match turn.at(now) {
+            match next_wait.at(now) {
                 Some(this) => {
-                    now += this.wait;
-                    turn = this.after(now);
-                    waits.push(this.wait);
+                    now += this.wait();
+                    next_wait = this.after(now);
+                    waits.push(this.wait());
                 }
                 None => now += Duration::from_millis(1),
             }
         }
-        assert!(waits.iter().sum::<Duration>() <= (end - began) / 3 + TURN_MAX);
-        assert!(waits.is_sorted() && waits[0] == TURN && waits.last() == Some(&TURN_MAX), "{waits:?}");
-        assert_eq!(turn.at(now + TURN_MAX * 4).map(|turn| turn.wait), Some(TURN), "it is long ago");
+        assert!(waits.iter().sum::<Duration>() <= (end - started) / 3 + WAIT_MAX);
+        assert!(waits.is_sorted() && waits[0] == WAIT_MIN && waits.last() == Some(&WAIT_MAX), "{waits:?}");
+        assert_eq!(next_wait.at(now + WAIT_MAX * 4).map(WaitBackoff::wait), Some(WAIT_MIN), "the backoff starts over");
     }
 
-    /// All that a producer has for other partitions comes by the same stream.
+    /// A producer's publishes to other partitions use the same stream.
     #[tokio::test]
-    async fn whoever_holds_up_others_does_not_wait_long_for_a_slow_partition() {
+    async fn a_slow_partition_blocks_a_shared_stream_only_briefly() {
         let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-        let (room, applied) = (ByteBudget::new(100, clock.clone()), watch::Sender::new(AppliedState::default()));
-        let held = room.take(100, true, || applied.subscribe()).await.expect("there is room");
-        // Something is done all the time, but not enough.
-        let works = async {
+        let (budget, applied) = (ByteBudget::new(100, clock.clone()), watch::Sender::new(AppliedState::default()));
+        let held = budget.take(100, true, || applied.subscribe()).await.expect("the budget is free");
+        // The partition makes steady progress, but frees no budget.
+        let progress = async {
             for index in 1.. {
                 applied.send_replace(AppliedState { at: LogPosition::new(1, index), mark: 0 });
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         };
         let scenario = async {
-            let began = clock.now();
-            let refusal = room.take(10, true, || applied.subscribe()).await.unwrap_err();
+            let started = clock.now();
+            let refusal = budget.take(10, true, || applied.subscribe()).await.unwrap_err();
             assert_eq!(refusal.reason, Reason::Overloaded);
-            assert!(clock.now() - began >= TURN);
-            let again = futures::FutureExt::now_or_never(room.take(10, true, || applied.subscribe()));
+            assert!(clock.now() - started >= WAIT_MIN);
+            let again = futures::FutureExt::now_or_never(budget.take(10, true, || applied.subscribe()));
             assert!(again.is_some_and(|refused| refused.is_err()), "the next one does not wait at all");
-            let patient = room.take(10, false, || applied.subscribe());
+            let patient = budget.take(10, false, || applied.subscribe());
             tokio::pin!(patient);
-            assert!(tokio::time::timeout(TURN * 2, &mut patient).await.is_err(), "nobody stands behind it");
+            assert!(tokio::time::timeout(WAIT_MIN * 2, &mut patient).await.is_err(), "it blocks no other partition");
             drop(held);
-            assert!(patient.await.is_ok() && room.take(10, true, || applied.subscribe()).await.is_ok());
+            assert!(patient.await.is_ok() && budget.take(10, true, || applied.subscribe()).await.is_ok());
         };
         tokio::select! {
-            () = works => {}
+            () = progress => {}
             () = scenario => {}
         }
     }

@@ -1,7 +1,7 @@
-//! Whether the disk has room for more records. The file system is asked now and then: for each publish that would cost more than
-//! all else that is looked at of a small one.
+//! Whether the disk has space for more records. The result is cached, because asking the file system would cost more
+//! than all other checks of a small publish together.
 //!
-//! Invariant: what is written between two looks fits into the reserve.
+//! Invariant: the bytes written between two checks fit into the disk reserve.
 
 use std::{
     sync::{
@@ -15,45 +15,45 @@ use busbar_storage::LogEngine;
 
 use crate::env::Clock;
 
-/// Milliseconds between two looks: the fastest disks take some ten megabytes in that time.
-const LOOK_EVERY_MS: u64 = 20;
+/// Interval between checks. The fastest disks write some tens of megabytes in that time.
+const CHECK_INTERVAL_MS: u64 = 20;
 
-/// A node's disk.
+/// The cached free-space state of a node's disk.
 pub struct DiskSpace {
     engine: LogEngine,
     clock: Arc<dyn Clock>,
-    began: Instant,
-    /// When to look again, in milliseconds since then.
-    look_at_ms: AtomicU64,
+    started: Instant,
+    /// Time of the next check, in milliseconds since `started`.
+    next_check_ms: AtomicU64,
     is_low: AtomicBool,
     is_full: AtomicBool,
 }
 
 impl DiskSpace {
-    /// Of the disk that this log is on.
+    /// Watches the disk that holds this log.
     pub fn new(engine: LogEngine, clock: Arc<dyn Clock>) -> Self {
-        let (look_at_ms, is_low, is_full) = Default::default();
-        Self { engine, began: clock.now(), clock, look_at_ms, is_low, is_full }
+        let (next_check_ms, is_low, is_full) = Default::default();
+        Self { engine, started: clock.now(), clock, next_check_ms, is_low, is_full }
     }
 
-    /// Whether new records should be refused, so that the disk does not get full.
+    /// Whether new records should be refused to keep the disk from filling up.
     pub fn is_low(&self) -> bool {
-        self.look();
+        self.refresh();
         self.is_low.load(Relaxed)
     }
 
-    /// Whether there is no room for records either that others have taken: what is left is for votes, the catalog and retention,
-    /// which give room back.
+    /// Whether there is no space even for records that another leader has accepted. The remaining space is for votes,
+    /// the catalog and retention, which free space.
     pub fn is_full(&self) -> bool {
-        self.look();
+        self.refresh();
         self.is_full.load(Relaxed)
     }
 
-    fn look(&self) {
-        let passed = self.clock.now().saturating_duration_since(self.began);
-        let now_ms = u64::try_from(passed.as_millis()).unwrap_or(u64::MAX);
-        if now_ms >= self.look_at_ms.load(Relaxed) {
-            self.look_at_ms.store(now_ms.saturating_add(LOOK_EVERY_MS), Relaxed);
+    fn refresh(&self) {
+        let elapsed = self.clock.now().saturating_duration_since(self.started);
+        let now_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
+        if now_ms >= self.next_check_ms.load(Relaxed) {
+            self.next_check_ms.store(now_ms.saturating_add(CHECK_INTERVAL_MS), Relaxed);
             self.is_low.store(self.engine.is_disk_low(), Relaxed);
             self.is_full.store(self.engine.is_disk_full(), Relaxed);
         }
@@ -69,9 +69,9 @@ mod tests {
 
     use super::*;
 
-    struct Hand(Mutex<Instant>);
+    struct ManualClock(Mutex<Instant>);
 
-    impl Clock for Hand {
+    impl Clock for ManualClock {
         fn now(&self) -> Instant {
             *self.0.lock()
         }
@@ -82,16 +82,16 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_fills_up_is_noticed_soon_and_so_is_room() {
+    fn a_full_disk_and_freed_space_are_detected_within_one_interval() {
         let files = SimVfs::new();
         let options = LogOptions { file_bytes: 1 << 20, drive: Threading::Manual, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(files.clone()), Path::new("/log"), options).unwrap();
-        let hand = Arc::new(Hand(Mutex::new(Instant::now())));
-        let disk = DiskSpace::new(engine.clone(), hand.clone());
+        let clock = Arc::new(ManualClock(Mutex::new(Instant::now())));
+        let disk = DiskSpace::new(engine.clone(), clock.clone());
         for (capacity, is_low) in [(None, false), (Some(0), true), (None, false)] {
             files.set_capacity(capacity);
-            *hand.0.lock() += Duration::from_millis(LOOK_EVERY_MS);
-            // A new journal has one file, and no other to go on in.
+            *clock.0.lock() += Duration::from_millis(CHECK_INTERVAL_MS);
+            // A new journal has one file and no spare one.
             assert_eq!((disk.is_low(), disk.is_full()), (is_low, is_low), "{capacity:?}");
         }
         engine.close();

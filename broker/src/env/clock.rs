@@ -1,5 +1,5 @@
-//! Time. Owns the only calls to the system's clocks in the broker. Deadlines use the monotonic clock, retention and
-//! time stamps the wall clock; the two are never mixed.
+//! Time. This module holds the broker's only calls to the system clocks. Deadlines use the monotonic clock; retention
+//! and timestamps use the wall clock. The two are never mixed.
 
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 

@@ -1,32 +1,32 @@
-//! File descriptors: what this process may have, and how they are shared out. Too few of them is nobody's fault in the
-//! middle of a write, so each kind of use gets its part at the start, and the caps that follow from it are told.
+//! The process's file descriptor limit and its allocation. Running out of descriptors in the middle of a write must not
+//! happen, so each use gets its share at startup, and the resulting limits are reported.
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
-/// Files of the state store, at most.
+/// The most files that the state store opens.
 const STATE_FILES: u64 = 64 + 16;
-/// Listeners, peers' links, pipes, the runtime's own, files that are open for a moment.
+/// Listeners, peer links, pipes, the runtime's descriptors and briefly opened files.
 const OTHERS: u64 = 160;
-/// A segment's index, read while its log is opened.
+/// The range for the number of open segment files. A segment's index is also read while its log is opened.
 const SEGMENTS_MIN: u64 = 16;
 const SEGMENTS_MAX: u64 = 256;
 const CONNECTIONS_MIN: u64 = 16;
 
-/// Raises the process's soft limit to its hard one, as a server may; returns the limit then in force, `None` = none.
+/// Raises the process's soft limit to its hard limit. Returns the limit now in force, or `None` if it is unlimited.
 pub fn raise_limit() -> Option<u64> {
     let mut limit = getrlimit(Resource::Nofile);
     if limit.current != limit.maximum {
         let before = limit.current;
         limit.current = limit.maximum;
         if let Err(error) = setrlimit(Resource::Nofile, limit) {
-            tracing::warn!(%error, "can't raise the limit of open files to what is allowed");
+            tracing::warn!(%error, "can't raise the limit of open files to the hard limit");
             limit.current = before;
         }
     }
     limit.current
 }
 
-/// What each kind of use may have.
+/// The descriptors allocated to each use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Shares {
     /// Client connections.
@@ -35,22 +35,22 @@ pub struct Shares {
     pub segments: usize,
 }
 
-/// The limit does not even do for a node without clients.
+/// The limit is too low even for a node without clients.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{limit} open files are too few, a node needs {needed}: raise the limit (ulimit -n, LimitNOFILE of systemd)")]
+#[error("the limit of {limit} open files is too low, a node needs {needed}: raise the limit (ulimit -n, LimitNOFILE)")]
 pub struct TooFew {
-    /// What the process may have.
+    /// The process's limit.
     pub limit: u64,
-    /// What it can begin with.
+    /// The minimum that a node needs.
     pub needed: u64,
 }
 
-/// Shares `limit` out between a journal of `journal_files` files, the state store, segments and connections.
+/// Divides `limit` between a journal of `journal_files` files, the state store, segments and connections.
 ///
 /// # Errors
 /// [`TooFew`].
 pub fn share_out(limit: Option<u64>, journal_files: u64, connections_wanted: usize) -> Result<Shares, TooFew> {
-    // A journal file is open twice when it is written directly.
+    // With direct I/O, each journal file is open twice.
     let fixed = 2 * (journal_files + 1) + STATE_FILES + OTHERS;
     let needed = fixed + SEGMENTS_MIN + CONNECTIONS_MIN;
     let limit = limit.unwrap_or(u64::MAX);
@@ -68,11 +68,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_use_gets_its_part() {
+    fn every_use_gets_its_share() {
         let shares = |limit| share_out(limit, 8, 4096);
         assert_eq!(shares(None), Ok(Shares { connections: 4096, segments: 256 }));
         assert_eq!(shares(Some(1 << 20)), Ok(Shares { connections: 4096, segments: 256 }));
-        let few = shares(Some(1024)).expect("enough to begin with");
+        let few = shares(Some(1024)).expect("enough to start");
         assert_eq!(few, Shares { connections: 575, segments: 191 });
         assert!(2 * 9 + STATE_FILES + OTHERS + few.connections as u64 + few.segments as u64 <= 1024);
         assert_eq!(shares(Some(290)), Ok(Shares { connections: 16, segments: 16 }));

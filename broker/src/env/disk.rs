@@ -1,5 +1,5 @@
-//! The disk seam: where a node keeps its log, its state and its name. Above the log engine's `Vfs`, because who runs the
-//! engine's work belongs to it, too: threads of its own, or a simulation.
+//! The injected disk, which holds a node's log, state store and identity. It sits above the log engine's `Vfs` because
+//! it also decides what runs the engine's work: the engine's own threads or a simulation.
 
 use std::{path::Path, sync::Arc};
 
@@ -10,14 +10,14 @@ use busbar_storage::{
 
 use super::state::{StateError, StateStore};
 
-/// A disk, with what is opened on it.
+/// A file system, and the stores that are opened on it.
 pub trait Disk: Send + Sync {
-    /// Its files.
+    /// The file system.
     fn files(&self) -> Arc<dyn Vfs>;
-    /// Opens the log in `folder`, and sees to it that its work is done.
-    fn open_log(&self, folder: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError>;
-    /// Opens the state store in `folder`.
-    fn open_state(&self, folder: &Path) -> Result<Arc<dyn StateStore>, StateError>;
+    /// Opens the log in `dir` and arranges for its background work to run.
+    fn open_log(&self, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError>;
+    /// Opens the state store in `dir`.
+    fn open_state(&self, dir: &Path) -> Result<Arc<dyn StateStore>, StateError>;
 }
 
 /// Opens a state store in a directory. The binary supplies it, because this crate does not link RocksDB.
@@ -35,11 +35,11 @@ impl Disk for SystemDisk {
         Arc::new(RealVfs::default())
     }
 
-    fn open_log(&self, folder: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
-        LogEngine::open(self.files(), folder, options)
+    fn open_log(&self, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
+        LogEngine::open(self.files(), dir, options)
     }
 
-    fn open_state(&self, folder: &Path) -> Result<Arc<dyn StateStore>, StateError> {
-        (self.open_state)(folder)
+    fn open_state(&self, dir: &Path) -> Result<Arc<dyn StateStore>, StateError> {
+        (self.open_state)(dir)
     }
 }

@@ -1,6 +1,6 @@
-//! The seams: everything through which a node touches the outside world. It takes them by injection ([`Env`]), so that
-//! a simulation can stand in for each. Random numbers are the exception: openraft asks for them without a way to hand
-//! anything in, so a simulation has to own the process's source of them (`getrandom`) anyway.
+//! The injected dependencies ([`Env`]) through which a node reaches the outside world, so that a simulation can replace
+//! each of them. Random numbers are the exception: openraft offers no way to inject them, so a simulation has to
+//! replace the process's source (`getrandom`) anyway.
 
 use std::sync::Arc;
 
@@ -17,16 +17,16 @@ pub use net::{Net, Tcp};
 pub use state::{StateError, StateStore};
 pub use task::{Blocking, Tasks};
 
-/// What one node is given of the world.
+/// The dependencies of one node.
 #[derive(Clone)]
 pub struct Env {
-    /// What time it is.
+    /// The clock.
     pub clock: Arc<dyn Clock>,
-    /// Where its data is.
+    /// The disk that holds the node's data.
     pub disk: Arc<dyn Disk>,
-    /// How it is reached, and reaches others.
+    /// The network, for listening and connecting.
     pub net: Arc<dyn Net>,
-    /// Where work runs that blocks.
+    /// Where blocking work runs.
     pub blocking: Blocking,
 }
 

@@ -1,5 +1,5 @@
-//! The network seam: how a node listens and how it reaches the others. A connection is a stream of bytes both ways;
-//! who speaks what on it is decided above. Deadlines are the callers', too.
+//! The injected network, for listening and for connecting to other nodes. A connection is a bidirectional byte stream.
+//! Protocols and deadlines are up to the callers.
 
 use std::{fmt, io, net::SocketAddr};
 
@@ -12,7 +12,7 @@ use tokio::{
 
 const BACKLOG: i32 = 1024;
 
-/// Bytes both ways.
+/// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
@@ -24,15 +24,15 @@ pub type Stream = Box<dyn ByteStream>;
 pub trait Net: Send + Sync + fmt::Debug {
     /// Listens on `host:port`; port 0 takes a free one.
     fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>>;
-    /// Connects to `host:port`. Cancel safe: a connection that nobody waits for is closed.
+    /// Connects to `host:port`. Cancel safe: dropping the future closes the connection.
     fn dial(&self, address: &str) -> BoxFuture<'static, io::Result<Stream>>;
 }
 
-/// An address that is listened on, until it is dropped.
+/// A listening socket, closed on drop.
 pub trait Listener: Send + Sync {
-    /// What others dial.
+    /// The address that clients connect to.
     fn address(&self) -> io::Result<String>;
-    /// The next connection, and who it is from, for the log. Cancel safe.
+    /// Returns the next connection and its peer address, for logging. Cancel safe.
     fn accept(&mut self) -> BoxFuture<'_, io::Result<(Stream, String)>>;
 }
 
@@ -43,7 +43,7 @@ pub struct Tcp;
 impl Net for Tcp {
     fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
         let resolved = std::net::ToSocketAddrs::to_socket_addrs(address)?.next();
-        let resolved = resolved.ok_or_else(|| io::Error::other("the name has no address"))?;
+        let resolved = resolved.ok_or_else(|| io::Error::other("the host name resolves to no address"))?;
         Ok(Box::new(bind(resolved)?))
     }
 
@@ -75,7 +75,7 @@ impl Listener for TcpListener {
         Box::pin(async {
             let (stream, peer) = Self::accept(self).await?;
             if let Err(error) = stream.set_nodelay(true) {
-                tracing::debug!(%peer, %error, "no TCP_NODELAY");
+                tracing::debug!(%peer, %error, "can't set TCP_NODELAY");
             }
             Ok((Box::new(stream) as Stream, peer.to_string()))
         })

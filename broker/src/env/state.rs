@@ -1,16 +1,16 @@
-//! The state store seam: a small ordered key-value store for what must survive a restart but is not the log:
-//! checkpoints of the replicated state machines. Never payloads. Losing it costs a rebuild, never data.
+//! The injected state store: a small ordered key-value store for the checkpoints of the replicated state machines. It
+//! never holds payloads. Losing it costs a rebuild, never data.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
 use parking_lot::Mutex;
 
-/// The store failed; the text says how. There is no partial effect.
+/// A failed store operation, which had no partial effect.
 #[derive(Debug, thiserror::Error)]
 #[error("state store: {0}")]
 pub struct StateError(pub String);
 
-/// What is called when a store takes nothing any more; the text says why.
+/// Called with the reason when a store stops accepting writes.
 pub type LostHook = Box<dyn Fn(&str) + Send + Sync>;
 
 /// A key and its value.
@@ -26,21 +26,22 @@ pub trait StateStore: Send + Sync + 'static {
     fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError>;
     /// Pairs in the range in key order.
     fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError>;
-    /// Shows them one after the other, all as of one moment, until `see` returns false. For values that are large together.
+    /// Calls `visitor` for each pair in the range, from one snapshot, until it returns false. Use it when the values
+    /// are too large to collect.
     fn visit(
         &self,
         range: RangeInclusive<Vec<u8>>,
-        see: &mut dyn FnMut(&[u8], &[u8]) -> bool,
+        visitor: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StateError> {
         for (key, value) in self.scan(range)? {
-            if !see(&key, &value) {
+            if !visitor(&key, &value) {
                 break;
             }
         }
         Ok(())
     }
-    /// Sets what is called when nothing can be stored any more until the store is opened anew. Only the first hook counts;
-    /// a store to which that can't happen forgets it.
+    /// Sets the hook that is called when writes fail until the store is reopened. Only the first hook is kept. A store
+    /// that can't fail this way ignores it.
     fn on_lost(&self, _hook: LostHook) {}
 }
 
@@ -68,7 +69,7 @@ impl StateStore for MemoryState {
     }
 }
 
-/// A store that fails, or stands still, when a test wants it to, as a disk may do once.
+/// Fault injection for tests.
 #[cfg(test)]
 pub(crate) mod brittle {
     use std::sync::{
@@ -78,54 +79,54 @@ pub(crate) mod brittle {
 
     use super::*;
 
-    /// See the module.
+    /// An in-memory store whose next scan can be made to fail or block.
     #[derive(Debug, Default)]
     pub(crate) struct FaultyState {
-        kept: MemoryState,
+        inner: MemoryState,
         fails: AtomicBool,
-        stands_still: Mutex<Option<mpsc::Receiver<()>>>,
+        stall: Mutex<Option<mpsc::Receiver<()>>>,
     }
 
     impl FaultyState {
-        /// The next look for checkpoints fails.
+        /// Makes the next scan for checkpoints fail.
         pub(crate) fn fail_once(&self) {
             self.fails.store(true, Ordering::Relaxed);
         }
 
-        /// The next look for checkpoints takes until what is returned is dropped.
+        /// Blocks the next scan for checkpoints until the returned sender is dropped.
         pub(crate) fn stall_once(&self) -> mpsc::Sender<()> {
             let (held, until) = mpsc::channel();
-            *self.stands_still.lock() = Some(until);
+            *self.stall.lock() = Some(until);
             held
         }
 
-        /// Whether somebody has begun that look.
+        /// Whether that scan has started.
         pub(crate) fn is_waited_for(&self) -> bool {
-            self.stands_still.lock().is_none()
+            self.stall.lock().is_none()
         }
     }
 
     impl StateStore for FaultyState {
         fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-            self.kept.get(key)
+            self.inner.get(key)
         }
 
         fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StateError> {
-            self.kept.put(key, value)
+            self.inner.put(key, value)
         }
 
         fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
-            self.kept.delete_range(range)
+            self.inner.delete_range(range)
         }
 
         fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError> {
-            let until = self.stands_still.lock().take();
+            let until = self.stall.lock().take();
             if let Some(until) = until {
-                let _ = tokio::task::block_in_place(|| until.recv()); // it ends with its sender
+                let _ = tokio::task::block_in_place(|| until.recv()); // returns when the sender is dropped
             }
             match self.fails.swap(false, Ordering::Relaxed) {
                 true => Err(StateError("the disk has failed once".to_owned())),
-                false => self.kept.scan(range),
+                false => self.inner.scan(range),
             }
         }
     }

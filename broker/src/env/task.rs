@@ -1,18 +1,18 @@
-//! Tasks. The only place that spawns: every task has a name and ends before [`Tasks::shutdown`] returns.
-//! Cancel by token: a task that must finish something first watches the token, the others are dropped at an await.
+//! Task management. Only this module spawns tasks: each has a name and exits before [`Tasks::shutdown`] returns.
+//! Cancellation uses a token. A task that must clean up watches the token; the others are dropped at an await.
 
 use std::{future::Future, time::Duration};
 
 use tokio::task::JoinHandle;
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 
-/// Where work runs that blocks.
+/// Where blocking work runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Blocking {
-    /// On the runtime's threads for it.
+    /// On the runtime's blocking threads.
     #[default]
     Threads,
-    /// In a task like any other: for a simulation, in which nothing takes real time.
+    /// In an ordinary task. For simulations, where nothing takes real time.
     Inline,
 }
 
@@ -25,12 +25,12 @@ pub struct Tasks {
 }
 
 impl Tasks {
-    /// A fresh, empty set of tasks.
+    /// An empty set of tasks.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The same, with a say in where blocking work runs.
+    /// An empty set of tasks that runs blocking work as specified.
     pub fn with_blocking(blocking: Blocking) -> Self {
         Self { blocking, ..Self::default() }
     }
@@ -41,9 +41,9 @@ impl Tasks {
         Self { tracker: TaskTracker::new(), token: self.token.child_token(), blocking: self.blocking }
     }
 
-    /// Runs `future` until it ends or the set is cancelled (it is then dropped at its next await).
+    /// Runs `future` until it completes or the set is cancelled, which drops it at its next await.
     pub fn spawn(&self, name: &'static str, future: impl Future<Output = ()> + Send + 'static) {
-        // Each future around this one would have room for it twice, and it would be copied into all of them.
+        // Box the future: otherwise each wrapping future would reserve space for it twice, and copy it.
         let (token, future) = (self.token.clone(), Box::pin(future));
         drop(self.tracker.spawn(async move {
             if token.run_until_cancelled(future).await.is_none() {
@@ -52,12 +52,12 @@ impl Tasks {
         }));
     }
 
-    /// Runs `future` to its end even when the set is cancelled: it must watch [`Tasks::cancelled`] itself.
+    /// Runs `future` to completion even if the set is cancelled. It must watch [`Tasks::cancelled`] itself.
     pub fn spawn_until_done(&self, future: impl Future<Output = ()> + Send + 'static) {
         drop(self.tracker.spawn(future));
     }
 
-    /// Runs work that blocks, to its end even when the set is cancelled.
+    /// Runs blocking work to completion, even if the set is cancelled.
     pub fn spawn_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
         match self.blocking {
             Blocking::Threads => self.tracker.spawn_blocking(work),
@@ -80,7 +80,7 @@ impl Tasks {
         self.token.cancel();
     }
 
-    /// Cancels every task and waits, at most `limit`, until they have ended; false if some had not.
+    /// Cancels every task and waits at most `limit` for them to exit. Returns false on a timeout.
     pub async fn shutdown(&self, limit: Duration) -> bool {
         self.token.cancel();
         self.tracker.close();

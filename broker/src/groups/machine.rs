@@ -1,4 +1,4 @@
-//! The pure machine of a shard of consumer groups under the raft adapter.
+//! Connects the pure state machine of a consumer-group shard to the Raft adapter.
 
 use busbar_machine::group::{Command, GroupShard};
 use busbar_proto::{LogIndex, LogPosition};

@@ -1,10 +1,10 @@
-//! Consumer groups on this node: one [`Shard`] for each replica of a shard, and the [`sessions`] of the members of those
-//! that this node leads.
+//! Consumer groups on this node: one [`Shard`] for each shard replica, and the member [`sessions`] of the shards that
+//! this node leads.
 //!
 //! ```text
 //!   member stream ─▶ Join, Released, Leave ─┐
-//!   commit ─────────────────────────────────┼─▶ raft group ─▶ GroupShard (pure) ─▶ assignments pushed to members
-//!   silent member, changed topic ───────────┘
+//!   commit ─────────────────────────────────┼─▶ Raft group ─▶ GroupShard (pure) ─▶ assignments pushed to members
+//!   session timeout, changed topic ─────────┘
 //! ```
 
 pub mod machine;

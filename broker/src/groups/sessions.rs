@@ -1,7 +1,7 @@
-//! When members were last heard of, as the leader of their shard knows: in memory only, so a new leader gives everyone a
-//! full timeout. Pure: time is an argument.
+//! The last heartbeat of each group member, tracked by the shard's leader. It is kept in memory only, so a new leader
+//! gives every member a full timeout. Pure: the caller supplies the time.
 //!
-//! Invariant: a session is due once its member was silent for its timeout, and not before.
+//! Invariant: a session expires once its member has been silent for its timeout, and never earlier.
 
 use std::{
     collections::BTreeMap,
@@ -10,19 +10,19 @@ use std::{
 
 use busbar_proto::{GroupName, MemberId};
 
-/// A member's membership, as its leader watches it.
+/// A member's session, as the leader tracks it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Session {
-    /// Of the member's memberships, which one.
+    /// How often the member has joined; distinguishes its sessions.
     pub joins: u64,
-    /// How long it may be silent.
+    /// How long the member may be silent.
     pub timeout: Duration,
-    /// When it was last heard of.
+    /// When the member last sent a message.
     pub heard: Instant,
 }
 
 impl Session {
-    fn ends(&self) -> Instant {
+    fn expires_at(&self) -> Instant {
         self.heard + self.timeout
     }
 }
@@ -34,8 +34,7 @@ pub struct Sessions {
 }
 
 impl Sessions {
-    /// Takes over who is a member now: those that are new, or have joined again, are heard of now; the others are as they
-    /// were.
+    /// Replaces the set of members. New and rejoined members start a session at `now`; the others keep theirs.
     pub fn set_members(
         &mut self,
         now: Instant,
@@ -49,12 +48,12 @@ impl Sessions {
         }
     }
 
-    /// Forgets all: whoever leads next watches.
+    /// Drops all sessions. The next leader tracks them from scratch.
     pub fn clear(&mut self) {
         self.by_member.clear();
     }
 
-    /// The member was heard of.
+    /// Records a message from the member.
     pub fn touch(&mut self, group: &GroupName, member: MemberId, now: Instant) {
         if let Some(session) = self.by_member.get_mut(&(group.clone(), member)) {
             session.heard = session.heard.max(now);
@@ -66,15 +65,15 @@ impl Sessions {
         self.by_member.get(&(group.clone(), member)).copied()
     }
 
-    /// Who was silent for too long.
+    /// The members whose sessions have expired.
     pub fn due(&self, now: Instant) -> Vec<(GroupName, MemberId, u64)> {
-        let due = self.by_member.iter().filter(|(_, session)| session.ends() <= now);
+        let due = self.by_member.iter().filter(|(_, session)| session.expires_at() <= now);
         due.map(|((group, member), session)| (group.clone(), *member, session.joins)).collect()
     }
 
-    /// When the next session ends, if nothing is heard until then.
+    /// When the next session expires, unless its member sends a message first.
     pub fn next_end(&self) -> Option<Instant> {
-        self.by_member.values().map(Session::ends).min()
+        self.by_member.values().map(Session::expires_at).min()
     }
 }
 
@@ -84,7 +83,7 @@ mod tests {
     use crate::env::{Clock, SystemClock};
 
     #[test]
-    fn silence_ends_a_session_and_a_word_prolongs_it() {
+    fn silence_expires_a_session_and_a_heartbeat_extends_it() {
         let (start, second) = (SystemClock.now(), Duration::from_secs(1));
         let group: GroupName = "g".parse().unwrap();
         let (one, two) = (MemberId::new(1), MemberId::new(2));
@@ -96,9 +95,9 @@ mod tests {
         assert!(sessions.due(start + second * 8).is_empty());
         assert_eq!(sessions.due(start + second * 9), [(group.clone(), two, 1)]);
         sessions.set_members(start + second * 9, both);
-        assert_eq!(sessions.due(start + second * 9).len(), 1, "being looked at is not being heard of");
+        assert_eq!(sessions.due(start + second * 9).len(), 1, "updating the members is not a heartbeat");
         sessions.set_members(start + second * 9, [(group.clone(), two, 2, second * 5)]);
-        assert_eq!(sessions.next_end(), Some(start + second * 14), "who has joined again begins anew");
-        assert!(sessions.get(&group, one).is_none(), "who is no member has no session");
+        assert_eq!(sessions.next_end(), Some(start + second * 14), "a rejoined member starts a new session");
+        assert!(sessions.get(&group, one).is_none(), "a removed member has no session");
     }
 }

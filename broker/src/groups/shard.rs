@@ -1,4 +1,5 @@
-//! One replica of a shard of consumer groups: its raft group, commands to it, and news for the members' streams.
+//! One replica of a consumer-group shard: its Raft group, command proposals, and change notifications for member
+//! streams.
 
 use std::{
     sync::Arc,
@@ -19,25 +20,25 @@ use crate::{
     },
 };
 
-/// Entries kept for lagging replicas before a checkpoint takes their place.
+/// Entries kept for lagging replicas. A replica that lags further receives a checkpoint.
 const ENTRIES_KEPT: u64 = 10_000;
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
-/// What a shard's replica is made of.
+/// The parts of a [`Shard`].
 pub struct ShardOptions {
     /// The reserved topic.
     pub topic: TopicId,
     /// The shard's number.
     pub partition: PartitionId,
-    /// Its raft group, started.
+    /// The shard's Raft group, already started.
     pub group: Group<GroupShard>,
-    /// Time.
+    /// The node's clock.
     pub clock: Arc<dyn Clock>,
     /// The replica's own tasks.
     pub tasks: Tasks,
 }
 
-/// See the module.
+/// One replica of a consumer-group shard.
 pub struct Shard {
     topic: TopicId,
     partition: PartitionId,
@@ -45,12 +46,12 @@ pub struct Shard {
     clock: Arc<dyn Clock>,
     tasks: Tasks,
     sessions: Mutex<Sessions>,
-    /// Changes of assignments, as far as the coordinator has seen.
+    /// The number of assignment changes that the coordinator has published.
     changes: watch::Sender<u64>,
 }
 
 impl Shard {
-    /// Over a started group.
+    /// Wraps a running Raft group.
     pub fn new(options: ShardOptions) -> Arc<Self> {
         let ShardOptions { topic, partition, group, clock, tasks } = options;
         let changes = watch::Sender::new(0);
@@ -67,27 +68,27 @@ impl Shard {
         self.partition
     }
 
-    /// Its raft group.
+    /// The shard's Raft group.
     pub fn group(&self) -> &Group<GroupShard> {
         &self.group
     }
 
-    /// Its raft group's id.
+    /// The id of the Raft group.
     pub fn group_id(&self) -> GroupId {
         self.group.id()
     }
 
-    /// What is applied. Hold the guard shortly and never across an await.
+    /// The applied state. Hold the guard briefly and never across an await.
     pub fn read(&self) -> RwLockReadGuard<'_, GroupShard> {
         self.group.shared().read()
     }
 
-    /// Carries out a command; refused unless this node leads the shard. What can't be read back is never proposed: as an
-    /// entry it would stop the shard on every replica.
+    /// Proposes a command and returns its outcome. Fails unless this node leads the shard. A command that does not
+    /// decode is never proposed, because its entry would stop the shard on every replica.
     pub async fn propose(&self, command: &Command) -> Result<Outcome, Refusal> {
         let payload = command.encode();
         if payload.len() > limits::ENTRY_BYTES_MAX {
-            let message = format!("{} bytes at once are too many for a shard of consumer groups", payload.len());
+            let message = format!("a consumer-group command of {} bytes is too large", payload.len());
             return Err(Refusal::new(Reason::InvalidArgument, message));
         }
         Command::decode(&payload).map_err(|error| Refusal::new(Reason::InvalidArgument, error.to_string()))?;
@@ -95,7 +96,7 @@ impl Shard {
         let proposal = Proposal { mark: 0, time_ms: self.clock.unix_ms(), head_len, payload };
         match self.group.propose(proposal).await {
             Ok(Applied::Groups(outcome)) => outcome.into_result(),
-            Ok(other) => Err(Refusal::new(Reason::Internal, format!("a shard of consumer groups answered {other:?}"))),
+            Ok(other) => Err(Refusal::new(Reason::Internal, format!("a consumer-group shard returned {other:?}"))),
             Err(ProposeError::NotLeader { leader }) => {
                 let now = self.group.leadership();
                 Err(not_leader(Leadership { leader: leader.or(now.leader), ..now }))
@@ -110,10 +111,10 @@ impl Shard {
         }
     }
 
-    /// The term in which this node leads and knows everything that was committed before.
+    /// Returns the current term if this node is the leader and has applied everything committed in earlier terms.
     ///
     /// # Errors
-    /// [`Reason::NotLeader`]; [`Reason::NoLeader`] while the first entry of its term is not applied.
+    /// [`Reason::NotLeader`]; [`Reason::NoLeader`] until the first entry of its term is applied.
     pub fn require_leading(&self) -> Result<Term, Refusal> {
         let leadership = self.group.leadership();
         if !leadership.is_self {
@@ -125,17 +126,17 @@ impl Shard {
         Ok(leadership.term)
     }
 
-    /// The sessions of its members; meaningful on the leader.
+    /// The members' sessions. Only meaningful on the leader.
     pub fn sessions(&self) -> &Mutex<Sessions> {
         &self.sessions
     }
 
-    /// The member was heard of.
+    /// Records a message from the member.
     pub fn touch(&self, group: &GroupName, member: MemberId) {
         self.sessions.lock().touch(group, member, self.clock.now());
     }
 
-    /// Watches over those who are members now.
+    /// Updates the sessions to match the current members.
     pub fn watch_members(&self, now: Instant) {
         let shard = self.read();
         let members = shard.groups().flat_map(|(name, group)| {
@@ -146,24 +147,24 @@ impl Shard {
         self.sessions.lock().set_members(now, members);
     }
 
-    /// Follows changes of assignments on the leader.
+    /// Subscribes to assignment changes on the leader.
     pub fn watch_changes(&self) -> watch::Receiver<u64> {
         self.changes.subscribe()
     }
 
-    /// Tells the members' streams of what has changed; whether anything had.
+    /// Notifies the member streams of assignment changes, and returns whether there were any.
     pub fn publish_changes(&self) -> bool {
         let now = self.read().changes();
         self.changes.send_if_modified(|seen| std::mem::replace(seen, now) != now)
     }
 
-    /// Lets old entries go.
+    /// Allows old entries to be purged.
     pub async fn trim(&self) -> Result<(), GroupError> {
         let covered = self.group.shared().applied().at.index.get().saturating_sub(ENTRIES_KEPT);
         self.group.allow_purge_to(LogIndex::new(covered)).await
     }
 
-    /// Stops the group. The log stays.
+    /// Stops the Raft group and keeps the log.
     pub async fn stop(&self, checkpoint: bool) {
         if checkpoint {
             self.group.checkpoint().await;
@@ -173,7 +174,7 @@ impl Shard {
     }
 }
 
-/// What a caller is told where a shard is led elsewhere.
+/// The error for a request to a node that does not lead the shard.
 pub fn not_leader(now: Leadership) -> Refusal {
     match now.leader.filter(|_| !now.is_self) {
         Some(leader) => {
@@ -184,7 +185,7 @@ pub fn not_leader(now: Leadership) -> Refusal {
     }
 }
 
-/// What a caller is told while nobody leads.
+/// The error for a request while the shard has no leader.
 pub fn no_leader() -> Refusal {
     let message = "this shard of consumer groups has no leader now; an election takes about a second: retry";
     Refusal::new(Reason::NoLeader, message).retry_after(RETRY_AFTER)

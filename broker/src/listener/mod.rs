@@ -1,4 +1,4 @@
-//! The protocols that clients speak. A listener translates and limits; it decides nothing.
+//! The client protocols. A listener translates requests and enforces limits; it makes no other decisions.
 
 pub mod connection;
 pub mod grpc;

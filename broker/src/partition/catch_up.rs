@@ -1,43 +1,44 @@
-//! Reading history gives way to live records: a consumer that catches up on gigabytes would otherwise take the cores and
-//! the disk from those who wait for acknowledgements. Pure: the time is given.
+//! Throttles catch-up reads in favour of live publishes. Otherwise a consumer that reads gigabytes of history would
+//! take CPU and disk from producers waiting for acknowledgements. Pure: the caller supplies the time.
 //!
-//! While records come in, all readers of history together read for `LIVE_PERCENT` of the time; the bytes that this gives
-//! follow from how fast the machine reads. Where more comes in than that, they may read `CATCH_UP` times as much as
-//! comes in: who lags behind must not lag behind for ever. Without live records they are not held back, and whoever reads
-//! what is still in memory never is.
+//! While records are being published, all catch-up readers together read for `LIVE_PERCENT` of the time; the resulting
+//! throughput depends on the machine. If the publish rate is higher than that, they may read `CATCH_UP` times the
+//! publish rate, so that a lagging consumer does catch up. Reads are not throttled without live publishes, and reads
+//! from memory are never throttled.
 //!
-//! Invariant: a reader is held back for no longer than its own reads and those of the others have earned, and not for long by theirs.
+//! Invariant: a reader's delay is at most the cost of its own and the other readers' reads, and other readers can delay
+//! it only briefly.
 
 use std::time::{Duration, Instant};
 
 use parking_lot::Mutex;
 
-/// Part of the time that history is read while records come in.
+/// Share of the time spent on catch-up reads while records are being published.
 const LIVE_PERCENT: u32 = 10;
-/// Bytes of history for each byte that comes in, whatever time that takes.
+/// Bytes of catch-up reads allowed per byte published, however long they take.
 const CATCH_UP: u64 = 2;
-/// No reader is held back for longer by what others have read: of a thousand partitions each read takes as long as all those at
-/// the same time, and what they would owe together is more than anybody has read.
-const REST_MAX: Duration = Duration::from_millis(500);
-/// Records count as coming in for so long after the last one; the rate is measured over at least as long.
+/// The longest delay that other readers can cause. With a thousand partitions, each read takes as long as all
+/// concurrent reads together, so the summed cost far exceeds the real one.
+const DELAY_MAX: Duration = Duration::from_millis(500);
+/// Publishing counts as live for this long after the last record. Also the shortest window for measuring the rate.
 const LIVE_FOR: Duration = Duration::from_millis(250);
 
-/// When history may be read next, for all readers of a node.
+/// Schedules the catch-up reads of all readers on a node.
 #[derive(Debug, Default)]
 pub struct CatchUpThrottle(Mutex<State>);
 
 #[derive(Debug, Default)]
 struct State {
-    /// Bytes of records that had come in at the last look. What the journal writes for itself is none: after a burst it does
-    /// so for a while, and readers would be held back for nothing.
+    /// Record bytes published as of the last read. The journal's own writes do not count: they continue for a while
+    /// after a burst, and would throttle readers needlessly.
     written: u64,
-    /// When they had grown last.
+    /// When `written` last changed.
     written_at: Option<Instant>,
-    /// Since when the rate is measured, and the bytes then.
+    /// The start of the rate window, and `written` at that time.
     window: Option<(Instant, u64)>,
-    /// Bytes that came in within a second.
+    /// Bytes published per second.
     rate: u64,
-    /// When all reads until now are made up for.
+    /// When the cost of all reads so far is paid off.
     free_at: Option<Instant>,
 }
 
@@ -56,8 +57,8 @@ impl State {
 }
 
 impl CatchUpThrottle {
-    /// Notes a read of so many bytes of history that took so long and ended now, with `written` bytes of records that have come in
-    /// since the node began; how long its reader should wait before its next one.
+    /// Records a catch-up read of `bytes` that lasted `took` and finished at `now`. Returns how long the reader should
+    /// wait before its next read. `written` is the total of record bytes published since the node started.
     pub fn rest(&self, now: Instant, took: Duration, bytes: u64, written: u64) -> Duration {
         let mut state = self.0.lock();
         state.note(now, written);
@@ -66,12 +67,12 @@ impl CatchUpThrottle {
             state.free_at = None;
             return Duration::ZERO;
         }
-        let began = now.checked_sub(took).unwrap_or(now);
+        let started = now.checked_sub(took).unwrap_or(now);
         let by_time = took * (100 / LIVE_PERCENT);
         let by_bytes = Duration::from_secs_f64(bytes as f64 / (CATCH_UP * state.rate).max(1) as f64);
         let own = by_time.min(by_bytes);
-        let free_at = state.free_at.map_or(began, |at| at.max(began)) + own;
-        let free_at = free_at.min(now + REST_MAX.max(own));
+        let free_at = state.free_at.map_or(started, |at| at.max(started)) + own;
+        let free_at = free_at.min(now + DELAY_MAX.max(own));
         state.free_at = Some(free_at);
         free_at.saturating_duration_since(now)
     }
@@ -85,41 +86,41 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn nobody_rests_while_nothing_comes_in() {
-        let (pace, zero) = (CatchUpThrottle::default(), Instant::now());
-        assert_eq!(pace.rest(zero, READ, MIB, 0), Duration::ZERO);
-        assert!(pace.rest(zero, READ, MIB, 7) > Duration::ZERO);
-        assert!(pace.rest(zero + LIVE_FOR / 2, READ, MIB, 7) > Duration::ZERO, "a moment ago is live");
-        assert_eq!(pace.rest(zero + LIVE_FOR, READ, MIB, 7), Duration::ZERO);
+    fn reads_are_not_delayed_without_publishes() {
+        let (throttle, zero) = (CatchUpThrottle::default(), Instant::now());
+        assert_eq!(throttle.rest(zero, READ, MIB, 0), Duration::ZERO);
+        assert!(throttle.rest(zero, READ, MIB, 7) > Duration::ZERO);
+        assert!(throttle.rest(zero + LIVE_FOR / 2, READ, MIB, 7) > Duration::ZERO, "a recent publish counts as live");
+        assert_eq!(throttle.rest(zero + LIVE_FOR, READ, MIB, 7), Duration::ZERO);
     }
 
-    /// As where each of a thousand partitions is read for a long time, because all of them are.
+    /// Models a thousand partitions whose reads are slow because they all run at once.
     #[test]
-    fn nobody_rests_for_long() {
-        let (pace, zero) = (CatchUpThrottle::default(), Instant::now());
-        let rests = (1..=1_000).map(|written| pace.rest(zero + READ, READ * 20, MIB, written));
-        assert_eq!(rests.max(), Some(REST_MAX));
+    fn the_delay_is_capped() {
+        let (throttle, zero) = (CatchUpThrottle::default(), Instant::now());
+        let delays = (1..=1_000).map(|written| throttle.rest(zero + READ, READ * 20, MIB, written));
+        assert_eq!(delays.max(), Some(DELAY_MAX));
     }
 
-    /// Reads of 1 ms and 1 MiB within a second, while so many bytes are written in each millisecond.
+    /// Counts the reads of 1 ms and 1 MiB that fit into one second at the given publish rate.
     fn reads_in_a_second(readers: usize, written_per_ms: u64) -> usize {
-        let (pace, zero) = (CatchUpThrottle::default(), Instant::now());
+        let (throttle, zero) = (CatchUpThrottle::default(), Instant::now());
         let written = |now: Instant| written_per_ms * (now - zero).as_millis() as u64;
-        // The rate is known from the second look on.
+        // The rate is known from the second sample on.
         for at in [zero, zero + LIVE_FOR] {
-            pace.rest(at, Duration::ZERO, 0, written(at));
+            throttle.rest(at, Duration::ZERO, 0, written(at));
         }
         let begin = zero + LIVE_FOR;
         let mut next = vec![begin; readers];
         let mut reads = 0;
         loop {
-            let who = (0..readers).min_by_key(|&who| next[who]).expect("a reader");
-            let now = next[who] + READ;
+            let reader = (0..readers).min_by_key(|&reader| next[reader]).expect("a reader");
+            let now = next[reader] + READ;
             if now > begin + Duration::from_secs(1) {
                 return reads;
             }
             reads += 1;
-            next[who] = now + pace.rest(now, READ, MIB, written(now));
+            next[reader] = now + throttle.rest(now, READ, MIB, written(now));
         }
     }
 
@@ -131,9 +132,9 @@ mod tests {
         }
     }
 
-    /// A tenth of the time gives 100 MiB a second here, and 200 MiB come in.
+    /// A tenth of the time gives 100 MiB/s here, while 200 MiB/s are published.
     #[test]
-    fn who_lags_behind_catches_up() {
+    fn a_lagging_reader_catches_up() {
         for readers in [1, 3] {
             let reads = reads_in_a_second(readers, 200 * MIB / 1000);
             assert!((380..=420).contains(&reads), "{readers} readers: {reads} reads of 1 MiB in a second");

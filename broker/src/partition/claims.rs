@@ -1,9 +1,9 @@
-//! Named producers on a partition's leader: what it must know of them from the cluster, and what it tells one that
-//! begins again.
+//! Named producers on a partition's leader: fencing older instances, and reporting the last stored record to a producer
+//! that restarts.
 //!
-//! Two guards, and what each is worth: [`Claims`] is asked about every batch and knows what this node has heard of the
-//! cluster's names, so an older instance is refused everywhere soon after a claim; the partition's own table and fences
-//! ([`busbar_machine::partition`]) are replicated with the records and hold whatever a node has or has not heard.
+//! There are two guards. [`Claims`] is checked for every batch and reflects this node's view of the catalog, so an
+//! older instance is refused everywhere soon after a claim. The partition's own producer table and fences
+//! ([`busbar_machine::partition`]) are replicated with the records, and hold even if a node's view is stale.
 
 use busbar_machine::partition::EntryHead;
 use busbar_proto::{Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence};
@@ -14,16 +14,16 @@ use super::{
 };
 use crate::raft::Proposal;
 
-/// What the cluster knows of the names of producers, as far as this node has heard.
+/// This node's view of the cluster's producer names.
 pub trait Claims: Send + Sync {
-    /// Where batches of this id and epoch are of an instance that was replaced: the epoch that replaced it.
+    /// If this producer id and epoch belong to a replaced instance, returns the epoch that replaced it.
     fn replaced_by(&self, id: ProducerId, epoch: ProducerEpoch) -> Option<ProducerEpoch>;
 }
 
 /// A producer's newest record in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LastStored {
-    /// The epoch that it was written under.
+    /// The producer epoch under which it was written.
     pub epoch: ProducerEpoch,
     /// Its sequence.
     pub sequence: Sequence,
@@ -32,12 +32,12 @@ pub struct LastStored {
 }
 
 impl Replica {
-    /// Fences the epochs of a producer below `epoch` on every replica, and returns what is stored of it then: nothing
-    /// of those epochs is stored later, whoever leads.
+    /// Fences all epochs of a producer below `epoch` on every replica, and returns the producer's last stored record.
+    /// No leader stores a batch of those epochs afterwards.
     ///
     /// # Errors
-    /// [`Reason::NotLeader`], [`Reason::NoLeader`]; [`Reason::ProducerFenced`] when a newer epoch was here first;
-    /// [`Reason::DiskFull`]; [`Reason::OutcomeUnknown`]: ask again.
+    /// [`Reason::NotLeader`], [`Reason::NoLeader`]; [`Reason::ProducerFenced`] if a newer epoch came first;
+    /// [`Reason::DiskFull`]; [`Reason::OutcomeUnknown`], which can be retried.
     pub async fn fence(
         &self,
         producer: ProducerId,
@@ -56,7 +56,8 @@ impl Replica {
         proposed.map_err(|error| refusal(&error, self.group().leadership()))?;
         let machine = self.group().shared().read();
         if let Some(newer) = machine.oldest_epoch(producer).filter(|&oldest| oldest > epoch) {
-            let message = format!("epoch {newer} of producer {producer} has begun, so {epoch} is over: close it");
+            let message =
+                format!("epoch {epoch} of producer {producer} is fenced by epoch {newer}: close the producer");
             return Err(Refusal::new(Reason::ProducerFenced, message));
         }
         Ok(machine.producer(producer).map(|known| {

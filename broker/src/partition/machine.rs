@@ -1,4 +1,4 @@
-//! The partition's pure machine under the raft adapter.
+//! Connects the partition's pure state machine to the Raft adapter.
 
 use busbar_machine::partition::{EntryHead, PartitionMachine};
 use busbar_proto::{LogIndex, LogPosition};

@@ -1,9 +1,9 @@
-//! Partitions on this node: one [`Replica`] each, with its [`sequencer`] (the only writer), its [`reader`]s and its
-//! [`cleaner`].
+//! The partitions on this node. Each has a [`Replica`] with a [`sequencer`] (the only writer), [`reader`]s and a
+//! [`cleaner`] for compaction.
 //!
 //! ```text
-//!   publish ─▶ queue (bytes admitted before) ─▶ sequencer ─▶ raft group ─▶ applied ─▶ answers, high watermark
-//!                                                                                      └▶ readers woken
+//!   publish ─▶ admission ─▶ queue ─▶ sequencer ─▶ Raft group ─▶ applied ─▶ responses, high watermark
+//!                                                                   └▶ readers woken
 //! ```
 
 pub mod catch_up;

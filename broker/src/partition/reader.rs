@@ -1,9 +1,9 @@
-//! Reads a partition in offset order, batch by batch, never past the high watermark. A reader is a position: it
-//! holds no lock, file or memory between calls, so a slow one costs nobody anything.
+//! Reads a partition's batches in offset order, never past the high watermark. A reader is only a position: it holds no
+//! lock, file or memory between calls, so a slow reader costs nothing.
 //!
-//! Entries that were voided when applied are skipped, and so is what lies below the wanted offset, batches that compaction
-//! hollowed, and those whose digest says that the filter wants none of their records. Batches are never cut: the first
-//! one may begin below the wanted offset. A batch without a digest, or with one that is not understood, is never skipped.
+//! A reader skips rejected entries, batches below the requested offset, compacted placeholders, and batches whose
+//! digest shows that no record matches the filter. A batch with a missing or undecodable digest is never filtered out.
+//! Batches are never split, so the first one may start below the requested offset.
 
 use std::{ops::Range, sync::Arc};
 
@@ -18,59 +18,51 @@ use bytes::Bytes;
 use super::Replica;
 use crate::raft::{AppliedState, ReaderGuard, group::Logged};
 
-/// Batches are handed out in runs of about this size, so that a client that stops reading keeps little waiting.
+/// Batches are returned in runs of about this size, so that a client that stops reading holds little memory.
 const RUN_BYTES: usize = 256 << 10;
 
 /// A position in a partition.
 pub struct Reader {
     replica: Arc<Replica>,
     next_offset: Offset,
-    /// Where `next_offset` is or will be in the log; `None` = to be looked up.
+    /// The log index at which `next_offset` is or will be stored; `None` if it has to be looked up.
     next_index: Option<LogIndex>,
     filter: Option<Filter>,
-    /// Bytes that the last read took from the disk: memory did not hold them any more.
+    /// Bytes that the last read fetched from disk because they were not cached.
     history_bytes: u64,
     applied: tokio::sync::watch::Receiver<AppliedState>,
-    _seat: ReaderGuard,
+    _guard: ReaderGuard,
 }
 
-/// Batches that follow one another.
+/// Consecutive batches.
 #[derive(Clone, Debug)]
 pub struct Run {
-    /// Of the first record of the first batch.
+    /// The offset of the first record of the first batch.
     pub first_offset: Offset,
-    /// After the last record of the last batch.
+    /// The offset after the last record of the last batch.
     pub next_offset: Offset,
     /// The whole batches, back to back.
     pub batches: Bytes,
 }
 
-/// What is applied at one moment. An installed checkpoint changes all of it at once, and the log only after that: until then
-/// entries may stand there that were never committed.
+/// A consistent view of the applied state. Installing a checkpoint replaces that state atomically but changes the log
+/// only afterwards. In between, the log may hold entries that were never committed.
 struct View {
     log_start: Offset,
     high_watermark: Offset,
-    /// Entries below are committed.
+    /// Entries below this index are committed.
     end: LogIndex,
-    /// Those that readers must skip, from the reader's position on.
+    /// The rejected entries from the reader's position on, which it must skip.
     rejected_entries: Vec<LogIndex>,
 }
 
 impl Reader {
     pub(super) fn new(replica: Arc<Replica>, from: Offset) -> Self {
-        let (applied, register_reader) = (replica.group().shared().watch(), replica.group().register_reader());
-        Self {
-            replica,
-            next_offset: from,
-            next_index: None,
-            filter: None,
-            history_bytes: 0,
-            applied,
-            _seat: register_reader,
-        }
+        let (applied, guard) = (replica.group().shared().watch(), replica.group().register_reader());
+        Self { replica, next_offset: from, next_index: None, filter: None, history_bytes: 0, applied, _guard: guard }
     }
 
-    /// The same, without batches in which no record can match.
+    /// Makes the reader skip batches in which no record can match the filter.
     #[must_use]
     pub fn filtered(self, filter: Option<Filter>) -> Self {
         Self { filter, ..self }
@@ -81,27 +73,27 @@ impl Reader {
         self.next_offset
     }
 
-    /// Goes back to where it has been: what was read from there on is read again.
+    /// Moves back to an earlier offset, to read from there again.
     pub fn rewind(&mut self, to: Offset) {
         (self.next_offset, self.next_index) = (to, None);
     }
 
-    /// How much the last read took from the disk, in bytes; 0 when memory had it all.
+    /// Bytes that the last read fetched from disk; 0 if everything was cached.
     pub fn history_bytes(&self) -> u64 {
         self.history_bytes
     }
 
-    /// The high watermark now.
+    /// The current high watermark.
     pub fn high_watermark(&self) -> Offset {
         self.replica.bounds().1
     }
 
-    /// Whole batches from the position on, about `max_bytes` of them but at least one entry; empty when the reader is
-    /// at the high watermark, or has moved on and found nothing but what the filter or compaction leaves out. Cancel safe:
-    /// the position moves only on return.
+    /// Reads whole batches from the current position: about `max_bytes`, but at least one entry. The result is empty at
+    /// the high watermark, or if the reader advanced only over filtered or compacted batches. Cancel safe: the position
+    /// changes only on return.
     ///
     /// # Errors
-    /// [`Reason::OffsetOutOfRange`] below the log start, [`Reason::StorageCorrupt`] where stored bytes are damaged.
+    /// [`Reason::OffsetOutOfRange`] below the log start, [`Reason::StorageCorrupt`] if stored bytes are damaged.
     pub async fn next(&mut self, max_bytes: usize) -> Result<Vec<Run>, Refusal> {
         self.history_bytes = 0;
         loop {
@@ -117,7 +109,7 @@ impl Reader {
                 None => {
                     let found = self.find().await;
                     if self.next_offset < self.replica.bounds().0 {
-                        continue; // retention was faster: what is left would be taken for what was looked for
+                        continue; // retention removed the offset meanwhile, so the search result is wrong
                     }
                     found?
                 }
@@ -126,7 +118,7 @@ impl Reader {
             let (entries, next_index) = match self.replica.group().read_records_to(index, end, max_bytes).await {
                 Ok(read) => read,
                 Err(ReadError::Purged { .. }) => {
-                    // The log start moved past us between the check and the read: look again.
+                    // The log start passed this position between the check and the read. Check again.
                     self.next_index = None;
                     tokio::task::yield_now().await;
                     continue;
@@ -139,7 +131,7 @@ impl Reader {
             let mut runs = Vec::with_capacity(entries.len());
             let mut next_offset = self.next_offset;
             for entry in entries.iter().filter(|entry| !rejected_entries.contains(&entry.index)) {
-                self.wanted(entry, &mut next_offset, &mut runs)?;
+                self.collect_runs(entry, &mut next_offset, &mut runs)?;
             }
             let moved = next_index > index;
             let passed = next_offset > self.next_offset;
@@ -153,7 +145,7 @@ impl Reader {
 
     fn view(&self) -> View {
         let shared = self.replica.group().shared();
-        // Before the machine is looked at: it may be ahead of that, never behind.
+        // Read this before the state machine, which can then be ahead of it but never behind.
         let end = shared.applied().at.index.next();
         let machine = shared.read();
         let rejected_entries = machine.rejected_entries_from(self.next_index.unwrap_or_default()).collect();
@@ -177,12 +169,12 @@ impl Reader {
         })
     }
 
-    /// The batches of `entry` from `next_offset` on that are wanted; moves it past all of them.
-    fn wanted(&self, entry: &Logged, next_offset: &mut Offset, runs: &mut Vec<Run>) -> Result<(), Refusal> {
+    /// Appends the matching batches of `entry` from `next_offset` on to `runs`, and moves `next_offset` past the entry.
+    fn collect_runs(&self, entry: &Logged, next_offset: &mut Offset, runs: &mut Vec<Run>) -> Result<(), Refusal> {
         let corrupt = |what: &str| Refusal::new(Reason::StorageCorrupt, format!("log entry {}: {what}", entry.index));
         let head = EntryHead::decode(&entry.head).map_err(|error| corrupt(&error.to_string()))?;
         if head.body_bytes() != entry.body.len() as u64 {
-            return Err(corrupt("its body is not as long as its summary says"));
+            return Err(corrupt("the body length does not match the entry head"));
         }
         let EntryHead::Batches { batches, .. } = head else { return Ok(()) };
         let mut at = 0;
@@ -213,7 +205,7 @@ impl Reader {
 
     fn may_match(&self, digest: &[u8]) -> bool {
         let Some(filter) = &self.filter else { return true };
-        // What is not known may match.
+        // Without a usable digest, any record may match.
         digest.is_empty() || Digest::decode(digest).map_or(true, |digest| filter.may_match(&digest))
     }
 }
@@ -226,7 +218,7 @@ fn close(open: Option<(Range<Offset>, Range<usize>)>, body: &Bytes, runs: &mut V
     }));
 }
 
-/// The refusal for an offset that is not there (any more, or yet).
+/// The error for an offset below the log start or above the high watermark.
 pub(crate) fn out_of_range(wanted: Offset, log_start: Offset, high_watermark: Offset) -> Refusal {
     let message = format!(
         "offset {wanted} is not in this partition: it holds {log_start} to {high_watermark} (exclusive); \

@@ -1,7 +1,7 @@
-//! One partition's replica on this node: admission of publishes, bounds, readers, and what upkeep needs.
+//! One partition's replica on this node: publish admission, offset bounds, readers and maintenance operations.
 //!
-//! Bytes are admitted before they are kept: a publish waits for room in the partition's and in the node's budget, and what
-//! waits too long is refused with a delay. Nothing here queues without a bound.
+//! Bytes are admitted before they are queued. A publish waits for the partition's budget and the node's budget. If it
+//! waits too long, it is refused with a retry delay. Every queue here is bounded.
 
 use std::{
     sync::{
@@ -43,76 +43,76 @@ use crate::{
     util::channel::{Closed, Sender, channel},
 };
 
-/// Publishes queued before the sequencer; their bytes are bounded by the budgets.
+/// The most publishes queued for the sequencer. The budgets bound their bytes.
 const QUEUE_PUBLISHES: usize = 4096;
-/// What may be told beside a batch.
-const BESIDE_BYTES_MAX: usize = limits::DIGEST_BYTES_MAX + limits::KEY_DIGEST_BYTES_MAX;
-/// How long a publish may wait for room before it is refused.
-const ADMISSION_WAIT: Duration = Duration::from_secs(5);
+/// The largest envelope (header digest and key digest) of a batch.
+const ENVELOPE_BYTES_MAX: usize = limits::DIGEST_BYTES_MAX + limits::KEY_DIGEST_BYTES_MAX;
+/// How long a publish may wait for admission before it is refused.
+const ADMISSION_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a replica is made of.
+/// The parts and settings of a [`Replica`].
 pub struct ReplicaOptions {
     /// The topic.
     pub topic: TopicId,
-    /// Number within the topic.
+    /// The partition's number within the topic.
     pub partition: PartitionId,
-    /// Its raft group, started.
+    /// The partition's Raft group, already started.
     pub group: Group<PartitionMachine>,
     /// The topic's configuration.
     pub config: TopicConfig,
-    /// Whether that was ever changed.
+    /// Whether the configuration has ever been changed.
     pub config_changed: bool,
-    /// The node's disk.
+    /// The node's free disk space.
     pub disk: Arc<DiskSpace>,
-    /// Time.
+    /// The node's clock.
     pub clock: Arc<dyn Clock>,
-    /// What the cluster knows of named producers.
+    /// This node's view of the named producers.
     pub claims: Arc<dyn Claims>,
     /// The replica's own tasks.
     pub tasks: Tasks,
-    /// The node's budget of publish bytes under way.
+    /// The node's budget of publish bytes in flight.
     pub node_budget: Arc<Semaphore>,
-    /// The node's entries under way.
+    /// The node's count of entries in flight.
     pub inflight: InflightLimiter,
     /// The partition's budget, in bytes.
     pub partition_bytes: usize,
 }
 
-/// What a client wants stored.
+/// A batch that a client wants to publish.
 pub struct PublishBatch {
     /// The whole batch, not verified.
     pub batch: Pieces,
-    /// What its producer told of its records' headers; sound, or empty.
+    /// The producer's digest of the record headers; valid or empty.
     pub digest: Bytes,
-    /// What it told of their keys; sound, or empty.
+    /// The producer's digest of the record keys; valid or empty.
     pub keys: Bytes,
-    /// Refuse instead of store after this time, milliseconds since the Unix epoch.
+    /// The batch is refused after this time, in milliseconds since the Unix epoch.
     pub deadline_unix_ms: Option<i64>,
-    /// Whether publishes for other partitions wait until this one is taken.
+    /// Whether publishes to other partitions wait until this one is admitted.
     pub blocks_other_partitions: bool,
 }
 
-/// See the module.
+/// One partition's replica on this node.
 pub struct Replica {
     topic: TopicId,
     partition: PartitionId,
     group: Arc<Group<PartitionMachine>>,
     settings: RwLock<Settings>,
     pub(super) cleaning: Mutex<Cleaning>,
-    /// The last entry of the segment that retention has looked at last, and when its records were taken.
-    pub(super) last_dated: Mutex<Option<(u64, i64)>>,
+    /// Cache for retention: the last index of the segment checked most recently, and its append time.
+    pub(super) append_time_cache: Mutex<Option<(u64, i64)>>,
     disk: Arc<DiskSpace>,
-    /// Too few of its replicas have room on their disks.
-    is_short_of_disks: AtomicBool,
+    /// Whether too few replicas have free disk space.
+    is_quorum_disk_low: AtomicBool,
     clock: Arc<dyn Clock>,
     tasks: Tasks,
     node_budget: Arc<Semaphore>,
-    room: ByteBudget,
+    budget: ByteBudget,
     queue: Sender<Publish>,
 }
 
 impl Replica {
-    /// Starts the sequencer over a started group.
+    /// Starts the sequencer on a running Raft group.
     pub fn start(options: ReplicaOptions) -> Arc<Self> {
         let ReplicaOptions { topic, partition, group, config, disk, clock, claims, tasks, .. } = options;
         let ReplicaOptions { node_budget, partition_bytes, config_changed, inflight, .. } = options;
@@ -120,8 +120,8 @@ impl Replica {
         let (queue, publishes) = channel(QUEUE_PUBLISHES);
         let sequencer = SequencerTask { group: group.clone(), clock: clock.clone(), claims, inflight, publishes };
         tasks.spawn_until_done(sequencer.run(tasks.clone()));
-        // The largest batch allowed has room with all that may be told beside it: else it would wait in vain.
-        let room = ByteBudget::new(partition_bytes + BESIDE_BYTES_MAX, clock.clone());
+        // The largest batch must fit together with its envelope, or it would never be admitted.
+        let budget = ByteBudget::new(partition_bytes + ENVELOPE_BYTES_MAX, clock.clone());
         let settings = RwLock::new(Settings::new(config, config_changed, clock.now()));
         Arc::new(Self {
             topic,
@@ -129,13 +129,13 @@ impl Replica {
             group,
             settings,
             cleaning: Mutex::default(),
-            last_dated: Mutex::default(),
+            append_time_cache: Mutex::default(),
             disk,
-            is_short_of_disks: AtomicBool::new(false),
+            is_quorum_disk_low: AtomicBool::new(false),
             clock,
             tasks,
             node_budget,
-            room,
+            budget,
             queue,
         })
     }
@@ -145,17 +145,17 @@ impl Replica {
         self.topic
     }
 
-    /// Number within the topic.
+    /// The partition's number within the topic.
     pub fn partition(&self) -> PartitionId {
         self.partition
     }
 
-    /// Its raft group.
+    /// The partition's Raft group.
     pub fn group(&self) -> &Arc<Group<PartitionMachine>> {
         &self.group
     }
 
-    /// Its raft group's id.
+    /// The id of the Raft group.
     pub fn group_id(&self) -> GroupId {
         self.group.id()
     }
@@ -176,56 +176,61 @@ impl Replica {
         (machine.log_start(), machine.high_watermark())
     }
 
-    /// Verifies a batch, waits for room and queues it; `answer` is called once with the outcome, also on refusal.
-    /// Not cancel safe: a cancelled call may have queued it.
-    pub async fn publish(&self, offered: PublishBatch, answer: Box<dyn FnOnce(PublishResult) + Send>) {
-        let PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions } = offered;
+    /// Verifies a batch, waits for admission and queues it. `respond` is called exactly once, also on refusal. Not
+    /// cancel safe: a cancelled call may have queued the batch.
+    pub async fn publish(&self, request: PublishBatch, respond: Box<dyn FnOnce(PublishResult) + Send>) {
+        let PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions } = request;
         let leadership = self.group.leadership();
         if !leadership.is_self && leadership.leader.is_some() {
-            return answer(Err(not_leader(leadership)));
+            return respond(Err(not_leader(leadership)));
         }
         let checked = self.check(&batch).and_then(|header| Ok((header, self.check_keys(&header, keys)?)));
         let (header, keys) = match checked {
             Ok(checked) => checked,
-            Err(refusal) => return answer(Err(refusal)),
+            Err(refusal) => return respond(Err(refusal)),
         };
         let bytes = u32::try_from(batch.len() + digest.len() + keys.len()).unwrap_or(u32::MAX);
-        let permits = match tokio::time::timeout(ADMISSION_WAIT, self.admitted(bytes, blocks_other_partitions)).await {
-            Ok(Ok(permits)) => permits,
-            Ok(Err(refusal)) => return answer(Err(refusal)),
-            Err(_) => return answer(Err(overloaded())),
-        };
-        let publish = Publish { header, batch, digest, keys, deadline_unix_ms, answer, permits };
+        let permits =
+            match tokio::time::timeout(ADMISSION_TIMEOUT, self.acquire_budget(bytes, blocks_other_partitions)).await {
+                Ok(Ok(permits)) => permits,
+                Ok(Err(refusal)) => return respond(Err(refusal)),
+                Err(_) => return respond(Err(overloaded())),
+            };
+        let publish = Publish { header, batch, digest, keys, deadline_unix_ms, respond, permits };
         if let Err(Closed(publish)) = self.queue.send(publish).await {
-            (publish.answer)(Err(stopping()));
+            (publish.respond)(Err(stopping()));
         }
     }
 
-    /// Takes so many bytes out of the partition's and the node's budget, once they are there. Cancel safe.
-    async fn admitted(&self, bytes: u32, blocks_other_partitions: bool) -> Result<[OwnedSemaphorePermit; 2], Refusal> {
-        let partition = self.room.take(bytes, blocks_other_partitions, || self.group.shared().watch()).await?;
-        // Spent by all partitions together: that all streams wait is what it is for.
+    /// Waits for `bytes` of the partition's budget and the node's budget, and takes them. Cancel safe.
+    async fn acquire_budget(
+        &self,
+        bytes: u32,
+        blocks_other_partitions: bool,
+    ) -> Result<[OwnedSemaphorePermit; 2], Refusal> {
+        let partition = self.budget.take(bytes, blocks_other_partitions, || self.group.shared().watch()).await?;
+        // All partitions share this budget, so blocking every stream is intended.
         let node = self.node_budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
         Ok([partition, node])
     }
 
     pub(super) fn check_disk(&self) -> Result<(), Refusal> {
         if self.disk.is_low() {
-            let message = "the disk is nearly full: publishes are refused until space is freed; reads go on";
+            let message = "the disk is nearly full: publishes are refused until space is freed; reads continue";
             return Err(Refusal::new(Reason::DiskFull, message).retry_after(Duration::from_secs(1)));
         }
-        if self.is_short_of_disks.load(Relaxed) {
+        if self.is_quorum_disk_low.load(Relaxed) {
             let message = "the disk is nearly full on most nodes that have this partition: publishes are refused until \
-                           space is freed there; reads go on";
-            // Nothing is wrong with this node.
+                           space is freed there; reads continue";
+            // Not `DiskFull`: this node is healthy.
             return Err(Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1)));
         }
         Ok(())
     }
 
-    /// Notes whether too few of its replicas have room on their disks: then a leader takes no records, either.
+    /// Records whether too few replicas have free disk space. The leader refuses publishes in that case.
     pub fn note_short_of_disks(&self, is_short: bool) {
-        self.is_short_of_disks.store(is_short, Relaxed);
+        self.is_quorum_disk_low.store(is_short, Relaxed);
     }
 
     fn check(&self, batch: &Pieces) -> Result<BatchHeader, Refusal> {
@@ -238,16 +243,16 @@ impl Replica {
         batch.verify(limit).map_err(|error| Refusal::new(Reason::CorruptBatch, error.to_string()))
     }
 
-    /// What is stored of the keys: nothing, unless the topic is compacted.
+    /// Returns the key digest to store, which is empty unless the topic is compacted.
     fn check_keys(&self, header: &BatchHeader, keys: Bytes) -> Result<Bytes, Refusal> {
         if !self.config().cleanup.compacts() {
             return Ok(Bytes::new());
         }
-        let told = KeyDigest::decode(&keys).map_or(0, |digest| digest.len());
-        if keys.is_empty() || told != header.record_count as usize {
+        let key_count = KeyDigest::decode(&keys).map_or(0, |digest| digest.len());
+        if keys.is_empty() || key_count != header.record_count as usize {
             let message = format!(
-                "the topic is compacted, and of a batch of {} records the keys of {told} were told: each record needs a key, \
-                 and its producer a client that knows of compaction (at most {} records a batch)",
+                "the topic is compacted, but the key digest has {key_count} keys for a batch of {} records: \
+                 each record needs a key, and the client must support compaction (at most {} records per batch)",
                 header.record_count,
                 limits::COMPACTED_BATCH_RECORDS_MAX
             );
@@ -256,11 +261,11 @@ impl Replica {
         Ok(keys)
     }
 
-    /// Whether this replica leads and knows everything that was committed before it did.
+    /// Checks that this replica is the leader and has applied everything committed in earlier terms.
     ///
     /// # Errors
-    /// [`Reason::NotLeader`]; [`Reason::NoLeader`] while the first entry of its term is not applied: until then its
-    /// high watermark may be below what its predecessor has shown to readers.
+    /// [`Reason::NotLeader`]; [`Reason::NoLeader`] until the first entry of its term is applied, because its high
+    /// watermark may be below the one that the previous leader showed to readers.
     pub fn require_leading(&self) -> Result<(), Refusal> {
         let leadership = self.group.leadership();
         if !leadership.is_self {
@@ -272,12 +277,12 @@ impl Replica {
         Ok(())
     }
 
-    /// Waits until the high watermark is at `offset`, or so long at most: a replica that does not lead is a little
-    /// behind those that a reader may come from. Cancel safe.
-    pub async fn reaches(&self, offset: Offset, patience: Duration) {
-        let (mut applied, _seat) = (self.group.shared().watch(), self.group.register_reader());
-        // Too late, or stopped: what is asked for next says so.
-        let _ = tokio::time::timeout(patience, applied.wait_for(|state| state.mark >= offset.get())).await;
+    /// Waits at most `timeout` for the high watermark to reach `offset`. A follower can be slightly behind the replica
+    /// that a consumer last read from. Cancel safe.
+    pub async fn reaches(&self, offset: Offset, timeout: Duration) {
+        let (mut applied, _guard) = (self.group.shared().watch(), self.group.register_reader());
+        // On a timeout or a stop, the caller's next request reports the error.
+        let _ = tokio::time::timeout(timeout, applied.wait_for(|state| state.mark >= offset.get())).await;
     }
 
     /// A reader from `offset`.
@@ -292,9 +297,9 @@ impl Replica {
         Ok(Reader::new(self.clone(), offset))
     }
 
-    /// The offset of the first record at or after a time, as far as batches tell; the high watermark if there is none.
-    /// Records may have any times, in any order: the log's own index leads from one entry that may have such a record to the
-    /// next, and nothing between them is read.
+    /// Returns the base offset of the first batch with a record at or after `time_ms`, or the high watermark if there
+    /// is none. Timestamps can be in any order: the log's time index leads from one candidate entry to the next, and
+    /// nothing between them is read.
     pub async fn offset_at(&self, time_ms: i64) -> Result<Offset, Refusal> {
         let (log_start, high_watermark) = self.bounds();
         let unreadable = |error: busbar_storage::ReadError| {
@@ -303,7 +308,7 @@ impl Replica {
         let mut from = LogIndex::new(0);
         while let Some(found) = self.group.log().find_time_from(from.get(), time_ms).await.map_err(unreadable)? {
             let found = LogIndex::new(found);
-            // That one alone, as a rule. It has no such record if it was voided.
+            // Usually reads just that entry. A rejected entry holds no records.
             let (entries, next) = self.group.read_records(found, 1).await.map_err(unreadable)?;
             for entry in entries.iter().filter(|entry| !self.group.shared().read().is_rejected(entry.index)) {
                 let Ok(EntryHead::Batches { batches, .. }) = EntryHead::decode(&entry.head) else { continue };
@@ -319,7 +324,7 @@ impl Replica {
         Ok(high_watermark)
     }
 
-    /// Moves the log start, on every replica. Only on the leader.
+    /// Moves the log start on every replica. Only the leader can do this.
     pub async fn trim(&self, log_start: Offset) -> Result<(), ProposeError> {
         let head = EntryHead::Trim { log_start }.encode();
         let head_len = u32::try_from(head.len()).unwrap_or(u32::MAX);
@@ -328,15 +333,15 @@ impl Replica {
         self.group.propose(proposal).await.map(drop)
     }
 
-    /// Takes the topic's new configuration: it counts at once, but for a smaller limit of batches, which leaves some time
-    /// to those on their way.
+    /// Applies the topic's new configuration at once. Only a smaller batch limit has a grace period, for batches in
+    /// flight.
     pub fn reconfigure(&self, config: TopicConfig) {
         self.settings.write().change(config, self.clock.now());
     }
 
-    /// Stops the sequencer and the group. The log stays.
+    /// Stops the sequencer and the Raft group, and keeps the log.
     pub async fn stop(&self, checkpoint: bool) {
-        self.room.close();
+        self.budget.close();
         if checkpoint {
             self.group.checkpoint().await;
         }

@@ -1,15 +1,15 @@
-//! The partition's only writer: one task that turns publishes into raft entries, in order.
+//! The partition's only writer: one task that turns publishes into Raft entries, in order.
 //!
-//! It coalesces what is waiting into one entry of up to [`limits::ENTRY_BYTES_TARGET`]. While few entries are under way
-//! it proposes at once (no added latency); while many are, publishes gather (large entries when busy): see [`InflightLimiter`]. The pure half,
-//! which decides offsets and duplicates, is [`busbar_machine::partition::Sequencer`].
+//! It combines waiting publishes into one entry of up to [`limits::ENTRY_BYTES_TARGET`]. With few entries in flight it
+//! proposes at once and adds no latency. With many, publishes accumulate into larger entries (see [`InflightLimiter`]).
+//! Offsets and duplicates are decided by the pure [`busbar_machine::partition::Sequencer`].
 //!
 //! Invariants:
-//! * A publish is answered exactly once, in the order of the entries.
-//! * Proposals carry the term whose first entry has been applied: base offsets are stamped on nothing speculative but
-//!   this leader's own proposals. When one of them fails, the rest are settled first, then the state is made anew.
-//! * Nobody waits for a partition that gets nothing done, as one that has lost its majority: what its publishes hold of the
-//!   node's budget is missing to all others.
+//! * Each publish gets exactly one response, in the order of the entries.
+//! * A proposal carries a term whose first entry has been applied, so base offsets depend on nothing speculative except
+//!   this leader's own proposals. When one of them fails, the rest are drained before the state is rebuilt.
+//! * No publish waits for a stalled partition, such as one that has lost its quorum. It would hold node budget that the
+//!   other partitions need.
 
 use std::{collections::VecDeque, pin::Pin, sync::Arc, time::Duration};
 
@@ -34,46 +34,46 @@ use crate::{
     util::channel::Receiver,
 };
 
-/// A partition that gets nothing done for so long, and for twice as long at most, is at a standstill.
-const STANDSTILL: Duration = Duration::from_secs(5);
+/// A partition without progress is declared stalled after one to two of these intervals.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Where a batch is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Stored {
     /// Offset of its first record.
     pub base_offset: Offset,
-    /// It was stored before, by an earlier attempt.
+    /// Whether an earlier attempt had already stored the batch.
     pub duplicate: bool,
 }
 
-/// The answer to a publish.
+/// The response to a publish.
 pub type PublishResult = Result<Stored, Refusal>;
 
-/// A verified batch on its way in, with the bytes it was admitted for.
+/// A verified and admitted batch, queued for the sequencer.
 pub struct Publish {
     /// The verified header.
     pub header: BatchHeader,
     /// The whole batch.
     pub batch: Pieces,
-    /// What its producer told of its records' headers; stored beside it. Sound, or empty.
+    /// The producer's digest of the record headers, stored after the batches; valid or empty.
     pub digest: Bytes,
-    /// What it told of their keys; stored behind that. Sound, or empty.
+    /// The producer's digest of the record keys, stored after the header digests; valid or empty.
     pub keys: Bytes,
-    /// Refuse instead of store after this time, milliseconds since the Unix epoch.
+    /// The batch is refused after this time, in milliseconds since the Unix epoch.
     pub deadline_unix_ms: Option<i64>,
     /// Called once with the outcome.
-    pub answer: Box<dyn FnOnce(PublishResult) + Send>,
-    /// Bytes of the node's and the partition's budget, given back when dropped.
+    pub respond: Box<dyn FnOnce(PublishResult) + Send>,
+    /// The bytes taken from the partition's and the node's budget, released on drop.
     pub permits: [OwnedSemaphorePermit; 2],
 }
 
 struct Waiter {
     stored: Stored,
-    answer: Box<dyn FnOnce(PublishResult) + Send>,
+    respond: Box<dyn FnOnce(PublishResult) + Send>,
     _permits: [OwnedSemaphorePermit; 2],
 }
 
-/// A batch of the entry that is gathered.
+/// A batch of the entry being assembled.
 struct Accepted {
     base_offset: Offset,
     batch: Pieces,
@@ -81,45 +81,45 @@ struct Accepted {
     keys: Bytes,
 }
 
-/// One entry under way.
+/// One entry in flight.
 struct InFlight {
     proposed: Proposed,
     next_offset: Offset,
     waiters: Vec<Waiter>,
-    /// None once nobody waits for it any more.
-    passage: Option<InflightPermit>,
+    /// `None` once the waiters were failed because of a stall.
+    permit: Option<InflightPermit>,
 }
 
-/// What the task may do now.
+/// The sequencer's state.
 enum Role {
-    /// Another node leads, or none.
+    /// Another node is the leader, or there is none.
     Following,
     /// Elected, but this term's first entry is not applied yet: publishes wait in the queue.
     Preparing,
     Leading(Sequencer),
-    /// A proposal failed: settle what is under way, then make the state anew.
-    Settling,
+    /// A proposal failed: drain the entries in flight, then rebuild the state.
+    Draining,
 }
 
-/// Whether anything gets done. The alarm is set anew only when it has rung: for each entry that would cost more than all else
-/// that is done for it here.
-struct Patience {
-    alarm: Pin<Box<Sleep>>,
-    /// Since it was set, something was done, or there was nothing to do.
-    is_content: bool,
+/// Detects a lack of progress. The timer is reset only when it fires: resetting it for each entry would cost more than
+/// all other work on the entry here.
+struct StallDetector {
+    timer: Pin<Box<Sleep>>,
+    /// Whether the partition made progress or was idle since the timer was set.
+    has_progress: bool,
 }
 
-impl Patience {
+impl StallDetector {
     fn new() -> Self {
-        Self { alarm: Box::pin(tokio::time::sleep(STANDSTILL)), is_content: true }
+        Self { timer: Box::pin(tokio::time::sleep(STALL_TIMEOUT)), has_progress: true }
     }
 
-    /// Resolves when nothing was done for too long. Cancel safe.
-    async fn ended(&mut self) {
+    /// Resolves after a whole interval without progress. Cancel safe.
+    async fn stalled(&mut self) {
         loop {
-            self.alarm.as_mut().await;
-            self.alarm.as_mut().reset(deadline_after(STANDSTILL));
-            if !std::mem::replace(&mut self.is_content, false) {
+            self.timer.as_mut().await;
+            self.timer.as_mut().reset(deadline_after(STALL_TIMEOUT));
+            if !std::mem::replace(&mut self.has_progress, false) {
                 return;
             }
         }
@@ -135,8 +135,8 @@ pub(crate) struct SequencerTask {
 }
 
 impl SequencerTask {
-    /// Runs until the publish queue is closed, the group has stopped or `tasks` are cancelled; then answers all that is left.
-    /// So it must not be dropped before.
+    /// Runs until the publish queue is closed, the group stops or `tasks` is cancelled, and then responds to all
+    /// remaining publishes. The future must therefore not be dropped early.
     pub(crate) async fn run(mut self, tasks: Tasks) {
         let cancelled = tasks.cancelled();
         tokio::pin!(cancelled);
@@ -144,44 +144,44 @@ impl SequencerTask {
         let mut applied = self.group.shared().watch();
         let mut in_flight: VecDeque<InFlight> = VecDeque::new();
         let mut role = Role::Following;
-        // A publish taken from the queue that did not fit into the last entry.
-        let mut carried: Option<Publish> = None;
-        // At a standstill what comes is refused.
-        let (mut patience, mut stands_still) = (Patience::new(), false);
+        // A dequeued publish that did not fit into the last entry.
+        let mut overflow: Option<Publish> = None;
+        // While the partition is stalled, new publishes are refused.
+        let (mut stall_detector, mut is_stalled) = (StallDetector::new(), false);
         loop {
             self.update_role(&mut role, &leadership, &in_flight);
             let may_take = match &role {
                 Role::Following => true,
-                Role::Leading(_) => self.inflight.has_room(in_flight.len()),
-                Role::Preparing | Role::Settling => stands_still,
+                Role::Leading(_) => self.inflight.has_capacity(in_flight.len()),
+                Role::Preparing | Role::Draining => is_stalled,
             };
-            let is_waited_for = !in_flight.is_empty() || matches!(role, Role::Preparing);
-            stands_still &= is_waited_for;
-            patience.is_content |= !is_waited_for;
-            if may_take && let Some(publish) = carried.take() {
-                carried = self.take(publish, &mut role, &mut in_flight, &leadership).await;
+            let has_pending_work = !in_flight.is_empty() || matches!(role, Role::Preparing);
+            is_stalled &= has_pending_work;
+            stall_detector.has_progress |= !has_pending_work;
+            if may_take && let Some(publish) = overflow.take() {
+                overflow = self.take(publish, &mut role, &mut in_flight, &leadership).await;
                 continue;
             }
             tokio::select! {
                 biased;
-                outcome = settled(&mut in_flight), if !in_flight.is_empty() => {
-                    patience.is_content = true;
-                    self.on_settled(outcome, &mut role, &mut in_flight, &leadership);
+                outcome = oldest_outcome(&mut in_flight), if !in_flight.is_empty() => {
+                    stall_detector.has_progress = true;
+                    self.on_outcome(outcome, &mut role, &mut in_flight, &leadership);
                 }
                 alive = leadership.changed() => if !alive { break },
                 () = &mut cancelled => break,
                 changed = applied.changed(), if matches!(role, Role::Preparing) => if changed.is_err() { break },
                 publish = self.publishes.recv(), if may_take => match publish {
-                    Some(publish) => carried = self.take(publish, &mut role, &mut in_flight, &leadership).await,
+                    Some(publish) => overflow = self.take(publish, &mut role, &mut in_flight, &leadership).await,
                     None => break,
                 },
-                () = patience.ended(), if is_waited_for && !stands_still => {
-                    stands_still = true;
-                    self.give_up(&mut role, &mut in_flight);
+                () = stall_detector.stalled(), if has_pending_work && !is_stalled => {
+                    is_stalled = true;
+                    self.fail_waiters(&mut role, &mut in_flight);
                 }
             }
         }
-        self.close(carried, in_flight).await;
+        self.close(overflow, in_flight).await;
     }
 
     fn update_role(&self, role: &mut Role, leadership: &LeadershipWatch, in_flight: &VecDeque<InFlight>) {
@@ -194,18 +194,18 @@ impl SequencerTask {
             Role::Leading(sequencer) if sequencer.term() == now.term => return,
             _ => now.term,
         };
-        // Entries of an earlier reign must be settled before offsets are stamped again.
+        // Entries of an earlier term must be resolved before offsets are stamped again.
         let ready = in_flight.is_empty() && self.group.shared().applied().at.term == term;
         *role = if ready {
             Role::Leading(Sequencer::new(&self.group.shared().read(), term))
         } else if in_flight.is_empty() {
             Role::Preparing
         } else {
-            Role::Settling
+            Role::Draining
         };
     }
 
-    /// Handles one publish and whatever else waits; returns one that no longer fitted.
+    /// Proposes `first` and other queued publishes as one entry. Returns a publish that did not fit.
     async fn take(
         &mut self,
         first: Publish,
@@ -214,7 +214,7 @@ impl SequencerTask {
         leadership: &LeadershipWatch,
     ) -> Option<Publish> {
         let Role::Leading(sequencer) = role else {
-            (first.answer)(Err(not_leader(leadership.current())));
+            (first.respond)(Err(not_leader(leadership.current())));
             return None;
         };
         let now_ms = self.clock.unix_ms();
@@ -222,11 +222,11 @@ impl SequencerTask {
         let mut body_bytes = 0;
         let mut waiters = Vec::new();
         let mut next = Some(first);
-        let mut carried = None;
+        let mut overflow = None;
         while let Some(publish) = next.take() {
             let bytes = publish.batch.len() + publish.digest.len() + publish.keys.len();
             if !waiters.is_empty() && body_bytes + bytes > limits::ENTRY_BYTES_TARGET {
-                carried = Some(publish);
+                overflow = Some(publish);
                 break;
             }
             let BatchHeader { producer_id, producer_epoch, .. } = publish.header;
@@ -237,7 +237,7 @@ impl SequencerTask {
             }
             next = self.publishes.try_recv().ok();
         }
-        let Some(head) = sequencer.seal(now_ms) else { return carried };
+        let Some(head) = sequencer.seal(now_ms) else { return overflow };
         let time_ms = head.max_timestamp_ms().unwrap_or(now_ms);
         let next_offset = head.end_offset().unwrap_or_default();
         let proposal = assemble(&head.encode(), &body, body_bytes, sequencer.leader_epoch(), next_offset, time_ms);
@@ -245,20 +245,20 @@ impl SequencerTask {
         match self.group.propose_in(proposal, term).await {
             Ok(proposed) => {
                 if planted(Bug::AckOnLeader) {
-                    waiters.drain(..).for_each(|waiter| (waiter.answer)(Ok(waiter.stored)));
+                    waiters.drain(..).for_each(|waiter| (waiter.respond)(Ok(waiter.stored)));
                 }
-                in_flight.push_back(InFlight { proposed, next_offset, waiters, passage: Some(self.inflight.enter()) });
+                in_flight.push_back(InFlight { proposed, next_offset, waiters, permit: Some(self.inflight.acquire()) });
             }
             Err(error) => {
                 let refusal = refusal(&error, leadership.current());
-                waiters.into_iter().for_each(|waiter| (waiter.answer)(Err(refusal.clone())));
-                *role = Role::Settling;
+                waiters.into_iter().for_each(|waiter| (waiter.respond)(Err(refusal.clone())));
+                *role = Role::Draining;
             }
         }
-        carried
+        overflow
     }
 
-    fn on_settled(
+    fn on_outcome(
         &self,
         outcome: Result<(busbar_proto::LogPosition, Applied), ProposeError>,
         role: &mut Role,
@@ -278,66 +278,69 @@ impl SequencerTask {
                 Ok(())
             }
             Ok((at, other)) => {
-                tracing::warn!(group = %self.group.id(), %at, ?other, "an entry was void; its publishes may be retried");
+                tracing::warn!(group = %self.group.id(), %at, ?other, "an entry was rejected; producers may retry");
                 Err(Refusal::new(Reason::NotLeader, "an earlier publish to this partition failed: retry")
                     .led_by(leadership.current().leader))
             }
             Err(error) => Err(refusal(&error, leadership.current())),
         };
         if result.is_err() && matches!(role, Role::Leading(_)) {
-            *role = Role::Settling;
+            *role = Role::Draining;
         }
         for waiter in entry.waiters {
-            (waiter.answer)(result.clone().map(|()| waiter.stored));
+            (waiter.respond)(result.clone().map(|()| waiter.stored));
         }
     }
 
-    /// Answers those who wait for what is under way, as nobody knows for how long. It may yet be stored: then whoever tries
-    /// again learns where.
-    fn give_up(&self, role: &mut Role, in_flight: &mut VecDeque<InFlight>) {
+    /// Fails the waiters of all entries in flight, because the stall may last indefinitely. The entries may still
+    /// commit; a retry then returns their offsets.
+    fn fail_waiters(&self, role: &mut Role, in_flight: &mut VecDeque<InFlight>) {
         if !in_flight.is_empty() {
             let group = self.group.id();
-            tracing::warn!(%group, "nothing was stored for {STANDSTILL:?}: does a majority of the replicas run?");
+            tracing::warn!(%group, "nothing was stored for {STALL_TIMEOUT:?}: check that a quorum of replicas is up");
         }
         for entry in in_flight.iter_mut() {
-            // It may stand here until another node is back, and is no work until then.
-            entry.passage = None;
+            // The entry may stay until another node is back, and causes no work until then.
+            entry.permit = None;
             for waiter in entry.waiters.drain(..) {
-                (waiter.answer)(Err(refusal(&ProposeError::Unknown, Leadership::default())));
+                (waiter.respond)(Err(refusal(&ProposeError::Unknown, Leadership::default())));
             }
         }
         if matches!(role, Role::Leading(_)) {
-            *role = Role::Settling;
+            *role = Role::Draining;
         }
     }
 
-    async fn close(&mut self, carried: Option<Publish>, mut in_flight: VecDeque<InFlight>) {
+    async fn close(&mut self, overflow: Option<Publish>, mut in_flight: VecDeque<InFlight>) {
         self.publishes.close();
-        let stopping = || Refusal::new(Reason::ShuttingDown, "this node is stopping or gave the partition away: retry");
-        if let Some(publish) = carried {
-            (publish.answer)(Err(stopping()));
+        let stopping = || Refusal::new(Reason::ShuttingDown, "this node is stopping or the partition has moved: retry");
+        if let Some(publish) = overflow {
+            (publish.respond)(Err(stopping()));
         }
         while let Ok(publish) = self.publishes.try_recv() {
-            (publish.answer)(Err(stopping()));
+            (publish.respond)(Err(stopping()));
         }
-        // Their outcome may never be known here: that is what the answer says.
+        // This node may never learn their outcome, and the error says so.
         for entry in in_flight.drain(..) {
             for waiter in entry.waiters {
-                (waiter.answer)(Err(refusal(&ProposeError::Unknown, Leadership::default())));
+                (waiter.respond)(Err(refusal(&ProposeError::Unknown, Leadership::default())));
             }
         }
     }
 }
 
-/// Outcome of the oldest entry under way. Cancel safe.
-async fn settled(in_flight: &mut VecDeque<InFlight>) -> Result<(busbar_proto::LogPosition, Applied), ProposeError> {
+/// The outcome of the oldest entry in flight. Cancel safe.
+async fn oldest_outcome(
+    in_flight: &mut VecDeque<InFlight>,
+) -> Result<(busbar_proto::LogPosition, Applied), ProposeError> {
     match in_flight.front_mut() {
         Some(entry) => entry.proposed.outcome().await,
         None => std::future::pending().await,
     }
 }
 
-/// Decides on one publish; the bytes to store if it is accepted, else it has been answered or will be.
+/// Checks one publish and returns the bytes to store if it is accepted. Otherwise it has had its response, or waits for
+/// the entry that it duplicates.
 fn admit(
     sequencer: &mut Sequencer,
     publish: Publish,
@@ -345,44 +348,44 @@ fn admit(
     in_flight: &mut VecDeque<InFlight>,
     waiters: &mut Vec<Waiter>,
 ) -> Option<Accepted> {
-    let Publish { header, batch, digest, keys, deadline_unix_ms, answer, permits } = publish;
+    let Publish { header, batch, digest, keys, deadline_unix_ms, respond, permits } = publish;
     if deadline_unix_ms.is_some_and(|deadline| deadline < now_ms) {
-        answer(Err(Refusal::new(Reason::DeadlineExceeded, "the publish's deadline passed before it was stored")));
+        respond(Err(Refusal::new(Reason::DeadlineExceeded, "the publish's deadline passed before it was stored")));
         return None;
     }
-    let waiter = |base_offset, duplicate, answer| Waiter {
+    let waiter = |base_offset, duplicate, respond| Waiter {
         stored: Stored { base_offset, duplicate },
-        answer,
+        respond,
         _permits: permits,
     };
     let length = |bytes: &Bytes| u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-    let beside = EnvelopeLengths { digest_bytes: length(&digest), key_bytes: length(&keys) };
-    match sequencer.admit_unless(&header, beside, replaced_by) {
+    let envelope = EnvelopeLengths { digest_bytes: length(&digest), key_bytes: length(&keys) };
+    match sequencer.admit_unless(&header, envelope, replaced_by) {
         Admission::Accept { base_offset } => {
-            waiters.push(waiter(base_offset, false, answer));
+            waiters.push(waiter(base_offset, false, respond));
             Some(Accepted { base_offset, batch, digest, keys })
         }
         Admission::DuplicateStored { base_offset } => {
-            answer(Ok(Stored { base_offset, duplicate: true }));
+            respond(Ok(Stored { base_offset, duplicate: true }));
             None
         }
         Admission::DuplicateInFlight { base_offset } => {
-            let waiter = waiter(base_offset, true, answer);
+            let waiter = waiter(base_offset, true, respond);
             match in_flight.iter_mut().find(|entry| base_offset < entry.next_offset) {
                 Some(entry) => entry.waiters.push(waiter),
-                None => waiters.push(waiter), // it is in the entry being gathered
+                None => waiters.push(waiter), // it is in the entry being assembled
             }
             None
         }
         Admission::Reject(refusal) => {
-            answer(Err(refusal));
+            respond(Err(refusal));
             None
         }
     }
 }
 
-/// One payload out of the summary, the stamped batches and what was told of them: but for small pieces of a
-/// message that was late, the only time that the leader copies records between the client's connection and the journal.
+/// Builds one payload from the entry head, the stamped batches and their digests. Apart from small chunks of a late
+/// message, this is the leader's only copy of the records between the client connection and the journal.
 fn assemble(
     head: &[u8],
     body: &[Accepted],
@@ -404,7 +407,7 @@ fn assemble(
     Proposal { mark: end.get(), time_ms, head_len, payload: payload.freeze() }
 }
 
-/// What a publisher is told when this node does not lead.
+/// The error for a publish to a node that is not the leader.
 pub(crate) fn not_leader(now: Leadership) -> Refusal {
     match now.leader.filter(|_| !now.is_self) {
         Some(leader) => {
@@ -414,7 +417,7 @@ pub(crate) fn not_leader(now: Leadership) -> Refusal {
     }
 }
 
-/// What a caller is told while nobody leads.
+/// The error for a request while there is no leader.
 pub(crate) fn no_leader() -> Refusal {
     Refusal::new(Reason::NoLeader, "the partition has no leader now; an election takes about a second: retry")
         .retry_after(Duration::from_millis(50))

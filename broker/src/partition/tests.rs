@@ -1,5 +1,5 @@
-//! A partition's replica with a real raft core and a real log engine under it, on files in memory. The log works only while
-//! somebody waits in [`World::driven`].
+//! Tests a replica on a real Raft core and a real log engine, with in-memory files. The log makes progress only inside
+//! [`World::driven`].
 
 use std::{
     path::{Path, PathBuf},
@@ -34,10 +34,10 @@ use crate::{
 
 const NODE: NodeId = NodeId::new(1);
 
-/// Nobody has a name.
-struct Nameless;
+/// No producer has a name.
+struct NoClaims;
 
-impl Claims for Nameless {
+impl Claims for NoClaims {
     fn replaced_by(&self, _: ProducerId, _: ProducerEpoch) -> Option<ProducerEpoch> {
         None
     }
@@ -51,12 +51,12 @@ struct World {
 }
 
 impl World {
-    /// The only replica, which leads.
+    /// Starts a single replica and waits until it is the leader.
     async fn start(config: TopicConfig) -> Self {
         Self::with_journal(config, 64 << 10).await
     }
 
-    /// The same, with journal files of that size.
+    /// Like [`Self::start`], with the given journal file size.
     async fn with_journal(config: TopicConfig, file_bytes: u64) -> Self {
         let small = LogOptions { file_bytes, files_max: 4, segment_bytes: 64 << 10, ..LogOptions::default() };
         let options = LogOptions { drive: Threading::Manual, ..small };
@@ -84,7 +84,7 @@ impl World {
             config_changed: false,
             disk: Arc::new(DiskSpace::new(engine.clone(), Arc::new(SystemClock))),
             clock: Arc::new(SystemClock),
-            claims: Arc::new(Nameless),
+            claims: Arc::new(NoClaims),
             tasks: tasks.child(),
             node_budget: Arc::new(Semaphore::new(8 << 20)),
             inflight: InflightLimiter::default(),
@@ -92,11 +92,11 @@ impl World {
         });
         let world = Self { files, engine, tasks, replica };
         world.driven(world.replica.group().initialize([NODE])).await.unwrap();
-        world.driven(world.leads()).await;
+        world.driven(world.wait_until_leader()).await;
         world
     }
 
-    async fn leads(&self) {
+    async fn wait_until_leader(&self) {
         let group = self.replica.group();
         let mut leadership = group.watch_leadership();
         while !leadership.current().is_self {
@@ -106,7 +106,7 @@ impl World {
         assert!(applied.wait_for(|state| state.at.term == term).await.is_ok());
     }
 
-    /// Waits while the log works.
+    /// Awaits `future` while driving the log engine.
     async fn driven<T>(&self, future: impl Future<Output = T>) -> T {
         tokio::pin!(future);
         loop {
@@ -118,27 +118,27 @@ impl World {
         }
     }
 
-    /// Hands in one record.
+    /// Publishes one record.
     async fn publish(&self, value: &[u8]) -> oneshot::Receiver<PublishResult> {
-        self.offer(batch_of(value)).await
+        self.publish_batch(batch_of(value)).await
     }
 
-    async fn offer(&self, batch: Bytes) -> oneshot::Receiver<PublishResult> {
-        let (answer, answered) = oneshot::channel();
+    async fn publish_batch(&self, batch: Bytes) -> oneshot::Receiver<PublishResult> {
+        let (respond, response) = oneshot::channel();
         let (digest, keys) = (Bytes::new(), Bytes::new());
-        let offered =
+        let request =
             PublishBatch { batch: batch.into(), digest, keys, deadline_unix_ms: None, blocks_other_partitions: false };
-        self.replica.publish(offered, Box::new(move |result| drop(answer.send(result)))).await;
-        answered
+        self.replica.publish(request, Box::new(move |result| drop(respond.send(result)))).await;
+        response
     }
 
-    /// Stores one record of that time.
+    /// Stores one record with the given timestamp.
     async fn store(&self, time_ms: i64, value: &[u8]) -> Stored {
-        self.driven(async { self.offer(batch_at(time_ms, value)).await.await }).await.unwrap().unwrap()
+        self.driven(async { self.publish_batch(batch_at(time_ms, value)).await.await }).await.unwrap().unwrap()
     }
 
-    /// Proposes an entry as of a leader whose entries before it came to nothing; returns its index.
-    async fn propose_void(&self, batch: Bytes) -> u64 {
+    /// Proposes an entry that is rejected at apply, as if the leader's earlier entries had failed. Returns its index.
+    async fn propose_rejected(&self, batch: Bytes) -> u64 {
         let group = self.replica.group();
         let header = batch::verify(&batch, batch.len()).unwrap();
         let batches = vec![BatchSummary::of(&header, Offset::new(900))];
@@ -150,7 +150,7 @@ impl World {
         group.shared().applied().at.index.get()
     }
 
-    /// Stores records of that time until so many segments are closed.
+    /// Stores records with the given timestamp until `count` segments are sealed.
     async fn fill_segments(&self, time_ms: i64, count: usize) {
         let log = self.replica.group().log();
         while log.oldest_segments().iter().filter(|segment| segment.sealed).count() < count {
@@ -175,32 +175,32 @@ fn batch_at(time_ms: i64, value: &[u8]) -> Bytes {
     builder.build(ProducerState::NONE)
 }
 
-/// Its producer would wait for as long as it is ready to.
+/// Otherwise the producer would wait until its own timeout.
 #[tokio::test]
-async fn a_publish_under_way_is_answered_when_its_replica_is_cancelled() {
+async fn a_publish_in_flight_gets_a_response_when_its_replica_is_cancelled() {
     let world = World::start(TopicConfig::default()).await;
     let log = world.replica.group().log().clone();
     let before = log.state().last;
-    let answered = world.publish(b"x").await;
+    let response = world.publish(b"x").await;
     while log.state().last == before {
         tokio::task::yield_now().await;
     }
     world.tasks.cancel();
-    let refusal = answered.await.expect("it is answered").unwrap_err();
-    assert_eq!(refusal.reason, Reason::OutcomeUnknown, "it is in the log, and not durable");
+    let refusal = response.await.expect("a response").unwrap_err();
+    assert_eq!(refusal.reason, Reason::OutcomeUnknown, "the entry is in the log but not durable");
     world.stop().await;
 }
 
-/// Each would hold up its client's stream for seconds, and what that brings for other partitions.
+/// Otherwise each would block its stream for seconds, including the publishes to other partitions.
 #[tokio::test]
-async fn publishes_to_a_partition_at_a_standstill_are_refused_without_a_wait() {
+async fn publishes_to_a_stalled_partition_are_refused_without_a_wait() {
     let world = World::with_journal(TopicConfig::default(), 4 << 20).await;
-    let mut under_way = Vec::new();
+    let mut in_flight = Vec::new();
     let refusal = loop {
-        let mut answered = world.publish(&[7; 8 << 10]).await;
-        match answered.try_recv() {
+        let mut response = world.publish(&[7; 8 << 10]).await;
+        match response.try_recv() {
             Ok(result) => break result.unwrap_err(),
-            Err(_) => under_way.push(answered),
+            Err(_) => in_flight.push(response),
         }
     };
     assert_eq!(refusal.reason, Reason::Overloaded, "{refusal}");
@@ -211,21 +211,20 @@ async fn publishes_to_a_partition_at_a_standstill_are_refused_without_a_wait() {
         }
     };
     tokio::time::timeout(Duration::from_secs(4), more).await.expect("none of them waits");
-    for answered in under_way {
-        assert!(world.driven(answered).await.unwrap().is_ok(), "what was taken is stored");
+    for response in in_flight {
+        assert!(world.driven(response).await.unwrap().is_ok(), "admitted publishes are stored");
     }
-    let answered = world.driven(world.publish(b"x")).await;
-    assert!(world.driven(answered).await.unwrap().is_ok(), "there is room again");
+    let response = world.driven(world.publish(b"x")).await;
+    assert!(world.driven(response).await.unwrap().is_ok(), "the budget is free again");
     world.stop().await;
 }
 
-/// As when its majority is lost: what its publishes hold of the node's budget would be missing to the other partitions until
-/// that is back.
+/// Models a lost quorum. Waiting publishes would hold node budget that other partitions need until the quorum is back.
 #[tokio::test]
-async fn nobody_waits_for_a_partition_that_gets_nothing_done() {
+async fn waiting_publishes_fail_when_the_partition_stalls() {
     let world = World::start(TopicConfig::default()).await;
     let first = world.publish(b"x").await;
-    let first = tokio::time::timeout(Duration::from_secs(60), first).await.expect("it is answered");
+    let first = tokio::time::timeout(Duration::from_secs(60), first).await.expect("a response");
     assert_eq!(first.unwrap().unwrap_err().reason, Reason::OutcomeUnknown, "it may yet be stored");
     let second = world.publish(b"y").await.await.unwrap().unwrap_err();
     assert!(second.reason.is_retryable() && second.reason.has_no_side_effects(), "{second}");
@@ -237,38 +236,39 @@ async fn nobody_waits_for_a_partition_that_gets_nothing_done() {
             }
         }
     };
-    assert_eq!(world.driven(stored).await.base_offset, Offset::new(1), "behind the first one");
+    assert_eq!(world.driven(stored).await.base_offset, Offset::new(1), "after the first publish");
     world.stop().await;
 }
 
-/// They are stored below the mark that the void entry has left in the log.
+/// These records are stored below the mark that the rejected entry left in the log.
 #[tokio::test]
-async fn retention_spares_the_records_that_came_after_a_void_entry() {
+async fn retention_keeps_records_stored_after_a_rejected_entry() {
     let world = World::start(TopicConfig { retention_bytes: Some(1), ..TopicConfig::default() }).await;
     let group = world.replica.group();
-    let void = world.propose_void(batch_of(b"x")).await;
+    let rejected = world.propose_rejected(batch_of(b"x")).await;
 
     let segment = loop {
         let stored = world.driven(async { world.publish(&[7; 8 << 10]).await.await }).await.unwrap().unwrap();
-        assert!(stored.base_offset < Offset::new(900), "no segment was closed");
+        assert!(stored.base_offset < Offset::new(900), "no segment was sealed");
         if let Some(first) = group.log().oldest_segments().first().filter(|first| first.sealed) {
             break *first;
         }
     };
-    // Each entry since has one record.
-    let want = Offset::new(segment.last_index - void);
+    // Each later entry holds one record.
+    let want = Offset::new(segment.last_index - rejected);
     assert_eq!(world.replica.new_log_start(0).await, Some(want));
-    // And the segment can go, though its marks are above the log start.
+    // The segment can be purged although its marks are above the log start.
     world.driven(world.replica.trim(want)).await.unwrap();
     assert_eq!(world.replica.first_needed().await.unwrap(), Some(LogIndex::new(segment.last_index + 1)));
     world.stop().await;
 }
 
-/// History that was brought in went at once, and a record from the future kept all behind it for ever.
+/// With record timestamps, imported history would expire at once, and a record from the future would keep all later
+/// records forever.
 #[tokio::test]
-async fn records_are_as_old_as_their_stay_whatever_they_say() {
+async fn retention_uses_append_time_and_ignores_record_timestamps() {
     const HOUR_MS: u64 = 3_600_000;
-    // With a size, too, from which on the oldest segment has to go.
+    // The last case also has a size limit at which the oldest segment must be removed.
     let mut size = None;
     for (time_ms, has_size) in [(1_000, false), (i64::MAX / 2, false), (1_000, true)] {
         let retention_bytes = size.filter(|_| has_size);
@@ -288,10 +288,10 @@ async fn records_are_as_old_as_their_stay_whatever_they_say() {
     }
 }
 
-/// Each step of retention left an entry in the log with the time at which it was made. Records that say they are older were all
-/// read from there on, to the log's end.
+/// A trim entry must not enter the time index with its own time. A search for a later time than the records have would
+/// then read everything from that entry to the end of the log.
 #[tokio::test]
-async fn a_time_after_all_records_is_looked_for_without_reading_them() {
+async fn searching_for_a_time_after_all_records_reads_none_of_them() {
     let world = World::start(TopicConfig::default()).await;
     world.store(1_000, b"x").await;
     world.store(1_000, b"x").await;
@@ -309,39 +309,39 @@ async fn the_first_record_of_a_time_is_found_whatever_the_order() {
     for time_ms in [5_000, 2_000] {
         world.store(time_ms, b"x").await;
     }
-    world.propose_void(batch_at(9_000, b"x")).await;
+    world.propose_rejected(batch_at(9_000, b"x")).await;
     for time_ms in [7_000, 9_000, 8_000] {
         world.store(time_ms, b"x").await;
     }
-    for place in ["journal", "segments"] {
+    for location in ["journal", "segments"] {
         let end = world.replica.bounds().1;
         for (time_ms, want) in [(0, 0), (5_000, 0), (5_001, 2), (7_001, 3), (9_000, 3), (9_001, end.get())] {
             let found = world.replica.offset_at(time_ms).await.unwrap();
-            assert_eq!(found, Offset::new(want), "{time_ms} ms, in the {place}");
+            assert_eq!(found, Offset::new(want), "{time_ms} ms, in the {location}");
         }
         world.fill_segments(1_000, 2).await;
     }
     world.stop().await;
 }
 
-/// Of what retention has removed elsewhere no copy comes any more.
+/// Such damage can't be repaired, because retention has removed the other copies.
 #[tokio::test]
-async fn damage_below_the_log_start_holds_nothing_up() {
+async fn damage_below_the_log_start_blocks_nothing() {
     let world = World::start(TopicConfig::default()).await;
     world.fill_segments(1_000, 2).await;
     let is_first =
         |path: &PathBuf| path.extension().is_some_and(|kind| kind == "log") && path.starts_with("/log/groups");
-    let segment = world.files.paths().into_iter().find(is_first).expect("segments are closed");
-    let standing = entries(&segment, &world.files.content(&segment).unwrap());
-    // Its header can't be made out any more: whether it has the wanted record is not known.
-    let hole = &standing[4];
+    let segment = world.files.paths().into_iter().find(is_first).expect("segments are sealed");
+    let stored = entries(&segment, &world.files.content(&segment).unwrap());
+    // Destroy the entry's header, so that it is unknown whether it holds the requested record.
+    let hole = &stored[4];
     world.files.damage(&segment, hole.payload.start - 40, vec![0xFF; 20]);
     let hole = LogIndex::new(hole.index);
     let first_behind = world.replica.stored_from(hole.next()).await.unwrap();
 
     let below = Offset::new(first_behind.get() - 1);
     let read = world.replica.reader(below).unwrap().next(1).await;
-    assert_eq!(read.unwrap_err().reason, Reason::StorageCorrupt, "it was in there");
+    assert_eq!(read.unwrap_err().reason, Reason::StorageCorrupt, "the record was in the damaged entry");
     for behind in 0..2 {
         let start = Offset::new(first_behind.get() + behind);
         world.driven(world.replica.trim(start)).await.unwrap();

@@ -1,12 +1,18 @@
-//! A bounded channel that costs memory for what is queued in it, and nothing for what might be.
+//! A bounded channel whose memory use follows the queued messages, not the capacity.
 //!
-//! A node has thousands of raft groups with several channels each, nearly all of them empty. Tokio's channel takes a block
-//! of 32 messages from the start, which with messages of some hundred bytes is most of what an idle group costs. This
-//! one keeps its queue in a deque under a lock: empty, it is about 200 bytes. Under load the lock is held for a few
-//! nanoseconds by one sender and one receiver.
+//! A node has thousands of Raft groups with several channels each, nearly all of them empty. This channel keeps a deque
+//! under a lock and takes about 200 bytes when empty. Under load, one sender and one receiver hold the lock for a few
+//! nanoseconds. The existing channels do not fit:
 //!
-//! Invariants: messages arrive in the order of their sending; a message is received or dropped exactly once; a permit of
-//! `room` stands for a free place, so no more than the channel's limit are queued.
+//! - Tokio's allocates a block of 32 messages up front. With messages of some hundred bytes, that would be most of an
+//!   idle group's memory.
+//! - `async-channel` allocates the whole capacity of a bounded channel up front.
+//! - `flume` grows on demand and has weak senders, but never shrinks after a burst. Its receiver also can't close the
+//!   channel and then drain it, which the sequencer needs in order to respond to every queued publish.
+//! - Neither of these two crates takes part in Tokio's cooperative scheduling.
+//!
+//! Invariants: messages arrive in the order in which they were sent; each message is received or dropped exactly once;
+//! each permit of `slots` is one free slot, so the queue never exceeds the channel's limit.
 
 use std::{
     collections::VecDeque,
@@ -19,10 +25,10 @@ use std::{
 use parking_lot::Mutex;
 use tokio::{sync::Semaphore, task::coop};
 
-/// A deque that grew over this many messages gives its memory back once it is empty.
-const KEPT_PLACES: usize = 64;
+/// A deque whose capacity grew beyond this shrinks once it is empty.
+const CAPACITY_KEPT: usize = 64;
 
-/// Every sender or the receiver is gone; the message comes back.
+/// The receiver is closed or dropped. Holds the unsent message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub struct Closed<T>(pub T);
 
@@ -32,21 +38,21 @@ impl<T> fmt::Debug for Closed<T> {
     }
 }
 
-/// Why nothing was received at once.
+/// Why [`Receiver::try_recv`] returned no message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Nothing {
     /// Nothing is queued now.
     Empty,
-    /// Nothing is queued and nothing can be any more.
+    /// The queue is empty and no message can arrive any more.
     Ended,
 }
 
-/// Why nothing was sent at once; the message comes back.
+/// Why [`Sender::try_send`] failed. Holds the unsent message.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Unsent<T> {
-    /// No place is free.
+    /// The channel is full.
     Full(T),
-    /// The receiver is gone.
+    /// The receiver is closed or dropped.
     Closed(T),
 }
 
@@ -54,13 +60,13 @@ struct State<T> {
     queue: VecDeque<T>,
     waiting: Option<Waker>,
     senders: usize,
-    /// The receiver takes no more.
+    /// Whether the receiver is closed or dropped.
     is_closed: bool,
 }
 
 struct Shared<T> {
     state: Mutex<State<T>>,
-    room: Semaphore,
+    slots: Semaphore,
 }
 
 /// The sending half; clones share the channel.
@@ -72,19 +78,19 @@ pub struct WeakSender<T>(Arc<Shared<T>>);
 /// The receiving half.
 pub struct Receiver<T>(Arc<Shared<T>>);
 
-/// A channel with places for `limit` messages.
+/// Creates a channel with capacity for `limit` messages.
 ///
 /// # Panics
-/// When `limit` is 0 or more than a semaphore counts to.
+/// If `limit` is 0 or exceeds the maximum of a semaphore.
 pub fn channel<T>(limit: usize) -> (Sender<T>, Receiver<T>) {
-    assert!(limit > 0, "a channel has places");
+    assert!(limit > 0, "a channel needs a capacity above zero");
     let state = State { queue: VecDeque::new(), waiting: None, senders: 1, is_closed: false };
-    let shared = Arc::new(Shared { state: Mutex::new(state), room: Semaphore::new(limit) });
+    let shared = Arc::new(Shared { state: Mutex::new(state), slots: Semaphore::new(limit) });
     (Sender(shared.clone()), Receiver(shared))
 }
 
 impl<T> Shared<T> {
-    /// Queues a message for which a place was taken.
+    /// Queues a message for which a slot was acquired.
     fn push(&self, message: T) -> Result<(), Closed<T>> {
         let mut state = self.state.lock();
         if state.is_closed {
@@ -109,10 +115,10 @@ impl<T> Shared<T> {
             let ended = state.senders == 0 || state.is_closed;
             return Err(if ended { Nothing::Ended } else { Nothing::Empty });
         };
-        if state.queue.is_empty() && state.queue.capacity() > KEPT_PLACES {
-            state.queue.shrink_to(KEPT_PLACES / 4);
+        if state.queue.is_empty() && state.queue.capacity() > CAPACITY_KEPT {
+            state.queue.shrink_to(CAPACITY_KEPT / 4);
         }
-        self.room.add_permits(1);
+        self.slots.add_permits(1);
         Ok(message)
     }
 
@@ -132,28 +138,28 @@ impl<T> Shared<T> {
 }
 
 impl<T> Sender<T> {
-    /// Queues a message, once there is a place for it. Cancel safe: a cancelled call has queued nothing.
+    /// Waits for a free slot and queues a message. Cancel safe: a cancelled call has queued nothing.
     ///
     /// # Errors
-    /// [`Closed`] when the receiver is gone.
+    /// [`Closed`] if the receiver is closed or dropped.
     pub async fn send(&self, message: T) -> Result<(), Closed<T>> {
-        match self.0.room.acquire().await {
-            Ok(place) => {
-                place.forget();
+        match self.0.slots.acquire().await {
+            Ok(slot) => {
+                slot.forget();
                 self.0.push(message)
             }
             Err(_) => Err(Closed(message)),
         }
     }
 
-    /// Queues a message if there is a place for it now.
+    /// Queues a message if a slot is free now.
     ///
     /// # Errors
     /// [`Unsent`].
     pub fn try_send(&self, message: T) -> Result<(), Unsent<T>> {
-        match self.0.room.try_acquire() {
-            Ok(place) => {
-                place.forget();
+        match self.0.slots.try_acquire() {
+            Ok(slot) => {
+                slot.forget();
                 self.0.push(message).map_err(|Closed(message)| Unsent::Closed(message))
             }
             Err(tokio::sync::TryAcquireError::NoPermits) => Err(Unsent::Full(message)),
@@ -161,7 +167,7 @@ impl<T> Sender<T> {
         }
     }
 
-    /// Whether the receiver is gone.
+    /// Whether the receiver is closed or dropped.
     pub fn is_closed(&self) -> bool {
         self.0.state.lock().is_closed
     }
@@ -192,7 +198,7 @@ impl<T> Drop for Sender<T> {
 }
 
 impl<T> WeakSender<T> {
-    /// A sender, unless all of them are gone.
+    /// Returns a sender, unless all senders have been dropped.
     pub fn upgrade(&self) -> Option<Sender<T>> {
         let mut state = self.0.state.lock();
         if state.senders == 0 {
@@ -211,9 +217,10 @@ impl<T> Clone for WeakSender<T> {
 }
 
 impl<T> Receiver<T> {
-    /// The next message; `None` once every sender is gone, or the channel was closed, and nothing is queued. Cancel safe.
+    /// Returns the next message. Returns `None` once the queue is empty and the channel is closed or has no senders.
+    /// Cancel safe.
     pub async fn recv(&mut self) -> Option<T> {
-        // A receiver that always finds something must let others run now and then, as with tokio's own.
+        // As with Tokio's channels, a receiver that always finds a message must yield now and then.
         coop::cooperative(poll_fn(|context| self.0.poll_pop(context))).await
     }
 
@@ -230,10 +237,10 @@ impl<T> Receiver<T> {
         self.0.pop()
     }
 
-    /// Takes no more; what is queued can still be received.
+    /// Refuses further messages. Queued messages can still be received.
     pub fn close(&mut self) {
         self.0.state.lock().is_closed = true;
-        self.0.room.close();
+        self.0.slots.close();
     }
 }
 
@@ -241,7 +248,7 @@ impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
         self.close();
         let queued = std::mem::take(&mut self.0.state.lock().queue);
-        // Outside of the lock: a message's own drop may send.
+        // Drop them outside the lock, because dropping a message may send one.
         drop(queued);
     }
 }
@@ -264,39 +271,39 @@ mod tests {
     async fn many_senders_each_in_order_and_nothing_lost() {
         const EACH: usize = 20_000;
         let (sender, mut receiver) = channel(7);
-        for who in 0..4usize {
+        for sender_id in 0..4usize {
             let sender = sender.clone();
             tokio::spawn(async move {
                 for number in 0..EACH {
-                    sender.send((who, number)).await.expect("the receiver stays");
+                    sender.send((sender_id, number)).await.expect("the receiver stays");
                 }
             });
         }
         drop(sender);
         let mut next = [0; 4];
-        while let Some((who, number)) = receiver.recv().await {
-            assert_eq!(number, next[who]);
-            next[who] += 1;
+        while let Some((sender_id, number)) = receiver.recv().await {
+            assert_eq!(number, next[sender_id]);
+            next[sender_id] += 1;
             assert!(receiver.0.state.lock().queue.len() <= 7);
         }
         assert_eq!(next, [EACH; 4]);
     }
 
     #[tokio::test]
-    async fn a_full_channel_makes_senders_wait_and_tells_those_who_do_not() {
+    async fn a_full_channel_blocks_send_and_fails_try_send() {
         let (sender, mut receiver) = channel(1);
-        sender.send(1).await.expect("a place");
+        sender.send(1).await.expect("a free slot");
         assert!(matches!(sender.try_send(2), Err(Unsent::Full(2))));
         let waits = tokio::time::timeout(Duration::from_millis(20), sender.send(3)).await;
-        assert!(waits.is_err(), "no place is free");
+        assert!(waits.is_err(), "no slot is free");
         assert_eq!(receiver.recv().await, Some(1));
         assert_eq!(receiver.try_recv(), Err(Nothing::Empty), "a cancelled send has queued nothing");
-        sender.send(4).await.expect("a place");
+        sender.send(4).await.expect("a free slot");
         assert_eq!(receiver.try_recv(), Ok(4));
     }
 
     #[tokio::test]
-    async fn whoever_goes_last_ends_it() {
+    async fn dropping_the_last_sender_or_closing_ends_the_channel() {
         let (sender, mut receiver) = channel(4);
         let weak = sender.downgrade();
         let second = weak.upgrade().expect("open");
@@ -317,9 +324,9 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_sender_that_waits_hears_that_the_receiver_is_gone() {
+    async fn dropping_the_receiver_wakes_a_waiting_sender() {
         let (sender, receiver) = channel(1);
-        sender.send(1).await.expect("a place");
+        sender.send(1).await.expect("a free slot");
         let waiting = tokio::spawn(async move { sender.send(2).await });
         tokio::task::yield_now().await;
         drop(receiver);
@@ -327,12 +334,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_a_burst_took_is_given_back() {
+    async fn the_queue_shrinks_after_a_burst() {
         let (sender, mut receiver) = channel(100_000);
         for number in 0..10_000u64 {
-            sender.send(number).await.expect("a place");
+            sender.send(number).await.expect("a free slot");
         }
         while receiver.try_recv().is_ok() {}
-        assert!(receiver.0.state.lock().queue.capacity() <= KEPT_PLACES);
+        assert!(receiver.0.state.lock().queue.capacity() <= CAPACITY_KEPT);
     }
 }

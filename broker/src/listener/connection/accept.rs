@@ -1,5 +1,5 @@
-//! Accepting connections: a cap on how many are open, a deadline for their greeting, no delay on small writes, and a plain
-//! word in the log for those who speak something else. Whoever got through has said what it speaks.
+//! The accept loop: enforces the connection limit, detects the protocol from the preface within a deadline, and logs
+//! connections that speak another protocol. Only connections with a known protocol are passed on.
 
 use std::{
     io,
@@ -11,7 +11,7 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, ReadBuf};
 
-use super::tracker::{ConnectionTracker, Place, TrackedConnection};
+use super::tracker::{ConnectionPermit, ConnectionTracker, TrackedConnection};
 use crate::{
     env::{
         Net, Tasks,
@@ -21,16 +21,16 @@ use crate::{
     telemetry::LogRateLimiter,
 };
 
-/// A connection must have said what it speaks within this time.
-const GREETING_WAIT: Duration = Duration::from_secs(10);
-/// What HTTP/2 begins with.
+/// A connection must send its preface within this time.
+const PREFACE_TIMEOUT: Duration = Duration::from_secs(10);
+/// The HTTP/2 connection preface.
 const HTTP2: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// A TLS handshake's record.
+/// The first bytes of a TLS handshake record.
 const TLS: &[u8; 2] = &[0x16, 0x03];
-/// Out of file descriptors, mostly: the others need time to close some.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
+/// Delay after a failed accept. The usual cause is a lack of file descriptors, and other tasks need time to close some.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// Listens on an address; the error names it and what to do.
+/// Listens on an address. The error names the address and suggests a fix.
 pub fn bind(net: &dyn Net, address: &str, what: &str) -> io::Result<Box<dyn Listener>> {
     net.listen(address).map_err(|error| {
         let hint = match error.kind() {
@@ -42,31 +42,31 @@ pub fn bind(net: &dyn Net, address: &str, what: &str) -> io::Result<Box<dyn List
     })
 }
 
-/// What a connection has said that it speaks.
+/// The protocol that a connection's preface announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Protocol {
-    /// HTTP/2, and so gRPC. Its greeting is still to be read.
+    /// HTTP/2, and therefore gRPC. Reads from the connection return the preface first.
     Http2,
-    /// The frames of another node. Its greeting is behind it.
+    /// The frame protocol between nodes. The preface has been consumed.
     Frames,
 }
 
-/// An accepted connection; its place is free when it is dropped.
+/// An accepted connection. Dropping it frees its slot.
 pub(crate) struct Connection {
-    /// What was read to see what it speaks, and nobody has read since.
-    greeting: &'static [u8],
+    /// Bytes consumed by protocol detection that reads still have to return.
+    preface: &'static [u8],
     stream: Stream,
-    place: Place,
+    permit: ConnectionPermit,
 }
 
 impl Connection {
-    /// Whose it is.
+    /// The connection's accounting handle.
     pub(crate) fn tracked(&self) -> &Arc<TrackedConnection> {
-        self.place.tracked()
+        self.permit.tracked()
     }
 }
 
-/// Accepts connections for as long as the node runs and hands those on that have greeted, each in a task of its own.
+/// Accepts connections as long as the node runs. Each connection with a valid preface is served in its own task.
 pub(crate) fn each<F: Future<Output = ()> + Send + 'static>(
     mut listener: Box<dyn Listener>,
     tracker: Arc<ConnectionTracker>,
@@ -74,119 +74,120 @@ pub(crate) fn each<F: Future<Output = ()> + Send + 'static>(
     serve: impl Fn(Connection, Protocol) -> F + Clone + Send + Sync + 'static,
 ) {
     let inner = tasks.clone();
-    tasks.spawn("room for guests", tracker.clone().keep_room());
+    tasks.spawn("connection eviction", tracker.clone().run_eviction());
     tasks.spawn("accept", async move {
-        let notices = Arc::new(Notices::default());
+        let rejections = Arc::new(RejectionLog::default());
         loop {
             let (stream, peer) = match listener.accept().await {
                 Ok(pair) => pair,
                 Err(error) => {
-                    if let Some(times) = notices.failed.note(tracker.clock().now()) {
+                    if let Some(times) = rejections.failed.note(tracker.clock().now()) {
                         tracing::warn!(%error, times, "can't accept connections");
                     }
-                    tokio::time::sleep(ACCEPT_AGAIN).await;
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                     continue;
                 }
             };
-            let Some(place) = tracker.admit(&peer).await else {
-                if let Some(times) = notices.full.note(tracker.clock().now()) {
-                    tracing::warn!(%peer, times, "closing connections: all limits.connections_max are at work");
+            let Some(permit) = tracker.admit(&peer).await else {
+                if let Some(times) = rejections.full.note(tracker.clock().now()) {
+                    tracing::warn!(%peer, times, "closing connections: all limits.connections_max slots are busy");
                 }
                 continue;
             };
-            let (serve, notices, tracker) = (serve.clone(), notices.clone(), tracker.clone());
+            let (serve, rejections, tracker) = (serve.clone(), rejections.clone(), tracker.clone());
             inner.spawn("connection", async move {
-                let tracked = place.tracked().clone();
-                let greeted = tokio::select! {
-                    greeted = tokio::time::timeout(GREETING_WAIT, greet(stream, place)) => greeted,
+                let tracked = permit.tracked().clone();
+                let detected = tokio::select! {
+                    detected = tokio::time::timeout(PREFACE_TIMEOUT, detect_protocol(stream, permit)) => detected,
                     () = tracked.evicted() => return,
                 };
-                match greeted {
+                match detected {
                     Ok(Ok((connection, protocol))) => serve(connection, protocol).await,
-                    Ok(Err(unfit)) => notices.tell(&unfit, &peer, tracker.clock().now()),
-                    Err(_) => tracing::debug!(%peer, "closing a connection that did not greet in time"),
+                    Ok(Err(reason)) => rejections.log(&reason, &peer, tracker.clock().now()),
+                    Err(_) => tracing::debug!(%peer, "closing a connection that sent no preface in time"),
                 }
             });
         }
     });
 }
 
-/// What is told of connections that are not served: anybody can make as many as he likes.
+/// Rate limiters for logging rejected connections, since anyone can open any number of them.
 #[derive(Default)]
-struct Notices {
+struct RejectionLog {
     failed: LogRateLimiter,
     full: LogRateLimiter,
     tls: LogRateLimiter,
-    strange: LogRateLimiter,
+    unknown_protocol: LogRateLimiter,
 }
 
-impl Notices {
-    fn tell(&self, unfit: &Unfit, peer: &str, now: Instant) {
-        match unfit {
-            Unfit::Broken(error) => tracing::debug!(%peer, %error, "a connection broke before its greeting"),
-            Unfit::Tls => {
+impl RejectionLog {
+    fn log(&self, reason: &RejectReason, peer: &str, now: Instant) {
+        match reason {
+            RejectReason::Io(error) => tracing::debug!(%peer, %error, "a connection failed before its preface"),
+            RejectReason::Tls => {
                 if let Some(times) = self.tls.note(now) {
                     let advice = "this port speaks plain HTTP/2; use http:// without TLS";
                     tracing::warn!(%peer, times, "closing TLS connections: {advice}");
                 }
             }
-            Unfit::Strange => {
-                if let Some(times) = self.strange.note(now) {
-                    tracing::warn!(%peer, times, "closing connections that do not speak HTTP/2: are they meant for this port?");
+            RejectReason::UnknownProtocol => {
+                if let Some(times) = self.unknown_protocol.note(now) {
+                    let advice = "check that they use the right port";
+                    tracing::warn!(%peer, times, "closing connections that do not speak HTTP/2: {advice}");
                 }
             }
         }
     }
 }
 
-/// Why a connection is not served.
-enum Unfit {
-    Broken(io::Error),
+/// Why a connection is rejected.
+enum RejectReason {
+    Io(io::Error),
     Tls,
-    Strange,
+    UnknownProtocol,
 }
 
-impl From<io::Error> for Unfit {
+impl From<io::Error> for RejectReason {
     fn from(error: io::Error) -> Self {
-        Self::Broken(error)
+        Self::Io(error)
     }
 }
 
-/// Reads until it is clear what a connection speaks; no byte more of HTTP/2 than its greeting.
-async fn greet(mut stream: Stream, place: Place) -> Result<(Connection, Protocol), Unfit> {
+/// Reads until the protocol is known, and never past the end of the preface.
+async fn detect_protocol(mut stream: Stream, permit: ConnectionPermit) -> Result<(Connection, Protocol), RejectReason> {
     let mut bytes = [0; HTTP2.len()];
     let mut read = 0;
     loop {
-        // Never beyond the shorter greeting before it is excluded: what follows it is for others.
+        // Stop at the end of the shorter preface until it is ruled out: the bytes after it belong to the protocol.
         let until = if bytes[..read].starts_with(&HTTP2[..PREAMBLE.len()]) { HTTP2.len() } else { PREAMBLE.len() };
         match stream.read(&mut bytes[read..until]).await? {
             0 => return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into()),
             more => read += more,
         }
-        let said = &bytes[..read];
-        if said == PREAMBLE {
-            return Ok((Connection { greeting: &[], stream, place }, Protocol::Frames));
+        let received = &bytes[..read];
+        if received == PREAMBLE {
+            return Ok((Connection { preface: &[], stream, permit }, Protocol::Frames));
         }
-        if said == HTTP2 {
-            return Ok((Connection { greeting: HTTP2, stream, place }, Protocol::Http2));
+        if received == HTTP2 {
+            return Ok((Connection { preface: HTTP2, stream, permit }, Protocol::Http2));
         }
-        if said.starts_with(TLS) {
-            return Err(Unfit::Tls);
+        if received.starts_with(TLS) {
+            return Err(RejectReason::Tls);
         }
-        if !HTTP2.starts_with(said) && !PREAMBLE.starts_with(said) {
-            return Err(Unfit::Strange);
+        if !HTTP2.starts_with(received) && !PREAMBLE.starts_with(received) {
+            return Err(RejectReason::UnknownProtocol);
         }
     }
 }
 
 impl AsyncRead for Connection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        if self.greeting.is_empty() {
+        if self.preface.is_empty() {
             return Pin::new(&mut self.stream).poll_read(cx, buffer);
         }
-        let (now, later) = self.greeting.split_at(self.greeting.len().min(buffer.remaining()));
+        let (now, later) = self.preface.split_at(self.preface.len().min(buffer.remaining()));
         buffer.put_slice(now);
-        self.greeting = later;
+        self.preface = later;
         Poll::Ready(Ok(()))
     }
 }

@@ -1,6 +1,5 @@
 //! Connections of any protocol: accepting them, their limits, and eviction.
 
 pub mod accept;
-pub(crate) mod eviction;
 pub mod tracker;
 pub(crate) mod windows;

@@ -1,38 +1,40 @@
-//! What each connection may have on its way before anybody reads it. HTTP/2 settles that as a connection begins, when nobody
-//! knows who it is; and only one that has sent a whole message can ever leave bytes unread, as everything before is read at
-//! once. So a window counts from its connection's first message on, and a crowd that connects and says nothing takes nothing
-//! away from those who come after it. Of those who came a moment ago nobody knows yet: the more there are, the less is
-//! promised to the next, so that there is room for all of them, as a rule.
+//! Budgets the HTTP/2 flow-control windows: the bytes that each connection may send before the node reads them.
+//!
+//! A window is fixed when the connection starts, before anything is known about the client. Only a connection that has
+//! sent a complete message can leave bytes unread, because everything before that is read at once. A window therefore
+//! counts against the budget from the first message on, and silent connections take nothing from later ones. Very
+//! recent connections may still become active, so the more there are, the smaller the next grant. Usually all of them
+//! then fit.
 //!
 //! ```text
-//!   grant ──▶ promised ── a message ──▶ counts until it leaves; if there is no room any more, it has to come again
+//!   grant ──▶ granted ── first message ──▶ counted until closed; if the budget is spent, the client must reconnect
 //! ```
-//! Invariant: what counts is at most [`WINDOWS_BYTES`]. The least window is free, and everybody has it.
+//! Invariant: counted windows total at most [`WINDOWS_BYTES`]. Every connection has the minimum window for free.
 
 use std::collections::{HashMap, VecDeque};
 
-/// All connections together, but for the least window of each.
+/// The budget for all connections, not counting the minimum window of each.
 const WINDOWS_BYTES: usize = 192 << 20;
-/// One connection gets this part of what is left of it.
-const WINDOW_PART: usize = 12;
+/// One connection gets this fraction (1/n) of the remaining budget.
+const WINDOW_DIVISOR: usize = 12;
 pub(super) const WINDOW_MIN: usize = 64 << 10;
 const WINDOW_MAX: usize = 16 << 20;
-/// Whoever has business has said so by then, as a rule.
-const FIRST_MS: u64 = 20;
+/// An active client usually sends its first message within this time.
+const FIRST_MESSAGE_MS: u64 = 20;
 
-/// See the module. Connections have numbers, which are not used again.
+/// The windows of all connections, by connection id. Ids are never reused.
 #[derive(Default)]
 pub(super) struct Windows {
     granted: HashMap<u64, Window>,
-    /// Those who came in the last moments, and when these end.
-    came: VecDeque<(u64, u64)>,
-    /// So many of them have said nothing yet.
+    /// Recent connections, as (time until which it counts as new, id).
+    recent: VecDeque<(u64, u64)>,
+    /// How many recent connections have not sent a message yet.
     new: usize,
     counted: usize,
 }
 
 struct Window {
-    /// Above the least.
+    /// Bytes above the minimum window.
     bytes: usize,
     state: State,
 }
@@ -45,49 +47,49 @@ enum State {
 }
 
 impl Windows {
-    /// The window of a connection that begins.
-    pub(super) fn grant(&mut self, number: u64, now_ms: u64) -> usize {
-        while let Some((_, number)) = self.came.pop_front_if(|(until_ms, _)| *until_ms <= now_ms) {
-            if self.state(number) == Some(State::New) {
-                self.enter(number, State::Silent);
+    /// Grants a new connection its window.
+    pub(super) fn grant(&mut self, id: u64, now_ms: u64) -> usize {
+        while let Some((_, id)) = self.recent.pop_front_if(|(until_ms, _)| *until_ms <= now_ms) {
+            if self.state(id) == Some(State::New) {
+                self.set_state(id, State::Silent);
             }
         }
-        // The sum of these, from no newcomer to any number of them, is what is left.
-        let part = (WINDOW_PART + self.new).pow(2) / WINDOW_PART;
-        let window = ((WINDOWS_BYTES - self.counted) / part).clamp(WINDOW_MIN, WINDOW_MAX);
-        self.granted.insert(number, Window { bytes: window - WINDOW_MIN, state: State::New });
-        self.came.push_back((now_ms + FIRST_MS, number));
+        // Summed over any number of new connections, these fractions add up to about the remaining budget.
+        let divisor = (WINDOW_DIVISOR + self.new).pow(2) / WINDOW_DIVISOR;
+        let window = ((WINDOWS_BYTES - self.counted) / divisor).clamp(WINDOW_MIN, WINDOW_MAX);
+        self.granted.insert(id, Window { bytes: window - WINDOW_MIN, state: State::New });
+        self.recent.push_back((now_ms + FIRST_MESSAGE_MS, id));
         self.new += 1;
         window
     }
 
-    /// A connection has sent its first message; whether there is room for its window. Those that took their time leave some to
-    /// others: what they were promised was for one who comes alone.
-    pub(super) fn hear(&mut self, number: u64) -> bool {
+    /// Counts a connection's window at its first message, and returns whether it fits. A connection that was silent at
+    /// first must leave a quarter of the budget to others: its grant assumed that it was the only new one.
+    pub(super) fn activate(&mut self, id: u64) -> bool {
         let fits = |window: &Window| match window.state {
             State::New => self.counted + window.bytes <= WINDOWS_BYTES,
             State::Silent => self.counted + window.bytes <= WINDOWS_BYTES / 4 * 3,
             State::Counted => true,
         };
-        let has_room = self.granted.get(&number).is_none_or(fits);
-        if has_room {
-            self.enter(number, State::Counted);
+        let is_within_budget = self.granted.get(&id).is_none_or(fits);
+        if is_within_budget {
+            self.set_state(id, State::Counted);
         }
-        has_room
+        is_within_budget
     }
 
-    /// A connection has ended.
-    pub(super) fn leave(&mut self, number: u64) {
-        self.enter(number, State::Silent);
-        self.granted.remove(&number);
+    /// Releases the window of a closed connection.
+    pub(super) fn release(&mut self, id: u64) {
+        self.set_state(id, State::Silent);
+        self.granted.remove(&id);
     }
 
-    fn state(&self, number: u64) -> Option<State> {
-        self.granted.get(&number).map(|window| window.state)
+    fn state(&self, id: u64) -> Option<State> {
+        self.granted.get(&id).map(|window| window.state)
     }
 
-    fn enter(&mut self, number: u64, state: State) {
-        let Some(window) = self.granted.get_mut(&number) else { return };
+    fn set_state(&mut self, id: u64, state: State) {
+        let Some(window) = self.granted.get_mut(&id) else { return };
         match std::mem::replace(&mut window.state, state) {
             State::New => self.new -= 1,
             State::Silent => {}
@@ -106,40 +108,40 @@ mod tests {
     use super::*;
 
     #[test]
-    fn windows_get_smaller_as_more_come_and_are_given_back() {
+    fn windows_shrink_with_more_connections_and_are_released() {
         let mut windows = Windows::default();
-        let granted: Vec<_> = (0..4_000).map(|number| windows.grant(number, 0)).collect();
+        let granted: Vec<_> = (0..4_000).map(|id| windows.grant(id, 0)).collect();
         assert_eq!((granted[0], granted[3_999]), (WINDOW_MAX, WINDOW_MIN));
-        assert!((0..4_000).all(|number| windows.hear(number)));
-        (0..4_000).for_each(|number| windows.leave(number));
+        assert!((0..4_000).all(|id| windows.activate(id)));
+        (0..4_000).for_each(|id| windows.release(id));
         assert_eq!((windows.counted, windows.granted.len()), (0, 0));
     }
 
     #[test]
-    fn those_who_say_nothing_take_nothing_away() {
+    fn silent_connections_use_no_budget() {
         let mut windows = Windows::default();
-        for number in 0..2_000 {
-            windows.grant(number, number);
+        for id in 0..2_000 {
+            windows.grant(id, id);
         }
-        assert!(windows.grant(2_000, 2_000 + FIRST_MS) == WINDOW_MAX && windows.hear(2_000));
-        // Once they all speak, those for whom there is no room come again.
-        let stay = (0..2_000).filter(|&number| windows.hear(number)).count();
+        assert!(windows.grant(2_000, 2_000 + FIRST_MESSAGE_MS) == WINDOW_MAX && windows.activate(2_000));
+        // When they all become active, those that do not fit must reconnect.
+        let stay = (0..2_000).filter(|&id| windows.activate(id)).count();
         assert!((9..2_000).contains(&stay) && windows.counted <= WINDOWS_BYTES, "{stay}");
     }
 
     proptest! {
         #[test]
-        fn what_counts_never_passes_the_limit(steps in vec((0u64..40, 0u8..3, 0u64..30), 0..400)) {
+        fn counted_windows_never_exceed_the_budget(steps in vec((0u64..40, 0u8..3, 0u64..30), 0..400)) {
             let (mut windows, mut now_ms, mut next) = (Windows::default(), 0, 0);
             for (back, what, passed) in steps {
                 now_ms += passed;
-                let number = next - back.min(next);
+                let id = next - back.min(next);
                 match what {
                     0 => { windows.grant(next, now_ms); next += 1 },
                     1 => {
-                        windows.hear(number);
+                        windows.activate(id);
                     }
-                    _ => windows.leave(number),
+                    _ => windows.release(id),
                 }
                 let counted = windows.granted.values().filter(|window| window.state == State::Counted);
                 let counted: usize = counted.map(|window| window.bytes).sum();

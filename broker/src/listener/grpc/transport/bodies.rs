@@ -1,10 +1,10 @@
-//! Bodies of requests and answers, with an eye on what they make the node hold: messages that arrive in part, and bytes
-//! that nobody takes. Counts and never copies.
+//! Request and response bodies that account for the memory they make the node hold: partially received messages and
+//! unsent responses. They count bytes and never copy them.
 //!
 //! ```text
-//!   request:  | flag | length | message ... | flag | length | mess      ◀── unfinished: held for this guest, and it has
-//!                                                                            only so long for the rest
-//!   answer:   bytes ──▶ HTTP/2 ──▶ socket                               ◀── untaken: held until HTTP/2 lets go of them
+//!   request:  | flag | length | message ... | flag | length | mess   ◀── partial: reserved for this connection,
+//!                                                                        and the rest must arrive in time
+//!   response: bytes ──▶ HTTP/2 ──▶ socket                            ◀── reserved until HTTP/2 drops the bytes
 //! ```
 
 use std::{
@@ -28,36 +28,36 @@ use tonic::{
 use super::queue::Demand;
 use crate::{
     env::clock::deadline_after,
-    listener::connection::tracker::{Held, TrackedConnection, Visit, Wait},
+    listener::connection::tracker::{RequestPermit, Reservation, TrackedConnection, Wait},
 };
 
-/// Shorter pieces are not worth counting: HTTP/2 takes two of a stream at most.
+/// Smaller chunks are not worth counting: HTTP/2 buffers at most two per stream.
 const COUNTED_BYTES_MIN: usize = 2 << 10;
-/// A flag and the message's length.
+/// The gRPC message prefix: a compression flag and the length.
 const PREFIX: usize = 5;
 
-/// Where in its messages a body is.
+/// Tracks gRPC message boundaries in a body.
 #[derive(Debug, Default)]
-struct Place {
+struct MessageCursor {
     prefix: [u8; PREFIX],
-    /// Bytes of the prefix that are there.
-    known: usize,
-    /// Bytes of the message that are not.
+    /// Prefix bytes received so far.
+    prefix_len: usize,
+    /// Message bytes still to come.
     missing: usize,
-    /// Bytes of this message so far, its prefix with it.
-    begun: usize,
+    /// Bytes received of the current message, including its prefix.
+    received: usize,
 }
 
-impl Place {
-    /// Passes over what has come; whether a message ended in it.
-    fn pass(&mut self, mut data: &[u8]) -> bool {
+impl MessageCursor {
+    /// Advances over `data` and returns whether a message ended in it.
+    fn advance(&mut self, mut data: &[u8]) -> bool {
         let mut ended = false;
         while !data.is_empty() {
-            let taken = if self.known < PREFIX {
-                let taken = data.len().min(PREFIX - self.known);
-                self.prefix[self.known..self.known + taken].copy_from_slice(&data[..taken]);
-                self.known += taken;
-                if self.known == PREFIX {
+            let taken = if self.prefix_len < PREFIX {
+                let taken = data.len().min(PREFIX - self.prefix_len);
+                self.prefix[self.prefix_len..self.prefix_len + taken].copy_from_slice(&data[..taken]);
+                self.prefix_len += taken;
+                if self.prefix_len == PREFIX {
                     let [_, length @ ..] = self.prefix;
                     self.missing = u32::from_be_bytes(length) as usize;
                 }
@@ -67,66 +67,75 @@ impl Place {
                 self.missing -= taken;
                 taken
             };
-            self.begun += taken;
+            self.received += taken;
             data = &data[taken..];
-            if self.known == PREFIX && self.missing == 0 {
-                (self.known, self.begun, ended) = (0, 0, true);
+            if self.prefix_len == PREFIX && self.missing == 0 {
+                (self.prefix_len, self.received, ended) = (0, 0, true);
             }
         }
         ended
     }
 }
 
-/// A request's body.
-pub(crate) struct Arriving<B = Incoming> {
+/// A request body that reserves memory for a partial message and limits the time to complete it.
+pub(crate) struct MeteredRequestBody<B = Incoming> {
     body: B,
     tracked: Arc<TrackedConnection>,
-    place: Place,
-    unfinished: Held,
-    /// Whether a message should be on its way now, though nothing of it has come.
+    cursor: MessageCursor,
+    unfinished: Reservation,
+    /// Whether a message is expected now, even if none of it has arrived.
     is_due: bool,
-    /// From the begin of a message to its end.
+    /// Time allowed from the start of a message to its end.
     limit: Duration,
-    /// Runs since the node began to wait for the rest of this message.
-    patience: Option<Pin<Box<Sleep>>>,
+    /// Starts when the node first waits for the rest of the current message.
+    timer: Option<Pin<Box<Sleep>>>,
     is_waiting: bool,
 }
 
-impl<B> Arriving<B> {
-    /// A message may take `limit` from its begin to its end; `is_due`: there is one, and it is to come at once.
+impl<B> MeteredRequestBody<B> {
+    /// Each message must be complete within `limit`. With `is_due`, the first message is expected at once.
     pub(crate) fn new(body: B, tracked: Arc<TrackedConnection>, is_due: bool, limit: Duration) -> Self {
         let unfinished = tracked.hold(Wait::Unfinished, 0);
-        Self { body, tracked, place: Place::default(), unfinished, is_due, limit, patience: None, is_waiting: false }
+        Self {
+            body,
+            tracked,
+            cursor: MessageCursor::default(),
+            unfinished,
+            is_due,
+            limit,
+            timer: None,
+            is_waiting: false,
+        }
     }
 
-    fn pass(&mut self, data: &[u8]) {
-        if self.place.pass(data) {
+    fn advance(&mut self, data: &[u8]) {
+        if self.cursor.advance(data) {
             self.tracked.record_activity();
-            self.unfinished.settle();
+            self.unfinished.release();
             (self.is_due, self.is_waiting) = (false, false);
-            if self.place.begun > 0 {
-                self.unfinished.grow(self.place.begun);
+            if self.cursor.received > 0 {
+                self.unfinished.grow(self.cursor.received);
             }
         } else {
             self.unfinished.grow(data.len());
         }
     }
 
-    /// Ready when the client has had its time.
-    fn poll_patience(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if !self.is_due && self.place.begun == 0 {
+    /// Ready when the current message has timed out.
+    fn poll_timeout(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        if !self.is_due && self.cursor.received == 0 {
             return Poll::Pending;
         }
         let until = deadline_after(self.limit);
-        let patience = self.patience.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until)));
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep_until(until)));
         if !std::mem::replace(&mut self.is_waiting, true) {
-            patience.as_mut().reset(until);
+            timer.as_mut().reset(until);
         }
-        patience.as_mut().poll(cx)
+        timer.as_mut().poll(cx)
     }
 }
 
-impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Arriving<B> {
+impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for MeteredRequestBody<B> {
     type Data = Bytes;
     type Error = Status;
 
@@ -134,11 +143,10 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Arriving<B> 
         match Pin::new(&mut self.body).poll_frame(cx) {
             Poll::Ready(Some(Ok(frame))) => {
                 if let Some(data) = frame.data_ref() {
-                    self.pass(data);
+                    self.advance(data);
                 }
                 if self.tracked.is_refused() {
-                    let message =
-                        "this node has less room for new connections than it had when this one began: connect again";
+                    let message = "this connection's flow-control window exceeds the node's budget: reconnect";
                     return Poll::Ready(Some(Err(Refusal::new(Reason::Overloaded, message).to_status())));
                 }
                 Poll::Ready(Some(Ok(frame)))
@@ -146,10 +154,10 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Arriving<B> 
             Poll::Ready(Some(Err(error))) => Poll::Ready(Some(Err(Status::from_error(error.into())))),
             Poll::Ready(None) => Poll::Ready(None),
             Poll::Pending => {
-                ready!(self.poll_patience(cx));
-                self.unfinished.settle();
-                // Messages before it may have been dealt with, and their answers are lost with the stream.
-                let message = format!("a message did not arrive as a whole within {:?}", self.limit);
+                ready!(self.poll_timeout(cx));
+                self.unfinished.release();
+                // Earlier messages may have been processed, and their responses are lost with the stream.
+                let message = format!("a message was not received completely within {:?}", self.limit);
                 Poll::Ready(Some(Err(Refusal::new(Reason::OutcomeUnknown, message).to_status())))
             }
         }
@@ -164,48 +172,48 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> Body for Arriving<B> 
     }
 }
 
-/// An answer's body; the request lasts as long as it.
-pub(crate) struct Leaving {
+/// A response body that reserves memory for unsent bytes. The request is in flight until the body is dropped.
+pub(crate) struct MeteredResponseBody {
     body: tonic::body::Body,
-    /// Of a stream that reads only when it is asked.
+    /// Set for a stream that reads records only on demand.
     demand: Option<Demand>,
     tracked: Arc<TrackedConnection>,
-    _visit: Option<Visit>,
+    _permit: Option<RequestPermit>,
 }
 
 /// Bytes that HTTP/2 has not sent yet.
-struct Sent {
+struct UnsentBytes {
     data: Bytes,
-    _untaken: Held,
+    _reservation: Reservation,
 }
 
-impl AsRef<[u8]> for Sent {
+impl AsRef<[u8]> for UnsentBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-impl Leaving {
-    /// The answer's `Demand` is found among its extensions, if it has one.
-    pub(crate) fn of(
-        answer: Response<tonic::body::Body>,
+impl MeteredResponseBody {
+    /// Wraps a response. Takes the `Demand` from its extensions, if there is one.
+    pub(crate) fn wrap(
+        response: Response<tonic::body::Body>,
         tracked: Arc<TrackedConnection>,
-        visit: Option<Visit>,
+        permit: Option<RequestPermit>,
     ) -> Response<Self> {
-        let demand = answer.extensions().get::<Demand>().cloned();
-        answer.map(|body| Self { body, demand, tracked, _visit: visit })
+        let demand = response.extensions().get::<Demand>().cloned();
+        response.map(|body| Self { body, demand, tracked, _permit: permit })
     }
 
     fn counted(&self, data: Bytes) -> Bytes {
         if data.len() < COUNTED_BYTES_MIN {
             return data;
         }
-        let untaken = self.tracked.hold(Wait::Untaken, data.len());
-        Bytes::from_owner(Sent { data, _untaken: untaken })
+        let reservation = self.tracked.hold(Wait::Untaken, data.len());
+        Bytes::from_owner(UnsentBytes { data, _reservation: reservation })
     }
 }
 
-impl Body for Leaving {
+impl Body for MeteredResponseBody {
     type Data = Bytes;
     type Error = Status;
 
@@ -238,7 +246,7 @@ mod tests {
         listener::connection::tracker::{ConnectionLimits, ConnectionTracker},
     };
 
-    /// Gives its pieces, and then waits for ever.
+    /// Yields its chunks, last one first, and then stays pending.
     struct Pieces(Vec<&'static [u8]>);
 
     impl Body for Pieces {
@@ -252,9 +260,10 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_message_that_has_begun_must_end_and_one_that_is_due_must_come() {
-        let caps = ConnectionLimits { places: 1, unfinished_bytes: 1_000, untaken_bytes: 1_000 };
-        let place = ConnectionTracker::new(caps, Arc::new(SystemClock)).enter("a test".to_owned()).expect("a place");
+    async fn partial_and_overdue_messages_time_out() {
+        let limits = ConnectionLimits { places: 1, unfinished_bytes: 1_000, untaken_bytes: 1_000 };
+        let permit =
+            ConnectionTracker::new(limits, Arc::new(SystemClock)).try_admit("a test".to_owned()).expect("a slot");
         let half: &[u8] = &[0, 0, 0, 0, 9, 1, 2, 3];
         let whole: &[u8] = &[0, 0, 0, 0, 1, 1];
         for (pieces, is_due, ends) in [
@@ -266,7 +275,8 @@ mod tests {
             (vec![], true, true),
         ] {
             let what = format!("{pieces:?}, due: {is_due}");
-            let mut body = Arriving::new(Pieces(pieces), place.tracked().clone(), is_due, Duration::from_millis(50));
+            let mut body =
+                MeteredRequestBody::new(Pieces(pieces), permit.tracked().clone(), is_due, Duration::from_millis(50));
             let ended = async {
                 loop {
                     if let Some(Err(status)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
@@ -281,19 +291,19 @@ mod tests {
 
     proptest! {
         #[test]
-        fn messages_are_found_however_they_are_cut(sizes in vec(0usize..300, 1..8), cut in 1usize..50, left in 0usize..300) {
+        fn any_chunking_works(sizes in vec(0usize..300, 1..8), cut in 1usize..50, left in 0usize..300) {
             let message = |&size: &usize| [&[0][..], &(size as u32).to_be_bytes(), &vec![7; size]].concat();
             let whole: Vec<u8> = sizes.iter().flat_map(message).collect();
-            let (mut place, mut ended) = (Place::default(), 0);
+            let (mut cursor, mut ended) = (MessageCursor::default(), 0);
             for piece in whole.chunks(cut) {
-                ended += usize::from(place.pass(piece));
+                ended += usize::from(cursor.advance(piece));
             }
-            prop_assert_eq!(place.begun, 0);
+            prop_assert_eq!(cursor.received, 0);
             prop_assert!(ended > 0 && ended <= sizes.len());
-            // And one that is not there as a whole.
+            // Then an incomplete message.
             let unfinished = &message(&300)[..left + 1];
-            unfinished.chunks(cut).for_each(|piece| assert!(!place.pass(piece)));
-            prop_assert_eq!(place.begun, left + 1);
+            unfinished.chunks(cut).for_each(|piece| assert!(!cursor.advance(piece)));
+            prop_assert_eq!(cursor.received, left + 1);
         }
     }
 }

@@ -1,5 +1,4 @@
-//! One client's HTTP/2 connection, from its greeting to its end: what it may have open, how long it may be silent, and how
-//! it goes when its place is needed.
+//! Serves one HTTP/2 connection: stream limits, keep-alive, and shutdown on eviction.
 
 use std::{convert::Infallible, future::Future, sync::Arc, time::Duration};
 
@@ -15,7 +14,7 @@ use tonic::{
 use tower::ServiceExt as _;
 
 use super::{
-    bodies::{Arriving, Leaving},
+    bodies::{MeteredRequestBody, MeteredResponseBody},
     publish_decoder::RawBody,
 };
 use crate::{
@@ -23,54 +22,54 @@ use crate::{
     listener::connection::{accept::Connection, tracker::TrackedConnection},
 };
 
-/// A client that did not answer for so long, though it was asked, is gone.
-const SILENCE: Duration = Duration::from_secs(5);
-/// Bytes of a frame; of a smaller window, a quarter.
+/// The ping interval, and how long a client has to respond to a ping.
+const KEEP_ALIVE: Duration = Duration::from_secs(5);
+/// The largest frame. With a smaller window, a frame is at most a quarter of it.
 const FRAME_BYTES: u32 = 256 << 10;
 const FRAME_BYTES_MIN: u32 = 16 << 10;
-/// HTTP/2's own.
+/// HTTP/2's default stream window.
 const STREAM_WINDOW_MIN: u32 = 65_535;
-/// From the begin of a message to its end. The largest may take it at 5 Mbit/s.
-const MESSAGE_WAIT: Duration = Duration::from_secs(30);
-/// A client that is told to go has so long to hear it.
-const FAREWELL: Duration = Duration::from_secs(1);
-/// The call whose messages this crate reads itself.
+/// Time allowed from the start of a message to its end: enough for the largest message at 5 Mbit/s.
+const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long an evicted client has to react to GOAWAY.
+const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
+/// The RPC whose messages this crate decodes itself.
 const PUBLISH: &str = "/busbar.v1.Broker/Publish";
-/// Calls whose messages come when the client has something to say; all others begin with one.
+/// Streaming RPCs, whose messages may come at any time. Every other RPC starts with a message.
 const STREAMS: [&str; 3] = [PUBLISH, "/busbar.v1.Broker/Subscribe", "/busbar.v1.Groups/Member"];
 
-/// HTTP/2's own tasks are tasks like any other.
+/// Runs hyper's tasks in the node's task set.
 #[derive(Clone)]
-struct Spawn(Tasks);
+struct Executor(Tasks);
 
-impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Spawn {
+impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Executor {
     fn execute(&self, future: F) {
         self.0.spawn("request", async move { drop(future.await) });
     }
 }
 
-/// Hands a guest's requests to the services.
-struct Desk {
+/// Routes one connection's requests to the gRPC services.
+struct ConnectionService {
     routes: Routes,
     tracked: Arc<TrackedConnection>,
 }
 
-impl Service<Request<Incoming>> for Desk {
-    type Response = Response<Leaving>;
+impl Service<Request<Incoming>> for ConnectionService {
+    type Response = Response<MeteredResponseBody>;
     type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<Leaving>, Infallible>>;
+    type Future = BoxFuture<'static, Result<Response<MeteredResponseBody>, Infallible>>;
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let tracked = self.tracked.clone();
-        let Some(visit) = tracked.visit() else {
-            let message = "this node has as many requests under way as it can hold";
+        let Some(permit) = tracked.visit() else {
+            let message = "this node has reached its limit of requests in flight";
             let refusal = Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1));
-            let refused = Leaving::of(refusal.to_status().into_http::<Body>(), tracked, None);
+            let refused = MeteredResponseBody::wrap(refusal.to_status().into_http::<Body>(), tracked, None);
             return Box::pin(std::future::ready(Ok(refused)));
         };
         let (mut head, body) = request.into_parts();
         let is_stream = STREAMS.contains(&head.uri.path());
-        let body = Arriving::new(body, tracked.clone(), !is_stream, MESSAGE_WAIT);
+        let body = MeteredRequestBody::new(body, tracked.clone(), !is_stream, MESSAGE_TIMEOUT);
         let body = if head.uri.path() == PUBLISH {
             head.extensions.insert(RawBody::new(body));
             Body::empty()
@@ -78,41 +77,42 @@ impl Service<Request<Incoming>> for Desk {
             Body::new(body)
         };
         head.extensions.insert(tracked.clone());
-        let answered = self.routes.clone().oneshot(Request::from_parts(head, body));
-        Box::pin(async move { Ok(Leaving::of(answered.await?, tracked, Some(visit))) })
+        let response = self.routes.clone().oneshot(Request::from_parts(head, body));
+        Box::pin(async move { Ok(MeteredResponseBody::wrap(response.await?, tracked, Some(permit))) })
     }
 }
 
-/// Serves a connection until it ends or has to go.
+/// Serves a connection until it closes or is evicted.
 pub(crate) async fn serve(connection: Connection, routes: Routes, streams_max: u32, tasks: Tasks) {
     let tracked = connection.tracked().clone();
     let window = tracked.grant_window();
-    let mut http = http2::Builder::new(Spawn(tasks));
+    let mut http = http2::Builder::new(Executor(tasks));
     http.timer(TokioTimer::new())
         .max_concurrent_streams(streams_max)
-        .keep_alive_interval(SILENCE)
-        .keep_alive_timeout(SILENCE)
+        .keep_alive_interval(KEEP_ALIVE)
+        .keep_alive_timeout(KEEP_ALIVE)
         .max_pending_accept_reset_streams(64)
         .max_header_list_size(16 << 10)
         .max_frame_size((window / 4).clamp(FRAME_BYTES_MIN, FRAME_BYTES))
-        // What one stream may have on its way here; more waits at the sender.
+        // Bytes that one stream may have in flight; the rest waits at the sender.
         .initial_stream_window_size((window / 4).max(STREAM_WINDOW_MIN))
         .initial_connection_window_size(window);
-    let served = http.serve_connection(TokioIo::new(connection), Desk { routes, tracked: tracked.clone() });
+    let served =
+        http.serve_connection(TokioIo::new(connection), ConnectionService { routes, tracked: tracked.clone() });
     tokio::pin!(served);
     tokio::select! {
         ended = &mut served => {
             if let Err(error) = ended {
-                tracing::debug!(%error, "a connection broke");
+                tracing::debug!(%error, "a connection failed");
             }
             return;
         }
         () = tracked.evicted() => {}
     }
-    // Of whoever has never asked for anything, nobody knows whether it would answer to a farewell; others wait for its place.
-    if tracked.may_say_farewell() {
-        // In order, so that the client just connects again when it has something to ask.
+    // Skip GOAWAY if the connection never sent a request: it may not respond, and its slot is needed.
+    if tracked.may_close_gracefully() {
+        // After a graceful shutdown the client simply reconnects for its next request.
         served.as_mut().graceful_shutdown();
-        drop(tokio::time::timeout(FAREWELL, served).await);
+        drop(tokio::time::timeout(GOAWAY_TIMEOUT, served).await);
     }
 }

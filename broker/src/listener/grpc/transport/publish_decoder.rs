@@ -1,12 +1,13 @@
-//! The requests of a publish stream, taken from HTTP/2 without a copy: a batch stays in the pieces that it came in. (tonic's
-//! own reader gathers each message in a buffer first. It still reads all other calls, and writes the answers to these.)
+//! A zero-copy decoder for publish streams: a batch stays in the chunks in which HTTP/2 received it. tonic's decoder
+//! first gathers each message in a buffer. It still decodes all other RPCs and encodes the publish responses.
 //!
 //! ```text
 //!   HTTP/2's buffers:   | prefix | fields | batch ......|...... | prefix | fields | batch .. |
 //!                                            └─ first ──┘└ more ┘
 //! ```
-//! Bound: a message is refused by its length before it comes. A piece keeps the buffer that it was read into, which may be
-//! twice the largest frame: so small ones are copied where the rest of their message is late, or comes in crumbs.
+//! Memory bound: an oversized message is rejected by its length prefix. A chunk keeps its read buffer alive, which may
+//! be twice the largest frame. Small chunks are therefore copied if the rest of their message is late or the message is
+//! fragmented.
 
 use std::{
     collections::VecDeque,
@@ -29,62 +30,63 @@ use prost::{
 use tokio::time::Sleep;
 use tonic::{Code, Status, codegen::StdError};
 
-use super::bodies::Arriving;
+use super::bodies::MeteredRequestBody;
 use crate::env::clock::deadline_after;
 
-/// A flag and the message's length.
+/// The gRPC message prefix: a compression flag and the length.
 const PREFIX_BYTES: usize = 5;
-/// Of a message that is late, shorter pieces are copied. An eighth of the buffer that they may have been read into.
-const PIECE_BYTES_MIN: usize = 64 << 10;
-/// A message is late that is not whole so long after it was first waited for. A megabyte has the time at 200 Mbit/s.
+/// Smaller chunks of a late message are copied. This is an eighth of the largest read buffer.
+const CHUNK_BYTES_MIN: usize = 64 << 10;
+/// A message is late if it is incomplete this long after the first wait for it: enough for a megabyte at 200 Mbit/s.
 const LATE_AFTER: Duration = Duration::from_millis(50);
-/// Pieces that are shorter on average are crumbs: half of the frames that HTTP/2 begins with.
-const CRUMB_BYTES: usize = 8 << 10;
-/// So many are none whatever their length: a message begins anywhere in a frame, and a window ends anywhere in a message.
-const ODD_PIECES: usize = 2;
-/// The number of `PublishRequest.batch`.
+/// A message is fragmented if its average chunk is smaller than this: half of HTTP/2's initial frame size.
+const FRAGMENT_BYTES: usize = 8 << 10;
+/// Short chunks that do not count as fragmentation: a message can start anywhere in a frame, and a window can end
+/// anywhere in a message.
+const EDGE_CHUNKS: usize = 2;
+/// The field number of `PublishRequest.batch`.
 const BATCH: u32 = 4;
 
-/// Bytes that have come and were not read yet. None of the pieces is empty.
+/// Bytes received but not decoded yet. No chunk is empty.
 #[derive(Default)]
 struct Buffered {
-    pieces: VecDeque<Bytes>,
-    /// How many of them, the last ones, have come since [`Self::settle`]; those that are gone again count, too.
+    chunks: VecDeque<Bytes>,
+    /// Chunks received since the last [`Self::compact`], including those already consumed.
     fresh: usize,
-    /// The last one before these is a copy.
+    /// Whether the last chunk before those is a copy.
     is_copied: bool,
     bytes: usize,
 }
 
 impl Buffered {
-    fn push(&mut self, piece: Bytes) {
-        if !piece.is_empty() {
-            self.bytes += piece.len();
-            self.pieces.push_back(piece);
+    fn push(&mut self, chunk: Bytes) {
+        if !chunk.is_empty() {
+            self.bytes += chunk.len();
+            self.chunks.push_back(chunk);
             self.fresh += 1;
         }
     }
 
-    fn is_crumbled(&self) -> bool {
-        self.fresh > ODD_PIECES + self.bytes / CRUMB_BYTES
+    fn is_fragmented(&self) -> bool {
+        self.fresh > EDGE_CHUNKS + self.bytes / FRAGMENT_BYTES
     }
 
-    /// To be called when what is here has to wait for long: keeps no large buffer for a few bytes.
-    fn settle(&mut self) {
-        let settled = self.pieces.len().saturating_sub(std::mem::take(&mut self.fresh));
-        for piece in self.pieces.split_off(settled) {
-            let is_short = piece.len() < PIECE_BYTES_MIN;
+    /// Copies small chunks so that a few bytes do not keep a large buffer alive. Call it before a long wait.
+    fn compact(&mut self) {
+        let compacted = self.chunks.len().saturating_sub(std::mem::take(&mut self.fresh));
+        for chunk in self.chunks.split_off(compacted) {
+            let is_short = chunk.len() < CHUNK_BYTES_MIN;
             let is_joined = std::mem::replace(&mut self.is_copied, is_short);
-            match self.pieces.back_mut().filter(|_| is_short && is_joined) {
+            match self.chunks.back_mut().filter(|_| is_short && is_joined) {
                 Some(before) => {
-                    // Unless a batch has its beginning, it grows where it is.
+                    // Grows in place, unless a decoded batch still shares the start of the chunk.
                     let joined = std::mem::take(before).try_into_mut();
                     let mut joined = joined.unwrap_or_else(|shared| BytesMut::from(&shared[..]));
-                    joined.extend_from_slice(&piece);
+                    joined.extend_from_slice(&chunk);
                     *before = joined.freeze();
                 }
-                None if is_short => self.pieces.push_back(Bytes::copy_from_slice(&piece)),
-                None => self.pieces.push_back(piece),
+                None if is_short => self.chunks.push_back(Bytes::copy_from_slice(&chunk)),
+                None => self.chunks.push_back(chunk),
             }
         }
     }
@@ -96,25 +98,25 @@ impl Buf for Buffered {
     }
 
     fn chunk(&self) -> &[u8] {
-        self.pieces.front().map_or(&[], |piece| piece)
+        self.chunks.front().map_or(&[], |chunk| chunk)
     }
 
     fn advance(&mut self, count: usize) {
         assert!(count <= self.bytes, "past the end: {count} of {} bytes", self.bytes);
         self.bytes -= count;
         let mut left = count;
-        while let Some(first) = self.pieces.front_mut() {
+        while let Some(first) = self.chunks.front_mut() {
             if left < first.len() {
                 return first.advance(left);
             }
             left -= first.len();
-            self.pieces.pop_front();
+            self.chunks.pop_front();
         }
     }
 
-    /// Copies only what is not in one piece.
+    /// Copies only if the bytes span several chunks.
     fn copy_to_bytes(&mut self, length: usize) -> Bytes {
-        let Some(first) = self.pieces.front_mut().filter(|first| length <= first.len()) else {
+        let Some(first) = self.chunks.front_mut().filter(|first| length <= first.len()) else {
             let mut whole = BytesMut::with_capacity(length.min(self.bytes));
             whole.put(self.take(length));
             return whole.freeze();
@@ -125,33 +127,33 @@ impl Buf for Buffered {
     }
 }
 
-/// Why a message is no request.
+/// Why a message is not a valid publish request.
 #[derive(Debug, thiserror::Error)]
-enum Fault {
+enum RequestError {
     #[error(transparent)]
     Field(#[from] DecodeError),
     #[error("its batch is longer than the message")]
     Batch,
 }
 
-/// A request, its batch apart.
+/// A decoded publish request, with its batch kept separate.
 #[derive(Debug)]
 pub(crate) struct Arrival {
-    /// All but the batch.
+    /// All fields except the batch.
     pub(crate) request: PublishRequest,
     /// The batch, not verified.
     pub(crate) batch: Pieces,
 }
 
 impl Arrival {
-    fn decode(mut message: impl Buf) -> Result<Self, Fault> {
+    fn decode(mut message: impl Buf) -> Result<Self, RequestError> {
         let (mut request, mut batch) = (PublishRequest::default(), Pieces::default());
         while message.has_remaining() {
             let (field, wire_type) = decode_key(&mut message)?;
             if field == BATCH && wire_type == WireType::LengthDelimited {
                 let length = decode_varint(&mut message)?;
                 let length = usize::try_from(length).ok().filter(|length| *length <= message.remaining());
-                batch = Pieces::take(&mut message, length.ok_or(Fault::Batch)?);
+                batch = Pieces::take(&mut message, length.ok_or(RequestError::Batch)?);
             } else {
                 request.merge_field(field, wire_type, &mut message, DecodeContext::default())?;
             }
@@ -160,40 +162,40 @@ impl Arrival {
     }
 }
 
-/// The requests of one stream.
+/// Decodes the requests of one publish stream.
 pub(crate) struct PublishDecoder<B = Incoming> {
-    body: Arriving<B>,
+    body: MeteredRequestBody<B>,
     buffered: Buffered,
-    /// Bytes of the message that comes next, once its prefix was read.
+    /// The length of the next message, once its prefix is read.
     expected: Option<usize>,
-    /// Rings when that message is late. Kept for the next one: a timer costs less to move than to make.
-    alarm: Option<Pin<Box<Sleep>>>,
-    is_alarm_set: bool,
+    /// Fires when that message is late. It is reused, because resetting a timer is cheaper than creating one.
+    timer: Option<Pin<Box<Sleep>>>,
+    is_timer_set: bool,
 }
 
 impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
-    fn new(body: Arriving<B>) -> Self {
-        Self { body, buffered: Buffered::default(), expected: None, alarm: None, is_alarm_set: false }
+    fn new(body: MeteredRequestBody<B>) -> Self {
+        Self { body, buffered: Buffered::default(), expected: None, timer: None, is_timer_set: false }
     }
 
-    /// The next request; `None` when the client has no more. Cancel safe.
+    /// Returns the next request, or `None` when the client has finished. Cancel safe.
     ///
     /// # Errors
-    /// What broke the stream: there is nothing behind it.
+    /// The error that broke the stream. No request follows it.
     pub(crate) async fn next(&mut self) -> Result<Option<Arrival>, Status> {
         loop {
-            if let Some(arrival) = self.take_buffered()? {
-                return Ok(Some(arrival));
+            if let Some(decoded) = self.take_buffered()? {
+                return Ok(Some(decoded));
             }
-            let arriving = poll_fn(|cx| {
+            let next_frame = poll_fn(|cx| {
                 let frame = Pin::new(&mut self.body).poll_frame(cx);
-                if self.buffered.is_crumbled() || (frame.is_pending() && self.poll_late(cx).is_ready()) {
-                    self.buffered.settle();
+                if self.buffered.is_fragmented() || (frame.is_pending() && self.poll_late(cx).is_ready()) {
+                    self.buffered.compact();
                 }
                 frame
             });
-            match arriving.await {
-                // Trailers say nothing here.
+            match next_frame.await {
+                // Trailers are ignored.
                 Some(Ok(frame)) => self.buffered.push(frame.into_data().unwrap_or_default()),
                 Some(Err(status)) if status.code() == Code::Cancelled => return Ok(None),
                 Some(Err(status)) => return Err(status),
@@ -203,19 +205,19 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
         }
     }
 
-    /// Ready while a message that has begun is late.
+    /// Ready while a partially received message is late.
     fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.buffered.has_remaining() {
             return Poll::Pending;
         }
-        let alarm = self.alarm.get_or_insert_with(|| Box::pin(tokio::time::sleep(LATE_AFTER)));
-        if !std::mem::replace(&mut self.is_alarm_set, true) {
-            alarm.as_mut().reset(deadline_after(LATE_AFTER));
+        let timer = self.timer.get_or_insert_with(|| Box::pin(tokio::time::sleep(LATE_AFTER)));
+        if !std::mem::replace(&mut self.is_timer_set, true) {
+            timer.as_mut().reset(deadline_after(LATE_AFTER));
         }
-        alarm.as_mut().poll(cx)
+        timer.as_mut().poll(cx)
     }
 
-    /// The next request, if all of it has come.
+    /// Decodes the next request if it is completely buffered.
     fn take_buffered(&mut self) -> Result<Option<Arrival>, Status> {
         let expected = match self.expected {
             Some(expected) => expected,
@@ -223,7 +225,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
             None => {
                 if self.buffered.get_u8() != 0 {
                     return Err(Status::internal(
-                        "a message is marked as compressed, and no compression was agreed on",
+                        "a message is marked as compressed, but no compression was negotiated",
                     ));
                 }
                 let length = self.buffered.get_u32() as usize;
@@ -237,23 +239,23 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
         if self.buffered.remaining() < expected {
             return Ok(None);
         }
-        (self.expected, self.is_alarm_set) = (None, false);
-        let arrival = Arrival::decode((&mut self.buffered).take(expected));
-        self.buffered.fresh = self.buffered.fresh.min(self.buffered.pieces.len());
-        arrival.map(Some).map_err(|fault| Status::internal(format!("a message is no publish request: {fault}")))
+        (self.expected, self.is_timer_set) = (None, false);
+        let decoded = Arrival::decode((&mut self.buffered).take(expected));
+        self.buffered.fresh = self.buffered.fresh.min(self.buffered.chunks.len());
+        decoded.map(Some).map_err(|error| Status::internal(format!("invalid publish request: {error}")))
     }
 }
 
-/// A stream's body on its way to the service, beside a request whose own body is empty.
+/// Carries a publish stream's body to the service, as an extension of a request whose own body is empty.
 #[derive(Clone)]
-pub(crate) struct RawBody(Arc<Mutex<Option<Arriving>>>);
+pub(crate) struct RawBody(Arc<Mutex<Option<MeteredRequestBody>>>);
 
 impl RawBody {
-    pub(crate) fn new(body: Arriving) -> Self {
+    pub(crate) fn new(body: MeteredRequestBody) -> Self {
         Self(Arc::new(Mutex::new(Some(body))))
     }
 
-    /// Its requests; only once.
+    /// Takes the decoder. Returns `None` on later calls.
     pub(crate) fn requests(&self) -> Option<PublishDecoder> {
         self.0.lock().take().map(PublishDecoder::new)
     }
@@ -275,10 +277,10 @@ mod tests {
         util::channel::{Receiver, channel},
     };
 
-    /// Gives the pieces that are sent to it, and ends with their sender.
-    struct Cut(Receiver<Bytes>);
+    /// Yields the chunks sent to it, and ends when the sender is dropped.
+    struct ChannelBody(Receiver<Bytes>);
 
-    impl Body for Cut {
+    impl Body for ChannelBody {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -286,26 +288,27 @@ mod tests {
             mut self: Pin<&mut Self>,
             cx: &mut Context<'_>,
         ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-            self.0.poll_recv(cx).map(|piece| piece.map(|piece| Ok(Frame::data(piece))))
+            self.0.poll_recv(cx).map(|chunk| chunk.map(|chunk| Ok(Frame::data(chunk))))
         }
     }
 
-    fn stream() -> (impl Fn(Bytes), PublishDecoder<Cut>) {
-        let caps = ConnectionLimits { places: 1, unfinished_bytes: 64 << 20, untaken_bytes: 1_000 };
-        let place = ConnectionTracker::new(caps, Arc::new(SystemClock)).enter("a test".to_owned()).expect("a place");
-        let (pieces, body) = channel(1 << 20);
-        let body = Arriving::new(Cut(body), place.tracked().clone(), false, Duration::from_secs(9));
-        (move |piece| assert!(pieces.try_send(piece).is_ok()), PublishDecoder::new(body))
+    fn stream() -> (impl Fn(Bytes), PublishDecoder<ChannelBody>) {
+        let limits = ConnectionLimits { places: 1, unfinished_bytes: 64 << 20, untaken_bytes: 1_000 };
+        let permit =
+            ConnectionTracker::new(limits, Arc::new(SystemClock)).try_admit("a test".to_owned()).expect("a slot");
+        let (chunks, body) = channel(1 << 20);
+        let body = MeteredRequestBody::new(ChannelBody(body), permit.tracked().clone(), false, Duration::from_secs(9));
+        (move |chunk| assert!(chunks.try_send(chunk).is_ok()), PublishDecoder::new(body))
     }
 
-    /// What is read of these bytes, cut into pieces of that size: the requests, and how it ended.
+    /// Decodes `bytes` in chunks of `cut` bytes. Returns the requests and how the stream ended.
     fn read(bytes: &[u8], cut: usize) -> (Vec<Arrival>, Result<(), Status>) {
-        let (send, mut arrivals) = stream();
+        let (send, mut decoder) = stream();
         bytes.chunks(cut).map(Bytes::copy_from_slice).for_each(send);
         let mut found = Vec::new();
         loop {
-            match arrivals.next().now_or_never().expect("the body never waits") {
-                Ok(Some(arrival)) => found.push(arrival),
+            match decoder.next().now_or_never().expect("the body never waits") {
+                Ok(Some(decoded)) => found.push(decoded),
                 Ok(None) => return (found, Ok(())),
                 Err(status) => return (found, Err(status)),
             }
@@ -335,7 +338,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn requests_are_read_however_they_are_cut(sent in vec(request(), 0..4), cut in 1usize..30_000, lost in 1usize..9) {
+        fn any_chunking_decodes_alike(sent in vec(request(), 0..4), cut in 1usize..30_000, lost in 1usize..9) {
             let whole: Vec<u8> = sent.iter().flat_map(|request| framed(&request.encode_to_vec())).collect();
             let (read_, ended) = read(&whole, cut);
             prop_assert!(ended.is_ok());
@@ -347,7 +350,7 @@ mod tests {
             let read_: Vec<_> = read_.into_iter().map(together).collect();
             prop_assert_eq!(&read_, &sent);
             if !sent.is_empty() {
-                // The last message is cut off, or even its prefix is.
+                // Truncate the last message, possibly within its prefix.
                 let (read_, ended) = read(&whole[..whole.len() - lost.min(whole.len() - 1)], cut);
                 prop_assert!(ended.is_err() && read_.len() < sent.len());
             }
@@ -362,7 +365,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_message_ends_the_stream() {
+    fn an_invalid_prefix_fails_the_stream() {
         let too_long = (MESSAGE_BYTES_MAX as u32 + 1).to_be_bytes();
         for (bytes, code) in [([&[0][..], &too_long].concat(), Code::OutOfRange), (vec![1, 0, 0, 0, 0], Code::Internal)]
         {
@@ -376,58 +379,58 @@ mod tests {
             .into()
     }
 
-    /// As clients send that keep to HTTP/2's smallest frames.
+    /// Models a client that uses HTTP/2's default frame size.
     #[tokio::test(start_paused = true)]
-    async fn batches_that_come_in_good_time_are_not_copied_however_often_they_are_waited_for() {
-        let (send, mut arrivals) = stream();
+    async fn timely_batches_are_not_copied_however_often_the_decoder_waits() {
+        let (send, mut decoder) = stream();
         let message = message_of(2 << 20);
-        // More time in all than one message has.
+        // The total time exceeds the time allowed for one message.
         for _ in 0..10 {
             for frame in message.chunks(16 << 10) {
-                assert!(arrivals.next().now_or_never().is_none());
+                assert!(decoder.next().now_or_never().is_none());
                 tokio::time::advance(LATE_AFTER / 200).await;
                 send(message.slice_ref(frame));
             }
-            let Arrival { batch, .. } = arrivals.next().await.expect("sound").expect("a request");
+            let Arrival { batch, .. } = decoder.next().await.expect("a valid stream").expect("a request");
             assert_eq!(batch.len(), 2 << 20);
-            assert!(batch.iter().all(|piece| message.as_ptr_range().contains(&piece.as_ptr())));
+            assert!(batch.iter().all(|chunk| message.as_ptr_range().contains(&chunk.as_ptr())));
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_message_that_is_late_or_comes_in_crumbs_keeps_no_buffer() {
-        let (send, mut arrivals) = stream();
+    async fn a_late_or_fragmented_message_releases_its_read_buffers() {
+        let (send, mut decoder) = stream();
         let message = message_of(10_000);
         send(message.slice(..100));
-        assert!(tokio::time::timeout(2 * LATE_AFTER, arrivals.next()).await.is_err());
+        assert!(tokio::time::timeout(2 * LATE_AFTER, decoder.next()).await.is_err());
         assert!(message.is_unique());
         send(message.slice(100..200));
-        assert!(arrivals.next().now_or_never().is_none() && message.is_unique(), "it is late for good");
+        assert!(decoder.next().now_or_never().is_none() && message.is_unique(), "the message stays late");
 
-        let (send, mut arrivals) = stream();
+        let (send, mut decoder) = stream();
         (0..message.len()).for_each(|at| send(message.slice(at..=at)));
-        let Arrival { batch, .. } = arrivals.next().await.expect("sound").expect("a request");
-        assert!(batch.len() == 10_000 && batch.iter().count() <= ODD_PIECES + 3);
+        let Arrival { batch, .. } = decoder.next().await.expect("a valid stream").expect("a request");
+        assert!(batch.len() == 10_000 && batch.iter().count() <= EDGE_CHUNKS + 3);
     }
 
     #[test]
-    fn crumbs_are_joined_and_long_pieces_are_not_copied() {
+    fn small_chunks_are_joined_and_large_ones_are_not_copied() {
         let mut buffered = Buffered::default();
-        let read = Bytes::from(vec![7; PIECE_BYTES_MIN]);
+        let read = Bytes::from(vec![7; CHUNK_BYTES_MIN]);
         for at in 0..read.len() {
             buffered.push(read.slice(at..=at));
             buffered.push(Bytes::new());
             if at % 3 > 0 {
-                buffered.settle(); // now for one, now for two
-                buffered.settle();
+                buffered.compact(); // now for one, now for two
+                buffered.compact();
             }
         }
-        buffered.settle();
-        assert!(read.is_unique(), "nothing keeps what it was read into");
-        assert_eq!((buffered.pieces.len(), buffered.remaining()), (1, read.len()));
-        let long = Bytes::from(vec![1; PIECE_BYTES_MIN]);
+        buffered.compact();
+        assert!(read.is_unique(), "the read buffer is released");
+        assert_eq!((buffered.chunks.len(), buffered.remaining()), (1, read.len()));
+        let long = Bytes::from(vec![1; CHUNK_BYTES_MIN]);
         buffered.push(long.clone());
-        buffered.settle();
+        buffered.compact();
         buffered.advance(read.len());
         assert_eq!(buffered.copy_to_bytes(long.len() - 1).as_ptr(), long.as_ptr());
         assert_eq!(Pieces::take(&mut buffered, 9).len(), 1);

@@ -1,11 +1,11 @@
-//! The queue between the subscriptions of a stream and its connection. It is bounded in bytes: who wants to put something in
-//! takes a slot *before* he reads it, and a slot is free again only once the connection asks for more. So nothing is read
-//! for a connection that takes nothing.
+//! The response queue between a stream's subscriptions and its connection, bounded in bytes. A subscription acquires a
+//! slot *before* it reads records, and the slot is freed only when the connection polls for more. Nothing is therefore
+//! read for a client that accepts nothing.
 //!
 //! ```text
-//!   slot ──▶ read ──▶ put ──▶ taken ──▶ encoded, sent as far as the client lets us ──▶ asked for more: the slot is free
+//!   slot ──▶ read ──▶ put ──▶ dequeued ──▶ encoded and sent, subject to flow control ──▶ next poll frees the slot
 //! ```
-//! Invariant: there are never more events than slots, so putting one in never waits.
+//! Invariant: there are never more events than slots, so `put` never waits.
 
 use std::sync::{
     Arc,
@@ -17,34 +17,34 @@ use futures::{Stream, StreamExt as _};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
-use crate::{listener::connection::tracker::Held, util::coalesce::in_convoy};
+use crate::{listener::connection::tracker::Reservation, util::coalesce::in_convoy};
 
-/// Room of a queue. An event may pass it, and then has it for itself.
-const ROOM_KIB: usize = 64;
-/// The least that an event takes.
+/// The queue's capacity. A larger event is allowed, and then occupies the whole queue.
+const CAPACITY_KIB: usize = 64;
+/// The minimum capacity that an event occupies.
 const SLOT_KIB: usize = 8;
 
-/// The end of the subscriptions; cheap to clone.
+/// The sending side, used by the subscriptions. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Queue {
-    room: Arc<Room>,
+    capacity: Arc<Capacity>,
     events: mpsc::Sender<Queued>,
 }
 
-/// What is left of the queue, in KiB.
-struct Room {
+/// The queue's free capacity, in KiB.
+struct Capacity {
     free: Semaphore,
-    /// Taken from the queue since the connection has asked for more.
+    /// Capacity of the events dequeued since the connection last polled for more.
     taken: AtomicUsize,
 }
 
-/// With this the connection asks for more; cheap to clone.
+/// The connection's handle for signalling that it can send more. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Demand(Arc<Room>);
+pub(crate) struct Demand(Arc<Capacity>);
 
-/// A place in the queue.
+/// Reserved capacity for one event.
 pub(crate) struct Slot {
-    room: Arc<Room>,
+    capacity: Arc<Capacity>,
     kib: usize,
     is_used: bool,
 }
@@ -52,43 +52,50 @@ pub(crate) struct Slot {
 struct Queued {
     event: SubscribeResponse,
     _slot: Slot,
-    _held: Option<Arc<Held>>,
+    _reservation: Option<Arc<Reservation>>,
 }
 
 impl Queue {
-    /// An empty queue, and what its connection takes from it.
+    /// Creates an empty queue and the stream of responses that drains it.
     pub(crate) fn new() -> (Self, impl Stream<Item = Result<SubscribeResponse, Status>> + Send) {
-        let (events, queued) = mpsc::channel(ROOM_KIB / SLOT_KIB);
-        let room = Arc::new(Room { free: Semaphore::new(ROOM_KIB), taken: AtomicUsize::new(0) });
-        (Self { room, events }, in_convoy(queued).map(|Queued { event, .. }| Ok(event)))
+        let (events, queued) = mpsc::channel(CAPACITY_KIB / SLOT_KIB);
+        let capacity = Arc::new(Capacity { free: Semaphore::new(CAPACITY_KIB), taken: AtomicUsize::new(0) });
+        (Self { capacity, events }, in_convoy(queued).map(|Queued { event, .. }| Ok(event)))
     }
 
-    /// For the connection.
+    /// The handle for the connection.
     pub(crate) fn demand(&self) -> Demand {
-        Demand(self.room.clone())
+        Demand(self.capacity.clone())
     }
 
-    /// Waits for a place, in turn. Cancel safe.
+    /// Waits for a slot, in FIFO order. Cancel safe.
     pub(crate) async fn slot(&self) -> Slot {
-        let room = self.room.clone();
-        match room.free.acquire_many(SLOT_KIB as u32).await {
+        let capacity = self.capacity.clone();
+        match capacity.free.acquire_many(SLOT_KIB as u32).await {
             Ok(taken) => taken.forget(),
-            // Nobody closes it.
+            // The semaphore is never closed.
             Err(_) => return std::future::pending().await,
         }
-        Slot { room, kib: SLOT_KIB, is_used: false }
+        Slot { capacity, kib: SLOT_KIB, is_used: false }
     }
 
-    /// Puts an event of so many bytes into its place; false when the client is gone.
-    pub(crate) fn put(&self, mut slot: Slot, (id, event): (u32, Event), bytes: usize, held: Option<Arc<Held>>) -> bool {
-        let wanted = (bytes >> 10).min(ROOM_KIB).saturating_sub(slot.kib);
-        slot.kib += slot.room.free.forget_permits(wanted);
+    /// Queues an event of `bytes` bytes in its slot. Returns false if the client has disconnected.
+    pub(crate) fn put(
+        &self,
+        mut slot: Slot,
+        (id, event): (u32, Event),
+        bytes: usize,
+        reservation: Option<Arc<Reservation>>,
+    ) -> bool {
+        let wanted = (bytes >> 10).min(CAPACITY_KIB).saturating_sub(slot.kib);
+        slot.kib += slot.capacity.free.forget_permits(wanted);
         slot.is_used = true;
         let event = SubscribeResponse { subscription: id, event: Some(event) };
-        self.events.try_send(Queued { event, _slot: slot, _held: held }).is_ok()
+        self.events.try_send(Queued { event, _slot: slot, _reservation: reservation }).is_ok()
     }
 
-    /// The same for an event without records: waits for a place. Of a client that is gone none gets free any more.
+    /// Waits for a slot and queues an event without records. Returns false if the client disconnects, because no slot
+    /// is freed after that.
     pub(crate) async fn tell(&self, id: u32, event: Event) -> bool {
         tokio::select! {
             slot = self.slot() => self.put(slot, (id, event), 0, None),
@@ -96,16 +103,16 @@ impl Queue {
         }
     }
 
-    /// Resolves once the client is gone. Cancel safe.
+    /// Resolves once the client has disconnected. Cancel safe.
     pub(crate) async fn closed(&self) {
         self.events.closed().await;
     }
 }
 
 impl Demand {
-    /// The connection can send more: what it has taken makes room.
+    /// Signals that the connection can send more, which frees the slots of dequeued events.
     pub(crate) fn ask(&self) {
-        let Room { free, taken } = &*self.0;
+        let Capacity { free, taken } = &*self.0;
         if taken.load(Ordering::Relaxed) > 0 {
             free.add_permits(taken.swap(0, Ordering::Relaxed));
         }
@@ -114,7 +121,7 @@ impl Demand {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let Room { free, taken } = &*self.room;
+        let Capacity { free, taken } = &*self.capacity;
         if self.is_used {
             taken.fetch_add(self.kib, Ordering::Relaxed);
         } else {
@@ -137,28 +144,28 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_that_takes_nothing_has_a_few_small_events_or_a_large_one_waiting() {
+    async fn a_stalled_connection_queues_a_few_small_events_or_one_large_one() {
         let (queue, stream) = Queue::new();
         let demand = queue.demand();
         tokio::pin!(stream);
         for bytes in [0, 1_000, 1 << 20] {
             let mut queued = 0;
             while let Some(slot) = queue.slot().now_or_never() {
-                assert!(queue.put(slot, event(), bytes, None), "a slot is a place");
+                assert!(queue.put(slot, event(), bytes, None), "a slot guarantees capacity");
                 queued += 1;
             }
-            assert_eq!(queued, if bytes < 1 << 20 { ROOM_KIB / SLOT_KIB } else { 1 }, "events of {bytes} bytes");
+            assert_eq!(queued, if bytes < 1 << 20 { CAPACITY_KIB / SLOT_KIB } else { 1 }, "events of {bytes} bytes");
             for _ in 0..queued {
                 assert!(stream.next().await.is_some());
             }
-            assert!(queue.slot().now_or_never().is_none(), "what was taken may not have been sent");
+            assert!(queue.slot().now_or_never().is_none(), "dequeued events may not have been sent");
             demand.ask();
         }
-        assert_eq!(queue.room.free.available_permits(), ROOM_KIB);
+        assert_eq!(queue.capacity.free.available_permits(), CAPACITY_KIB);
     }
 
     #[tokio::test]
-    async fn a_client_that_is_gone_is_noticed() {
+    async fn a_disconnect_is_detected() {
         let (queue, stream) = Queue::new();
         assert!(queue.tell(1, event().1).await);
         drop(stream);
@@ -166,25 +173,25 @@ mod tests {
         assert!(!queue.tell(1, event().1).await);
     }
 
-    /// It would wait for ever, and keep a subscription's place on the node with it.
+    /// Otherwise the sender would wait forever and hold one of the node's subscription slots.
     #[tokio::test]
-    async fn whoever_waits_to_tell_a_client_something_hears_that_it_is_gone() {
+    async fn a_waiting_sender_is_woken_by_a_disconnect() {
         let (queue, stream) = Queue::new();
         while let Some(slot) = queue.slot().now_or_never() {
             assert!(queue.put(slot, event(), 0, None));
         }
-        let told = queue.tell(1, event().1);
-        tokio::pin!(told);
-        assert!(futures::poll!(&mut told).is_pending(), "there is no place");
+        let sent = queue.tell(1, event().1);
+        tokio::pin!(sent);
+        assert!(futures::poll!(&mut sent).is_pending(), "no slot is free");
         drop(stream);
-        let told = tokio::time::timeout(Duration::from_secs(10), told).await;
-        assert!(!told.expect("it does not wait on"));
+        let sent = tokio::time::timeout(Duration::from_secs(10), sent).await;
+        assert!(!sent.expect("the sender stops waiting"));
     }
 
     #[tokio::test]
-    async fn a_slot_that_was_not_needed_is_free_at_once() {
+    async fn an_unused_slot_is_freed_at_once() {
         let (queue, _stream) = Queue::new();
         drop(queue.slot().await);
-        assert_eq!(queue.room.free.available_permits(), ROOM_KIB);
+        assert_eq!(queue.capacity.free.available_permits(), CAPACITY_KIB);
     }
 }

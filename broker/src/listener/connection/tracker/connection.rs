@@ -1,0 +1,123 @@
+//! One tracked connection: the handle through which a protocol counts requests, reserves memory and learns of eviction.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed},
+};
+
+use tokio_util::sync::CancellationToken;
+
+use super::{ConnectionTracker, RequestPermit, Reservation, Wait, memory::Usage};
+
+/// The accounting state of one connection. It lives as long as any of its permits or reservations.
+pub(crate) struct TrackedConnection {
+    pub(super) tracker: Arc<ConnectionTracker>,
+    pub(super) id: u64,
+    pub(super) peer: String,
+    /// Cancelled when the connection is evicted.
+    pub(super) eviction: CancellationToken,
+    /// Requests in flight.
+    pub(super) requests: AtomicUsize,
+    /// When the connection was admitted, or when its last request finished.
+    pub(super) idle_since_ms: AtomicU64,
+    has_sent_message: AtomicBool,
+    is_refused: AtomicBool,
+    unfinished: Usage,
+    untaken: Usage,
+}
+
+impl TrackedConnection {
+    pub(super) fn new(tracker: Arc<ConnectionTracker>, id: u64, peer: String, now_ms: u64) -> Self {
+        Self {
+            tracker,
+            id,
+            peer,
+            eviction: CancellationToken::new(),
+            requests: AtomicUsize::new(0),
+            idle_since_ms: AtomicU64::new(now_ms),
+            has_sent_message: AtomicBool::new(false),
+            is_refused: AtomicBool::new(false),
+            unfinished: Usage::default(),
+            untaken: Usage::default(),
+        }
+    }
+
+    pub(super) fn usage(&self, wait: Wait) -> &Usage {
+        match wait {
+            Wait::Unfinished => &self.unfinished,
+            Wait::Untaken => &self.untaken,
+        }
+    }
+
+    /// Grants the connection its flow-control window, in bytes. Call it once, when the connection starts.
+    pub(crate) fn grant_window(&self) -> u32 {
+        let window = self.tracker.windows.lock().grant(self.id, self.tracker.now_ms());
+        u32::try_from(window).unwrap_or(u32::MAX)
+    }
+
+    /// Resolves once the connection is evicted. Cancel safe.
+    pub(crate) async fn evicted(&self) {
+        self.eviction.cancelled().await;
+    }
+
+    /// Whether no request is in flight.
+    pub(crate) fn is_idle(&self) -> bool {
+        self.requests.load(Relaxed) == 0
+    }
+
+    /// Counts a new request; `None` if there are too many in flight.
+    pub(crate) fn visit(self: &Arc<Self>) -> Option<RequestPermit> {
+        RequestPermit::try_acquire(self)
+    }
+
+    /// Whether the client has ever sent a complete message.
+    pub(crate) fn has_sent_message(&self) -> bool {
+        self.has_sent_message.load(Relaxed)
+    }
+
+    /// Whether an evicted connection gets a graceful shutdown: the client is likely to respond, and the connection
+    /// holds no memory that others are waiting for.
+    pub(crate) fn may_close_gracefully(&self) -> bool {
+        self.has_sent_message() && (self.is_idle() || self.is_refused())
+    }
+
+    /// Whether the connection was evicted at its first message. None of its requests is processed then.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.is_refused.load(Relaxed)
+    }
+
+    /// Records that the client has sent a complete message.
+    pub(crate) fn record_activity(&self) {
+        if self.has_sent_message() || self.has_sent_message.swap(true, Relaxed) {
+            return;
+        }
+        if !self.tracker.windows.lock().activate(self.id) {
+            tracing::debug!(peer = self.peer, "closing a connection whose flow-control window exceeds the budget left");
+            self.is_refused.store(true, Relaxed);
+            self.tracker.table.lock().evict(self.id);
+        }
+    }
+
+    /// Accounts for `bytes` that the node holds while it waits for this client.
+    pub(crate) fn hold(self: &Arc<Self>, wait: Wait, bytes: usize) -> Reservation {
+        Reservation::new(self.clone(), wait, bytes)
+    }
+
+    /// Waits until the response pool is below its limit, so that the node may read more records. Cancel safe.
+    pub(crate) async fn room(&self) {
+        let ConnectionTracker { untaken, memory_freed, .. } = &*self.tracker;
+        if !untaken.is_full() {
+            return;
+        }
+        while untaken.is_full() {
+            let freed = memory_freed.notified();
+            tokio::pin!(freed);
+            freed.as_mut().enable();
+            if untaken.is_full() {
+                freed.await;
+            }
+        }
+        // Waiters are woken one at a time, and there may be memory for the next one.
+        memory_freed.notify_one();
+    }
+}

@@ -1,0 +1,34 @@
+//! Request permits: the limit on requests in flight across all connections.
+
+use std::sync::{Arc, atomic::Ordering::Relaxed};
+
+use super::TrackedConnection;
+
+/// The most requests in flight on all connections together.
+const REQUESTS_MAX: usize = 16_384;
+/// Requests that each connection may have in flight even beyond that limit.
+const REQUESTS_GUARANTEED: usize = 8;
+
+/// Counts one request as in flight until it is dropped.
+pub(crate) struct RequestPermit(Arc<TrackedConnection>);
+
+impl RequestPermit {
+    /// Returns `None` if the node is at its limit and the connection has used up its guaranteed requests.
+    pub(super) fn try_acquire(tracked: &Arc<TrackedConnection>) -> Option<Self> {
+        let own = tracked.requests.fetch_add(1, Relaxed);
+        let all = tracked.tracker.requests.fetch_add(1, Relaxed);
+        // Created even if it is refused, so that its drop restores the counts.
+        let permit = Self(tracked.clone());
+        (all < REQUESTS_MAX || own < REQUESTS_GUARANTEED).then_some(permit)
+    }
+}
+
+impl Drop for RequestPermit {
+    fn drop(&mut self) {
+        let tracked = &self.0;
+        tracked.tracker.requests.fetch_sub(1, Relaxed);
+        if tracked.requests.fetch_sub(1, Relaxed) == 1 {
+            tracked.idle_since_ms.store(tracked.tracker.now_ms(), Relaxed);
+        }
+    }
+}

@@ -1,0 +1,99 @@
+//! Connection slots: the table of open connections, and eviction of idle ones to keep some slots free.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, atomic::Ordering::Relaxed},
+};
+
+use super::TrackedConnection;
+
+/// Delay before the next scan for idle connections, after a scan that found none.
+pub(super) const IDLE_SCAN_DELAY_MS: u64 = 100;
+
+/// All slots are taken.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Full {
+    /// Slots held by connections that are evicted but not closed yet.
+    pub(super) closing: usize,
+}
+
+/// The open connections, by id. Ids are never reused.
+#[derive(Default)]
+pub(super) struct ConnectionTable {
+    pub(super) open: BTreeMap<u64, Arc<TrackedConnection>>,
+    next_id: u64,
+    /// Connections that are evicted but not closed yet.
+    closing: usize,
+    /// No scan for idle connections runs before this time.
+    next_scan_ms: u64,
+}
+
+impl ConnectionTable {
+    /// Evicts idle connections if at most `spare` of the `slots` would be free. Fails if no slot is free right now.
+    pub(super) fn free_slots(&mut self, slots: usize, spare: usize, now_ms: u64) -> Result<(), Full> {
+        if self.open.len() - self.closing + spare >= slots && now_ms >= self.next_scan_ms {
+            self.evict_idle(spare.max(1), now_ms);
+        }
+        if self.open.len() >= slots {
+            return Err(Full { closing: self.closing });
+        }
+        Ok(())
+    }
+
+    /// Adds the connection that `connection` builds from the next id.
+    pub(super) fn insert(&mut self, connection: impl FnOnce(u64) -> TrackedConnection) -> ConnectionPermit {
+        let id = self.next_id;
+        self.next_id += 1;
+        let tracked = Arc::new(connection(id));
+        self.open.insert(id, tracked.clone());
+        ConnectionPermit { tracked }
+    }
+
+    fn evict_idle(&mut self, count: usize, now_ms: u64) {
+        let is_idle = |tracked: &TrackedConnection| tracked.is_idle() || !tracked.has_sent_message();
+        let evictable = self.open.iter().filter(|(_, tracked)| !tracked.eviction.is_cancelled() && is_idle(tracked));
+        let by_use = |(&id, tracked): (&u64, &Arc<TrackedConnection>)| {
+            (tracked.has_sent_message(), tracked.idle_since_ms.load(Relaxed), id)
+        };
+        let mut idle: Vec<(bool, u64, u64)> = evictable.map(by_use).collect();
+        if idle.is_empty() {
+            self.next_scan_ms = now_ms + IDLE_SCAN_DELAY_MS;
+        }
+        idle.sort_unstable();
+        idle.truncate(count);
+        for (_, _, id) in idle {
+            self.evict(id);
+        }
+    }
+
+    /// Evicts a connection and returns its peer address; `None` if it is closed or already evicted.
+    pub(super) fn evict(&mut self, id: u64) -> Option<String> {
+        let tracked = self.open.get(&id).filter(|tracked| !tracked.eviction.is_cancelled())?;
+        tracked.eviction.cancel();
+        self.closing += 1;
+        Some(tracked.peer.clone())
+    }
+}
+
+/// A connection's slot, freed on drop.
+pub(crate) struct ConnectionPermit {
+    tracked: Arc<TrackedConnection>,
+}
+
+impl ConnectionPermit {
+    pub(crate) fn tracked(&self) -> &Arc<TrackedConnection> {
+        &self.tracked
+    }
+}
+
+impl Drop for ConnectionPermit {
+    fn drop(&mut self) {
+        let TrackedConnection { tracker, id, eviction, .. } = &*self.tracked;
+        tracker.windows.lock().release(*id);
+        let mut table = tracker.table.lock();
+        table.open.remove(id);
+        table.closing -= usize::from(eviction.is_cancelled());
+        drop(table);
+        tracker.slot_freed.notify_one();
+    }
+}
