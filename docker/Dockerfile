@@ -1,10 +1,10 @@
-# Busbar's image, out of a binary that was built on the host: `docker/image.sh` stages the files and calls this.
-# FROM scratch the stage also holds the shared libraries that the binary needs; on another BASE only the binary.
+# Busbar's image, made from a binary built on the host. `docker/image.sh` stages the files and runs the build.
+# With BASE=scratch the staged files include the binary's shared libraries; with another BASE, only the binary.
 ARG BASE=scratch
 FROM ${BASE}
 
 COPY root/ /
-# A named volume takes over this folder's owner.
+# A named volume inherits this directory's owner.
 COPY --chown=65532:65532 data/ /var/lib/busbar/
 
 ENV PATH=/usr/bin \

@@ -1,7 +1,7 @@
-# Three nodes on a network of their own, data in named volumes.
+# Three nodes on their own network, with data in named volumes.
 #   make image && docker compose -f docker/compose.yaml up --detach
 #   docker compose -f docker/compose.yaml exec node1 busbar cluster status
-# The addresses are fixed so that clients in containers and on this host reach a node at the address it tells them:
+# The addresses are fixed so that clients in containers and on this host can reach each node's advertised address:
 #   busbar cluster status --server 172.29.74.11:7400
 x-node: &node
   image: ${BUSBAR_IMAGE:-busbar:dev}

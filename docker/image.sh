@@ -21,7 +21,7 @@ cp "$binary" "$stage/root/usr/bin/busbar"
 strip --strip-debug "$stage/root/usr/bin/busbar" 2>/dev/null || true
 
 if [ "$base" = scratch ]; then
-    # Each library at the path where the loader looks for it. A static binary has none: ldd fails and prints no path.
+    # Copy each library to the path that the loader expects. For a static binary, ldd fails and prints no path.
     { ldd "$binary" || true; } | grep -o '/[^ ]*' | while read -r library; do
         mkdir -p "$stage/root$(dirname "$library")"
         cp -L "$library" "$stage/root$library"

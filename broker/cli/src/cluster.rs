@@ -1,5 +1,5 @@
-//! `busbar cluster status | move | drain | remove`. A move or drain is done by the cluster once recorded; `--wait` only
-//! watches it, so that ending the command never ends the move.
+//! `busbar cluster status | move | drain | remove`. The cluster carries out a move or drain once it is recorded.
+//! `--wait` only polls its progress, so interrupting the command never cancels it.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -10,16 +10,16 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
-    connection::ServerArgs,
     output::{OutputArgs, Table, count, list},
+    server::ServerArgs,
     view::{PartitionView, leader_text, some_unless_zero},
 };
 
-/// More partitions than this are not printed for people unless something is wrong with them.
+/// With more partitions than this, the text output lists only those that need attention.
 const PARTITIONS_SHOWN_MAX: usize = 64;
-/// Behind what goes on without the command.
-const PROGRESS_HINT: &str = "; `busbar cluster status` shows how far it is";
-/// How often `--wait` asks how far a move is.
+/// Appended to the message about an operation that continues in the background.
+const PROGRESS_HINT: &str = "; `busbar cluster status` shows the progress";
+/// How often `--wait` polls.
 const WAIT_POLL: Duration = Duration::from_millis(250);
 
 #[derive(clap::Args)]
@@ -30,13 +30,13 @@ pub(crate) struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Nodes, leaders per node, partitions in trouble, lag per replica
+    /// Show nodes, leader counts, unhealthy partitions and replica lag
     Status(CommonArgs),
     /// Move a partition's replicas to other nodes
     Move(MoveArgs),
-    /// Move every replica off a node and give it no new ones
+    /// Move all replicas off a node and place no new ones on it
     Drain(DrainArgs),
-    /// Forget a node that holds no replica; its id is never used again
+    /// Remove a node that holds no replicas; its id is never reused
     Remove(NodeArgs),
 }
 
@@ -50,7 +50,7 @@ struct CommonArgs {
 
 #[derive(clap::Args)]
 struct WaitArgs {
-    /// Return when it is done; without this the command returns at once and the cluster goes on by itself
+    /// Wait until it is done; by default the command returns at once and the cluster continues in the background
     #[arg(long)]
     wait: bool,
     /// Stop waiting after this long
@@ -63,7 +63,7 @@ struct MoveArgs {
     /// The partition, such as orders/3
     #[arg(value_name = "TOPIC/PARTITION", value_parser = topic_partition)]
     partition: (TopicName, u32),
-    /// The nodes that hold it afterwards: one replica each
+    /// The target nodes, one for each replica
     #[arg(long, value_name = "NODE,..", value_delimiter = ',', required = true)]
     to: Vec<u64>,
     #[command(flatten)]
@@ -131,14 +131,14 @@ impl TopicPartition {
         format!("{}/{}", self.topic, self.state.partition)
     }
 
-    fn is_in_trouble(&self) -> bool {
+    fn needs_attention(&self) -> bool {
         self.state.leader.is_none() || self.state.is_under_replicated() || self.state.is_moving()
     }
 }
 
 impl From<v1::DescribeClusterResponse> for Status {
-    fn from(answer: v1::DescribeClusterResponse) -> Self {
-        let partitions: Vec<_> = answer
+    fn from(response: v1::DescribeClusterResponse) -> Self {
+        let partitions: Vec<_> = response
             .partitions
             .into_iter()
             .map(|partition| TopicPartition {
@@ -152,10 +152,10 @@ impl From<v1::DescribeClusterResponse> for Status {
         Self {
             under_replicated: named(PartitionView::is_under_replicated),
             leaderless: named(|state| state.leader.is_none()),
-            cluster: answer.cluster,
-            version: answer.version,
-            catalog_leader: some_unless_zero(answer.catalog_leader),
-            nodes: answer.nodes.into_iter().map(NodeView::from).collect(),
+            cluster: response.cluster,
+            version: response.version,
+            catalog_leader: some_unless_zero(response.catalog_leader),
+            nodes: response.nodes.into_iter().map(NodeView::from).collect(),
             partitions,
         }
     }
@@ -200,7 +200,7 @@ fn status_text(status: &Status) -> String {
     );
     let all = status.partitions.len() <= PARTITIONS_SHOWN_MAX;
     let mut partitions = Table::new(["partition", "leader", "replicas", "in sync", "moving to"]);
-    let shown: Vec<_> = status.partitions.iter().filter(|partition| all || partition.is_in_trouble()).collect();
+    let shown: Vec<_> = status.partitions.iter().filter(|partition| all || partition.needs_attention()).collect();
     for partition in &shown {
         partitions.row([
             partition.name(),
@@ -301,21 +301,21 @@ async fn remove(args: NodeArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Asks for the cluster's state until `is_done`; a failed answer (a leader may be changing) only means to ask again.
+/// Polls the cluster's status until `is_done`. A failed request is retried, because a leader may be changing.
 async fn wait_until(admin: &Admin, timeout: Duration, is_done: impl Fn(&Status) -> bool) -> anyhow::Result<()> {
-    let ask = async {
+    let poll = async {
         loop {
-            if let Ok(answer) = admin.describe_cluster().await
-                && is_done(&Status::from(answer))
+            if let Ok(response) = admin.describe_cluster().await
+                && is_done(&Status::from(response))
             {
                 return;
             }
             tokio::time::sleep(WAIT_POLL).await;
         }
     };
-    if tokio::time::timeout(timeout, ask).await.is_err() {
+    if tokio::time::timeout(timeout, poll).await.is_err() {
         let waited = humantime::format_duration(timeout);
-        bail!("not done after {waited}; it goes on, and `busbar cluster status` shows how far it is");
+        bail!("not done after {waited}; the cluster continues in the background{PROGRESS_HINT}");
     }
     Ok(())
 }
@@ -323,7 +323,7 @@ async fn wait_until(admin: &Admin, timeout: Duration, is_done: impl Fn(&Status) 
 fn topic_partition(text: &str) -> Result<(TopicName, u32), String> {
     let (topic, partition) = text.rsplit_once('/').ok_or("write TOPIC/PARTITION, such as orders/3")?;
     let topic = topic.parse().map_err(|error| format!("{error}"))?;
-    let partition = partition.parse().map_err(|_| format!("{partition:?} is no partition number"))?;
+    let partition = partition.parse().map_err(|_| format!("{partition:?} is not a partition number"))?;
     Ok((topic, partition))
 }
 
@@ -340,7 +340,7 @@ mod tests {
     }
 
     #[test]
-    fn trouble_is_counted_and_shown() {
+    fn unhealthy_partitions_are_counted_and_shown() {
         let state = |partition, leader, in_sync: &[u64]| v1::TopicPartitionState {
             topic: "t".into(),
             state: Some(v1::PartitionState {
@@ -352,11 +352,11 @@ mod tests {
                 ..Default::default()
             }),
         };
-        let answer = v1::DescribeClusterResponse {
+        let response = v1::DescribeClusterResponse {
             partitions: vec![state(0, 1, &[1, 2, 3]), state(1, 2, &[1, 2]), state(2, 0, &[])],
             ..Default::default()
         };
-        let status = Status::from(answer);
+        let status = Status::from(response);
         assert_eq!(status.under_replicated, ["t/1", "t/2"]);
         assert_eq!(status.leaderless, ["t/2"]);
         let text = status_text(&status);

@@ -1,5 +1,5 @@
-//! `busbar dlq list | show | replay`: what consumer groups have given up, and publishing it again. How letters are read and
-//! replayed is the client's (`DeadLetters`); here is what is asked and how it is printed.
+//! `busbar dlq list | show | replay`: inspects dead letters and publishes them again. The client library
+//! (`DeadLetters`) does the reading and replaying; this module has the arguments and the output.
 
 use std::{
     collections::BTreeMap,
@@ -14,14 +14,14 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
-    connection::ServerArgs,
     output::{self, Format, OutputArgs, Table},
     record::{RecordView, line_of},
+    server::ServerArgs,
 };
 
-/// What a topic of dead letters is called unless somebody named it.
+/// The suffix of a dead-letter topic's default name.
 const SUFFIX: &str = ".dlq";
-/// The last second that is written as a date.
+/// The last second that can be formatted as a date.
 const YEAR_9999_ENDS_SECS: u64 = 253_402_300_799;
 
 #[derive(clap::Args)]
@@ -32,12 +32,12 @@ pub(crate) struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// List the topics of dead letters: how many letters of which group, from where, how old
+    /// List dead-letter topics, with counts and times per group and source topic
     List(ListArgs),
-    /// Print dead letters with their story, oldest first
+    /// Print dead letters with their metadata, oldest first
     Show(ShowArgs),
-    /// Publish dead letters again, each once: to where they came from, or to another topic. What is cut short, also by a
-    /// crash, is finished by the next replay
+    /// Publish dead letters again, each once, to their source topic or another one. The next replay finishes an
+    /// interrupted one, even after a crash
     Replay(ReplayArgs),
 }
 
@@ -51,7 +51,7 @@ struct CommonArgs {
 
 #[derive(clap::Args)]
 struct ListArgs {
-    /// A topic of dead letters; may be repeated [default: those whose names end in .dlq]
+    /// A dead-letter topic; may be repeated [default: all topics whose names end in .dlq]
     #[arg(long, value_name = "TOPIC")]
     topic: Vec<TopicName>,
     /// Count only the last N records of each partition
@@ -61,18 +61,18 @@ struct ListArgs {
     common: CommonArgs,
 }
 
-/// Which letters.
+/// The options that select dead letters.
 #[derive(clap::Args)]
 struct SelectionArgs {
-    /// The topic of dead letters
+    /// The dead-letter topic
     topic: TopicName,
-    /// Only what this group has given up
+    /// Only dead letters of this consumer group
     #[arg(long, value_name = "GROUP")]
     group: Option<GroupName>,
-    /// Only letters of this partition
+    /// Only this partition of the dead-letter topic
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
-    /// Only the letter at this offset
+    /// Only the dead letter at this offset
     #[arg(long, value_name = "N", requires = "partition")]
     offset: Option<u64>,
 }
@@ -81,10 +81,10 @@ struct SelectionArgs {
 struct ShowArgs {
     #[command(flatten)]
     selection: SelectionArgs,
-    /// Only letters that were not replayed
+    /// Only dead letters that have not been replayed
     #[arg(long)]
     waiting: bool,
-    /// At most so many
+    /// Print at most N dead letters
     #[arg(long, short = 'n', value_name = "N", default_value_t = 20)]
     count: u64,
     #[command(flatten)]
@@ -95,13 +95,13 @@ struct ShowArgs {
 struct ReplayArgs {
     #[command(flatten)]
     selection: SelectionArgs,
-    /// Publish to this topic, by key [default: the topic and partition that each letter came from]
+    /// Publish to this topic, partitioned by key [default: each dead letter's source topic and partition]
     #[arg(long, value_name = "TOPIC")]
     to: Option<TopicName>,
-    /// Also letters that were replayed before
+    /// Include dead letters that have already been replayed
     #[arg(long)]
     all: bool,
-    /// Publish nothing; say what would be
+    /// Report what would be replayed, without publishing anything
     #[arg(long)]
     dry_run: bool,
     #[command(flatten)]
@@ -215,7 +215,8 @@ fn list_text(all: &Topics) -> String {
                 time_text(group.newest),
             ]);
         }
-        for (count, what) in [(topic.others, "are no dead letters"), (topic.unread, "older ones were not counted")] {
+        for (count, what) in [(topic.others, "are not dead letters"), (topic.unread, "are older and were not counted")]
+        {
             if count > 0 {
                 notes.push_str(&format!("\n{}: {count} records {what}", topic.topic));
             }
@@ -225,15 +226,17 @@ fn list_text(all: &Topics) -> String {
 }
 
 #[derive(Serialize)]
-struct LetterView<'a> {
+struct DeadLetterView<'a> {
     #[serde(flatten)]
     record: RecordView<'a>,
-    story: StoryView<'a>,
+    metadata: MetadataView<'a>,
+    /// The same value as `metadata`, under the key that existing scripts read.
+    story: MetadataView<'a>,
     replayed: bool,
 }
 
-#[derive(Serialize)]
-struct StoryView<'a> {
+#[derive(Clone, Copy, Serialize)]
+struct MetadataView<'a> {
     group: &'a str,
     topic: &'a str,
     partition: u32,
@@ -246,47 +249,53 @@ struct StoryView<'a> {
     left_out_bytes: Option<u64>,
 }
 
-impl<'a> LetterView<'a> {
-    fn of(letter: &'a DeadLetterRecord) -> Self {
-        let story = letter.story();
+impl<'a> MetadataView<'a> {
+    fn of(metadata: &'a DeadLetterMetadata) -> Self {
         Self {
-            record: RecordView { headers: letter.own_headers().collect(), ..RecordView::of(letter) },
-            story: StoryView {
-                group: &story.group,
-                topic: &story.topic,
-                partition: story.partition,
-                offset: story.offset,
-                timestamp: story.timestamp_ms,
-                attempts: story.attempts,
-                reason: &story.reason,
-                first: story.first_ms,
-                last: story.last_ms,
-                left_out_bytes: story.left_out_bytes,
-            },
-            replayed: letter.was_replayed(),
+            group: &metadata.group,
+            topic: &metadata.topic,
+            partition: metadata.partition,
+            offset: metadata.offset,
+            timestamp: metadata.timestamp_ms,
+            attempts: metadata.attempts,
+            reason: &metadata.reason,
+            first: metadata.first_ms,
+            last: metadata.last_ms,
+            left_out_bytes: metadata.left_out_bytes,
         }
     }
+}
 
-    /// The place, the story, the record; each line of it one line whatever is in it.
+impl<'a> DeadLetterView<'a> {
+    fn of(letter: &'a DeadLetterRecord) -> Self {
+        let record = RecordView { headers: letter.own_headers().collect(), ..RecordView::of(letter) };
+        Self::new(record, MetadataView::of(letter.story()), letter.was_replayed())
+    }
+
+    fn new(record: RecordView<'a>, metadata: MetadataView<'a>, replayed: bool) -> Self {
+        Self { record, metadata, story: metadata, replayed }
+    }
+
+    /// Formats the position, the metadata and the record. Values are escaped, so that each field stays on one line.
     fn text(&self, letter: &DeadLetterRecord) -> String {
-        let StoryView { first, last, left_out_bytes, .. } = self.story;
+        let MetadataView { first, last, left_out_bytes, .. } = self.metadata;
         let replayed = if self.replayed { " (replayed)" } else { "" };
         let mut text = format!("{}{replayed}\n  {}", letter.place(), line_of(letter.story().to_string().as_bytes()));
-        let mut tell = |what: &str, value: String| text.push_str(&format!("\n  {what}: {value}"));
+        let mut add_field = |what: &str, value: String| text.push_str(&format!("\n  {what}: {value}"));
         for (what, time) in [("first delivered", first), ("last failed", last)] {
             if let Some(time) = time {
-                tell(what, time_text(time));
+                add_field(what, time_text(time));
             }
         }
         if let Some(key) = self.record.key {
-            tell("key", line_of(key));
+            add_field("key", line_of(key));
         }
         for (name, value) in &self.record.headers {
-            tell(&format!("header {}", line_of(name.as_bytes())), line_of(value));
+            add_field(&format!("header {}", line_of(name.as_bytes())), line_of(value));
         }
         match left_out_bytes {
-            Some(bytes) => tell("value", format!("left out, as its {bytes} bytes were too many")),
-            None => tell("value", self.record.line()),
+            Some(bytes) => add_field("value", format!("omitted: too large ({bytes} bytes)")),
+            None => add_field("value", self.record.line()),
         }
         text
     }
@@ -300,7 +309,7 @@ async fn show(args: ShowArgs) -> anyhow::Result<()> {
     let mut shown = 0;
     while shown < args.count {
         let Some(letter) = letters.next().await? else { break };
-        let view = LetterView::of(&letter);
+        let view = DeadLetterView::of(&letter);
         match args.common.output.format {
             Format::Text => output::line(view.text(&letter))?,
             Format::Json => output::json(&view)?,
@@ -354,7 +363,7 @@ async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
     let one = args.selection.offset;
     ensure!(
         one.is_none() || report.replayed() + report.left_out + report.homeless > 0,
-        "there is no dead letter to replay there; `busbar dlq show` prints it, --all replays it again"
+        "no dead letter to replay at that offset; check it with `busbar dlq show`, or replay it again with --all"
     );
     let done = Replayed {
         topic,
@@ -378,10 +387,10 @@ fn replayed_text(done: &Replayed<'_>) -> String {
         text.push_str(&format!("{} {letters} to {topic}", if place == 0 { ":" } else { "," }));
     }
     for (count, what) in [
-        (done.taken_up, "of them were left by a replay that was cut short"),
-        (done.left_out, "can't be replayed: they are too large, or were cut, or have no key where one is needed"),
-        (done.homeless, "came from topics that are gone: replay them to another with --to"),
-        (done.others, "records are no dead letters"),
+        (done.taken_up, "of them were resumed from an interrupted replay"),
+        (done.left_out, "can't be replayed: they are too large, were truncated, or lack a required key"),
+        (done.homeless, "came from deleted topics: replay them to another topic with --to"),
+        (done.others, "records are not dead letters"),
     ] {
         if count > 0 {
             text.push_str(&format!("\n{count} {what}"));
@@ -392,7 +401,7 @@ fn replayed_text(done: &Replayed<'_>) -> String {
 
 fn time_text(time_ms: i64) -> String {
     let since = Duration::from_millis(u64::try_from(time_ms).unwrap_or(0));
-    // Later years have more digits than the format.
+    // The format has only four digits for the year.
     let time = UNIX_EPOCH.checked_add(since).filter(|_| since.as_secs() <= YEAR_9999_ENDS_SECS);
     time.map_or_else(|| time_ms.to_string(), |time| humantime::format_rfc3339_millis(time).to_string())
 }
@@ -402,7 +411,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn replays_are_told_in_words() {
+    fn replay_summaries_are_formatted() {
         let done = |to: Vec<Target<'static>>, taken_up, left_out, dry_run| {
             let replayed = to.iter().map(|target| target.letters).sum();
             let (topic, homeless, others) = ("t.dlq", 0, 0);
@@ -416,11 +425,39 @@ mod tests {
             "3 letters would be replayed: 2 to t, 1 to u"
         );
         let text = done(vec![target("t", 2)], 1, 3, false);
-        assert!(text.contains("\n1 of them were left by a replay") && text.contains("\n3 can't be replayed"), "{text}");
+        assert!(text.contains("\n1 of them were resumed from") && text.contains("\n3 can't be replayed"), "{text}");
     }
 
     #[test]
-    fn times_are_dates_as_far_as_there_are() {
+    fn json_has_the_metadata_under_both_keys() {
+        let record = RecordView {
+            topic: "t.dlq",
+            partition: 0,
+            offset: 0,
+            timestamp_ms: 0,
+            key: None,
+            headers: vec![],
+            value: None,
+        };
+        let metadata = MetadataView {
+            group: "billing",
+            topic: "t",
+            partition: 1,
+            offset: 4,
+            timestamp: None,
+            attempts: Some(5),
+            reason: "failed",
+            first: None,
+            last: None,
+            left_out_bytes: None,
+        };
+        let json = serde_json::to_value(DeadLetterView::new(record, metadata, false)).unwrap();
+        assert_eq!(json["metadata"]["group"], "billing");
+        assert_eq!(json["metadata"], json["story"]);
+    }
+
+    #[test]
+    fn times_are_dates_within_the_formats_range() {
         assert_eq!(time_text(0), "1970-01-01T00:00:00.000Z");
         assert_eq!(time_text(i64::MAX), i64::MAX.to_string());
         assert_eq!(time_text(-5), "1970-01-01T00:00:00.000Z");

@@ -1,8 +1,8 @@
-//! Running a shell command for one record, for `busbar sub --exec` and `busbar reply --exec` alike: the value on its
-//! stdin, the rest in `BUSBAR_*` variables (`docs/CLI.md`, "Commands for records").
+//! Runs a shell command for one record, for `busbar sub --exec` and `busbar reply --exec`. The value goes to its stdin
+//! and everything else into `BUSBAR_*` variables (`docs/CLI.md`, "Commands for records"). The caller interprets the
+//! result.
 //!
-//! Invariants: what is kept of its stdout is bounded; a command that takes too long, or that nobody waits for any more,
-//! is killed with all that it started. Never here: what its result means.
+//! Invariants: captured stdout is bounded; on a timeout or cancellation, the command's whole process group is killed.
 
 use std::{
     ffi::{OsStr, OsString},
@@ -22,84 +22,84 @@ use tokio::{
     process::{Child, Command},
 };
 
-/// Most bytes of stdout that are kept: no record could carry more.
+/// The most stdout that is captured. No record can be larger.
 const STDOUT_BYTES_MAX: u64 = limits::BATCH_BYTES_MAX as u64;
-/// Longer values are left out of the environment: systems refuse to start a command with very long ones.
+/// Longer values are left out of the environment, because the system refuses to start a command with very long ones.
 const VARIABLE_BYTES_MAX: usize = 32 << 10;
-/// All variables together.
+/// The limit for all variables together.
 const VARIABLES_BYTES_MAX: usize = 256 << 10;
 
-/// What is run, and how.
+/// A shell command and how to run it.
 #[derive(Clone, Debug)]
 pub(crate) struct Exec {
     command: String,
     timeout: Option<Duration>,
-    keeps_stdout: bool,
+    captures_stdout: bool,
 }
 
-/// How a command ended.
+/// The result of a command that has exited.
 #[derive(Debug)]
-pub(crate) struct Ended {
+pub(crate) struct Exited {
     pub(crate) status: ExitStatus,
-    /// What it printed, where that is kept.
+    /// Its stdout, if that was captured.
     pub(crate) stdout: Bytes,
 }
 
-/// The process group of a running command.
+/// The process group of a running command, killed on drop.
 struct Group(Option<Pid>);
 
 impl Drop for Group {
     fn drop(&mut self) {
         if let Some(leader) = self.0 {
-            // It may have ended this moment; it is not reaped yet, so the group is nobody else's.
+            // The command may just have exited, but it is not reaped yet, so the group id can't have been reused.
             let _ = kill_process_group(leader, Signal::KILL);
         }
     }
 }
 
 impl Exec {
-    /// A command line for `sh -c` whose stdout is ours, and which may take any time.
+    /// A command for `sh -c` that inherits stdout and has no timeout.
     pub(crate) fn new(command: String) -> Self {
-        Self { command, timeout: None, keeps_stdout: false }
+        Self { command, timeout: None, captures_stdout: false }
     }
 
-    /// The same, with its stdout kept for [`Ended`], and killed after `timeout`.
+    /// A command whose stdout is captured in [`Exited`], and which is killed after `timeout`.
     pub(crate) fn with_result(command: String, timeout: Duration) -> Self {
-        Self { command, timeout: Some(timeout), keeps_stdout: true }
+        Self { command, timeout: Some(timeout), captures_stdout: true }
     }
 
-    /// Runs the command for a record and waits for its end; `attempt` is told where deliveries are counted. Cancelled,
-    /// the command is killed.
+    /// Runs the command for a record and waits for it to exit. `attempt` is the delivery count, where there is one.
+    /// Cancelling the call kills the command.
     ///
     /// # Errors
-    /// It can't be started or awaited, took too long, or printed too much.
-    pub(crate) async fn run(&self, record: &ConsumedRecord, attempt: Option<u32>) -> anyhow::Result<Ended> {
+    /// If the command can't be started or awaited, times out, or prints too much.
+    pub(crate) async fn run(&self, record: &ConsumedRecord, attempt: Option<u32>) -> anyhow::Result<Exited> {
         let mut command = Command::new("sh");
         command.arg("-c").arg(&self.command).envs(variables(record, attempt));
         command.stdin(Stdio::piped()).kill_on_drop(true).process_group(0);
-        if self.keeps_stdout {
+        if self.captures_stdout {
             command.stdout(Stdio::piped());
         }
         let child = command.spawn().context("the command can't be started")?;
         let mut group = Group(child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw));
-        let end = end_of(child, record.value());
-        let ended = match self.timeout {
-            None => end.await,
-            Some(timeout) => match tokio::time::timeout(timeout, end).await {
-                Ok(ended) => ended,
+        let exit = wait_for_exit(child, record.value());
+        let exited = match self.timeout {
+            None => exit.await,
+            Some(timeout) => match tokio::time::timeout(timeout, exit).await {
+                Ok(exited) => exited,
                 Err(_) => bail!("the command took longer than {}: killed", humantime::format_duration(timeout)),
             },
         };
         group.0 = None;
-        ended
+        exited
     }
 }
 
-async fn end_of(mut child: Child, input: &Bytes) -> anyhow::Result<Ended> {
+async fn wait_for_exit(mut child: Child, input: &Bytes) -> anyhow::Result<Exited> {
     let (stdin, stdout) = (child.stdin.take(), child.stdout.take());
     let writing = async {
         if let Some(mut stdin) = stdin {
-            // A command may end without reading everything.
+            // A command may exit without reading all its input.
             let _ = stdin.write_all(input).await;
         }
     };
@@ -112,16 +112,16 @@ async fn end_of(mut child: Child, input: &Bytes) -> anyhow::Result<Ended> {
     };
     let ((), stdout) = tokio::join!(writing, reading);
     let stdout = stdout.context("the command's output can't be read")?;
-    let status = child.wait().await.context("the command's end can't be awaited")?;
+    let status = child.wait().await.context("can't wait for the command to exit")?;
     if stdout.len() as u64 > STDOUT_BYTES_MAX {
-        bail!("the command printed more than {STDOUT_BYTES_MAX} bytes, the most that one record can have");
+        bail!("the command printed more than {STDOUT_BYTES_MAX} bytes, the size limit of a record");
     }
-    Ok(Ended { status, stdout: stdout.into() })
+    Ok(Exited { status, stdout: stdout.into() })
 }
 
-/// `BUSBAR_TOPIC`, `_PARTITION`, `_OFFSET`, `_TIMESTAMP`, `_ATTEMPT` and `_KEY` where there is one, and `_HEADER_NAME` for
-/// each header. A value with zero bytes, which no environment can hold, is base64 under `.._BASE64`; what is too long is
-/// left out.
+/// Builds `BUSBAR_TOPIC`, `_PARTITION`, `_OFFSET` and `_TIMESTAMP`, `_ATTEMPT` and `_KEY` if present, and
+/// `_HEADER_NAME` for each header. The environment can't hold NUL bytes, so such a value is base64-encoded under
+/// `.._BASE64`. Values that are too long are left out.
 fn variables(record: &ConsumedRecord, attempt: Option<u32>) -> Vec<(OsString, OsString)> {
     let numbers = [
         ("TOPIC", Some(record.topic().to_owned())),
@@ -137,25 +137,25 @@ fn variables(record: &ConsumedRecord, attempt: Option<u32>) -> Vec<(OsString, Os
     numbers.chain(within_bounds(key.into_iter().chain(headers))).collect()
 }
 
-/// Bytes as an environment can hold them, as many as it takes.
+/// Encodes values for the environment and keeps those that fit within the limits.
 fn within_bounds<'a>(values: impl Iterator<Item = (String, &'a Bytes)>) -> Vec<(OsString, OsString)> {
-    let mut room = VARIABLES_BYTES_MAX;
-    let mut held = Vec::new();
+    let mut remaining = VARIABLES_BYTES_MAX;
+    let mut variables = Vec::new();
     for (name, value) in values {
         let (name, value) = match value.contains(&0) {
             true => (format!("{name}_BASE64"), OsString::from(STANDARD.encode(value))),
             false => (name, OsStr::from_bytes(value).to_owned()),
         };
         let bytes = name.len() + value.len();
-        if bytes <= room.min(VARIABLE_BYTES_MAX) {
-            room -= bytes;
-            held.push((name.into(), value));
+        if bytes <= remaining.min(VARIABLE_BYTES_MAX) {
+            remaining -= bytes;
+            variables.push((name.into(), value));
         }
     }
-    held
+    variables
 }
 
-/// `content-type` is `BUSBAR_HEADER_CONTENT_TYPE`.
+/// Maps `content-type` to `BUSBAR_HEADER_CONTENT_TYPE`.
 fn header_variable(name: &str) -> String {
     let plain = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' };
     let name: String = name.chars().map(plain).collect();
@@ -167,7 +167,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_headers_name_becomes_a_variables() {
+    fn header_names_map_to_variable_names() {
         for (name, want) in [
             ("traceparent", "BUSBAR_HEADER_TRACEPARENT"),
             ("content-type", "BUSBAR_HEADER_CONTENT_TYPE"),
@@ -179,16 +179,16 @@ mod tests {
     }
 
     #[test]
-    fn variables_hold_what_an_environment_can() {
+    fn variables_are_encoded_and_bounded() {
         let long = Bytes::from(vec![b'x'; VARIABLE_BYTES_MAX + 1]);
         let fits = Bytes::from(vec![b'x'; VARIABLE_BYTES_MAX - 1]);
         let (text, zero) = (Bytes::from_static(b"x\xff"), Bytes::from_static(b"x\0"));
         let values = [("A", &text), ("B", &zero), ("C", &long), ("D", &fits)];
-        let held = within_bounds(values.into_iter().map(|(name, value)| (name.to_owned(), value)));
-        let names: Vec<_> = held.iter().map(|(name, value)| (name.to_str(), value.len())).collect();
+        let variables = within_bounds(values.into_iter().map(|(name, value)| (name.to_owned(), value)));
+        let names: Vec<_> = variables.iter().map(|(name, value)| (name.to_str(), value.len())).collect();
         assert_eq!(names, [(Some("A"), 2), (Some("B_BASE64"), 4), (Some("D"), VARIABLE_BYTES_MAX - 1)]);
-        assert_eq!((held[0].1.as_bytes(), held[1].1.as_bytes()), (&b"x\xff"[..], &b"eAA="[..]));
+        assert_eq!((variables[0].1.as_bytes(), variables[1].1.as_bytes()), (&b"x\xff"[..], &b"eAA="[..]));
         let many = within_bounds((0..100).map(|_| ("E".to_owned(), &fits)));
-        assert_eq!(many.len(), VARIABLES_BYTES_MAX / VARIABLE_BYTES_MAX, "all together are bounded too");
+        assert_eq!(many.len(), VARIABLES_BYTES_MAX / VARIABLE_BYTES_MAX, "the total is bounded too");
     }
 }

@@ -12,8 +12,8 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
-    connection::ServerArgs,
     output::{OutputArgs, Table, count, diagnose, list},
+    server::ServerArgs,
     subscribe,
     view::{some_unless_zero, topic_id_text},
 };
@@ -28,11 +28,11 @@ pub(crate) struct Args {
 enum Command {
     /// List the consumer groups
     List(CommonArgs),
-    /// Show a group's members, who holds which partition, and how far behind it is
+    /// Show a group's members, partition assignment and lag
     Describe(NameArgs),
-    /// Set a group's offsets by hand
+    /// Set a group's committed offsets
     Reset(ResetArgs),
-    /// Forget a group and its offsets, for good; it must have no members
+    /// Permanently delete a group and its offsets; the group must have no members
     Delete(NameArgs),
 }
 
@@ -56,7 +56,7 @@ struct NameArgs {
 struct ResetArgs {
     /// The group
     group: GroupName,
-    /// Where it goes on: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or so long ago, such as 15m
+    /// The new position: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or an age such as 15m
     #[arg(long, value_name = "POSITION", value_parser = subscribe::start_at)]
     to: StartAt,
     /// Only this topic; may be repeated [default: all topics of the group]
@@ -65,7 +65,7 @@ struct ResetArgs {
     /// Only this partition
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
-    /// Also while the group has members: they begin anew there
+    /// Reset even if the group has members; they restart at the new position
     #[arg(long)]
     force: bool,
     #[command(flatten)]
@@ -98,13 +98,13 @@ struct Summary {
 }
 
 async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
-    let answer = args.server.connect().await?.admin().list_groups().await?;
+    let response = args.server.connect().await?.admin().list_groups().await?;
     let summary = |group: v1::list_groups_response::Summary| {
         let v1::list_groups_response::Summary { group, shard, members, generation, topics } = group;
         Summary { group, shard, members, generation, topics }
     };
-    let groups = answer.groups.into_iter().map(summary).collect();
-    let groups = Groups { groups, unanswered_shards: answer.unanswered_shards };
+    let groups = response.groups.into_iter().map(summary).collect();
+    let groups = Groups { groups, unanswered_shards: response.unanswered_shards };
     args.output.print(&groups, |all| {
         let mut table = Table::new(["group", "members", "topics", "shard"]);
         for group in &all.groups {
@@ -114,7 +114,7 @@ async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
     })?;
     if !groups.unanswered_shards.is_empty() {
         let shards = list(&groups.unanswered_shards);
-        diagnose(format_args!("groups of shards {shards} are missing: nobody answered for them"));
+        diagnose(format_args!("the list is incomplete: shards {shards} did not respond"));
     }
     Ok(())
 }
@@ -156,7 +156,7 @@ struct PartitionView {
 impl PartitionView {
     fn new(wire: v1::describe_group_response::Partition, now_ms: i64) -> Self {
         let committed = wire.committed.as_ref().map(|committed| committed.offset);
-        // What a new member would begin with counts as unread.
+        // Lag counts from the offset at which a new member would start.
         let next = committed.max(wire.log_start);
         let lag = wire.high_watermark.zip(next).map(|(end, next)| end.saturating_sub(next));
         let done_ms = wire.committed.map(|committed| committed.record_time_ms).filter(|time| *time > 0);
@@ -259,8 +259,8 @@ async fn reset(args: ResetArgs) -> anyhow::Result<()> {
     let mut offsets = Vec::new();
     let mut entries = Vec::new();
     for partition in described.partitions {
-        let is_meant = args.topic.is_empty() || args.topic.iter().any(|topic| topic.as_str() == partition.topic);
-        if !is_meant || args.partition.is_some_and(|only| only != partition.partition) {
+        let is_selected = args.topic.is_empty() || args.topic.iter().any(|topic| topic.as_str() == partition.topic);
+        if !is_selected || args.partition.is_some_and(|only| only != partition.partition) {
             continue;
         }
         let offset = resolve(&admin, args.to, &partition).await?;
@@ -281,7 +281,7 @@ async fn reset(args: ResetArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// The offset in one partition that a position means.
+/// Resolves a position to an offset in one partition.
 async fn resolve(
     admin: &Admin,
     position: StartAt,
@@ -289,7 +289,7 @@ async fn resolve(
 ) -> anyhow::Result<u64> {
     let name = format!("{}/{}", partition.topic, partition.partition);
     let bounds = partition.log_start.zip(partition.high_watermark);
-    let (start, end) = bounds.with_context(|| format!("the leader of {name} does not answer: try again"))?;
+    let (start, end) = bounds.with_context(|| format!("the leader of {name} does not respond: try again"))?;
     let time_ms = match position {
         StartAt::Earliest => return Ok(start),
         StartAt::Latest => return Ok(end),
@@ -299,7 +299,7 @@ async fn resolve(
         ),
         StartAt::Time(time_ms) => time_ms,
     };
-    let topic = TopicId::from_slice(&partition.topic_id).context("the answer names no topic")?;
+    let topic = TopicId::from_slice(&partition.topic_id).context("the response has no valid topic id")?;
     Ok(admin.offset_at(topic, partition.partition, time_ms).await?.clamp(start, end))
 }
 
@@ -342,7 +342,11 @@ mod tests {
         assert_eq!(at(Some((7, 4_000)), Some(0), Some(10)), (Some(3), Some(6.0)));
         assert_eq!(at(Some((10, 4_000)), Some(0), Some(10)), (Some(0), Some(0.0)), "nothing is left");
         assert_eq!(at(None, Some(4), Some(10)), (Some(6), None), "nothing is done yet");
-        assert_eq!(at(Some((2, 4_000)), Some(4), Some(10)), (Some(6), Some(6.0)), "retention was faster");
-        assert_eq!(at(Some((2, 4_000)), None, None), (None, None), "its leader does not answer");
+        assert_eq!(
+            at(Some((2, 4_000)), Some(4), Some(10)),
+            (Some(6), Some(6.0)),
+            "retention passed the committed offset"
+        );
+        assert_eq!(at(Some((2, 4_000)), None, None), (None, None), "the leader does not respond");
     }
 }

@@ -1,19 +1,16 @@
-//! `busbar health`: whether a node answers, for health checks of containers and service managers.
+//! `busbar health`: checks that a node responds, for containers and service managers.
 
 use std::{process::ExitCode, time::Duration};
 
 use serde::Serialize;
 
-use crate::{
-    connection::{self, ServerArgs},
-    output::OutputArgs,
-};
+use crate::{connection, output::OutputArgs, server::ServerArgs};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     #[command(flatten)]
     server: ServerArgs,
-    /// How long to wait for the answer
+    /// How long to wait for a response
     #[arg(long, default_value = "2s", value_parser = humantime::parse_duration, value_name = "DURATION")]
     timeout: Duration,
     #[command(flatten)]
@@ -31,7 +28,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     connection::probe(&servers, args.timeout).await?;
     let several = servers.contains(',');
     args.output.print(&Health { healthy: true, server: &servers }, |health| {
-        format!("{}{} answers", if several { "one of " } else { "" }, health.server)
+        format!("{}{} is responding", if several { "one of " } else { "" }, health.server)
     })?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,4 +1,4 @@
-//! `busbar log verify | dump`: what is on the disk of a node that does not run. Changes nothing.
+//! `busbar log verify | dump`: inspects the data directory of a stopped node, read-only.
 
 use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
@@ -22,18 +22,18 @@ pub(crate) struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Check every stored byte of a stopped node; exit 1 if any is damaged
+    /// Check every stored byte of a stopped node; exit with 1 if any is damaged
     ///
-    /// Prints what is damaged, by topic, partition and offsets. A node mends that by itself when it runs, with the copies of
-    /// the other replicas: this is for looking before it does, and for disks that are under suspicion.
+    /// Prints the damage by topic, partition and offset. A running node repairs damage by itself from the other
+    /// replicas. Use this command to inspect the damage first, or to check a suspect disk.
     Verify(VerifyArgs),
-    /// Print what the logs of a stopped node hold, entry by entry, without the records
+    /// Print the log entries of a stopped node, without the records
     Dump(DumpArgs),
 }
 
 #[derive(clap::Args)]
 struct VerifyArgs {
-    /// The node's data folder (node.data_dir); the node must not run
+    /// The node's data directory (node.data_dir); the node must be stopped
     dir: PathBuf,
     #[command(flatten)]
     output: OutputArgs,
@@ -41,7 +41,7 @@ struct VerifyArgs {
 
 #[derive(clap::Args)]
 struct DumpArgs {
-    /// The node's data folder (node.data_dir); the node must not run
+    /// The node's data directory (node.data_dir); the node must be stopped
     dir: PathBuf,
     /// Only this topic
     #[arg(long, value_name = "TOPIC")]
@@ -49,20 +49,20 @@ struct DumpArgs {
     /// Only this partition
     #[arg(long, value_name = "N", requires = "topic")]
     partition: Option<u32>,
-    /// Only this raft group; 0 is the catalog
+    /// Only this Raft group; 0 is the catalog
     #[arg(long, value_name = "ID", conflicts_with = "topic")]
     group: Option<u64>,
-    /// From this log index on
+    /// The first log index to print
     #[arg(long, value_name = "INDEX", default_value_t = 0)]
     from: u64,
-    /// Up to this log index
+    /// The last log index to print
     #[arg(long, value_name = "INDEX", default_value_t = u64::MAX)]
     to: u64,
     #[command(flatten)]
     output: OutputArgs,
 }
 
-/// One damaged place, as JSON.
+/// One damaged range, as JSON.
 #[derive(Serialize)]
 struct Damage<'a> {
     topic: Option<&'a str>,
@@ -100,16 +100,16 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 
 fn open(dir: &std::path::Path) -> anyhow::Result<Offline> {
     Offline::open(dir, |dir| Ok(Arc::new(RocksState::open_read_only(dir)?)))
-        .with_context(|| format!("can't read {} as a node's data folder", dir.display()))
+        .with_context(|| format!("can't read {} as a node's data directory", dir.display()))
 }
 
 fn verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     let offline = open(&args.dir)?;
-    let (mut logs, mut lost, mut places) = (0, 0, 0);
+    let (mut logs, mut lost, mut ranges) = (0, 0, 0);
     for log in offline.inspection().groups() {
         logs += 1;
         for finding in offline.findings(&log) {
-            places += 1;
+            ranges += 1;
             lost += finding.entries.end - finding.entries.start;
             match args.output.format {
                 Format::Text => line(damage_text(&finding))?,
@@ -118,19 +118,19 @@ fn verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
         }
     }
     if args.output.format == Format::Text {
-        let found = match places {
+        let found = match ranges {
             0 => "nothing is damaged".to_owned(),
-            _ => format!("{places} damaged places, {lost} entries can't be read"),
+            _ => format!("{ranges} damaged ranges, {lost} entries can't be read"),
         };
         line(format_args!("{logs} logs: {found}"))?;
     }
-    Ok(if places == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if ranges == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 fn damage_text(finding: &Finding) -> String {
     let Finding { owner, entries, offsets, place } = finding;
     match entries.end - entries.start {
-        0 => format!("{owner}: {place}: damaged, and nothing is lost by it"),
+        0 => format!("{owner}: {place}: damaged, but no entry is lost"),
         1 => format!("{owner}: {offsets}, entry {}: damaged in {place}", entries.start),
         _ => format!("{owner}: {offsets}, entries {} to {}: damaged in {place}", entries.start, entries.end - 1),
     }
@@ -164,15 +164,15 @@ fn dump(args: &DumpArgs) -> anyhow::Result<ExitCode> {
     };
     let logs = offline.inspection().groups().into_iter().map(|log| (offline.owner(&log), log));
     let logs: Vec<_> = logs.filter(|(owner, _)| is_wanted(owner)).collect();
-    ensure!(!logs.is_empty(), "no log in {} is of that topic, partition or group", args.dir.display());
-    let mut whole = true;
+    ensure!(!logs.is_empty(), "no log in {} matches that topic, partition or group", args.dir.display());
+    let mut is_intact = true;
     for (owner, log) in &logs {
-        whole &= dump_log(args, owner, log)?;
+        is_intact &= dump_log(args, owner, log)?;
     }
-    Ok(if whole { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    Ok(if is_intact { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// Prints one log; false when something in it can't be read.
+/// Prints one log. Returns false if part of it can't be read.
 fn dump_log(args: &DumpArgs, owner: &Owner, log: &InspectedLog) -> anyhow::Result<bool> {
     let state = log.state();
     if args.output.format == Format::Text {
@@ -182,7 +182,7 @@ fn dump_log(args: &DumpArgs, owner: &Owner, log: &InspectedLog) -> anyhow::Resul
         line(format_args!("{owner}: last {last}, committed {committed}, purged {}, vote {vote}", index(state.purged)))?;
     }
     let (Some(first), Some(last)) = (state.first, state.last) else { return Ok(true) };
-    let mut whole = true;
+    let mut is_intact = true;
     let mut next = first.max(args.from);
     let end = last.index.min(args.to).saturating_add(1);
     while next < end {
@@ -192,13 +192,13 @@ fn dump_log(args: &DumpArgs, owner: &Owner, log: &InspectedLog) -> anyhow::Resul
                 entries.iter().try_for_each(|entry| print_entry(args, owner, entry))?;
             }
             Err(error) => {
-                whole = false;
+                is_intact = false;
                 crate::output::diagnose(format_args!("{owner}: {error}"));
                 next += 1;
             }
         }
     }
-    Ok(whole)
+    Ok(is_intact)
 }
 
 fn print_entry(args: &DumpArgs, owner: &Owner, entry: &Entry) -> std::io::Result<()> {

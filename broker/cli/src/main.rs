@@ -1,8 +1,8 @@
-//! The `busbar` command: parses, runs one command, turns its result into an exit code: 0 done, 1 failed, 2 usage.
-//! Each command family is a file; what they share is in `connection`, `output` and `signals`.
+//! The `busbar` command: parses the arguments, runs one command and exits with 0 (success), 1 (failure) or 2 (usage
+//! error). Each command family has its own module; they share `server`, `connection`, `output` and `signals`.
 //!
-//! Invariants: every error is one text that says what, where and what to do; nothing prints but through `output`
-//! (results, stdout) or as a diagnosis (stderr); a reader that closes our stdout ends us quietly.
+//! Invariants: every error is one message that says what failed, where, and what to do; all printing goes through
+//! `output`, results to stdout and diagnostics to stderr; a closed stdout makes the command exit quietly.
 
 mod cluster;
 mod config_flags;
@@ -20,6 +20,7 @@ mod record;
 mod reply;
 mod request;
 mod serve;
+mod server;
 mod signals;
 mod subscribe;
 mod topic;
@@ -30,14 +31,14 @@ use std::{future::Future, io, process::ExitCode};
 use anyhow::Context;
 use clap::{Parser, Subcommand};
 
-/// What thousands of partitions allocate lives for very different times. With the system's allocator most of what deleted topics
-/// leave behind is holes, gigabytes in the end: docs/decisions/0017.
+/// The allocations of thousands of partitions have very different lifetimes. With the system allocator, deleted topics
+/// leave gigabytes of fragmented memory behind: see docs/decisions/0017.
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
-/// A replicated event log: one binary for the broker, a local cluster and every tool.
+/// A replicated event log: one binary for the broker, a local cluster and all tools.
 ///
-/// Without a command it starts a local cluster of three nodes, as `busbar dev up -n 3`.
+/// Without a command, starts a local cluster of three nodes, like `busbar dev up -n 3`.
 #[derive(Parser)]
 #[command(name = "busbar", version)]
 struct Cli {
@@ -49,31 +50,31 @@ struct Cli {
 enum Command {
     /// Run one node in the foreground
     Serve(serve::Args),
-    /// Check a node's configuration and print the effective one
+    /// Validate a node's configuration and print the effective settings
     CheckConfig(config_flags::CheckArgs),
-    /// A local cluster: one process and one data folder per node
+    /// Run a local cluster, with one process and one data directory per node
     Dev(dev::Args),
-    /// Create, list, describe and delete topics
+    /// Create, change, list, describe and delete topics
     Topic(topic::Args),
-    /// Publish records: the arguments, a file's lines or the lines of stdin
+    /// Publish records from arguments, a file or stdin
     Pub(publish::Args),
     /// Print the records of a topic
     Sub(subscribe::Args),
     /// Publish a request and print its reply
     Request(request::Args),
-    /// Answer requests with what a command prints
+    /// Reply to requests with the output of a shell command
     Reply(reply::Args),
-    /// The state of the cluster, and moving things in it
+    /// Show the cluster's status, move partitions, drain and remove nodes
     Cluster(cluster::Args),
-    /// Consumer groups: list, describe (members, lag), reset, delete
+    /// List, describe, reset and delete consumer groups
     Group(group::Args),
-    /// Dead letters: what groups have given up; list, show, replay
+    /// List, show and replay dead letters
     Dlq(dlq::Args),
-    /// The stored logs of a node that does not run: verify, dump
+    /// Verify or dump the stored logs of a stopped node
     Log(log::Args),
-    /// Exit 0 if a node answers
+    /// Exit with 0 if a node responds
     Health(health::Args),
-    /// Show it at work: a local cluster, a killed leader, every acknowledged record checked
+    /// Start a local cluster, kill its leader under load, and check every acknowledged record
     Demo(demo::Args),
 }
 
@@ -104,10 +105,10 @@ fn main() -> ExitCode {
     })
 }
 
-/// Runs a client command. A read of stdin that never returns must not keep the process alive, so what still blocks
-/// when the command is over is left behind.
+/// Runs a client command. Blocking tasks are abandoned afterwards, so that a pending read of stdin does not keep the
+/// process alive.
 fn block_on(command: impl Future<Output = anyhow::Result<ExitCode>>) -> anyhow::Result<ExitCode> {
-    let runtime = runtime().context("can't start: threads or memory are short")?;
+    let runtime = runtime().context("can't start the runtime: out of threads or memory")?;
     let outcome = runtime.block_on(command);
     runtime.shutdown_background();
     outcome

@@ -1,5 +1,5 @@
-//! What a command prints. Results go to stdout, one whole line at a time and flushed with it, so that a pipe sees each
-//! line when it is written; diagnoses go to stderr. Never panics on a closed pipe, as `println!` would.
+//! Command output. Results go to stdout, flushed line by line so that a pipe sees each line at once. Diagnostics go to
+//! stderr. Unlike `println!`, nothing here panics on a closed pipe.
 
 use std::{
     fmt,
@@ -17,16 +17,16 @@ pub(crate) enum Format {
     Json,
 }
 
-/// `-o`, of every command that prints results.
+/// The `-o` option of every command that prints results.
 #[derive(Clone, Copy, Debug, Default, clap::Args)]
 pub(crate) struct OutputArgs {
-    /// text is for people, json for programs: one document a line
+    /// Output format; json prints one document per line
     #[arg(short = 'o', long = "output", value_enum, default_value_t, value_name = "FORMAT")]
     pub(crate) format: Format,
 }
 
 impl OutputArgs {
-    /// Prints `value` as JSON, or what `text` makes for people.
+    /// Prints `value` as JSON, or as formatted by `text`.
     pub(crate) fn print<T: Serialize>(self, value: &T, text: impl FnOnce(&T) -> String) -> io::Result<()> {
         match self.format {
             Format::Text => line(text(value).trim_end()),
@@ -47,17 +47,17 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
     line(serde_json::to_string(value)?)
 }
 
-/// Prints one line for people to stderr. If that can't be written, nobody is there to be told.
+/// Prints one diagnostic line to stderr. A write error is ignored, because there is nowhere to report it.
 pub(crate) fn diagnose(text: impl fmt::Display) {
     let _ = writeln!(io::stderr().lock(), "{text}");
 }
 
-/// Whether the error is that nobody reads our stdout any more: `busbar sub orders | head`.
+/// Whether the error means that stdout was closed, as in `busbar sub orders | head`.
 pub(crate) fn is_closed(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)
 }
 
-/// An error and its causes as one text. Many errors quote their cause already: that one is not said twice.
+/// Formats an error and its causes as one message. A cause that the error already quotes is not repeated.
 pub(crate) fn explain(error: &anyhow::Error) -> String {
     let mut text = error.to_string();
     for cause in error.chain().skip(1).map(ToString::to_string) {
@@ -69,7 +69,7 @@ pub(crate) fn explain(error: &anyhow::Error) -> String {
     text
 }
 
-/// Columns aligned for people.
+/// A text table with aligned columns.
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,
 }
@@ -124,9 +124,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cause_is_said_once() {
-        let error = anyhow::anyhow!("refused").context("no answer from a:1: refused; start one").context("can't list");
-        assert_eq!(explain(&error), "can't list: no answer from a:1: refused; start one");
+    fn a_cause_is_printed_once() {
+        let error =
+            anyhow::anyhow!("refused").context("no response from a:1: refused; start one").context("can't list");
+        assert_eq!(explain(&error), "can't list: no response from a:1: refused; start one");
     }
 
     #[test]

@@ -1,7 +1,7 @@
-//! `busbar pub`: publishes the arguments, a file's lines or the lines of stdin, and says what became of them.
+//! `busbar pub`: publishes the arguments, a file's lines or the lines of stdin, and prints a summary.
 //!
-//! Invariants: memory is bounded whatever the input (the producer's buffer, so many unanswered records, one line); a
-//! record counts as published only when it is acknowledged; the command fails if any was not.
+//! Invariants: memory is bounded for any input (the producer's buffer, a limited number of records in flight, one
+//! line); a record counts as published only when it is acknowledged; the command fails if any record was not.
 
 use std::{
     collections::VecDeque,
@@ -20,56 +20,56 @@ use serde::Serialize;
 use tokio::sync::mpsc;
 
 use crate::{
-    connection::ServerArgs,
     output::{self, Format, OutputArgs, count},
-    signals::EndSignals,
+    server::ServerArgs,
+    signals::ShutdownSignals,
 };
 
-/// Records sent and not yet answered, at most.
-const UNANSWERED_MAX: usize = 16 << 10;
+/// The most records in flight.
+const IN_FLIGHT_MAX: usize = 16 << 10;
 /// Lines read ahead of the producer.
 const LINES_AHEAD: usize = 1 << 10;
-/// Failures told one by one; the rest is only counted.
-const FAILURES_TOLD_MAX: u64 = 5;
-/// Longest line: a record must fit into a batch.
+/// How many failures are printed individually. The rest are only counted.
+const FAILURES_PRINTED_MAX: u64 = 5;
+/// The longest line allowed: a record must fit into a batch.
 const LINE_BYTES_MAX: u64 = limits::BATCH_BYTES_MAX as u64;
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The topic
     topic: TopicName,
-    /// One record each; without any, each line of stdin is one
+    /// Record values; without any, each line of stdin is a record
     #[arg(value_name = "MESSAGE", conflicts_with = "file")]
     messages: Vec<String>,
-    /// Publish a file's lines, one record each
+    /// Publish each line of this file as a record
     #[arg(long, short = 'f', value_name = "FILE")]
     file: Option<PathBuf>,
-    /// Key of every record; equal keys go to one partition, in order
+    /// Key for every record; records with the same key go to one partition, in order
     #[arg(long, short = 'k', value_name = "KEY")]
     key: Option<String>,
     /// Publish one record without a value, which deletes its key in a compacted topic
     #[arg(long, requires = "key", conflicts_with_all = ["messages", "file"])]
     tombstone: bool,
-    /// Header of every record; may be repeated
+    /// Header for every record; may be repeated
     #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = header)]
     headers: Vec<(String, String)>,
-    /// A header that subscribers filter by: brokers then send them less in vain; may be repeated [default: ce_type,
-    /// ce_source, ce_subject]
+    /// A header that subscribers filter on, so that brokers can skip batches without a match; may be repeated [default:
+    /// ce_type, ce_source, ce_subject]
     #[arg(long, value_name = "NAME")]
     digest: Vec<String>,
-    /// Partition of every record [default: by key, else in turns]
+    /// Partition for every record [default: by key, otherwise each partition in turn]
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
-    /// Consumer groups get the records after this time at the earliest, such as 10s
+    /// Delay delivery to consumer groups by this long, such as 10s
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     deliver_after: Option<Duration>,
-    /// Consumer groups do not get the records any more after this time, such as 1m
+    /// Do not deliver the records to consumer groups after this long, such as 1m
     #[arg(long, value_name = "TIME", value_parser = humantime::parse_duration)]
     ttl: Option<Duration>,
     /// Compress batches: none, lz4 or zstd
     #[arg(long, default_value = "none", value_name = "CODEC")]
     compression: Compression,
-    /// Publish under this name; whoever published under it before is shut out from now on
+    /// Publish under this producer name, which fences any earlier producer of that name
     #[arg(long, value_name = "NAME", value_parser = producer_name)]
     producer_name: Option<String>,
     #[command(flatten)]
@@ -78,7 +78,7 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
-/// What became of the records; printed at the end.
+/// The summary printed at the end.
 #[derive(Debug, Default, Serialize)]
 struct Summary {
     records: u64,
@@ -100,19 +100,19 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         builder = builder.name(name);
     }
     let producer = builder.build().await?;
-    let mut signals = EndSignals::listen()?;
-    let mut publishing = Publishing::new(producer, &args);
+    let mut signals = ShutdownSignals::listen()?;
+    let mut publisher = Publisher::new(producer, &args);
     let mut input = match args.tombstone {
         true => Input::Messages(vec![String::new()].into_iter()),
         false => Input::open(args.messages, args.file.as_deref())?,
     };
-    let ended = tokio::select! {
+    let sent_all = tokio::select! {
         biased;
-        // What was taken is still delivered and summed up.
+        // Records already sent are still delivered and counted.
         () = signals.next() => Ok(()),
-        ended = publishing.take(&mut input) => ended,
+        sent_all = publisher.send_all(&mut input) => sent_all,
     };
-    let mut summary = publishing.finish().await;
+    let mut summary = publisher.finish().await;
     summary.seconds = started.elapsed().as_secs_f64();
     match args.output.format {
         Format::Text => output::diagnose(format_args!(
@@ -126,19 +126,19 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         )),
         Format::Json => output::json(&summary)?,
     }
-    ended?;
+    sent_all?;
     Ok(if summary.failed == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-/// The records on their way, oldest first.
-struct Publishing {
+/// The producer and its records in flight, oldest first.
+struct Publisher {
     producer: Producer,
     template: Record,
-    unanswered: VecDeque<Delivery>,
+    in_flight: VecDeque<Delivery>,
     summary: Summary,
 }
 
-impl Publishing {
+impl Publisher {
     fn new(producer: Producer, args: &Args) -> Self {
         let template = Record {
             partition: args.partition,
@@ -150,29 +150,29 @@ impl Publishing {
             expires_at: args.ttl.map(ScheduleTime::In),
             ..Record::default()
         };
-        Self { producer, template, unanswered: VecDeque::new(), summary: Summary::default() }
+        Self { producer, template, in_flight: VecDeque::new(), summary: Summary::default() }
     }
 
-    /// Sends what the input gives until its end. Cancel safe: a record is either sent or not taken.
-    async fn take(&mut self, input: &mut Input) -> anyhow::Result<()> {
+    /// Sends all records of the input. Cancel safe: a record is either sent or not taken.
+    async fn send_all(&mut self, input: &mut Input) -> anyhow::Result<()> {
         while let Some(value) = input.next().await? {
-            if self.unanswered.len() >= UNANSWERED_MAX {
-                self.settle_oldest().await;
+            if self.in_flight.len() >= IN_FLIGHT_MAX {
+                self.await_oldest().await;
             }
             let sent = self.producer.send(Record { value, ..self.template.clone() }).await;
             self.summary.records += 1;
             match sent {
-                Ok(delivery) => self.unanswered.push_back(delivery),
+                Ok(delivery) => self.in_flight.push_back(delivery),
                 Err(error) => self.fail(&error),
             }
         }
         Ok(())
     }
 
-    async fn settle_oldest(&mut self) {
-        let Some(delivery) = self.unanswered.front_mut() else { return };
+    async fn await_oldest(&mut self) {
+        let Some(delivery) = self.in_flight.front_mut() else { return };
         let outcome = delivery.await;
-        self.unanswered.pop_front();
+        self.in_flight.pop_front();
         match outcome {
             Ok(delivered) => {
                 self.summary.acknowledged += 1;
@@ -185,27 +185,27 @@ impl Publishing {
     fn fail(&mut self, error: &dyn std::error::Error) {
         self.summary.failed += 1;
         match self.summary.failed {
-            nr if nr <= FAILURES_TOLD_MAX => {
+            nr if nr <= FAILURES_PRINTED_MAX => {
                 output::diagnose(format_args!("error: a record was not published: {error}"))
             }
-            nr if nr == FAILURES_TOLD_MAX + 1 => output::diagnose("error: more records were not published"),
+            nr if nr == FAILURES_PRINTED_MAX + 1 => output::diagnose("error: more records were not published"),
             _ => {}
         }
     }
 
     async fn finish(mut self) -> Summary {
-        while !self.unanswered.is_empty() {
-            self.settle_oldest().await;
+        while !self.in_flight.is_empty() {
+            self.await_oldest().await;
         }
         self.summary.retries = self.producer.stats().retries;
         if let Err(error) = self.producer.close().await {
-            output::diagnose(format_args!("error: the producer did not close in order: {error}"));
+            output::diagnose(format_args!("error: the producer did not close cleanly: {error}"));
         }
         self.summary
     }
 }
 
-/// Where records come from.
+/// The source of the records.
 enum Input {
     Messages(std::vec::IntoIter<String>),
     Lines(mpsc::Receiver<anyhow::Result<Bytes>>),
@@ -223,7 +223,7 @@ impl Input {
         Ok(Self::lines(io::stdin(), "stdin".to_owned()))
     }
 
-    /// Reads on a thread of its own, since a read of stdin can't be cancelled.
+    /// Reads on a separate thread, because a read of stdin can't be cancelled.
     fn lines(source: impl Read + Send + 'static, name: String) -> Self {
         let (sender, receiver) = mpsc::channel(LINES_AHEAD);
         tokio::task::spawn_blocking(move || {
@@ -260,20 +260,20 @@ fn read_line(reader: &mut impl BufRead) -> anyhow::Result<Option<Bytes>> {
         line.pop();
     }
     if line.len() as u64 > LINE_BYTES_MAX {
-        bail!("longer than {LINE_BYTES_MAX} bytes, the most that one record can have: split it");
+        bail!("the line is longer than {LINE_BYTES_MAX} bytes, the size limit of a record: split it");
     }
     Ok(Some(line.into()))
 }
 
-/// By the rules for topics' names.
+/// Validates a producer name by the rules for topic names.
 fn producer_name(text: &str) -> Result<String, String> {
     match text.parse::<TopicName>() {
         Ok(_) => Ok(text.to_owned()),
-        Err(_) => Err("a producer's name has 1 to 249 of a-z A-Z 0-9 . _ -, and is neither . nor ..".to_owned()),
+        Err(_) => Err("a producer's name has 1 to 249 characters of a-z A-Z 0-9 . _ - and is not . or ..".to_owned()),
     }
 }
 
-/// `NAME=VALUE`.
+/// Parses `NAME=VALUE`.
 pub(crate) fn header(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
     if name.is_empty() {
@@ -313,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_producers_name_has_rules() {
+    fn producer_names_are_validated() {
         assert_eq!(producer_name("relay-1"), Ok("relay-1".to_owned()));
         for wrong in ["", ".", "a b", &"x".repeat(250)] {
             assert!(producer_name(wrong).is_err(), "{wrong:?}");

@@ -1,4 +1,4 @@
-//! How one record is printed: a line of text for eyes, or a line of JSON that loses nothing.
+//! Formats one record as a line of text or a lossless line of JSON.
 
 use std::fmt::Write;
 
@@ -7,7 +7,7 @@ use busbar_client::ConsumedRecord;
 use bytes::Bytes;
 use serde::{Serialize, Serializer, ser::SerializeMap};
 
-/// A record as `busbar sub` saw it.
+/// A consumed record, for printing.
 pub(crate) struct RecordView<'a> {
     pub(crate) topic: &'a str,
     pub(crate) partition: u32,
@@ -15,7 +15,7 @@ pub(crate) struct RecordView<'a> {
     pub(crate) timestamp_ms: i64,
     pub(crate) key: Option<&'a [u8]>,
     pub(crate) headers: Vec<(&'a str, &'a Bytes)>,
-    /// `None` for a record without a value, as other clients can write it.
+    /// `None` for a record with a null value.
     pub(crate) value: Option<&'a [u8]>,
 }
 
@@ -32,14 +32,14 @@ impl<'a> RecordView<'a> {
         }
     }
 
-    /// The value as [`line_of`].
+    /// The value, formatted by [`line_of`].
     pub(crate) fn line(&self) -> String {
         line_of(self.value.unwrap_or_default())
     }
 }
 
-/// Bytes as one line of text: what is no UTF-8 is replaced, and characters that would break the line or drive the terminal
-/// are written as escapes.
+/// Formats bytes as one line of text. Invalid UTF-8 is replaced, and control characters that would break the line or
+/// affect the terminal are escaped.
 pub(crate) fn line_of(bytes: &[u8]) -> String {
     let text = String::from_utf8_lossy(bytes);
     let mut line = String::with_capacity(text.len());
@@ -53,8 +53,8 @@ pub(crate) fn line_of(bytes: &[u8]) -> String {
     line
 }
 
-/// `{"topic","partition","offset","timestamp","key","headers":[{"name","value"}],"value"}`; bytes that are no UTF-8 are
-/// under `key_base64` and `value_base64` instead.
+/// `{"topic","partition","offset","timestamp","key","headers":[{"name","value"}],"value"}`. Invalid UTF-8 goes under
+/// `key_base64` and `value_base64` instead.
 impl Serialize for RecordView<'_> {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         let mut map = serializer.serialize_map(None)?;
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn text_is_always_one_line_that_drives_no_terminal() {
+    fn text_is_one_line_without_control_characters() {
         for (value, want) in [
             (&b"plain \xc3\xa4\tx"[..], "plain ä\tx"),
             (b"two\nlines\r", "two\\nlines\\r"),

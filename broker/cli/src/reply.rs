@@ -1,8 +1,8 @@
-//! `busbar reply`: answers the requests of a topic with what a command prints, until `--count` are answered or a signal
-//! ends it.
+//! `busbar reply`: replies to a topic's requests with the output of a shell command, until `--count` is reached or a
+//! signal arrives.
 //!
-//! Invariants: so many commands run at a time as `--jobs` says; a request that was taken is answered, also when a signal
-//! comes meanwhile; one of a group is acknowledged once its reply is stored.
+//! Invariants: at most `--jobs` commands run at a time; a started request gets its reply even if a signal arrives; in a
+//! group, a request is acknowledged once its reply is stored.
 
 use std::{process::ExitCode, time::Duration};
 
@@ -12,44 +12,45 @@ use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 
 use crate::{
-    connection::ServerArgs,
-    exec::{Ended, Exec},
+    exec::{Exec, Exited},
     output,
-    signals::EndSignals,
+    server::ServerArgs,
+    signals::ShutdownSignals,
     subscribe,
 };
 
-/// Between two attempts to read what can't be read now.
-const READ_AGAIN_AFTER: Duration = Duration::from_millis(500);
+/// Delay before a failed read is retried.
+const READ_RETRY_DELAY: Duration = Duration::from_millis(500);
 
-/// Time for the reply to be stored, beside that of the command.
-const LEASE_SPARE: Duration = Duration::from_secs(30);
+/// Lease time for storing the reply, on top of the command's timeout.
+const LEASE_MARGIN: Duration = Duration::from_secs(30);
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The topic
     topic: TopicName,
-    /// Run this (`sh -c CMD`) for each request: the value is its stdin, BUSBAR_KEY, BUSBAR_OFFSET, BUSBAR_HEADER_NAME
-    /// and the like are set; stdout without its last newline is the reply, an exit code other than 0 a reply of failure
+    /// Run this command (`sh -c CMD`) for each request, with the value on stdin and BUSBAR_KEY, BUSBAR_OFFSET,
+    /// BUSBAR_HEADER_NAME and others set. Its stdout, without the last newline, is the reply; a non-zero exit code
+    /// sends an error reply
     #[arg(long, value_name = "CMD")]
     exec: String,
-    /// Kill a command that takes longer
+    /// Kill a command that runs longer than this
     #[arg(long, default_value = "30s", value_name = "TIME", value_parser = humantime::parse_duration)]
     timeout: Duration,
-    /// Commands at a time
+    /// Number of commands to run concurrently
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]
     jobs: u16,
-    /// Where to begin: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or so long ago, such as 15m
+    /// Where to start: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or an age such as 15m
     #[arg(long, default_value = "latest", value_name = "WHERE", value_parser = subscribe::start_at)]
     from: StartAt,
-    /// Share the requests with every other `busbar reply` and responder of this consumer group: each is answered by one of
-    /// them, and by another should that one fail [default: each answers every request it reads]
+    /// Share the requests with the other responders in this consumer group. One of them replies to each request, and
+    /// another takes over if it fails [default: reply to every request]
     #[arg(long, value_name = "NAME", conflicts_with = "partition")]
     group: Option<GroupName>,
     /// Only this partition [default: all]
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
-    /// Exit 0 after so many requests [default: until Ctrl-C]
+    /// Exit with 0 after N requests [default: run until Ctrl-C]
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
     #[command(flatten)]
@@ -57,13 +58,13 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let mut signals = EndSignals::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     let mut responder = tokio::select! {
         biased;
         () = signals.next() => return Ok(ExitCode::SUCCESS),
         built = build(&args) => built?,
     };
-    output::diagnose(format_args!("ready: answering the requests of {}", args.topic));
+    output::diagnose(format_args!("ready: replying to requests on {}", args.topic));
     let served = serve(&mut responder, &args, &mut signals).await;
     if let Err(error) = responder.close().await {
         output::diagnose(format_args!("error: a reply was not delivered: {error}"));
@@ -79,13 +80,13 @@ async fn build(args: &Args) -> anyhow::Result<Responder> {
         builder = builder.partitions([partition]);
     }
     if let Some(group) = &args.group {
-        // Longer than the command may take, so that nobody else runs it meanwhile.
-        builder = builder.group_with(group.as_str(), |options| options.lease(args.timeout + LEASE_SPARE));
+        // The lease outlasts the command, so that no other member gets the request meanwhile.
+        builder = builder.group_with(group.as_str(), |options| options.lease(args.timeout + LEASE_MARGIN));
     }
     Ok(builder.build().await?)
 }
 
-async fn serve(responder: &mut Responder, args: &Args, signals: &mut EndSignals) -> Result<(), ResponderError> {
+async fn serve(responder: &mut Responder, args: &Args, signals: &mut ShutdownSignals) -> Result<(), ResponderError> {
     let exec = Exec::with_result(args.exec.clone(), args.timeout);
     let mut running = FuturesUnordered::new();
     let mut left = args.count.unwrap_or(u64::MAX);
@@ -100,13 +101,13 @@ async fn serve(responder: &mut Responder, args: &Args, signals: &mut EndSignals)
             Ok(Some(request)) => {
                 left -= 1;
                 let exec = exec.clone();
-                running.push(async move { answer(&exec, &request).await });
+                running.push(async move { handle(&exec, &request).await });
             }
             Ok(None) => break,
-            Err(error) if is_final(&error) => return Err(error),
+            Err(error) if is_fatal(&error) => return Err(error),
             Err(error) => {
                 output::diagnose(format_args!("error: {error}; trying again"));
-                tokio::select! { () = signals.next() => break, () = tokio::time::sleep(READ_AGAIN_AFTER) => {} }
+                tokio::select! { () = signals.next() => break, () = tokio::time::sleep(READ_RETRY_DELAY) => {} }
             }
         }
     }
@@ -114,35 +115,36 @@ async fn serve(responder: &mut Responder, args: &Args, signals: &mut EndSignals)
     Ok(())
 }
 
-async fn answer(exec: &Exec, request: &Request) {
-    let place = || format!("the request at {}/{}, offset {}", request.topic(), request.partition(), request.offset());
+async fn handle(exec: &Exec, request: &Request) {
+    let position =
+        || format!("the request at {}/{}, offset {}", request.topic(), request.partition(), request.offset());
     let sent = match result(exec.run(request, None).await) {
         Ok(reply) => request.reply(reply).await,
         Err(failure) => {
-            output::diagnose(format_args!("{}: {failure}", place()));
+            output::diagnose(format_args!("{}: {failure}", position()));
             request.fail(&failure).await
         }
     };
-    let told = match sent {
+    let delivered = match sent {
         Ok(delivery) => delivery.await.map(drop).map_err(|error| error.to_string()),
         Err(ReplyError::Closed) => Ok(()),
         Err(error) => Err(error.to_string()),
     };
-    if let Err(error) = told {
-        output::diagnose(format_args!("error: {}: {error}", place()));
+    if let Err(error) = delivered {
+        output::diagnose(format_args!("error: {}: {error}", position()));
     }
 }
 
-/// The reply, or why there is none.
-fn result(ended: anyhow::Result<Ended>) -> Result<Record, String> {
-    let Ended { status, stdout } = ended.map_err(|error| output::explain(&error))?;
+/// Converts a command's result into a reply or an error message.
+fn result(exited: anyhow::Result<Exited>) -> Result<Record, String> {
+    let Exited { status, stdout } = exited.map_err(|error| output::explain(&error))?;
     let printed = without_newline(stdout);
     if status.success() {
         return Ok(Record::new(printed));
     }
     let how = match status.code() {
         Some(code) => format!("exit code {code}"),
-        None => format!("ended by {status}"),
+        None => format!("terminated by {status}"),
     };
     match printed.is_empty() {
         true => Err(how),
@@ -157,7 +159,7 @@ fn without_newline(mut text: Bytes) -> Bytes {
     text
 }
 
-fn is_final(error: &ResponderError) -> bool {
+fn is_fatal(error: &ResponderError) -> bool {
     matches!(error, ResponderError::Group(_))
         || matches!(error.reason(), Some(Reason::UnknownTopic | Reason::OffsetOutOfRange))
 }
@@ -169,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_a_command_leaves_is_a_reply_or_a_failure() {
+    fn a_command_result_maps_to_a_reply_or_an_error() {
         for (raw, stdout, want) in [
             (0, "12.50\n", Ok("12.50")),
             (0, "two\nlines\n\n", Ok("two\nlines\n")),
@@ -177,11 +179,11 @@ mod tests {
             (3 << 8, "", Err("exit code 3")),
             (1 << 8, "no such share\n", Err("exit code 1: no such share")),
         ] {
-            let ended = Ended { status: ExitStatus::from_raw(raw), stdout: Bytes::from(stdout) };
+            let exited = Exited { status: ExitStatus::from_raw(raw), stdout: Bytes::from(stdout) };
             let want = want.map(Record::new).map_err(str::to_owned);
-            assert_eq!(result(Ok(ended)), want, "{raw} {stdout:?}");
+            assert_eq!(result(Ok(exited)), want, "{raw} {stdout:?}");
         }
-        let killed = Ended { status: ExitStatus::from_raw(9), stdout: Bytes::new() };
+        let killed = Exited { status: ExitStatus::from_raw(9), stdout: Bytes::new() };
         assert!(result(Ok(killed)).is_err_and(|text| text.contains("signal: 9")));
         assert_eq!(result(Err(anyhow::anyhow!("not started"))), Err("not started".to_owned()));
     }

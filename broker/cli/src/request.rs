@@ -7,32 +7,32 @@ use busbar_proto::TopicName;
 use bytes::Bytes;
 
 use crate::{
-    connection::ServerArgs,
     output::{self, Format, OutputArgs},
     publish,
     record::RecordView,
-    signals::EndSignals,
+    server::ServerArgs,
+    signals::ShutdownSignals,
 };
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The topic
     topic: TopicName,
-    /// The request
+    /// The request's value
     message: String,
     /// How long to wait for the reply
     #[arg(long, default_value = "2s", value_name = "TIME", value_parser = humantime::parse_duration)]
     timeout: Duration,
-    /// Key of the request; equal keys go to one partition, in order
+    /// Key of the request; requests with the same key go to one partition, in order
     #[arg(long, short = 'k', value_name = "KEY")]
     key: Option<String>,
     /// Header of the request; may be repeated
     #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = publish::header)]
     headers: Vec<(String, String)>,
-    /// Partition of the request [default: by key, else any]
+    /// Partition of the request [default: by key, otherwise any]
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
-    /// Topic of the reply, which must be there [default: TOPIC.replies, made if it is missing]
+    /// Topic for the reply, which must exist [default: TOPIC.replies, created if missing]
     #[arg(long, value_name = "TOPIC")]
     reply_topic: Option<TopicName>,
     #[command(flatten)]
@@ -42,15 +42,15 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let mut signals = EndSignals::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     tokio::select! {
         biased;
         () = signals.next() => Ok(ExitCode::FAILURE),
-        asked = ask(args) => asked,
+        result = request(args) => result,
     }
 }
 
-async fn ask(args: Args) -> anyhow::Result<ExitCode> {
+async fn request(args: Args) -> anyhow::Result<ExitCode> {
     let Args { topic, message, timeout, key, headers, partition, reply_topic, server, output } = args;
     let client = server.connect().await?;
     let mut builder = client.requester(topic.as_str());

@@ -1,19 +1,19 @@
-//! The signals that end a command: SIGINT, SIGTERM and SIGHUP mean the same. Listening replaces the default of dying
-//! at once, so whoever listens must end when told.
+//! Shutdown signals. SIGINT, SIGTERM and SIGHUP are treated alike. Listening disables the default termination, so the
+//! listener must exit when a signal arrives.
 
 use std::io;
 
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-/// The signals asking this process to end.
-pub(crate) struct EndSignals {
+/// The signals that ask this process to exit.
+pub(crate) struct ShutdownSignals {
     interrupt: Signal,
     terminate: Signal,
     hangup: Signal,
 }
 
-impl EndSignals {
-    /// Listens from now on, for the rest of the process' life.
+impl ShutdownSignals {
+    /// Installs the handlers for the rest of the process's life.
     pub(crate) fn listen() -> io::Result<Self> {
         Ok(Self {
             interrupt: signal(SignalKind::interrupt())?,
@@ -22,7 +22,7 @@ impl EndSignals {
         })
     }
 
-    /// The next such signal. Cancel safe.
+    /// Waits for the next signal. Cancel safe.
     pub(crate) async fn next(&mut self) {
         tokio::select! {
             _ = self.interrupt.recv() => {}

@@ -8,8 +8,8 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
-    connection::ServerArgs,
     output::{OutputArgs, Table, count, list},
+    server::ServerArgs,
     view::{PartitionView, TopicSettings, leader_text, topic_id_text},
 };
 
@@ -23,13 +23,13 @@ pub(crate) struct Args {
 enum Command {
     /// Create a topic
     Create(CreateArgs),
-    /// Change a topic's retention or its largest batch, while it is in use
+    /// Change a topic's retention or batch size limit while it is in use
     Set(SetArgs),
     /// List the topics
     List(CommonArgs),
     /// Show a topic's partitions: leader, replicas, offsets
     Describe(NameArgs),
-    /// Delete a topic and all its records, for good
+    /// Permanently delete a topic and all its records
     Delete(NameArgs),
 }
 
@@ -51,27 +51,28 @@ struct NameArgs {
 
 #[derive(clap::Args)]
 struct CreateArgs {
-    /// Its name: 1 to 249 of a-z A-Z 0-9 . _ -
+    /// The topic's name: 1 to 249 characters of a-z A-Z 0-9 . _ -
     topic: TopicName,
-    /// Partitions; order holds within one
+    /// Number of partitions; records are ordered within a partition
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     partitions: u32,
-    /// Copies of each partition, on different nodes
+    /// Number of replicas of each partition, on different nodes
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     replicas: u32,
-    /// When a record is acknowledged: on stable storage of a majority, or in memory of a majority
+    /// When a record is acknowledged: once a quorum has it on stable storage (fsync) or in memory (replicated)
     #[arg(long, value_enum, default_value_t)]
     durability: DurabilityArg,
-    /// Keep so many bytes a partition, and up to a segment more [default: all]
+    /// Bytes to retain per partition, plus up to one segment [default: unlimited]
     #[arg(long, value_name = "BYTES")]
     retention_bytes: Option<u64>,
-    /// Keep records for so many milliseconds [default: for ever]
+    /// Milliseconds to retain records [default: forever]
     #[arg(long, value_name = "MS")]
     retention_ms: Option<u64>,
     /// Largest batch that a producer may send [default: 1 MiB]
     #[arg(long, value_name = "BYTES")]
     max_batch_bytes: Option<u32>,
-    /// Which old records go: those beyond retention (delete), those with a newer one of the same key (compact), or both
+    /// Which old records are removed: those past retention (delete), those with a newer record of the same key
+    /// (compact), or both
     #[arg(long, value_enum, default_value_t)]
     cleanup: CleanupArg,
     #[command(flatten)]
@@ -85,7 +86,7 @@ struct SetArgs {
     #[command(flatten)]
     changes: ChangeArgs,
     #[command(flatten)]
-    _lasting: LastingArgs,
+    _immutable: ImmutableArgs,
     #[command(flatten)]
     common: CommonArgs,
 }
@@ -93,10 +94,10 @@ struct SetArgs {
 #[derive(clap::Args)]
 #[group(required = true, multiple = true)]
 struct ChangeArgs {
-    /// Keep so many bytes a partition, and up to a segment more; 0 = all
+    /// Bytes to retain per partition, plus up to one segment; 0 = unlimited
     #[arg(long, value_name = "BYTES")]
     retention_bytes: Option<u64>,
-    /// Keep records for so many milliseconds; 0 = for ever
+    /// Milliseconds to retain records; 0 = forever
     #[arg(long, value_name = "MS")]
     retention_ms: Option<u64>,
     /// Largest batch that a producer may send; 0 = 1 MiB
@@ -104,30 +105,30 @@ struct ChangeArgs {
     max_batch_bytes: Option<u32>,
 }
 
-/// Options of `create` that `set` knows only to say what to do instead.
+/// Options of `create` that can't be changed. `set` parses them only to explain the alternative.
 #[derive(clap::Args)]
-struct LastingArgs {
-    #[arg(long = "partitions", value_name = "N", hide = true, value_parser = lasting(PARTITIONS_LAST))]
+struct ImmutableArgs {
+    #[arg(long = "partitions", value_name = "N", hide = true, value_parser = reject(PARTITIONS_HINT))]
     _partitions: Option<Infallible>,
-    #[arg(long = "replicas", value_name = "N", hide = true, value_parser = lasting(REPLICAS_MOVE))]
+    #[arg(long = "replicas", value_name = "N", hide = true, value_parser = reject(REPLICAS_HINT))]
     _replicas: Option<Infallible>,
-    #[arg(long = "durability", value_name = "WHICH", hide = true, value_parser = lasting(DURABILITY_LASTS))]
+    #[arg(long = "durability", value_name = "WHICH", hide = true, value_parser = reject(DURABILITY_HINT))]
     _durability: Option<Infallible>,
-    #[arg(long = "cleanup", value_name = "WHICH", hide = true, value_parser = lasting(CLEANUP_LASTS))]
+    #[arg(long = "cleanup", value_name = "WHICH", hide = true, value_parser = reject(CLEANUP_HINT))]
     _cleanup: Option<Infallible>,
 }
 
-const PARTITIONS_LAST: &str = "a topic keeps its number of partitions, as keys would go to others, and running clients \
-                               know only those that there were: create another topic, and publish there";
-const REPLICAS_MOVE: &str = "name the nodes that are to have a partition's replicas, with \
-                             `busbar cluster move TOPIC/PARTITION --to 1,2,3`";
-const DURABILITY_LASTS: &str = "a topic keeps its durability: create another one, and publish there";
-const CLEANUP_LASTS: &str = "a topic keeps its cleanup, as compaction needs to know the keys of all its records: create \
-                             another one, and publish there";
+const PARTITIONS_HINT: &str = "a topic keeps its number of partitions, because keys would map to different partitions \
+ and running clients know only the existing ones: create another topic and publish there";
+const REPLICAS_HINT: &str = "replicas are changed per partition: name the target nodes with \
+ `busbar cluster move TOPIC/PARTITION --to 1,2,3`";
+const DURABILITY_HINT: &str = "a topic keeps its durability: create another topic and publish there";
+const CLEANUP_HINT: &str = "a topic keeps its cleanup policy, because compaction needs the keys of all its records: \
+ create another topic and publish there";
 
-/// Refuses every value.
-fn lasting(instead: &'static str) -> impl Fn(&str) -> Result<Infallible, &'static str> + Clone + Send + Sync + 'static {
-    move |_| Err(instead)
+/// A value parser that rejects every value with this advice.
+fn reject(advice: &'static str) -> impl Fn(&str) -> Result<Infallible, &'static str> + Clone + Send + Sync + 'static {
+    move |_| Err(advice)
 }
 
 #[derive(Clone, Copy, Debug, Default, clap::ValueEnum)]

@@ -1,5 +1,5 @@
-//! The shapes in which topics, partitions and nodes are printed as JSON: stable, documented in `docs/CLI.md`, and made
-//! here from the wire's. Node 0 on the wire ("none") is `null` here.
+//! The JSON shapes of topics, partitions and nodes, converted from the wire types. They are stable and documented in
+//! `docs/CLI.md`. Node 0 on the wire ("none") becomes `null`.
 
 use busbar_proto::{TopicId, v1};
 use serde::Serialize;
@@ -37,7 +37,7 @@ impl From<v1::TopicConfig> for TopicSettings {
 }
 
 impl TopicSettings {
-    /// For people: what is kept, and how safely.
+    /// A one-line summary of replication, durability and retention.
     pub(crate) fn summary(&self) -> String {
         let mut kept = Vec::new();
         kept.extend(self.retention_bytes.map(|bytes| format!("{bytes} bytes a partition")));
@@ -101,7 +101,7 @@ impl PartitionView {
         !self.moving_to.is_empty()
     }
 
-    /// For people: `1,2(-17),3`, where node 2 is 17 entries behind.
+    /// Formats the replicas as `1,2(-17),3`, where node 2 is 17 entries behind.
     pub(crate) fn replicas_with_lag(&self) -> String {
         let behind = |node: u64| self.lag.iter().find(|lag| lag.node == node).map_or(0, |lag| lag.entries);
         let shown = self.replicas.iter().map(|&node| match behind(node) {
@@ -122,7 +122,7 @@ pub(crate) fn topic_id_text(bytes: &[u8]) -> String {
     TopicId::from_slice(bytes).map_or_else(|| "?".to_owned(), |id| id.to_string())
 }
 
-/// The wire's 0 for "none".
+/// Maps the wire's 0 to `None`.
 pub(crate) fn some_unless_zero(number: u64) -> Option<u64> {
     (number != 0).then_some(number)
 }

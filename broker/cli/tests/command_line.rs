@@ -1,5 +1,5 @@
-//! The command as scripts see it: exit codes, what goes to stdout and to stderr, and one local cluster from `dev up` to
-//! `dev down`. What a cluster promises is tested in `tests/`.
+//! Tests the command as scripts see it: exit codes, stdout and stderr, and one local cluster from `dev up` to `dev
+//! down`. The cluster's guarantees are tested in `tests/`.
 
 #![allow(clippy::unwrap_used)]
 
@@ -12,8 +12,8 @@ use std::{
 
 use serde_json::Value;
 
-/// Nobody listens there: port 1 needs root, and has no service.
-const NOBODY: &str = "127.0.0.1:1";
+/// An address without a listener: port 1 needs root and has no service.
+const UNUSED_ADDRESS: &str = "127.0.0.1:1";
 
 fn busbar(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_busbar"));
@@ -29,7 +29,7 @@ fn text(bytes: &[u8]) -> String {
     String::from_utf8(bytes.to_vec()).unwrap()
 }
 
-/// Runs it, expects success, and gives stdout.
+/// Runs the command, expects success, and returns stdout.
 fn done(args: &[&str]) -> String {
     let output = run(args);
     assert!(output.status.success(), "{args:?}: {}", text(&output.stderr));
@@ -39,11 +39,11 @@ fn done(args: &[&str]) -> String {
 #[test]
 fn failures_say_what_where_and_what_to_do() {
     for (args, code, words) in [
-        (&["topic", "list", "--server", NOBODY][..], 1, &["127.0.0.1:1", "busbar dev up"][..]),
-        (&["health", "--server", NOBODY], 1, &["127.0.0.1:1"]),
+        (&["topic", "list", "--server", UNUSED_ADDRESS][..], 1, &["127.0.0.1:1", "busbar dev up"][..]),
+        (&["health", "--server", UNUSED_ADDRESS], 1, &["127.0.0.1:1"]),
         (&["topic", "list", "--server", "no-port"], 1, &["no-port"]),
         (&["dev", "status", "--dir", "no/such"], 1, &["no/such", "busbar dev up"]),
-        (&["pub", "t", "--file", "no/such", "--server", NOBODY], 1, &["no"]),
+        (&["pub", "t", "--file", "no/such", "--server", UNUSED_ADDRESS], 1, &["no"]),
         (&["serve", "--config", "no/such.toml"], 2, &["no/such.toml", "can't be read"]),
         (&["serve", "--set", "log.segmnt_bytes=1MiB"], 2, &["log.segmnt_bytes", "log.segment_bytes"]),
         (&["serve", "--log.segmnt_bytes", "1MiB"], 2, &["--log.segment_bytes"]),
@@ -70,35 +70,35 @@ fn failures_say_what_where_and_what_to_do() {
 
 #[test]
 fn the_effective_configuration_is_a_configuration() {
-    let folder = tempfile::tempdir().unwrap();
-    let path = folder.path().join("node.toml");
+    let temp = tempfile::tempdir().unwrap();
+    let path = temp.path().join("node.toml");
     let printed = done(&["check-config", "--log.segment_bytes", "32MiB"]);
     assert!(printed.contains("[log]\n") && printed.contains("segment_bytes = \"32MiB\""), "{printed}");
     std::fs::write(&path, &printed).unwrap();
     assert_eq!(done(&["check-config", "--config", path.to_str().unwrap()]), printed);
 }
 
-/// A `dev up` that is ended with the test, however it ends.
+/// A running `dev up` that is stopped on drop, even if the test fails.
 struct Up {
     child: Child,
-    folder: tempfile::TempDir,
+    temp: tempfile::TempDir,
     server: String,
 }
 
 impl Up {
     fn start() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let temp = tempfile::tempdir().unwrap();
         let base = free_base_port();
         let mut command = busbar(&["dev", "up", "-n", "1", "--base-port", &base.to_string(), "--dir"]);
-        let mut child = command.arg(folder.path()).stdout(Stdio::piped()).spawn().unwrap();
+        let mut child = command.arg(temp.path()).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
         let lines: Vec<String> = lines.map(Result::unwrap).take_while(|line| line != "ready").collect();
         assert!(lines[0].starts_with("node ") && lines.len() == 2, "{lines:?}");
-        Self { child, folder, server: format!("127.0.0.1:{base}") }
+        Self { child, temp, server: format!("127.0.0.1:{base}") }
     }
 
     fn dir(&self) -> &str {
-        self.folder.path().to_str().unwrap()
+        self.temp.path().to_str().unwrap()
     }
 }
 
@@ -109,7 +109,7 @@ impl Drop for Up {
     }
 }
 
-/// A port that is free now, and so is the one 100 above.
+/// A free port whose peer port, 100 above, is free too.
 fn free_base_port() -> u16 {
     let free = |port| TcpListener::bind(("127.0.0.1", port)).ok()?.local_addr().ok().map(|address| address.port());
     std::iter::repeat_with(|| free(0).unwrap()).find(|&port| port < 60_000 && free(port + 100).is_some()).unwrap()

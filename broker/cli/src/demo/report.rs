@@ -1,4 +1,4 @@
-//! What the demo prints at the end: the verdict, and how fast it was.
+//! The demo's final report: the result of the check, throughput and latencies.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use hdrhistogram::Histogram;
 use serde::Serialize;
 
 use super::{
-    check::Verdict,
+    check::CheckResult,
     traffic::{Load, Published, Read},
 };
 
@@ -14,14 +14,14 @@ use super::{
 #[derive(Debug, Serialize)]
 pub(super) struct Report {
     #[serde(flatten)]
-    verdict: Verdict,
+    result: CheckResult,
     read: u64,
     retries: u64,
-    /// Acknowledged as already stored: the producer had to ask again, and nothing was stored twice.
+    /// Records that the producer resent and the broker recognized as already stored.
     duplicates: u64,
     record_bytes: usize,
     records_per_second: f64,
-    /// Of the first half, before anything is killed.
+    /// Latencies of the first half, before the kill.
     ack_undisturbed_ms: Percentiles,
     ack_ms: Percentiles,
     end_to_end_ms: Percentiles,
@@ -31,25 +31,25 @@ pub(super) struct Report {
 
 impl Report {
     pub(super) fn new(load: Load, published: &Published, read: &Read) -> Self {
-        let verdict = Verdict::of(&published.acknowledged, published.failed, &read.records);
+        let result = CheckResult::of(&published.acknowledged, published.failed, &read.records);
         Self {
             read: read.records.len() as u64,
             retries: published.retries,
             duplicates: published.duplicates,
             record_bytes: load.bytes,
-            records_per_second: verdict.acknowledged as f64 / published.took.as_secs_f64(),
+            records_per_second: result.acknowledged as f64 / published.took.as_secs_f64(),
             ack_undisturbed_ms: Percentiles::of(&published.ack_undisturbed),
             ack_ms: Percentiles::of(&published.ack),
             end_to_end_ms: Percentiles::of(&read.end_to_end),
             longest_write_pause_ms: published.longest_pause.as_secs_f64() * 1e3,
             fault: read.fault.clone(),
-            verdict,
+            result,
         }
     }
 
-    /// Whether everything that was to be shown was seen.
-    pub(super) fn holds(&self) -> bool {
-        self.verdict.holds() && self.fault.is_none()
+    /// Whether the check passed and the reader did not fail.
+    pub(super) fn is_ok(&self) -> bool {
+        self.result.is_ok() && self.fault.is_none()
     }
 }
 
@@ -78,7 +78,7 @@ impl fmt::Display for Percentiles {
 
 impl fmt::Display for Report {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Verdict { acknowledged, failed, lost, misplaced, repeated, out_of_order } = self.verdict;
+        let CheckResult { acknowledged, failed, lost, misplaced, repeated, out_of_order } = self.result;
         let megabytes = self.records_per_second * self.record_bytes as f64 / 1e6;
         writeln!(f, "acknowledged   {acknowledged} records, {failed} failed")?;
         writeln!(f, "sent again     {} batches; {} records had been stored already", self.retries, self.duplicates)?;
@@ -87,21 +87,21 @@ impl fmt::Display for Report {
             "read           {} records: {lost} lost, {repeated} twice, {misplaced} misplaced, {out_of_order} out of order",
             self.read
         )?;
-        writeln!(f, "rate           {:.0} records/s, {megabytes:.2} MB/s, as asked for", self.records_per_second)?;
+        writeln!(f, "rate           {:.0} records/s, {megabytes:.2} MB/s, as requested", self.records_per_second)?;
         writeln!(f, "first half     acknowledged after {}", self.ack_undisturbed_ms)?;
         writeln!(f, "with the crash acknowledged after {}", self.ack_ms)?;
         writeln!(f, "               read after         {}", self.end_to_end_ms)?;
         writeln!(
             f,
-            "longest pause  {:.0} ms without an acknowledgement: the leader's death",
+            "longest pause  {:.0} ms without an acknowledgement: the leader failover",
             self.longest_write_pause_ms
         )?;
         if let Some(fault) = &self.fault {
-            writeln!(f, "FAULT          {fault}")?;
+            writeln!(f, "ERROR          {fault}")?;
         }
-        match self.holds() {
+        match self.is_ok() {
             true => write!(f, "OK: every acknowledged record was read exactly once, in order"),
-            false => write!(f, "FAILED: the promise was not kept; please report this"),
+            false => write!(f, "FAILED: the delivery guarantee was not met; please report this"),
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The demo's load: records at a steady rate, whatever the cluster does, and a reader beside it. Latency counts from
-//! the time at which a record was *due*, so that a pause of the cluster shows in every record it delayed.
+//! The demo's open-loop load: a producer at a fixed rate, and a concurrent reader. Latency is measured from the time at
+//! which a record was *due*, so that a pause of the cluster shows in every record that it delayed.
 //!
 //! ```text
 //! value: | number u64 LE | due, microseconds since the start u64 LE | filler |
@@ -19,14 +19,14 @@ use super::check::{Acknowledged, ReadRecord};
 
 /// How often due records are sent.
 const TICK: Duration = Duration::from_millis(1);
-/// Records sent and not yet answered; at the default rate more than the longest pause allowed.
-const UNANSWERED_MAX: usize = 64 << 10;
-/// Latencies above are counted as this.
+/// The most records in flight. At the default rate this covers more than the longest pause allowed.
+const IN_FLIGHT_MAX: usize = 64 << 10;
+/// Larger latencies are clamped to this.
 const LATENCY_US_MAX: u64 = 120_000_000;
 const NUMBER_BYTES: usize = 8;
 const HEAD_BYTES: usize = 2 * NUMBER_BYTES;
 
-/// What to publish.
+/// The rate, number and size of the records to publish.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Load {
     pub(super) rate: u32,
@@ -35,12 +35,12 @@ pub(super) struct Load {
 }
 
 impl Load {
-    /// When half of it is published, from the start.
+    /// When half of the records are due, relative to the start.
     pub(super) fn half(self) -> Duration {
         self.due(self.records / 2)
     }
 
-    /// When record `number` is due, from the start.
+    /// When record `number` is due, relative to the start.
     fn due(self, number: u64) -> Duration {
         Duration::from_micros(number * 1_000_000 / u64::from(self.rate))
     }
@@ -53,24 +53,24 @@ impl Load {
     }
 }
 
-/// Latencies in microseconds.
+/// An empty histogram for latencies in microseconds.
 pub(super) fn latencies() -> Histogram<u64> {
     Histogram::new_with_bounds(1, LATENCY_US_MAX, 3).unwrap_or_else(|error| unreachable!("fixed bounds: {error}"))
 }
 
-fn note(histogram: &mut Histogram<u64>, latency: Duration) {
+fn record_latency(histogram: &mut Histogram<u64>, latency: Duration) {
     histogram.saturating_record(latency.as_micros().try_into().unwrap_or(LATENCY_US_MAX));
 }
 
-/// What became of what was published.
+/// The producer's results.
 pub(super) struct Published {
     pub(super) acknowledged: Vec<Acknowledged>,
     pub(super) failed: u64,
     pub(super) duplicates: u64,
     pub(super) retries: u64,
-    /// Of the records due in the first half, before anything is killed.
+    /// Latencies of the records due in the first half, before the kill.
     pub(super) ack_undisturbed: Histogram<u64>,
-    /// Of all.
+    /// Latencies of all records.
     pub(super) ack: Histogram<u64>,
     /// Longest time without an acknowledgement.
     pub(super) longest_pause: Duration,
@@ -84,10 +84,10 @@ impl Published {
     }
 }
 
-/// Publishes the whole load and waits for every answer.
+/// Publishes the whole load and waits for every response.
 pub(super) async fn publish(producer: Producer, load: Load, started: Instant) -> anyhow::Result<Published> {
-    let (sent, answers) = mpsc::channel(UNANSWERED_MAX);
-    let collector = tokio::spawn(collect(answers, load, started));
+    let (sent, deliveries) = mpsc::channel(IN_FLIGHT_MAX);
+    let collector = tokio::spawn(collect(deliveries, load, started));
     let mut clock = tokio::time::interval(TICK);
     let mut number = 0;
     while number < load.records {
@@ -95,20 +95,20 @@ pub(super) async fn publish(producer: Producer, load: Load, started: Instant) ->
         let now = started.elapsed();
         while number < load.records && load.due(number) <= now {
             let delivery = producer.send(Record::new(load.value(number))).await.context("can't publish")?;
-            sent.send((number, delivery)).await.context("the answers are not collected any more")?;
+            sent.send((number, delivery)).await.context("the delivery collector has stopped")?;
             number += 1;
         }
     }
     drop(sent);
-    let mut published = collector.await.context("collecting answers failed")?;
+    let mut published = collector.await.context("the delivery collector failed")?;
     published.took = started.elapsed();
     published.retries = producer.stats().retries;
     producer.close().await.context("can't close the producer")?;
     Ok(published)
 }
 
-/// Awaits the answers in order: one partition acknowledges in order, so none waits behind a later one.
-async fn collect(mut answers: mpsc::Receiver<(u64, Delivery)>, load: Load, started: Instant) -> Published {
+/// Awaits the deliveries in order. A single partition acknowledges in order, so this adds no delay.
+async fn collect(mut deliveries: mpsc::Receiver<(u64, Delivery)>, load: Load, started: Instant) -> Published {
     let mut published = Published {
         acknowledged: Vec::with_capacity(usize::try_from(load.records).unwrap_or(0)),
         failed: 0,
@@ -120,16 +120,16 @@ async fn collect(mut answers: mpsc::Receiver<(u64, Delivery)>, load: Load, start
         took: Duration::ZERO,
     };
     let mut last = Instant::now();
-    while let Some((number, delivery)) = answers.recv().await {
+    while let Some((number, delivery)) = deliveries.recv().await {
         match delivery.await {
             Ok(delivered) => {
                 published.acknowledged.push(Acknowledged { number, offset: delivered.offset });
                 published.duplicates += u64::from(delivered.duplicate);
                 let now = Instant::now();
                 let latency = now.duration_since(started).saturating_sub(load.due(number));
-                note(&mut published.ack, latency);
+                record_latency(&mut published.ack, latency);
                 if number < load.records / 2 {
-                    note(&mut published.ack_undisturbed, latency);
+                    record_latency(&mut published.ack_undisturbed, latency);
                 }
                 published.longest_pause = published.longest_pause.max(now - last);
                 last = now;
@@ -145,22 +145,22 @@ async fn collect(mut answers: mpsc::Receiver<(u64, Delivery)>, load: Load, start
     published
 }
 
-/// What was read.
+/// The reader's results.
 pub(super) struct Read {
     pub(super) records: Vec<ReadRecord>,
     pub(super) end_to_end: Histogram<u64>,
-    /// Why reading ended before its end was reached.
+    /// The error that stopped the reader early.
     pub(super) fault: Option<String>,
 }
 
-/// Up to where to read, and until when at most.
+/// The offset to read up to, and the deadline for that.
 #[derive(Clone, Copy)]
 struct Target {
     end_offset: u64,
     deadline: tokio::time::Instant,
 }
 
-/// Reads along on a task of its own until it is told where the end is.
+/// Reads in its own task until it reaches the end offset that it is given.
 pub(super) struct Reader {
     target: watch::Sender<Option<Target>>,
     task: JoinHandle<Read>,
@@ -169,11 +169,11 @@ pub(super) struct Reader {
 impl Reader {
     /// Starts reading; due times count from `started`.
     pub(super) fn start(consumer: Consumer, started: Instant) -> Self {
-        let (target, told) = watch::channel(None);
-        Self { target, task: tokio::spawn(read(consumer, started, told)) }
+        let (target, targets) = watch::channel(None);
+        Self { target, task: tokio::spawn(read(consumer, started, targets)) }
     }
 
-    /// What was read up to this offset, or until the time is over.
+    /// Waits until the reader reaches `end_offset` or the timeout passes, and returns its results.
     pub(super) async fn read_up_to(self, end_offset: u64, timeout: Duration) -> anyhow::Result<Read> {
         let deadline = tokio::time::Instant::now() + timeout;
         self.target.send_replace(Some(Target { end_offset, deadline }));
@@ -181,7 +181,7 @@ impl Reader {
     }
 }
 
-async fn read(mut consumer: Consumer, started: Instant, mut told: watch::Receiver<Option<Target>>) -> Read {
+async fn read(mut consumer: Consumer, started: Instant, mut targets: watch::Receiver<Option<Target>>) -> Read {
     let mut read = Read { records: Vec::new(), end_to_end: latencies(), fault: None };
     let mut target: Option<Target> = None;
     let mut next_offset = 0;
@@ -194,14 +194,14 @@ async fn read(mut consumer: Consumer, started: Instant, mut told: watch::Receive
         };
         tokio::select! {
             biased;
-            changed = told.changed(), if target.is_none() => match changed {
-                Ok(()) => target = *told.borrow_and_update(),
+            changed = targets.changed(), if target.is_none() => match changed {
+                Ok(()) => target = *targets.borrow_and_update(),
                 Err(_) => break,
             },
             record = consumer.next() => match record {
                 Ok(Some(record)) => {
                     next_offset = record.offset() + 1;
-                    read.note(record.offset(), record.value(), started.elapsed());
+                    read.add(record.offset(), record.value(), started.elapsed());
                 }
                 Ok(None) => break,
                 Err(error) => {
@@ -210,7 +210,7 @@ async fn read(mut consumer: Consumer, started: Instant, mut told: watch::Receive
                 }
             },
             () = deadline => {
-                read.fault = Some(format!("nothing more came after offset {next_offset}"));
+                read.fault = Some(format!("timed out waiting for offset {next_offset}"));
                 break;
             }
         }
@@ -219,13 +219,13 @@ async fn read(mut consumer: Consumer, started: Instant, mut told: watch::Receive
 }
 
 impl Read {
-    fn note(&mut self, offset: u64, value: &[u8], now: Duration) {
+    fn add(&mut self, offset: u64, value: &[u8], now: Duration) {
         let number_at = |at: usize| value.get(at..at + NUMBER_BYTES)?.try_into().ok().map(u64::from_le_bytes);
         let (Some(number), Some(due_us)) = (number_at(0), number_at(NUMBER_BYTES)) else {
-            self.fault.get_or_insert_with(|| format!("the record at offset {offset} is none of ours"));
+            self.fault.get_or_insert_with(|| format!("the record at offset {offset} was not published by the demo"));
             return;
         };
-        note(&mut self.end_to_end, now.saturating_sub(Duration::from_micros(due_us)));
+        record_latency(&mut self.end_to_end, now.saturating_sub(Duration::from_micros(due_us)));
         self.records.push(ReadRecord { number, offset });
     }
 }

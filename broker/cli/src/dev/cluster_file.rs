@@ -1,5 +1,5 @@
-//! `cluster.json`: which nodes a local cluster has and which process each is. Several commands change it at once, so
-//! each change reads, modifies and replaces the file under a lock; readers see a whole file, old or new.
+//! `cluster.json`: the nodes of a local cluster and their process ids. Several commands may change it concurrently, so
+//! each change reads, modifies and replaces the file under a lock. Readers always see a complete file.
 
 use std::{
     fs::{self, File},
@@ -17,23 +17,23 @@ use super::layout::{Layout, Ports};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct ClusterFile {
     pub(crate) nodes: Vec<NodeEntry>,
-    /// Process of the last `dev up`; whether it still runs is what `up.lock` tells.
+    /// The pid of the last `dev up`. `up.lock` shows whether it is still running.
     pub(super) supervisor: u32,
     pub(super) base_port: u16,
-    /// Whether the folder goes away with the cluster.
+    /// Whether the directory is removed when the cluster stops.
     pub(super) ephemeral: bool,
 }
 
-/// One node of it.
+/// One node of a local cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct NodeEntry {
     pub(crate) id: u64,
-    /// Its process; `null` once it was stopped.
+    /// The node's pid; `null` once it was stopped.
     pub(crate) pid: Option<u32>,
     pub(crate) address: String,
     pub(crate) peer_address: String,
     pub(crate) data: PathBuf,
-    /// Whether the cluster has removed it for good: it is not started any more.
+    /// Whether the node was permanently removed from the cluster. It is never started again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub(crate) removed: bool,
 }
@@ -53,7 +53,7 @@ impl ClusterFile {
         Self { nodes, supervisor: std::process::id(), base_port: ports.base(), ephemeral }
     }
 
-    /// The cluster in this folder; `None` if there never was one.
+    /// Reads the cluster file; `None` if the directory has none.
     pub(super) fn find(layout: &Layout) -> anyhow::Result<Option<Self>> {
         let path = layout.cluster_file();
         let text = match fs::read_to_string(&path) {
@@ -66,24 +66,24 @@ impl ClusterFile {
         Ok(Some(file))
     }
 
-    /// The cluster in this folder.
+    /// Reads the cluster file, which must exist.
     pub(super) fn load(layout: &Layout) -> anyhow::Result<Self> {
         match Self::find(layout)? {
             Some(file) => Ok(file),
             None => bail!(
-                "there is no local cluster in {}: start one with `busbar dev up`, or name its folder with --dir",
+                "there is no local cluster in {}: start one with `busbar dev up`, or name its directory with --dir",
                 layout.dir().display()
             ),
         }
     }
 
-    /// Writes it, replacing what was there.
+    /// Replaces the cluster file.
     pub(super) fn store(&self, layout: &Layout) -> anyhow::Result<()> {
         let _lock = Lock::wait(&layout.cluster_lock())?;
         self.replace(layout)
     }
 
-    /// Notes which process a node is, or that it is none.
+    /// Records a node's pid, or `None` for a stopped node.
     pub(super) fn set_pid(layout: &Layout, id: u64, pid: Option<u32>) -> anyhow::Result<()> {
         let _lock = Lock::wait(&layout.cluster_lock())?;
         let mut file = Self::load(layout)?;
@@ -93,7 +93,7 @@ impl ClusterFile {
         file.replace(layout)
     }
 
-    /// Notes that the cluster has removed a node.
+    /// Records that a node was removed from the cluster.
     pub(super) fn set_removed(layout: &Layout, id: u64) -> anyhow::Result<()> {
         let _lock = Lock::wait(&layout.cluster_lock())?;
         let mut file = Self::load(layout)?;
@@ -131,7 +131,7 @@ impl ClusterFile {
     }
 }
 
-/// An advisory lock on a file, held until dropped; the kernel drops it when the process ends, however it ends.
+/// An advisory file lock, held until dropped. The kernel releases it when the process exits for any reason.
 #[derive(Debug)]
 pub(super) struct Lock {
     _file: File,
@@ -145,7 +145,7 @@ impl Lock {
         Ok(Self { _file: file })
     }
 
-    /// The lock, or `None` if another process holds it.
+    /// Takes the lock, or returns `None` if another process holds it.
     pub(super) fn try_now(path: &Path) -> anyhow::Result<Option<Self>> {
         let file = open(path)?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -171,7 +171,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn changes_of_many_threads_all_arrive() {
+    fn concurrent_changes_are_all_applied() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::at(dir.path()).unwrap();
         let ports = Ports::from_base(7400).unwrap();
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_there_and_damage_say_what_to_do() {
+    fn a_missing_or_damaged_file_gives_advice() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::at(dir.path()).unwrap();
         assert!(ClusterFile::load(&layout).unwrap_err().to_string().contains("busbar dev up"));

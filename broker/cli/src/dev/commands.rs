@@ -1,5 +1,5 @@
-//! `busbar dev status | stop | start | down`: what other terminals do to a local cluster, whether or not its `dev up`
-//! still runs.
+//! `busbar dev status | stop | start | down`: control a local cluster from another terminal, whether or not its `dev
+//! up` is still running.
 
 use std::process::ExitCode;
 
@@ -23,7 +23,7 @@ const REMOVED: &str = "removed";
 
 #[derive(Serialize)]
 struct Status {
-    /// Process of the running `dev up`; `null` if none runs.
+    /// The pid of the running `dev up`; `null` if there is none.
     supervisor: Option<u32>,
     nodes: Vec<NodeStatus>,
 }
@@ -32,7 +32,7 @@ struct Status {
 struct NodeStatus {
     #[serde(flatten)]
     entry: NodeEntry,
-    /// `running`, `not answering`, `stopped` or `removed`.
+    /// `running`, `not responding`, `stopped` or `removed`.
     state: &'static str,
 }
 
@@ -43,7 +43,7 @@ pub(super) async fn status(layout: &Layout, output: OutputArgs) -> anyhow::Resul
         let state = match Process::of_node(layout, entry.id, entry.pid) {
             None if entry.removed => REMOVED,
             None => STOPPED,
-            Some(_) if ready::answers(&entry).await => "running",
+            Some(_) if ready::responds(&entry).await => "running",
             Some(_) => "not answering",
         };
         NodeStatus { entry, state }
@@ -75,13 +75,13 @@ pub(super) async fn stop(layout: &Layout, id: u64, kill: bool, output: OutputArg
     Ok(ExitCode::SUCCESS)
 }
 
-/// Stops a node with this signal and waits until its process is gone.
+/// Stops a node with this signal and waits for its process to exit.
 pub(crate) async fn stop_node(layout: &Layout, id: u64, signal: Signal) -> anyhow::Result<()> {
     let file = ClusterFile::load(layout)?;
     let Some(process) = Process::of_node(layout, id, file.node(id)?.pid) else {
         bail!("node {id} is not running: start it with {}", layout.hint(&format!("start {id}")));
     };
-    process.end(signal).await?;
+    process.terminate(signal).await?;
     ClusterFile::set_pid(layout, id, None)
 }
 
@@ -93,24 +93,24 @@ pub(super) async fn start(layout: &Layout, id: u64, output: OutputArgs) -> anyho
     Ok(ExitCode::SUCCESS)
 }
 
-/// Starts a stopped node, detached from us, and waits until it answers; its pid.
+/// Starts a stopped node as a detached process, waits until it responds, and returns its pid.
 pub(crate) async fn start_node(layout: &Layout, id: u64) -> anyhow::Result<u32> {
     let file = ClusterFile::load(layout)?;
     let node = file.node(id)?;
     if node.removed {
-        bail!("node {id} was removed from the cluster: a node can't come back under its old id");
+        bail!("node {id} was removed from the cluster: a node can't rejoin under its old id");
     }
     if let Some(process) = Process::of_node(layout, id, node.pid) {
         let stop = layout.hint(&format!("stop {id}"));
-        bail!("node {id} runs already, as process {}: stop it with {stop}", process.pid);
+        bail!("node {id} is already running as process {}: stop it with {stop}", process.pid);
     }
     let child = process::spawn_node(layout, id, file.members().count())?;
     ClusterFile::set_pid(layout, id, child.id())?;
     let process = process::just_started(id, child.id())?;
     tokio::select! {
         biased;
-        ended = process::fail_when_gone(layout, id, &process) => match ended? {},
-        answered = ready::node_answers(node) => answered?,
+        exited = process::fail_on_exit(layout, id, &process) => match exited? {},
+        responded = ready::wait_for_response(node) => responded?,
     }
     Ok(process.pid)
 }
@@ -123,11 +123,11 @@ struct Down {
 pub(super) async fn down(layout: &Layout, output: OutputArgs) -> anyhow::Result<ExitCode> {
     let file = ClusterFile::load(layout)?;
     if let Some(process) = supervisor(layout, &file)? {
-        // It stops the nodes and, if the folder is temporary, removes it.
+        // The supervisor stops the nodes, and removes the directory if it is temporary.
         process.signal(Signal::TERM)?;
-        process.gone().await?;
+        process.wait_for_exit().await?;
     }
-    // What a killed supervisor left.
+    // Clean up after a supervisor that was killed.
     if layout.cluster_file().exists() {
         local::stop_nodes(layout, Signal::TERM).await?;
         if file.ephemeral {
@@ -139,8 +139,8 @@ pub(super) async fn down(layout: &Layout, output: OutputArgs) -> anyhow::Result<
     Ok(ExitCode::SUCCESS)
 }
 
-/// The running `dev up` of this folder. Its lock proves that one runs; it may not have noted its own pid yet, so the
-/// noted one is looked at too.
+/// Finds the running `dev up` of this directory. Its lock proves that one is running, but it may not have recorded its
+/// pid yet, so the recorded pid is checked too.
 fn supervisor(layout: &Layout, file: &ClusterFile) -> anyhow::Result<Option<Process>> {
     match Lock::try_now(&layout.up_lock())? {
         Some(_free) => Ok(None),

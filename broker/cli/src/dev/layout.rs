@@ -1,10 +1,10 @@
-//! Where things are in a local cluster's folder, which ports its nodes use, and their configuration files.
+//! The layout of a local cluster's directory, its nodes' ports, and their configuration files.
 //!
 //! ```text
 //! DIR/cluster.json       nodes and their processes         DIR/up.lock       held while `dev up` runs
 //! DIR/node-1/node.toml   configuration                     DIR/cluster.lock  held while cluster.json changes
-//! DIR/node-1/data/       data folder
-//! DIR/node-1/log.txt     what the process printed
+//! DIR/node-1/data/       data directory
+//! DIR/node-1/log.txt     the process's output
 //! ```
 
 use std::{
@@ -15,26 +15,27 @@ use std::{
 
 use anyhow::{Context, bail};
 
-/// First client port unless told otherwise; node N gets the N-th.
+/// The default client port of node 1. The other nodes follow.
 pub(crate) const BASE_PORT_DEFAULT: u16 = 7400;
-/// From a node's client port to its peer port.
+/// The distance from a node's client port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
-/// Nodes of a local cluster.
+/// The most nodes in a local cluster.
 pub(super) const NODES_MAX: u16 = 32;
 const _: () = assert!(NODES_MAX < PEER_PORT_OFFSET, "client and peer ports would overlap");
-/// Name of the cluster; each folder's data folders are tied together by more than it.
+/// The name of every local cluster. Their incarnations tell them apart.
 const CLUSTER_NAME: &str = "dev";
 
-/// A local cluster's folder.
+/// A local cluster's directory.
 #[derive(Clone, Debug)]
 pub(crate) struct Layout {
     dir: PathBuf,
 }
 
 impl Layout {
-    /// The layout of `dir`, which need not exist; relative to where we are now.
+    /// The layout of `dir`, which need not exist. A relative path is resolved against the current directory.
     pub(crate) fn at(dir: &Path) -> anyhow::Result<Self> {
-        let dir = std::path::absolute(dir).with_context(|| format!("{} is no folder name", dir.display()))?;
+        let dir =
+            std::path::absolute(dir).with_context(|| format!("{} is not a valid directory path", dir.display()))?;
         Ok(Self { dir })
     }
 
@@ -42,7 +43,7 @@ impl Layout {
         &self.dir
     }
 
-    /// A command to type that means this cluster: "`busbar dev start 2 --dir DIR`".
+    /// Formats a command for this cluster, for messages: "`busbar dev start 2 --dir DIR`".
     pub(super) fn hint(&self, command: &str) -> String {
         match std::path::absolute(super::DIR_DEFAULT) {
             Ok(default) if default == self.dir => format!("`busbar dev {command}`"),
@@ -78,11 +79,11 @@ impl Layout {
         self.node_dir(id).join("log.txt")
     }
 
-    /// Writes the configuration files of a cluster of `count` nodes and makes their folders.
+    /// Creates the directories and configuration files of `count` nodes.
     pub(super) fn write_configs(&self, ports: Ports, count: u16) -> anyhow::Result<()> {
         for id in 1..=u64::from(count) {
             let dir = self.node_dir(id);
-            fs::create_dir_all(&dir).with_context(|| format!("can't make the folder {}", dir.display()))?;
+            fs::create_dir_all(&dir).with_context(|| format!("can't create the directory {}", dir.display()))?;
             let path = self.node_config(id);
             fs::write(&path, self.config_text(id, ports, count))
                 .with_context(|| format!("can't write {}", path.display()))?;
@@ -91,7 +92,7 @@ impl Layout {
     }
 
     fn config_text(&self, id: u64, ports: Ports, count: u16) -> String {
-        // A path may hold quotes and backslashes: TOML's own writer knows how to escape them.
+        // A path may contain quotes and backslashes, so let the TOML writer escape it.
         let data = toml::Value::String(self.node_data(id).display().to_string());
         let (address, peer) = (ports.address(id), ports.peer_address(id));
         let mut text = format!(
@@ -119,7 +120,7 @@ impl Ports {
         match base.checked_add(PEER_PORT_OFFSET + NODES_MAX) {
             Some(_) if base > 0 => Ok(Self { base }),
             _ => bail!(
-                "base port {base} leaves no room for the nodes' ports: use 1 to {}",
+                "base port {base} is out of range for the nodes' ports: use 1 to {}",
                 u16::MAX - PEER_PORT_OFFSET - NODES_MAX
             ),
         }
@@ -154,15 +155,15 @@ impl Ports {
         self.base + (id as u16 - 1)
     }
 
-    /// Fails, naming the port and the way out, if a node could not listen.
+    /// Fails if a node could not listen. The error names the port and suggests a fix.
     pub(super) fn check_free(self, count: u16) -> anyhow::Result<()> {
         for id in 1..=u64::from(count) {
             for address in [self.address(id), self.peer_address(id)] {
                 match TcpListener::bind(&address) {
                     Ok(_) => {}
                     Err(error) if error.kind() == io::ErrorKind::AddrInUse => bail!(
-                        "{address}, which node {id} needs, is in use: stop what listens there (another `busbar dev up`? \
-                         then `busbar dev down` in its folder), or choose other ports with --base-port"
+                        "{address}, which node {id} needs, is in use: stop the process that listens there \
+                         (for a `busbar dev up`, run `busbar dev down` in its directory), or use another --base-port"
                     ),
                     Err(error) => {
                         return Err(error).with_context(|| {
@@ -185,7 +186,7 @@ mod tests {
     #[test]
     fn the_written_configuration_is_valid() {
         let dir = tempfile::tempdir().unwrap();
-        let layout = Layout::at(&dir.path().join("a \"quoted\" folder")).unwrap();
+        let layout = Layout::at(&dir.path().join("a \"quoted\" directory")).unwrap();
         let ports = Ports::from_base(17_400).unwrap();
         layout.write_configs(ports, 3).unwrap();
         for id in 1..=3 {

@@ -1,5 +1,5 @@
-//! The supervisor's cluster: started, watched and stopped as a whole by `dev up` and `demo`. Each node is a real process;
-//! one that ends is reported and left to the user, who may be testing just that.
+//! A supervised local cluster, which `dev up` and `demo` start, watch and stop as a whole. Each node is a process. A
+//! node that exits is reported but not restarted, because the user may be testing exactly that.
 
 use std::process::ExitStatus;
 
@@ -14,16 +14,16 @@ use super::{
     ready,
 };
 
-/// What to start.
+/// The options for starting a local cluster.
 pub(crate) struct Options {
     pub(crate) nodes: u16,
     pub(crate) ports: Ports,
-    /// Whether the folder is removed at the end; only noted here, for `dev down`.
+    /// Whether the directory is removed at the end. It is only recorded here, for `dev down`.
     pub(crate) ephemeral: bool,
 }
 
-/// A node's process that ended.
-pub(crate) struct Ended {
+/// A node whose process has exited.
+pub(crate) struct Exited {
     pub(crate) node: u64,
     pub(crate) status: ExitStatus,
 }
@@ -32,17 +32,17 @@ pub(crate) struct Ended {
 pub(crate) struct LocalCluster {
     layout: Layout,
     file: ClusterFile,
-    children: JoinSet<std::io::Result<Ended>>,
+    children: JoinSet<std::io::Result<Exited>>,
     _up: Lock,
 }
 
 impl LocalCluster {
-    /// Takes the folder for us; fails if another `dev up` has it or nodes of an earlier one still run.
+    /// Locks the directory. Fails if another `dev up` holds it or nodes of an earlier run are still running.
     pub(crate) fn claim(layout: &Layout) -> anyhow::Result<Claim> {
         let dir = layout.dir().display();
-        std::fs::create_dir_all(layout.dir()).with_context(|| format!("can't make the folder {dir}"))?;
+        std::fs::create_dir_all(layout.dir()).with_context(|| format!("can't create the directory {dir}"))?;
         let Some(lock) = Lock::try_now(&layout.up_lock())? else {
-            bail!("a cluster runs in {dir} already: stop it with {}, or use another --dir", layout.hint("down"));
+            bail!("a cluster already runs in {dir}: stop it with {}, or use another --dir", layout.hint("down"));
         };
         let earlier = ClusterFile::find(layout)?;
         for node in earlier.iter().flat_map(|file| &file.nodes) {
@@ -58,24 +58,24 @@ impl LocalCluster {
         &self.file
     }
 
-    /// Waits until the cluster is formed; fails, with what the node printed, when one ends before.
+    /// Waits until the cluster has formed. If a node exits first, fails with the end of its log.
     pub(crate) async fn ready(&mut self) -> anyhow::Result<()> {
         loop {
             let Self { layout, file, children, .. } = self;
-            let Ended { node, status } = tokio::select! {
+            let Exited { node, status } = tokio::select! {
                 formed = ready::cluster_formed(file) => return formed,
-                Some(ended) = children.join_next() => ended.context("can't watch a node")?.context("can't await a node")?,
+                Some(exit) = children.join_next() => exit.context("can't watch a node")?.context("can't await a node")?,
             };
             let (log, tail) = (layout.node_log(node), process::log_tail(layout, node));
-            if !self.forget_if_removed(node).await? {
-                bail!("node {node} ended ({status}) before the cluster was ready; the end of {}:{tail}", log.display());
+            if !self.record_if_removed(node).await? {
+                bail!("node {node} exited ({status}) during startup; the end of {}:{tail}", log.display());
             }
-            crate::output::diagnose(format_args!("node {node} was removed from the cluster: going on without it"));
+            crate::output::diagnose(format_args!("node {node} was removed from the cluster: continuing without it"));
         }
     }
 
-    /// Notes that a node which has ended is no part of the cluster any more, if that is why; false if it is one.
-    pub(crate) async fn forget_if_removed(&mut self, node: u64) -> anyhow::Result<bool> {
+    /// Checks whether an exited node was removed from the cluster, and records that if so.
+    pub(crate) async fn record_if_removed(&mut self, node: u64) -> anyhow::Result<bool> {
         if !ready::was_removed(&self.file, node).await {
             return Ok(false);
         }
@@ -84,24 +84,24 @@ impl LocalCluster {
         Ok(true)
     }
 
-    /// The next node whose process ends; never, when all of ours have. Cancel safe.
-    pub(crate) async fn next_ended(&mut self) -> anyhow::Result<Ended> {
+    /// Waits for the next child node to exit; stays pending once all have. Cancel safe.
+    pub(crate) async fn next_exited(&mut self) -> anyhow::Result<Exited> {
         match self.children.join_next().await {
-            Some(ended) => Ok(ended.context("can't watch a node")?.context("can't await a node")?),
+            Some(exit) => Ok(exit.context("can't watch a node")?.context("can't await a node")?),
             None => std::future::pending().await,
         }
     }
 
-    /// Stops every node of the cluster, also those that `dev start` started, and waits until they are gone.
+    /// Stops all nodes, including those started by `dev start`, and waits for them to exit.
     pub(crate) async fn stop(&mut self, signal: Signal) -> anyhow::Result<()> {
         stop_nodes(&self.layout, signal).await?;
-        // Reap ours; all are gone.
+        // Reap the children, which have all exited.
         while self.children.join_next().await.is_some() {}
         Ok(())
     }
 }
 
-/// A folder that is ours, before anything is started in it.
+/// A locked directory in which no node has been started yet.
 pub(crate) struct Claim {
     layout: Layout,
     lock: Lock,
@@ -109,13 +109,13 @@ pub(crate) struct Claim {
 }
 
 impl Claim {
-    /// Ports and number of nodes of the cluster that was in this folder before.
+    /// The ports and node count of the cluster that the directory already holds.
     pub(crate) fn earlier(&self) -> anyhow::Result<Option<(Ports, u16)>> {
         let Some(file) = &self.earlier else { return Ok(None) };
         Ok(Some((Ports::from_base(file.base_port)?, u16::try_from(file.nodes.len())?)))
     }
 
-    /// Starts the nodes; they run, but need not answer yet. On failure those started are killed.
+    /// Starts the nodes without waiting for them to respond. On failure, kills those already started.
     pub(crate) async fn start(self, options: Options) -> anyhow::Result<LocalCluster> {
         let Self { layout, lock, earlier } = self;
         let Options { nodes, ports, ephemeral } = options;
@@ -139,24 +139,24 @@ impl Claim {
 fn start_all(
     layout: &Layout,
     nodes: &mut [NodeEntry],
-    children: &mut JoinSet<std::io::Result<Ended>>,
+    children: &mut JoinSet<std::io::Result<Exited>>,
 ) -> anyhow::Result<()> {
     let count = nodes.iter().filter(|entry| !entry.removed).count();
     for entry in nodes.iter_mut().filter(|entry| !entry.removed) {
         let mut child = process::spawn_node(layout, entry.id, count)?;
         entry.pid = child.id();
         let node = entry.id;
-        children.spawn(async move { child.wait().await.map(|status| Ended { node, status }) });
+        children.spawn(async move { child.wait().await.map(|status| Exited { node, status }) });
     }
     Ok(())
 }
 
-/// Stops every running node that `cluster.json` names, all at once, and waits until they are gone.
+/// Stops all running nodes in `cluster.json` concurrently, and waits for them to exit.
 pub(super) async fn stop_nodes(layout: &Layout, signal: Signal) -> anyhow::Result<()> {
     let file = ClusterFile::load(layout)?;
     let running = file.nodes.iter().filter_map(|node| Some((node.id, Process::of_node(layout, node.id, node.pid)?)));
     let stopped = running.map(|(id, process)| async move {
-        process.end(signal).await?;
+        process.terminate(signal).await?;
         ClusterFile::set_pid(layout, id, None)
     });
     futures::future::try_join_all(stopped).await?;

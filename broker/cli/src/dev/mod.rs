@@ -1,16 +1,16 @@
-//! `busbar dev`: a local cluster for development and tests, one real process and one data folder per node.
+//! `busbar dev`: a local cluster for development and tests, with one process and one data directory per node.
 //!
-//! | module | owns |
+//! | module | responsibility |
 //! |---|---|
-//! | `layout` | where things are in the cluster's folder, ports, the nodes' configuration files |
-//! | `cluster_file` | `cluster.json`: which nodes there are and which process each is |
+//! | `layout` | the cluster's directory layout, ports and configuration files |
+//! | `cluster_file` | `cluster.json`: the nodes and their process ids |
 //! | `process` | starting, finding, signalling and awaiting a node's process |
-//! | `ready` | waiting until nodes answer and have formed a cluster |
-//! | `local` | the supervisor's cluster: what `dev up` and `demo` run |
-//! | `commands` | `status`, `stop`, `start`, `down`, from any other terminal |
+//! | `ready` | waiting until nodes respond and have formed a cluster |
+//! | `local` | the supervised cluster that `dev up` and `demo` run |
+//! | `commands` | `status`, `stop`, `start` and `down`, from another terminal |
 //!
-//! Invariants: no process is ever signalled on the word of a pid alone (it may be another's by now); nodes outlive
-//! whoever started them, so each command works whatever else was killed.
+//! Invariants: no process is signalled based on its pid alone, since pids are reused; nodes outlive the command that
+//! started them, so each command works no matter what else was killed.
 
 mod cluster_file;
 mod commands;
@@ -32,7 +32,7 @@ use process::Process;
 
 use crate::output::OutputArgs;
 
-/// Where a cluster is kept unless told otherwise.
+/// The default directory of a local cluster.
 const DIR_DEFAULT: &str = ".busbar-dev";
 
 #[derive(Default, clap::Args)]
@@ -43,13 +43,13 @@ pub(crate) struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Start a cluster and stay until Ctrl-C or `busbar dev down`; an existing folder is continued
+    /// Start a cluster and run until Ctrl-C or `busbar dev down`; resumes the cluster in an existing directory
     Up(up::Args),
-    /// Show the nodes and whether they run and answer
+    /// Show the nodes and whether they are running and responding
     Status(CommonArgs),
     /// Stop a node
     Stop(StopArgs),
-    /// Start a stopped node again
+    /// Restart a stopped node
     Start(NodeArgs),
     /// Stop the cluster
     Down(CommonArgs),
@@ -63,7 +63,7 @@ impl Default for Command {
 
 #[derive(Clone, clap::Args)]
 pub(crate) struct DirArgs {
-    /// The cluster's folder
+    /// The cluster's directory
     #[arg(long, default_value = DIR_DEFAULT, value_name = "DIR")]
     dir: PathBuf,
 }
@@ -100,12 +100,12 @@ struct NodeArgs {
 struct StopArgs {
     #[command(flatten)]
     node: NodeArgs,
-    /// With SIGKILL, as a crash would
+    /// Use SIGKILL, to simulate a crash
     #[arg(long)]
     kill: bool,
 }
 
-/// Client addresses of the nodes that run of the local cluster in this folder, as `--server` takes them.
+/// The client addresses of the running nodes of the current directory's local cluster, in `--server` format.
 pub(crate) fn servers_here() -> Option<String> {
     let layout = DirArgs::default().layout().ok()?;
     let file = ClusterFile::find(&layout).ok().flatten()?;
@@ -114,7 +114,7 @@ pub(crate) fn servers_here() -> Option<String> {
     (!running.is_empty()).then(|| running.join(","))
 }
 
-/// Client addresses of a local cluster as it is by default, whatever its folder; the first one is also that of `busbar serve`.
+/// The default client addresses of a local cluster in any directory. The first is also the default of `busbar serve`.
 pub(crate) fn servers_default() -> String {
     let ports = (0..up::NODES_DEFAULT).map(|node| layout::BASE_PORT_DEFAULT + node);
     ports.map(|port| format!("127.0.0.1:{port}")).collect::<Vec<_>>().join(",")
@@ -136,9 +136,9 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 mod tests {
     use super::*;
 
-    /// With the first node stopped, a command from another folder would find nobody.
+    /// Otherwise a command from another directory would fail while the first node is stopped.
     #[test]
-    fn every_node_of_a_local_cluster_is_asked() {
+    fn the_default_servers_include_every_local_node() {
         let ports = Ports::from_base(layout::BASE_PORT_DEFAULT).unwrap();
         let addresses: Vec<String> = (1..=3).map(|node| ports.address(node)).collect();
         assert_eq!(servers_default(), addresses.join(","));

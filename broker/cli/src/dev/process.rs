@@ -1,7 +1,7 @@
-//! A node's process: starting it, finding it again by its pid, signalling and awaiting it.
+//! A node's process: starting it, finding it by its pid, signalling it and waiting for it.
 //!
-//! A pid alone proves nothing: it may be reused. So a process is held by a pidfd, which names it for good, and taken for
-//! a node only if its command line names that node's configuration file.
+//! Pids are reused, so a process is held by a pidfd, which always refers to the same process. It counts as a node only
+//! if its command line names that node's configuration file.
 
 use std::{
     fs::{self, File},
@@ -18,14 +18,14 @@ use rustix::{
 
 use super::layout::Layout;
 
-/// How long a node may take to shut down in order.
+/// How long a node may take to shut down gracefully.
 pub(super) const STOP_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a thread may watch for a process that nobody awaits any more.
-const WATCH_TURN: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+/// The poll timeout, which bounds how long a thread keeps watching after its caller is cancelled.
+const POLL_TIMEOUT: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 /// Lines of a node's log that are shown when it does not start.
 const LOG_LINES_SHOWN: usize = 12;
 
-/// A process that is known to run, or to have run a moment ago.
+/// A process that was running when it was looked up.
 #[derive(Debug)]
 pub(super) struct Process {
     pub(super) pid: u32,
@@ -36,7 +36,7 @@ impl Process {
     /// The process `pid`, if it runs and has `argument` on its command line.
     pub(super) fn find(pid: u32, argument: &str) -> Option<Self> {
         let found = Self::open(pid)?;
-        // Read after the pidfd is open: what is read is of the process it names, or that one is gone.
+        // Read this after opening the pidfd: then it describes that process, or that process has exited.
         let line = fs::read(format!("/proc/{pid}/cmdline")).ok()?;
         let named = line.split(|&byte| byte == 0).any(|part| part == argument.as_bytes());
         named.then_some(found)
@@ -60,7 +60,7 @@ impl Process {
         Some(Self { pid, fd })
     }
 
-    /// Sends a signal; a process that is gone already needs none.
+    /// Sends a signal. It is not an error if the process has already exited.
     pub(super) fn signal(&self, signal: Signal) -> anyhow::Result<()> {
         match pidfd_send_signal(&self.fd, signal) {
             Ok(()) | Err(rustix::io::Errno::SRCH) => Ok(()),
@@ -68,52 +68,51 @@ impl Process {
         }
     }
 
-    /// Waits until it is gone. Cancel safe.
-    pub(super) async fn gone(&self) -> anyhow::Result<()> {
+    /// Waits for the process to exit. Cancel safe.
+    pub(super) async fn wait_for_exit(&self) -> anyhow::Result<()> {
         let fd = self.fd.try_clone().context("can't watch a process")?;
-        let (told, gone) = tokio::sync::oneshot::channel();
-        // A pidfd becomes readable when its process ends. Tokio's own watching of a descriptor is `unsafe`; a thread
-        // that polls it does as well, and notices within a turn that nobody waits any more.
+        let (sender, exited) = tokio::sync::oneshot::channel();
+        // A pidfd becomes readable when its process exits. Registering it with Tokio needs `unsafe`, so a thread polls
+        // it instead, and notices a cancelled caller within one poll timeout.
         tokio::task::spawn_blocking(move || {
-            while !told.is_closed() {
-                match poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&WATCH_TURN)) {
+            while !sender.is_closed() {
+                match poll(&mut [PollFd::new(&fd, PollFlags::IN)], Some(&POLL_TIMEOUT)) {
                     Ok(0) | Err(rustix::io::Errno::INTR) => {}
                     outcome => {
-                        let _ = told.send(outcome);
+                        let _ = sender.send(outcome);
                         return;
                     }
                 }
             }
         });
-        gone.await.context("nothing watches the process any more")?.context("can't watch a process")?;
+        exited.await.context("the thread that watches the process has stopped")?.context("can't watch a process")?;
         Ok(())
     }
 
-    /// Signals and waits until it is gone; SIGKILL when it takes too long.
-    pub(super) async fn end(&self, signal: Signal) -> anyhow::Result<()> {
+    /// Sends a signal and waits for the process to exit. Escalates to SIGKILL after a timeout.
+    pub(super) async fn terminate(&self, signal: Signal) -> anyhow::Result<()> {
         self.signal(signal)?;
-        if tokio::time::timeout(STOP_TIMEOUT, self.gone()).await.is_err() {
+        if tokio::time::timeout(STOP_TIMEOUT, self.wait_for_exit()).await.is_err() {
             crate::output::diagnose(format_args!("process {} did not stop in {STOP_TIMEOUT:?}: killing it", self.pid));
             self.signal(Signal::KILL)?;
-            self.gone().await?;
+            self.wait_for_exit().await?;
         }
         Ok(())
     }
 }
 
-/// Tokio's variable for the number of threads that a program's tasks run on.
+/// Tokio's environment variable for the number of worker threads.
 const WORKER_THREADS: &str = "TOKIO_WORKER_THREADS";
 
-/// How many threads each of so many nodes gets on a machine with so many cores: with one for each core, as a node has that is alone,
-/// they would only get into each other's way.
+/// Divides the cores among the nodes. With the default of one thread per core, the nodes would only compete.
 fn worker_threads(cores: usize, nodes: usize) -> usize {
     cores.div_ceil(nodes.max(1)).max(1)
 }
 
-/// Starts node `id`, one of so many on this machine, in a process group of its own, so that Ctrl-C in our terminal is not meant for
-/// it, and so that it lives on when we end. What it prints is added to its log file.
+/// Starts node `id`, one of `nodes` on this machine, and appends its output to its log file. It gets its own process
+/// group, so that it does not receive this terminal's Ctrl-C and outlives this command.
 pub(super) fn spawn_node(layout: &Layout, id: u64, nodes: usize) -> anyhow::Result<tokio::process::Child> {
-    let program = std::env::current_exe().context("can't find our own program file")?;
+    let program = std::env::current_exe().context("can't find the busbar executable")?;
     let path = layout.node_log(id);
     let log = File::options().create(true).append(true).open(&path);
     let log = log.with_context(|| format!("can't open {}", path.display()))?;
@@ -130,7 +129,7 @@ pub(super) fn spawn_node(layout: &Layout, id: u64, nodes: usize) -> anyhow::Resu
         .with_context(|| format!("can't start node {id}: can't run {}", program.display()))
 }
 
-/// The last lines that a node printed, to show why it ended.
+/// The last lines of a node's log, to show why it exited.
 pub(super) fn log_tail(layout: &Layout, id: u64) -> String {
     let text = fs::read(layout.node_log(id)).unwrap_or_default();
     let text = String::from_utf8_lossy(&text);
@@ -139,19 +138,19 @@ pub(super) fn log_tail(layout: &Layout, id: u64) -> String {
     shown.iter().map(|line| format!("\n  {line}")).collect()
 }
 
-/// Fails, with what the node printed, as soon as the process is gone. Cancel safe.
-pub(super) async fn fail_when_gone(
+/// Fails with the end of the node's log as soon as the process exits. Cancel safe.
+pub(super) async fn fail_on_exit(
     layout: &Layout,
     id: u64,
     process: &Process,
 ) -> anyhow::Result<std::convert::Infallible> {
-    process.gone().await?;
-    bail!("node {id} ended; the end of {}:{}", layout.node_log(id).display(), log_tail(layout, id))
+    process.wait_for_exit().await?;
+    bail!("node {id} exited; the end of {}:{}", layout.node_log(id).display(), log_tail(layout, id))
 }
 
-/// The running process `pid`, just started by us.
+/// Opens the child process `pid` that was just spawned.
 pub(super) fn just_started(id: u64, pid: Option<u32>) -> anyhow::Result<Process> {
-    pid.and_then(Process::open).with_context(|| format!("node {id} ended at once"))
+    pid.and_then(Process::open).with_context(|| format!("node {id} exited immediately"))
 }
 
 #[cfg(test)]
@@ -168,14 +167,14 @@ mod tests {
     async fn a_process_is_found_by_what_it_runs_and_awaited() {
         let mut child = tokio::process::Command::new("sleep").arg("1000").spawn().unwrap();
         let pid = child.id().unwrap();
-        // Until exec the child's command line is still ours.
+        // Until exec, the child still has the parent's command line.
         while !fs::read(format!("/proc/{pid}/cmdline")).unwrap().starts_with(b"sleep") {
             tokio::task::yield_now().await;
         }
-        assert!(Process::find(pid, "another.toml").is_none(), "a reused pid is not ours");
+        assert!(Process::find(pid, "another.toml").is_none(), "a reused pid does not match");
         let process = Process::find(pid, "1000").unwrap();
-        process.end(Signal::KILL).await.unwrap();
-        assert!(Process::find(pid, "1000").is_none(), "what ended is not found, though nobody has reaped it");
+        process.terminate(Signal::KILL).await.unwrap();
+        assert!(Process::find(pid, "1000").is_none(), "an exited process is not found, even unreaped");
         process.signal(Signal::TERM).unwrap();
         child.wait().await.unwrap();
         process.signal(Signal::TERM).unwrap();

@@ -1,4 +1,4 @@
-//! `busbar dev up`: starts a local cluster and stays until a signal or `dev down`.
+//! `busbar dev up`: starts a local cluster and runs until a signal or `dev down`.
 
 use std::process::ExitCode;
 
@@ -10,24 +10,25 @@ use super::{
     DirArgs, Layout, LocalCluster, Ports,
     cluster_file::NodeEntry,
     layout::{BASE_PORT_DEFAULT, NODES_MAX},
-    local::{Ended, Options},
+    local::{Exited, Options},
 };
 use crate::{
     output::{self, Format, OutputArgs, Table},
-    signals::EndSignals,
+    signals::ShutdownSignals,
 };
 
 pub(super) const NODES_DEFAULT: u16 = 3;
 
 #[derive(Default, clap::Args)]
 pub(crate) struct Args {
-    /// Number of nodes [default: 3, or as many as the folder has]
+    /// Number of nodes [default: 3, or that of the existing cluster]
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: Option<u16>,
-    /// Port of the first node; the others follow, and peers use ports 100 above [default: 7400, or as before]
+    /// Client port of the first node; the others follow, and peer ports are 100 above [default: 7400, or that of the
+    /// existing cluster]
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
-    /// Use a temporary folder and remove it at the end
+    /// Use a temporary directory and remove it on exit
     #[arg(long, conflicts_with = "dir")]
     ephemeral: bool,
     #[command(flatten)]
@@ -45,8 +46,8 @@ struct Up<'a> {
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let mut signals = EndSignals::listen()?;
-    // Removed when dropped, that is after the nodes are gone.
+    let mut signals = ShutdownSignals::listen()?;
+    // Removed on drop, after the nodes have exited.
     let temporary = if args.ephemeral { Some(tempfile::Builder::new().prefix("busbar-dev-").tempdir()?) } else { None };
     let layout = match &temporary {
         Some(dir) => Layout::at(dir.path())?,
@@ -59,7 +60,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let stopped = tokio::select! {
         stopped = cluster.stop(Signal::TERM) => stopped,
         () = signals.next() => {
-            output::diagnose("killing the nodes, as the second signal asked");
+            output::diagnose("killing the nodes on the second signal");
             cluster.stop(Signal::KILL).await
         }
     };
@@ -67,29 +68,29 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// Ports and number of nodes: as asked, and as the folder has them, which can't be changed.
+/// Chooses the ports and the node count. Those of an existing cluster can't be changed.
 fn plan(earlier: Option<(Ports, u16)>, base_port: Option<u16>, nodes: Option<u16>) -> anyhow::Result<(Ports, u16)> {
     let Some((ports, count)) = earlier else {
         return Ok((Ports::from_base(base_port.unwrap_or(BASE_PORT_DEFAULT))?, nodes.unwrap_or(NODES_DEFAULT)));
     };
     if nodes.is_some_and(|nodes| nodes != count) {
-        bail!("the folder holds a cluster of {count} nodes: leave out -n, use another --dir, or remove the folder");
+        bail!("the directory holds a cluster of {count} nodes: omit -n, use another --dir, or remove the directory");
     }
     if base_port.is_some_and(|port| port != ports.base()) {
         bail!(
-            "the folder holds a cluster on the ports from {} on: leave out --base-port, use another --dir, or remove the folder",
+            "the directory holds a cluster with base port {}: omit --base-port, use another --dir, or remove it",
             ports.base()
         );
     }
     Ok((ports, count))
 }
 
-/// From started nodes to the signal that ends it.
+/// Waits until the cluster is ready, then reports node exits until a signal arrives.
 async fn supervise(
     cluster: &mut LocalCluster,
     layout: &Layout,
     format: Format,
-    signals: &mut EndSignals,
+    signals: &mut ShutdownSignals,
 ) -> anyhow::Result<()> {
     let nodes: Vec<NodeEntry> = cluster.file().nodes.iter().filter(|node| !node.removed).cloned().collect();
     if format == Format::Text {
@@ -108,14 +109,14 @@ async fn supervise(
         tokio::select! {
             biased;
             () = signals.next() => return Ok(()),
-            ended = cluster.next_ended() => {
-                let Ended { node, status } = ended?;
-                if cluster.forget_if_removed(node).await? {
-                    output::diagnose(format_args!("node {node} was removed from the cluster and has ended"));
+            exited = cluster.next_exited() => {
+                let Exited { node, status } = exited?;
+                if cluster.record_if_removed(node).await? {
+                    output::diagnose(format_args!("node {node} was removed from the cluster and has exited"));
                     continue;
                 }
                 let start = layout.hint(&format!("start {node}"));
-                output::diagnose(format_args!("node {node} ended ({status}); start it again with {start}"));
+                output::diagnose(format_args!("node {node} exited ({status}); restart it with {start}"));
             }
         }
     }
@@ -136,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_existing_folder_decides() {
+    fn an_existing_cluster_fixes_ports_and_node_count() {
         let ports = |base| Ports::from_base(base).unwrap();
         assert_eq!(plan(None, None, None).unwrap(), (ports(7400), 3));
         assert_eq!(plan(None, Some(9000), Some(5)).unwrap(), (ports(9000), 5));
@@ -144,6 +145,6 @@ mod tests {
         assert_eq!(plan(earlier, None, None).unwrap(), (ports(9000), 5));
         assert_eq!(plan(earlier, Some(9000), Some(5)).unwrap(), (ports(9000), 5));
         assert!(plan(earlier, None, Some(3)).unwrap_err().to_string().contains("a cluster of 5 nodes"));
-        assert!(plan(earlier, Some(7400), None).unwrap_err().to_string().contains("ports from 9000 on"));
+        assert!(plan(earlier, Some(7400), None).unwrap_err().to_string().contains("base port 9000"));
     }
 }

@@ -1,5 +1,5 @@
-//! `busbar sub --group`: a member of a consumer group. A record is acknowledged once it is printed, or once its command
-//! has succeeded; a signal lets the record in hand be finished, commits and leaves the group.
+//! `busbar sub --group`: consumes as a member of a consumer group. A record is acknowledged once it is printed or its
+//! command has succeeded. On a signal the member finishes the current record, commits and leaves the group.
 
 use std::{pin::pin, process::ExitCode, time::Duration};
 
@@ -7,30 +7,30 @@ use anyhow::Context;
 use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, Received};
 use busbar_proto::TopicName;
 
-use super::{Args, print, silence::Silence};
-use crate::{exec::Exec, output::OutputArgs, signals::EndSignals};
+use super::{Args, idle::IdleCheck, print};
+use crate::{exec::Exec, output::OutputArgs, signals::ShutdownSignals};
 
-/// Lease of a record in our hands; renewed while its command runs.
+/// The lease of a delivered record, renewed while its command runs.
 const LEASE: Duration = Duration::from_secs(30);
 
-/// What is only of use with `--group`.
+/// The options that require `--group`.
 #[derive(clap::Args)]
 pub(super) struct GroupArgs {
-    /// Read as a member of this consumer group: acknowledge each record once it is printed, and go on from there next
-    /// time. `--from` counts where the group has not begun
+    /// Read as a member of this consumer group: acknowledge each record once it is printed, and resume from there next
+    /// time. `--from` applies only to partitions that the group has not started
     #[arg(long, value_name = "GROUP")]
     pub(super) group: Option<TopicName>,
-    /// A name that is the same after a restart, so that the member gets back the partitions it had
+    /// A member name that is stable across restarts, so that the member gets its partitions back
     #[arg(long, value_name = "NAME", requires = "group")]
     member: Option<TopicName>,
-    /// Deliveries of a record until it is a dead letter [default: 5 with --exec, else any number]
+    /// Deliveries after which a record becomes a dead letter [default: 5 with --exec, otherwise unlimited]
     #[arg(long, value_name = "N", requires = "group")]
     max_deliveries: Option<u32>,
-    /// The topic for dead letters [default: TOPIC.dlq, created if missing, where there may be some]
+    /// The dead-letter topic [default: TOPIC.dlq, created if missing and needed]
     #[arg(long, value_name = "TOPIC", requires = "group")]
     dead_letter: Option<TopicName>,
-    /// Run this shell command for each record in place of printing it: the value on stdin, the rest in BUSBAR_*; exit 0
-    /// acknowledges the record, anything else has it delivered again
+    /// Run this shell command for each record instead of printing it, with the value on stdin and the rest in BUSBAR_*
+    /// variables. Exit code 0 acknowledges the record; any other causes a redelivery
     #[arg(long, value_name = "COMMAND", requires = "group")]
     exec: Option<String>,
 }
@@ -41,7 +41,7 @@ impl GroupArgs {
         let dead_letter = match &self.dead_letter {
             Some(topic) => DeadLetterPolicy::Topic(topic.to_string()),
             None if may_fail => DeadLetterPolicy::Default,
-            // A record that is only printed is never given up.
+            // A record that is only printed never becomes a dead letter.
             None => DeadLetterPolicy::Off,
         };
         let deliveries = self.max_deliveries.unwrap_or(if self.exec.is_some() { 5 } else { 0 });
@@ -53,7 +53,7 @@ impl GroupArgs {
     }
 }
 
-pub(super) async fn run(args: Args, mut signals: EndSignals) -> anyhow::Result<ExitCode> {
+pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Result<ExitCode> {
     let group = args.group.group.as_ref().context("--group is missing")?;
     let client = args.server.connect().await?;
     let builder = client.group(group.as_str()).topics([args.topic.as_str()]).from(args.from).read_from(args.read_from);
@@ -66,7 +66,7 @@ pub(super) async fn run(args: Args, mut signals: EndSignals) -> anyhow::Result<E
         () = signals.next() => return Ok(ExitCode::SUCCESS),
         consumer = args.group.apply(builder).build() => consumer?,
     };
-    let worked = work(&args, &mut consumer, &mut signals, Silence::new(&client, &args.topic)).await;
+    let worked = work(&args, &mut consumer, &mut signals, IdleCheck::new(&client, &args.topic)).await;
     let closed = consumer.close().await;
     worked?;
     closed?;
@@ -76,8 +76,8 @@ pub(super) async fn run(args: Args, mut signals: EndSignals) -> anyhow::Result<E
 async fn work(
     args: &Args,
     consumer: &mut GroupConsumer,
-    signals: &mut EndSignals,
-    mut silence: Silence<'_>,
+    signals: &mut ShutdownSignals,
+    mut idle: IdleCheck<'_>,
 ) -> anyhow::Result<()> {
     let exec = args.group.exec.clone().map(Exec::new);
     let mut done = 0;
@@ -86,22 +86,22 @@ async fn work(
             biased;
             () = signals.next() => return Ok(()),
             record = consumer.next() => record?,
-            () = silence.look() => continue,
+            () = idle.check() => continue,
         };
         let Some(record) = record else { return Ok(()) };
         match &exec {
             Some(exec) => {
-                let mut told_to_end = false;
+                let mut is_stopping = false;
                 let settling = execute(exec, record);
                 tokio::pin!(settling);
                 let acknowledged = loop {
                     tokio::select! {
                         acknowledged = &mut settling => break acknowledged?,
-                        () = signals.next(), if !told_to_end => told_to_end = true,
+                        () = signals.next(), if !is_stopping => is_stopping = true,
                     }
                 };
                 done += u64::from(acknowledged);
-                if told_to_end {
+                if is_stopping {
                     return Ok(());
                 }
             }
@@ -114,7 +114,8 @@ async fn work(
     Ok(())
 }
 
-/// Prints a record, then acknowledges it. Too late is no failure: it is printed again, here or elsewhere.
+/// Prints a record, then acknowledges it. A late acknowledgement is not an error: the record is redelivered to this or
+/// another member.
 fn acknowledge(record: Received, output: OutputArgs) -> anyhow::Result<()> {
     print(&record, output)?;
     if let Err(late) = record.ack() {
@@ -123,15 +124,15 @@ fn acknowledge(record: Received, output: OutputArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Runs the command for a record, and says what became of it; whether it was acknowledged. A command that can't be
-/// started is an error of ours: no record would fare better.
+/// Runs the command for a record, settles the delivery, and returns whether it was acknowledged. A command that can't
+/// be started is fatal, because it would fail for every record.
 async fn execute(exec: &Exec, record: Received) -> anyhow::Result<bool> {
     let status = {
         let mut run = pin!(exec.run(&record, Some(record.attempt())));
         loop {
             match tokio::time::timeout(LEASE / 3, &mut run).await {
-                Ok(ended) => break ended?.status,
-                // Renewed in vain, it is somebody else's: the command is still waited for.
+                Ok(exited) => break exited?.status,
+                // If the renewal fails, another member has the record. Still wait for the command.
                 Err(_) => drop(record.extend(LEASE)),
             }
         }

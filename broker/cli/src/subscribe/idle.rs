@@ -1,5 +1,5 @@
-//! Why nothing is printed: while a topic is silent, now and then a look whether its partitions can be read at all, so that
-//! nobody waits for what can't come without being told.
+//! Explains missing output: while no records arrive, periodically checks that the topic's partitions have leaders and
+//! reports on stderr if they do not.
 
 use std::time::Duration;
 
@@ -8,37 +8,37 @@ use busbar_proto::TopicName;
 
 use crate::output::{diagnose, list};
 
-/// Silence before a look, and between two.
-const SILENCE: Duration = Duration::from_secs(5);
+/// Idle time before the first check, and between checks.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// What was told last.
-pub(super) struct Silence<'a> {
+/// Checks an idle topic, and remembers the problem that it reported last.
+pub(super) struct IdleCheck<'a> {
     client: &'a Client,
     topic: &'a TopicName,
-    told: Option<String>,
+    reported: Option<String>,
 }
 
-impl<'a> Silence<'a> {
+impl<'a> IdleCheck<'a> {
     pub(super) fn new(client: &'a Client, topic: &'a TopicName) -> Self {
-        Self { client, topic, told: None }
+        Self { client, topic, reported: None }
     }
 
-    /// Looks after a silence, and tells what is wrong if that is news. Cancel safe; beginning anew with each record.
-    pub(super) async fn look(&mut self) {
-        tokio::time::sleep(SILENCE).await;
-        let wrong = match self.client.admin().describe_topic(self.topic.as_str()).await {
+    /// Waits one interval, checks the topic, and reports a change. Cancel safe: each record restarts the interval.
+    pub(super) async fn check(&mut self) {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let problem = match self.client.admin().describe_topic(self.topic.as_str()).await {
             Ok(topic) => {
                 let states = topic.partitions.iter().filter(|state| state.leader == 0);
                 unreadable(&states.map(|state| state.partition).collect::<Vec<_>>())
             }
             Err(error) => Some(error.to_string()),
         };
-        if wrong != self.told {
-            match &wrong {
-                Some(wrong) => diagnose(format_args!("waiting for {}: {wrong}", self.topic)),
+        if problem != self.reported {
+            match &problem {
+                Some(problem) => diagnose(format_args!("waiting for {}: {problem}", self.topic)),
                 None => diagnose(format_args!("{} can be read again", self.topic)),
             }
-            self.told = wrong;
+            self.reported = problem;
         }
     }
 }
@@ -47,7 +47,7 @@ fn unreadable(partitions: &[u32]) -> Option<String> {
     let (noun, verb) = if partitions.len() == 1 { ("partition", "has") } else { ("partitions", "have") };
     (!partitions.is_empty()).then(|| {
         let partitions = list(partitions);
-        format!("{noun} {partitions} {verb} no leader, as too few replicas are up; `busbar cluster status` shows them")
+        format!("{noun} {partitions} {verb} no leader because too few replicas are up; see `busbar cluster status`")
     })
 }
 
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_can_not_be_read_is_told() {
+    fn only_leaderless_partitions_are_reported() {
         assert_eq!(unreadable(&[]), None);
         assert!(unreadable(&[3]).is_some_and(|text| text.starts_with("partition 3 has no leader")));
         assert!(unreadable(&[0, 3]).is_some_and(|text| text.starts_with("partitions 0,3 have no leader")));

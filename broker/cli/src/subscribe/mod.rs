@@ -1,40 +1,40 @@
-//! `busbar sub`: prints a topic's records, one a line, until `--count` are printed or a signal ends it. With `--group` as
-//! a member of a consumer group, see `group`.
+//! `busbar sub`: prints a topic's records, one per line, until `--count` is reached or a signal arrives. The `group`
+//! module handles `--group`.
 
 mod group;
-mod silence;
+mod idle;
 
 use std::{io, process::ExitCode, time::SystemTime};
 
 use busbar_client::{ConsumedRecord, Filter, FilterError, ReadFrom, StartAt};
 use busbar_proto::TopicName;
 
-use self::silence::Silence;
+use self::idle::IdleCheck;
 use crate::{
-    connection::ServerArgs,
     output::{self, Format, OutputArgs},
     record::RecordView,
-    signals::EndSignals,
+    server::ServerArgs,
+    signals::ShutdownSignals,
 };
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
     /// The topic
     topic: TopicName,
-    /// Where to begin: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or so long ago, such as 15m
+    /// Where to start: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or an age such as 15m
     #[arg(long, default_value = "earliest", value_name = "WHERE", value_parser = start_at)]
     from: StartAt,
-    /// Only this partition [default: all; order holds within each]
+    /// Only this partition [default: all; records are ordered within a partition]
     #[arg(long, value_name = "N", conflicts_with = "group")]
     partition: Option<u32>,
     /// Only records whose headers match, such as "ce_type = 'order.created' and region in ('eu', 'us')": =, !=, ^=
     /// (begins with), in (...), exists(...), and, or, not, parentheses
     #[arg(long, value_name = "EXPRESSION", value_parser = filter)]
     filter: Option<Filter>,
-    /// Which replica of each partition is read: its leader, or any
+    /// Which replica of each partition to read from: leader or any
     #[arg(long, default_value = "leader", value_name = "WHICH", value_parser = read_from)]
     read_from: ReadFrom,
-    /// Exit 0 after so many records [default: until Ctrl-C]
+    /// Exit with 0 after N records [default: run until Ctrl-C]
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
     #[command(flatten)]
@@ -46,7 +46,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let mut signals = EndSignals::listen()?;
+    let mut signals = ShutdownSignals::listen()?;
     if args.group.group.is_some() {
         return group::run(args, signals).await;
     }
@@ -68,13 +68,13 @@ async fn print_records(args: Args) -> anyhow::Result<()> {
         builder = builder.partitions(vec![partition]);
     }
     let mut consumer = builder.build().await?;
-    let mut silence = Silence::new(&client, &args.topic);
+    let mut idle = IdleCheck::new(&client, &args.topic);
     let mut printed = 0;
     while args.count.is_none_or(|count| printed < count) {
         let next = tokio::select! {
             biased;
             next = consumer.next() => next?,
-            () = silence.look() => continue,
+            () = idle.check() => continue,
         };
         let Some(record) = next else { break };
         print(&record, args.output)?;
@@ -91,7 +91,7 @@ fn print(record: &ConsumedRecord, output: OutputArgs) -> io::Result<()> {
     }
 }
 
-/// Parsed before anything is connected; the error points at the place.
+/// Parses the filter before connecting. The error points at the position.
 fn filter(text: &str) -> Result<Filter, FilterError> {
     text.parse()
 }
@@ -104,15 +104,15 @@ fn read_from(text: &str) -> Result<ReadFrom, String> {
     }
 }
 
-/// `earliest`, `latest`, an offset, a time or so long ago.
+/// Parses `earliest`, `latest`, an offset, a time or an age.
 pub(crate) fn start_at(text: &str) -> Result<StartAt, String> {
-    start_seen_at(text, SystemTime::now())
+    start_relative_to(text, SystemTime::now())
 }
 
-fn start_seen_at(text: &str, now: SystemTime) -> Result<StartAt, String> {
+fn start_relative_to(text: &str, now: SystemTime) -> Result<StartAt, String> {
     let at = |time: SystemTime| match time.duration_since(SystemTime::UNIX_EPOCH) {
         Ok(since) => Ok(StartAt::Time(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))),
-        Err(_) => Err("a time before 1970".to_owned()),
+        Err(_) => Err("the time is before 1970".to_owned()),
     };
     match text {
         "earliest" => return Ok(StartAt::Earliest),
@@ -123,9 +123,9 @@ fn start_seen_at(text: &str, now: SystemTime) -> Result<StartAt, String> {
         return Ok(StartAt::Offset(offset));
     }
     if let Ok(ago) = humantime::parse_duration(text) {
-        return now.checked_sub(ago).ok_or_else(|| "longer ago than time goes back".to_owned()).and_then(at);
+        return now.checked_sub(ago).ok_or_else(|| "the duration is too long".to_owned()).and_then(at);
     }
-    // A time without seconds is fine, too.
+    // Accept a time without seconds.
     let whole = match text.strip_suffix('Z') {
         Some(time) if time.len() == "2026-11-20T12:00".len() => format!("{time}:00Z"),
         _ => text.to_owned(),
@@ -147,7 +147,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn places_to_begin_at() {
+    fn start_positions_are_parsed() {
         let now = SystemTime::UNIX_EPOCH + Duration::from_secs(1_000);
         let cases = [
             ("earliest", Some(StartAt::Earliest)),
@@ -167,7 +167,7 @@ mod tests {
             ("", None),
         ];
         for (text, want) in cases {
-            assert_eq!(start_seen_at(text, now).ok(), want, "{text:?}");
+            assert_eq!(start_relative_to(text, now).ok(), want, "{text:?}");
         }
     }
 }
