@@ -10,7 +10,7 @@
 //! No connection is evicted while there is capacity for all: a client that does not read simply receives nothing more.
 //! An evicted client may reconnect at once.
 //!
-//! Invariants: there are never more connections than slots; reserved bytes are released when their [`Reservation`] is
+//! Invariants: there are never more connections than slots; reserved bytes are released when their `Reservation` is
 //! dropped.
 
 mod connection;
