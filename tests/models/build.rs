@@ -1,32 +1,32 @@
-//! Takes the files that are modelled from where they ship, without their own tests, which need the rest of their crates.
+//! Copies the modelled source files out of their crates, without their unit tests, which need the rest of those crates.
 
 use std::{env, error::Error, fs, path::Path};
 
-const SHIPPED: [&str; 12] = [
-    "broker/src/util/channel.rs",
-    "broker/storage/src/cache.rs",
-    "broker/storage/src/error.rs",
-    "broker/storage/src/frame.rs",
-    "broker/storage/src/frame/correct.rs",
-    "broker/storage/src/group.rs",
-    "broker/storage/src/group/damage.rs",
-    "broker/storage/src/hard.rs",
-    "broker/storage/src/replica_tombstone.rs",
-    "broker/storage/src/queue.rs",
-    "broker/storage/src/types.rs",
-    "client/src/producer/buffer_pool.rs",
+/// The name of each module in this crate, and the file that ships.
+const SHIPPED: [(&str, &str); 12] = [
+    ("channel", "broker/src/util/channel.rs"),
+    ("cache", "broker/storage/src/cache.rs"),
+    ("error", "broker/storage/src/error.rs"),
+    ("frame", "broker/storage/src/frame/mod.rs"),
+    ("correct", "broker/storage/src/frame/correct.rs"),
+    ("slots", "broker/storage/src/group/slots.rs"),
+    ("state", "broker/storage/src/group/state/mod.rs"),
+    ("hard_state", "broker/storage/src/hard_state.rs"),
+    ("queue", "broker/storage/src/journal/queue.rs"),
+    ("replica_tombstone", "broker/storage/src/replica_tombstone.rs"),
+    ("types", "broker/storage/src/types.rs"),
+    ("buffer_pool", "client/src/producer/buffer_pool.rs"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
     let out = env::var("OUT_DIR")?;
-    for file in SHIPPED {
+    for (module, file) in SHIPPED {
         let path = Path::new("../..").join(file);
         println!("cargo::rerun-if-changed={}", path.display());
         let text = fs::read_to_string(&path)?;
         let shipped = text.split("#[cfg(test)]").next().unwrap_or_default();
-        // What an include begins with can't document the module around it.
-        let name = path.file_name().ok_or("a file has a name")?;
-        fs::write(Path::new(&out).join(name), shipped.replace("//!", "//"))?;
+        // An included file cannot contain inner doc comments.
+        fs::write(Path::new(&out).join(format!("{module}.rs")), shipped.replace("//!", "//"))?;
     }
     Ok(())
 }

@@ -9,11 +9,12 @@
 
 use std::collections::VecDeque;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::Ordering::Relaxed;
 
 use parking_lot::Mutex;
 
-use crate::shared::Group;
+use crate::group::Group;
 
 /// See the module.
 pub(crate) struct TailCache {
@@ -42,7 +43,7 @@ impl TailCache {
     }
 
     /// The group's entries up to `last` may be evicted from now on.
-    pub(crate) fn note(&self, group: Arc<Group>, last: u64, cost: usize) {
+    pub(crate) fn mark_evictable(&self, group: Arc<Group>, last: u64, cost: usize) {
         if cost > 0 {
             self.order.lock().push_back((group, last));
         }

@@ -18,20 +18,21 @@ use parking_lot::Mutex;
 
 use crate::error::OpenError;
 use crate::frame::size_of;
-use crate::group::Inner;
-use crate::hard::Snapshot;
+use crate::group::Group;
+use crate::group::state::GroupState;
+use crate::hard_state::Snapshot;
 use crate::journal::header::FileHeader;
+use crate::journal::queue::{Op, Pending};
 use crate::journal::recovery::{RecoveryReport, recover};
 use crate::journal::ring::Ring;
 use crate::journal::writer::{Step, Writer};
 use crate::log::GroupLog;
+use crate::maintenance::Maintenance;
+use crate::maintenance::spares::{new_file, unpaced};
 use crate::options::{LogOptions, Threading};
-use crate::queue::{Op, Pending};
-use crate::repair::RepairSource;
 use crate::replica_tombstone::ReplicaTombstone;
-use crate::shared::{Core, Group};
-use crate::types::{EngineStats, GroupId};
-use crate::upkeep::{Upkeep, at_once, new_file};
+use crate::shared::Core;
+use crate::types::{EngineStats, GroupId, RepairSource};
 use crate::vfs::{Vfs, VfsLock};
 
 /// With less than this free a disk counts as full, however large the reserve.
@@ -40,12 +41,12 @@ const FULL_BELOW: u64 = 64 << 20;
 /// Who does the work.
 enum Workers {
     Threads(std::thread::JoinHandle<()>, std::thread::JoinHandle<()>),
-    Manual(Box<(Writer, Upkeep)>),
+    Manual(Box<(Writer, Maintenance)>),
     None,
 }
 
 /// Ends with the last [`LogEngine`].
-struct Life {
+struct Owner {
     core: Arc<Core>,
     workers: Mutex<Workers>,
     /// Released last.
@@ -55,12 +56,12 @@ struct Life {
 /// The log engine of one node. Clones are the same engine; dropping the last one closes it.
 #[derive(Clone)]
 pub struct LogEngine {
-    life: Arc<Life>,
+    owner: Arc<Owner>,
 }
 
 impl std::fmt::Debug for LogEngine {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "LogEngine({})", self.life.core.dir.display())
+        write!(f, "LogEngine({})", self.owner.core.dir.display())
     }
 }
 
@@ -73,8 +74,8 @@ impl LogEngine {
     pub fn open(vfs: Arc<dyn Vfs>, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
         options.validate()?;
         let (journal, groups) = (dir.join("journal"), dir.join("groups"));
-        for folder in [&journal, &groups] {
-            vfs.create_dir_all(folder).map_err(OpenError::io("create", folder))?;
+        for path in [&journal, &groups] {
+            vfs.create_dir_all(path).map_err(OpenError::io("create", path))?;
         }
         let lock_path = dir.join("LOCK");
         let lock = vfs.lock(&lock_path).map_err(OpenError::io("lock", &lock_path))?;
@@ -82,18 +83,18 @@ impl LogEngine {
         // A process that was killed may have left names, and the end of a file, in the system's cache only. What is found
         // there is gone on with, and told to others as durable.
         let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
-        for folder in parent.into_iter().chain([dir, journal.as_path()]) {
-            vfs.sync_dir(folder).map_err(OpenError::io("sync", folder))?;
+        for path in parent.into_iter().chain([dir, journal.as_path()]) {
+            vfs.sync_dir(path).map_err(OpenError::io("sync", path))?;
         }
-        let folders = vfs.list(&groups).map_err(OpenError::io("list", &groups))?;
-        let mut found = recover(&*vfs, &journal, options.file_bytes, !folders.is_empty())?;
+        let group_dirs = vfs.list(&groups).map_err(OpenError::io("list", &groups))?;
+        let mut found = recover(&*vfs, &journal, options.file_bytes, !group_dirs.is_empty())?;
         let full = found.active.as_ref().is_none_or(|active| active.is_full());
         if full && found.spares.is_empty() {
-            let spare = new_file(&*vfs, &journal, found.next_slot, options.file_bytes, &mut at_once);
+            let spare = new_file(&*vfs, &journal, found.next_slot, options.file_bytes, &mut unpaced);
             found.spares.push_back(spare.map_err(OpenError::io("create a journal file in", &journal))?);
             found.next_slot += 1;
         }
-        found.report.strays = strays(&groups, &folders, &found.written);
+        found.report.orphans = orphans(&groups, &group_dirs, &found.written);
         let ring = Ring::new(found.sealed, found.spares, found.next_slot);
         if let Some(active) = &found.active {
             ring.set_active(Arc::clone(&active.file), active.pos);
@@ -101,16 +102,16 @@ impl LogEngine {
         let (drive, opened) = (options.drive, found.opened.saturating_add(1));
         let core = Arc::new(Core::new(vfs, dir, options, ring, &found.written));
         core.restore(found.groups, &found.written);
-        let known = (found.written, found.witness_turn);
+        let known = (found.written, found.next_superblock);
         let mut writer = Writer::new(Arc::clone(&core), found.active, found.generation, opened, known);
         writer.begin().map_err(OpenError::io("write the journal in", &journal))?;
         let workers = start(&core, writer, drive).map_err(OpenError::io("start threads for", dir))?;
-        let life = Life { core, workers: Mutex::new(workers), lock: Mutex::new(Some(lock)) };
-        Ok((LogEngine { life: Arc::new(life) }, found.report))
+        let owner = Owner { core, workers: Mutex::new(workers), lock: Mutex::new(Some(lock)) };
+        Ok((LogEngine { owner: Arc::new(owner) }, found.report))
     }
 
     pub(crate) fn core(&self) -> &Arc<Core> {
-        &self.life.core
+        &self.owner.core
     }
 
     /// The log of a group, created empty when it is not known. The same log for the same id, every time.
@@ -127,18 +128,18 @@ impl LogEngine {
         if let Some(group) = groups.get(&id) {
             return Ok(GroupLog::new(Arc::clone(core), Arc::clone(group)));
         }
-        let (removed, pledges) = (core.removed.lock(), core.pledges.lock());
+        let (removed, tombstones) = (core.removed.lock(), core.tombstones.lock());
         if removed.contains(&id) {
             return Err(OpenError::Removed(id));
         }
         // Groups whose removal is not written yet still take their full room.
         let known = groups.len() + 1 + core.removing.lock().len();
-        let states = Snapshot::size_of(known, removed.len(), pledges.len());
+        let states = Snapshot::size_of(known, removed.len(), tombstones.len());
         let largest = size_of(core.options.max_payload_bytes()) + size_of(0);
         if FileHeader::data_start(states) + largest > core.options.file_bytes {
             return Err(OpenError::TooManyGroups { groups: groups.len() + 1 });
         }
-        let group = core.make_group(id, Inner::new(pledges.get(&id)));
+        let group = core.make_group(id, GroupState::new(tombstones.get(&id)));
         groups.insert(id, Arc::clone(&group));
         Ok(GroupLog::new(Arc::clone(core), group))
     }
@@ -159,13 +160,13 @@ impl LogEngine {
     /// Groups that have left this node, are not back, and are remembered here; see [`LogEngine::leave_group`].
     pub fn left_groups(&self) -> Vec<GroupId> {
         let groups = self.core().groups.read();
-        self.core().pledges.lock().keys().filter(|id| !groups.contains_key(id)).copied().collect()
+        self.core().tombstones.lock().keys().filter(|id| !groups.contains_key(id)).copied().collect()
     }
 
     /// What such a group stands for.
     pub fn replica_tombstone_of(&self, id: GroupId) -> Option<ReplicaTombstone> {
         let groups = self.core().groups.read();
-        self.core().pledges.lock().get(&id).filter(|_| !groups.contains_key(&id)).copied()
+        self.core().tombstones.lock().get(&id).filter(|_| !groups.contains_key(&id)).copied()
     }
 
     /// Forgets a group that is no more anywhere, or will never be here again, and what it stood for if it has left before. Its
@@ -175,7 +176,7 @@ impl LogEngine {
     /// # Errors
     /// The engine has stopped or has no room; [`io::ErrorKind::WouldBlock`], too, when files of a group that has left are not gone yet.
     pub fn remove_group(&self, id: GroupId) -> io::Result<()> {
-        self.take_out(id, false)
+        self.remove(id, false)
     }
 
     /// The same for a group that lives on elsewhere and may come back: what it had here is remembered. Its next log begins with its
@@ -184,18 +185,18 @@ impl LogEngine {
     /// # Errors
     /// As [`LogEngine::remove_group`].
     pub fn leave_group(&self, id: GroupId) -> io::Result<()> {
-        self.take_out(id, true)
+        self.remove(id, true)
     }
 
-    fn take_out(&self, id: GroupId, lives_on: bool) -> io::Result<()> {
+    fn remove(&self, id: GroupId, keep_tombstone: bool) -> io::Result<()> {
         let core = self.core();
-        let Some(group) = self.begin_removal(id, lives_on)? else { return Ok(()) };
+        let Some(group) = self.begin_removal(id, keep_tombstone)? else { return Ok(()) };
         let (sender, receiver) = std::sync::mpsc::channel();
         {
             let mut inner = group.inner.lock();
             core.cache.dropped(inner.clear());
             let done = Box::new(move |result| drop(sender.send(result)));
-            let pending = Pending::new(&group, Op::Remove(lives_on), inner.epoch).durable(Some(done));
+            let pending = Pending::new(&group, Op::Remove(keep_tombstone), inner.epoch).durable(Some(done));
             if core.queue.push(pending).is_err() {
                 return Err(core.stopped_error().unwrap_or_else(|| io::Error::other("the log engine is closed")));
             }
@@ -211,23 +212,23 @@ impl LogEngine {
     }
 
     /// Takes a group out of what is known, so that nobody finds it any more; `None` when there is nothing to remove.
-    fn begin_removal(&self, id: GroupId, lives_on: bool) -> io::Result<Option<Arc<Group>>> {
+    fn begin_removal(&self, id: GroupId, keep_tombstone: bool) -> io::Result<Option<Arc<Group>>> {
         let core = self.core();
         let mut groups = core.groups.write();
-        let (mut removed, mut pledges) = (core.removed.lock(), core.pledges.lock());
+        let (mut removed, mut tombstones) = (core.removed.lock(), core.tombstones.lock());
         let group = match groups.remove(&id) {
             Some(group) => group,
-            None if lives_on || !pledges.contains_key(&id) => return Ok(None),
+            None if keep_tombstone || !tombstones.contains_key(&id) => return Ok(None),
             None if removed.contains(&id) => {
                 let text = format!("files of group {id} are still there: try again");
                 return Err(io::Error::new(io::ErrorKind::WouldBlock, text));
             }
-            None => core.make_group(id, Inner::default()), // only what it stands for is left
+            None => core.make_group(id, GroupState::default()), // only what it stands for is left
         };
         let mut inner = group.inner.lock();
-        match ReplicaTombstone::of(&inner.now, inner.replica_tombstone).filter(|_| lives_on) {
-            Some(replica_tombstone) => drop(pledges.insert(id, replica_tombstone)),
-            None => drop(pledges.remove(&id)),
+        match ReplicaTombstone::of(&inner.hard, inner.replica_tombstone).filter(|_| keep_tombstone) {
+            Some(replica_tombstone) => drop(tombstones.insert(id, replica_tombstone)),
+            None => drop(tombstones.remove(&id)),
         }
         removed.insert(id);
         // From here on no file with its entries goes before the removal is durable.
@@ -285,28 +286,28 @@ impl LogEngine {
 
     /// Names where intact copies of damaged entries come from; reads that meet damage ask there from then on. Only the
     /// first one counts.
-    pub fn set_repair_source(&self, copies: Arc<dyn RepairSource>) {
-        let _ = self.core().copies.set(copies);
+    pub fn set_repair_source(&self, repair_source: Arc<dyn RepairSource>) {
+        let _ = self.core().repair_source.set(repair_source);
     }
 
     /// With [`Threading::Manual`]: does all work there is, then returns. Otherwise does nothing.
     pub fn drive(&self) {
-        self.life.drive(false);
+        self.owner.drive(false);
     }
 
     /// The same, but what nobody waits for (lazy appends) is left until it is due, as with [`Threading::Threads`].
     pub fn drive_due(&self) {
-        self.life.drive(true);
+        self.owner.drive(true);
     }
 
     /// Makes everything queued durable, stops the threads and gives the folder free. Later calls fail. Idempotent.
     pub fn close(&self) {
-        self.life.close();
+        self.owner.close();
     }
 }
 
 /// Folders below `groups/` that no group accounts for.
-fn strays(dir: &Path, names: &[String], written: &Snapshot) -> Vec<PathBuf> {
+fn orphans(dir: &Path, names: &[String], written: &Snapshot) -> Vec<PathBuf> {
     let known = |name: &String| {
         let id = u64::from_str_radix(name, 16).map(GroupId);
         id.is_ok_and(|id| written.groups.contains_key(&id) || written.removed.contains(&id))
@@ -315,21 +316,21 @@ fn strays(dir: &Path, names: &[String], written: &Snapshot) -> Vec<PathBuf> {
 }
 
 fn start(core: &Arc<Core>, writer: Writer, drive: Threading) -> io::Result<Workers> {
-    let upkeep = Upkeep::new(Arc::clone(core));
+    let maintenance = Maintenance::new(Arc::clone(core));
     if drive == Threading::Manual {
-        return Ok(Workers::Manual(Box::new((writer, upkeep))));
+        return Ok(Workers::Manual(Box::new((writer, maintenance))));
     }
     let journal = std::thread::Builder::new().name("log-journal".to_owned()).spawn(move || writer.run())?;
-    let upkeep = std::thread::Builder::new().name("log-upkeep".to_owned()).spawn(move || upkeep.run())?;
-    Ok(Workers::Threads(journal, upkeep))
+    let maintenance = std::thread::Builder::new().name("log-upkeep".to_owned()).spawn(move || maintenance.run())?;
+    Ok(Workers::Threads(journal, maintenance))
 }
 
-impl Life {
-    fn drive(&self, is_patient: bool) {
+impl Owner {
+    fn drive(&self, honors_deadlines: bool) {
         let mut workers = self.workers.lock();
         let Workers::Manual(both) = &mut *workers else { return };
-        let (writer, upkeep) = &mut **both;
-        writer.is_patient = is_patient;
+        let (writer, maintenance) = &mut **both;
+        writer.honors_deadlines = honors_deadlines;
         loop {
             let wrote = match writer.step(false) {
                 Ok(Step::Closed) => return,
@@ -339,7 +340,7 @@ impl Life {
                     return;
                 }
             };
-            if !wrote && !upkeep.step(Some(&mut || pump(writer))) {
+            if !wrote && !maintenance.step(Some(&mut || pump(writer))) {
                 return;
             }
         }
@@ -358,19 +359,19 @@ impl Life {
                 let (mut writer, _) = *both;
                 pump_until_closed(&mut writer);
             }
-            Workers::Threads(journal, upkeep) => {
+            Workers::Threads(journal, maintenance) => {
                 // The upkeep goes on until the writer is done: the last writes may need the room it makes.
                 if journal.thread().id() != std::thread::current().id() {
                     let _ = journal.join();
                 }
                 self.core.ring.stop();
-                let _ = upkeep.join();
+                let _ = maintenance.join();
             }
         }
         self.core.rewrites.close();
         let closed = io::Error::new(io::ErrorKind::BrokenPipe, "closed");
         let _ = self.core.stopped.set(("it was closed".to_owned(), closed));
-        self.core.end_jobs();
+        self.core.cancel_jobs();
         self.core.groups.read().values().for_each(|group| group.changed.notify_waiters());
         self.lock.lock().take();
     }
@@ -391,10 +392,10 @@ fn pump_until_closed(writer: &mut Writer) {
     loop {
         match writer.step(false) {
             Ok(Step::Closed) => {
-                return writer.end(&io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closed"));
+                return writer.shut_down(&io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closed"));
             }
-            Ok(Step::NoRoom) => {
-                return writer.end(&io::Error::new(io::ErrorKind::StorageFull, "the journal has no room"));
+            Ok(Step::NoSpace) => {
+                return writer.shut_down(&io::Error::new(io::ErrorKind::StorageFull, "the journal has no room"));
             }
             Ok(_) => {}
             Err(error) => return writer.fail(&error),
@@ -402,7 +403,7 @@ fn pump_until_closed(writer: &mut Writer) {
     }
 }
 
-impl Drop for Life {
+impl Drop for Owner {
     fn drop(&mut self) {
         self.close();
     }

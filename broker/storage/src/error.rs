@@ -82,7 +82,7 @@ pub enum AppendError {
     },
     /// A mark below the one before it.
     #[error("group {group}: the mark of entry {index} goes back from {before} to {found}")]
-    MarkWentBack {
+    MarkDecreased {
         /// Group.
         group: GroupId,
         /// Entry.
@@ -187,7 +187,7 @@ pub enum ReadError {
 pub enum RepairError {
     /// The last attempt was in vain, a moment ago.
     #[error("group {0}: no other replica had an intact copy a moment ago; it is tried again soon")]
-    NotNow(GroupId),
+    BackingOff(GroupId),
     /// The file can't be gone over.
     #[error(transparent)]
     Read(#[from] ReadError),

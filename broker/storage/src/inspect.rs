@@ -3,7 +3,6 @@
 //! It is opened like the real thing, on a disk that forgets what is written to it: so what is found is what the node would
 //! find, and where it would refuse to start, that is what one is told.
 
-use std::io::{self, IoSlice};
 use std::ops::Range;
 use std::path::Path;
 use std::sync::Arc;
@@ -13,102 +12,16 @@ use crate::journal::recovery::{RecoveryReport, recover};
 use crate::journal::ring::Ring;
 use crate::log::GroupLog;
 use crate::options::{LogOptions, Threading};
-use crate::repair::gap_before;
-use crate::segment::Fault;
-use crate::segment::survey::{Loss, Surveyed, survey, survey_around};
+use crate::segment::file::{Segment, SegmentError};
+use crate::segment::verify::{Loss, VerifyProgress, verify, verify_header_and_footer};
+use crate::segment::view::{corrupt, gap_before, segment_view};
 use crate::shared::Core;
 use crate::types::{Entry, GroupId, LogState, Position, ReadMode, Vote};
-use crate::vfs::{Open, Vfs, VfsFile, VfsLock};
+use crate::vfs::read_only::ReadOnlyVfs;
+use crate::vfs::{Open, Vfs, VfsLock};
 
 /// Bytes gone over at once.
 const STEP: u64 = 8 << 20;
-
-/// A disk that is only read: writes succeed and are forgotten.
-#[derive(Debug)]
-struct Still(Arc<dyn Vfs>);
-
-#[derive(Debug)]
-struct StillFile(Option<Arc<dyn VfsFile>>);
-
-impl Vfs for Still {
-    fn open(&self, path: &Path, how: Open) -> io::Result<Arc<dyn VfsFile>> {
-        Ok(Arc::new(StillFile(if how == Open::Fresh { None } else { Some(self.0.open(path, how)?) })))
-    }
-
-    fn open_direct(&self, _: &Path, _: bool) -> Option<Arc<dyn VfsFile>> {
-        None
-    }
-
-    fn create_dir_all(&self, _: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn list(&self, dir: &Path) -> io::Result<Vec<String>> {
-        self.0.list(dir)
-    }
-
-    fn file_len(&self, path: &Path) -> io::Result<u64> {
-        self.0.file_len(path)
-    }
-
-    fn rename(&self, _: &Path, _: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn link(&self, _: &Path, _: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn links(&self, path: &Path) -> io::Result<u64> {
-        self.0.links(path)
-    }
-
-    fn remove_file(&self, _: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn remove_dir(&self, _: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn sync_dir(&self, _: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn sync_all(&self, _: &Path) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn available_bytes(&self, dir: &Path) -> io::Result<u64> {
-        self.0.available_bytes(dir)
-    }
-
-    fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn VfsLock>>> {
-        self.0.lock(path)
-    }
-}
-
-impl VfsFile for StillFile {
-    fn read_at(&self, buf: &mut [u8], pos: u64) -> io::Result<usize> {
-        self.0.as_ref().map_or(Ok(0), |file| file.read_at(buf, pos))
-    }
-
-    fn write_at(&self, _: &[IoSlice<'_>], _: u64) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn sync_data(&self) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn set_len(&self, _: u64) -> io::Result<()> {
-        Ok(())
-    }
-
-    fn len(&self) -> io::Result<u64> {
-        self.0.as_ref().map_or(Ok(0), |file| file.len())
-    }
-}
 
 /// What is wrong with a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -137,10 +50,10 @@ impl Inspection {
         let lock_path = dir.join("LOCK");
         let lock = vfs.lock(&lock_path).map_err(OpenError::io("lock", &lock_path))?;
         let Some(lock) = lock else { return Err(OpenError::Locked(dir.to_owned())) };
-        let vfs: Arc<dyn Vfs> = Arc::new(Still(vfs));
-        let has_history = vfs.list(&dir.join("groups")).is_ok_and(|names| !names.is_empty());
+        let vfs: Arc<dyn Vfs> = Arc::new(ReadOnlyVfs(vfs));
+        let has_segments = vfs.list(&dir.join("groups")).is_ok_and(|names| !names.is_empty());
         let options = LogOptions { drive: Threading::Manual, ..LogOptions::default() };
-        let found = recover(&*vfs, &journal, options.file_bytes, has_history)?;
+        let found = recover(&*vfs, &journal, options.file_bytes, has_segments)?;
         let ring = Ring::new(found.sealed, found.spares, found.next_slot);
         if let Some(active) = &found.active {
             ring.set_active(Arc::clone(&active.file), active.pos);
@@ -198,7 +111,7 @@ impl InspectedLog {
     /// As [`GroupLog::read`].
     pub fn read(&self, from: u64, to: u64, bytes: usize) -> Result<Vec<Entry>, ReadError> {
         // Driven by hand, a log reads at once and never waits.
-        let mut read = std::pin::pin!(self.0.read_as_is(from, to, bytes, ReadMode::Full));
+        let mut read = std::pin::pin!(self.0.read_without_repair(from, to, bytes, ReadMode::Full));
         match read.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())) {
             std::task::Poll::Ready(read) => read,
             std::task::Poll::Pending => Err(ReadError::Gone { group: self.id(), why: "it would wait".to_owned() }),
@@ -209,24 +122,24 @@ impl InspectedLog {
     pub fn corruptions(&self) -> Vec<Corruption> {
         let (core, group) = (&self.0.core, &self.0.group);
         let mut corruptions = Vec::new();
-        let past = match crate::read::history(core, group) {
+        let view = match segment_view(core, group) {
             Ok(found) => found,
             Err(error) => return vec![Corruption { entries: 0..0, place: error.to_string() }],
         };
-        for at in 0..=past.segments.len() {
-            match gap_before(core, group, &past, at) {
+        for at in 0..=view.segments.len() {
+            match gap_before(core, group, &view, at) {
                 Ok(Some(gap)) => {
-                    corruptions.push(Corruption { entries: gap, place: format!("{}", group.history.dir.display()) })
+                    corruptions.push(Corruption { entries: gap, place: format!("{}", group.segments.dir.display()) })
                 }
                 Ok(None) => {}
                 Err(error) => corruptions.push(Corruption { entries: 0..0, place: error.to_string() }),
             }
-            let Some(segment) = past.segments.get(at) else { break };
+            let Some(segment) = view.segments.get(at) else { break };
             // One of which nothing can be read counts as a gap.
-            match self.survey(segment, at + 1 < past.segments.len(), &mut corruptions) {
-                Ok(()) | Err(Fault::Damaged(_)) => {}
-                Err(fault) => {
-                    let error = crate::segment::fault::corrupt(group, segment.first, fault);
+            match self.verify(segment, at + 1 < view.segments.len(), &mut corruptions) {
+                Ok(()) | Err(SegmentError::Damaged(_)) => {}
+                Err(error) => {
+                    let error = corrupt(group, segment.first, error);
                     corruptions.push(Corruption { entries: 0..0, place: error.to_string() });
                 }
             }
@@ -238,29 +151,29 @@ impl InspectedLog {
         corruptions
     }
 
-    fn survey(
+    fn verify(
         &self,
-        segment: &Arc<crate::segment::Segment>,
+        segment: &Arc<Segment>,
         sealed: bool,
         corruptions: &mut Vec<Corruption>,
-    ) -> Result<(), Fault> {
+    ) -> Result<(), SegmentError> {
         let core = &self.0.core;
-        let end = segment.end(core)?;
+        let end = segment.end(&core.store)?;
         let file = core.vfs.open(&segment.path, Open::Existing)?;
         let place = |pos: u64| format!("{} at byte {pos}", segment.path.display());
-        for hole in survey_around(segment, &*file, &end, sealed)? {
-            corruptions.push(Corruption { entries: 0..0, place: place(hole.at.pos) });
+        for damage in verify_header_and_footer(segment, &*file, &end, sealed)? {
+            corruptions.push(Corruption { entries: 0..0, place: place(damage.at.pos) });
         }
         let mut at = segment.start();
         while at.pos < end.bytes {
-            let Surveyed { next, hole, .. } = survey(&*file, segment, at, &end, STEP)?;
+            let VerifyProgress { next, damage, .. } = verify(&*file, segment, at, &end, STEP)?;
             at = next;
-            if let Some(hole) = hole {
-                let entries = match &hole.loss {
+            if let Some(damage) = damage {
+                let entries = match &damage.loss {
                     Loss::Known(_) | Loss::Footer(_) => 0..0,
-                    _ => hole.wanted().map_or(0..0, |(indexes, _)| indexes),
+                    _ => damage.missing_entries().map_or(0..0, |(indexes, _)| indexes),
                 };
-                corruptions.push(Corruption { entries, place: place(hole.at.pos) });
+                corruptions.push(Corruption { entries, place: place(damage.at.pos) });
             }
         }
         Ok(())

@@ -34,24 +34,22 @@ mod engine;
 mod error;
 mod frame;
 mod group;
-mod hard;
+mod hard_state;
 mod inspect;
+mod jobs;
 mod journal;
 mod log;
+mod maintenance;
 mod options;
-mod queue;
 mod read;
 mod repair;
 mod replica_tombstone;
-mod retire;
-mod scrub;
+mod scan;
 mod search;
 mod segment;
 mod shared;
 pub mod sim;
-mod takeover;
 mod types;
-mod upkeep;
 pub mod vfs;
 
 #[cfg(test)]
@@ -63,11 +61,11 @@ pub use inspect::{Corruption, InspectedLog, Inspection};
 pub use journal::recovery::{DamagedEntry, RecoveryReport, TornTail};
 pub use log::GroupLog;
 pub use options::{LogOptions, Threading};
-pub use repair::{Damaged, RepairData, RepairReport, RepairRequest, RepairSource};
+pub use repair::scrub::{ScrubCursor, ScrubReport};
+pub use repair::{Damaged, RepairReport};
 pub use replica_tombstone::ReplicaTombstone;
-pub use scrub::{ScrubAt, Scrubbed};
 pub use shared::FatalHook;
 pub use types::{
-    Decide, EngineStats, Entry, FlushCallback, GroupId, LogState, NewPayload, Position, ReadMode, Rewritten,
-    SegmentInfo, Vote,
+    EngineStats, Entry, FlushCallback, GroupId, LogState, NewPayload, Position, ReadMode, RepairData, RepairRequest,
+    RepairSource, RewriteFn, Rewritten, SegmentInfo, Vote,
 };

@@ -5,13 +5,19 @@
 //!
 //! Never blocks on the disk. The one place where a call may wait is the queue's hard cap.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::Arc;
 
-use crate::error::AppendError;
-use crate::queue::{Op, Pending};
-use crate::shared::{Core, Group};
-use crate::types::{Entry, FlushCallback, GroupId, LogState, Position, SegmentInfo, Vote};
+use tokio::sync::oneshot;
+
+use crate::error::{AppendError, RewriteError};
+use crate::group::Group;
+use crate::jobs::RewriteRequest;
+use crate::journal::queue::{Op, Pending};
+use crate::segment::directory;
+use crate::shared::Core;
+use crate::types::{Entry, FlushCallback, GroupId, LogState, Position, RewriteFn, Rewritten, SegmentInfo, Vote};
 
 /// The log of one group. Clones are the same log.
 #[derive(Clone)]
@@ -60,7 +66,7 @@ impl GroupLog {
 
     /// Waits, without a thread, until less than `queue_bytes` wait for the disk, or the engine closes. Cancel safe.
     pub async fn room(&self) {
-        self.core.queue.room().await;
+        self.core.queue.wait_for_capacity().await;
     }
 
     /// As [`GroupLog::append`] or, `lazy`, [`GroupLog::append_lazy`], right after [`GroupLog::room`] has returned: does not
@@ -71,11 +77,11 @@ impl GroupLog {
     pub fn append_admitted(&self, entries: Vec<Entry>, lazy: bool, done: FlushCallback) -> Result<(), AppendError> {
         if entries.is_empty() || lazy {
             let queued = if entries.is_empty() { Ok(()) } else { self.enqueue_entries(entries, None, false) };
-            self.core.queue.pass_on();
+            self.core.queue.wake_next();
             return queued.map(|()| done(Ok(())));
         }
         let queued = self.enqueue_entries(entries, Some(done), true);
-        self.core.queue.pass_on();
+        self.core.queue.wake_next();
         queued
     }
 
@@ -129,10 +135,10 @@ impl GroupLog {
         let mut inner = self.group.inner.lock();
         self.check_alive(inner.removed)?;
         let next = last.map_or(0, |last| last.saturating_add(1));
-        if next >= inner.now.next {
+        if next >= inner.hard.next {
             return Ok(());
         }
-        if let Some(committed) = inner.now.committed.filter(|at| at.index >= next && at.index >= inner.now.first) {
+        if let Some(committed) = inner.hard.committed.filter(|at| at.index >= next && at.index >= inner.hard.first) {
             let (group, committed) = (self.group.id, committed.index);
             return Err(AppendError::BelowCommitted { group, after: last, committed });
         }
@@ -150,13 +156,13 @@ impl GroupLog {
     pub fn save_vote(&self, vote: Vote, done: FlushCallback) -> Result<(), AppendError> {
         let mut inner = self.group.inner.lock();
         self.check_alive(inner.removed)?;
-        inner.now.vote = Some(vote);
+        inner.hard.vote = Some(vote);
         self.enqueue(Pending::new(&self.group, Op::Vote(vote), inner.epoch).durable(Some(done)))
     }
 
     /// The vote saved last.
     pub fn read_vote(&self) -> Option<Vote> {
-        self.group.inner.lock().now.vote
+        self.group.inner.lock().hard.vote
     }
 
     /// The last entry that an earlier log of the group had here, until this one is as long: the group had left this node, and lived
@@ -169,11 +175,11 @@ impl GroupLog {
     /// ignored.
     pub fn save_committed(&self, at: Option<Position>) {
         let mut inner = self.group.inner.lock();
-        let Some(at) = at.filter(|at| inner.now.committed.is_none_or(|old| old.index < at.index)) else { return };
+        let Some(at) = at.filter(|at| inner.hard.committed.is_none_or(|old| old.index < at.index)) else { return };
         if inner.removed {
             return;
         }
-        inner.now.committed = Some(at);
+        inner.hard.committed = Some(at);
         if !std::mem::replace(&mut inner.committed_dirty, true) {
             self.core.queue.push_dirty(Arc::clone(&self.group));
         }
@@ -219,7 +225,7 @@ impl GroupLog {
     /// The last durable entry, or `None` when no entry of the log is durable.
     pub fn durable_index(&self) -> Option<u64> {
         let inner = self.group.inner.lock();
-        inner.durable_next.checked_sub(1).filter(|index| *index >= inner.now.first)
+        inner.durable_next.checked_sub(1).filter(|index| *index >= inner.hard.first)
     }
 
     /// Waits until entry `index` is durable. Cancel safe.
@@ -236,7 +242,7 @@ impl GroupLog {
                 if index < inner.durable_next {
                     return Ok(());
                 }
-                if index >= inner.now.next || inner.removed {
+                if index >= inner.hard.next || inner.removed {
                     return Err(io::Error::new(io::ErrorKind::NotFound, format!("entry {index} is not in the log")));
                 }
             }
@@ -251,9 +257,9 @@ impl GroupLog {
     pub fn size_bytes(&self) -> u64 {
         let (journal, newest) = {
             let inner = self.group.inner.lock();
-            (inner.slots.bytes(), inner.now.segment)
+            (inner.slots.bytes(), inner.hard.segment)
         };
-        journal + self.group.history.size_bytes(&self.core, &self.group, newest).unwrap_or(0)
+        journal + directory::size_bytes(&self.core, &self.group, newest).unwrap_or(0)
     }
 
     /// Size at which a segment of this log is closed.
@@ -264,12 +270,41 @@ impl GroupLog {
     /// The segments, oldest first. What is still in the journal is not part of it. Reads a little from disk the first
     /// time; an unreadable segment ends the list.
     pub fn oldest_segments(&self) -> Vec<SegmentInfo> {
-        self.group.history.infos(&self.core, &self.group)
+        directory::infos(&self.core, &self.group)
     }
 
     /// The same where waiting for the disk is in nobody's way. Cancel safe.
     pub async fn segments(&self) -> Vec<SegmentInfo> {
         let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-        self.off_thread(move || Ok(group.history.infos(&core, &group))).await.unwrap_or_default()
+        self.run_blocking(move || Ok(directory::infos(&core, &group))).await.unwrap_or_default()
+    }
+
+    /// Rewrites the sealed segment that begins at `first_index`: each entry keeps its index, term, kind, mark and time, and
+    /// its payload unless `decide` gives another one. In the background, slowly; reading goes on meanwhile. When nothing
+    /// is replaced, nothing is written. Dropped while it waits, it is given up.
+    ///
+    /// # Errors
+    /// [`RewriteError`]; the segment is as it was.
+    pub async fn rewrite_segment(&self, first_index: u64, decide: RewriteFn) -> Result<Rewritten, RewriteError> {
+        self.rewrite_with(first_index, decide, BTreeMap::new()).await
+    }
+
+    /// The same, with `copies` in place of entries that can't be read; always written then.
+    pub(crate) async fn rewrite_with(
+        &self,
+        first: u64,
+        decide: RewriteFn,
+        copies: BTreeMap<u64, Entry>,
+    ) -> Result<Rewritten, RewriteError> {
+        let (reply, result) = oneshot::channel();
+        self.core.rewrites.push(RewriteRequest {
+            group: Arc::clone(&self.group),
+            first,
+            decide,
+            copies,
+            reply: Some(reply),
+        });
+        self.core.ring.wake();
+        result.await.unwrap_or(Err(RewriteError::Gone(self.group.id)))
     }
 }

@@ -43,7 +43,7 @@ pub struct LogOptions {
     /// Write small batches with `O_DIRECT | O_DSYNC` where the file system allows it. Default false.
     pub direct_io: bool,
     /// Runs of at least this many bytes go into a segment past the page cache, if `direct_io`. Default 128 KiB.
-    pub bulk_bytes: u64,
+    pub direct_run_bytes: u64,
     /// What is not waited for (lazy appends, purges) becomes durable within this. Default 50 ms.
     pub flush_interval: Duration,
     /// Bytes moved into a segment between two syncs. Default 4 MiB, at least 64 KiB.
@@ -51,7 +51,7 @@ pub struct LogOptions {
     /// Make a journal file that is nearly all one group's a segment as it is, where the file system gives a file two names, and
     /// segments may be as long.
     /// Default true.
-    pub takes_over: bool,
+    pub promote_files: bool,
     /// Share of the time the retiring may keep the disk busy while the ring is not short of files. Default 30 %.
     pub retire_duty_percent: u32,
     /// Segments kept open for reading and writing history, one file each. Default 256, at least 1.
@@ -74,10 +74,10 @@ impl Default for LogOptions {
             batch_bytes: 8 << 20,
             reserve_disk_bytes: 256 << 20,
             direct_io: false,
-            bulk_bytes: 128 << 10,
+            direct_run_bytes: 128 << 10,
             flush_interval: Duration::from_millis(50),
             retire_step_bytes: 4 << 20,
-            takes_over: true,
+            promote_files: true,
             retire_duty_percent: 30,
             open_segments_max: 256,
             drive: Threading::Threads,
@@ -102,8 +102,8 @@ impl LogOptions {
             (self.open_segments_max >= 1, "open_segments_max must be at least 1"),
             ((1..=100).contains(&self.retire_duty_percent), "retire_duty_percent must be 1 to 100"),
         ];
-        let faults: Vec<&str> = rules.iter().filter(|(holds, _)| !holds).map(|(_, text)| *text).collect();
-        if faults.is_empty() { Ok(()) } else { Err(OpenError::Options(faults.join("; "))) }
+        let errors: Vec<&str> = rules.iter().filter(|(holds, _)| !holds).map(|(_, text)| *text).collect();
+        if errors.is_empty() { Ok(()) } else { Err(OpenError::Options(errors.join("; "))) }
     }
 
     /// Free files the background strives for: the cushion a burst is written into while older files are emptied.

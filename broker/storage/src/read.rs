@@ -13,32 +13,20 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::error::ReadError;
-use crate::frame::{HEADER, Kind, decode};
-use crate::group::{Inner, Slot};
-use crate::journal::ring::JournalFile;
+use crate::frame::FrameHeader;
+use crate::group::Group;
+use crate::group::slots::Slot;
+use crate::group::state::GroupState;
+use crate::journal::reader::{RUN_MAX, Run, RunError};
 use crate::log::GroupLog;
 use crate::options::Threading;
-use crate::segment::Segment;
-use crate::segment::fault::{corrupt, gone};
-use crate::segment::reader::{Want, read as read_segment, term_of};
-use crate::shared::{Core, Group};
+use crate::segment::reader::{ReadRange, read as read_segment, term_of};
+use crate::segment::view::{SegmentView, corrupt, gone, segment_of, segment_view};
+use crate::shared::Core;
 use crate::types::{Entry, ReadMode};
-use crate::vfs::read_vec;
 
-/// Most bytes of one read from disk.
-const RUN_MAX: u64 = 4 << 20;
-/// A run may read over so many bytes of other groups between two of its entries.
-const GAP_MAX: u64 = 16 << 10;
 /// With so many entries a read comes back from the blocking pool, where it can't be cancelled.
-const VISIT_ENTRIES: usize = 64;
-
-/// Consecutive entries in one journal file.
-#[derive(Debug)]
-pub(crate) struct Run {
-    pub(crate) file: Arc<JournalFile>,
-    pub(crate) first: u64,
-    pub(crate) slots: Vec<Slot>,
-}
+const ENTRIES_PER_BLOCKING_CALL: usize = 64;
 
 /// Where entries are to be taken from.
 #[derive(Debug)]
@@ -50,122 +38,67 @@ enum Plan {
     Segments,
 }
 
-/// A journal run could not be read.
-#[derive(Debug)]
-pub(crate) enum RunFault {
-    /// The frame of this entry is not there, or not intact.
-    Bad(u64),
-    Io(std::io::Error),
-}
-
-impl Run {
-    /// The run of journal entries from `from`, as long as they are close together, in one file, below `to` and
-    /// `bytes`; `None` when the file is gone from the ring.
-    pub(crate) fn plan(core: &Core, inner: &Inner, from: u64, to: u64, bytes: u64) -> Option<Run> {
-        let first = *inner.slots.get(from)?;
-        let file = core.ring.find(first.tag)?;
-        let mut slots = vec![first];
-        let mut end = first.pos() + first.size();
-        for index in from + 1..to.min(inner.slots.end()) {
-            let Some(slot) = inner.slots.get(index) else { break };
-            let near = slot.tag == first.tag && slot.pos() >= end && slot.pos() - end <= GAP_MAX;
-            if !near || slot.pos() + slot.size() - first.pos() > bytes.min(RUN_MAX) {
-                break;
-            }
-            end = slot.pos() + slot.size();
-            slots.push(*slot);
-        }
-        Some(Run { file, first: from, slots })
-    }
-
-    /// Reads and checks the run; what was read before a bad frame is returned.
-    pub(crate) fn read(&self, group: &Group) -> Result<Vec<(crate::frame::Head, Bytes)>, RunFault> {
-        let Some((first, last)) = self.slots.first().zip(self.slots.last()) else { return Ok(Vec::new()) };
-        let (start, end) = (first.pos(), last.pos() + last.size());
-        let bytes = read_vec(&*self.file.file, start, (end - start) as usize).map_err(RunFault::Io)?;
-        let (bytes, place) = (Bytes::from(bytes), self.file.place());
-        let mut frames = Vec::with_capacity(self.slots.len());
-        for (index, slot) in (self.first..).zip(&self.slots) {
-            let at = (slot.pos() - start) as usize;
-            let read = bytes.get(at..).and_then(|b| decode(b, &place, slot.pos())).filter(|read| {
-                let (h, kind) = (&read.head, read.head.kind);
-                let is_it = matches!(kind, Kind::Entry | Kind::Carried) && h.group == group.id;
-                is_it && h.index == index && h.term == slot.term && h.len == slot.len
-            });
-            let payload = at + HEADER..at + HEADER + slot.len as usize;
-            match read {
-                Some(read) if bytes.get(payload.clone()).map(crc32fast::hash) == Some(read.head.payload_crc) => {
-                    frames.push((read.head, bytes.slice(payload)));
-                }
-                _ if frames.is_empty() => return Err(RunFault::Bad(index)),
-                _ => break,
-            }
-        }
-        Ok(frames)
-    }
-}
-
-fn plan(core: &Core, group: &Group, want: Want) -> Result<Plan, ReadError> {
+fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError> {
     let inner = group.inner.lock();
     if inner.removed {
         return Err(ReadError::Gone { group: group.id, why: "it was removed".to_owned() });
     }
-    if want.from < inner.now.first {
-        return Err(ReadError::Purged { first: inner.now.first });
+    if range.from < inner.hard.first {
+        return Err(ReadError::Purged { first: inner.hard.first });
     }
-    if want.from >= inner.now.next {
-        return Err(ReadError::BeyondEnd { next: inner.now.next });
+    if range.from >= inner.hard.next {
+        return Err(ReadError::BeyondEnd { next: inner.hard.next });
     }
-    if want.from >= inner.cache_base() {
-        return Ok(Plan::Memory(cached(&inner, want)));
+    if range.from >= inner.cache_base() {
+        return Ok(Plan::Memory(cached(&inner, range)));
     }
-    if want.from >= inner.slots.base {
-        if inner.slots.get(want.from).is_some_and(Slot::is_lost) {
+    if range.from >= inner.slots.base {
+        if inner.slots.get(range.from).is_some_and(Slot::is_lost) {
             let place = "no journal file has it".to_owned();
-            return Err(ReadError::Corrupt { group: group.id, index: want.from, place });
+            return Err(ReadError::Corrupt { group: group.id, index: range.from, place });
         }
-        let to = want.to.min(inner.cache_base());
-        return Ok(Run::plan(core, &inner, want.from, to, disk_bytes(want)).map_or(Plan::Moved, Plan::Journal));
+        let to = range.to.min(inner.cache_base());
+        return Ok(Run::plan(core, &inner, range.from, to, disk_bytes(range)).map_or(Plan::Moved, Plan::Journal));
     }
     Ok(Plan::Segments)
 }
 
 /// Heads are small: reading bodies over is cheaper than many reads.
-fn disk_bytes(want: Want) -> u64 {
-    if want.mode == ReadMode::HeadOnly { RUN_MAX } else { want.bytes as u64 }
+fn disk_bytes(range: ReadRange) -> u64 {
+    if range.mode == ReadMode::HeadOnly { RUN_MAX } else { range.bytes as u64 }
 }
 
-fn cached(inner: &Inner, want: Want) -> Vec<Entry> {
-    let skip = (want.from - inner.cache_base()) as usize;
-    let count = usize::try_from(want.to - want.from).unwrap_or(usize::MAX);
+fn cached(inner: &GroupState, range: ReadRange) -> Vec<Entry> {
+    let skip = (range.from - inner.cache_base()) as usize;
+    let count = usize::try_from(range.to - range.from).unwrap_or(usize::MAX);
     let mut bytes = 0;
     let mut entries = Vec::new();
     for entry in inner.cache.iter().skip(skip).take(count) {
-        let size = if want.mode == ReadMode::HeadOnly { entry.head_len as usize } else { entry.payload.len() };
-        if !entries.is_empty() && bytes + size > want.bytes {
+        let size = if range.mode == ReadMode::HeadOnly { entry.head_len as usize } else { entry.payload.len() };
+        if !entries.is_empty() && bytes + size > range.bytes {
             break;
         }
         bytes += size;
-        entries.push(if want.mode == ReadMode::HeadOnly { entry.head_only() } else { entry.clone() });
+        entries.push(if range.mode == ReadMode::HeadOnly { entry.head_only() } else { entry.clone() });
     }
     entries
 }
 
 /// One read, part by part.
-struct Reading {
-    rest: Want,
+struct PartialRead {
+    rest: ReadRange,
     entries: Vec<Entry>,
-    is_over: bool,
+    is_done: bool,
 }
 
-impl Reading {
-    fn new(want: Want) -> Reading {
-        Reading { rest: want, entries: Vec::new(), is_over: want.from >= want.to }
+impl PartialRead {
+    fn new(range: ReadRange) -> PartialRead {
+        PartialRead { rest: range, entries: Vec::new(), is_done: range.from >= range.to }
     }
 
     /// A failure behind the first part only ends the result.
     fn add(&mut self, part: Result<Vec<Entry>, ReadError>) -> Result<(), ReadError> {
-        self.is_over = true;
+        self.is_done = true;
         let part = match part {
             Err(_) if !self.entries.is_empty() => return Ok(()),
             part => part?,
@@ -177,15 +110,15 @@ impl Reading {
         self.rest.from += part.len() as u64;
         self.rest.bytes = self.rest.bytes.saturating_sub(size);
         self.entries.extend(part);
-        self.is_over = self.rest.bytes == 0 || self.rest.from >= self.rest.to;
+        self.is_done = self.rest.bytes == 0 || self.rest.from >= self.rest.to;
         Ok(())
     }
 
     /// Where many groups write, each entry is a run of its own, and the way to another thread and back takes longer than
     /// reading it. So one visit reads many.
-    fn go_on_disk(mut self, core: &Arc<Core>, group: &Arc<Group>) -> Result<Reading, ReadError> {
-        let enough = self.entries.len() + VISIT_ENTRIES;
-        while !self.is_over && self.entries.len() < enough {
+    fn read_from_disk(mut self, core: &Arc<Core>, group: &Arc<Group>) -> Result<PartialRead, ReadError> {
+        let enough = self.entries.len() + ENTRIES_PER_BLOCKING_CALL;
+        while !self.is_done && self.entries.len() < enough {
             self.add(read_disk(core, group, self.rest))?;
         }
         Ok(self)
@@ -208,11 +141,11 @@ impl GroupLog {
         max_bytes: usize,
         mode: ReadMode,
     ) -> Result<Vec<Entry>, ReadError> {
-        self.mending(|| self.read_as_is(from, to_exclusive, max_bytes, mode)).await
+        self.read_with_repair(|| self.read_without_repair(from, to_exclusive, max_bytes, mode)).await
     }
 
     /// Reads once more when what was damaged could be mended.
-    pub(crate) async fn mending<T, F: Future<Output = Result<T, ReadError>>>(
+    pub(crate) async fn read_with_repair<T, F: Future<Output = Result<T, ReadError>>>(
         &self,
         read: impl Fn() -> F,
     ) -> Result<T, ReadError> {
@@ -224,14 +157,14 @@ impl GroupLog {
             };
             let ReadError::Corrupt { index, .. } = error else { return Err(error) };
             // Mended and still damaged: the disk does not keep what is written there.
-            if repaired == Some(index) || !self.is_mended(index).await {
+            if repaired == Some(index) || !self.try_repair(index).await {
                 return Err(error);
             }
             repaired = Some(index);
         }
     }
 
-    async fn is_mended(&self, index: u64) -> bool {
+    async fn try_repair(&self, index: u64) -> bool {
         match self.repair(index).await {
             Ok(repaired) => !repaired.missing.iter().any(|missing| missing.contains(&index)),
             Err(error) => {
@@ -242,20 +175,20 @@ impl GroupLog {
     }
 
     /// As [`GroupLog::read`], but damage stays.
-    pub(crate) async fn read_as_is(
+    pub(crate) async fn read_without_repair(
         &self,
         from: u64,
         to_exclusive: u64,
         max_bytes: usize,
         mode: ReadMode,
     ) -> Result<Vec<Entry>, ReadError> {
-        let mut reading = Reading::new(Want { from, to: to_exclusive, bytes: max_bytes, mode });
-        while !reading.is_over {
+        let mut reading = PartialRead::new(ReadRange { from, to: to_exclusive, bytes: max_bytes, mode });
+        while !reading.is_done {
             match plan(&self.core, &self.group, reading.rest) {
                 Ok(Plan::Memory(part)) => reading.add(Ok(part))?,
                 Ok(_) => {
                     let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-                    reading = self.off_thread(move || reading.go_on_disk(&core, &group)).await?;
+                    reading = self.run_blocking(move || reading.read_from_disk(&core, &group)).await?;
                 }
                 Err(error) => reading.add(Err(error))?,
             }
@@ -272,18 +205,18 @@ impl GroupLog {
         mode: ReadMode,
     ) -> Option<Vec<Entry>> {
         let inner = self.group.inner.lock();
-        let held = from >= inner.cache_base() && from < inner.now.next && from < to_exclusive;
-        held.then(|| cached(&inner, Want { from, to: to_exclusive, bytes: max_bytes, mode }))
+        let held = from >= inner.cache_base() && from < inner.hard.next && from < to_exclusive;
+        held.then(|| cached(&inner, ReadRange { from, to: to_exclusive, bytes: max_bytes, mode }))
     }
 
     /// The term of an entry, also of one whose payload is damaged. Cancel safe.
     pub async fn term_of(&self, index: u64) -> Result<u64, ReadError> {
         let known = {
             let inner = self.group.inner.lock();
-            if index < inner.now.first {
-                return Err(ReadError::Purged { first: inner.now.first });
+            if index < inner.hard.first {
+                return Err(ReadError::Purged { first: inner.hard.first });
             }
-            if inner.unsure.contains(&index) {
+            if inner.unknown_term.contains(&index) {
                 let place = "no journal file has it".to_owned();
                 return Err(ReadError::Corrupt { group: self.id(), index, place });
             }
@@ -294,16 +227,16 @@ impl GroupLog {
         }
         let read = || {
             let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-            self.off_thread(move || match segment_of(&core, &group, index)? {
+            self.run_blocking(move || match segment_of(&core, &group, index)? {
                 Some((segment, _)) => term_of(&core, &segment, index).map_err(|f| corrupt(&group, index, f)),
                 None => Err(gone(&group, index)),
             })
         };
-        self.mending(read).await
+        self.read_with_repair(read).await
     }
 
     /// Runs a disk read where it may block.
-    pub(crate) async fn off_thread<T: Send + 'static>(
+    pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
@@ -320,33 +253,12 @@ impl GroupLog {
     }
 }
 
-/// The segments that hold something, as they were at one moment.
-pub(crate) struct Past {
-    pub(crate) segments: Vec<Arc<Segment>>,
-    /// The log's first index.
-    pub(crate) first: u64,
-    /// Everything below was moved into segments.
-    pub(crate) end: u64,
-}
-
-pub(crate) fn history(core: &Core, group: &Arc<Group>) -> Result<Past, ReadError> {
-    let end = group.inner.lock().slots.base; // first: segments that come meanwhile do no harm
-    let segments = group.history.segments(core, group).map_err(|source| ReadError::Io { group: group.id, source })?;
-    let inner = group.inner.lock();
-    let newest = inner.now.segment.map(|end| end.first);
-    let first = inner.now.first;
-    let purged = segments.iter().skip(1).take_while(|next| next.first <= first).count();
-    let known = segments.into_iter().skip(purged);
-    let known = known.filter(|segment| newest.is_some_and(|newest| segment.first <= newest));
-    Ok(Past { segments: known.collect(), first, end })
-}
-
-fn read_disk(core: &Arc<Core>, group: &Arc<Group>, want: Want) -> Result<Vec<Entry>, ReadError> {
+fn read_disk(core: &Arc<Core>, group: &Arc<Group>, range: ReadRange) -> Result<Vec<Entry>, ReadError> {
     let mut failed: Option<(u64, u64)> = None;
     loop {
-        let run = match plan(core, group, want)? {
+        let run = match plan(core, group, range)? {
             Plan::Memory(entries) => return Ok(entries),
-            Plan::Segments => match read_history(core, group, want)? {
+            Plan::Segments => match read_segments(core, group, range)? {
                 Some(entries) => return Ok(entries),
                 None => continue,
             },
@@ -357,9 +269,9 @@ fn read_disk(core: &Arc<Core>, group: &Arc<Group>, want: Want) -> Result<Vec<Ent
             Plan::Journal(run) => run,
         };
         match run.read(group) {
-            Ok(frames) => return Ok(take(frames, want)),
-            Err(RunFault::Io(source)) => return Err(ReadError::Io { group: group.id, source }),
-            Err(RunFault::Bad(index)) => {
+            Ok(frames) => return Ok(take(frames, range)),
+            Err(RunError::Io(source)) => return Err(ReadError::Io { group: group.id, source }),
+            Err(RunError::Bad(index)) => {
                 let here = (run.file.generation, run.slots[0].pos());
                 if failed == Some(here) {
                     let place = format!("journal generation {} at byte {}", here.0, here.1);
@@ -372,13 +284,13 @@ fn read_disk(core: &Arc<Core>, group: &Arc<Group>, want: Want) -> Result<Vec<Ent
     }
 }
 
-fn take(frames: Vec<(crate::frame::Head, Bytes)>, want: Want) -> Vec<Entry> {
+fn take(frames: Vec<(FrameHeader, Bytes)>, range: ReadRange) -> Vec<Entry> {
     let mut bytes = 0;
     let mut entries = Vec::with_capacity(frames.len());
     for (head, payload) in frames {
         let entry = head.entry(payload);
-        let entry = if want.mode == ReadMode::HeadOnly { entry.head_only() } else { entry };
-        if !entries.is_empty() && bytes + entry.payload.len() > want.bytes {
+        let entry = if range.mode == ReadMode::HeadOnly { entry.head_only() } else { entry };
+        if !entries.is_empty() && bytes + entry.payload.len() > range.bytes {
             break;
         }
         bytes += entry.payload.len();
@@ -388,33 +300,19 @@ fn take(frames: Vec<(crate::frame::Head, Bytes)>, want: Want) -> Vec<Entry> {
 }
 
 /// `None` when the entries are not in segments any more (purged meanwhile).
-fn read_history(core: &Core, group: &Arc<Group>, want: Want) -> Result<Option<Vec<Entry>>, ReadError> {
-    let Past { segments, first, .. } = history(core, group)?;
-    if want.from < first {
+fn read_segments(core: &Core, group: &Arc<Group>, range: ReadRange) -> Result<Option<Vec<Entry>>, ReadError> {
+    let SegmentView { segments, first, .. } = segment_view(core, group)?;
+    if range.from < first {
         return Ok(None);
     }
-    let at = segments.partition_point(|segment| segment.first <= want.from);
+    let at = segments.partition_point(|segment| segment.first <= range.from);
     let Some(segment) = at.checked_sub(1).and_then(|at| segments.get(at)) else {
-        return Err(gone(group, want.from));
+        return Err(gone(group, range.from));
     };
     let next = segments.get(at).map_or(u64::MAX, |next| next.first);
-    match read_segment(core, segment, Want { to: want.to.min(next), ..want }) {
+    match read_segment(core, segment, ReadRange { to: range.to.min(next), ..range }) {
         Ok(entries) => Ok(Some(entries)),
-        Err(_) if group.inner.lock().now.first > want.from => Ok(None),
-        Err(fault) => Err(corrupt(group, want.from, fault)),
+        Err(_) if group.inner.lock().hard.first > range.from => Ok(None),
+        Err(error) => Err(corrupt(group, range.from, error)),
     }
-}
-
-/// The segment that entry `index` is in, and whether nothing will be added to it any more.
-pub(crate) fn segment_of(
-    core: &Core,
-    group: &Arc<Group>,
-    index: u64,
-) -> Result<Option<(Arc<Segment>, bool)>, ReadError> {
-    let segments = history(core, group)?.segments;
-    let at = segments.partition_point(|segment| segment.first <= index);
-    Ok(at
-        .checked_sub(1)
-        .and_then(|found| segments.get(found))
-        .map(|segment| (Arc::clone(segment), at < segments.len())))
 }

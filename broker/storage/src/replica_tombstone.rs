@@ -15,11 +15,11 @@
 use std::collections::BTreeMap;
 
 use crate::frame::u64_at;
-use crate::hard::HardState;
+use crate::hard_state::HardState;
 use crate::types::{GroupId, Position, Vote};
 
 /// Bytes of one in a snapshot.
-pub(crate) const PLEDGE: usize = 48;
+pub(crate) const TOMBSTONE_BYTES: usize = 48;
 
 /// See the module.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -31,23 +31,23 @@ pub struct ReplicaTombstone {
 }
 
 /// Those of a node.
-pub(crate) type Pledges = BTreeMap<GroupId, ReplicaTombstone>;
+pub(crate) type ReplicaTombstones = BTreeMap<GroupId, ReplicaTombstone>;
 
 impl ReplicaTombstone {
     /// Of a log that is removed in this state, and has stood for `more` itself. `None` when there is nothing to stand for.
-    pub(crate) fn of(gone: &HardState, more: Option<Position>) -> Option<ReplicaTombstone> {
+    pub(crate) fn of(gone: &HardState, earlier: Option<Position>) -> Option<ReplicaTombstone> {
         let vote = gone.vote.map(|vote| Vote { committed: false, ..vote });
-        Some(ReplicaTombstone { last: gone.last().max(more), vote })
-            .filter(|replica_tombstone| *replica_tombstone != ReplicaTombstone::default())
+        Some(ReplicaTombstone { last: gone.last().max(earlier), vote })
+            .filter(|tombstone| *tombstone != ReplicaTombstone::default())
     }
 
     /// Whether a log that ends with `last` has all of it.
-    pub(crate) fn is_redeemed(&self, last: Option<Position>) -> bool {
+    pub(crate) fn is_reached(&self, last: Option<Position>) -> bool {
         self.last <= last
     }
 
     /// How the group's next log begins.
-    pub(crate) fn begin(&self) -> HardState {
+    pub(crate) fn initial_state(&self) -> HardState {
         HardState { vote: self.vote, ..HardState::default() }
     }
 

@@ -4,29 +4,28 @@
 use std::sync::Arc;
 
 use crate::error::ReadError;
-use crate::group::Inner;
+use crate::group::Group;
+use crate::group::state::GroupState;
 use crate::log::GroupLog;
-use crate::read::history;
-use crate::repair::gap_before;
-use crate::segment::fault::{corrupt, gone};
-use crate::segment::reader::{Damage, find_mark, find_time};
-use crate::shared::{Core, Group};
+use crate::segment::reader::{OnDamage, find_mark, find_time};
+use crate::segment::view::{corrupt, gap_before, gone, segment_view};
+use crate::shared::Core;
 
 impl GroupLog {
     /// Index of the first entry whose mark is above `mark`; `None` when there is none. Cancel safe.
     pub async fn find_mark(&self, mark: u64) -> Result<Option<u64>, ReadError> {
         let find = || {
-            let history = move |core: &Core, group: &Arc<Group>| segment_mark(core, group, mark, Damage::Told);
-            self.find(move |inner| find_mark_in_memory(inner, mark), history)
+            let in_segments = move |core: &Core, group: &Arc<Group>| segment_mark(core, group, mark, OnDamage::Fail);
+            self.find(move |inner| find_mark_in_memory(inner, mark), in_segments)
         };
-        self.mending(find).await
+        self.read_with_repair(find).await
     }
 
     /// The first entry *that can be made out* whose mark is above `mark`. One that can't, before it, may have such a mark,
     /// too: who asks must know what else those could hold. Mends nothing. Cancel safe.
     pub async fn find_mark_past_damage(&self, mark: u64) -> Result<Option<u64>, ReadError> {
-        let history = move |core: &Core, group: &Arc<Group>| segment_mark(core, group, mark, Damage::Passed);
-        self.find(move |inner| find_mark_in_memory(inner, mark), history).await
+        let in_segments = move |core: &Core, group: &Arc<Group>| segment_mark(core, group, mark, OnDamage::Skip);
+        self.find(move |inner| find_mark_in_memory(inner, mark), in_segments).await
     }
 
     /// Index of the first entry whose time is at least `time_ms`; `None` when there is none. Cancel safe.
@@ -36,24 +35,24 @@ impl GroupLog {
 
     /// The same among the entries from `from` on. Cancel safe.
     pub async fn find_time_from(&self, from: u64, time_ms: i64) -> Result<Option<u64>, ReadError> {
-        let recent = move |inner: &Inner| Recent {
+        let recent = move |inner: &GroupState| Recent {
             found: find_time_in_memory(inner, from, time_ms),
-            history: inner.now.first.max(from) < inner.slots.base,
+            in_segments: inner.hard.first.max(from) < inner.slots.base,
         };
-        self.mending(|| self.find(recent, move |core, group| segment_time(core, group, from, time_ms))).await
+        self.read_with_repair(|| self.find(recent, move |core, group| segment_time(core, group, from, time_ms))).await
     }
 
     async fn find(
         &self,
-        recent: impl Fn(&Inner) -> Recent,
-        history: impl FnOnce(&Core, &Arc<Group>) -> Result<Option<u64>, ReadError> + Send + 'static,
+        recent: impl Fn(&GroupState) -> Recent,
+        in_segments: impl FnOnce(&Core, &Arc<Group>) -> Result<Option<u64>, ReadError> + Send + 'static,
     ) -> Result<Option<u64>, ReadError> {
         let recently = recent(&self.group.inner.lock());
-        if !recently.history {
+        if !recently.in_segments {
             return Ok(recently.found);
         }
         let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
-        Ok(self.off_thread(move || history(&core, &group)).await?.or(recently.found))
+        Ok(self.run_blocking(move || in_segments(&core, &group)).await?.or(recently.found))
     }
 }
 
@@ -61,42 +60,45 @@ impl GroupLog {
 struct Recent {
     found: Option<u64>,
     /// Segments may hold an earlier answer.
-    history: bool,
+    in_segments: bool,
 }
 
-fn find_mark_in_memory(inner: &Inner, mark: u64) -> Recent {
+fn find_mark_in_memory(inner: &GroupState, mark: u64) -> Recent {
     let located = inner.slots.end();
     let pinned = || {
         let fresh = inner.cache.iter().skip_while(|entry| entry.index < located);
         fresh.filter(|entry| entry.mark > mark).map(|entry| entry.index).next()
     };
-    let before = inner.now.segment.filter(|end| end.last.index >= inner.now.first);
-    Recent { found: inner.slots.find_mark(mark).or_else(pinned), history: before.is_some_and(|end| end.mark > mark) }
+    let before = inner.hard.segment.filter(|end| end.last.index >= inner.hard.first);
+    Recent {
+        found: inner.slots.find_mark(mark).or_else(pinned),
+        in_segments: before.is_some_and(|end| end.mark > mark),
+    }
 }
 
-fn find_time_in_memory(inner: &Inner, from: u64, time_ms: i64) -> Option<u64> {
+fn find_time_in_memory(inner: &GroupState, from: u64, time_ms: i64) -> Option<u64> {
     let located = inner.slots.end().max(from);
     let fresh = inner.cache.iter().skip_while(|entry| entry.index < located);
     let pinned = fresh.filter(|entry| entry.time_ms >= time_ms).map(|entry| entry.index).next();
-    inner.slots.find_time(inner.now.first.max(from), time_ms).or(pinned)
+    inner.slots.find_time(inner.hard.first.max(from), time_ms).or(pinned)
 }
 
-fn segment_mark(core: &Core, group: &Arc<Group>, mark: u64, damage: Damage) -> Result<Option<u64>, ReadError> {
-    let past = history(core, group)?;
-    let (segments, first) = (&past.segments, past.first);
+fn segment_mark(core: &Core, group: &Arc<Group>, mark: u64, damage: OnDamage) -> Result<Option<u64>, ReadError> {
+    let view = segment_view(core, group)?;
+    let (segments, first) = (&view.segments, view.first);
     let (mut low, mut high) = (0, segments.len());
     while low < high {
         let middle = low + (high - low) / 2;
-        let end = segments[middle].end(core).map_err(|fault| corrupt(group, segments[middle].first, fault))?;
+        let end = segments[middle].end(&core.store).map_err(|error| corrupt(group, segments[middle].first, error))?;
         if end.mark <= mark || end.last.index < first { low = middle + 1 } else { high = middle }
     }
     // Of entries that are in no file nobody knows the marks: a search must not pass over them.
     let begins_behind = match segments.get(low) {
-        _ if damage == Damage::Passed => false,
-        Some(next) => next.end(core).map_err(|fault| corrupt(group, next.first, fault))?.first_mark > mark,
+        _ if damage == OnDamage::Skip => false,
+        Some(next) => next.end(&core.store).map_err(|error| corrupt(group, next.first, error))?.first_mark > mark,
         None => true,
     };
-    if begins_behind && let Some(gap) = gap_before(core, group, &past, low)? {
+    if begins_behind && let Some(gap) = gap_before(core, group, &view, low)? {
         return Err(gone(group, gap.start));
     }
     for segment in &segments[low..] {
@@ -109,14 +111,14 @@ fn segment_mark(core: &Core, group: &Arc<Group>, mark: u64, damage: Damage) -> R
 }
 
 fn segment_time(core: &Core, group: &Arc<Group>, from: u64, time_ms: i64) -> Result<Option<u64>, ReadError> {
-    let past = history(core, group)?;
-    let first = past.first.max(from);
-    for (at, segment) in past.segments.iter().enumerate() {
-        let end = segment.end(core).map_err(|fault| corrupt(group, segment.first, fault))?;
+    let view = segment_view(core, group)?;
+    let first = view.first.max(from);
+    for (at, segment) in view.segments.iter().enumerate() {
+        let end = segment.end(&core.store).map_err(|error| corrupt(group, segment.first, error))?;
         if end.max_time_ms < time_ms || end.last.index < first {
             continue;
         }
-        if let Some(gap) = gap_before(core, group, &past, at)?.filter(|gap| gap.end > first) {
+        if let Some(gap) = gap_before(core, group, &view, at)?.filter(|gap| gap.end > first) {
             return Err(gone(group, gap.start));
         }
         let found = find_time(core, segment, first, time_ms).map_err(|f| corrupt(group, segment.first, f))?;

@@ -6,91 +6,36 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::AtomicU64;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use parking_lot::{Mutex, RwLock};
-use tokio::sync::Notify;
 
 use crate::cache::TailCache;
-use crate::group::Inner;
-use crate::hard::Snapshot;
-use crate::journal::batch::Effect;
+use crate::group::Group;
+use crate::group::state::GroupState;
+use crate::hard_state::Snapshot;
+use crate::jobs::{Job, RewriteQueue};
+use crate::journal::queue::{Queue, clone_error};
 use crate::journal::ring::Ring;
 use crate::options::{LogOptions, Threading};
-use crate::queue::{Queue, copy_of};
-use crate::repair::{Mending, RepairSource};
-use crate::replica_tombstone::Pledges;
-use crate::segment::{History, OpenSegments, rewrite::Rewrites, shares::Shares};
-use crate::types::{EngineStats, GroupId};
-use crate::upkeep::Job;
+use crate::replica_tombstone::ReplicaTombstones;
+use crate::segment::file::Segment;
+use crate::segment::origin::Origin;
+use crate::segment::shared_files::SharedFiles;
+use crate::segment::store::SegmentStore;
+use crate::types::{EngineStats, GroupId, RepairSource};
 use crate::vfs::Vfs;
 
 /// Longest rest of the background between two steps.
-const REST_MAX: Duration = Duration::from_millis(500);
+const DELAY_MAX: Duration = Duration::from_millis(500);
 /// What the background writes at least in a second, when there is something to write.
 const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
 
 /// What a fatal error is reported to: called once, from an engine thread.
 pub type FatalHook = Box<dyn Fn(&str) + Send + Sync>;
-
-/// One group: its state, its history, and whoever waits for it.
-pub(crate) struct Group {
-    pub(crate) id: GroupId,
-    pub(crate) inner: Mutex<Inner>,
-    pub(crate) history: History,
-    /// Signalled when something became durable, was cut, or failed for good.
-    pub(crate) changed: Notify,
-    /// Held while damage is mended.
-    pub(crate) mending: tokio::sync::Mutex<Mending>,
-    /// See [`crate::GroupLog::copied`].
-    pub(crate) copied: AtomicU64,
-}
-
-impl std::fmt::Debug for Group {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Group({})", self.id)
-    }
-}
-
-impl Group {
-    /// An operation on this group reached the disk.
-    pub(crate) fn on_durable(self: &Arc<Self>, core: &Core, epoch: u64, effect: &Effect) {
-        match effect {
-            Effect::Entries(next) => self.inner.lock().durable(epoch, *next),
-            Effect::Cut => {
-                let mut inner = self.inner.lock();
-                inner.cut_written(epoch);
-                inner.drops_durable += 1;
-            }
-            Effect::Purge(first) => {
-                let mut inner = self.inner.lock();
-                inner.drops_durable += 1;
-                inner.first_durable = inner.first_durable.max(*first);
-                drop(inner);
-                core.add_job(Job::Unlink(Arc::clone(self)));
-            }
-            Effect::Retired(end) => self.inner.lock().retired(*end),
-            Effect::Remove => {
-                let mut inner = self.inner.lock();
-                inner.drops_durable = inner.drops; // also of what it has passed
-                drop(inner);
-                core.removing.lock().retain(|group| !Arc::ptr_eq(group, self));
-                core.add_job(Job::Remove(Arc::clone(self)));
-            }
-            Effect::Freed(generation) => {
-                core.ring.freed(*generation, core.options.file_bytes);
-                core.queue.wake();
-            }
-            Effect::Forgotten => {
-                core.removed.lock().remove(&self.id);
-            }
-            Effect::Nothing => return,
-        }
-        self.changed.notify_waiters();
-    }
-}
 
 /// Counters behind [`EngineStats`].
 #[derive(Debug, Default)]
@@ -101,9 +46,9 @@ pub(crate) struct Stats {
     pub(crate) entry_bytes: AtomicU64,
     pub(crate) frames: AtomicU64,
     pub(crate) retired_bytes: AtomicU64,
-    pub(crate) taken_over_bytes: AtomicU64,
+    pub(crate) promoted_bytes: AtomicU64,
     pub(crate) rewritten_bytes: AtomicU64,
-    pub(crate) carried_bytes: AtomicU64,
+    pub(crate) relocated_bytes: AtomicU64,
     pub(crate) sync_us_max: AtomicU64,
     pub(crate) sync_us_total: AtomicU64,
     pub(crate) stalls: AtomicU64,
@@ -127,31 +72,31 @@ pub(crate) struct Core {
     pub(crate) queue: Queue,
     pub(crate) ring: Ring,
     pub(crate) cache: TailCache,
-    pub(crate) open_segments: OpenSegments,
-    pub(crate) shares: Shares,
+    pub(crate) store: SegmentStore,
+    pub(crate) shared_files: SharedFiles,
     pub(crate) stats: Stats,
     pub(crate) groups: RwLock<HashMap<GroupId, Arc<Group>>>,
     /// Removed groups of which something may be left. Locked inside `groups`, where both are.
     pub(crate) removed: Mutex<BTreeSet<GroupId>>,
     /// What groups stand for that have left. Those that have come back keep their room here, and hold what is left of it themselves.
     /// Locked inside `removed`, where both are.
-    pub(crate) pledges: Mutex<Pledges>,
+    pub(crate) tombstones: Mutex<ReplicaTombstones>,
     /// Removed groups whose removal is not yet durable.
     pub(crate) removing: Mutex<Vec<Arc<Group>>>,
     jobs: Mutex<VecDeque<Job>>,
     /// Segments to be rewritten, when there is nothing else to do.
-    pub(crate) rewrites: Rewrites,
+    pub(crate) rewrites: RewriteQueue,
     pub(crate) stopped: OnceLock<(String, io::Error)>,
     pub(crate) hook: OnceLock<FatalHook>,
     /// Where intact copies of damaged entries come from.
-    pub(crate) copies: OnceLock<Arc<dyn RepairSource>>,
+    pub(crate) repair_source: OnceLock<Arc<dyn RepairSource>>,
     /// Stands in for the node where an operation belongs to no group.
     pub(crate) node: Arc<Group>,
 }
 
 impl Core {
     /// Whether the disk has room for a journal file of that size. One that is larger than usual leaves most of the room to others.
-    pub(crate) fn has_room_for(&self, bytes: u64) -> bool {
+    pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
         let times = if bytes > self.options.file_bytes { 4 } else { 1 };
         self.vfs.available_bytes(&self.dir).is_ok_and(|free| free / times >= bytes)
     }
@@ -162,19 +107,19 @@ impl Core {
             queue: Queue::new(options.queue_bytes),
             ring,
             cache: TailCache::new(options.tail_cache_bytes),
-            open_segments: OpenSegments::default(),
-            shares: Shares::default(),
+            store: SegmentStore::new(Arc::clone(&vfs), options.clone()),
+            shared_files: SharedFiles::new(options.file_bytes),
             stats: Stats::default(),
             groups: RwLock::default(),
             removed: Mutex::new(written.removed.clone()),
-            pledges: Mutex::new(written.pledges.clone()),
+            tombstones: Mutex::new(written.tombstones.clone()),
             removing: Mutex::default(),
             jobs: Mutex::default(),
-            rewrites: Rewrites::default(),
+            rewrites: RewriteQueue::default(),
             stopped: OnceLock::new(),
             hook: OnceLock::new(),
-            copies: OnceLock::new(),
-            node: new_group(dir, GroupId(u64::MAX), Inner::default()),
+            repair_source: OnceLock::new(),
+            node: Group::new(dir, GroupId(u64::MAX), GroupState::default()),
             dir: dir.to_owned(),
             options,
             vfs,
@@ -182,14 +127,14 @@ impl Core {
     }
 
     /// Takes over what recovery found, and queues what was left undone.
-    pub(crate) fn restore(&self, found: BTreeMap<GroupId, Inner>, written: &Snapshot) {
+    pub(crate) fn restore(&self, found: BTreeMap<GroupId, GroupState>, written: &Snapshot) {
         let mut groups = self.groups.write();
         for (id, mut inner) in found {
-            inner.replica_tombstone = written.pledges.get(&id).and_then(|replica_tombstone| replica_tombstone.last);
+            inner.replica_tombstone = written.tombstones.get(&id).and_then(|tombstone| tombstone.last);
             groups.insert(id, self.make_group(id, inner));
         }
         for id in &written.removed {
-            let mut gone = Inner::default();
+            let mut gone = GroupState::default();
             gone.removed = true;
             self.add_job(Job::Remove(self.make_group(*id, gone)));
         }
@@ -198,16 +143,16 @@ impl Core {
     /// Background work has just written `bytes` and kept the disk busy for `took`: leaves it to the journal for a
     /// while, so that it goes about twice as fast as the journal fills; unless the ring is short of files, or other
     /// work waits behind this.
-    pub(crate) fn rest_after(&self, took: Duration, bytes: u64) {
-        let can_wait = |job: &Job| matches!(job, Job::Loosen);
-        let urgent = self.ring.is_stopping() || self.ring.is_hurried() || !self.jobs.lock().iter().all(can_wait);
+    pub(crate) fn pace_after(&self, took: Duration, bytes: u64) {
+        let can_wait = |job: &Job| matches!(job, Job::ReclaimSharedFiles);
+        let urgent = self.ring.is_stopping() || self.ring.is_urgent() || !self.jobs.lock().iter().all(can_wait);
         if urgent || self.options.drive == Threading::Manual {
             return;
         }
         let duty = self.options.retire_duty_percent;
         let pace = QUIET_BYTES_PER_SECOND.max(2 * self.ring.fill_rate());
         let spread = Duration::from_secs_f64(bytes as f64 / pace as f64).saturating_sub(took);
-        self.ring.rest((took * (100 - duty) / duty).max(spread).min(REST_MAX));
+        self.ring.sleep((took * (100 - duty) / duty).max(spread).min(DELAY_MAX));
     }
 
     /// Counters since it was opened.
@@ -221,9 +166,9 @@ impl Core {
             frames: stats.frames.load(Relaxed),
             files: self.ring.len() as u64,
             retired_bytes: stats.retired_bytes.load(Relaxed),
-            taken_over_bytes: stats.taken_over_bytes.load(Relaxed),
+            promoted_bytes: stats.promoted_bytes.load(Relaxed),
             rewritten_bytes: stats.rewritten_bytes.load(Relaxed),
-            carried_bytes: stats.carried_bytes.load(Relaxed),
+            relocated_bytes: stats.relocated_bytes.load(Relaxed),
             cache_bytes: self.cache.bytes() as u64,
             queue_bytes: self.queue.bytes() as u64,
             sync_us_max: stats.sync_us_max.load(Relaxed),
@@ -241,8 +186,8 @@ impl Core {
         self.dir.join("groups")
     }
 
-    pub(crate) fn make_group(&self, id: GroupId, inner: Inner) -> Arc<Group> {
-        new_group(&self.dir, id, inner)
+    pub(crate) fn make_group(&self, id: GroupId, inner: GroupState) -> Arc<Group> {
+        Group::new(&self.dir, id, inner)
     }
 
     /// Why nothing works any more, if so.
@@ -258,14 +203,14 @@ impl Core {
     /// A write or sync failed: nothing is certain about the pages behind it, so nothing is tried again.
     pub(crate) fn poison(&self, action: &str, error: &io::Error) {
         let text = format!("cannot {action} in {}: {error}", self.dir.display());
-        if self.stopped.set((text, copy_of(error))).is_err() {
+        if self.stopped.set((text, clone_error(error))).is_err() {
             return;
         }
         let text = self.stopped().unwrap_or_default();
         tracing::error!(error = text, "log engine stopped for good; restart the process");
         self.queue.close();
         self.rewrites.close();
-        self.end_jobs();
+        self.cancel_jobs();
         self.ring.wake();
         self.groups.read().values().for_each(|group| group.changed.notify_waiters());
         if let Some(hook) = self.hook.get() {
@@ -279,7 +224,7 @@ impl Core {
     }
 
     /// Nothing of what waits will be done: whoever waits for it is told.
-    pub(crate) fn end_jobs(&self) {
+    pub(crate) fn cancel_jobs(&self) {
         self.jobs.lock().clear();
     }
 
@@ -290,10 +235,14 @@ impl Core {
     pub(crate) fn has_jobs(&self) -> bool {
         !self.jobs.lock().is_empty() || !self.rewrites.is_empty()
     }
-}
 
-fn new_group(dir: &Path, id: GroupId, inner: Inner) -> Arc<Group> {
-    let history = History::new(id, dir.join("groups").join(id.to_string()));
-    let (inner, changed) = (Mutex::new(inner), Notify::new());
-    Arc::new(Group { id, inner, history, changed, mending: Default::default(), copied: AtomicU64::new(0) })
+    /// Registers a segment that may be part of a shared file.
+    pub(crate) fn track_share(&self, segment: &Segment) {
+        self.shared_files.insert(segment, || self.add_job(Job::ReclaimSharedFiles));
+    }
+
+    /// Unregisters a group's part of a shared file.
+    pub(crate) fn untrack_share(&self, group: GroupId, origin: Origin) {
+        self.shared_files.remove(group, origin, || self.add_job(Job::ReclaimSharedFiles));
+    }
 }

@@ -3,11 +3,15 @@
 //! Plain data, no behaviour beyond conversions. Nothing here knows of files, of raft, or of topics: a group is a
 //! number, an entry is bytes with a place in that group's log.
 
+use std::future::Future;
+use std::ops::Range;
+use std::pin::Pin;
+
 use bytes::Bytes;
 
 /// Indexes of entries and generations of files are below this. No log gets there, and a file that says so is damaged: so
 /// counting on from what was read never overflows.
-pub(crate) const COUNT_END: u64 = 1 << 63;
+pub(crate) const INDEX_LIMIT: u64 = 1 << 63;
 
 /// One replicated log on this node. Ids are chosen by the caller.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -130,7 +134,7 @@ pub struct NewPayload {
 
 /// Decides on each entry of a segment, once and in order; `None` = it stays as it is. Called on the background thread: it
 /// must not wait for anything.
-pub type Decide = Box<dyn FnMut(&Entry) -> Option<NewPayload> + Send>;
+pub type RewriteFn = Box<dyn FnMut(&Entry) -> Option<NewPayload> + Send>;
 
 /// What came of rewriting a segment.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -167,9 +171,9 @@ pub struct EngineStats {
     /// Bytes written into segments that took the place of older ones.
     pub rewritten_bytes: u64,
     /// Bytes of entries in journal files that became segments as they were.
-    pub taken_over_bytes: u64,
+    pub promoted_bytes: u64,
     /// Bytes of uncommitted entries written again at the journal's head so that an old file could be recycled.
-    pub carried_bytes: u64,
+    pub relocated_bytes: u64,
     /// Bytes held by the tail cache.
     pub cache_bytes: u64,
     /// Bytes waiting for the journal's writer.
@@ -182,4 +186,30 @@ pub struct EngineStats {
     pub stalls: u64,
     /// Damaged entries that are whole again.
     pub repaired: u64,
+}
+
+/// Entries whose stored bytes are damaged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct RepairRequest {
+    /// The group.
+    pub group: GroupId,
+    /// Their indexes.
+    pub indexes: Range<u64>,
+    /// Their term; `None` when it is lost, too. Then only committed entries will do.
+    pub term: Option<u64>,
+}
+
+/// What another replica has of them.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RepairData {
+    /// Entries from the first wanted one on, without a gap; perhaps not all.
+    pub entries: Vec<Entry>,
+    /// Index up to which that replica knows its log as committed.
+    pub committed: u64,
+}
+
+/// The other replicas.
+pub trait RepairSource: Send + Sync + 'static {
+    /// Asks them all; answers within a few seconds with what those that answered have.
+    fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>>;
 }

@@ -46,25 +46,19 @@ pub mod task {
 macro_rules! shipped {
     ($($name:ident)*) => {
         $(#[allow(dead_code, unreachable_pub, missing_docs, reason = "a part of another crate")]
-        mod $name {
+        pub(crate) mod $name {
             include!(concat!(env!("OUT_DIR"), "/", stringify!($name), ".rs"));
         })*
     };
 }
-shipped!(cache channel error frame group hard replica_tombstone queue buffer_pool types);
+shipped!(cache channel error frame hard_state replica_tombstone queue buffer_pool types);
 
-/// What the log engine's files expect of the rest of it.
-mod segment {
-    pub(crate) mod file {
-        /// No model writes segments.
-        pub(crate) const START: u64 = 64;
-    }
-}
+mod group {
+    shipped!(slots state);
 
-mod shared {
-    /// A group's state, without its history.
+    /// Stands in for the engine's group: the log state, without segments.
     #[derive(Debug, Default)]
     pub(crate) struct Group {
-        pub(crate) inner: crate::Mutex<crate::group::Inner>,
+        pub(crate) inner: crate::Mutex<state::GroupState>,
     }
 }

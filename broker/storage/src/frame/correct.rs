@@ -8,7 +8,7 @@
 //! nothing but its checksum: one that a single bit *could* put right has rotted and was not torn, and that is all that
 //! is concluded from it. The right bytes come from another replica.
 
-use super::{HEADER, Place, decode, u32_at};
+use super::{FileSalt, HEADER, decode, u32_at};
 
 /// Longest payload that is looked at: in longer ones a place is found by chance too often.
 const PAYLOAD_MAX: usize = 64 << 10;
@@ -60,22 +60,22 @@ fn wrong_bytes(len: usize, difference: u32) -> impl Iterator<Item = (usize, u8)>
 
 /// The header that stood at `pos` of `place` behind the frame with header crc `prev` (`None` = not known), when exactly
 /// one of its bytes is wrong now.
-pub(crate) fn correct_header(raw: &[u8], place: &Place, pos: u64, prev: Option<u32>) -> Option<[u8; HEADER]> {
+pub(crate) fn correct_header(raw: &[u8], salt: &FileSalt, pos: u64, prev: Option<u32>) -> Option<[u8; HEADER]> {
     let raw: [u8; HEADER] = raw.get(..HEADER)?.try_into().ok()?;
-    let difference = place.crc(pos, &raw[4..]) ^ u32_at(&raw, 0);
+    let difference = salt.crc(pos, &raw[4..]) ^ u32_at(&raw, 0);
     let in_checksum =
         (0..4).filter(|at| difference & !(0xFF << (8 * at)) == 0).map(|at| (at, difference.to_le_bytes()[at]));
     let in_rest = wrong_bytes(HEADER - 4, difference).map(|(at, byte)| (at + 4, byte));
     in_checksum.chain(in_rest).find_map(|(at, byte)| {
         let mut header = raw;
         header[at] ^= byte;
-        let read = decode(&header, place, pos)?;
+        let read = decode(&header, salt, pos)?;
         prev.is_none_or(|prev| prev == read.prev).then_some(header)
     })
 }
 
 /// The bytes with this checksum, when one of them is wrong now. Only for a few of them: see the module.
-pub(crate) fn correct_few(bytes: &[u8], crc: u32) -> Option<Vec<u8>> {
+pub(crate) fn correct_short(bytes: &[u8], crc: u32) -> Option<Vec<u8>> {
     let (at, byte) = wrong_bytes(bytes.len(), crc32fast::hash(bytes) ^ crc).next()?;
     let mut right = bytes.to_vec();
     right[at] ^= byte;
@@ -85,7 +85,7 @@ pub(crate) fn correct_few(bytes: &[u8], crc: u32) -> Option<Vec<u8>> {
 /// Whether the payload at `pos` of its file was whole once: all but one of its bits are as they were, and no torn write
 /// leaves that behind. One may: where a sector that never came holds but one byte of the payload, or zeros but for one.
 /// By chance another bit explains one in 8,000 torn payloads of 64 KiB. If any other byte would do, it were one in 250.
-pub(crate) fn has_rotted(payload: &[u8], pos: u64, crc: u32) -> bool {
+pub(crate) fn is_bit_rot(payload: &[u8], pos: u64, crc: u32) -> bool {
     if payload.len() > PAYLOAD_MAX {
         return false;
     }
@@ -105,32 +105,38 @@ pub(crate) fn has_rotted(payload: &[u8], pos: u64, crc: u32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::frame::{Head, Kind};
+    use crate::frame::{FrameHeader, Kind};
     use crate::types::GroupId;
 
     #[test]
     fn any_wrong_byte_of_a_header_is_put_right() {
-        let place = Place::journal(3, 77);
-        let head =
-            Head { len: 5, payload_crc: 9, term: 4, index: 1_000, mark: 7, ..Head::bare(Kind::Entry, GroupId(8)) };
-        let right = head.encode(&place, 4096, 12345, 4096);
+        let salt = FileSalt::journal(3, 77);
+        let head = FrameHeader {
+            len: 5,
+            payload_crc: 9,
+            term: 4,
+            index: 1_000,
+            mark: 7,
+            ..FrameHeader::bare(Kind::Entry, GroupId(8))
+        };
+        let right = head.encode(&salt, 4096, 12345, 4096);
         for at in 0..HEADER {
             for wrong in 1..=255 {
                 let mut raw = right;
                 raw[at] ^= wrong;
-                assert_eq!(correct_header(&raw, &place, 4096, Some(12345)), Some(right), "byte {at}");
+                assert_eq!(correct_header(&raw, &salt, 4096, Some(12345)), Some(right), "byte {at}");
             }
         }
         let mut raw = right;
         raw[20] ^= 1;
-        assert_eq!(correct_header(&raw, &place, 4096, None), Some(right));
-        assert_eq!(correct_header(&raw, &place, 4096, Some(1)), None, "behind another frame");
-        assert_eq!(correct_header(&raw, &place, 4104, Some(12345)), None, "at another place");
-        assert_eq!(correct_header(&raw, &Place::journal(3, 76), 4096, Some(12345)), None, "of an earlier use");
+        assert_eq!(correct_header(&raw, &salt, 4096, None), Some(right));
+        assert_eq!(correct_header(&raw, &salt, 4096, Some(1)), None, "behind another frame");
+        assert_eq!(correct_header(&raw, &salt, 4104, Some(12345)), None, "at another place");
+        assert_eq!(correct_header(&raw, &FileSalt::journal(3, 76), 4096, Some(12345)), None, "of an earlier use");
         raw[60] ^= 1;
-        assert_eq!(correct_header(&raw, &place, 4096, Some(12345)), None, "two wrong bytes");
-        assert_eq!(correct_header(&[0; HEADER], &place, 4096, Some(12345)), None);
-        assert_eq!(correct_header(&right[..HEADER - 1], &place, 4096, None), None);
+        assert_eq!(correct_header(&raw, &salt, 4096, Some(12345)), None, "two wrong bytes");
+        assert_eq!(correct_header(&[0; HEADER], &salt, 4096, Some(12345)), None);
+        assert_eq!(correct_header(&right[..HEADER - 1], &salt, 4096, None), None);
     }
 
     #[test]
@@ -140,11 +146,11 @@ mod tests {
         for at in (0..right.len()).step_by(37) {
             let mut rotten = right.clone();
             rotten[at] ^= 0x10;
-            assert!(has_rotted(&rotten, 8, crc));
-            assert_eq!(correct_few(&rotten, crc), Some(right.clone()));
+            assert!(is_bit_rot(&rotten, 8, crc));
+            assert_eq!(correct_short(&rotten, crc), Some(right.clone()));
             let mut torn = right.clone();
             torn[at..].fill(0);
-            assert!(right.len() - at < 3 || !has_rotted(&torn, 8, crc), "cut at {at}");
+            assert!(right.len() - at < 3 || !is_bit_rot(&torn, 8, crc), "cut at {at}");
         }
     }
 
@@ -153,14 +159,14 @@ mod tests {
         let mut right = vec![7; 1025];
         let crc = crc32fast::hash(&right);
         right[1024] ^= 0x10;
-        assert!(!has_rotted(&right, 4096, crc), "the last byte has a sector of its own");
-        assert!(has_rotted(&right, 4095, crc), "it has company that did come");
+        assert!(!is_bit_rot(&right, 4096, crc), "the last byte has a sector of its own");
+        assert!(is_bit_rot(&right, 4095, crc), "it has company that did come");
         let mut zeros = vec![7; 512];
         zeros.resize(1024, 0);
         zeros[700] = 1;
         let crc = crc32fast::hash(&zeros);
         zeros[700] = 0;
-        assert!(!has_rotted(&zeros, 4096, crc));
-        assert!(has_rotted(&zeros, 4096 + 300, crc), "a part of its sector did come");
+        assert!(!is_bit_rot(&zeros, 4096, crc));
+        assert!(is_bit_rot(&zeros, 4096 + 300, crc), "a part of its sector did come");
     }
 }

@@ -5,15 +5,15 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::direct::{BLOCK, Direct, pad_of};
+use super::file::JournalFile;
 use super::header::FileHeader;
-use super::ring::JournalFile;
-use crate::frame::{Head, Place, size_of};
+use crate::frame::{FileSalt, FrameHeader, size_of};
 
 /// Where the writer stands.
 pub(crate) struct Active {
     pub(crate) file: Arc<JournalFile>,
     pub(crate) header: FileHeader,
-    pub(crate) place: Place,
+    pub(crate) salt: FileSalt,
     /// Where the next frame goes.
     pub(crate) pos: u64,
     /// Header crc of the last frame.
@@ -27,7 +27,7 @@ pub(crate) struct Active {
 impl Active {
     /// The frame that fills the last block, where blocks are written directly and end in the middle. Never so long that
     /// it takes the room which the seal needs.
-    pub(crate) fn padding(&self) -> Option<(Head, Bytes)> {
+    pub(crate) fn padding(&self) -> Option<(FrameHeader, Bytes)> {
         self.direct.as_ref()?;
         let end = (self.pos + size_of(0)).next_multiple_of(BLOCK);
         let fits = !self.pos.is_multiple_of(BLOCK) && end + size_of(0) <= self.file.bytes;

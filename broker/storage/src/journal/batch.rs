@@ -7,9 +7,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use crate::frame::{HEADER, padding};
-use crate::group::Slot;
-use crate::hard::SegmentEnd;
-use crate::shared::Group;
+use crate::group::Group;
+use crate::group::slots::Slot;
+use crate::hard_state::SegmentEnd;
 use crate::types::FlushCallback;
 
 /// Payloads below this are copied next to their header: cheaper than two more slices.

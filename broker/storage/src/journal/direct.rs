@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use crate::frame::{HEADER, Head, Kind};
+use crate::frame::{FrameHeader, HEADER, Kind};
 use crate::types::GroupId;
 use crate::vfs::VfsFile;
 
@@ -20,10 +20,10 @@ pub(crate) const BLOCK: u64 = 4096;
 const DIRECT_MAX: usize = 64 << 10;
 
 /// A frame of `size` bytes that says nothing; at most a header more than a block.
-pub(crate) fn pad_of(size: u64) -> (Head, Bytes) {
+pub(crate) fn pad_of(size: u64) -> (FrameHeader, Bytes) {
     let zeros = Bytes::from_static(&[0; BLOCK as usize]).slice(..size as usize - HEADER);
     let (len, payload_crc) = (zeros.len() as u32, crc32fast::hash(&zeros));
-    (Head { len, payload_crc, ..Head::bare(Kind::Pad, GroupId::default()) }, zeros)
+    (FrameHeader { len, payload_crc, ..FrameHeader::bare(Kind::Pad, GroupId::default()) }, zeros)
 }
 
 /// A file opened for direct writes, and aligned memory to write from.
@@ -48,7 +48,7 @@ impl Direct {
 
     /// True when a failed write only says that this device or file system does not take writes of this kind: nothing
     /// is uncertain then, and the same bytes can go through the page cache.
-    pub(crate) fn is_refusal(error: &io::Error) -> bool {
+    pub(crate) fn is_unsupported(error: &io::Error) -> bool {
         matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
     }
 

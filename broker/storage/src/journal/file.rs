@@ -2,11 +2,12 @@
 
 use std::collections::HashSet;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use parking_lot::Mutex;
 
-use crate::frame::{Head, Kind, Place};
+use crate::frame::{FileSalt, FrameHeader, Kind};
 use crate::types::GroupId;
 use crate::vfs::VfsFile;
 
@@ -32,17 +33,17 @@ pub(crate) struct JournalFile {
 
 impl JournalFile {
     /// A frame is written to it, or was found in it.
-    pub(crate) fn note(&self, head: &Head) {
-        if matches!(head.kind, Kind::Entry | Kind::Carried) {
+    pub(crate) fn note(&self, head: &FrameHeader) {
+        if matches!(head.kind, Kind::Entry | Kind::Relocated) {
             self.groups.lock().insert(head.group);
         }
-        if matches!(head.kind, Kind::Truncate | Kind::Carried) {
+        if matches!(head.kind, Kind::Truncate | Kind::Relocated) {
             self.cut.lock().as_mut().map(|cut| cut.insert(head.group));
         }
     }
 
     /// Whether all entries that it has of a group, up to the last one that counts, do.
-    pub(crate) fn is_uncut(&self, group: GroupId) -> bool {
+    pub(crate) fn is_contiguous(&self, group: GroupId) -> bool {
         self.cut.lock().as_ref().is_some_and(|cut| !cut.contains(&group))
     }
 
@@ -51,8 +52,8 @@ impl JournalFile {
         is_filled(self.filled_to.load(Relaxed), self.bytes)
     }
 
-    pub(crate) fn place(&self) -> Place {
-        Place::journal(self.slot, self.generation)
+    pub(crate) fn salt(&self) -> FileSalt {
+        FileSalt::journal(self.slot, self.generation)
     }
 }
 
@@ -75,4 +76,9 @@ impl Spare {
 
 fn is_filled(to: u64, bytes: u64) -> bool {
     bytes.saturating_sub(to) <= bytes / 16
+}
+
+/// Name of a ring file.
+pub(crate) fn file_name(slot: u32) -> String {
+    format!("{slot:04}.journal")
 }

@@ -20,7 +20,7 @@
 //! A block with a bad crc says nothing; whether that is a torn write or damage is recovery's to decide.
 
 use crate::frame::{u32_at, u64_at};
-use crate::types::COUNT_END;
+use crate::types::INDEX_LIMIT;
 
 const MAGIC: &[u8; 8] = b"BUSBARJ1";
 /// Format version of the journal.
@@ -78,7 +78,7 @@ impl FileHeader {
     /// Whether a file of `bytes` can begin with it. A checksum does not say that numbers make sense.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
         let has_room = Self::data_start(self.snapshot_bytes.into()) <= self.file_bytes && self.file_bytes <= bytes;
-        has_room && self.oldest <= self.generation && self.generation < COUNT_END
+        has_room && self.oldest <= self.generation && self.generation < INDEX_LIMIT
     }
 
     pub(crate) fn block(&self) -> [u8; 64] {

@@ -4,33 +4,50 @@
 //! behind what is durable, so that the frame chain never gets a hole.
 
 use std::io;
+use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Instant;
 
-use super::active::Active;
-use super::direct::Direct;
-use super::writer::Writer;
-use crate::options::Threading;
-use crate::vfs::write_over;
+use bytes::Bytes;
 
-impl Writer {
+use super::active::Active;
+use super::batch::{Batch, Effect, Finished};
+use super::direct::Direct;
+use super::file::file_name;
+use crate::frame::{FrameHeader, crc_of};
+use crate::group::Group;
+use crate::jobs::Job;
+use crate::options::Threading;
+use crate::shared::Core;
+use crate::vfs::overwrite;
+
+/// The active journal file and the batch that is being built for it.
+pub(super) struct JournalOutput {
+    core: Arc<Core>,
+    pub(super) active: Option<Active>,
+    pub(super) batch: Batch,
+    /// Operations that are written but not synced.
+    pub(super) unsynced: Vec<Finished>,
+    /// When the unsynced operations must be synced.
+    pub(super) deadline: Option<Instant>,
+    /// The file system opens files for direct I/O but rejects the writes.
+    refuses_direct: bool,
+}
+
+impl JournalOutput {
+    pub(super) fn new(core: Arc<Core>, active: Option<Active>) -> JournalOutput {
+        let mut batch = Batch::default();
+        batch.restart(active.as_ref().map_or(0, |active| active.pos));
+        JournalOutput { core, active, batch, unsynced: Vec::new(), deadline: None, refuses_direct: false }
+    }
+
     /// Fills the batch up to a block boundary, so that it, or the next one, can be written directly.
-    fn pad(&mut self) {
+    pub(super) fn pad(&mut self) {
         if self.batch.bytes > 0
             && let Some((head, zeros)) = self.active.as_ref().and_then(Active::padding)
         {
             self.encode(&head, &zeros);
         }
-    }
-
-    /// Writes the batch, and syncs and completes everything written so far when asked to.
-    pub(super) fn flush(&mut self, sync: bool) -> io::Result<()> {
-        if !sync {
-            return self.write_out(false);
-        }
-        self.pad();
-        self.write_out(true)?;
-        self.testify(false)
     }
 
     pub(super) fn write_out(&mut self, sync: bool) -> io::Result<()> {
@@ -39,21 +56,21 @@ impl Writer {
             let slices = self.batch.slices();
             let (start, len) = (self.batch.start, self.batch.bytes);
             // Only behind what is durable: the frame chain must not get a hole.
-            let may = sync && active.synced == start && Direct::takes(start, len);
+            let direct_allowed = sync && active.synced == start && Direct::takes(start, len);
             let began = Instant::now();
-            match active.direct.as_mut().filter(|_| may).map(|direct| direct.write(&slices, start)) {
+            match active.direct.as_mut().filter(|_| direct_allowed).map(|direct| direct.write(&slices, start)) {
                 Some(Ok(())) => {
                     active.synced = active.pos;
                     self.core.stats.note_sync(began.elapsed());
                     self.core.stats.direct_writes.fetch_add(1, Relaxed);
                 }
-                Some(Err(error)) if !Direct::is_refusal(&error) => return Err(error),
+                Some(Err(error)) if !Direct::is_unsupported(&error) => return Err(error),
                 refused => {
                     if let Some(Err(error)) = refused {
                         tracing::warn!(%error, "the disk refuses direct writes: the journal goes through the page cache");
                         (active.direct, self.refuses_direct) = (None, true);
                     }
-                    write_over(&*active.file.file, &slices, start, true)?;
+                    overwrite(&*active.file.file, &slices, start, true)?;
                 }
             }
             let stats = &self.core.stats;
@@ -65,7 +82,7 @@ impl Writer {
         }
         let pos = active.pos;
         self.unsynced.append(&mut self.batch.finished);
-        self.settle();
+        self.record_slots();
         self.batch.restart(pos);
         if sync {
             self.sync()?;
@@ -85,7 +102,7 @@ impl Writer {
         }
         self.deadline = None;
         for finished in std::mem::take(&mut self.unsynced) {
-            finished.group.on_durable(&self.core, finished.epoch, &finished.effect);
+            on_durable(&self.core, &finished.group, finished.epoch, &finished.effect);
             if let Some(done) = finished.done {
                 done(Ok(()));
             }
@@ -94,11 +111,11 @@ impl Writer {
     }
 
     /// What was written has a place now: it can be read from disk and evicted from memory.
-    fn settle(&mut self) {
+    fn record_slots(&mut self) {
         for placed in self.batch.placed.drain(..) {
             let last = placed.from + placed.slots.len() as u64 - 1;
-            placed.group.inner.lock().located(placed.epoch, placed.from, &placed.slots);
-            self.core.cache.note(placed.group, last, placed.cost);
+            placed.group.inner.lock().set_slots(placed.epoch, placed.from, &placed.slots);
+            self.core.cache.mark_evictable(placed.group, last, placed.cost);
         }
         for moved in self.batch.moved.drain(..) {
             let mut inner = moved.group.inner.lock();
@@ -111,4 +128,57 @@ impl Writer {
             self.core.queue.release(std::mem::take(&mut self.batch.released));
         }
     }
+
+    pub(super) fn encode(&mut self, head: &FrameHeader, payload: &Bytes) -> (u64, u64) {
+        let active = self.active.as_mut().expect("a file is active once the first roll is done");
+        let pos = active.pos;
+        let header = head.encode(&active.salt, pos, active.prev, active.synced);
+        (active.prev, active.pos) = (crc_of(&header), pos + head.size());
+        active.file.note(head);
+        self.batch.push(&header, payload);
+        (active.file.generation, pos)
+    }
+
+    pub(super) fn open_direct(&mut self) {
+        let wanted = self.core.options.direct_io && !self.refuses_direct;
+        let Some(active) = self.active.as_mut().filter(|_| wanted) else { return };
+        let path = self.core.journal_dir().join(file_name(active.file.slot));
+        active.direct = self.core.vfs.open_direct(&path, true).map(Direct::new);
+    }
+}
+
+/// An operation on this group reached the disk.
+fn on_durable(core: &Core, group: &Arc<Group>, epoch: u64, effect: &Effect) {
+    match effect {
+        Effect::Entries(next) => group.inner.lock().mark_durable(epoch, *next),
+        Effect::Cut => {
+            let mut inner = group.inner.lock();
+            inner.cut_written(epoch);
+            inner.drops_durable += 1;
+        }
+        Effect::Purge(first) => {
+            let mut inner = group.inner.lock();
+            inner.drops_durable += 1;
+            inner.first_durable = inner.first_durable.max(*first);
+            drop(inner);
+            core.add_job(Job::Unlink(Arc::clone(group)));
+        }
+        Effect::Retired(end) => group.inner.lock().retired(*end),
+        Effect::Remove => {
+            let mut inner = group.inner.lock();
+            inner.drops_durable = inner.drops; // also of what it has passed
+            drop(inner);
+            core.removing.lock().retain(|other| !Arc::ptr_eq(other, group));
+            core.add_job(Job::Remove(Arc::clone(group)));
+        }
+        Effect::Freed(generation) => {
+            core.ring.freed(*generation, core.options.file_bytes);
+            core.queue.wake();
+        }
+        Effect::Forgotten => {
+            core.removed.lock().remove(&group.id);
+        }
+        Effect::Nothing => return,
+    }
+    group.changed.notify_waiters();
 }

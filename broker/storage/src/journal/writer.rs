@@ -13,28 +13,29 @@
 use std::collections::{HashSet, VecDeque};
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use parking_lot::Mutex;
 
 use super::active::Active;
-use super::batch::{Batch, Effect, Finished, Moved, Placed};
-use super::direct::Direct;
-use super::found::file_name;
+use super::batch::{Effect, Finished, Moved, Placed};
+use super::file::JournalFile;
 use super::header::FileHeader;
-use super::ring::JournalFile;
-use super::witness::Testimony;
-use crate::frame::{Head, Kind, crc_of, size_of};
-use crate::group::Slot;
-use crate::hard::Snapshot;
-use crate::queue::{Op, Pending, copy_of, take_relief};
-use crate::shared::{Core, Group};
+use super::output::JournalOutput;
+use super::queue::{Op, Pending, clone_error, take_space_freeing};
+use super::superblock::SuperblockWriter;
+use crate::frame::{FrameHeader, Kind, size_of};
+use crate::group::Group;
+use crate::group::slots::Slot;
+use crate::hard_state::Snapshot;
+use crate::shared::Core;
 use crate::types::{GroupId, Position};
 
 /// Silence after which the last batch gets its proof.
-const PROVE_AFTER: Duration = Duration::from_secs(1);
+const CONFIRM_AFTER: Duration = Duration::from_secs(1);
 
 /// How a step ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,35 +45,29 @@ pub(crate) enum Step {
     /// Nothing is queued.
     Idle,
     /// Something is queued but the ring has no file for it.
-    NoRoom,
+    NoSpace,
     /// The queue is closed and empty; everything is durable.
     Closed,
 }
 
 /// See the module.
 pub(crate) struct Writer {
-    pub(super) core: Arc<Core>,
-    pub(super) active: Option<Active>,
+    core: Arc<Core>,
+    out: JournalOutput,
     generation: u64,
     opened: u64,
-    pub(super) written: Snapshot,
-    pub(super) testimony: Testimony,
+    written: Snapshot,
+    superblock: SuperblockWriter,
     urgent: VecDeque<Pending>,
     normal: VecDeque<Pending>,
     dirty: Vec<Arc<Group>>,
-    pub(super) batch: Batch,
-    /// Written but not synced.
-    pub(super) unsynced: Vec<Finished>,
-    pub(super) deadline: Option<Instant>,
     /// When the last batch gets its proof, if nothing follows.
-    prove_at: Option<Instant>,
+    confirm_at: Option<Instant>,
     stalled: bool,
     /// The closing frame is written.
     closed: bool,
-    /// Direct writes can be opened here, but not made.
-    pub(super) refuses_direct: bool,
     /// What nobody waits for is left until it is due, also by a caller that does not wait.
-    pub(crate) is_patient: bool,
+    pub(crate) honors_deadlines: bool,
 }
 
 impl Writer {
@@ -82,40 +77,34 @@ impl Writer {
         active: Option<Active>,
         generation: u64,
         opened: u64,
-        (written, witness_turn): (Snapshot, usize),
+        (written, next_superblock): (Snapshot, usize),
     ) -> Writer {
-        let mut batch = Batch::default();
-        batch.restart(active.as_ref().map_or(0, |active| active.pos));
         Writer {
+            out: JournalOutput::new(Arc::clone(&core), active),
             core,
-            active,
             generation,
             opened,
             written,
-            testimony: Testimony::new(witness_turn),
+            superblock: SuperblockWriter::new(next_superblock),
             urgent: VecDeque::new(),
             normal: VecDeque::new(),
             dirty: Vec::new(),
-            batch,
-            unsynced: Vec::new(),
-            deadline: None,
-            prove_at: None,
+            confirm_at: None,
             stalled: false,
             closed: false,
-            refuses_direct: false,
-            is_patient: false,
+            honors_deadlines: false,
         }
     }
 
     /// Notes in the journal that the engine was opened once more, which also sets this run's frames apart from
     /// whatever an earlier run may have left behind them.
     pub(crate) fn begin(&mut self) -> io::Result<()> {
-        self.open_direct();
+        self.out.open_direct();
         self.note_opened(0)
     }
 
-    fn note_opened(&mut self, flavour: u8) -> io::Result<()> {
-        let head = Head { flavour, index: self.opened, ..Head::bare(Kind::Opened, GroupId::default()) };
+    fn note_opened(&mut self, subtype: u8) -> io::Result<()> {
+        let head = FrameHeader { subtype, index: self.opened, ..FrameHeader::bare(Kind::Opened, GroupId::default()) };
         if self.frame(&head, &Bytes::new(), true)?.is_none() {
             return Err(io::Error::other("the journal has no file to begin with"));
         }
@@ -131,13 +120,15 @@ impl Writer {
             let since = *stuck.get_or_insert_with(Instant::now);
             match step {
                 Ok(Step::Closed) => {
-                    return self.end(&io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closed"));
+                    return self.shut_down(&io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closed"));
                 }
-                Ok(Step::NoRoom) if self.core.queue.is_closed() && since.elapsed() > self.core.options.append_wait => {
-                    return self
-                        .end(&io::Error::new(io::ErrorKind::StorageFull, "closed while the journal had no room"));
+                Ok(Step::NoSpace) if self.core.queue.is_closed() && since.elapsed() > self.core.options.append_wait => {
+                    return self.shut_down(&io::Error::new(
+                        io::ErrorKind::StorageFull,
+                        "closed while the journal had no room",
+                    ));
                 }
-                Ok(Step::NoRoom) => self.core.queue.pause(Duration::from_millis(10)),
+                Ok(Step::NoSpace) => self.core.queue.wait_for_work(Duration::from_millis(10)),
                 Ok(Step::Busy | Step::Idle) => stuck = None,
                 Err(error) => return self.fail(&error),
             }
@@ -147,17 +138,17 @@ impl Writer {
     /// Fails everything that waits, and stops for good.
     pub(crate) fn fail(&mut self, error: &io::Error) {
         self.core.poison("write the journal", error);
-        self.end(error);
+        self.shut_down(error);
     }
 
     /// Nothing will be written any more.
-    pub(crate) fn end(&mut self, error: &io::Error) {
-        let left = self.core.queue.end();
-        let finished = self.unsynced.drain(..).chain(self.batch.finished.drain(..));
+    pub(crate) fn shut_down(&mut self, error: &io::Error) {
+        let left = self.core.queue.shut_down();
+        let finished = self.out.unsynced.drain(..).chain(self.out.batch.finished.drain(..));
         for done in finished.filter_map(|f| f.done) {
-            done(Err(copy_of(error)));
+            done(Err(clone_error(error)));
         }
-        let mut released = std::mem::take(&mut self.batch.released);
+        let mut released = std::mem::take(&mut self.out.batch.released);
         for pending in self.urgent.drain(..).chain(self.normal.drain(..)).chain(left) {
             released += pending.bytes;
             pending.fail(error);
@@ -168,7 +159,7 @@ impl Writer {
     /// Writes what is queued, as far as one batch goes.
     pub(crate) fn step(&mut self, wait: bool) -> io::Result<Step> {
         let empty = self.urgent.is_empty() && self.normal.is_empty();
-        let until = [self.deadline, self.prove_at].into_iter().flatten().min();
+        let until = [self.out.deadline, self.confirm_at].into_iter().flatten().min();
         let taken = self.core.queue.take(wait && empty, until);
         self.urgent.extend(taken.urgent);
         self.normal.extend(taken.normal);
@@ -176,76 +167,76 @@ impl Writer {
         if self.urgent.is_empty() && self.normal.is_empty() {
             return self.idle(taken.closed, wait && empty);
         }
-        if self.core.ring.turns_early() {
+        if self.core.ring.should_roll_early() {
             self.roll(false)?;
         }
-        let before = self.batch.frames;
-        let mut room = self.fill(true)?;
+        let before = self.out.batch.frames;
+        let mut has_space = self.fill(true)?;
         // A carried entry must never come behind a truncation that was asked for later: urgent first, completely.
         if self.urgent.is_empty() && !self.normal.is_empty() {
-            room &= self.core.ring.is_open() && self.fill_committed()? && self.fill(false)?;
+            has_space &= self.core.ring.is_open() && self.fill_committed()? && self.fill(false)?;
         }
-        let relieved = !room && self.relieve();
-        let progressed = relieved || self.batch.frames != before || !self.batch.finished.is_empty();
-        let (began, bytes) = (Instant::now(), self.batch.bytes as u64);
-        let due = self.deadline.is_some_and(|at| began >= at);
-        self.flush(self.batch.sync || due)?;
-        self.prove_at = (wait || self.is_patient).then(|| Instant::now() + PROVE_AFTER);
-        self.note_stall(!room);
-        if wait && room {
-            let hold = self.core.ring.fair_time(bytes).saturating_sub(began.elapsed());
+        let reordered = !has_space && self.prioritize_space_freeing();
+        let progressed = reordered || self.out.batch.frames != before || !self.out.batch.finished.is_empty();
+        let (began, bytes) = (Instant::now(), self.out.batch.bytes as u64);
+        let due = self.out.deadline.is_some_and(|at| began >= at);
+        self.flush(self.out.batch.sync || due)?;
+        self.confirm_at = (wait || self.honors_deadlines).then(|| Instant::now() + CONFIRM_AFTER);
+        self.note_stall(!has_space);
+        if wait && has_space {
+            let hold = self.core.ring.throttle_time(bytes).saturating_sub(began.elapsed());
             if !hold.is_zero() {
-                self.core.ring.note_held_back();
+                self.core.ring.note_throttled();
                 std::thread::park_timeout(hold);
             }
         }
-        Ok(if room || progressed { Step::Busy } else { Step::NoRoom })
+        Ok(if has_space || progressed { Step::Busy } else { Step::NoSpace })
     }
 
     fn idle(&mut self, closed: bool, waited: bool) -> io::Result<Step> {
-        let waited = waited || self.is_patient;
+        let waited = waited || self.honors_deadlines;
         if closed {
             if !std::mem::replace(&mut self.closed, true) {
                 self.flush(true)?; // so far committed positions can be noted
                 self.fill_committed()?;
                 self.flush(true)?;
                 // Its `synced` proves at the next start that all before it was durable; without room it goes without.
-                if self.active.as_ref().is_some_and(|active| !active.is_full()) {
+                if self.out.active.as_ref().is_some_and(|active| !active.is_full()) {
                     self.note_opened(1)?;
                 }
-                self.testify(true)?;
+                self.write_superblock(true)?;
             }
             return Ok(Step::Closed);
         }
-        let due = self.deadline.is_some_and(|at| !waited || Instant::now() >= at);
+        let due = self.out.deadline.is_some_and(|at| !waited || Instant::now() >= at);
         if due {
             self.flush(true)?;
             return Ok(Step::Busy);
         }
-        if self.prove_at.is_some_and(|at| waited && Instant::now() >= at) {
-            self.prove()?;
+        if self.confirm_at.is_some_and(|at| waited && Instant::now() >= at) {
+            self.confirm_last_batch()?;
         }
         Ok(Step::Idle)
     }
 
     /// Committed positions that wait for the next write come along.
-    fn prove(&mut self) -> io::Result<()> {
-        self.prove_at = None;
+    fn confirm_last_batch(&mut self) -> io::Result<()> {
+        self.confirm_at = None;
         self.dirty.extend(self.core.queue.take_dirty());
-        let room = self.core.ring.is_open() && self.fill_committed()?;
-        if room && self.active.as_ref().is_some_and(|active| !active.is_full()) {
-            self.frame(&Head::bare(Kind::Pad, GroupId::default()), &Bytes::new(), false)?;
+        let has_space = self.core.ring.is_open() && self.fill_committed()?;
+        if has_space && self.out.active.as_ref().is_some_and(|active| !active.is_full()) {
+            self.frame(&FrameHeader::bare(Kind::Pad, GroupId::default()), &Bytes::new(), false)?;
         }
         self.flush(true)?;
-        self.testify(true)
+        self.write_superblock(true)
     }
 
     /// The ring has no room, and on a full disk gets none before something is removed: that goes first, if there is such a thing.
-    fn relieve(&mut self) -> bool {
-        let relief = take_relief(&mut self.normal);
-        let is_any = !relief.is_empty();
+    fn prioritize_space_freeing(&mut self) -> bool {
+        let freeing = take_space_freeing(&mut self.normal);
+        let is_any = !freeing.is_empty();
         let mut first = 0;
-        for pending in relief {
+        for pending in freeing {
             // What is urgent may be waiting for that very room; but each group's order stays.
             let own = self.urgent.iter().rposition(|urgent| Arc::ptr_eq(&urgent.group, &pending.group));
             self.urgent.insert(own.map_or(first, |own| own + 1), pending);
@@ -264,8 +255,8 @@ impl Writer {
             );
         }
         if stalled || self.stalled {
-            let is_halfway = self.normal.front().is_some_and(|first| first.written > 0);
-            self.core.ring.note_halfway(stalled && is_halfway);
+            let has_partial_append = self.normal.front().is_some_and(|first| first.written > 0);
+            self.core.ring.set_partial_append(stalled && has_partial_append);
         }
         self.stalled = stalled;
     }
@@ -273,12 +264,12 @@ impl Writer {
     /// Turns one lane's operations into frames; false when the ring has no room for the rest.
     fn fill(&mut self, urgent: bool) -> io::Result<bool> {
         loop {
-            if self.batch.bytes >= self.core.options.batch_bytes {
+            if self.out.batch.bytes >= self.core.options.batch_bytes {
                 return Ok(true);
             }
             let lane = if urgent { &mut self.urgent } else { &mut self.normal };
             let Some(mut pending) = lane.pop_front() else { return Ok(true) };
-            let placed = match self.place(&mut pending, urgent) {
+            let placed = match self.encode_op(&mut pending, urgent) {
                 Ok(placed) => placed,
                 Err(error) => {
                     pending.fail(&error);
@@ -290,8 +281,8 @@ impl Writer {
                 lane.push_front(pending);
                 return Ok(false);
             }
-            self.batch.sync |= pending.sync;
-            self.batch.released += pending.bytes;
+            self.out.batch.sync |= pending.sync;
+            self.out.batch.released += pending.bytes;
             let effect = match pending.op {
                 Op::Entries(entries) => entries.last().map_or(Effect::Nothing, |last| Effect::Entries(last.index + 1)),
                 Op::Truncate(..) => Effect::Cut,
@@ -300,10 +291,10 @@ impl Writer {
                 Op::Remove(_) => Effect::Remove,
                 Op::Freed(generation) => Effect::Freed(generation),
                 Op::Forget => Effect::Forgotten,
-                Op::Vote(_) | Op::Carry(_) | Op::Barrier => Effect::Nothing,
+                Op::Vote(_) | Op::Relocate(_) | Op::Barrier => Effect::Nothing,
             };
             let Pending { group, epoch, done, .. } = pending;
-            self.batch.finished.push(Finished { group, epoch, effect, done });
+            self.out.batch.finished.push(Finished { group, epoch, effect, done });
         }
     }
 
@@ -315,10 +306,10 @@ impl Writer {
             let (at, is_all) = {
                 let mut inner = group.inner.lock();
                 let at = inner.committed().filter(|_| !inner.removed);
-                let is_all = inner.removed || at == inner.now.committed;
+                let is_all = inner.removed || at == inner.hard.committed;
                 inner.committed_dirty = !is_all;
                 // What is purged counts as committed, once that is written.
-                let purged = inner.now.purged.map(|purged| purged.index);
+                let purged = inner.hard.purged.map(|purged| purged.index);
                 (at.filter(|at| Some(at.index) > purged), is_all)
             };
             let noted = self.written.groups.get(&group.id).and_then(|hard| hard.committed);
@@ -338,40 +329,45 @@ impl Writer {
     }
 
     /// Writes one operation's frames; false when the ring has no room for the rest of them.
-    fn place(&mut self, pending: &mut Pending, urgent: bool) -> io::Result<bool> {
+    fn encode_op(&mut self, pending: &mut Pending, urgent: bool) -> io::Result<bool> {
         let id = pending.group.id;
         let none = Bytes::new();
         let (head, payload) = match &pending.op {
-            Op::Entries(_) => return self.place_entries(pending),
-            Op::Carry(_) => return self.place_carried(pending),
+            Op::Entries(_) => return self.encode_entries(pending),
+            Op::Relocate(_) => return self.encode_relocated(pending),
             Op::Barrier => return Ok(true),
             Op::Truncate(after, (term, mark)) => {
-                let (flavour, index) = (u8::from(after.is_some()), after.unwrap_or(0));
-                (Head { flavour, index, term: *term, mark: *mark, ..Head::bare(Kind::Truncate, id) }, none)
+                let (subtype, index) = (u8::from(after.is_some()), after.unwrap_or(0));
+                (
+                    FrameHeader { subtype, index, term: *term, mark: *mark, ..FrameHeader::bare(Kind::Truncate, id) },
+                    none,
+                )
             }
             Op::Vote(vote) => {
                 let at = Position { term: vote.term, index: vote.node };
-                (Head { flavour: u8::from(vote.committed), ..positioned(Kind::Vote, id, at) }, none)
+                (FrameHeader { subtype: u8::from(vote.committed), ..positioned(Kind::Vote, id, at) }, none)
             }
             Op::Purge(at, _) => (positioned(Kind::Purge, id, *at), none),
-            Op::Remove(lives_on) => (Head { flavour: u8::from(*lives_on), ..Head::bare(Kind::Remove, id) }, none),
-            Op::Forget => (Head::bare(Kind::Forget, id), none),
-            Op::Freed(generation) => (Head { index: *generation, ..Head::bare(Kind::Freed, id) }, none),
+            Op::Remove(keep_tombstone) => {
+                (FrameHeader { subtype: u8::from(*keep_tombstone), ..FrameHeader::bare(Kind::Remove, id) }, none)
+            }
+            Op::Forget => (FrameHeader::bare(Kind::Forget, id), none),
+            Op::Freed(generation) => (FrameHeader { index: *generation, ..FrameHeader::bare(Kind::Freed, id) }, none),
             Op::Retired(end) => {
                 let payload = Bytes::copy_from_slice(&end.encode());
                 let (len, payload_crc) = (payload.len() as u32, crc32fast::hash(&payload));
-                (Head { len, payload_crc, ..Head::bare(Kind::Retired, id) }, payload)
+                (FrameHeader { len, payload_crc, ..FrameHeader::bare(Kind::Retired, id) }, payload)
             }
         };
         Ok(self.frame(&head, &payload, urgent)?.is_some())
     }
 
-    fn place_entries(&mut self, pending: &mut Pending) -> io::Result<bool> {
+    fn encode_entries(&mut self, pending: &mut Pending) -> io::Result<bool> {
         let Op::Entries(entries) = &pending.op else { return Ok(true) };
         let rest = &entries[pending.written..];
         let mut slots = Vec::with_capacity(rest.len());
         for entry in rest {
-            let head = Head::of_entry(Kind::Entry, pending.group.id, entry);
+            let head = FrameHeader::of_entry(Kind::Entry, pending.group.id, entry);
             let Some((generation, pos)) = self.frame(&head, &entry.payload, false)? else { break };
             slots.push(Slot::new(generation, pos, (entry.term, entry.mark, entry.time_ms), head.len));
         }
@@ -381,29 +377,29 @@ impl Writer {
         pending.written += slots.len();
         let complete = pending.written == entries.len();
         let (group, epoch, from) = (Arc::clone(&pending.group), pending.epoch, first.index);
-        self.batch.placed.push(Placed { group, epoch, from, slots, cost });
+        self.out.batch.placed.push(Placed { group, epoch, from, slots, cost });
         Ok(complete)
     }
 
-    fn place_carried(&mut self, pending: &mut Pending) -> io::Result<bool> {
-        let Op::Carry(entries) = &pending.op else { return Ok(true) };
-        for carried in &entries[pending.written..] {
-            let head = carried.head;
-            let Some((generation, pos)) = self.frame(&head, &carried.payload, true)? else { return Ok(false) };
+    fn encode_relocated(&mut self, pending: &mut Pending) -> io::Result<bool> {
+        let Op::Relocate(entries) = &pending.op else { return Ok(true) };
+        for relocated in &entries[pending.written..] {
+            let head = relocated.head;
+            let Some((generation, pos)) = self.frame(&head, &relocated.payload, true)? else { return Ok(false) };
             let slot = Slot::new(generation, pos, (head.term, head.mark, head.time_ms), head.len);
             let (group, index, from, repaired) =
-                (Arc::clone(&pending.group), head.index, carried.from, carried.repaired);
-            self.batch.moved.push(Moved { group, index, from, slot, repaired });
-            self.core.stats.carried_bytes.fetch_add(head.size(), Relaxed);
+                (Arc::clone(&pending.group), head.index, relocated.from, relocated.repaired);
+            self.out.batch.moved.push(Moved { group, index, from, slot, repaired });
+            self.core.stats.relocated_bytes.fetch_add(head.size(), Relaxed);
             pending.written += 1;
         }
         Ok(true)
     }
 
     /// Encodes one frame into the batch; returns generation and position, or `None` when the ring has no room.
-    fn frame(&mut self, head: &Head, payload: &Bytes, urgent: bool) -> io::Result<Option<(u64, u64)>> {
+    fn frame(&mut self, head: &FrameHeader, payload: &Bytes, urgent: bool) -> io::Result<Option<(u64, u64)>> {
         let size = head.size();
-        let fits = self.active.as_ref().is_some_and(|a| a.pos + size + size_of(0) <= a.file.bytes);
+        let fits = self.out.active.as_ref().is_some_and(|a| a.pos + size + size_of(0) <= a.file.bytes);
         if !fits {
             self.check_fits_empty(size)?;
             if !self.roll(urgent)? {
@@ -411,7 +407,7 @@ impl Writer {
             }
         }
         self.written.apply(head, payload).expect("the writer's own frames agree with its state");
-        Ok(Some(self.encode(head, payload)))
+        Ok(Some(self.out.encode(head, payload)))
     }
 
     /// An error when not even a new file has room for a frame: nothing may ever be written over a file's end.
@@ -427,22 +423,12 @@ impl Writer {
         Err(io::Error::new(io::ErrorKind::InvalidInput, text))
     }
 
-    pub(super) fn encode(&mut self, head: &Head, payload: &Bytes) -> (u64, u64) {
-        let active = self.active.as_mut().expect("a file is active once the first roll is done");
-        let pos = active.pos;
-        let header = head.encode(&active.place, pos, active.prev, active.synced);
-        (active.prev, active.pos) = (crc_of(&header), pos + head.size());
-        active.file.note(head);
-        self.batch.push(&header, payload);
-        (active.file.generation, pos)
-    }
-
     /// Seals the active file and begins the next; false when there is none to take.
     fn roll(&mut self, urgent: bool) -> io::Result<bool> {
         let Some(spare) = self.core.ring.take_spare(urgent) else { return Ok(false) };
-        if self.active.is_some() {
-            self.encode(&Head::bare(Kind::Seal, GroupId::default()), &Bytes::new());
-            self.write_out(true)?;
+        if self.out.active.is_some() {
+            self.out.encode(&FrameHeader::bare(Kind::Seal, GroupId::default()), &Bytes::new());
+            self.out.write_out(true)?;
         }
         self.generation += 1;
         let snapshot = self.written.encode();
@@ -467,23 +453,32 @@ impl Writer {
             is_shared: AtomicBool::new(false),
             filled_to: spare.filled_to.into(),
         });
-        self.batch.restart(0);
-        self.batch.gather(&header.encode(&snapshot));
-        let (place, prev) = (file.place(), header.chain());
+        self.out.batch.restart(0);
+        self.out.batch.gather(&header.encode(&snapshot));
+        let (salt, prev) = (file.salt(), header.chain());
         self.core.ring.rolled(Arc::clone(&file));
-        self.active = Some(Active { file, header, place, pos, prev, synced: 0, direct: None });
-        self.open_direct();
+        self.out.active = Some(Active { file, header, salt, pos, prev, synced: 0, direct: None });
+        self.out.open_direct();
         Ok(true)
     }
 
-    fn open_direct(&mut self) {
-        let wanted = self.core.options.direct_io && !self.refuses_direct;
-        let Some(active) = self.active.as_mut().filter(|_| wanted) else { return };
-        let path = self.core.journal_dir().join(file_name(active.file.slot));
-        active.direct = self.core.vfs.open_direct(&path, true).map(Direct::new);
+    /// Writes the batch, and syncs and completes everything written so far when asked to.
+    fn flush(&mut self, sync: bool) -> io::Result<()> {
+        if !sync {
+            return self.out.write_out(false);
+        }
+        self.out.pad();
+        self.out.write_out(true)?;
+        self.write_superblock(false)
+    }
+
+    /// Writes the superblock if one is due, or if `now` is set and the journal has grown.
+    fn write_superblock(&mut self, now: bool) -> io::Result<()> {
+        let Some(active) = &self.out.active else { return Ok(()) };
+        self.superblock.write(&self.core, active, &self.written, now)
     }
 }
 
-fn positioned(kind: Kind, group: GroupId, at: Position) -> Head {
-    Head { term: at.term, index: at.index, ..Head::bare(kind, group) }
+fn positioned(kind: Kind, group: GroupId, at: Position) -> FrameHeader {
+    FrameHeader { term: at.term, index: at.index, ..FrameHeader::bare(kind, group) }
 }

@@ -14,50 +14,49 @@
 //! Invariants: nothing below `end` is ever written again; bytes behind `end` of a growing segment belong to nobody. A
 //! sealed segment may be replaced as a whole, see [`super::rewrite`]: whoever reads the old file goes on with it.
 
-use std::io;
+use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
 
 use parking_lot::Mutex;
 
-use super::index::{Point, PointMaker, decode_points};
+use super::index::{IndexBuilder, IndexPoint, decode_points};
 use super::origin::{Origin, read_end};
-use super::survey::{Mark, end_by_frames};
-use crate::frame::correct::{correct_few, correct_header};
-use crate::frame::{HEADER, Kind, Place, decode, u32_at};
-use crate::hard::{SEGMENT_END, SegmentEnd};
-use crate::journal::scan::{Found, Places, Scanner};
-use crate::shared::Core;
+use super::store::SegmentStore;
+use super::verify::{Cursor, scan_for_end};
+use crate::frame::correct::{correct_header, correct_short};
+use crate::frame::{FileSalt, FrameHeader, HEADER, Kind, decode, u32_at};
+use crate::hard_state::{SEGMENT_END, SEGMENT_HEADER_BYTES, SegmentEnd};
+use crate::scan::{Found, OffsetLookup, Scanner};
 use crate::types::GroupId;
 use crate::vfs::{Open, VfsFile, read_vec};
 
 const MAGIC: &[u8; 8] = b"BUSBARS1";
 const VERSION: u32 = 1;
-/// Bytes of the file header.
-pub(crate) const START: u64 = 64;
 /// Bytes of the footer frame.
 pub(crate) const FOOTER: u64 = (HEADER + SEGMENT_END) as u64;
 
 /// Why a segment could not be read.
 #[derive(Debug)]
-pub(crate) enum Fault {
+pub(crate) enum SegmentError {
     /// The file as a whole is not what it was; says where.
     Damaged(String),
     /// This entry, and perhaps more behind it, can't be read; says where.
-    Rotten(u64, String),
+    BadEntry(u64, String),
     Io(io::Error),
 }
 
-impl From<io::Error> for Fault {
-    fn from(error: io::Error) -> Fault {
-        Fault::Io(error)
+impl From<io::Error> for SegmentError {
+    fn from(error: io::Error) -> SegmentError {
+        SegmentError::Io(error)
     }
 }
 
 /// The first bytes of a segment.
-pub(crate) fn header(group: GroupId, first: u64) -> [u8; START as usize] {
-    let mut b = [0; START as usize];
+pub(crate) fn header(group: GroupId, first: u64) -> [u8; SEGMENT_HEADER_BYTES as usize] {
+    let mut b = [0; SEGMENT_HEADER_BYTES as usize];
     b[..8].copy_from_slice(MAGIC);
     b[8..12].copy_from_slice(&VERSION.to_le_bytes());
     b[16..24].copy_from_slice(&group.0.to_le_bytes());
@@ -68,7 +67,7 @@ pub(crate) fn header(group: GroupId, first: u64) -> [u8; START as usize] {
 }
 
 fn is_header(b: &[u8]) -> bool {
-    b.len() == START as usize && &b[..8] == MAGIC && u32_at(b, 60) == crc32fast::hash(&b[..60])
+    b.len() == SEGMENT_HEADER_BYTES as usize && &b[..8] == MAGIC && u32_at(b, 60) == crc32fast::hash(&b[..60])
 }
 
 /// Name of a segment that was written as one.
@@ -81,12 +80,12 @@ pub(crate) fn log_name(first: u64) -> String {
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) file: Arc<dyn VfsFile>,
-    pub(crate) points: Mutex<Vec<Point>>,
+    pub(crate) points: Mutex<Vec<IndexPoint>>,
 }
 
 impl Opened {
     /// Where an entry stands, if its index says so.
-    fn place_of(&self, index: u64) -> Option<u64> {
+    fn offset_of(&self, index: u64) -> Option<u64> {
         let points = self.points.lock();
         points.binary_search_by_key(&index, |point| point.index).ok().map(|at| points[at].pos)
     }
@@ -98,11 +97,11 @@ pub(crate) struct Segment {
     pub(crate) group: GroupId,
     pub(crate) first: u64,
     pub(crate) path: PathBuf,
-    pub(crate) place: Place,
+    pub(crate) salt: FileSalt,
     pub(super) origin: Origin,
     opened: Mutex<Option<Arc<Opened>>>,
     /// It was read or written since it last stood in line for being closed.
-    used: AtomicBool,
+    pub(super) used: AtomicBool,
     /// The file, once another one has taken its name: it can't be opened again.
     pinned: OnceLock<Arc<Opened>>,
     /// `None` until the footer was read.
@@ -124,7 +123,7 @@ impl Segment {
             group,
             first,
             path: dir.join(origin.name(first)),
-            place: origin.place(group, first),
+            salt: origin.salt(group, first),
             origin,
             opened: Mutex::new(None),
             used: AtomicBool::new(false),
@@ -150,56 +149,56 @@ impl Segment {
     }
 
     /// The first frame.
-    pub(crate) fn start(&self) -> Mark {
+    pub(crate) fn start(&self) -> Cursor {
         let (pos, chain) = match self.origin {
-            Origin::Written => (START, Some(u32_at(&header(self.group, self.first), 60))),
+            Origin::Written => (SEGMENT_HEADER_BYTES, Some(u32_at(&header(self.group, self.first), 60))),
             Origin::Journal { start, .. } => (start, None),
         };
-        Mark { index: self.first, pos, chain }
+        Cursor { index: self.first, pos, chain }
     }
 
     /// Walks its entries in `file`, which is this one however it was opened, from a mark on.
-    pub(crate) fn scan<'a>(&self, file: &'a dyn VfsFile, from: Mark, end: u64) -> Scanner<'a> {
-        let scanner = Scanner::new(file, self.place, from.pos, end, from.chain);
+    pub(crate) fn scan<'a>(&self, file: &'a dyn VfsFile, from: Cursor, end: u64) -> Scanner<'a> {
+        let scanner = Scanner::new(file, self.salt, from.pos, end, from.chain);
         if self.is_written() {
             return scanner;
         }
         let opened = self.pinned.get().cloned().or_else(|| self.opened.lock().clone());
-        let places = opened.map(|opened| -> Places<'a> { Box::new(move |index| opened.place_of(index)) });
-        scanner.only(self.group, from.index, places)
+        let offsets = opened.map(|opened| -> OffsetLookup<'a> { Box::new(move |index| opened.offset_of(index)) });
+        scanner.only(self.group, from.index, offsets)
     }
 
-    fn damaged(&self, pos: u64) -> Fault {
-        Fault::Damaged(format!("{} at byte {pos}", self.path.display()))
+    fn damaged(&self, pos: u64) -> SegmentError {
+        SegmentError::Damaged(format!("{} at byte {pos}", self.path.display()))
     }
 
     /// Entry `index` should be at `pos`.
-    pub(crate) fn rotten(&self, index: u64, pos: u64) -> Fault {
-        Fault::Rotten(index, format!("{} at byte {pos}", self.path.display()))
+    pub(crate) fn bad_entry(&self, index: u64, pos: u64) -> SegmentError {
+        SegmentError::BadEntry(index, format!("{} at byte {pos}", self.path.display()))
     }
 
     /// Its end; reads the footer the first time, or all of it where that is lost.
-    pub(crate) fn end(&self, core: &Core) -> Result<SegmentEnd, Fault> {
+    pub(crate) fn end(&self, store: &SegmentStore) -> Result<SegmentEnd, SegmentError> {
         if let Some(end) = *self.end.lock() {
             return Ok(end);
         }
-        let file = core.vfs.open(&self.path, Open::Existing)?;
+        let file = store.vfs.open(&self.path, Open::Existing)?;
         let len = file.len()?;
         let footer = match self.is_written() {
             true => self.footer(&*file, len)?,
-            false => read_end(&*core.vfs, &self.end_path(), &self.place)?.filter(|end| end.first == self.first),
+            false => read_end(&*store.vfs, &self.end_path(), &self.salt)?.filter(|end| end.first == self.first),
         };
         // Without it the file ends behind its last frame. Whether entries are missing there, the next segment tells.
         let end = match footer {
             Some(end) => end,
-            None => end_by_frames(&*file, self, len)?.ok_or_else(|| self.damaged(len))?,
+            None => scan_for_end(&*file, self, len)?.ok_or_else(|| self.damaged(len))?,
         };
         // What was read may be the end of a file that has just taken this one's name.
         Ok(*self.end.lock().get_or_insert(end))
     }
 
     fn footer(&self, file: &dyn VfsFile, len: u64) -> io::Result<Option<SegmentEnd>> {
-        match len.checked_sub(FOOTER).filter(|at| *at > START) {
+        match len.checked_sub(FOOTER).filter(|at| *at > SEGMENT_HEADER_BYTES) {
             Some(at) => Ok(self.end_in(&read_vec(file, at, FOOTER as usize)?, at)),
             None => Ok(None),
         }
@@ -207,13 +206,13 @@ impl Segment {
 
     /// What a footer at `at` says; one wrong byte in its header and one in its payload do no harm.
     pub(super) fn end_in(&self, bytes: &[u8], at: u64) -> Option<SegmentEnd> {
-        let read = decode(bytes, &self.place, at)
-            .or_else(|| decode(&correct_header(bytes, &self.place, at, None)?, &self.place, at))
+        let read = decode(bytes, &self.salt, at)
+            .or_else(|| decode(&correct_header(bytes, &self.salt, at, None)?, &self.salt, at))
             .filter(|read| read.head.kind == Kind::Footer && read.head.size() == FOOTER)?;
         let payload = bytes.get(HEADER..HEADER + SEGMENT_END)?;
         let end = match crc32fast::hash(payload) == read.head.payload_crc {
             true => SegmentEnd::decode(payload),
-            false => SegmentEnd::decode(&correct_few(payload, read.head.payload_crc)?),
+            false => SegmentEnd::decode(&correct_short(payload, read.head.payload_crc)?),
         };
         let fits = |end: &SegmentEnd| end.first == self.first && end.bytes == at && end.chain == read.prev;
         end.filter(|end| fits(end) && end.first <= end.last.index)
@@ -224,42 +223,42 @@ impl Segment {
     }
 
     /// The file and its index; opens them the first time.
-    pub(crate) fn opened(self: &Arc<Self>, core: &Core) -> Result<Arc<Opened>, Fault> {
+    pub(crate) fn opened(self: &Arc<Self>, store: &SegmentStore) -> Result<Arc<Opened>, SegmentError> {
         if let Some(opened) = self.pinned.get().or(self.opened.lock().as_ref()) {
             self.used.store(true, Relaxed);
             return Ok(Arc::clone(opened));
         }
-        let end = self.end(core)?;
-        let file = core.vfs.open(&self.path, Open::Existing)?;
+        let end = self.end(store)?;
+        let file = store.vfs.open(&self.path, Open::Existing)?;
         if let Some(pinned) = self.pinned.get() {
             return Ok(Arc::clone(pinned)); // what was opened may be the file that has taken this one's name
         }
-        let head = read_vec(&*file, 0, START as usize)?;
+        let head = read_vec(&*file, 0, SEGMENT_HEADER_BYTES as usize)?;
         // A damaged header is no loss: the file's name says the same, and each frame's checksum proves it.
         if self.is_written() && head != header(self.group, self.first) && is_header(&head) {
             let found = format!("{}: format version {}", self.path.display(), u32_at(&head, 8));
-            return Err(if u32_at(&head, 8) == VERSION { self.damaged(0) } else { Fault::Damaged(found) });
+            return Err(if u32_at(&head, 8) == VERSION { self.damaged(0) } else { SegmentError::Damaged(found) });
         }
-        let points = self.read_points(core, end.bytes).unwrap_or_default();
+        let points = self.read_points(store, end.bytes).unwrap_or_default();
         // One point per interval is due; clearly fewer means the index was lost.
         let span = match self.origin {
             Origin::Journal { bytes, .. } if bytes > 0 => bytes, // others' entries between them want no points
             _ => end.bytes.saturating_sub(self.start().pos),
         };
-        let due = span / (core.options.index_interval_bytes + core.options.max_payload_bytes() as u64);
+        let due = span / (store.options.index_interval_bytes + store.options.max_payload_bytes() as u64);
         let lost = (points.len() as u64) < due || !self.is_index_of(&points, &*file)?;
-        let points = if lost { self.rebuild_points(core, &*file, end.bytes)? } else { points };
+        let points = if lost { self.rebuild_points(store, &*file, end.bytes)? } else { points };
         let opened = Arc::new(Opened { file, points: Mutex::new(points) });
         *self.opened.lock() = Some(Arc::clone(&opened));
-        core.open_segments.note(self, core.options.open_segments_max);
+        store.open_segments.note(self, store.options.open_segments_max);
         Ok(opened)
     }
 
     /// Whether the index belongs to this file: a crash may have left that of the file that had its name before.
-    fn is_index_of(&self, points: &[Point], file: &dyn VfsFile) -> io::Result<bool> {
+    fn is_index_of(&self, points: &[IndexPoint], file: &dyn VfsFile) -> io::Result<bool> {
         let Some(last) = points.last() else { return Ok(true) };
         let head = read_vec(file, last.pos, HEADER)?;
-        Ok(decode(&head, &self.place, last.pos).is_some_and(|read| read.head.index == last.index))
+        Ok(decode(&head, &self.salt, last.pos).is_some_and(|read| read.head.index == last.index))
     }
 
     /// Another file is about to take its name: whoever still reads this one keeps it. Its end must be known.
@@ -272,23 +271,28 @@ impl Segment {
         self.opened.lock().take();
     }
 
-    fn read_points(&self, core: &Core, end: u64) -> io::Result<Vec<Point>> {
-        let file = core.vfs.open(&self.index_path(), Open::Existing)?;
+    fn read_points(&self, store: &SegmentStore, end: u64) -> io::Result<Vec<IndexPoint>> {
+        let file = store.vfs.open(&self.index_path(), Open::Existing)?;
         let len = usize::try_from(file.len()?).unwrap_or(0).min(256 << 20);
-        Ok(decode_points(&read_vec(&*file, 0, len)?, &self.place, end))
+        Ok(decode_points(&read_vec(&*file, 0, len)?, &self.salt, end))
     }
 
-    fn rebuild_points(&self, core: &Core, file: &dyn VfsFile, end: u64) -> Result<Vec<Point>, Fault> {
+    fn rebuild_points(
+        &self,
+        store: &SegmentStore,
+        file: &dyn VfsFile,
+        end: u64,
+    ) -> Result<Vec<IndexPoint>, SegmentError> {
         tracing::warn!(segment = %self.path.display(), "index is missing or damaged, rebuilding it in memory");
-        let start = Mark { chain: None, ..self.start() };
-        let mut maker = PointMaker::new(core.options.index_interval_bytes, start.pos, 0, i64::MIN);
+        let start = Cursor { chain: None, ..self.start() };
+        let mut indexer = IndexBuilder::new(store.options.index_interval_bytes, start.pos, 0, i64::MIN);
         let mut points = Vec::new();
         let mut scanner = self.scan(file, start, end);
         while scanner.pos() < end {
             match scanner.next()? {
                 Found::Frame(read, _) | Found::BadPayload(read) => {
                     let head = read.head;
-                    points.extend(maker.pass(head.index, scanner.found_at(), head.mark, head.time_ms));
+                    points.extend(indexer.pass(head.index, scanner.found_at(), head.mark, head.time_ms));
                 }
                 // Readers that get there will say so.
                 Found::Bad => drop(scanner.resync()?),
@@ -312,18 +316,18 @@ impl Segment {
     }
 
     /// Bytes on disk of a segment that is not the newest: asked for often, so measured once.
-    pub(crate) fn sealed_bytes(&self, core: &Core) -> io::Result<u64> {
+    pub(crate) fn sealed_bytes(&self, store: &SegmentStore) -> io::Result<u64> {
         match self.sealed_bytes.get() {
             Some(bytes) => Ok(*bytes),
-            None => self.bytes(core).map(|bytes| *self.sealed_bytes.get_or_init(|| bytes)),
+            None => self.bytes(store).map(|bytes| *self.sealed_bytes.get_or_init(|| bytes)),
         }
     }
 
     /// Bytes on disk; of a journal file what is the group's.
-    pub(crate) fn bytes(&self, core: &Core) -> io::Result<u64> {
+    pub(crate) fn bytes(&self, store: &SegmentStore) -> io::Result<u64> {
         match self.origin {
             Origin::Journal { bytes, .. } if bytes > 0 => Ok(bytes),
-            _ => core.vfs.file_len(&self.path),
+            _ => store.vfs.file_len(&self.path),
         }
     }
 
@@ -336,31 +340,23 @@ impl Segment {
     }
 }
 
-/// Bounds how many segments are open at once. When one too many is, the one that stands first in line is closed, unless
-/// it was used since it was put there: then it is put at the end once more (the "second chance" form of LRU, in which a use
-/// costs a store and no lock).
-#[derive(Debug, Default)]
-pub(crate) struct OpenSegments {
-    order: Mutex<std::collections::VecDeque<std::sync::Weak<Segment>>>,
-}
-
-impl OpenSegments {
-    fn note(&self, segment: &Arc<Segment>, max: usize) {
-        let mut order = self.order.lock();
-        order.push_back(Arc::downgrade(segment));
-        // Whoever is in line twice over has been used: it ends, as each round forgets the uses it has seen.
-        while order.len() > max {
-            let Some(oldest) = order.pop_front() else { return };
-            match oldest.upgrade() {
-                Some(segment) if segment.used.swap(false, Relaxed) => order.push_back(oldest),
-                Some(segment) => segment.close(),
-                None => {}
-            }
-        }
-    }
-}
-
 const _: () = assert!(FOOTER == 136);
+
+/// The last frame of a sealed segment, behind its end.
+pub(super) fn write_footer(file: &dyn VfsFile, group: GroupId, salt: &FileSalt, end: &SegmentEnd) -> io::Result<()> {
+    file.write_at(&[IoSlice::new(&footer_bytes(group, salt, end))], end.bytes)?;
+    file.set_len(end.bytes + FOOTER)
+}
+
+pub(super) fn footer_bytes(group: GroupId, salt: &FileSalt, end: &SegmentEnd) -> Vec<u8> {
+    let payload = end.encode();
+    let head = FrameHeader {
+        len: payload.len() as u32,
+        payload_crc: crc32fast::hash(&payload),
+        ..FrameHeader::bare(Kind::Footer, group)
+    };
+    [&head.encode(salt, end.bytes, end.chain, 0)[..], &payload].concat()
+}
 
 #[cfg(test)]
 mod tests {

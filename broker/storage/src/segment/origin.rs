@@ -17,8 +17,8 @@ use std::io::{self, IoSlice};
 use std::path::Path;
 use std::sync::Arc;
 
-use crate::frame::{Place, u32_at};
-use crate::hard::{SEGMENT_END, SegmentEnd};
+use crate::frame::{FileSalt, u32_at};
+use crate::hard_state::{SEGMENT_END, SegmentEnd};
 use crate::types::GroupId;
 use crate::vfs::{Open, Vfs, VfsFile, read_vec};
 
@@ -39,7 +39,7 @@ pub(crate) enum Origin {
 impl Origin {
     /// Whether what the journal says of a segment's end is said of the file from here.
     pub(crate) fn ends_at(&self, end: &SegmentEnd) -> bool {
-        !end.of_journal || *self != Origin::Written
+        !end.promoted || *self != Origin::Written
     }
 
     /// The first entry and the origin that a file's name tells; `None` for other files.
@@ -65,19 +65,19 @@ impl Origin {
     }
 
     /// What ties its frames to it.
-    pub(crate) fn place(&self, group: GroupId, first: u64) -> Place {
+    pub(crate) fn salt(&self, group: GroupId, first: u64) -> FileSalt {
         match self {
-            Origin::Written => Place::segment(group, first),
-            Origin::Journal { slot, generation, .. } => Place::journal(*slot, *generation),
+            Origin::Written => FileSalt::segment(group, first),
+            Origin::Journal { slot, generation, .. } => FileSalt::journal(*slot, *generation),
         }
     }
 }
 
 /// Writes where a journal file ends as a segment; it is to be synced.
-pub(crate) fn write_end(vfs: &dyn Vfs, path: &Path, place: &Place, end: &SegmentEnd) -> io::Result<Arc<dyn VfsFile>> {
+pub(crate) fn write_end(vfs: &dyn Vfs, path: &Path, salt: &FileSalt, end: &SegmentEnd) -> io::Result<Arc<dyn VfsFile>> {
     let mut bytes = [0; SEGMENT_END + 8];
     bytes[..SEGMENT_END].copy_from_slice(&end.encode());
-    let crc = place.crc(0, &bytes[..SEGMENT_END]);
+    let crc = salt.crc(0, &bytes[..SEGMENT_END]);
     bytes[SEGMENT_END..SEGMENT_END + 4].copy_from_slice(&crc.to_le_bytes());
     let file = vfs.open(path, Open::Fresh)?;
     file.write_at(&[IoSlice::new(&bytes)], 0)?;
@@ -85,13 +85,13 @@ pub(crate) fn write_end(vfs: &dyn Vfs, path: &Path, place: &Place, end: &Segment
 }
 
 /// Reads it; `None` where it is lost.
-pub(crate) fn read_end(vfs: &dyn Vfs, path: &Path, place: &Place) -> io::Result<Option<SegmentEnd>> {
+pub(crate) fn read_end(vfs: &dyn Vfs, path: &Path, salt: &FileSalt) -> io::Result<Option<SegmentEnd>> {
     let bytes = match vfs.open(path, Open::Existing) {
         Ok(file) => read_vec(&*file, 0, SEGMENT_END + 8)?,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
-    let is_whole = bytes.len() == SEGMENT_END + 8 && u32_at(&bytes, SEGMENT_END) == place.crc(0, &bytes[..SEGMENT_END]);
+    let is_whole = bytes.len() == SEGMENT_END + 8 && u32_at(&bytes, SEGMENT_END) == salt.crc(0, &bytes[..SEGMENT_END]);
     Ok(is_whole.then(|| SegmentEnd::decode(&bytes)).flatten())
 }
 
@@ -120,14 +120,14 @@ mod tests {
     fn an_end_is_read_as_it_was_written_or_not_at_all() {
         let (vfs, path) = (SimVfs::new(), Path::new("/d/x.end"));
         vfs.create_dir_all(Path::new("/d")).unwrap();
-        let (place, end) = (Place::journal(1, 2), SegmentEnd { bytes: 4096, chain: 7, ..SegmentEnd::empty(5) });
-        assert_eq!(read_end(&vfs, path, &place).unwrap(), None);
-        write_end(&vfs, path, &place, &end).unwrap();
-        assert_eq!(read_end(&vfs, path, &place).unwrap(), Some(end));
-        assert_eq!(read_end(&vfs, path, &Place::journal(1, 3)).unwrap(), None, "of another use of the file");
+        let (salt, end) = (FileSalt::journal(1, 2), SegmentEnd { bytes: 4096, chain: 7, ..SegmentEnd::empty(5) });
+        assert_eq!(read_end(&vfs, path, &salt).unwrap(), None);
+        write_end(&vfs, path, &salt, &end).unwrap();
+        assert_eq!(read_end(&vfs, path, &salt).unwrap(), Some(end));
+        assert_eq!(read_end(&vfs, path, &FileSalt::journal(1, 3)).unwrap(), None, "of another use of the file");
         let mut bytes = vfs.content(path).unwrap();
         bytes[9] ^= 1;
         vfs.set_content(path, bytes);
-        assert_eq!(read_end(&vfs, path, &place).unwrap(), None);
+        assert_eq!(read_end(&vfs, path, &salt).unwrap(), None);
     }
 }

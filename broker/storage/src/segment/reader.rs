@@ -8,10 +8,10 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::file::{Fault, Segment};
-use super::survey::Mark;
-use crate::frame::Head;
-use crate::journal::scan::Found;
+use super::file::{Segment, SegmentError};
+use super::verify::Cursor;
+use crate::frame::FrameHeader;
+use crate::scan::Found;
 use crate::shared::Core;
 use crate::types::{Entry, ReadMode};
 
@@ -20,7 +20,7 @@ const CHUNK_MAX: u64 = 4 << 20;
 
 /// How much a read may return.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Want {
+pub(crate) struct ReadRange {
     pub(crate) from: u64,
     pub(crate) to: u64,
     pub(crate) bytes: usize,
@@ -29,60 +29,60 @@ pub(crate) struct Want {
 
 /// What a search does where entries can't be made out.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Damage {
+pub(crate) enum OnDamage {
     /// It ends there: one of them may be what is looked for.
-    Told,
+    Fail,
     /// It goes on behind them.
-    Passed,
+    Skip,
 }
 
 /// What a walk comes by.
-enum Met<'a> {
-    Entry(&'a Head, &'a Bytes),
+enum Visited<'a> {
+    Entry(&'a FrameHeader, &'a Bytes),
     /// An entry whose header is whole and whose payload is not.
-    Rotten(&'a Head),
+    BadEntry(&'a FrameHeader),
     /// These entries can't be made out at all.
     Lost(Range<u64>),
 }
 
 /// Entries from `want.from` on: as many as there are in this segment and in the budget, at least one. When damage is
 /// met behind the first, what was read before it is returned.
-pub(crate) fn read(core: &Core, segment: &Arc<Segment>, want: Want) -> Result<Vec<Entry>, Fault> {
+pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Result<Vec<Entry>, SegmentError> {
     let mut entries = Vec::new();
     let mut bytes = 0;
     let mut damaged = None;
-    let chunk = (want.bytes as u64).min(CHUNK_MAX) + core.options.index_interval_bytes;
-    let opened = segment.opened(core)?;
-    let start = segment.seek(&opened, want.from);
-    let walked = walk_from(core, segment, start, chunk, |met, pos, next| {
-        let (head, payload) = match met {
-            Met::Entry(head, _) | Met::Rotten(head) if head.index < want.from => return true,
-            Met::Lost(lost) if lost.end <= want.from => return true,
-            Met::Entry(head, payload) => (head, payload),
-            Met::Rotten(head) => {
-                damaged = Some(segment.rotten(head.index, pos));
+    let chunk = (range.bytes as u64).min(CHUNK_MAX) + core.options.index_interval_bytes;
+    let opened = segment.opened(&core.store)?;
+    let start = segment.seek(&opened, range.from);
+    let walked = walk_from(core, segment, start, chunk, |visited, pos, next| {
+        let (head, payload) = match visited {
+            Visited::Entry(head, _) | Visited::BadEntry(head) if head.index < range.from => return true,
+            Visited::Lost(lost) if lost.end <= range.from => return true,
+            Visited::Entry(head, payload) => (head, payload),
+            Visited::BadEntry(head) => {
+                damaged = Some(segment.bad_entry(head.index, pos));
                 return false;
             }
-            Met::Lost(lost) => {
-                damaged = Some(segment.rotten(lost.start.max(want.from), pos));
+            Visited::Lost(lost) => {
+                damaged = Some(segment.bad_entry(lost.start.max(range.from), pos));
                 return false;
             }
         };
         let entry = head.entry(payload.clone());
-        let entry = if want.mode == ReadMode::HeadOnly { entry.head_only() } else { entry };
-        if !entries.is_empty() && bytes + entry.payload.len() > want.bytes {
+        let entry = if range.mode == ReadMode::HeadOnly { entry.head_only() } else { entry };
+        if !entries.is_empty() && bytes + entry.payload.len() > range.bytes {
             return false;
         }
         bytes += entry.payload.len();
         entries.push(entry);
         segment.set_hint(head.index + 1, next);
-        bytes < want.bytes && head.index + 1 < want.to
+        bytes < range.bytes && head.index + 1 < range.to
     });
     match walked {
         Err(_) if !entries.is_empty() => Ok(entries),
-        Err(fault) => Err(fault),
+        Err(error) => Err(error),
         Ok(()) if entries.is_empty() => {
-            Err(damaged.unwrap_or_else(|| Fault::Damaged(format!("{}: too short", segment.path.display()))))
+            Err(damaged.unwrap_or_else(|| SegmentError::Damaged(format!("{}: too short", segment.path.display()))))
         }
         Ok(()) => Ok(entries),
     }
@@ -94,17 +94,17 @@ fn find(
     segment: &Arc<Segment>,
     start: (u64, u64),
     from: u64,
-    damage: Damage,
-    found: impl Fn(&Head) -> bool,
-) -> Result<Option<u64>, Fault> {
+    damage: OnDamage,
+    found: impl Fn(&FrameHeader) -> bool,
+) -> Result<Option<u64>, SegmentError> {
     let mut result = Ok(None);
-    walk_from(core, segment, start, 1 << 20, |met, pos, _| {
-        match met {
-            Met::Entry(head, _) | Met::Rotten(head) if head.index >= from && found(head) => {
+    walk_from(core, segment, start, 1 << 20, |visited, pos, _| {
+        match visited {
+            Visited::Entry(head, _) | Visited::BadEntry(head) if head.index >= from && found(head) => {
                 result = Ok(Some(head.index));
             }
-            Met::Lost(lost) if lost.end > from && damage == Damage::Told => {
-                result = Err(segment.rotten(lost.start.max(from), pos))
+            Visited::Lost(lost) if lost.end > from && damage == OnDamage::Fail => {
+                result = Err(segment.bad_entry(lost.start.max(from), pos))
             }
             _ => {}
         }
@@ -114,18 +114,18 @@ fn find(
 }
 
 /// Term of entry `index`: its header is enough.
-pub(crate) fn term_of(core: &Core, segment: &Arc<Segment>, index: u64) -> Result<u64, Fault> {
-    let opened = segment.opened(core)?;
+pub(crate) fn term_of(core: &Core, segment: &Arc<Segment>, index: u64) -> Result<u64, SegmentError> {
+    let opened = segment.opened(&core.store)?;
     let mut term = None;
-    walk_from(core, segment, segment.seek(&opened, index), core.options.index_interval_bytes, |met, pos, _| {
-        match met {
-            Met::Entry(head, _) | Met::Rotten(head) if head.index == index => term = Some(Ok(head.term)),
-            Met::Lost(lost) if lost.contains(&index) => term = Some(Err(segment.rotten(index, pos))),
+    walk_from(core, segment, segment.seek(&opened, index), core.options.index_interval_bytes, |visited, pos, _| {
+        match visited {
+            Visited::Entry(head, _) | Visited::BadEntry(head) if head.index == index => term = Some(Ok(head.term)),
+            Visited::Lost(lost) if lost.contains(&index) => term = Some(Err(segment.bad_entry(index, pos))),
             _ => {}
         }
         term.is_none()
     })?;
-    term.unwrap_or_else(|| Err(Fault::Damaged(format!("{}: too short", segment.path.display()))))
+    term.unwrap_or_else(|| Err(SegmentError::Damaged(format!("{}: too short", segment.path.display()))))
 }
 
 /// First entry from `from` on whose mark is above `mark`.
@@ -134,10 +134,10 @@ pub(crate) fn find_mark(
     segment: &Arc<Segment>,
     from: u64,
     mark: u64,
-    damage: Damage,
-) -> Result<Option<u64>, Fault> {
+    damage: OnDamage,
+) -> Result<Option<u64>, SegmentError> {
     let start = {
-        let opened = segment.opened(core)?;
+        let opened = segment.opened(&core.store)?;
         let points = opened.points.lock();
         let at = points.partition_point(|p| p.mark <= mark);
         at.checked_sub(1).map_or((segment.first, segment.start().pos), |at| (points[at].index, points[at].pos))
@@ -146,15 +146,20 @@ pub(crate) fn find_mark(
 }
 
 /// First entry from `from` on whose time is at least `time_ms`.
-pub(crate) fn find_time(core: &Core, segment: &Arc<Segment>, from: u64, time_ms: i64) -> Result<Option<u64>, Fault> {
+pub(crate) fn find_time(
+    core: &Core,
+    segment: &Arc<Segment>,
+    from: u64,
+    time_ms: i64,
+) -> Result<Option<u64>, SegmentError> {
     let start = {
-        let opened = segment.opened(core)?;
+        let opened = segment.opened(&core.store)?;
         let wanted = segment.seek(&opened, from);
         let points = opened.points.lock();
         let at = points.partition_point(|p| p.max_time_ms < time_ms);
         at.checked_sub(1).map_or(wanted, |at| (points[at].index, points[at].pos).max(wanted))
     };
-    find(core, segment, start, from, Damage::Told, |head| head.time_ms >= time_ms)
+    find(core, segment, start, from, OnDamage::Fail, |head| head.time_ms >= time_ms)
 }
 
 /// Visits entries, with their position and that of the next, from a place that the index, or an earlier read, gave, until
@@ -164,23 +169,23 @@ fn walk_from(
     segment: &Arc<Segment>,
     start: (u64, u64),
     chunk: u64,
-    mut visit: impl FnMut(Met<'_>, u64, u64) -> bool,
-) -> Result<(), Fault> {
-    let opened = segment.opened(core)?;
-    let end = segment.end(core)?;
-    let ((mut expected, start), begin) = (start, Mark { chain: None, ..segment.start() });
-    let from = Mark { index: expected, pos: start, chain: None };
+    mut visit: impl FnMut(Visited<'_>, u64, u64) -> bool,
+) -> Result<(), SegmentError> {
+    let opened = segment.opened(&core.store)?;
+    let end = segment.end(&core.store)?;
+    let ((mut expected, start), begin) = (start, Cursor { chain: None, ..segment.start() });
+    let from = Cursor { index: expected, pos: start, chain: None };
     let mut scanner = segment.scan(&*opened.file, from, end.bytes).reading(chunk);
     let mut first = true;
     while scanner.pos() < end.bytes {
         let pos = scanner.pos();
         let found = scanner.next()?;
-        let goes_on = match &found {
+        let proceed = match &found {
             Found::Frame(read, payload) if read.head.index == expected => {
-                visit(Met::Entry(&read.head, payload), pos, scanner.pos())
+                visit(Visited::Entry(&read.head, payload), pos, scanner.pos())
             }
             Found::BadPayload(read) if read.head.index == expected => {
-                visit(Met::Rotten(&read.head), pos, scanner.pos())
+                visit(Visited::BadEntry(&read.head), pos, scanner.pos())
             }
             _ if first && start > begin.pos => {
                 scanner = segment.scan(&*opened.file, begin, end.bytes).reading(chunk);
@@ -190,18 +195,18 @@ fn walk_from(
             Found::Bad => {
                 let next = scanner.resync()?.map_or(end.last.index + 1, |read| read.head.index);
                 // Nothing, if what is damaged is another group's.
-                let goes_on =
-                    next == expected || next > expected && visit(Met::Lost(expected..next), pos, scanner.pos());
+                let proceed =
+                    next == expected || next > expected && visit(Visited::Lost(expected..next), pos, scanner.pos());
                 (expected, first) = (next, false);
-                if !goes_on {
+                if !proceed {
                     return Ok(());
                 }
                 continue;
             }
-            Found::Frame(..) | Found::BadPayload(_) => return Err(segment.rotten(expected, pos)),
+            Found::Frame(..) | Found::BadPayload(_) => return Err(segment.bad_entry(expected, pos)),
         };
         (expected, first) = (expected + 1, false);
-        if !goes_on {
+        if !proceed {
             return Ok(());
         }
     }

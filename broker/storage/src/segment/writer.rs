@@ -10,20 +10,20 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::Bulk;
-use super::file::{FOOTER, Fault, START, Segment, header};
-use super::index::{POINT, PointMaker};
-use super::remove;
-use crate::frame::{HEADER, Head, Kind, Place, padding, u32_at};
-use crate::hard::SegmentEnd;
+use super::direct_writer::DirectWriter;
+use super::directory::{self, remove};
+use super::file::{Segment, SegmentError, header, write_footer};
+use super::index::{IndexBuilder, POINT};
+use crate::frame::{FrameHeader, HEADER, padding, u32_at};
+use crate::group::Group;
+use crate::hard_state::{SEGMENT_HEADER_BYTES, SegmentEnd};
 use crate::journal::direct::BLOCK;
-use crate::shared::{Core, Group};
-use crate::types::GroupId;
-use crate::vfs::{Open, VfsFile, is_unreadable, write_over};
+use crate::shared::Core;
+use crate::vfs::{Open, VfsFile, is_unreadable, overwrite};
 
 /// Files and folders with changes that are not durable, and what will be true once they are.
 #[derive(Default)]
-pub(crate) struct Touched {
+pub(crate) struct UnsyncedWrites {
     files: Vec<Arc<dyn VfsFile>>,
     /// So many that the whole file system will be synced. They are not kept open for that: with thousands of groups they
     /// would be more than a process may have.
@@ -37,7 +37,7 @@ pub(crate) struct Touched {
 /// From so many files on, one sync of the whole file system is cheaper.
 const MANY: usize = 8;
 
-impl Touched {
+impl UnsyncedWrites {
     /// The file has changed.
     pub(crate) fn add(&mut self, file: &Arc<dyn VfsFile>) {
         if self.many || self.files.last().is_some_and(|last| Arc::ptr_eq(last, file)) {
@@ -67,49 +67,52 @@ impl Touched {
 pub(crate) fn append(
     core: &Core,
     group: &Arc<Group>,
-    run: &[(Head, Bytes)],
-    touched: &mut Touched,
-    bulk: &mut Bulk,
+    run: &[(FrameHeader, Bytes)],
+    unsynced: &mut UnsyncedWrites,
+    direct_writer: &mut DirectWriter,
 ) -> io::Result<()> {
     let Some((head, _)) = run.first() else { return Ok(()) };
-    let (segment, end) = target(core, group, head.index, touched)?;
-    let opened = segment.opened(core).map_err(into_io)?;
+    let (segment, end) = target(core, group, head.index, unsynced)?;
+    let opened = segment.opened(&core.store).map_err(into_io)?;
     let mut at = end.unwrap_or_else(|| SegmentEnd {
         first_mark: head.mark,
         chain: u32_at(&header(group.id, segment.first), 60),
         ..SegmentEnd::empty(segment.first)
     });
     let start = at.bytes;
-    let last_point = opened.points.lock().last().map_or(START, |point| point.pos);
-    let mut maker = PointMaker::new(core.options.index_interval_bytes, last_point, at.mark, at.max_time_ms);
+    let last_point = opened.points.lock().last().map_or(SEGMENT_HEADER_BYTES, |point| point.pos);
+    let mut indexer = IndexBuilder::new(core.options.index_interval_bytes, last_point, at.mark, at.max_time_ms);
     let mut points = Vec::new();
     let mut headers = Vec::with_capacity(run.len());
     for (head, _) in run {
-        assert!(end.is_none() && at.bytes == START || head.index == at.last.index + 1, "segments are contiguous");
-        points.extend(maker.pass(head.index, at.bytes, head.mark, head.time_ms));
-        headers.push(at.extend(head, &segment.place));
+        assert!(
+            end.is_none() && at.bytes == SEGMENT_HEADER_BYTES || head.index == at.last.index + 1,
+            "segments are contiguous"
+        );
+        points.extend(indexer.pass(head.index, at.bytes, head.mark, head.time_ms));
+        headers.push(at.extend(head, &segment.salt));
     }
     let mut slices = Vec::with_capacity(run.len() * 3);
     for (bytes, (_, payload)) in headers.iter().zip(run) {
         slices.extend([&bytes[..], payload, padding(payload.len())].map(IoSlice::new));
     }
-    let written = bulk.write(core, (&segment, &*opened.file), (start, at.bytes - start), &slices)?;
+    let written = direct_writer.write(core, (&segment, &*opened.file), (start, at.bytes - start), &slices)?;
     if !written {
         opened.file.write_at(&slices, start)?;
     }
     if !points.is_empty() {
-        let encoded: Vec<u8> = points.iter().flat_map(|point| point.encode(&segment.place)).collect();
+        let encoded: Vec<u8> = points.iter().flat_map(|point| point.encode(&segment.salt)).collect();
         let mut known = opened.points.lock();
         let index = core.vfs.open(&segment.index_path(), Open::Existing)?;
-        write_over(&*index, &[IoSlice::new(&encoded)], (known.len() * POINT) as u64, false)?;
+        overwrite(&*index, &[IoSlice::new(&encoded)], (known.len() * POINT) as u64, false)?;
         known.extend(points);
     }
     segment.set_end(at);
-    touched.bytes += at.bytes - start;
-    touched.add(&opened.file);
-    match touched.ends.last_mut() {
+    unsynced.bytes += at.bytes - start;
+    unsynced.add(&opened.file);
+    match unsynced.ends.last_mut() {
         Some((last, end)) if Arc::ptr_eq(last, group) => *end = at,
-        _ => touched.ends.push((Arc::clone(group), at)),
+        _ => unsynced.ends.push((Arc::clone(group), at)),
     }
     Ok(())
 }
@@ -119,57 +122,64 @@ fn target(
     core: &Core,
     group: &Arc<Group>,
     index: u64,
-    touched: &mut Touched,
+    unsynced: &mut UnsyncedWrites,
 ) -> io::Result<(Arc<Segment>, Option<SegmentEnd>)> {
     let newest = match newest(core, group)? {
         // Created, and then the disk was full.
-        Some((segment, end)) if end.bytes == START && segment.first == index => return Ok((segment, None)),
+        Some((segment, end)) if end.bytes == SEGMENT_HEADER_BYTES && segment.first == index => {
+            return Ok((segment, None));
+        }
         Some((segment, end)) if end.last.index + 1 == index && end.bytes < core.options.segment_bytes => {
             // What took a journal file's place ends elsewhere than the journal says.
-            let is_elsewhere = |known: SegmentEnd| known.first == segment.first && known.of_journal;
-            let goes_on = segment.is_written() && !group.inner.lock().now.segment.is_some_and(is_elsewhere);
-            goes_on.then_some((segment, end))
+            let replaces_promoted = |known: SegmentEnd| known.first == segment.first && known.promoted;
+            let can_append = segment.is_written() && !group.inner.lock().hard.segment.is_some_and(replaces_promoted);
+            can_append.then_some((segment, end))
         }
         _ => None,
     };
     if let Some((segment, end)) = newest
-        && goes_on(core, &segment, &end)?
+        && can_append(core, &segment, &end)?
     {
         resume(core, &segment, end)?;
         return Ok((segment, Some(end)));
     }
-    close_newest(core, group, index, touched)?;
-    create(core, group, index, touched).map(|segment| (segment, None))
+    close_newest(core, group, index, unsynced)?;
+    create(core, group, index, unsynced).map(|segment| (segment, None))
 }
 
 fn newest(core: &Core, group: &Arc<Group>) -> io::Result<Option<(Arc<Segment>, SegmentEnd)>> {
-    let newest = group.history.newest(core, group)?;
-    Ok(newest.and_then(|segment| segment.end(core).ok().map(|end| (segment, end))))
+    let newest = directory::newest(core, group)?;
+    Ok(newest.and_then(|segment| segment.end(&core.store).ok().map(|end| (segment, end))))
 }
 
 /// Seals the newest segment, as another one is about to begin with entry `next`.
-pub(crate) fn close_newest(core: &Core, group: &Arc<Group>, next: u64, touched: &mut Touched) -> io::Result<()> {
+pub(crate) fn close_newest(
+    core: &Core,
+    group: &Arc<Group>,
+    next: u64,
+    unsynced: &mut UnsyncedWrites,
+) -> io::Result<()> {
     let Some((segment, end)) = newest(core, group)? else { return Ok(()) };
-    if end.bytes == START {
-        return group.history.discard(core, &segment);
+    if end.bytes == SEGMENT_HEADER_BYTES {
+        return directory::discard(core, group, &segment);
     }
     if end.last.index + 1 != next || !segment.is_written() {
         return Ok(());
     }
-    if !goes_on(core, &segment, &end)? {
+    if !can_append(core, &segment, &end)? {
         tracing::error!(segment = %segment.path.display(), "segment has lost its end: the next one begins");
         return Ok(());
     }
-    seal(core, &segment, end, touched)
+    seal(core, &segment, end, unsynced)
 }
 
 /// Whether something can be written behind a segment's end: not if that is cut off, nor if the disk can't read the block that
 /// it ends in. To write that anew would give up what it may still give back.
-fn goes_on(core: &Core, segment: &Arc<Segment>, end: &SegmentEnd) -> io::Result<bool> {
-    if segment.bytes(core)? < end.bytes {
+fn can_append(core: &Core, segment: &Arc<Segment>, end: &SegmentEnd) -> io::Result<bool> {
+    if segment.bytes(&core.store)? < end.bytes {
         return Ok(false);
     }
-    match segment.opened(core).map_err(into_io)?.file.read_at(&mut [0], end.bytes - 1) {
+    match segment.opened(&core.store).map_err(into_io)?.file.read_at(&mut [0], end.bytes - 1) {
         Err(error) if is_unreadable(&error) => Ok(false),
         read => read.map(|_| true),
     }
@@ -177,7 +187,7 @@ fn goes_on(core: &Core, segment: &Arc<Segment>, end: &SegmentEnd) -> io::Result<
 
 /// Drops what an interrupted run left behind the end.
 fn resume(core: &Core, segment: &Arc<Segment>, end: SegmentEnd) -> io::Result<()> {
-    let opened = segment.opened(core).map_err(into_io)?;
+    let opened = segment.opened(&core.store).map_err(into_io)?;
     // Up to the end of a block stand the zeros of a long run.
     if opened.file.len()? > end.bytes.next_multiple_of(BLOCK) {
         opened.file.set_len(end.bytes)?;
@@ -186,41 +196,28 @@ fn resume(core: &Core, segment: &Arc<Segment>, end: SegmentEnd) -> io::Result<()
     let path = segment.index_path();
     let whole = core.vfs.file_len(&path).is_ok_and(|len| len == (points.len() * POINT) as u64);
     if !whole {
-        let encoded: Vec<u8> = points.iter().flat_map(|point| point.encode(&segment.place)).collect();
+        let encoded: Vec<u8> = points.iter().flat_map(|point| point.encode(&segment.salt)).collect();
         core.vfs.open(&path, Open::Fresh)?.write_at(&[IoSlice::new(&encoded)], 0)?;
     }
     Ok(())
 }
 
 /// Writes the footer: nothing will be added.
-fn seal(core: &Core, segment: &Arc<Segment>, end: SegmentEnd, touched: &mut Touched) -> io::Result<()> {
-    let opened = segment.opened(core).map_err(into_io)?;
-    footer(&*opened.file, segment.group, &segment.place, &end)?;
-    touched.add(&opened.file);
+fn seal(core: &Core, segment: &Arc<Segment>, end: SegmentEnd, unsynced: &mut UnsyncedWrites) -> io::Result<()> {
+    let opened = segment.opened(&core.store).map_err(into_io)?;
+    write_footer(&*opened.file, segment.group, &segment.salt, &end)?;
+    unsynced.add(&opened.file);
     // Without an index nothing is lost: it is rebuilt when the segment is opened.
     if let Ok(index) = core.vfs.open(&segment.index_path(), Open::Existing) {
-        touched.add(&index);
+        unsynced.add(&index);
     }
     Ok(())
 }
 
-/// The last frame of a sealed segment, behind its end.
-pub(super) fn footer(file: &dyn VfsFile, group: GroupId, place: &Place, end: &SegmentEnd) -> io::Result<()> {
-    file.write_at(&[IoSlice::new(&footer_bytes(group, place, end))], end.bytes)?;
-    file.set_len(end.bytes + FOOTER)
-}
-
-pub(super) fn footer_bytes(group: GroupId, place: &Place, end: &SegmentEnd) -> Vec<u8> {
-    let payload = end.encode();
-    let head =
-        Head { len: payload.len() as u32, payload_crc: crc32fast::hash(&payload), ..Head::bare(Kind::Footer, group) };
-    [&head.encode(place, end.bytes, end.chain, 0)[..], &payload].concat()
-}
-
-fn create(core: &Core, group: &Arc<Group>, first: u64, touched: &mut Touched) -> io::Result<Arc<Segment>> {
-    let dir = &group.history.dir;
+fn create(core: &Core, group: &Arc<Group>, first: u64, unsynced: &mut UnsyncedWrites) -> io::Result<Arc<Segment>> {
+    let dir = &group.segments.dir;
     core.vfs.create_dir_all(dir)?;
-    touched.dirs.extend([core.groups_dir(), dir.clone()]);
+    unsynced.dirs.extend([core.groups_dir(), dir.clone()]);
     let segment = Arc::new(Segment::new(dir, group.id, first, Some(SegmentEnd::empty(first))));
     let begun = || {
         core.vfs.open(&segment.index_path(), Open::Fresh)?;
@@ -231,14 +228,14 @@ fn create(core: &Core, group: &Arc<Group>, first: u64, touched: &mut Touched) ->
         let _ = remove(core, &segment);
         return Err(error);
     }
-    group.history.add(Arc::clone(&segment));
+    group.segments.add(Arc::clone(&segment));
     Ok(segment)
 }
 
-fn into_io(fault: Fault) -> io::Error {
-    match fault {
-        Fault::Io(error) => error,
-        Fault::Damaged(place) | Fault::Rotten(_, place) => {
+fn into_io(error: SegmentError) -> io::Error {
+    match error {
+        SegmentError::Io(error) => error,
+        SegmentError::Damaged(place) | SegmentError::BadEntry(_, place) => {
             io::Error::new(io::ErrorKind::InvalidData, format!("{place} is damaged"))
         }
     }

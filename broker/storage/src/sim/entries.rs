@@ -3,10 +3,10 @@
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
-use crate::frame::{ALIGN, HEADER, Kind, Place, decode, u32_at, u64_at};
+use super::SimVfs;
+use crate::frame::{ALIGN, FileSalt, HEADER, Kind, decode, u32_at, u64_at};
 use crate::journal::header::{BLOCK, FileHeader, Parsed};
 use crate::segment::origin::Origin;
-use crate::sim::SimVfs;
 use crate::types::GroupId;
 
 /// An entry as it stands in a file.
@@ -24,11 +24,11 @@ pub struct Standing {
 
 /// The entries in one of a log's files, in order; none in files of another kind.
 pub fn entries(path: &Path, bytes: &[u8]) -> Vec<Standing> {
-    let Some((place, is_journal)) = place_of(path, bytes) else { return Vec::new() };
+    let Some((salt, is_journal)) = salt_of(path, bytes) else { return Vec::new() };
     let (mut frames, mut pos) = (Vec::new(), 0);
     while pos + HEADER <= bytes.len() {
-        if u32_at(bytes, pos + 8) == place.tag()
-            && let Some(read) = decode(&bytes[pos..], &place, pos as u64)
+        if u32_at(bytes, pos + 8) == salt.tag()
+            && let Some(read) = decode(&bytes[pos..], &salt, pos as u64)
         {
             frames.push((pos as u64, read));
             pos = pos.saturating_add(read.head.size() as usize);
@@ -40,7 +40,7 @@ pub fn entries(path: &Path, bytes: &[u8]) -> Vec<Standing> {
     let mut durable = if is_journal { 0 } else { u64::MAX };
     let mut found = Vec::new();
     for (pos, read) in frames.into_iter().rev() {
-        if matches!(read.head.kind, Kind::Entry | Kind::Carried) {
+        if matches!(read.head.kind, Kind::Entry | Kind::Relocated) {
             let from = pos + HEADER as u64;
             let (group, index, payload) = (read.head.group, read.head.index, from..from + u64::from(read.head.len));
             found.push(Standing { group, index, payload, is_proved: durable > pos });
@@ -74,13 +74,13 @@ pub fn closed(vfs: &SimVfs) -> Vec<PathBuf> {
 }
 
 /// What ties frames to this file, and whether it is one of the journal's.
-fn place_of(path: &Path, bytes: &[u8]) -> Option<(Place, bool)> {
+fn salt_of(path: &Path, bytes: &[u8]) -> Option<(FileSalt, bool)> {
     let name = path.file_name()?.to_str()?;
     if let Some(slot) = name.strip_suffix(".journal") {
         let generation = u64_at(bytes.get(16..24)?, 0);
-        return Some((Place::journal(slot.parse().ok()?, generation), true));
+        return Some((FileSalt::journal(slot.parse().ok()?, generation), true));
     }
     let group = path.parent()?.file_name()?.to_str()?;
     let (group, (first, origin)) = (u64::from_str_radix(group, 16).ok()?, Origin::parse(name)?);
-    Some((origin.place(GroupId(group), first), false))
+    Some((origin.salt(GroupId(group), first), false))
 }

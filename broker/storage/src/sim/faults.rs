@@ -21,17 +21,17 @@ fn blocks(bytes: &Range<u64>) -> Range<u64> {
 
 /// Blocks that are not read as they were written, by file and number.
 #[derive(Debug, Default)]
-pub(super) struct Ailing {
+pub(super) struct BadBlocks {
     /// Not at all, until one is written again as a whole.
     lost: BTreeSet<(Inode, u64)>,
     /// With this content, for now.
     misread: BTreeMap<(Inode, u64), Bytes>,
 }
 
-impl Ailing {
+impl BadBlocks {
     /// What is left of it when the machine starts again.
-    pub(super) fn lasting(&self) -> Ailing {
-        Ailing { lost: self.lost.clone(), misread: BTreeMap::new() }
+    pub(super) fn after_reboot(&self) -> BadBlocks {
+        BadBlocks { lost: self.lost.clone(), misread: BTreeMap::new() }
     }
 
     /// Puts into `buf`, which was read at `pos`, what the disk gives in truth.
@@ -68,8 +68,8 @@ impl Ailing {
 
     /// All of a file is read well, or it was emptied.
     pub(super) fn forget(&mut self, inode: Inode) {
-        self.lost.retain(|(ailing, _)| *ailing != inode);
-        self.misread.retain(|(ailing, _), _| *ailing != inode);
+        self.lost.retain(|(bad_blocks, _)| *bad_blocks != inode);
+        self.misread.retain(|(bad_blocks, _), _| *bad_blocks != inode);
     }
 }
 
@@ -82,26 +82,26 @@ impl SimVfs {
     /// Gives a block of a file up: reading it fails from now on, and so does writing a part of it.
     pub fn lose_block(&self, path: &Path, block: u64) {
         let state = &mut *self.state.lock();
-        state.ailing.lost.extend(state.disk.names.get(path).map(|inode| (*inode, block)));
+        state.bad_blocks.lost.extend(state.disk.names.get(path).map(|inode| (*inode, block)));
     }
 
     /// Gives all of a file back that was given up.
     pub fn find_blocks(&self, path: &Path) {
         let state = &mut *self.state.lock();
         if let Some(inode) = state.disk.names.get(path) {
-            state.ailing.forget(*inode);
+            state.bad_blocks.forget(*inode);
         }
     }
 
     /// Reads of a block give `other` bytes, until it is written, the machine starts again, or [`SimVfs::read_well`].
     pub fn misread_block(&self, path: &Path, block: u64, other: impl Into<Bytes>) {
         let state = &mut *self.state.lock();
-        state.ailing.misread.extend(state.disk.names.get(path).map(|inode| ((*inode, block), other.into())));
+        state.bad_blocks.misread.extend(state.disk.names.get(path).map(|inode| ((*inode, block), other.into())));
     }
 
     /// Reads give what the disk has again.
     pub fn read_well(&self) {
-        self.state.lock().ailing.misread.clear();
+        self.state.lock().bad_blocks.misread.clear();
     }
 
     /// Puts other bytes where a file has some, as a disk does that fails: no power loss brings back what was synced there.

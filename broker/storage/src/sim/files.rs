@@ -13,7 +13,7 @@ impl Vfs for SimVfs {
             (Some(inode), Open::Existing) => inode,
             (Some(inode), Open::Fresh) => {
                 state.change(Change::SetLen(inode, 0));
-                state.ailing.forget(inode);
+                state.bad_blocks.forget(inode);
                 inode
             }
             (None, Open::Existing) => return Err(io::Error::from(io::ErrorKind::NotFound)),
@@ -27,14 +27,14 @@ impl Vfs for SimVfs {
                 inode
             }
         };
-        Ok(Arc::new(self.file(&mut state, inode, path, Way::Cached)))
+        Ok(Arc::new(self.file(&mut state, inode, path, OpenMode::Cached)))
     }
 
     fn open_direct(&self, path: &Path, durable: bool) -> Option<Arc<dyn VfsFile>> {
         let mut state = self.state.lock();
         let inode = state.disk.names.get(path).copied()?;
-        let way = if durable { Way::Durable } else { Way::Direct };
-        Some(Arc::new(self.file(&mut state, inode, path, way)))
+        let mode = if durable { OpenMode::Durable } else { OpenMode::Direct };
+        Some(Arc::new(self.file(&mut state, inode, path, mode)))
     }
 
     fn create_dir_all(&self, dir: &Path) -> io::Result<()> {
@@ -146,7 +146,7 @@ impl VfsFile for SimFile {
         let from = (pos as usize).min(file.len());
         let len = buf.len().min(file.len() - from);
         buf[..len].copy_from_slice(&file[from..from + len]);
-        state.ailing.read(self.inode, pos, &mut buf[..len])?;
+        state.bad_blocks.read(self.inode, pos, &mut buf[..len])?;
         Ok(len)
     }
 
@@ -156,14 +156,14 @@ impl VfsFile for SimFile {
             return Err(injected("write"));
         }
         let bytes = bufs.iter().map(|buf| &**buf).collect::<Vec<_>>().concat();
-        state.room_for(self.inode, pos + bytes.len() as u64)?;
+        state.check_capacity(self.inode, pos + bytes.len() as u64)?;
         let whole = (pos | bytes.len() as u64).is_multiple_of(4096);
-        if self.way != Way::Cached && (state.refuses_direct || !whole) {
+        if self.mode != OpenMode::Cached && (state.refuses_direct || !whole) {
             return Err(io::Error::from(io::ErrorKind::InvalidInput));
         }
-        state.ailing.write(self.inode, pos..pos + bytes.len() as u64)?;
+        state.bad_blocks.write(self.inode, pos..pos + bytes.len() as u64)?;
         state.change(Change::Write(self.inode, pos, bytes.into()));
-        if self.way == Way::Durable {
+        if self.mode == OpenMode::Durable {
             state.change(Change::Sync(self.inode));
         }
         Ok(())
@@ -182,7 +182,7 @@ impl VfsFile for SimFile {
 
     fn set_len(&self, len: u64) -> io::Result<()> {
         let mut state = self.state.lock();
-        state.room_for(self.inode, len)?;
+        state.check_capacity(self.inode, len)?;
         state.change(Change::SetLen(self.inode, len));
         Ok(())
     }

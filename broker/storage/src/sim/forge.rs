@@ -4,9 +4,9 @@
 
 use std::path::Path;
 
-use crate::frame::{HEADER, Place, size_of, u32_at, u64_at};
+use crate::frame::{FileSalt, HEADER, size_of, u32_at, u64_at};
+use crate::hard_state::SEGMENT_HEADER_BYTES;
 use crate::journal::header::{BLOCK, FileHeader, SNAPSHOT_AT};
-use crate::segment::file::START;
 use crate::types::GroupId;
 
 /// Makes every checksum in one of a log's files right, whatever it says, as far as its frames can be followed. Other files are
@@ -18,9 +18,9 @@ pub fn seal(path: &Path, bytes: &mut [u8]) {
     } else if let Some(first) = name.strip_suffix(".log").and_then(|name| name.parse().ok()) {
         let group = path.parent().and_then(Path::file_name).and_then(|name| name.to_str());
         let group = group.and_then(|name| u64::from_str_radix(name, 16).ok()).unwrap_or_default();
-        if bytes.len() >= START as usize {
-            let crc = seal_head(&mut bytes[..START as usize]);
-            seal_frames(bytes, &Place::segment(GroupId(group), first), START as usize, crc);
+        if bytes.len() >= SEGMENT_HEADER_BYTES as usize {
+            let crc = seal_head(&mut bytes[..SEGMENT_HEADER_BYTES as usize]);
+            seal_frames(bytes, &FileSalt::segment(GroupId(group), first), SEGMENT_HEADER_BYTES as usize, crc);
         }
     } else if name.starts_with("witness-") && bytes.len() >= 128 {
         let crc = bytes.get(128..128 + u32_at(bytes, 24) as usize).map_or(0, crc32fast::hash);
@@ -50,13 +50,13 @@ fn seal_journal(slot: u32, bytes: &mut [u8]) {
     }
     let crc = seal_head(&mut bytes[..64]);
     bytes.copy_within(..64, BLOCK as usize);
-    let place = Place::journal(slot, u64_at(bytes, 16));
-    seal_frames(bytes, &place, FileHeader::data_start(len as u64) as usize, crc);
+    let salt = FileSalt::journal(slot, u64_at(bytes, 16));
+    seal_frames(bytes, &salt, FileHeader::data_start(len as u64) as usize, crc);
 }
 
-fn seal_frames(bytes: &mut [u8], place: &Place, mut pos: usize, mut prev: u32) {
+fn seal_frames(bytes: &mut [u8], salt: &FileSalt, mut pos: usize, mut prev: u32) {
     // Behind the last frame there may be some of an earlier use of the file.
-    while pos + HEADER <= bytes.len() && u32_at(bytes, pos + 8) == place.tag() && bytes[pos + 24] != 0 {
+    while pos + HEADER <= bytes.len() && u32_at(bytes, pos + 8) == salt.tag() && bytes[pos + 24] != 0 {
         let len = u32_at(bytes, pos + 16) as usize;
         let size = size_of(len) as usize;
         if let Some(payload) = bytes.get(pos + HEADER..pos + HEADER + len) {
@@ -64,7 +64,7 @@ fn seal_frames(bytes: &mut [u8], place: &Place, mut pos: usize, mut prev: u32) {
             bytes[pos + 20..pos + 24].copy_from_slice(&crc.to_le_bytes());
         }
         bytes[pos + 4..pos + 8].copy_from_slice(&prev.to_le_bytes());
-        prev = place.crc(pos as u64, &bytes[pos + 4..pos + HEADER]);
+        prev = salt.crc(pos as u64, &bytes[pos + 4..pos + HEADER]);
         bytes[pos..pos + 4].copy_from_slice(&prev.to_le_bytes());
         pos += size;
     }

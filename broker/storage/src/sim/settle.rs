@@ -12,15 +12,15 @@ use super::disk::{Change, Disk, Inode};
 
 /// What was synced later, as one sees it going back in time.
 #[derive(Default)]
-struct Later {
+struct LaterSyncs {
     all: bool,
     files: BTreeSet<Inode>,
-    folders: BTreeSet<PathBuf>,
+    dirs: BTreeSet<PathBuf>,
     /// Files that stay as they are recorded, with all syncs.
     kept: BTreeSet<Inode>,
 }
 
-impl Later {
+impl LaterSyncs {
     /// Whether a change is durable by what came after it; notes it if it is a sync.
     fn covers(&mut self, change: &Change) -> bool {
         match change {
@@ -38,7 +38,7 @@ impl Later {
                 return false;
             }
             Change::Sync(inode) => drop(self.files.insert(*inode)),
-            Change::SyncDir(folder) => drop(self.folders.insert(folder.clone())),
+            Change::SyncDir(dir) => drop(self.dirs.insert(dir.clone())),
             Change::Damage(..) | Change::SyncFailed(_) => {}
             Change::Write(inode, ..) | Change::SetLen(inode, _) => return self.all || self.files.contains(inode),
             Change::Create(path, _)
@@ -46,7 +46,7 @@ impl Later {
             | Change::Remove(path)
             | Change::MakeDir(path)
             | Change::RemoveDir(path) => {
-                return self.all || path.parent().is_none_or(|folder| self.folders.contains(folder));
+                return self.all || path.parent().is_none_or(|dir| self.dirs.contains(dir));
             }
         }
         true
@@ -59,10 +59,10 @@ fn failed(trace: &[Change]) -> BTreeSet<Inode> {
         Change::SyncFailed(inode) => Some(*inode),
         _ => None,
     });
-    failed.collect::<BTreeSet<_>>().into_iter().filter(|inode| lacks_some(trace, *inode)).collect()
+    failed.collect::<BTreeSet<_>>().into_iter().filter(|inode| has_lost_writes(trace, *inode)).collect()
 }
 
-fn lacks_some(trace: &[Change], inode: Inode) -> bool {
+fn has_lost_writes(trace: &[Change], inode: Inode) -> bool {
     // What the next sync came to, as one sees it going back in time, and the bytes that are durable by now.
     let (mut next, mut durable) = (None, Vec::new());
     for change in trace.iter().rev() {
@@ -97,7 +97,7 @@ fn is_covered(bytes: Range<u64>, by: &[Range<u64>]) -> bool {
 
 /// Applies to `base` what is durable in `trace`; returns the rest.
 pub(super) fn settle(base: &mut Disk, trace: Vec<Change>) -> Vec<Change> {
-    let mut later = Later { kept: failed(&trace), ..Later::default() };
+    let mut later = LaterSyncs { kept: failed(&trace), ..LaterSyncs::default() };
     let mut durable: Vec<bool> = trace.iter().rev().map(|change| later.covers(change)).collect();
     durable.reverse();
     let mut rest = Vec::new();
@@ -158,10 +158,10 @@ mod tests {
             for _ in 0..60 {
                 let (what, which, value) = (random.next() % 9, random.next() % 4, random.next());
                 for vfs in [&whole, &settled] {
-                    let folder = Path::new("/d");
-                    let path = folder.join(format!("{which}"));
+                    let dir = Path::new("/d");
+                    let path = dir.join(format!("{which}"));
                     match what {
-                        0 => vfs.create_dir_all(folder).unwrap(),
+                        0 => vfs.create_dir_all(dir).unwrap(),
                         1 => drop(vfs.open(&path, Open::Fresh)),
                         2 | 3 => {
                             if let Ok(file) = vfs.open(&path, Open::Existing) {
@@ -174,8 +174,8 @@ mod tests {
                             drop(vfs.open(&path, Open::Existing).map(|file| file.sync_data()));
                             vfs.fail_syncs(None);
                         }
-                        5 => drop(vfs.sync_dir(folder)),
-                        6 => drop(vfs.rename(&path, &folder.join(format!("{}", value % 4)))),
+                        5 => drop(vfs.sync_dir(dir)),
+                        6 => drop(vfs.rename(&path, &dir.join(format!("{}", value % 4)))),
                         _ => drop(vfs.remove_file(&path)),
                     }
                 }

@@ -6,7 +6,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use parking_lot::Mutex;
 
-use crate::frame::{HEADER, correct::has_rotted, u32_at};
+use crate::frame::correct::is_bit_rot;
+use crate::frame::{HEADER, u32_at};
 use crate::sim::{Loss, SimVfs};
 use crate::*;
 
@@ -27,12 +28,12 @@ pub(super) fn options() -> LogOptions {
 }
 
 pub(super) fn open(vfs: &SimVfs) -> (LogEngine, RecoveryReport) {
-    open_taking_over(vfs, true)
+    open_with_promotion(vfs, true)
 }
 
 /// Journal files become segments, or are always emptied into them.
-pub(super) fn open_taking_over(vfs: &SimVfs, takes_over: bool) -> (LogEngine, RecoveryReport) {
-    LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), LogOptions { takes_over, ..options() }).unwrap()
+pub(super) fn open_with_promotion(vfs: &SimVfs, promote_files: bool) -> (LogEngine, RecoveryReport) {
+    LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), LogOptions { promote_files, ..options() }).unwrap()
 }
 
 pub(super) fn entry(index: u64, term: u64, len: usize) -> Entry {
@@ -44,20 +45,20 @@ pub(super) fn entry(index: u64, term: u64, len: usize) -> Entry {
 
 /// A torn entry was reported as damaged, as a single other bit would explain its checksum. That is chance, and no fault; what
 /// was durable once and is torn now is one.
-pub(super) fn is_taken_for_rot(vfs: &SimVfs, damaged: &DamagedEntry) -> bool {
+pub(super) fn is_mistaken_for_bit_rot(vfs: &SimVfs, damaged: &DamagedEntry) -> bool {
     let (path, pos) = damaged.place.split_once(" at byte ").unwrap();
     let (file, pos) = (vfs.content(Path::new(path)).unwrap(), pos.parse::<usize>().unwrap());
     let found = &file[pos + HEADER..][..u32_at(&file, pos + 16) as usize];
     let right = entry(damaged.index, damaged.term, found.len()).payload;
-    let by_chance = has_rotted(found, (pos + HEADER) as u64, u32_at(&file, pos + 20));
+    let by_chance = is_bit_rot(found, (pos + HEADER) as u64, u32_at(&file, pos + 20));
     by_chance && found.iter().zip(&right).filter(|(found, right)| found != right).count() > 1
 }
 
 /// Results of callbacks, in the order of the calls.
 #[derive(Clone, Default)]
-pub(super) struct RpcClient(Arc<Mutex<Vec<(u64, bool)>>>);
+pub(super) struct CallbackLog(Arc<Mutex<Vec<(u64, bool)>>>);
 
-impl RpcClient {
+impl CallbackLog {
     pub(super) fn expect(&self, n: u64) -> FlushCallback {
         let calls = Arc::clone(&self.0);
         Box::new(move |result| calls.lock().push((n, result.is_ok())))
@@ -93,7 +94,7 @@ fn append_is_readable_at_once_and_durable_after_the_sync() {
     let (engine, report) = open(&vfs);
     assert_eq!((report.groups, report.torn), (0, None));
     let log = engine.group(GroupId(7)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     log.append(vec![entry(1, 1, 100), entry(2, 1, 50)], calls.expect(1)).unwrap();
     assert_eq!((read_all(&log).len(), log.durable_index(), calls.seen()), (2, None, vec![]));
     engine.drive();
@@ -114,7 +115,7 @@ fn vote_committed_truncate_and_purge_survive() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     log.append((1..=10).map(|i| entry(i, 1, 20)).collect(), calls.expect(1)).unwrap();
     log.save_vote(Vote { term: 3, node: 2, committed: true }, calls.expect(2)).unwrap();
     log.save_committed(Some(Position { term: 1, index: 6 }));
@@ -145,7 +146,7 @@ fn unsynced_entries_may_be_lost_and_synced_ones_not() {
     vfs.record();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     log.append(vec![entry(1, 1, 20)], calls.expect(1)).unwrap();
     engine.drive();
     let synced = vfs.trace_len();
@@ -160,12 +161,12 @@ fn ring_turns_and_history_is_read_from_segments() {
     [false, true].into_iter().for_each(ring_turns);
 }
 
-fn ring_turns(takes_over: bool) {
+fn ring_turns(promote_files: bool) {
     let vfs = SimVfs::new();
-    let open = |vfs: &SimVfs| open_taking_over(vfs, takes_over);
+    let open = |vfs: &SimVfs| open_with_promotion(vfs, promote_files);
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     for i in 1..=600 {
         log.append(vec![entry(i, 1, 1000)], calls.expect(i)).unwrap();
         log.save_committed(Some(Position { term: 1, index: i }));
@@ -173,7 +174,7 @@ fn ring_turns(takes_over: bool) {
     }
     assert_eq!(calls.seen().len(), 600);
     let stats = engine.stats();
-    let moved = if takes_over { stats.taken_over_bytes } else { stats.retired_bytes };
+    let moved = if promote_files { stats.promoted_bytes } else { stats.retired_bytes };
     assert!(moved > 300_000, "{stats:?}");
     assert!(engine.stats().files <= 6);
     let want: Vec<Entry> = (1..=600).map(|i| entry(i, 1, 1000)).collect();

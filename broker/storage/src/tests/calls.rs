@@ -44,10 +44,10 @@ pub(super) enum Call {
         group: u64,
     },
     /// Journal files are to be so many times as large as usual, until the next one is emptied.
-    Suit {
+    SetSizeFactor {
         times: u64,
     },
-    Threading,
+    Drive,
     Reopen,
 }
 
@@ -63,12 +63,12 @@ pub(super) fn calls(groups: u64, largest: usize) -> impl Strategy<Value = Call> 
         1 => (group.clone(), 0u64..20).prop_map(|(group, beyond)| Call::Install { group, beyond }),
         1 => group.clone().prop_map(|group| Call::Remove { group }),
         1 => group.prop_map(|group| Call::Leave { group }),
-        1 => (1..=4u64).prop_map(|times| Call::Suit { times }),
-        6 => Just(Call::Threading),
+        1 => (1..=4u64).prop_map(|times| Call::SetSizeFactor { times }),
+        6 => Just(Call::Drive),
         1 => Just(Call::Reopen),
     ]
 }
 
 pub(super) fn small() -> LogOptions {
-    LogOptions { retire_step_bytes: 4 << 10, bulk_bytes: 1, ..options() }
+    LogOptions { retire_step_bytes: 4 << 10, direct_run_bytes: 1, ..options() }
 }

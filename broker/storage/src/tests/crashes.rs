@@ -21,13 +21,13 @@ fn a_crash_while_a_full_ring_is_set_free() {
         world.call(&Call::Append { group: 1, sizes: vec![100; 3], lazy: false });
         for _ in 0..60 {
             world.call(&Call::Append { group: 0, sizes: vec![3000; 3], lazy: false });
-            world.call(&Call::Threading);
+            world.call(&Call::Drive);
         }
         assert!(world.is_stuck());
         let from = world.vfs.trace_len();
         world.call(&free);
         world.call(&Call::Append { group: 1, sizes: vec![500; 4], lazy: false });
-        world.call(&Call::Threading);
+        world.call(&Call::Drive);
         assert!(!world.is_stuck() || matches!(free, Call::Truncate { keep: 200, .. }), "{free:?}");
         for changes in from..=world.vfs.trace_len() {
             for loss in [Loss::All, Loss::None, Loss::Some(changes as u64)] {

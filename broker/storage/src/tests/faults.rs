@@ -6,10 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use bytes::Bytes;
 
-use super::basic::{DIR, RpcClient, block, entry, open, open_taking_over, options, read_all};
-use crate::frame::{Head, Kind};
-use crate::queue::{Carried, Op, Pending};
-use crate::sim::{Loss, SimVfs, entries::entries};
+use super::basic::{CallbackLog, DIR, block, entry, open, open_with_promotion, options, read_all};
+use crate::frame::{FrameHeader, Kind};
+use crate::journal::queue::{Op, Pending, Relocated};
+use crate::sim::entries::entries;
+use crate::sim::{Loss, SimVfs};
 use crate::*;
 
 fn journal(slot: u32) -> PathBuf {
@@ -24,7 +25,7 @@ fn try_open(vfs: &SimVfs) -> Result<(LogEngine, RecoveryReport), OpenError> {
 fn sample(closed: bool) -> (SimVfs, Vec<Entry>, Vec<Entry>) {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     let (a, b) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
     for i in 1..=5 {
         a.append(vec![entry(i, 1, 40)], calls.expect(i)).unwrap();
@@ -135,7 +136,7 @@ fn a_torn_tail_is_cut_kept_aside_and_reported() {
     let torn = vfs.crashed_at(before + 1, Loss::TornLast(120));
     let (engine, report) = open(&torn);
     let tail = report.torn.clone().expect("reported");
-    let kept = tail.kept_as.expect("kept");
+    let kept = tail.saved_as.expect("kept");
     assert!(torn.content(&kept).unwrap().len() > 100 && kept.to_string_lossy().contains("torn-1-"));
     let log = engine.group(GroupId(1)).unwrap();
     assert_eq!(read_all(&log), [entry(1, 1, 100)]);
@@ -211,7 +212,7 @@ fn a_stuck_group_does_not_pin_the_ring() {
     let (engine, _) = open(&vfs);
     let (stuck, busy) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
     stuck.append((1..=5).map(|i| entry(i, 1, 800)).collect(), Box::new(|_| ())).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     for i in 1..=1500 {
         busy.append(vec![entry(i, 1, 900)], calls.expect(i)).unwrap();
         busy.save_committed(Some(Position { term: 1, index: i }));
@@ -219,7 +220,7 @@ fn a_stuck_group_does_not_pin_the_ring() {
         assert_eq!(calls.seen().len() as u64, i);
     }
     let stats = engine.stats();
-    assert!(stats.carried_bytes > 5 * 800 * 10 && stats.files <= 6, "{stats:?}");
+    assert!(stats.relocated_bytes > 5 * 800 * 10 && stats.files <= 6, "{stats:?}");
     assert_eq!(read_all(&stuck), (1..=5).map(|i| entry(i, 1, 800)).collect::<Vec<_>>());
     drop((engine, stuck, busy));
     let (engine, _) = open(&vfs);
@@ -236,7 +237,7 @@ fn a_full_ring_waits_for_commit() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     let count = 500u64;
     for i in 1..=count {
         log.append(vec![entry(i, 1, 1000)], calls.expect(i)).unwrap();
@@ -261,7 +262,7 @@ fn a_full_disk_stops_retiring_and_nothing_else() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     let mut next = 1;
     let append = |upto: u64, next: &mut u64| {
         while *next <= upto {
@@ -297,7 +298,7 @@ fn a_failed_sync_or_write_is_final() {
             seen.fetch_add(1, Ordering::SeqCst);
         });
         let log = engine.group(GroupId(1)).unwrap();
-        let calls = RpcClient::default();
+        let calls = CallbackLog::default();
         log.append(vec![entry(1, 1, 10)], calls.expect(1)).unwrap();
         engine.drive();
         match part {
@@ -350,13 +351,13 @@ fn damage_that_was_carried_is_no_torn_end() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     log.append(vec![entry(1, 1, 900), entry(2, 1, 900)], calls.expect(2)).unwrap();
     engine.drive();
     let from = log.group.inner.lock().slots.get(1).unwrap().tag;
-    let head = Head::of_entry(Kind::Carried, log.id(), &entry(1, 1, 900));
-    let carried = Carried { head, payload: Bytes::from(vec![9; 900]), from, repaired: false };
-    let pending = Pending::new(&log.group, Op::Carry(vec![carried]), 0).durable(None);
+    let head = FrameHeader::of_entry(Kind::Relocated, log.id(), &entry(1, 1, 900));
+    let relocated = Relocated { head, payload: Bytes::from(vec![9; 900]), from, repaired: false };
+    let pending = Pending::new(&log.group, Op::Relocate(vec![relocated]), 0).durable(None);
     assert!(log.core.queue.push_urgent(pending).is_ok());
     log.append(vec![entry(3, 1, 900)], calls.expect(3)).unwrap();
     engine.drive();
@@ -369,7 +370,7 @@ fn damage_that_was_carried_is_no_torn_end() {
 #[test]
 fn damaged_entries_survive_the_recycling_of_their_file_as_damaged() {
     let vfs = SimVfs::new();
-    let (engine, _) = open_taking_over(&vfs, false);
+    let (engine, _) = open_with_promotion(&vfs, false);
     let (a, b) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
     a.append((1..=6).map(|i| entry(i, 1, 900)).collect(), Box::new(|_| ())).unwrap();
     a.save_committed(Some(Position { term: 1, index: 6 }));

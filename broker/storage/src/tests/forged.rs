@@ -9,12 +9,12 @@ use proptest::prelude::*;
 use super::basic::{DIR, entry, options};
 use super::repair::{GROUP, driven, filled};
 use crate::frame::{ALIGN, HEADER, Kind, u32_at, u64_at};
+use crate::hard_state::SEGMENT_HEADER_BYTES;
 use crate::journal::header::{FileHeader, SNAPSHOT_AT};
-use crate::segment::file::START;
 use crate::sim::{SimVfs, forge};
 use crate::*;
 
-static FOLDER: LazyLock<SimVfs> = LazyLock::new(filled);
+static LOG_DIR: LazyLock<SimVfs> = LazyLock::new(filled);
 
 /// Some bytes of one file, wherever it is in use.
 #[derive(Clone, Debug)]
@@ -34,7 +34,7 @@ fn patches() -> impl Strategy<Value = Vec<Patch>> {
 }
 
 fn forged(patches: &[Patch]) -> SimVfs {
-    let vfs = FOLDER.fork();
+    let vfs = LOG_DIR.fork();
     let content = |path: &PathBuf| vfs.content(path).filter(|bytes| bytes.iter().any(|byte| *byte != 0));
     let paths: Vec<PathBuf> = vfs.paths().into_iter().filter(|path| content(path).is_some()).collect();
     for Patch { file, place, bytes } in patches {
@@ -74,8 +74,8 @@ fn work(vfs: &SimVfs) -> bool {
 
 #[test]
 fn sealing_changes_nothing_that_is_right() {
-    for path in FOLDER.paths() {
-        let right = FOLDER.content(&path).unwrap();
+    for path in LOG_DIR.paths() {
+        let right = LOG_DIR.content(&path).unwrap();
         let mut sealed = right.clone();
         forge::seal(&path, &mut sealed);
         assert!(sealed == right, "{}", path.display());
@@ -85,8 +85,8 @@ fn sealing_changes_nothing_that_is_right() {
 /// A log with entries that was said not to have started began anew with its next entry, and the journal's writer panicked.
 #[test]
 fn no_flag_of_a_state_is_believed_against_its_entries() {
-    let folder = SimVfs::new();
-    let (engine, _) = LogEngine::open(Arc::new(folder.clone()), Path::new(DIR), options()).unwrap();
+    let dir = SimVfs::new();
+    let (engine, _) = LogEngine::open(Arc::new(dir.clone()), Path::new(DIR), options()).unwrap();
     // The second group fills a file, so that the next one begins with a state of the first which no frame changes.
     for (group, count) in [(1, 5), (2, options().file_bytes / 700)] {
         for index in 1..=count {
@@ -96,9 +96,9 @@ fn no_flag_of_a_state_is_believed_against_its_entries() {
     }
     engine.close();
     let flags = SNAPSHOT_AT as usize + 24; // behind the counts and the first group's id
-    for path in folder.paths().iter().filter(|path| path.extension().is_some_and(|kind| kind == "journal")) {
+    for path in dir.paths().iter().filter(|path| path.extension().is_some_and(|kind| kind == "journal")) {
         for bit in 0..8 {
-            let (vfs, mut bytes) = (folder.fork(), folder.content(path).unwrap());
+            let (vfs, mut bytes) = (dir.fork(), dir.content(path).unwrap());
             bytes[flags] ^= 1 << bit;
             forge::seal(path, &mut bytes);
             vfs.set_content(path, bytes);
@@ -110,10 +110,13 @@ fn no_flag_of_a_state_is_believed_against_its_entries() {
 /// Behind a frame that does not follow no state says which indexes there can be, and the largest one overflowed.
 #[test]
 fn no_index_is_too_large_to_count_on_from() {
-    for path in FOLDER.paths() {
-        let (vfs, mut bytes) = (FOLDER.fork(), FOLDER.content(&path).unwrap());
+    for path in LOG_DIR.paths() {
+        let (vfs, mut bytes) = (LOG_DIR.fork(), LOG_DIR.content(&path).unwrap());
         for at in (0..bytes.len().saturating_sub(HEADER)).step_by(ALIGN) {
-            if u64_at(&bytes, at + 32) == GROUP.0 && bytes[at + 24] == Kind::Entry as u8 && at >= START as usize {
+            if u64_at(&bytes, at + 32) == GROUP.0
+                && bytes[at + 24] == Kind::Entry as u8
+                && at >= SEGMENT_HEADER_BYTES as usize
+            {
                 bytes[at + 48..at + 56].fill(0xff);
             }
         }
@@ -127,9 +130,9 @@ fn no_index_is_too_large_to_count_on_from() {
 #[test]
 fn no_witness_is_believed_beyond_the_end_of_its_file() {
     let is_journal = |path: &PathBuf| path.extension().is_some_and(|kind| kind == "journal");
-    let generation = |path: &PathBuf| u64_at(&FOLDER.content(path).unwrap(), 16);
-    let newest = FOLDER.paths().into_iter().filter(is_journal).max_by_key(generation).unwrap();
-    let (vfs, mut bytes) = (FOLDER.fork(), FOLDER.content(&newest).unwrap());
+    let generation = |path: &PathBuf| u64_at(&LOG_DIR.content(path).unwrap(), 16);
+    let newest = LOG_DIR.paths().into_iter().filter(is_journal).max_by_key(generation).unwrap();
+    let (vfs, mut bytes) = (LOG_DIR.fork(), LOG_DIR.content(&newest).unwrap());
     let first_frame = FileHeader::data_start(u32_at(&bytes, 48).into());
     bytes[24..32].copy_from_slice(&first_frame.to_le_bytes()); // the file's size
     forge::seal(&newest, &mut bytes);

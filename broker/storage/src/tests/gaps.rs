@@ -116,9 +116,9 @@ fn scrubbing_finds_and_mends_what_nobody_reads() {
 }
 
 /// Another replica, asked just before this one is removed.
-struct Parting(LogEngine);
+struct RemovingPeer(LogEngine);
 
-impl RepairSource for Parting {
+impl RepairSource for RemovingPeer {
     fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
         self.0.remove_group(wanted.group).unwrap();
         self.0.drive();
@@ -140,10 +140,10 @@ fn a_gap_that_stays_leaves_nothing_behind() {
     let log = engine.group(GROUP).unwrap();
     let first = lost(&engine, &log);
     engine.set_repair_source(peer());
-    for room in [0, 50, 20_000] {
-        vfs.set_capacity(Some(vfs.used_bytes() + room));
-        assert!(matches!(driven(&engine, log.repair(first)), Err(RepairError::Io { .. })), "{room}");
-        assert!(vfs.paths().iter().all(|path| !path.to_string_lossy().ends_with(".new")), "{room}");
+    for free_bytes in [0, 50, 20_000] {
+        vfs.set_capacity(Some(vfs.used_bytes() + free_bytes));
+        assert!(matches!(driven(&engine, log.repair(first)), Err(RepairError::Io { .. })), "{free_bytes}");
+        assert!(vfs.paths().iter().all(|path| !path.to_string_lossy().ends_with(".new")), "{free_bytes}");
     }
     vfs.set_capacity(None);
     assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()));
@@ -152,10 +152,10 @@ fn a_gap_that_stays_leaves_nothing_behind() {
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
     let first = lost(&engine, &log);
-    engine.set_repair_source(Arc::new(Parting(engine.clone())));
+    engine.set_repair_source(Arc::new(RemovingPeer(engine.clone())));
     assert!(driven(&engine, log.repair(first)).is_err());
-    let folders = vfs::Vfs::list(&vfs, &Path::new(super::basic::DIR).join("groups")).unwrap();
-    assert_eq!(folders, [""; 0]);
+    let dirs = vfs::Vfs::list(&vfs, &Path::new(super::basic::DIR).join("groups")).unwrap();
+    assert_eq!(dirs, [""; 0]);
 }
 
 /// What others have of a gap is taken; the rest is told, and waited for.

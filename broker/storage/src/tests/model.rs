@@ -10,7 +10,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 use proptest::prelude::*;
 
-use super::basic::{DIR, block, entry, is_taken_for_rot, read_all};
+use super::basic::{DIR, block, entry, is_mistaken_for_bit_rot, read_all};
 use super::calls::{Call, calls, small};
 use crate::sim::{Loss, SimVfs};
 use crate::*;
@@ -37,9 +37,8 @@ impl ModelGroup {
         ModelGroup { entries: entries.copied().collect(), purged: purged.or(self.purged), ..self.clone() }
     }
 
-    fn redeem(&mut self) {
-        self.replica_tombstone =
-            self.replica_tombstone.filter(|replica_tombstone| Some(*replica_tombstone) > self.last());
+    fn clear_reached_tombstone(&mut self) {
+        self.replica_tombstone = self.replica_tombstone.filter(|tombstone| Some(*tombstone) > self.last());
     }
 
     fn leave(&mut self) {
@@ -110,7 +109,7 @@ impl World {
         let opened = LogEngine::open(Arc::new(self.vfs.clone()), Path::new(DIR), self.options.clone());
         let (engine, _) = opened.unwrap();
         if self.is_busy {
-            engine.core().ring.be_busy();
+            engine.core().ring.simulate_load();
         }
         self.engine = Some(engine);
         self.check(&self.model, self.engine.as_ref().unwrap());
@@ -166,13 +165,13 @@ impl World {
                 self.committed.insert(id, upto);
                 let model = self.model.entry(id).or_default();
                 (model.entries, model.purged) = (Vec::new(), Some(upto));
-                model.redeem();
+                model.clear_reached_tombstone();
                 self.step();
             }
             Call::Remove { group } => self.remove(*group, false),
             Call::Leave { group } => self.remove(*group, true),
-            Call::Suit { times } => drop(self.engine().core().ring.suit(*times, 0, |_| true)),
-            Call::Threading => {
+            Call::SetSizeFactor { times } => drop(self.engine().core().ring.set_size_factor(*times, 0, |_| true)),
+            Call::Drive => {
                 self.engine().drive();
                 if !self.is_stuck() {
                     self.acks.lock().push((self.vfs.trace_len(), self.steps.len() - 1, None));
@@ -181,7 +180,7 @@ impl World {
             Call::Reopen if self.is_stuck() => {} // closing would fail what waits
             Call::Reopen => self.reopen(),
         }
-        if matches!(call, Call::Threading | Call::Reopen) {
+        if matches!(call, Call::Drive | Call::Reopen) {
             self.check(&self.model, self.engine());
         }
     }
@@ -192,17 +191,17 @@ impl World {
         self.engine().stats().queue_bytes > 0
     }
 
-    fn remove(&mut self, group: u64, lives_on: bool) {
+    fn remove(&mut self, group: u64, keep_tombstone: bool) {
         let id = self.id(group);
         match self.model.get_mut(&id) {
-            Some(known) if lives_on => known.leave(),
+            Some(known) if keep_tombstone => known.leave(),
             _ => drop(self.model.remove(&id)),
         }
         let known =
             self.engine().groups().contains(&GroupId(id)) || self.engine().replica_tombstone_of(GroupId(id)).is_some();
         self.step();
         let engine = self.engine();
-        let removed = if lives_on { engine.leave_group(GroupId(id)) } else { engine.remove_group(GroupId(id)) };
+        let removed = if keep_tombstone { engine.leave_group(GroupId(id)) } else { engine.remove_group(GroupId(id)) };
         if let Err(error) = removed {
             assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
         }
@@ -222,7 +221,7 @@ impl World {
             entries.push(entry(next, term, *size));
             let model = self.model.entry(id).or_default();
             model.entries.push((next, term, *size));
-            model.redeem();
+            model.clear_reached_tombstone();
             self.step();
             next += 1;
         }
@@ -283,7 +282,7 @@ impl World {
         let what = format!("after {changes} changes, {loss:?}");
         let opened = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), self.options.clone());
         let (engine, report) = opened.unwrap_or_else(|error| panic!("{what}: {error}"));
-        if report.damaged.iter().any(|damaged| is_taken_for_rot(&vfs, damaged)) {
+        if report.damaged.iter().any(|damaged| is_mistaken_for_bit_rot(&vfs, damaged)) {
             return vfs; // one in thousands of torn entries
         }
         assert!(report.damaged.is_empty(), "{what}: {:?}", report.damaged);
@@ -374,9 +373,9 @@ proptest! {
     fn any_calls_with_a_crash_anywhere(
         calls in proptest::collection::vec(calls(4, 9000), 1..120),
         crashes in proptest::collection::vec((any::<u16>(), any::<u64>()), 12),
-        (direct_io, takes_over, is_busy) in any::<(bool, bool, bool)>(),
+        (direct_io, promote_files, is_busy) in any::<(bool, bool, bool)>(),
     ) {
-        let mut world = World::new(LogOptions { direct_io, takes_over, ..small() }).busy(is_busy);
+        let mut world = World::new(LogOptions { direct_io, promote_files, ..small() }).busy(is_busy);
         calls.iter().for_each(|call| world.call(call));
         for (at, seed) in crashes {
             let changes = at as usize % (world.vfs.trace_len() + 1);
@@ -388,7 +387,7 @@ proptest! {
             };
             world.crash(changes, loss);
         }
-        world.call(&Call::Threading);
+        world.call(&Call::Drive);
         world.call(&Call::Reopen);
     }
 }
@@ -401,9 +400,9 @@ proptest! {
     fn the_largest_entries_with_a_crash_anywhere(
         calls in proptest::collection::vec(calls(3, small().max_payload_bytes() + 1), 1..60),
         crashes in proptest::collection::vec((any::<u16>(), any::<u64>()), 6),
-        (direct_io, takes_over, is_busy) in any::<(bool, bool, bool)>(),
+        (direct_io, promote_files, is_busy) in any::<(bool, bool, bool)>(),
     ) {
-        let mut world = World::new(LogOptions { direct_io, takes_over, ..small() }).busy(is_busy);
+        let mut world = World::new(LogOptions { direct_io, promote_files, ..small() }).busy(is_busy);
         calls.iter().for_each(|call| world.call(call));
         for (at, seed) in crashes {
             world.crash(at as usize % (world.vfs.trace_len() + 1), Loss::Some(seed));
@@ -445,14 +444,14 @@ fn crash_behind_every_single_change(direct_io: bool) {
             world.call(&Call::Leave { group: 1 });
         }
         if round % 2 == 0 {
-            world.call(&Call::Threading);
+            world.call(&Call::Drive);
         }
         if round == 50 {
             world.call(&Call::Reopen);
         }
     }
     let stats = world.engine().stats();
-    assert!(stats.retired_bytes > 0 && stats.carried_bytes > 0, "{stats:?}");
+    assert!(stats.retired_bytes > 0 && stats.relocated_bytes > 0, "{stats:?}");
     assert_eq!(stats.direct_writes > 0, direct_io, "{stats:?}");
     world.crash_everywhere(2);
 }

@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::basic::{DIR, RpcClient, entry, open, options, read_all};
+use super::basic::{CallbackLog, DIR, entry, open, options, read_all};
 use crate::sim::SimVfs;
 use crate::*;
 
@@ -32,7 +32,7 @@ fn a_disk_that_fills_up_at_any_moment_loses_and_stops_nothing() {
         let vfs = SimVfs::new();
         let options = LogOptions { files_max: 4, retire_step_bytes: 4 << 10, ..options() };
         let (engine, _) = open_with(&vfs, &options).unwrap();
-        let calls = RpcClient::default();
+        let calls = CallbackLog::default();
         let mut ids: Vec<u64> = (1..=4).collect();
         let mut next = [1u64; 5];
         let mut asked = 0;
@@ -90,7 +90,7 @@ fn a_journal_that_can_t_hold_an_append_grows_until_it_can() {
     let options = LogOptions { files_max: 4, ..options() };
     let (engine, _) = open_with(&vfs, &options).unwrap();
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     let count = 6 * options.file_bytes / 1_000;
     log.append((1..=count).map(|index| entry(index, 1, 1_000)).collect(), calls.expect(1)).unwrap();
     let drives = (0..100).take_while(|_| {
@@ -114,7 +114,7 @@ fn refused_direct_writes_fall_back_to_the_page_cache() {
     let direct = LogOptions { direct_io: true, ..options() };
     let (engine, _) = open_with(&vfs, &direct).unwrap();
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     for i in 1..=200 {
         log.append(vec![entry(i, 1, 900)], calls.expect(i)).unwrap();
         log.save_committed(Some(Position { term: 1, index: i }));
@@ -133,7 +133,7 @@ fn refused_direct_writes_fall_back_to_the_page_cache() {
 fn the_largest_entry_fits_with_as_many_groups_as_are_allowed() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     let mut groups = 0;
     while let Ok(log) = engine.group(GroupId(groups + 1)) {
         groups += 1;
@@ -160,7 +160,7 @@ fn files_of_an_old_size_take_nothing_new() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     let append = |engine: &LogEngine, log: &GroupLog, index: u64, size: usize| {
         log.append(vec![entry(index, 1, size)], calls.expect(index)).unwrap();
         log.save_committed(Some(Position { term: 1, index }));
@@ -232,7 +232,7 @@ fn removing_a_group_on_a_full_disk_stops_nothing() {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
         let (gone, log) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
-        let calls = RpcClient::default();
+        let calls = CallbackLog::default();
         let append = |range: std::ops::RangeInclusive<u64>| {
             for i in range {
                 log.append(vec![entry(i, 1, 1000)], calls.expect(i)).unwrap();
@@ -263,7 +263,7 @@ fn waiting_for_room_ends_with_room() {
     let vfs = SimVfs::new();
     let options = LogOptions { queue_bytes: 64 << 10, ..options() };
     let (engine, _) = open_with(&vfs, &options).unwrap();
-    let calls = RpcClient::default();
+    let calls = CallbackLog::default();
     let runtime = tokio::runtime::Builder::new_current_thread().build().unwrap();
     runtime.block_on(async {
         let logs: Vec<_> = (1..=3).map(|id| engine.group(GroupId(id)).unwrap()).collect();
@@ -310,18 +310,18 @@ fn waiting_for_room_ends_with_room() {
 /// have none wait before that. Votes wait behind them.
 #[test]
 fn removing_a_group_is_enough_on_a_full_disk() {
-    for room in (0..200_000).step_by(9_000) {
+    for free_bytes in (0..200_000).step_by(9_000) {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
         let (gone, log) = (engine.group(GroupId(1)).unwrap(), engine.group(GroupId(2)).unwrap());
-        let calls = RpcClient::default();
+        let calls = CallbackLog::default();
         let append = |log: &GroupLog, index: u64, call: u64| {
             log.append(vec![entry(index, 1, 9_000)], calls.expect(call)).unwrap();
             log.save_committed(Some(Position { term: 1, index }));
             engine.drive();
         };
         (1..=200).for_each(|index| append(&gone, index, index));
-        vfs.set_capacity(Some(vfs.used_bytes() + room));
+        vfs.set_capacity(Some(vfs.used_bytes() + free_bytes));
         let stuck = (1..=200).find(|index| {
             append(&log, *index, 1000 + index);
             log.durable_index() != Some(*index)
@@ -332,31 +332,31 @@ fn removing_a_group_is_enough_on_a_full_disk() {
         drop(engine.remove_group(GroupId(1)));
         for index in stuck + 1..=stuck + 100 {
             append(&log, index, 1000 + index);
-            assert_eq!(log.durable_index(), Some(index), "{room}, stuck at {stuck}");
+            assert_eq!(log.durable_index(), Some(index), "{free_bytes}, stuck at {stuck}");
         }
-        assert!(calls.seen().contains(&(3000, true)), "{room}: the vote");
+        assert!(calls.seen().contains(&(3000, true)), "{free_bytes}: the vote");
         engine.close();
         let (engine, _) = open(&vfs);
         assert_eq!(engine.groups(), [GroupId(2)]);
-        assert_eq!(read_all(&engine.group(GroupId(2)).unwrap()).len() as u64, stuck + 100, "{room}");
+        assert_eq!(read_all(&engine.group(GroupId(2)).unwrap()).len() as u64, stuck + 100, "{free_bytes}");
     }
 }
 
 /// What is purged lies before entries of the same group that wait for the room.
 #[test]
 fn purging_is_enough_on_a_full_disk() {
-    for room in (0..200_000).step_by(9_000) {
+    for free_bytes in (0..200_000).step_by(9_000) {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
         let log = engine.group(GroupId(1)).unwrap();
-        let calls = RpcClient::default();
+        let calls = CallbackLog::default();
         let append = |index: u64| {
             log.append(vec![entry(index, 1, 9_000)], calls.expect(index)).unwrap();
             log.save_committed(Some(Position { term: 1, index }));
             engine.drive();
         };
         (1..=200).for_each(append);
-        vfs.set_capacity(Some(vfs.used_bytes() + room));
+        vfs.set_capacity(Some(vfs.used_bytes() + free_bytes));
         let is_stuck = |index: &u64| {
             append(*index);
             log.durable_index() != Some(*index)
@@ -367,10 +367,10 @@ fn purging_is_enough_on_a_full_disk() {
         engine.drive();
         for index in stuck + 2..=stuck + 50 {
             append(index);
-            assert_eq!(log.durable_index(), Some(index), "{room}, stuck at {stuck}");
+            assert_eq!(log.durable_index(), Some(index), "{free_bytes}, stuck at {stuck}");
         }
         engine.close();
         let (engine, _) = open(&vfs);
-        assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()).len() as u64, stuck + 50 - 150, "{room}");
+        assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()).len() as u64, stuck + 50 - 150, "{free_bytes}");
     }
 }

@@ -240,9 +240,9 @@ fn the_last_batch_is_proved_when_nothing_follows() {
 /// A node that had been killed took seconds to open its replicas: each of their entries went to another thread and back.
 #[tokio::test]
 async fn scattered_entries_are_read_in_few_visits_to_the_blocking_pool() {
-    let folder = tempfile::tempdir().unwrap();
+    let dir = tempfile::tempdir().unwrap();
     let options = || LogOptions { file_bytes: 8 << 20, ..LogOptions::default() };
-    let open = || LogEngine::open(Arc::new(RealVfs::default()), folder.path(), options()).unwrap().0;
+    let open = || LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options()).unwrap().0;
     let engine = open();
     for index in 1..=100 {
         for (group, bytes) in [(1, 100), (2, 20 << 10)] {

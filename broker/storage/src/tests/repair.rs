@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::basic::{DIR, block, entry, open, read_all};
 use crate::segment::file::log_name;
-use crate::sim::{Loss, SimVfs, entries::closed};
+use crate::sim::entries::closed;
+use crate::sim::{Loss, SimVfs};
 use crate::*;
 
 pub(super) const GROUP: GroupId = GroupId(1);
@@ -206,11 +207,11 @@ fn a_compacted_copy_will_do() {
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
     let bad: Vec<u64> = read_driven(&engine, &log).into_iter().filter_map(Result::err).collect();
-    let hollow = |entry: Entry| match bad.contains(&entry.index) {
+    let compact = |entry: Entry| match bad.contains(&entry.index) {
         true => Entry { head_len: 3, payload: Bytes::from_static(b"abc"), ..entry },
         false => entry,
     };
-    let entries: Vec<Entry> = intact().into_iter().map(hollow).collect();
+    let entries: Vec<Entry> = intact().into_iter().map(compact).collect();
     engine.set_repair_source(Arc::new(Peer { entries: entries.clone(), committed: COUNT }));
     assert_eq!(log.copied(), 0);
     let repaired = driven(&engine, log.repair(bad[0])).unwrap();

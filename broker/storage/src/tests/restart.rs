@@ -59,7 +59,7 @@ fn what_is_found_after_a_kill_outlasts_a_power_loss() {
         log.save_committed(Some(Position { term: 1, index: first + 2 }));
         engine.drive();
     }
-    assert!(engine.stats().taken_over_bytes > 0);
+    assert!(engine.stats().promoted_bytes > 0);
     for changes in 0..=vfs.trace_len() {
         let killed = vfs.killed_at(changes);
         let (engine, _) = open(&killed);

@@ -1,15 +1,14 @@
 //! Rewriting sealed segments: what is replaced and what stays, at each moment of a crash, with readers, on bad disks.
 
-use std::{
-    path::{Path, PathBuf},
-    sync::Arc,
-};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use bytes::Bytes;
 
 use super::basic::{DIR, block, entry, open, options, read_all};
+use crate::segment::directory;
 use crate::segment::file::log_name;
-use crate::segment::reader::{Want, read};
+use crate::segment::reader::{ReadRange, read};
 use crate::sim::{Loss, SimVfs};
 use crate::*;
 
@@ -57,7 +56,7 @@ fn want(segments: &[SegmentInfo], firsts: &[u64]) -> Vec<Entry> {
     (1..=COUNT).map(|i| entry(i, 1, 904)).map(|e| if is_new(e.index) { after(e) } else { e }).collect()
 }
 
-fn rewrite(engine: &LogEngine, log: &GroupLog, first: u64, decide: Decide) -> Result<Rewritten, RewriteError> {
+fn rewrite(engine: &LogEngine, log: &GroupLog, first: u64, decide: RewriteFn) -> Result<Rewritten, RewriteError> {
     block(async { tokio::join!(log.rewrite_segment(first, decide), async { engine.drive() }).0 })
 }
 
@@ -202,15 +201,16 @@ fn a_power_loss_at_any_moment_leaves_one_of_the_two() {
 fn who_reads_the_old_file_goes_on_with_it() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
-    let old = log.group.history.segments(&log.core, &log.group).unwrap()[0].clone();
-    let last = old.end(&log.core).unwrap().last.index;
+    let old = directory::list(&log.core, &log.group).unwrap()[0].clone();
+    let last = old.end(&log.core.store).unwrap().last.index;
     // Not open when it is replaced, and its end is not known to anybody else.
     old.close();
     rewrite(&engine, &log, old.first, Box::new(compacted)).unwrap();
     old.close();
     let mut from = old.first;
     while from <= last {
-        let entries = read(&log.core, &old, Want { from, to: last + 1, bytes: 5000, mode: ReadMode::Full }).unwrap();
+        let entries =
+            read(&log.core, &old, ReadRange { from, to: last + 1, bytes: 5000, mode: ReadMode::Full }).unwrap();
         for found in entries {
             assert_eq!(found, entry(from, 1, 904));
             from += 1;
@@ -238,8 +238,8 @@ fn a_damaged_segment_is_left_alone() {
         let result = rewrite(&engine, &log, first, Box::new(compacted));
         assert!(matches!(&result, Err(RewriteError::Damaged { .. })), "byte {byte}: {result:?}");
         assert_eq!((vfs.content(&path), unfinished(&vfs)), (before, vec![]), "byte {byte}");
-        let sound = (first..=last).filter(|i| block(log.read(*i, i + 1, 1, ReadMode::Full)).is_ok()).count() as u64;
-        assert!((last - first - 1..=last - first).contains(&sound), "byte {byte}: {sound} of {first} to {last}");
+        let readable = (first..=last).filter(|i| block(log.read(*i, i + 1, 1, ReadMode::Full)).is_ok()).count() as u64;
+        assert!((last - first - 1..=last - first).contains(&readable), "byte {byte}: {readable} of {first} to {last}");
     }
 }
 
@@ -249,10 +249,10 @@ fn a_full_disk_leaves_the_old_one() {
     let (engine, log) = filled(&vfs);
     let segments = sealed(&log);
     let used: u64 = vfs.paths().iter().map(|path| vfs.content(path).map_or(0, |c| c.len() as u64)).sum();
-    for room in [0, 100, 20_000, 40_000] {
-        vfs.set_capacity(Some(used + room));
+    for free_bytes in [0, 100, 20_000, 40_000] {
+        vfs.set_capacity(Some(used + free_bytes));
         let result = rewrite(&engine, &log, segments[0].first_index, Box::new(compacted));
-        assert!(matches!(&result, Err(RewriteError::Io { .. })), "{room}: {result:?}");
+        assert!(matches!(&result, Err(RewriteError::Io { .. })), "{free_bytes}: {result:?}");
         assert_eq!((unfinished(&vfs), read_all(&log)), (vec![], want(&segments, &[])));
     }
     vfs.set_capacity(None);

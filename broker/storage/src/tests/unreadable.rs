@@ -3,7 +3,7 @@
 use std::path::Path;
 use std::sync::Arc;
 
-use super::basic::{DIR, entry, open, open_taking_over, options, read_all};
+use super::basic::{DIR, entry, open, open_with_promotion, options, read_all};
 use super::gaps::scrubbed;
 use super::lost::{journals, used};
 use super::repair::{COUNT, GROUP, Peer, driven, filled, intact, peer, read_driven, segments};
@@ -121,7 +121,7 @@ fn a_bad_block_in_a_segment_is_mended() {
 #[test]
 fn a_disk_that_is_out_of_reach_is_waited_for() {
     let vfs = SimVfs::new();
-    let (engine, _) = open_taking_over(&vfs, false);
+    let (engine, _) = open_with_promotion(&vfs, false);
     let (log, other) = (engine.group(GROUP).unwrap(), engine.group(GroupId(2)).unwrap());
     let entries: Vec<Entry> = (1..=9).map(|index| entry(index, 1, 90)).collect();
     log.append(entries.clone(), Box::new(|_| ())).unwrap();

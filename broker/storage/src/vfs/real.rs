@@ -189,7 +189,7 @@ impl VfsFile for RealFile {
         }
     }
 
-    fn forget_pages(&self) {
+    fn drop_page_cache(&self) {
         #[cfg(target_os = "linux")]
         let _ = rustix::fs::fadvise(&self.0, 0, None, rustix::fs::Advice::DontNeed);
     }
@@ -205,8 +205,8 @@ mod tests {
 
     #[test]
     fn a_durable_write_waits_for_its_data_and_not_for_the_files_times() {
-        let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let path = folder.path().join("file");
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let path = dir.path().join("file");
         std::fs::write(&path, [0; 4096]).unwrap();
         let Some(_open) = RealVfs::default().open_direct(&path, true) else { return };
         let is_it = |entry: &std::fs::DirEntry| std::fs::read_link(entry.path()).is_ok_and(|target| target == path);

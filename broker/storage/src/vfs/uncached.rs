@@ -14,7 +14,7 @@ const BLOCK: u64 = 4096;
 /// Bytes of one read, at most: no more than the file has, and many are short.
 const CHUNK: usize = 1 << 20;
 /// Bytes of the first read behind a leap: perhaps little is wanted there.
-const LEAPT: usize = 64 << 10;
+const SEEK_READ_BYTES: usize = 64 << 10;
 
 /// Aligned memory, and what of the file is in it.
 #[derive(Debug)]
@@ -64,12 +64,12 @@ impl VfsFile for Uncached {
             let at = pos + done as u64;
             if !(window.pos..window.pos + window.len as u64).contains(&at) {
                 let (start, base) = (at - at % BLOCK, window.base);
-                let is_leap = window.len > 0 && !(window.pos..=window.pos + window.len as u64).contains(&start);
-                window.stride = if is_leap { LEAPT } else { window.stride.saturating_mul(2) };
+                let is_seek = window.len > 0 && !(window.pos..=window.pos + window.len as u64).contains(&start);
+                window.stride = if is_seek { SEEK_READ_BYTES } else { window.stride.saturating_mul(2) };
                 // Nothing counts as read until it is.
                 (window.pos, window.len) = (start, 0);
-                let (block, room) = (BLOCK as usize, window.memory.len() - BLOCK as usize);
-                let chunk = window.stride.min(room);
+                let (block, capacity) = (BLOCK as usize, window.memory.len() - BLOCK as usize);
+                let chunk = window.stride.min(capacity);
                 let size = if start < window.blocks_to { block } else { chunk };
                 let read = self.file.read_at(&mut window.memory[base..base + size], start);
                 if size > block && read.as_ref().is_err_and(is_unreadable) {
@@ -114,8 +114,8 @@ mod tests {
 
     #[test]
     fn any_range_reads_as_it_was_written() {
-        let folder = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
-        let path = folder.path().join("file");
+        let dir = tempfile::tempdir_in(env!("CARGO_MANIFEST_DIR")).unwrap();
+        let path = dir.path().join("file");
         let bytes: Vec<u8> = (0..CHUNK * 2 + 777).map(|at| ((at * 31) >> 3) as u8).collect();
         let file = RealVfs::default().open(&path, Open::Fresh).unwrap();
         file.write_at(&[IoSlice::new(&bytes)], 0).unwrap();

@@ -7,9 +7,9 @@ use shuttle::thread;
 
 use crate::{
     cache::TailCache,
-    group::Slot,
+    group::Group,
+    group::slots::Slot,
     queue::{Op, Pending, Queue},
-    shared::Group,
     types::Entry,
 };
 
@@ -22,7 +22,7 @@ fn entry(index: u64) -> Entry {
 /// As the log appends: into memory and into the queue under one lock.
 fn append(group: &Arc<Group>, cache: &TailCache, queue: &Queue) {
     let mut inner = group.inner.lock();
-    let entries = vec![entry(inner.now.next.max(1)), entry(inner.now.next.max(1) + 1)];
+    let entries = vec![entry(inner.hard.next.max(1)), entry(inner.hard.next.max(1) + 1)];
     cache.added(inner.push(&entries));
     assert!(queue.push(Pending::new(group, Op::Entries(entries), inner.epoch)).is_ok());
 }
@@ -35,8 +35,12 @@ fn settle(cache: &TailCache, queue: &Queue) {
             let Op::Entries(entries) = &pending.op else { panic!("only entries are queued") };
             let slot = |entry: &Entry| Slot::new(1, entry.index * 8, (entry.term, entry.mark, 0), 40);
             let slots: Vec<Slot> = entries.iter().map(slot).collect();
-            pending.group.inner.lock().located(pending.epoch, entries[0].index, &slots);
-            cache.note(pending.group.clone(), entries[entries.len() - 1].index, entries.iter().map(Entry::cost).sum());
+            pending.group.inner.lock().set_slots(pending.epoch, entries[0].index, &slots);
+            cache.mark_evictable(
+                pending.group.clone(),
+                entries[entries.len() - 1].index,
+                entries.iter().map(Entry::cost).sum(),
+            );
             cache.trim();
             queue.release(pending.bytes);
         }
@@ -63,7 +67,7 @@ pub fn the_count_is_that_of_the_entries() {
         let (group, cache) = (groups[0].clone(), cache.clone());
         thread::spawn(move || {
             let mut inner = group.inner.lock();
-            let next = inner.now.next.saturating_sub(1);
+            let next = inner.hard.next.saturating_sub(1);
             cache.dropped(inner.cut(next).0);
         })
     };

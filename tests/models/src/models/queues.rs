@@ -9,8 +9,8 @@ use shuttle::{
 
 use super::cancelled;
 use crate::{
+    group::Group,
     queue::{Op, Pending, Queue},
-    shared::Group,
 };
 
 /// Bytes that an operation without entries counts for.
@@ -51,16 +51,16 @@ pub fn whoever_waits_for_room_gets_it() {
             spawn(async move {
                 for _ in 0..2 {
                     if who == 1 {
-                        let _ = cancelled(queue.room()).await;
+                        let _ = cancelled(queue.wait_for_capacity()).await;
                     }
-                    queue.room().await;
+                    queue.wait_for_capacity().await;
                     if who == 0 {
                         // What it had was refused: the one that was told has nothing to write, and tells the next.
-                        queue.pass_on();
+                        queue.wake_next();
                         continue;
                     }
                     assert!(queue.push(operation(&group)).is_ok());
-                    queue.pass_on();
+                    queue.wake_next();
                 }
             })
         })
@@ -91,16 +91,16 @@ pub fn nobody_waits_for_a_writer_that_is_gone() {
         .map(|_| {
             let (queue, group) = (queue.clone(), group.clone());
             spawn(async move {
-                queue.room().await;
+                queue.wait_for_capacity().await;
                 let queued = queue.push(operation(&group)).is_ok();
-                queue.pass_on();
+                queue.wake_next();
                 queued
             })
         })
         .collect();
     let left = {
         let queue = queue.clone();
-        thread::spawn(move || queue.end().len())
+        thread::spawn(move || queue.shut_down().len())
     };
     assert_eq!(left.join().ok(), Some(1));
     block_on(async {

@@ -1,0 +1,45 @@
+//! The in-memory side of one Raft group: its log state, its segment list and its waiters. Does no I/O.
+
+use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
+
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::repair_backoff::RepairBackoff;
+use self::state::GroupState;
+use crate::segment::set::SegmentSet;
+use crate::types::GroupId;
+
+pub(crate) mod repair_backoff;
+pub(crate) mod slots;
+pub(crate) mod state;
+
+/// One group: its state, its history, and whoever waits for it.
+pub(crate) struct Group {
+    pub(crate) id: GroupId,
+    pub(crate) inner: Mutex<GroupState>,
+    pub(crate) segments: SegmentSet,
+    /// Signalled when something became durable, was cut, or failed for good.
+    pub(crate) changed: Notify,
+    /// Held while damage is mended.
+    pub(crate) repair_backoff: tokio::sync::Mutex<RepairBackoff>,
+    /// See [`crate::GroupLog::copied`].
+    pub(crate) copied: AtomicU64,
+}
+
+impl std::fmt::Debug for Group {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "Group({})", self.id)
+    }
+}
+
+impl Group {
+    /// Creates a group of the engine whose directory is `dir`.
+    pub(crate) fn new(dir: &Path, id: GroupId, inner: GroupState) -> Arc<Group> {
+        let segments = SegmentSet::new(dir.join("groups").join(id.to_string()));
+        let (inner, changed) = (Mutex::new(inner), Notify::new());
+        Arc::new(Group { id, inner, segments, changed, repair_backoff: Default::default(), copied: AtomicU64::new(0) })
+    }
+}

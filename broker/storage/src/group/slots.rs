@@ -1,0 +1,135 @@
+//! The index of one group's entries in the journal: for each entry, its file and offset.
+
+use std::collections::VecDeque;
+
+use crate::frame::size_of;
+
+/// Where in the journal an entry is, or that it is lost: in no file any more. 40 bytes, one for each entry the journal holds.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Slot {
+    pub(crate) term: u64,
+    pub(crate) mark: u64,
+    pub(crate) time_ms: i64,
+    /// Low half of the file's generation; 0 when no file has it.
+    pub(crate) tag: u32,
+    /// Position of the frame, in units of 8 bytes.
+    pos8: u32,
+    pub(crate) len: u32,
+}
+
+impl Slot {
+    pub(crate) fn new(generation: u64, pos: u64, entry: (u64, u64, i64), len: u32) -> Slot {
+        let (term, mark, time_ms) = entry;
+        Slot { term, mark, time_ms, tag: generation as u32, pos8: (pos / 8) as u32, len }
+    }
+
+    /// An entry that no file has. Its mark and time are at most these.
+    pub(crate) fn lost(term: u64, mark: u64, time_ms: i64) -> Slot {
+        Slot::new(0, 0, (term, mark, time_ms), 0)
+    }
+
+    /// True when no file has it.
+    pub(crate) fn is_lost(&self) -> bool {
+        self.tag == 0
+    }
+
+    /// Position of the frame in its file.
+    pub(crate) fn pos(&self) -> u64 {
+        u64::from(self.pos8) * 8
+    }
+
+    /// Bytes of the frame.
+    pub(crate) fn size(&self) -> u64 {
+        size_of(self.len as usize)
+    }
+}
+
+/// The run of entries that live in the journal.
+#[derive(Debug, Default)]
+pub(crate) struct Slots {
+    pub(crate) base: u64,
+    run: VecDeque<Slot>,
+    bytes: u64,
+}
+
+impl Slots {
+    pub(crate) fn from_run(base: u64, run: VecDeque<Slot>) -> Slots {
+        let bytes = run.iter().map(Slot::size).sum();
+        Slots { base, run, bytes }
+    }
+
+    pub(crate) fn end(&self) -> u64 {
+        self.base + self.run.len() as u64
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    pub(crate) fn get(&self, index: u64) -> Option<&Slot> {
+        self.run.get(usize::try_from(index.checked_sub(self.base)?).ok()?)
+    }
+
+    pub(super) fn get_mut(&mut self, index: u64) -> Option<&mut Slot> {
+        self.run.get_mut(usize::try_from(index.checked_sub(self.base)?).ok()?)
+    }
+
+    /// Entry `index` has moved from the file `from`, unless it was cut or replaced meanwhile; true if so.
+    pub(crate) fn moved(&mut self, index: u64, from: u32, slot: Slot) -> bool {
+        let Some(here) = self.get_mut(index).filter(|here| here.tag == from && here.term == slot.term) else {
+            return false;
+        };
+        let before = std::mem::replace(here, slot).size();
+        self.bytes = self.bytes - before + slot.size(); // a copy from elsewhere may have another length
+        true
+    }
+
+    pub(crate) fn iter(&self) -> impl DoubleEndedIterator<Item = (u64, &Slot)> + ExactSizeIterator {
+        let base = self.base;
+        self.run.iter().enumerate().map(move |(i, slot)| (base + i as u64, slot))
+    }
+
+    pub(super) fn push(&mut self, slot: Slot) {
+        // Of lost entries at the log's end nothing told how old they are at most: now this one does. Else their segment would
+        // never be past its retention.
+        let lost = self.run.iter_mut().rev().take_while(|before| before.is_lost() && before.time_ms == i64::MAX);
+        lost.for_each(|before| before.time_ms = slot.time_ms);
+        self.bytes += slot.size();
+        self.run.push_back(slot);
+    }
+
+    /// Keeps indexes below `end`.
+    pub(super) fn cut_to(&mut self, end: u64) {
+        while self.end() > end.max(self.base) {
+            self.bytes -= self.run.pop_back().map_or(0, |slot| slot.size());
+        }
+    }
+
+    /// Keeps indexes from `base` on; an emptied run starts there.
+    pub(super) fn drop_below(&mut self, base: u64) {
+        while self.base < base {
+            match self.run.pop_front() {
+                Some(slot) => {
+                    self.bytes -= slot.size();
+                    self.base += 1;
+                }
+                None => self.base = base,
+            }
+        }
+        if self.run.capacity() > 1024 && self.run.capacity() / 4 > self.run.len() {
+            self.run.shrink_to(self.run.len() * 2);
+        }
+    }
+
+    /// First index whose mark is above `mark`.
+    pub(crate) fn find_mark(&self, mark: u64) -> Option<u64> {
+        let at = self.run.partition_point(|slot| slot.mark <= mark);
+        (at < self.run.len()).then(|| self.base + at as u64)
+    }
+
+    /// First index from `from` on whose time is at least `time_ms`.
+    pub(crate) fn find_time(&self, from: u64, time_ms: i64) -> Option<u64> {
+        let skip = usize::try_from(from.saturating_sub(self.base)).ok()?;
+        self.iter().skip(skip).find(|(_, slot)| slot.time_ms >= time_ms).map(|(index, _)| index)
+    }
+}

@@ -1,0 +1,390 @@
+//! One group's log in memory: what it holds, where each entry is, and how far it is durable.
+//!
+//! ```text
+//!   first          slots.base            cache begins    durable   located      next
+//!     |  segments      |      journal files     |            |        |           |
+//!     [--------------- )[-----------------------:------------:--------)           )
+//!                                               [ --------- tail cache --------- )
+//! ```
+//!
+//! Invariants:
+//! - `first <= slots.base <= slots.end() <= next`, `durable_next <= next`, `cache` ends at `next`;
+//! - entries at or above `slots.end()` exist only in the cache and are never evicted from it;
+//! - entries below `slots.base` are in segments, hence committed; nothing ever truncates below that;
+//! - `committed` and `first` never go back.
+//!
+//! Never does I/O and never calls out: it is locked by the caller for short, and a lock on it may be held when the
+//! journal's queue is locked, not the other way round.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
+
+use super::slots::{Slot, Slots};
+use crate::error::AppendError;
+use crate::hard_state::{HardState, SegmentEnd};
+use crate::replica_tombstone::ReplicaTombstone;
+use crate::types::{Entry, GroupId, INDEX_LIMIT, LogState, Position};
+
+/// A cut that was made in memory and has not yet reached the journal.
+#[derive(Clone, Copy, Debug)]
+struct Cut {
+    epoch: u64,
+    next: u64,
+}
+
+/// See the module.
+#[derive(Debug, Default)]
+pub(crate) struct GroupState {
+    /// The state callers see.
+    pub(crate) hard: HardState,
+    pub(crate) slots: Slots,
+    pub(crate) cache: VecDeque<Entry>,
+    pub(crate) durable_next: u64,
+    /// The log's start as far as it is durable: files below it can go.
+    pub(crate) first_durable: u64,
+    /// Counts cuts (truncations, purges past the end); a queued write knows by it which cuts came after it.
+    pub(crate) epoch: u64,
+    cuts: VecDeque<Cut>,
+    /// Entries below may move into segments, although they don't count as committed before they do.
+    pub(crate) movable: u64,
+    /// `now.committed` differs from what the journal says, and the writer knows.
+    pub(crate) committed_dirty: bool,
+    pub(crate) removed: bool,
+    /// Truncations, purges and removals queued so far, and those of them that are durable. What they dropped is gone
+    /// from memory at once, but its file must not be recycled before the journal says so, too.
+    pub(crate) drops: u64,
+    pub(crate) drops_durable: u64,
+    /// Entries in the journal that are known to be damaged, or lost.
+    pub(crate) damaged: BTreeSet<u64>,
+    /// Those of the lost ones whose term is not known either: it is at most the one in their slot.
+    pub(crate) unknown_term: BTreeSet<u64>,
+    /// Entries, wherever they are, of which nobody had an intact copy.
+    pub(crate) missing: Vec<Range<u64>>,
+    /// How far the group's log reached here before it was removed, until this one does. See [`crate::replica_tombstone`].
+    pub(crate) replica_tombstone: Option<Position>,
+}
+
+impl GroupState {
+    /// The state recovery found.
+    pub(crate) fn recovered(
+        hard: HardState,
+        slots: Slots,
+        damaged: BTreeSet<u64>,
+        unknown_term: BTreeSet<u64>,
+    ) -> GroupState {
+        let (durable_next, first_durable) = (hard.next, hard.first);
+        GroupState { hard, slots, durable_next, first_durable, damaged, unknown_term, ..GroupState::default() }
+    }
+
+    /// The first log of a group, or the next one of a group that has left with this.
+    pub(crate) fn new(replica_tombstone: Option<&ReplicaTombstone>) -> GroupState {
+        let hard = replica_tombstone.map(ReplicaTombstone::initial_state).unwrap_or_default();
+        GroupState {
+            hard,
+            replica_tombstone: replica_tombstone.and_then(|tombstone| tombstone.last),
+            ..GroupState::default()
+        }
+    }
+
+    pub(crate) fn is_empty(&self) -> bool {
+        self.hard.first == self.hard.next
+    }
+
+    /// Last entry, or the purge position of an empty log.
+    pub(crate) fn last(&self) -> Option<Position> {
+        self.hard.last()
+    }
+
+    pub(crate) fn state(&self) -> LogState {
+        let held = !self.is_empty();
+        LogState {
+            first: held.then_some(self.hard.first),
+            last: self.last(),
+            purged: self.hard.purged,
+            last_mark: held.then_some(self.hard.last_mark),
+        }
+    }
+
+    /// Committed, but never above what is durable here.
+    pub(crate) fn committed(&self) -> Option<Position> {
+        let saved = self.hard.committed?;
+        if saved.index < self.durable_next {
+            return Some(saved);
+        }
+        let index = self.durable_next.checked_sub(1).filter(|index| *index >= self.hard.first);
+        index.map_or(self.hard.purged, |index| self.term_at(index).map(|term| Position { term, index }))
+    }
+
+    /// Entries below `next` are about to move into a segment, which is never cut: they count as committed from now on.
+    pub(crate) fn commit_below(&mut self, next: u64) {
+        let Some(index) = next.checked_sub(1) else { return };
+        if self.hard.committed.is_none_or(|at| at.index < index)
+            && let Some(term) = self.term_at(index)
+        {
+            self.hard.committed = Some(Position { term, index });
+        }
+    }
+
+    /// First index held by the cache.
+    pub(crate) fn cache_base(&self) -> u64 {
+        self.hard.next - self.cache.len() as u64
+    }
+
+    pub(crate) fn cached(&self, index: u64) -> Option<&Entry> {
+        self.cache.get(usize::try_from(index.checked_sub(self.cache_base())?).ok()?)
+    }
+
+    /// Entries `from..to` that are in memory, at most `count`, and no more than `bytes` but for the first.
+    pub(crate) fn cached_run(&self, from: u64, to: u64, count: usize, bytes: u64) -> Vec<Entry> {
+        let Some(skip) = from.checked_sub(self.cache_base()).and_then(|skip| usize::try_from(skip).ok()) else {
+            return Vec::new();
+        };
+        let count = count.min(usize::try_from(to.saturating_sub(from)).unwrap_or(usize::MAX));
+        let mut sum = 0;
+        let within = |entry: &&Entry| {
+            let first = sum == 0;
+            sum += entry.cost() as u64;
+            first || sum <= bytes
+        };
+        self.cache.iter().skip(skip).take(count).take_while(within).cloned().collect()
+    }
+
+    /// Term of an entry in memory or journal, or of the last one in segments.
+    pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
+        self.term_and_mark(index).map(|(term, _)| term)
+    }
+
+    pub(crate) fn term_and_mark(&self, index: u64) -> Option<(u64, u64)> {
+        if let Some(entry) = self.cached(index) {
+            return Some((entry.term, entry.mark));
+        }
+        if let Some(slot) = self.slots.get(index) {
+            return Some((slot.term, slot.mark));
+        }
+        self.hard.segment.filter(|end| end.last.index == index).map(|end| (end.last.term, end.mark))
+    }
+
+    /// Refuses entries that do not belong behind the log's end.
+    pub(crate) fn check_append(&self, group: GroupId, entries: &[Entry], limit: usize) -> Result<(), AppendError> {
+        let mut expected = if self.hard.started { self.hard.next } else { entries.first().map_or(0, |e| e.index) };
+        let mut before = if self.is_empty() { 0 } else { self.hard.last_mark };
+        for entry in entries {
+            let (index, bytes) = (entry.index, entry.payload.len());
+            if index != expected || index >= INDEX_LIMIT {
+                return Err(AppendError::NotContiguous { group, expected, found: index });
+            }
+            if entry.mark < before {
+                return Err(AppendError::MarkDecreased { group, index, before, found: entry.mark });
+            }
+            if bytes > limit || entry.head_len as usize > bytes {
+                return Err(AppendError::TooLarge { group, index, bytes, limit });
+            }
+            (expected, before) = (index + 1, entry.mark);
+        }
+        Ok(())
+    }
+
+    /// Takes checked entries; returns the memory they are charged with.
+    pub(crate) fn push(&mut self, entries: &[Entry]) -> usize {
+        let mut cost = 0;
+        for entry in entries {
+            if !self.hard.started {
+                self.begin(entry.index);
+            }
+            assert_eq!(entry.index, self.hard.next, "entries are contiguous");
+            self.hard.next = entry.index + 1;
+            (self.hard.last_term, self.hard.last_mark) = (entry.term, entry.mark);
+            cost += entry.cost();
+            self.cache.push_back(entry.clone());
+        }
+        self.clear_reached_tombstone();
+        cost
+    }
+
+    fn clear_reached_tombstone(&mut self) {
+        let last = self.last();
+        self.replica_tombstone = self.replica_tombstone.filter(|tombstone| Some(*tombstone) > last);
+    }
+
+    fn begin(&mut self, index: u64) {
+        (self.hard.started, self.hard.first, self.hard.next) = (true, index, index);
+        (self.slots.base, self.durable_next) = (index, index);
+    }
+
+    /// Drops entries from `next` on; returns freed cache bytes and term and mark of the new last entry.
+    pub(crate) fn cut(&mut self, next: u64) -> (usize, (u64, u64)) {
+        let next = next.clamp(self.hard.first, self.hard.next);
+        assert!(next >= self.slots.base, "a cut never reaches into segments");
+        assert!(self.hard.committed.is_none_or(|at| at.index < next), "a cut never removes what is committed");
+        let mut freed = 0;
+        while self.hard.next > next {
+            freed += self.cache.pop_back().map_or(0, |entry| entry.cost());
+            self.hard.next -= 1;
+        }
+        self.slots.cut_to(next);
+        self.movable = self.movable.min(next);
+        self.note_cut(next);
+        let last = next.checked_sub(1).filter(|_| !self.is_empty()).and_then(|last| self.term_and_mark(last));
+        (self.hard.last_term, self.hard.last_mark) = last.unwrap_or_default();
+        self.damaged.split_off(&next);
+        self.unknown_term.split_off(&next);
+        self.missing.retain(|known| known.start < next);
+        (freed, (self.hard.last_term, self.hard.last_mark))
+    }
+
+    fn note_cut(&mut self, next: u64) {
+        self.epoch += 1;
+        self.cuts.push_back(Cut { epoch: self.epoch, next });
+        self.durable_next = self.durable_next.min(next);
+    }
+
+    /// Moves the start; returns freed cache bytes, or `None` when it already was there.
+    pub(crate) fn purge(&mut self, upto: Position) -> Option<usize> {
+        let first = upto.index.checked_add(1).filter(|first| *first <= INDEX_LIMIT)?;
+        if self.hard.started && (first < self.hard.first || (first == self.hard.first && self.hard.purged.is_some())) {
+            return None;
+        }
+        if !self.hard.started {
+            self.begin(first);
+        }
+        (self.hard.purged, self.hard.first) = (Some(upto), first);
+        if self.hard.committed.is_none_or(|at| at.index < upto.index) {
+            self.hard.committed = Some(upto);
+        }
+        let mut freed = 0;
+        while self.cache_base() < first {
+            match self.cache.pop_front() {
+                Some(entry) => freed += entry.cost(),
+                None => break,
+            }
+        }
+        // Writes still queued for what was dropped find no room below the new base and are skipped.
+        self.hard.next = self.hard.next.max(first);
+        self.slots.drop_below(first);
+        self.durable_next = self.durable_next.max(first);
+        self.damaged = self.damaged.split_off(&first);
+        self.unknown_term = self.unknown_term.split_off(&first);
+        self.missing.retain(|known| known.end > first);
+        self.clear_reached_tombstone();
+        Some(freed)
+    }
+
+    /// Where entries written before later cuts end: everything a write of `epoch` holds from there on is gone.
+    pub(crate) fn limit(&self, epoch: u64) -> u64 {
+        self.cuts.iter().filter(|cut| cut.epoch > epoch).map(|cut| cut.next).min().unwrap_or(u64::MAX)
+    }
+
+    /// The cut of `epoch` and all before it reached the journal.
+    pub(crate) fn cut_written(&mut self, epoch: u64) {
+        self.cuts.retain(|cut| cut.epoch > epoch);
+    }
+
+    /// Entries `from..` were written; those that still exist have a place now.
+    pub(crate) fn set_slots(&mut self, epoch: u64, from: u64, slots: &[Slot]) {
+        let limit = self.limit(epoch).min(self.hard.next);
+        for (index, slot) in (from..).zip(slots) {
+            if index >= limit || index < self.slots.base {
+                continue;
+            }
+            assert_eq!(index, self.slots.end(), "entries get their place in order");
+            self.slots.push(*slot);
+        }
+    }
+
+    /// Entries below `next` of a write of `epoch` are durable.
+    pub(crate) fn mark_durable(&mut self, epoch: u64, next: u64) {
+        let next = next.min(self.limit(epoch)).min(self.hard.next);
+        self.durable_next = self.durable_next.max(next);
+    }
+
+    /// Everything up to the segment end is durable in segments. Of no account when the group was removed meanwhile.
+    pub(crate) fn retired(&mut self, end: SegmentEnd) {
+        if self.removed || end.last.index < self.hard.first {
+            return;
+        }
+        assert!(
+            self.hard.committed.is_some_and(|at| at.index >= end.last.index),
+            "segments hold committed entries only"
+        );
+        self.hard.segment = Some(end);
+        self.slots.drop_below(end.last.index + 1);
+        self.damaged = self.damaged.split_off(&self.slots.base);
+    }
+
+    /// Evicts entries up to `index` from the cache, unless they are nowhere else; returns freed bytes.
+    pub(crate) fn evict(&mut self, index: u64) -> usize {
+        let end = self.slots.end().min(index.saturating_add(1));
+        let mut freed = 0;
+        while self.cache_base() < end {
+            match self.cache.pop_front() {
+                Some(entry) => freed += entry.cost(),
+                None => break,
+            }
+        }
+        freed
+    }
+
+    /// Forgets everything; returns freed cache bytes.
+    pub(crate) fn clear(&mut self) -> usize {
+        let freed = self.cache.iter().map(Entry::cost).sum();
+        let (drops, drops_durable) = (self.drops, self.drops_durable);
+        *self = GroupState { removed: true, drops, drops_durable, ..GroupState::default() };
+        freed
+    }
+
+    /// The lost entries from `index` on, up to the first that is not; empty when it is not lost.
+    pub(crate) fn lost_from(&self, index: u64) -> Range<u64> {
+        let is_lost = |index: &u64| self.slots.get(*index).is_some_and(Slot::is_lost);
+        index..index + (index..self.hard.next).take_while(is_lost).count() as u64
+    }
+
+    /// What is known of the log behind lost entries that end before `end`: the next entry, or the last of them.
+    pub(crate) fn position_after(&self, end: u64) -> Option<Position> {
+        let next = self.term_at(end).map(|term| Position { term, index: end });
+        next.or_else(|| self.last())
+    }
+
+    /// Whether the copy of an entry, of which it is proved that it is the same, has a damaged one to take the place of: that in
+    /// the file `from`, or a lost one, whose term is known by that.
+    pub(crate) fn accepts_copy(&mut self, index: u64, from: u32, term: u64) -> bool {
+        let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.tag == from) else { return false };
+        if slot.is_lost() && self.unknown_term.remove(&index) {
+            slot.term = term;
+        }
+        slot.term == term
+    }
+
+    /// Entry `index` reads as it was written, if it still stands in `slot`: what failed was the reading.
+    pub(crate) fn mark_intact(&mut self, index: u64, slot: &Slot) {
+        if self.slots.get(index) == Some(slot) {
+            self.damaged.remove(&index);
+        }
+    }
+
+    /// True for a damaged entry that nobody had an intact copy of when they were last asked. Not for one whose term is lost:
+    /// nothing may be written down in the place of that.
+    pub(crate) fn is_unrepairable(&self, index: u64) -> bool {
+        let is_known = self.damaged.contains(&index) && !self.unknown_term.contains(&index);
+        is_known && self.missing.iter().any(|missing| missing.contains(&index))
+    }
+
+    /// The entries `seen` were looked after, and this is what stays damaged of them.
+    pub(crate) fn note_missing(&mut self, seen: &Range<u64>, missing: &[Range<u64>]) {
+        let first = self.hard.first;
+        let unseen = |known: Range<u64>| {
+            [known.start.max(first)..known.end.min(seen.start), known.start.max(first).max(seen.end)..known.end]
+        };
+        let known = std::mem::take(&mut self.missing).into_iter().flat_map(unseen);
+        let mut all: Vec<_> = known.chain(missing.iter().cloned()).filter(|known| !known.is_empty()).collect();
+        all.sort_unstable_by_key(|known| known.start);
+        for next in all {
+            match self.missing.last_mut() {
+                Some(before) if before.end >= next.start => before.end = before.end.max(next.end),
+                _ => self.missing.push(next),
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

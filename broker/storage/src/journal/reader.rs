@@ -1,0 +1,82 @@
+//! Reads runs of consecutive entries from a journal file and verifies their checksums.
+
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::file::JournalFile;
+use crate::frame::{FrameHeader, HEADER, Kind, decode};
+use crate::group::Group;
+use crate::group::slots::Slot;
+use crate::group::state::GroupState;
+use crate::shared::Core;
+use crate::vfs::read_vec;
+
+/// Most bytes of one read from disk.
+pub(crate) const RUN_MAX: u64 = 4 << 20;
+
+/// A run may read over so many bytes of other groups between two of its entries.
+const GAP_MAX: u64 = 16 << 10;
+
+/// Consecutive entries in one journal file.
+#[derive(Debug)]
+pub(crate) struct Run {
+    pub(crate) file: Arc<JournalFile>,
+    pub(crate) first: u64,
+    pub(crate) slots: Vec<Slot>,
+}
+
+/// A journal run could not be read.
+#[derive(Debug)]
+pub(crate) enum RunError {
+    /// The frame of this entry is not there, or not intact.
+    Bad(u64),
+    Io(std::io::Error),
+}
+
+impl Run {
+    /// The run of journal entries from `from`, as long as they are close together, in one file, below `to` and
+    /// `bytes`; `None` when the file is gone from the ring.
+    pub(crate) fn plan(core: &Core, inner: &GroupState, from: u64, to: u64, bytes: u64) -> Option<Run> {
+        let first = *inner.slots.get(from)?;
+        let file = core.ring.find(first.tag)?;
+        let mut slots = vec![first];
+        let mut end = first.pos() + first.size();
+        for index in from + 1..to.min(inner.slots.end()) {
+            let Some(slot) = inner.slots.get(index) else { break };
+            let near = slot.tag == first.tag && slot.pos() >= end && slot.pos() - end <= GAP_MAX;
+            if !near || slot.pos() + slot.size() - first.pos() > bytes.min(RUN_MAX) {
+                break;
+            }
+            end = slot.pos() + slot.size();
+            slots.push(*slot);
+        }
+        Some(Run { file, first: from, slots })
+    }
+
+    /// Reads and checks the run; what was read before a bad frame is returned.
+    pub(crate) fn read(&self, group: &Group) -> Result<Vec<(FrameHeader, Bytes)>, RunError> {
+        let Some((first, last)) = self.slots.first().zip(self.slots.last()) else { return Ok(Vec::new()) };
+        let (start, end) = (first.pos(), last.pos() + last.size());
+        let bytes = read_vec(&*self.file.file, start, (end - start) as usize).map_err(RunError::Io)?;
+        let (bytes, salt) = (Bytes::from(bytes), self.file.salt());
+        let mut frames = Vec::with_capacity(self.slots.len());
+        for (index, slot) in (self.first..).zip(&self.slots) {
+            let at = (slot.pos() - start) as usize;
+            let read = bytes.get(at..).and_then(|b| decode(b, &salt, slot.pos())).filter(|read| {
+                let (h, kind) = (&read.head, read.head.kind);
+                let is_it = matches!(kind, Kind::Entry | Kind::Relocated) && h.group == group.id;
+                is_it && h.index == index && h.term == slot.term && h.len == slot.len
+            });
+            let payload = at + HEADER..at + HEADER + slot.len as usize;
+            match read {
+                Some(read) if bytes.get(payload.clone()).map(crc32fast::hash) == Some(read.head.payload_crc) => {
+                    frames.push((read.head, bytes.slice(payload)));
+                }
+                _ if frames.is_empty() => return Err(RunError::Bad(index)),
+                _ => break,
+            }
+        }
+        Ok(frames)
+    }
+}

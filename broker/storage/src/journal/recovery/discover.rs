@@ -1,0 +1,209 @@
+//! Which files of the ring are in use: by their headers, and where those are lost, by their frames and by the witness.
+//!
+//! A file whose header says nothing is free, unless frames in it prove that it was in use.
+
+use std::collections::VecDeque;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use crate::error::OpenError;
+use crate::frame::FileSalt;
+use crate::hard_state::Snapshot;
+use crate::journal::file::{Spare, file_name};
+use crate::journal::file_size::{SIZE_FACTOR_MAX, scaled_size};
+use crate::journal::header::{BLOCK, FileHeader, Parsed, SNAPSHOT_AT, VERSION};
+use crate::journal::superblock::Superblock;
+use crate::scan::probe_after;
+use crate::vfs::{Open, Vfs, VfsFile, read_vec};
+
+/// So far into a file whose head is all zeros frames are looked for: most such files were never used.
+const BLANK_PROBE_BYTES: u64 = 1 << 20;
+
+/// One file of the ring as found.
+pub(super) struct Candidate {
+    pub(super) slot: u32,
+    pub(super) path: PathBuf,
+    pub(super) file: Arc<dyn VfsFile>,
+    pub(super) bytes: u64,
+    pub(super) header: Option<FileHeader>,
+    blank: bool,
+}
+
+pub(super) fn damage(path: &Path, pos: u64, detail: impl Into<String>) -> OpenError {
+    OpenError::Corrupt { place: format!("{} at byte {pos}", path.display()), detail: detail.into() }
+}
+
+pub(super) fn candidates(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<Candidate>, OpenError> {
+    let mut found = Vec::new();
+    for name in vfs.list(dir).map_err(OpenError::io("list", dir))? {
+        let path = dir.join(&name);
+        if name.ends_with(".new") {
+            vfs.remove_file(&path).map_err(OpenError::io("remove", &path))?; // never finished being zeroed
+            continue;
+        }
+        let slot = name.strip_suffix(".journal").and_then(|n| n.parse::<u32>().ok());
+        let Some(slot) = slot.filter(|slot| *slot < u32::MAX) else { continue };
+        let file = vfs.open(&path, Open::Existing).map_err(OpenError::io("open", &path))?;
+        let bytes = file.len().map_err(OpenError::io("measure", &path))?;
+        let blocks = read_vec(&*file, 0, SNAPSHOT_AT as usize).map_err(OpenError::io("read", &path))?;
+        let (mut header, mut blank) = (None, true);
+        for block in blocks.chunks(BLOCK as usize) {
+            match FileHeader::parse(block) {
+                Parsed::Header(h) if h.slot == slot && h.fits(bytes) => header = header.or(Some(h)),
+                Parsed::Version(found) => {
+                    return Err(OpenError::Version { place: path.display().to_string(), found, known: VERSION });
+                }
+                Parsed::Header(_) | Parsed::Invalid => blank = false,
+                Parsed::Blank => {}
+            }
+        }
+        found.push(Candidate { slot, path, file, bytes, header, blank: blank && header.is_none() });
+    }
+    found.sort_by_key(|c| c.slot);
+    Ok(found)
+}
+
+/// The header to start from. A file that was about to be used next, and was not yet, loses its header here.
+pub(super) fn newest(
+    dir: &Path,
+    candidates: &mut [Candidate],
+    has_segments: bool,
+    superblock: Option<&Superblock>,
+) -> Result<Option<FileHeader>, OpenError> {
+    loop {
+        if let Some(superblock) = superblock {
+            restore_header(dir, candidates, &superblock.header)?;
+        }
+        let newest = candidates.iter().filter_map(|c| c.header).max_by_key(|h| h.generation);
+        let Some(header) = newest else {
+            let used: Vec<&Candidate> = candidates.iter().filter(|c| !c.blank).collect();
+            let proof = match used.first() {
+                Some(first) => used.len() > 1 || first.was_used(1)?,
+                None => has_segments,
+            };
+            if proof {
+                return Err(damage(dir, 0, "no journal file has a readable header, yet the folder was in use"));
+            }
+            return Ok(None);
+        };
+        for c in candidates.iter().filter(|c| c.header.is_none()) {
+            if c.was_used(header.generation + 1)? {
+                return Err(damage(&c.path, 0, "both headers are unreadable, and the file holds durable frames"));
+            }
+        }
+        let Some(c) = candidates.iter_mut().find(|c| c.header == Some(header)) else { return Ok(None) };
+        if superblock.is_some_and(|superblock| superblock.header == header) || c.has_durable_head()? {
+            return Ok(Some(header));
+        }
+        (c.header, c.blank) = (None, true); // its first write never became durable
+    }
+}
+
+/// Gives the file that the witness speaks of its header back, unless a newer one was begun since.
+fn restore_header(dir: &Path, candidates: &mut [Candidate], known: &FileHeader) -> Result<(), OpenError> {
+    if candidates.iter().filter_map(|c| c.header).any(|h| h.generation >= known.generation) {
+        return Ok(());
+    }
+    match candidates.iter_mut().find(|c| c.slot == known.slot && known.fits(c.bytes)) {
+        Some(c) => (c.header, c.blank) = (Some(*known), false),
+        None => {
+            let text = format!("{} is missing or shorter than it was; it was the newest", file_name(known.slot));
+            return Err(damage(dir, 0, text));
+        }
+    }
+    Ok(())
+}
+
+/// The files from the oldest that `newest` asks for up to itself, in order, and all others.
+pub(super) fn in_use(
+    mut files: Vec<Candidate>,
+    newest: &FileHeader,
+) -> Result<(Vec<Candidate>, Vec<Candidate>), OpenError> {
+    infer_headers(&mut files, newest)?;
+    let range = newest.oldest..=newest.generation;
+    let is_wanted = |c: &Candidate| c.header.is_some_and(|h| range.contains(&h.generation));
+    let (mut wanted, mut spares): (Vec<_>, Vec<_>) = files.into_iter().partition(is_wanted);
+    wanted.sort_by_key(|c| c.header.map(|h| h.generation));
+    let mut run: Vec<Candidate> = Vec::with_capacity(wanted.len());
+    for c in wanted {
+        // A file whose first write was torn has left its generation to the one that was taken after the crash.
+        match run.last_mut().filter(|last| last.generation() == c.generation()) {
+            Some(last) if c.header == Some(*newest) || (last.header != Some(*newest) && c.has_durable_head()?) => {
+                spares.push(std::mem::replace(last, c));
+            }
+            Some(_) => spares.push(c),
+            None => run.push(c),
+        }
+    }
+    Ok((run, spares))
+}
+
+/// Finds files that should be there among those without a readable header.
+fn infer_headers(files: &mut [Candidate], newest: &FileHeader) -> Result<(), OpenError> {
+    let from = newest.oldest.max(newest.generation.saturating_sub(files.len() as u64));
+    for generation in from..newest.generation {
+        if files.iter().any(|c| c.generation() == Some(generation)) {
+            continue;
+        }
+        for c in files.iter_mut().filter(|c| c.header.is_none()) {
+            if c.was_used(generation)? {
+                let (slot, file_bytes, opened) = (c.slot, c.bytes, 0);
+                // Its snapshot can't be found without it, which is what this says.
+                let (snapshot_bytes, snapshot_crc) = (0, u32::MAX);
+                let oldest = generation;
+                c.header =
+                    Some(FileHeader { slot, generation, file_bytes, oldest, opened, snapshot_bytes, snapshot_crc });
+                break;
+            }
+        }
+    }
+    Ok(())
+}
+
+impl Candidate {
+    fn generation(&self) -> Option<u64> {
+        self.header.map(|header| header.generation)
+    }
+
+    /// True when the first write under its header became durable, as far as one can tell.
+    fn has_durable_head(&self) -> Result<bool, OpenError> {
+        let Some(header) = &self.header else { return Ok(false) };
+        Ok(self.snapshot(header)?.is_some() || self.was_used(header.generation)?)
+    }
+
+    /// True when frames in the file prove that some of it was durable under that generation.
+    fn was_used(&self, generation: u64) -> Result<bool, OpenError> {
+        let salt = FileSalt::journal(self.slot, generation);
+        let end = if self.blank { self.bytes.min(BLANK_PROBE_BYTES) } else { self.bytes };
+        let behind = probe_after(&*self.file, &salt, 0, SNAPSHOT_AT, end);
+        Ok(behind.map_err(OpenError::io("read", &self.path))?.proof)
+    }
+
+    /// The groups' states at its head, from whichever copy is whole.
+    pub(super) fn snapshot(&self, header: &FileHeader) -> Result<Option<Snapshot>, OpenError> {
+        let len = u64::from(header.snapshot_bytes);
+        for at in [SNAPSHOT_AT, FileHeader::copy_at(len)] {
+            let bytes = read_vec(&*self.file, at, len.min(self.bytes) as usize);
+            let bytes = bytes.map_err(OpenError::io("read", &self.path))?;
+            if bytes.len() as u64 == len && crc32fast::hash(&bytes) == header.snapshot_crc {
+                return Ok(Snapshot::decode(&bytes));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// Files of the right size, and those made for many groups, are used again; others are removed. One that became a segment lives
+/// on under its other name.
+pub(super) fn reuse(vfs: &dyn Vfs, files: Vec<Candidate>, file_bytes: u64) -> Result<VecDeque<Spare>, OpenError> {
+    let mut spares = VecDeque::new();
+    for c in files {
+        let is_shared = vfs.links(&c.path).map_err(OpenError::io("look at", &c.path))? > 1;
+        if (file_bytes..=scaled_size(file_bytes, SIZE_FACTOR_MAX)).contains(&c.bytes) && !is_shared {
+            spares.push_back(Spare { slot: c.slot, bytes: c.bytes, file: c.file, filled_to: c.bytes });
+        } else {
+            vfs.remove_file(&c.path).map_err(OpenError::io("remove", &c.path))?;
+        }
+    }
+    Ok(spares)
+}

@@ -1,0 +1,402 @@
+//! Opening the journal: where the newest file ends, what is damaged, and what is missing.
+//!
+//! ```text
+//!   every header ─▶ the newest generation ─▶ the files from the oldest that it asks for ─▶ replay, oldest first
+//! ```
+//!
+//! - Older files end with a seal. Anything else that does not read there is damage.
+//! - The newest file may end **torn**: bytes behind the last good frame that were never known to be durable. They are
+//!   kept aside and cut. Every frame says how far its file was durable when it was written, and so does the witness
+//!   ([`super::witness`]): either turns a bad place below that into **damage**.
+//! - A frame whose header has one wrong byte is read as it was, and its right bytes are written back: the checksums prove
+//!   them ([`crate::frame::correct`]). So one bad byte refuses nothing.
+//! - An entry whose frame reads but whose payload does not is damage of that one entry: it is reported, refused to
+//!   readers, and everything else goes on. That holds for the newest file's end, too, when the payload has clearly rotted
+//!   and was not torn: it may have been acknowledged, and a replica must not forget what it acknowledged.
+//! - Where whole frames can't be read, or a file is gone, the next snapshot tells what state the groups were in behind that,
+//!   the next file's or the witness's. Entries that are in no file then are **lost**: known to be missing, refused to readers
+//!   like damaged ones, and to be had from other replicas.
+//! - Lost frames behind the last snapshot refuse to open, and nothing on disk is changed: a vote may be among them.
+
+use std::collections::{BTreeMap, HashSet, VecDeque};
+use std::io;
+use std::ops::Range;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
+
+use busbar_planted::{Bug, planted};
+use bytes::Bytes;
+use parking_lot::Mutex;
+
+use self::discover::{Candidate, candidates, damage, in_use, newest, reuse};
+use self::replay::Replay;
+use super::active::Active;
+use super::file::{JournalFile, Spare};
+use super::header::FileHeader;
+use super::superblock::{self, Superblock};
+use crate::error::OpenError;
+use crate::frame::correct::{correct_short, is_bit_rot};
+use crate::frame::{ALIGN, DecodedHeader, FileSalt, HEADER, Kind, u32_at};
+use crate::group::state::GroupState;
+use crate::hard_state::Snapshot;
+use crate::scan::{Found, Scanner, Search, probe_after};
+use crate::types::GroupId;
+use crate::vfs::{Open, Vfs, is_unreadable, read_vec};
+
+mod discover;
+mod entry_index;
+mod replay;
+
+/// Bytes of the newest file's end that are written once more together.
+const REWRITTEN_AT_ONCE: u64 = 64 << 10;
+/// Most bytes of a torn tail that are kept aside.
+const TORN_BYTES_MAX: u64 = 1 << 20;
+/// Most torn tails that are kept aside.
+const TORN_FILES_MAX: usize = 16;
+
+/// What was cut off the newest journal file: written, never known to be durable, unreadable.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TornTail {
+    /// Generation of the file.
+    pub generation: u64,
+    /// Where the readable part ends.
+    pub position: u64,
+    /// Copy of what stood there, bounded in size; `None` when it could not be written or enough are kept already.
+    pub saved_as: Option<PathBuf>,
+}
+
+/// An entry whose stored bytes are damaged. It is refused to readers and has to come from a peer.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct DamagedEntry {
+    /// Group.
+    pub group: GroupId,
+    /// Term of the entry.
+    pub term: u64,
+    /// Index of the entry.
+    pub index: u64,
+    /// File and position, or that no file has it.
+    pub place: String,
+}
+
+/// What opening found.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct RecoveryReport {
+    /// Groups known.
+    pub groups: usize,
+    /// Journal files read.
+    pub files: usize,
+    /// Frames read.
+    pub frames: u64,
+    /// Bytes read.
+    pub bytes: u64,
+    /// The torn tail, if there was one.
+    pub torn: Option<TornTail>,
+    /// Damaged entries still in the journal, and lost ones.
+    pub damaged: Vec<DamagedEntry>,
+    /// Frame headers that had one wrong byte and are whole again.
+    pub corrected: u64,
+    /// Folders and files that belong to nobody; they were left alone.
+    pub orphans: Vec<PathBuf>,
+    /// True when the engine was closed in order before.
+    pub clean: bool,
+}
+
+/// Everything the engine starts with.
+pub(crate) struct Recovered {
+    pub(crate) groups: BTreeMap<GroupId, GroupState>,
+    pub(crate) written: Snapshot,
+    pub(crate) active: Option<Active>,
+    pub(crate) sealed: VecDeque<Arc<JournalFile>>,
+    pub(crate) spares: VecDeque<Spare>,
+    pub(crate) generation: u64,
+    pub(crate) opened: u64,
+    pub(crate) next_slot: u32,
+    /// Which of the witness's files is to be written next.
+    pub(crate) next_superblock: usize,
+    pub(crate) report: RecoveryReport,
+}
+
+/// Reads the journal in `dir`. `has_history` says that segments exist, so a journal must, too.
+pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: bool) -> Result<Recovered, OpenError> {
+    let mut candidates = candidates(vfs, dir)?;
+    let next_slot = candidates.iter().map(|c| c.slot + 1).max().unwrap_or(0);
+    // No more can ever be lost than there was room for.
+    let lost_max = candidates.iter().map(|c| c.bytes).sum::<u64>().saturating_add(file_bytes) / HEADER as u64 * 2;
+    let (superblock, next_superblock) = superblock::read(vfs, dir)?;
+    let newest = newest(dir, &mut candidates, has_segments, superblock.as_ref())?;
+    let mut recovery =
+        Recovery { vfs, dir, superblock: None, replay: Replay::default(), report: RecoveryReport::default() };
+    let (mut active, mut sealed, mut spares) = (None, VecDeque::new(), candidates);
+    if let Some(header) = newest {
+        recovery.superblock = superblock.filter(|superblock| superblock.header.generation == header.generation);
+        let run;
+        (run, spares) = in_use(spares, &header)?;
+        (active, sealed) = recovery.read_run(&run)?;
+    }
+    let Recovery { replay, mut report, .. } = recovery;
+    report.frames = replay.frames;
+    let opened = replay.opened.max(newest.map_or(0, |header| header.opened));
+    let (groups, written) =
+        replay.finish(lost_max).map_err(|detail| OpenError::Corrupt { place: dir.display().to_string(), detail })?;
+    report.damaged.retain(|d| groups.get(&d.group).is_some_and(|inner| inner.damaged.contains(&d.index)));
+    report.damaged.reverse(); // where an entry was carried to is its salt
+    let mut seen = HashSet::new();
+    report.damaged.retain(|d| seen.insert((d.group, d.index)));
+    report.damaged.reverse();
+    report.damaged.extend(groups.iter().flat_map(|(group, inner)| lost(*group, inner)));
+    report.groups = groups.len();
+    let spares = reuse(vfs, spares, file_bytes)?;
+    let generation = newest.map_or(0, |header| header.generation);
+    Ok(Recovered { groups, written, active, sealed, spares, generation, opened, next_slot, next_superblock, report })
+}
+
+/// The entries of a group that are in no file.
+fn lost(group: GroupId, inner: &GroupState) -> impl Iterator<Item = DamagedEntry> {
+    let slots = inner.damaged.iter().filter_map(|index| Some((*index, inner.slots.get(*index)?)));
+    let lost = slots.filter(|(_, slot)| slot.is_lost());
+    lost.map(move |(index, slot)| DamagedEntry { group, term: slot.term, index, place: "no journal file".to_owned() })
+}
+
+fn payload_of(c: &Candidate, pos: u64, read: &DecodedHeader) -> Result<Vec<u8>, OpenError> {
+    read_vec(&*c.file, pos + HEADER as u64, read.head.len as usize).map_err(OpenError::io("read", &c.path))
+}
+
+/// Whether the payload of the frame at `pos` was whole once.
+fn payload_has_bit_rot(c: &Candidate, pos: u64, read: &DecodedHeader) -> Result<bool, OpenError> {
+    Ok(is_bit_rot(&payload_of(c, pos, read)?, pos + HEADER as u64, read.head.payload_crc))
+}
+
+/// Makes sure that the disk has what stands between `from`, up to where it was durable, and `to`. A sync alone may say so and do
+/// nothing: when one has failed before, Linux keeps the pages and takes them for written. What is `bad` is left alone: another
+/// time the disk may read it as it was.
+fn rewrite_tail(c: &Candidate, mut from: u64, to: u64, bad: &[Range<u64>]) -> Result<(), OpenError> {
+    let to_be_left = bad.iter().cloned().chain(std::iter::once(to..to));
+    for left in to_be_left {
+        while from < left.start {
+            let mut bytes = vec![0; REWRITTEN_AT_ONCE.min(left.start - from) as usize];
+            match c.file.read_at(&mut bytes, from) {
+                Err(error) if is_unreadable(&error) => Ok(()),
+                read => read.and_then(|read| c.file.write_at(&[io::IoSlice::new(&bytes[..read])], from)),
+            }
+            .map_err(OpenError::io("write again", &c.path))?;
+            from += bytes.len() as u64;
+        }
+        from = from.max(left.end);
+    }
+    c.file.sync_data().map_err(OpenError::io("sync", &c.path))
+}
+
+type Files = (Option<Active>, VecDeque<Arc<JournalFile>>);
+
+struct Recovery<'a> {
+    vfs: &'a dyn Vfs,
+    dir: &'a Path,
+    /// Speaks of the newest file.
+    superblock: Option<Superblock>,
+    replay: Replay,
+    report: RecoveryReport,
+}
+
+impl Recovery<'_> {
+    /// Replays files, oldest first. One that was free may have been half overwritten when the power went: what is wrong with
+    /// it does no harm, as nothing in it is needed.
+    fn read_run(&mut self, run: &[Candidate]) -> Result<Files, OpenError> {
+        let (mut sealed, mut active, mut next) = (VecDeque::new(), None, None);
+        self.report.files = run.len();
+        for (n, c) in run.iter().enumerate() {
+            let header = c.header.ok_or_else(|| damage(&c.path, 0, "no readable header"))?;
+            if next.is_some_and(|next| next != header.generation) {
+                self.replay.begin_loss();
+            }
+            next = Some(header.generation + 1);
+            if !self.replay.begin_file(c.snapshot(&header)?) {
+                tracing::debug!(file = %c.path.display(), "it does not follow on what could be read before it");
+            }
+            let file = Arc::new(JournalFile {
+                slot: c.slot,
+                generation: header.generation,
+                bytes: header.file_bytes,
+                start: FileHeader::data_start(header.snapshot_bytes.into()),
+                file: Arc::clone(&c.file),
+                groups: Mutex::new(HashSet::new()),
+                cut: Mutex::new(Some(HashSet::new())),
+                is_shared: AtomicBool::new(false),
+                filled_to: c.bytes.into(),
+            });
+            match self.read_file(c, &header, &file, n + 1 == run.len())? {
+                None => sealed.push_back(file),
+                at => active = at,
+            }
+        }
+        if self.replay.is_lost() {
+            return Err(damage(self.dir, 0, "the newest file's durable frames are lost, and perhaps votes with them"));
+        }
+        Ok((active, sealed))
+    }
+
+    /// Replays one file; `None` when it ends with a seal, else where to go on.
+    fn read_file(
+        &mut self,
+        c: &Candidate,
+        header: &FileHeader,
+        file: &Arc<JournalFile>,
+        is_newest: bool,
+    ) -> Result<Option<Active>, OpenError> {
+        let (salt, start, end) = (file.salt(), file.start, header.file_bytes);
+        let mut superblock = self.superblock.take_if(|_| is_newest && !planted(Bug::CutAtDamage));
+        if let Some(superblock) = superblock.as_ref().filter(|superblock| !(start..=end).contains(&superblock.pos)) {
+            let detail = format!("durable frames are said to end here, and its header has them in {start}..{end}");
+            return Err(damage(&c.path, superblock.pos, detail));
+        }
+        // Up to here everything was durable once.
+        let durable = if is_newest { superblock.as_ref().map_or(0, |superblock| superblock.pos) } else { end };
+        let mut scanner = Scanner::new(&*c.file, salt, start, end, Some(header.chain()));
+        let (mut synced, mut bad) = (0, Vec::new());
+        loop {
+            if is_newest && self.replay.is_lost() && scanner.pos() >= durable {
+                let Some(known) = superblock.take() else {
+                    let detail =
+                        "durable frames are lost, and with them perhaps votes: no copy tells the groups' states";
+                    return Err(damage(&c.path, scanner.pos(), detail));
+                };
+                self.replay.resume(known.snapshot);
+                scanner = Scanner::new(&*c.file, salt, known.pos, end, Some(known.chain));
+            }
+            let (pos, prev) = (scanner.pos(), scanner.prev().unwrap_or_default());
+            let found = scanner.next().map_err(OpenError::io("read", &c.path))?;
+            if let Some((pos, header)) = scanner.take_corrected() {
+                self.write_back(c, pos, &header)?;
+            }
+            if let Found::Frame(read, _) | Found::BadPayload(read) = &found {
+                synced = synced.max(read.synced);
+            }
+            // An older file that was cut short right behind a frame ends here, and has not ended so.
+            let was_durable = pos < durable || !is_newest;
+            if !was_durable && self.is_tail(c, file, pos..scanner.pos(), &found)? {
+                self.report.bytes += scanner.read_bytes();
+                rewrite_tail(c, synced.max(durable), pos, &bad)?;
+                let (file, header) = (Arc::clone(file), *header);
+                return Ok(Some(Active { file, header, salt, pos, prev, synced: pos, direct: None }));
+            }
+            bad.extend(matches!(found, Found::BadPayload(_)).then(|| pos..scanner.pos()));
+            let kind = match self.take(c, file, pos, found) {
+                Ok(kind) => kind,
+                Err(OpenError::Corrupt { .. }) if was_durable => {
+                    self.replay.begin_loss();
+                    file.cut.lock().take();
+                    let mut behind = Search::new(&*c.file, salt, pos + ALIGN as u64, durable);
+                    let next = behind.next_since(synced).map_err(OpenError::io("read", &c.path))?;
+                    if next.is_none() && !is_newest {
+                        return Ok(None); // the next file tells how this one ended
+                    }
+                    self.report.bytes += scanner.read_bytes();
+                    scanner = Scanner::new(&*c.file, salt, next.unwrap_or(durable), end, None);
+                    continue;
+                }
+                Err(error) => return Err(error),
+            };
+            if kind == Kind::Seal {
+                self.report.bytes += scanner.read_bytes();
+                rewrite_tail(c, synced.max(durable), scanner.pos(), &bad)?;
+                return Ok(None);
+            }
+        }
+    }
+
+    /// Whether the journal ends with what was found in `span`, which is not known to have been durable.
+    fn is_tail(
+        &mut self,
+        c: &Candidate,
+        file: &JournalFile,
+        span: Range<u64>,
+        found: &Found,
+    ) -> Result<bool, OpenError> {
+        let behind = match found {
+            Found::Frame(..) => return Ok(false),
+            // Perhaps it was damaged before. The file that it comes from is kept until later frames prove this one.
+            Found::BadPayload(read) if read.head.kind == Kind::Relocated => return Ok(false),
+            Found::BadPayload(read) if payload_has_bit_rot(c, span.start, read)? => return Ok(false),
+            Found::BadPayload(_) => span.end,
+            Found::Bad => span.start,
+        };
+        self.is_torn(c, &file.salt(), span.start, behind, file.bytes)
+    }
+
+    /// Replays what was found at `pos`; says what kind of frame it was.
+    fn take(&mut self, c: &Candidate, file: &JournalFile, pos: u64, found: Found) -> Result<Kind, OpenError> {
+        let (read, payload) = match found {
+            Found::Frame(read, payload) => (read, Some(payload)),
+            Found::BadPayload(read) if read.head.kind == Kind::Retired => (read, self.small_payload(c, pos, &read)?),
+            Found::BadPayload(read) => (read, None),
+            Found::Bad => return Err(damage(&c.path, pos, "no valid frame where durable ones must follow")),
+        };
+        let applied = self.replay.frame(file.generation, pos, &read, payload.as_deref());
+        applied.map_err(|detail| damage(&c.path, pos, detail))?;
+        file.note(&read.head);
+        if payload.is_none() && matches!(read.head.kind, Kind::Entry | Kind::Relocated) {
+            self.note_damaged(c, pos, &read.head);
+        }
+        if read.head.kind != Kind::Pad {
+            self.report.clean = read.head.kind == Kind::Opened && read.head.subtype == 1;
+        }
+        Ok(read.head.kind)
+    }
+
+    /// Puts the right bytes where one is wrong.
+    fn write_back(&mut self, c: &Candidate, pos: u64, bytes: &[u8]) -> Result<(), OpenError> {
+        tracing::warn!(file = %c.path.display(), pos, "one byte had rotted; its checksum proves what it was");
+        self.report.corrected += 1;
+        let written = c.file.write_at(&[io::IoSlice::new(bytes)], pos).and_then(|()| c.file.sync_data());
+        written.map_err(OpenError::io("write", &c.path))
+    }
+
+    /// A segment's end is a few numbers: what they say is checked again when the segment is read.
+    fn small_payload(&mut self, c: &Candidate, pos: u64, read: &DecodedHeader) -> Result<Option<Bytes>, OpenError> {
+        let right = correct_short(&payload_of(c, pos, read)?, read.head.payload_crc);
+        if let Some(right) = &right {
+            self.write_back(c, pos + HEADER as u64, right)?;
+        }
+        Ok(right.map(Bytes::from))
+    }
+
+    fn note_damaged(&mut self, c: &Candidate, pos: u64, head: &crate::frame::FrameHeader) {
+        let place = format!("{} at byte {pos}", c.path.display());
+        self.report.damaged.push(DamagedEntry { group: head.group, term: head.term, index: head.index, place });
+    }
+
+    /// True when nothing proves that `pos` was ever durable. Keeps a torn tail aside.
+    fn is_torn(&mut self, c: &Candidate, salt: &FileSalt, pos: u64, from: u64, end: u64) -> Result<bool, OpenError> {
+        let behind = probe_after(&*c.file, salt, pos, from, end).map_err(OpenError::io("read", &c.path))?;
+        if behind.proof && !planted(Bug::CutAtDamage) {
+            return Ok(false);
+        }
+        // What the disk does not give back may have been acknowledged, and it may still give it back another time.
+        let mut frame = vec![0; (from.max(pos + HEADER as u64).min(end) - pos) as usize];
+        let read = c.file.read_at(&mut frame, pos).map_err(OpenError::io("read", &c.path))?;
+        let begun = read >= 16 && u32_at(&frame, 8) == salt.tag();
+        if behind.any || begun {
+            let generation = c.header.map_or(0, |h| h.generation);
+            let saved_as = self.save_torn_tail(c, generation, pos, end);
+            self.report.torn = Some(TornTail { generation, position: pos, saved_as });
+        }
+        Ok(true)
+    }
+
+    /// Best effort: opening must not fail because the copy of a torn tail cannot be written.
+    fn save_torn_tail(&self, c: &Candidate, generation: u64, pos: u64, end: u64) -> Option<PathBuf> {
+        let kept = self.vfs.list(self.dir).ok()?.iter().filter(|name| name.starts_with("torn-")).count();
+        if kept >= TORN_FILES_MAX {
+            return None;
+        }
+        let bytes = read_vec(&*c.file, pos, TORN_BYTES_MAX.min(end - pos) as usize).ok()?;
+        let path = self.dir.join(format!("torn-{generation}-{pos}"));
+        let kept = || -> io::Result<()> {
+            let file = self.vfs.open(&path, Open::Fresh)?;
+            file.write_at(&[io::IoSlice::new(&bytes)], 0)?;
+            file.sync_data()?;
+            self.vfs.sync_dir(self.dir)
+        };
+        kept().ok().map(|()| path)
+    }
+}

@@ -1,0 +1,184 @@
+//! The ring by itself: when it grows, which file it gives, and what it forgets.
+
+use std::path::Path;
+
+use super::fill_rate::FillRate;
+use super::*;
+use crate::journal::file::Spare;
+use crate::sim::SimVfs;
+use crate::vfs::{Open, Vfs, VfsFile};
+
+fn journal_file(file: &Arc<dyn VfsFile>, slot: u32, generation: u64, bytes: u64) -> Arc<JournalFile> {
+    let (file, filled_to) = (Arc::clone(file), bytes.into());
+    let (groups, cut, is_shared) = Default::default();
+    Arc::new(JournalFile { slot, generation, bytes, start: 0, file, groups, cut, is_shared, filled_to })
+}
+
+fn file(vfs: &SimVfs, slot: u32, generation: u64, bytes: u64) -> Arc<JournalFile> {
+    let file = vfs.open(Path::new(&format!("/j/{slot}")), Open::Fresh).unwrap();
+    journal_file(&file, slot, generation, bytes)
+}
+
+/// A small ring that fills slowly grows early and without haste; a guess that was too low made it hurry.
+#[test]
+fn a_small_ring_grows_early_and_slowly() {
+    let vfs = SimVfs::new();
+    vfs.create_dir_all(Path::new("/j")).unwrap();
+    let (bytes, options) = (32 << 20, LogOptions::default());
+    let spare = file(&vfs, 1, 0, bytes);
+    let spare = Spare { slot: 1, bytes, file: Arc::clone(&spare.file), filled_to: bytes };
+    let ring = Ring::new(VecDeque::new(), [spare].into(), 2);
+    ring.set_active(file(&vfs, 0, 1, bytes), 0);
+    ring.note_zeroed(bytes, Duration::from_millis(100));
+    ring.state.lock().fill_rate = FillRate::of(4 << 20);
+    assert!(matches!(ring.need(&options), Need::Nothing));
+    ring.fill.store(bytes / GROW_AT_PART, Ordering::Relaxed);
+    assert!(matches!(ring.need(&options), Need::File));
+    assert!(!ring.is_urgent());
+    // Four seconds are left, and a file takes a fifth of one.
+    ring.fill.store(bytes / 2 + 1, Ordering::Relaxed);
+    assert!(ring.is_under_pressure() && !ring.is_urgent());
+    ring.fill.store(bytes / 16 * 15, Ordering::Relaxed);
+    assert!(ring.is_urgent());
+}
+
+/// Hundreds of groups write: what each has in a file must be worth a segment.
+#[test]
+fn a_busy_ring_gets_files_that_suit_many_groups() {
+    let vfs = SimVfs::new();
+    vfs.create_dir_all(Path::new("/j")).unwrap();
+    let (usual, options) = (32 << 20, LogOptions::default());
+    let spare = |slot, bytes| Spare { slot, bytes, file: Arc::clone(&file(&vfs, slot, 0, bytes).file), filled_to: 0 };
+    let sealed = (0..3).map(|slot| file(&vfs, slot, slot.into(), usual)).collect();
+    let ring = Ring::new(sealed, [spare(5, usual)].into(), 6);
+    ring.set_active(file(&vfs, 4, 4, usual), 0);
+    assert_eq!(
+        ring.set_size_factor(4, usual, |_| true),
+        usual,
+        "quiet rings fill files with zeros, and read them at each start"
+    );
+    ring.simulate_load();
+    assert_eq!(ring.set_size_factor(4, usual, |bytes| bytes < 4 * usual), usual, "the disk has no room");
+    assert_eq!(ring.set_size_factor(4, usual, |_| true), 4 * usual);
+    assert!(ring.defers_zero_fill() && ring.file_bytes(usual) == 4 * usual);
+    assert!(matches!(ring.need(&options), Need::File));
+    ring.added(spare(6, 4 * usual));
+
+    // Those of the usual size go, unless they are all there is.
+    ring.freed(0, usual);
+    assert_eq!(ring.shrink(&options).map(|spare| spare.slot), Some(0));
+    while ring.take_spare(true).is_some() {}
+    ring.freed(1, usual);
+    assert_eq!(ring.take_spare(true).map(|spare| spare.slot), Some(1));
+
+    ring.set_size_factor(1, usual, |_| true);
+    assert_eq!(ring.file_bytes(usual), usual);
+}
+
+/// Each start reads what the ring has: once the many groups are quiet, the large files go, and no new ones come and go for ever.
+#[test]
+fn large_files_go_when_it_is_quiet() {
+    let vfs = SimVfs::new();
+    vfs.create_dir_all(Path::new("/j")).unwrap();
+    let (usual, options) = (32 << 20, LogOptions { files_max: 8, ..LogOptions::default() });
+    let spare = |slot, bytes| Spare { slot, bytes, file: Arc::clone(&file(&vfs, slot, 0, bytes).file), filled_to: 0 };
+    let sealed = (0..3).map(|slot| file(&vfs, slot, slot.into(), 4 * usual)).collect();
+    let ring = Ring::new(sealed, [spare(4, 4 * usual), spare(5, 4 * usual)].into(), 6);
+    ring.set_active(file(&vfs, 3, 3, 4 * usual), 0);
+    ring.state.lock().files_wanted = 7; // the writer once waited
+    let mut steps = 0;
+    loop {
+        steps += 1;
+        assert!(steps < 20, "it goes on and on");
+        match ring.need(&options) {
+            Need::Retire(oldest) => ring.freed(oldest.generation, usual),
+            Need::File => ring.added(Spare { filled_to: usual, ..spare(ring.new_slot(), usual) }),
+            Need::Nothing => match ring.take_unfilled(usual) {
+                Some(spare) => ring.return_spare(Spare { bytes: usual, filled_to: usual, ..spare }), // as upkeep does
+                None if ring.shrink(&options).is_some() => {}
+                None => break,
+            },
+        }
+    }
+    let state = ring.state.lock();
+    let spares: Vec<u64> = state.spares.iter().map(|spare| spare.bytes / usual).collect();
+    assert_eq!((state.sealed.len(), spares), (0, vec![4, 1]), "all of the active file may have to be written again");
+}
+
+/// Under load the filled file stays for when single records wait for their syncs, and is taken then, before its time.
+#[test]
+fn a_filled_file_is_kept_for_quiet_times() {
+    let vfs = SimVfs::new();
+    vfs.create_dir_all(Path::new("/j")).unwrap();
+    let bytes = 32 << 20;
+    let spare = |slot, filled_to| Spare { slot, bytes, file: Arc::clone(&file(&vfs, slot, 0, bytes).file), filled_to };
+    let ring = Ring::new(VecDeque::new(), [spare(1, bytes), spare(2, 0)].into(), 3);
+    let unfilled = file(&vfs, 0, 1, bytes);
+    unfilled.filled_to.store(0, Ordering::Relaxed);
+    ring.set_active(unfilled, bytes / 2);
+    ring.state.lock().fill_rate = FillRate::of(100 << 20);
+    assert!(!ring.should_roll_early());
+    let taken = ring.take_spare(false).expect("two are there");
+    assert_eq!((taken.slot, taken.is_filled()), (2, false));
+    ring.added(taken);
+
+    ring.state.lock().fill_rate = FillRate::of(1 << 20);
+    assert!(ring.should_roll_early());
+    let taken = ring.take_spare(false).expect("two are there");
+    assert_eq!((taken.slot, taken.is_filled()), (1, true));
+    ring.rolled(file(&vfs, 1, 2, bytes));
+    assert!(!ring.should_roll_early());
+    ring.freed(1, bytes);
+
+    // The rest of them is filled, without a moment in which they do not count.
+    for filled_to in [0, bytes / 2] {
+        let spare = ring.take_unfilled(bytes).expect("one is left");
+        assert_eq!((spare.filled_to, ring.len()), (filled_to, 3));
+        ring.return_spare(Spare { filled_to: bytes, ..spare });
+    }
+    assert!(ring.take_unfilled(bytes).is_none());
+}
+
+/// It stayed as large as one moment had made it, as nothing was emptied while there were free files enough.
+#[test]
+fn a_ring_that_has_borrowed_files_gives_them_back() {
+    let vfs = SimVfs::new();
+    vfs.create_dir_all(Path::new("/j")).unwrap();
+    let (bytes, options) = (32 << 20, LogOptions { files_max: 6, ..LogOptions::default() });
+    let sealed = (0..5).map(|slot| file(&vfs, slot, slot.into(), bytes)).collect();
+    let spare = |slot| Spare { slot, bytes, file: Arc::clone(&file(&vfs, slot, 0, bytes).file), filled_to: bytes };
+    let ring = Ring::new(sealed, [spare(6), spare(7)].into(), 8);
+    ring.set_active(file(&vfs, 5, 5, bytes), 0);
+    let mut emptied = 0;
+    while ring.len() > 6 {
+        match ring.need(&options) {
+            Need::Retire(oldest) => ring.freed(oldest.generation, bytes),
+            Need::Nothing => assert!(ring.shrink(&options).is_some(), "{} files", ring.len()),
+            Need::File => panic!("there are {} files", ring.len()),
+        }
+        emptied += 1;
+    }
+    assert!(emptied < 8 && matches!(ring.need(&options), Need::Nothing));
+    // What has to be written again gives nothing back.
+    let ring =
+        Ring::new((0..7).map(|slot| file(&vfs, slot, slot.into(), bytes)).collect(), [spare(8), spare(9)].into(), 10);
+    assert!(matches!(ring.need(&options), Need::Retire(_)));
+    ring.note_retired(false);
+    assert!(matches!(ring.need(&options), Need::Nothing));
+}
+
+/// A full disk can end the wait for a Freed frame that is queued already; the next attempt queues another.
+#[test]
+fn a_file_that_is_given_free_twice_frees_no_other() {
+    let vfs = SimVfs::new();
+    vfs.create_dir_all(Path::new("/j")).unwrap();
+    let file = vfs.open(Path::new("/j/0000.journal"), Open::Fresh).unwrap();
+    let of = |slot, generation| journal_file(&file, slot, generation, 1 << 16);
+    let ring = Ring::new([of(0, 7), of(1, 8)].into(), VecDeque::new(), 2);
+    ring.freed(7, 1 << 16);
+    ring.freed(7, 1 << 16);
+    assert!(!ring.is_sealed(7) && ring.is_sealed(8) && ring.len() == 2);
+    ring.freed(8, 1 << 16);
+    ring.freed(8, 1 << 16);
+    assert!(!ring.is_sealed(8) && ring.len() == 2);
+}

@@ -1,0 +1,209 @@
+//! A second word on the newest journal file, in a place of its own: how far it was durable, and the state of all groups there.
+//!
+//! What damage takes from an older file, the head of the next one tells again: votes, log ends, all but the entries. Behind
+//! the newest file there is no next one. So now and then, and whenever the journal falls silent, the writer testifies:
+//!
+//! ```text
+//!   journal:  head │ frames ...... ▒▒▒▒▒▒ .... frames │ frames since        what is bad before the line is damage and no
+//!                                                     └ witness             torn write, and the state is known at the line
+//! ```
+//! Two files take turns, so that a torn write leaves the word before it:
+//!
+//! ```text
+//!   0 magic "BUSBARW1" · 8 version u32 · 12 chain u32 (header crc of the last frame) · 16 position u64 ·
+//!  24 snapshot bytes u32 · 28 snapshot crc u32 · 32 zeros · 60 crc u32 of bytes 0..60
+//!  64 header block of the journal file, 64 bytes · 128 snapshot
+//! ```
+//! Invariant: what a witness says was durable before it was written. An old one is never wrong, only out of date.
+
+use std::io::{self, IoSlice};
+use std::path::Path;
+use std::sync::Arc;
+
+use super::active::Active;
+use super::header::{FileHeader, Parsed};
+use crate::error::OpenError;
+use crate::frame::{u32_at, u64_at};
+use crate::hard_state::Snapshot;
+use crate::shared::Core;
+use crate::vfs::{Open, Vfs, VfsFile, overwrite, read_vec};
+
+const MAGIC: &[u8; 8] = b"BUSBARW1";
+const VERSION: u32 = 1;
+/// Bytes before the snapshot.
+const HEAD: usize = 128;
+/// Testimony is due after this part of a journal file,
+const DUE_AT_PART: u64 = 4;
+/// and not before so many times its own size was written.
+const DUE_AT_TIMES: u64 = 8;
+
+/// See the module.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Superblock {
+    /// The journal file's header.
+    pub(crate) header: FileHeader,
+    /// Everything below is durable; a frame begins, or will begin, here.
+    pub(crate) pos: u64,
+    /// Header crc of the last frame before.
+    pub(crate) chain: u32,
+    /// The state of all groups here.
+    pub(crate) snapshot: Snapshot,
+}
+
+fn name(copy: usize) -> String {
+    format!("witness-{copy}")
+}
+
+impl Superblock {
+    fn encode(&self) -> Vec<u8> {
+        let snapshot = self.snapshot.encode();
+        let mut b = vec![0; HEAD];
+        b[..8].copy_from_slice(MAGIC);
+        b[8..12].copy_from_slice(&VERSION.to_le_bytes());
+        b[12..16].copy_from_slice(&self.chain.to_le_bytes());
+        b[16..24].copy_from_slice(&self.pos.to_le_bytes());
+        b[24..28].copy_from_slice(&(snapshot.len() as u32).to_le_bytes());
+        b[28..32].copy_from_slice(&crc32fast::hash(&snapshot).to_le_bytes());
+        let crc = crc32fast::hash(&b[..60]);
+        b[60..64].copy_from_slice(&crc.to_le_bytes());
+        b[64..].copy_from_slice(&self.header.block());
+        b.extend_from_slice(&snapshot);
+        b
+    }
+
+    /// `None` when it is torn, damaged, or of a version that is not known: then there is no witness.
+    fn decode(bytes: &[u8]) -> Option<Superblock> {
+        let (b, rest) = bytes.split_at_checked(HEAD)?;
+        if &b[..8] != MAGIC || u32_at(b, 60) != crc32fast::hash(&b[..60]) || u32_at(b, 8) != VERSION {
+            return None;
+        }
+        let Parsed::Header(header) = FileHeader::parse(&b[64..]) else { return None };
+        let snapshot = rest.get(..u32_at(b, 24) as usize).filter(|s| crc32fast::hash(s) == u32_at(b, 28))?;
+        let (pos, chain, snapshot) = (u64_at(b, 16), u32_at(b, 12), Snapshot::decode(snapshot)?);
+        let within = (FileHeader::data_start(header.snapshot_bytes.into())..=header.file_bytes).contains(&pos);
+        within.then_some(Superblock { header, pos, chain, snapshot })
+    }
+}
+
+/// The newest witness in `dir`, and whose turn it is next.
+pub(super) fn read(vfs: &dyn Vfs, dir: &Path) -> Result<(Option<Superblock>, usize), OpenError> {
+    let mut found = (None, 0);
+    for copy in 0..2 {
+        let path = dir.join(name(copy));
+        let file = match vfs.open(&path, Open::Existing) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
+            file => file.map_err(OpenError::io("open", &path))?,
+        };
+        let len = file.len().map_err(OpenError::io("measure", &path))?;
+        let len = usize::try_from(len).unwrap_or(usize::MAX).min(HEAD + u32::MAX as usize);
+        let bytes = read_vec(&*file, 0, len).map_err(OpenError::io("read", &path))?;
+        let at = |superblock: &Superblock| (superblock.header.generation, superblock.pos);
+        if let Some(superblock) = Superblock::decode(&bytes)
+            && found.0.as_ref().is_none_or(|known| at(known) < at(&superblock))
+        {
+            found = (Some(superblock), 1 - copy);
+        }
+    }
+    Ok(found)
+}
+
+/// The writer's side.
+#[derive(Default)]
+pub(super) struct SuperblockWriter {
+    files: [Option<Arc<dyn VfsFile>>; 2],
+    /// Whose turn it is.
+    copy: usize,
+    /// Generation and position of the last one.
+    last: (u64, u64),
+}
+
+impl SuperblockWriter {
+    pub(super) fn new(copy: usize) -> SuperblockWriter {
+        SuperblockWriter { copy, ..SuperblockWriter::default() }
+    }
+
+    /// Testifies if that is due, or `now`, if there is news. A full disk leaves the word before in force.
+    pub(super) fn write(&mut self, core: &Core, active: &Active, written: &Snapshot, force: bool) -> io::Result<()> {
+        let (generation, start) = (active.file.generation, active.file.start);
+        let last = Some(self.last).filter(|last| last.0 == generation).map_or(start, |last| last.1);
+        let due = (active.file.bytes.min(core.options.file_bytes) / DUE_AT_PART).max(DUE_AT_TIMES * written.size());
+        if active.synced != active.pos || active.pos <= last || (!force && active.pos - last < due) {
+            return Ok(());
+        }
+        let (header, pos, chain) = (active.header, active.pos, active.prev);
+        let bytes = Superblock { header, pos, chain, snapshot: written.clone() }.encode();
+        let copy = self.copy;
+        let written = self.file(core, copy).and_then(|file| {
+            overwrite(&*file, &[IoSlice::new(&bytes)], 0, true)?;
+            Ok(file)
+        });
+        match written {
+            Ok(file) => file.sync_data()?,
+            Err(error) if matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded) => {
+                return Ok(());
+            }
+            Err(error) => return Err(error),
+        }
+        (self.copy, self.last) = (1 - copy, (generation, pos));
+        Ok(())
+    }
+
+    fn file(&mut self, core: &Core, copy: usize) -> io::Result<Arc<dyn VfsFile>> {
+        if let Some(file) = &self.files[copy] {
+            return Ok(Arc::clone(file));
+        }
+        let (vfs, dir) = (&core.vfs, core.journal_dir());
+        let path = dir.join(name(copy));
+        let file = match vfs.open(&path, Open::Existing) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                let file = vfs.open(&path, Open::Fresh)?;
+                vfs.sync_dir(&dir)?;
+                file
+            }
+            file => file?,
+        };
+        self.files[copy] = Some(Arc::clone(&file));
+        Ok(file)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn sample() -> Superblock {
+        let header = FileHeader {
+            slot: 1,
+            generation: 2,
+            file_bytes: 65536,
+            oldest: 1,
+            opened: 3,
+            snapshot_bytes: 16,
+            snapshot_crc: 6,
+        };
+        Superblock { header, pos: 20_480, chain: 0xAABB_CCDD, snapshot: Snapshot::default() }
+    }
+
+    #[test]
+    fn golden_bytes_and_round_trip() {
+        let bytes = sample().encode();
+        assert_eq!(Superblock::decode(&bytes), Some(sample()));
+        let hex: String = bytes[..64].iter().map(|b| format!("{b:02x}")).collect();
+        let fields = ["4255534241525731", "01000000", "ddccbbaa", "0050000000000000", "10000000", "554bbbec"];
+        assert_eq!(&hex[..64], fields.concat());
+        assert_eq!(bytes.len(), HEAD + 16);
+    }
+
+    #[test]
+    fn a_torn_or_damaged_one_says_nothing() {
+        let bytes = sample().encode();
+        for cut in 0..bytes.len() {
+            assert_eq!(Superblock::decode(&bytes[..cut]), None, "cut at {cut}");
+        }
+        for byte in 0..bytes.len() {
+            let mut bad = bytes.clone();
+            bad[byte] ^= 0x10;
+            assert_eq!(Superblock::decode(&bad), None, "byte {byte}");
+        }
+    }
+}

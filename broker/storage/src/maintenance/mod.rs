@@ -1,0 +1,151 @@
+//! The background: new journal files, emptying old ones, unlinking what retention and removal left behind, and, when there
+//! is nothing else to do, rewriting segments.
+//!
+//! One thread, one thing at a time, so that nothing here has to be locked against itself. It never touches the hot
+//! path: what it needs written goes through the journal's urgent lane like everything else. A full disk makes it wait
+//! and try again; only a failed sync, or a failure that leaves a file's content uncertain, stops the engine.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use self::reclaim::reclaim_shared_files;
+use self::repair::{install_segment, patch_segment};
+use self::retire::{Pump, Retirer};
+use self::rewrite::Rewriter;
+use self::spares::{add_file, is_full, shrink, zero_fill};
+use crate::jobs::Job;
+use crate::journal::file::JournalFile;
+use crate::journal::queue::{Op, Pending};
+use crate::journal::ring::Need;
+use crate::segment::directory;
+use crate::shared::Core;
+
+mod promote;
+mod reclaim;
+mod repair;
+mod retire;
+mod rewrite;
+pub(crate) mod spares;
+
+/// After a failure nothing is tried for so long.
+const BACK_OFF: Duration = Duration::from_millis(500);
+
+/// See the module.
+pub(crate) struct Maintenance {
+    core: Arc<Core>,
+    retirer: Retirer,
+    rewriter: Rewriter,
+    /// Nothing is tried before.
+    retry_at: Option<Instant>,
+    /// The disk was full: said once.
+    warned_full: bool,
+}
+
+impl Maintenance {
+    pub(crate) fn new(core: Arc<Core>) -> Maintenance {
+        Maintenance {
+            retirer: Retirer::new(Arc::clone(&core)),
+            rewriter: Rewriter::new(Arc::clone(&core)),
+            core,
+            retry_at: None,
+            warned_full: false,
+        }
+    }
+
+    /// Runs until the ring is told to stop or the engine failed.
+    pub(crate) fn run(mut self) {
+        while !self.core.ring.is_stopping() && self.core.stopped().is_none() {
+            let now = Instant::now();
+            match self.retry_at.filter(|at| *at > now) {
+                Some(at) => self.core.ring.wait(at - now),
+                None if !self.step(None) => self.core.ring.wait(Duration::from_secs(1)),
+                None => {}
+            }
+        }
+    }
+
+    /// Does one thing; false when there was nothing to do or it could not be done now.
+    pub(crate) fn step(&mut self, pump: Pump<'_>) -> bool {
+        let result = match self.core.next_job() {
+            Some(job) => self.run_job(job).map(|()| true),
+            None => match self.core.ring.need(&self.core.options) {
+                // On a full disk filling must not keep it from what gives room back.
+                Need::Nothing => match (!self.warned_full)
+                    .then(|| self.core.ring.take_unfilled(self.core.options.file_bytes))
+                    .flatten()
+                {
+                    Some(spare) => zero_fill(&self.core, spare).map(|()| true),
+                    None => shrink(&self.core).map(|worked| worked || self.rewriter.step()),
+                },
+                Need::File => match (add_file(&self.core), self.core.ring.oldest_sealed()) {
+                    // The disk has no room for one more, but perhaps for what is in one that is there.
+                    (Err(error), Some(oldest)) if is_full(&error) && self.core.ring.is_under_pressure() => {
+                        self.retire_file(&oldest, pump)
+                    }
+                    // Nor must wanting one keep the disk from what gives room back.
+                    (Err(error), _) if is_full(&error) => shrink(&self.core)
+                        .and_then(|worked| (worked || self.rewriter.step()).then_some(true).ok_or(error)),
+                    (added, _) => added.map(|()| true),
+                },
+                Need::Retire(file) => self.retire_file(&file, pump),
+            },
+        };
+        match result {
+            Ok(worked) => {
+                self.warned_full &= !worked;
+                let idle = matches!(self.core.ring.need(&self.core.options), Need::Nothing);
+                self.retry_at = (!worked && !idle).then(|| Instant::now() + BACK_OFF / 10);
+                worked
+            }
+            Err(error) => {
+                self.on_error(&error);
+                false
+            }
+        }
+    }
+
+    fn retire_file(&mut self, file: &Arc<JournalFile>, pump: Pump<'_>) -> io::Result<bool> {
+        let gained = self.retirer.retire(file, pump)?;
+        self.core.ring.note_retired(gained);
+        // A ring that never rests must not keep it for ever.
+        let _ = !self.core.ring.is_urgent() && self.rewriter.step();
+        Ok(gained)
+    }
+
+    fn on_error(&mut self, error: &io::Error) {
+        self.retry_at = Some(Instant::now() + BACK_OFF);
+        if self.core.stopped().is_some() || error.kind() == io::ErrorKind::BrokenPipe {
+            return;
+        }
+        if !is_full(error) {
+            self.core.poison("move entries into segments", error);
+        } else if !std::mem::replace(&mut self.warned_full, true) {
+            tracing::warn!(dir = %self.core.dir.display(), "disk is full: entries stay in the journal until there is room");
+        }
+    }
+
+    fn run_job(&mut self, job: Job) -> io::Result<()> {
+        self.retirer.close_segment();
+        match job {
+            Job::Unlink(group) => directory::unlink(&self.core, &group),
+            Job::Remove(group) => {
+                directory::destroy(&self.core, &group)?;
+                let _ = self.core.queue.push_urgent(Pending::new(&group, Op::Forget, 0)); // else at the next start
+                Ok(())
+            }
+            Job::PatchSegment(patch) => {
+                patch_segment(&self.core, patch);
+                Ok(())
+            }
+            Job::InstallSegment(job) => {
+                install_segment(&self.core, job);
+                Ok(())
+            }
+            Job::ReclaimSharedFiles => {
+                reclaim_shared_files(&self.core);
+                Ok(())
+            }
+        }
+    }
+}

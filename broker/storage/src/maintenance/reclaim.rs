@@ -1,0 +1,28 @@
+//! Reclaims shared files that are mostly unused, by queueing rewrites of the segments that remain in them.
+
+use std::sync::Arc;
+
+use crate::group::Group;
+use crate::segment::file::Segment;
+use crate::segment::shared_files::{USED_PART, UnderusedFile};
+use crate::shared::Core;
+
+/// Has what is left in files that are hardly used written anew. Upkeep only.
+pub(crate) fn reclaim_shared_files(core: &Core) {
+    for UnderusedFile { generation, used, segments } in core.shared_files.take_underused() {
+        let mut left: Vec<(Arc<Group>, Arc<Segment>)> = Vec::new();
+        for (group, first) in segments {
+            let Some(group) = core.groups.read().get(&group).cloned() else { continue };
+            let known = group.segments.get(first).filter(|segment| !segment.is_written());
+            left.extend(known.map(|segment| (group, segment)));
+        }
+        let Some((_, segment)) = left.first() else { continue };
+        // Others may have much of it, or were not asked yet what they have. And it may be smaller than files are now.
+        let names = left.len() as u64 + u64::from(core.ring.find(generation as u32).is_some());
+        if core.vfs.links(&segment.path).is_ok_and(|links| links == names)
+            && core.vfs.file_len(&segment.path).is_ok_and(|len| used < len / USED_PART)
+        {
+            left.into_iter().for_each(|(group, segment)| core.rewrites.push_copy_out(group, segment.first));
+        }
+    }
+}

@@ -1,0 +1,328 @@
+//! Rewriting a sealed segment: the same entries, some with another payload, in a file that takes the old one's place.
+//!
+//! ```text
+//!   probe: X.log is read until the first entry with a new payload      none: nothing is written
+//!   write: X.log ──▶ X.log.new, X.index.new, in synced steps, footer
+//!   swap:  rename X.log.new over X.log, X.index.new over X.index, sync the folder
+//! ```
+//! It is the background's least urgent work and goes in small paced steps, like retiring. One segment at a time.
+//!
+//! A damaged segment is rewritten with copies of the entries that can't be read, when those are not what stood there to the
+//! bit ([`crate::repair`]). Without them it stays as it is.
+//!
+//! Invariants: at each moment, and after a crash at each moment, `X.log` is one whole segment, the old one or the new one;
+//! each frame is checked before it is copied, and one damaged frame leaves the segment as it is; who reads the old file
+//! goes on with it; unfinished files are removed when the folder is next listed. An index that a crash left with the
+//! other file is noticed when it is opened.
+
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use crate::error::RewriteError;
+use crate::frame::{FrameHeader, Kind};
+use crate::hard_state::SegmentEnd;
+use crate::jobs::RewriteRequest;
+use crate::scan::{Found, Scanner};
+use crate::segment::builder::{SegmentBuilder, UNFINISHED};
+use crate::segment::directory::{self, remove};
+use crate::segment::file::{FOOTER, Opened, Segment, SegmentError};
+use crate::segment::verify::Cursor;
+use crate::shared::Core;
+use crate::types::{NewPayload, Rewritten};
+
+/// Bytes of a step, as a part of those of a retiring one.
+const STEP_PART: usize = 4;
+
+/// A segment that is being rewritten.
+struct Rewrite {
+    request: RewriteRequest,
+    old: Arc<Segment>,
+    /// What it becomes; of the same name, unless the old one was a journal file.
+    new: Segment,
+    opened: Arc<Opened>,
+    end: SegmentEnd,
+    /// The next frame to read: its position, and the chain there where it is known.
+    pos: u64,
+    prev: Option<u32>,
+    next: u64,
+    /// Set by the probe: the first entry with a new payload, which is not decided on again.
+    found: Option<(u64, Option<NewPayload>)>,
+    builder: Option<SegmentBuilder>,
+    replaced: u64,
+}
+
+/// Runs the queued rewrites, one at a time and in small steps.
+pub(crate) struct Rewriter {
+    core: Arc<Core>,
+    /// The rewrite in progress.
+    rewriting: Option<Rewrite>,
+}
+
+impl Rewriter {
+    pub(crate) fn new(core: Arc<Core>) -> Rewriter {
+        Rewriter { core, rewriting: None }
+    }
+
+    /// One step of the rewriting that is due; false when there is none.
+    pub(crate) fn step(&mut self) -> bool {
+        let core = Arc::clone(&self.core);
+        if self.rewriting.is_none() {
+            let Some(request) = core.rewrites.pop() else { return false };
+            match Rewrite::begin(&core, request) {
+                Ok(rewriting) => self.rewriting = Some(rewriting),
+                Err((request, error)) => request.finish(Err(error)),
+            }
+            return true;
+        }
+        let Some(rewriting) = &mut self.rewriting else { return false };
+        let began = Instant::now();
+        let from = rewriting.pos;
+        let done = rewriting.step(&core);
+        let bytes = rewriting.pos.saturating_sub(from);
+        let result = match done {
+            Ok(None) => {
+                core.pace_after(began.elapsed(), bytes);
+                return true;
+            }
+            Ok(Some(rewritten)) => Ok(rewritten),
+            Err(error) => Err(error),
+        };
+        if let Some(rewriting) = self.rewriting.take() {
+            rewriting.finish(&core, result);
+        }
+        true
+    }
+}
+
+impl Rewrite {
+    fn begin(core: &Core, request: RewriteRequest) -> Result<Rewrite, (RewriteRequest, RewriteError)> {
+        match Self::open(core, &request) {
+            Ok((old, opened, end)) => {
+                let Cursor { index: next, pos, chain: prev } = old.start();
+                let new = Segment::new(&request.group.segments.dir, old.group, old.first, None);
+                // With copies, or to leave its file, there is nothing to probe for.
+                let skips_probe = !request.copies.is_empty() || request.reply.is_none();
+                let found = skips_probe.then_some((old.first, None));
+                Ok(Rewrite { request, old, new, opened, end, pos, prev, next, found, builder: None, replaced: 0 })
+            }
+            Err(error) => Err((request, error)),
+        }
+    }
+
+    fn open(core: &Core, request: &RewriteRequest) -> Result<(Arc<Segment>, Arc<Opened>, SegmentEnd), RewriteError> {
+        let RewriteRequest { group, first, .. } = request;
+        let failed = |source| RewriteError::Io { group: group.id, source };
+        if group.inner.lock().removed {
+            return Err(RewriteError::Gone(group.id));
+        }
+        let segments = directory::list(core, group).map_err(failed)?;
+        // Durably so: the journal says it.
+        let is_closed = group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(*first));
+        let closed = segments.into_iter().find(|segment| segment.first == *first && is_closed);
+        let old = closed.filter(|old| request.reply.is_some() || !old.is_written());
+        let old = old.ok_or(RewriteError::Missing { group: group.id, first: *first })?;
+        let of = |error: SegmentError| match error {
+            SegmentError::Io(source) => failed(source),
+            SegmentError::Damaged(place) | SegmentError::BadEntry(_, place) => {
+                RewriteError::Damaged { group: group.id, place }
+            }
+        };
+        let (end, opened) = (old.end(&core.store).map_err(of)?, old.opened(&core.store).map_err(of)?);
+        Ok((old, opened, end))
+    }
+
+    fn failed(&self, source: io::Error) -> RewriteError {
+        RewriteError::Io { group: self.request.group.id, source }
+    }
+
+    /// Reads, and perhaps writes, a few frames; the outcome when that was all.
+    fn step(&mut self, core: &Core) -> Result<Option<Rewritten>, RewriteError> {
+        let group = &self.request.group;
+        if group.inner.lock().removed || self.request.reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
+            return Err(RewriteError::Gone(group.id));
+        }
+        if !group.segments.contains(&self.old) {
+            return Err(RewriteError::Missing { group: group.id, first: self.request.first });
+        }
+        let frames = if self.found.is_some() && self.builder.is_none() { Vec::new() } else { self.read(core)? };
+        if let Some(builder) = &mut self.builder {
+            let written = builder.write(&self.new, &frames);
+            written.map_err(|source| self.failed(source))?;
+            self.sync(core)?;
+        }
+        if self.found.is_some() && self.builder.is_none() {
+            let [log, _] = unfinished(&self.new);
+            let builder = SegmentBuilder::create(core, &log, &self.new, self.end.first_mark);
+            self.builder = Some(builder.map_err(|source| self.failed(source))?);
+            Cursor { index: self.next, pos: self.pos, chain: self.prev } = self.old.start();
+            return Ok(None);
+        }
+        if self.pos < self.end.bytes {
+            return Ok(None);
+        }
+        let bytes_before = self.old.bytes_to(&self.end, true);
+        match self.builder.take() {
+            None => Ok(Some(Rewritten { entries: 0, bytes_before, bytes_after: bytes_before })),
+            Some(builder) => {
+                let bytes_after = self.swap(core, builder)?;
+                core.stats.rewritten_bytes.fetch_add(bytes_after, Relaxed);
+                Ok(Some(Rewritten { entries: self.replaced, bytes_before, bytes_after }))
+            }
+        }
+    }
+
+    /// The next frames as they are to be written; when probing none, and only up to the first that changes.
+    fn read(&mut self, core: &Core) -> Result<Vec<(FrameHeader, Bytes)>, RewriteError> {
+        let step = (core.options.retire_step_bytes / STEP_PART).max(1) as u64;
+        let opened = Arc::clone(&self.opened);
+        let old = Arc::clone(&self.old);
+        let from = Cursor { index: self.next, pos: self.pos, chain: self.prev };
+        let mut scanner = old.scan(&*opened.file, from, self.end.bytes).reading(step);
+        let mut frames = Vec::new();
+        let until = (self.pos + step).min(self.end.bytes);
+        while scanner.pos() < until {
+            let found = scanner.next().map_err(|source| self.failed(source))?;
+            let (head, payload) = match found {
+                Found::Frame(read, payload) if read.head.index == self.next && read.head.kind == Kind::Entry => {
+                    (read.head, payload)
+                }
+                damaged => {
+                    let copied = self.copied(&mut scanner, &damaged)?;
+                    self.next += copied.len() as u64;
+                    frames.extend(copied);
+                    continue;
+                }
+            };
+            (self.pos, self.prev, self.next) = (scanner.pos(), scanner.prev().or(self.prev), self.next + 1);
+            let new = self.decide(&head, &payload, core.options.max_payload_bytes())?;
+            if self.builder.is_some() {
+                frames.push(new.map_or((head, payload), |new| with_payload(head, new)));
+            } else if let Some(new) = new {
+                self.found = Some((head.index, Some(new)));
+                return Ok(Vec::new());
+            }
+        }
+        Ok(frames)
+    }
+
+    /// The copies for what can't be read here, and the scanner behind it.
+    fn copied(
+        &mut self,
+        scanner: &mut Scanner<'_>,
+        damaged: &Found,
+    ) -> Result<Vec<(FrameHeader, Bytes)>, RewriteError> {
+        let next = match damaged {
+            Found::Frame(read, _) | Found::BadPayload(read) => read.head.index.saturating_add(1),
+            Found::Bad => {
+                let next = scanner.resync().map_err(|source| self.failed(source))?;
+                self.prev = Some(next.map_or(self.end.chain, |read| read.prev));
+                next.map_or(self.end.last.index + 1, |read| read.head.index)
+            }
+        };
+        if next == self.next && !self.old.is_written() {
+            self.pos = scanner.pos();
+            return Ok(Vec::new()); // it was another group's
+        }
+        let copies = (self.next..next).map_while(|index| self.request.copies.remove(&index));
+        let group = self.request.group.id;
+        let frames: Vec<_> =
+            copies.map(|entry| (FrameHeader::of_entry(Kind::Entry, group, &entry), entry.payload)).collect();
+        if frames.is_empty() || self.next + frames.len() as u64 != next {
+            let place = format!("{} at byte {}", self.old.path.display(), self.pos);
+            return Err(RewriteError::Damaged { group, place });
+        }
+        (self.pos, self.prev) = (scanner.pos(), scanner.prev().or(self.prev));
+        self.replaced += frames.len() as u64;
+        Ok(frames)
+    }
+
+    fn decide(
+        &mut self,
+        head: &FrameHeader,
+        payload: &Bytes,
+        limit: usize,
+    ) -> Result<Option<NewPayload>, RewriteError> {
+        let new = match &mut self.found {
+            Some((found, _)) if head.index < *found => None,
+            Some((found, new)) if head.index == *found => new.take(),
+            _ => (self.request.decide)(&head.entry(payload.clone())),
+        };
+        if let Some(NewPayload { head_len, payload }) = &new {
+            if payload.len() > limit || *head_len as usize > payload.len() {
+                let (group, index) = (self.request.group.id, head.index);
+                return Err(RewriteError::BadPayload { group, index, bytes: payload.len() });
+            }
+            // The first one comes by twice: when it is found and when it is written.
+            self.replaced += u64::from(self.builder.is_some());
+        }
+        Ok(new)
+    }
+
+    fn sync(&self, core: &Core) -> Result<(), RewriteError> {
+        let Some(builder) = &self.builder else { return Ok(()) };
+        self.synced(core, builder.file.sync_data())
+    }
+
+    /// A failed sync says that the disk is not to be trusted, whatever was on it.
+    fn synced(&self, core: &Core, result: io::Result<()>) -> Result<(), RewriteError> {
+        result.inspect_err(|error| core.poison("sync a rewritten segment", error)).map_err(|source| self.failed(source))
+    }
+
+    /// The new file takes the old one's place; its size.
+    fn swap(&mut self, core: &Core, builder: SegmentBuilder) -> Result<u64, RewriteError> {
+        let (old, group, end) = (Arc::clone(&self.old), Arc::clone(&self.request.group), builder.end);
+        let [log, index] = unfinished(&self.new);
+        let files = builder.finish(core, &index, &self.new).map_err(|source| self.failed(source))?;
+        self.synced(core, files.iter().try_for_each(|file| file.sync_data()))?;
+        old.pin(&self.opened);
+        core.vfs.rename(&log, &self.new.path).map_err(|source| self.failed(source))?;
+        // From here on it is the new one that will be found, or the old one after a power loss: both are right.
+        let renamed =
+            core.vfs.rename(&index, &self.new.index_path()).and_then(|()| core.vfs.sync_dir(&group.segments.dir));
+        self.synced(core, renamed)?;
+        let new = Arc::new(Segment::new(&group.segments.dir, old.group, old.first, Some(end)));
+        assert!(group.segments.replace(&old, new), "only the background changes the list");
+        if !old.is_written()
+            && let Err(error) = remove(core, &old)
+        {
+            tracing::warn!(path = %old.path.display(), %error, "a replaced segment stays until the next start");
+        }
+        // What the new file does not have any more must not be read from memory either.
+        let freed = group.inner.lock().evict(end.last.index);
+        core.cache.dropped(freed);
+        Ok(end.bytes + FOOTER)
+    }
+
+    /// Tells the outcome; nothing unfinished stays.
+    fn finish(self, core: &Core, result: Result<Rewritten, RewriteError>) {
+        for path in unfinished(&self.new) {
+            match core.vfs.remove_file(&path) {
+                Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                    tracing::warn!(path = %path.display(), %error, "an unfinished file stays until the next start");
+                }
+                _ => {}
+            }
+        }
+        self.request.finish(result);
+    }
+}
+
+fn unfinished(segment: &Segment) -> [PathBuf; 2] {
+    [segment.path.clone(), segment.index_path()].map(|path| {
+        let mut name = path.into_os_string();
+        name.push(UNFINISHED);
+        PathBuf::from(name)
+    })
+}
+
+fn with_payload(head: FrameHeader, new: NewPayload) -> (FrameHeader, Bytes) {
+    let NewPayload { head_len, payload } = new;
+    let (len, payload_crc) = (payload.len() as u32, crc32fast::hash(&payload));
+    (FrameHeader { len, payload_crc, head_len, ..head }, payload)
+}

@@ -1,0 +1,147 @@
+//! Creates, zero-fills and deletes the spare files of the journal ring.
+
+use std::io::{self, IoSlice};
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use crate::journal::file::{Spare, file_name};
+use crate::shared::Core;
+use crate::vfs::{Open, Vfs};
+
+/// Bytes of zeros between two syncs of a new file, when the ring is short of files.
+const ZERO_STEP: u64 = 4 << 20;
+
+/// The same when there is time: the journal's next sync waits for the disk that much less.
+const ZERO_STEP_QUIET: u64 = 512 << 10;
+
+/// Adds a file to the ring: zero-filled, unless there is no time for that.
+pub(crate) fn add_file(core: &Core) -> io::Result<()> {
+    let usual = core.options.file_bytes;
+    let free = core.vfs.available_bytes(&core.dir).unwrap_or(u64::MAX);
+    // Filling the disk to its end first would take the room from everybody else.
+    if free < usual {
+        return Err(io::ErrorKind::StorageFull.into());
+    }
+    let (ring, dir) = (&core.ring, core.journal_dir());
+    let bytes = Some(ring.file_bytes(usual)).filter(|bytes| core.has_space_for(*bytes)).unwrap_or(usual);
+    if ring.defers_zero_fill() {
+        let spare = match preallocate(&*core.vfs, &dir, ring.new_slot(), bytes) {
+            Err(error) if is_full(&error) && bytes > usual => {
+                ring.disable_large_files(false);
+                preallocate(&*core.vfs, &dir, ring.new_slot(), usual)?
+            }
+            spare => spare?,
+        };
+        if let Some(spare) = spare {
+            ring.added(spare);
+            core.queue.wake();
+            return Ok(());
+        }
+        ring.disable_large_files(true);
+    }
+    add_zero_filled(core)
+}
+
+fn add_zero_filled(core: &Core) -> io::Result<()> {
+    let dir = core.journal_dir();
+    let mut worked = Duration::ZERO;
+    let mut pace = |took, written| {
+        worked += took;
+        core.pace_after(took, written);
+        if core.ring.is_urgent() { ZERO_STEP } else { ZERO_STEP_QUIET }
+    };
+    let slot = core.ring.new_slot();
+    let spare = new_file(&*core.vfs, &dir, slot, core.options.file_bytes, &mut pace).inspect_err(|_| {
+        let _ = core.vfs.remove_file(&dir.join(file_name(slot)).with_extension("new"));
+    })?;
+    core.ring.note_zeroed(spare.bytes, worked);
+    core.ring.added(spare);
+    core.queue.wake();
+    Ok(())
+}
+
+/// Writes zeros where a free file's blocks are only set aside, until there is no time for that.
+pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
+    let (ring, usual) = (&core.ring, core.options.file_bytes);
+    let zeros = vec![0; ZERO_STEP_QUIET as usize];
+    let mut result = Ok(());
+    // One that was never used, and was to be shared by many.
+    if spare.bytes > usual && spare.filled_to == 0 {
+        result = spare.file.set_len(usual).map(|()| spare.bytes = usual);
+    }
+    while spare.filled_to < spare.bytes && result.is_ok() && !ring.is_urgent() && !ring.is_stopping() {
+        let len = ZERO_STEP_QUIET.min(spare.bytes - spare.filled_to);
+        let began = Instant::now();
+        result = spare.file.write_at(&[IoSlice::new(&zeros[..len as usize])], spare.filled_to);
+        result = result.and_then(|()| spare.file.sync_data());
+        if result.is_ok() {
+            spare.filled_to += len;
+            core.pace_after(began.elapsed(), len);
+        }
+    }
+    ring.return_spare(spare);
+    core.queue.wake();
+    result
+}
+
+/// Removes a file that the ring needed once and has no use for now.
+pub(crate) fn shrink(core: &Core) -> io::Result<bool> {
+    let Some(spare) = core.ring.shrink(&core.options) else { return Ok(false) };
+    let dir = core.journal_dir();
+    core.vfs.remove_file(&dir.join(file_name(spare.slot)))?;
+    core.vfs.sync_dir(&dir)?;
+    Ok(true)
+}
+
+/// Creates a journal file full of zeros: rewriting blocks that exist costs a sync no metadata. `pace` is told how long
+/// a step took and how many bytes it wrote, may rest, and says how many the next one may have.
+pub(crate) fn new_file(
+    vfs: &dyn Vfs,
+    dir: &Path,
+    slot: u32,
+    bytes: u64,
+    pace: &mut dyn FnMut(Duration, u64) -> u64,
+) -> io::Result<Spare> {
+    let path = dir.join(file_name(slot));
+    let unfinished = path.with_extension("new");
+    let file = vfs.open(&unfinished, Open::Fresh)?;
+    let zeros = vec![0; ZERO_STEP.min(bytes) as usize];
+    let (mut pos, mut took, mut len) = (0, Duration::ZERO, 0);
+    while pos < bytes {
+        len = pace(took, len).min(zeros.len() as u64).min(bytes - pos);
+        let began = Instant::now();
+        file.write_at(&[IoSlice::new(&zeros[..len as usize])], pos)?;
+        file.sync_data()?;
+        pos += len;
+        took = began.elapsed();
+    }
+    vfs.rename(&unfinished, &path)?;
+    vfs.sync_dir(dir)?;
+    Ok(Spare { slot, bytes, file, filled_to: bytes })
+}
+
+/// Creates a journal file for which the disk only sets blocks aside; `None` where it can't.
+fn preallocate(vfs: &dyn Vfs, dir: &Path, slot: u32, bytes: u64) -> io::Result<Option<Spare>> {
+    let path = dir.join(file_name(slot));
+    let unfinished = path.with_extension("new");
+    let file = vfs.open(&unfinished, Open::Fresh)?;
+    match file.allocate(bytes).and_then(|()| file.sync_data()) {
+        Ok(()) => {}
+        Err(error) => {
+            vfs.remove_file(&unfinished)?;
+            return if error.kind() == io::ErrorKind::Unsupported { Ok(None) } else { Err(error) };
+        }
+    }
+    vfs.rename(&unfinished, &path)?;
+    vfs.sync_dir(dir)?;
+    Ok(Some(Spare { slot, bytes, file, filled_to: 0 }))
+}
+
+/// A pace that never rests, for a file that somebody waits for.
+pub(crate) fn unpaced(_: Duration, _: u64) -> u64 {
+    ZERO_STEP
+}
+
+pub(crate) fn is_full(error: &io::Error) -> bool {
+    matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded)
+}

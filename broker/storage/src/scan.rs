@@ -1,0 +1,329 @@
+//! Walking frames of one file, front to back, in large reads.
+//!
+//! In a journal file that became a segment ([`crate::segment::origin`]) it sees that group's entries only. What is others' there
+//! is passed by its headers, or leapt over where somebody knows the place of the group's next entry.
+//!
+//! A header with one wrong byte is read as it was, and noted for whoever can write it back. Else the scanner never decides
+//! what a bad frame means: it says what is at a position and leaves torn-or-damaged to the caller.
+
+use std::io;
+
+use bytes::Bytes;
+
+use crate::frame::correct::correct_header;
+use crate::frame::{ALIGN, DecodedHeader, FileSalt, FrameHeader, HEADER, Kind, decode, u32_at};
+use crate::types::{GroupId, INDEX_LIMIT};
+use crate::vfs::{VfsFile, read_vec, read_with_prefix};
+
+/// Bytes of one read.
+const CHUNK: u64 = 2 << 20;
+/// The same at the least.
+const CHUNK_MIN: u64 = 16 << 10;
+
+/// Where entry `index` stands, for all that is known.
+pub(crate) type OffsetLookup<'a> = Box<dyn Fn(u64) -> Option<u64> + 'a>;
+
+/// What stands at a position.
+#[derive(Debug)]
+pub(crate) enum Found {
+    /// A frame whose payload is as it was written.
+    Frame(DecodedHeader, Bytes),
+    /// A frame whose header is valid and whose payload is not.
+    BadPayload(DecodedHeader),
+    /// Not a frame of this file, at this position, behind the frame before.
+    Bad,
+}
+
+/// See the module.
+pub(crate) struct Scanner<'a> {
+    file: &'a dyn VfsFile,
+    salt: FileSalt,
+    pos: u64,
+    end: u64,
+    prev: Option<u32>,
+    chunk: Bytes,
+    chunk_pos: u64,
+    read_bytes: u64,
+    chunk_bytes: u64,
+    /// Bytes of the next read: few where the group's entries stand apart.
+    stride: u64,
+    corrected: Option<(u64, [u8; HEADER])>,
+    /// Passes over everything but this group's entries.
+    only: Option<GroupId>,
+    /// Knows where entries of that group stand. A hint like any index.
+    offsets: Option<OffsetLookup<'a>>,
+    /// The group's entry after the last one.
+    next: Option<u64>,
+    /// Where the last frame stands, and the chain there.
+    found_at: u64,
+    found_prev: Option<u32>,
+}
+
+impl<'a> Scanner<'a> {
+    /// Walks from `pos` to at most `end`; `prev` is the chain at `pos`, or `None` to take it from the first frame.
+    pub(crate) fn new(file: &'a dyn VfsFile, salt: FileSalt, pos: u64, end: u64, prev: Option<u32>) -> Scanner<'a> {
+        Scanner {
+            file,
+            salt,
+            pos,
+            end,
+            prev,
+            chunk: Bytes::new(),
+            chunk_pos: pos,
+            read_bytes: 0,
+            chunk_bytes: CHUNK,
+            stride: CHUNK,
+            corrected: None,
+            only: None,
+            offsets: None,
+            next: None,
+            found_at: pos,
+            found_prev: prev,
+        }
+    }
+
+    /// Sees only the entries of this group, of which `next` is the first; `places` may know where they stand.
+    pub(crate) fn only(self, group: GroupId, next: u64, offsets: Option<OffsetLookup<'a>>) -> Scanner<'a> {
+        Scanner { only: Some(group), next: Some(next), offsets, stride: CHUNK_MIN, ..self }
+    }
+
+    /// Reads about so many bytes at once instead of the large default.
+    pub(crate) fn reading(self, chunk_bytes: u64) -> Scanner<'a> {
+        let chunk_bytes = chunk_bytes.clamp(CHUNK_MIN, CHUNK);
+        Scanner { chunk_bytes, stride: if self.only.is_some() { CHUNK_MIN } else { chunk_bytes }, ..self }
+    }
+
+    /// Where the next frame is looked for.
+    pub(crate) fn pos(&self) -> u64 {
+        self.pos
+    }
+
+    /// Where the frame stands that was found last, or what is none.
+    pub(crate) fn found_at(&self) -> u64 {
+        self.found_at
+    }
+
+    /// The chain at [`Scanner::found_at`], where it is known.
+    pub(crate) fn found_prev(&self) -> Option<u32> {
+        self.found_prev
+    }
+
+    /// Header crc of the last frame.
+    pub(crate) fn prev(&self) -> Option<u32> {
+        self.prev
+    }
+
+    /// Bytes read so far.
+    pub(crate) fn read_bytes(&self) -> u64 {
+        self.read_bytes
+    }
+
+    /// A header of the last frame that is not on disk as it was, with its position and its right bytes.
+    pub(crate) fn take_corrected(&mut self) -> Option<(u64, [u8; HEADER])> {
+        self.corrected.take()
+    }
+
+    /// The next frame; steps over it unless it is [`Found::Bad`].
+    pub(crate) fn next(&mut self) -> io::Result<Found> {
+        if self.chunk.is_empty() {
+            self.skip_to_next_entry()?;
+        }
+        loop {
+            (self.found_at, self.found_prev) = (self.pos, self.prev);
+            let head = self.window(HEADER as u64)?;
+            let Some(read) = self.decode(&head).filter(|read| read.head.size() <= self.end - self.pos) else {
+                return Ok(Found::Bad);
+            };
+            if !self.is_foreign(&read.head) {
+                self.next = read.head.index.checked_add(1);
+                return self.frame(read);
+            }
+            self.corrected = None;
+            (self.pos, self.prev) = (self.pos + read.head.size(), Some(read.crc));
+            self.skip_to_next_entry()?;
+        }
+    }
+
+    fn is_foreign(&self, head: &FrameHeader) -> bool {
+        self.only.is_some_and(|group| head.group != group || head.kind != Kind::Entry)
+    }
+
+    fn frame(&mut self, read: DecodedHeader) -> io::Result<Found> {
+        let whole = self.window(read.head.size())?;
+        let range = HEADER..HEADER + read.head.len as usize;
+        // A file may end before its last payload does: that is stepped over, too.
+        let good = whole.get(range.clone()).is_some_and(|payload| crc32fast::hash(payload) == read.head.payload_crc);
+        self.pos += read.head.size();
+        self.prev = Some(read.crc);
+        Ok(if good { Found::Frame(read, whole.slice(range)) } else { Found::BadPayload(read) })
+    }
+
+    /// Where others' frames stand: goes on at the group's next entry, if its place is known and was not read already.
+    fn skip_to_next_entry(&mut self) -> io::Result<()> {
+        if self.only.is_none() || self.pos < self.chunk_pos + self.chunk.len() as u64 {
+            return Ok(());
+        }
+        self.stride = CHUNK_MIN;
+        let Some((next, offsets)) = self.next.zip(self.offsets.as_ref()) else { return Ok(()) };
+        let Some(at) = offsets(next).filter(|at| (self.pos + 1..self.end).contains(at)) else { return Ok(()) };
+        let head = read_vec(self.file, at, HEADER)?;
+        match decode(&head, &self.salt, at).filter(|read| !self.is_foreign(&read.head) && read.head.index == next) {
+            Some(read) => (self.pos, self.prev) = (at, Some(read.prev)),
+            None => self.offsets = None, // what is wrong there is found on foot
+        }
+        Ok(())
+    }
+
+    /// Behind [`Found::Bad`]: goes on at the next valid frame, however far away; its header, or `None` at the end.
+    pub(crate) fn resync(&mut self) -> io::Result<Option<DecodedHeader>> {
+        let mut search = Search::new(self.file, self.salt, self.pos + ALIGN as u64, self.end);
+        let found = loop {
+            match search.next()? {
+                Some((_, read)) if self.is_foreign(&read.head) || read.head.index >= INDEX_LIMIT => {}
+                found => break found,
+            }
+        };
+        (self.pos, self.prev) = (found.map_or(self.end, |(pos, _)| pos), None);
+        Ok(found.map(|(_, read)| read))
+    }
+
+    fn decode(&mut self, head: &[u8]) -> Option<DecodedHeader> {
+        let (salt, pos, prev) = (self.salt, self.pos, self.prev);
+        let follows_prev = |read: &DecodedHeader| prev.is_none_or(|prev| prev == read.prev);
+        decode(head, &salt, pos).filter(follows_prev).or_else(|| {
+            let right = correct_header(head, &salt, pos, prev)?;
+            self.corrected = Some((pos, right));
+            decode(&right, &salt, pos)
+        })
+    }
+
+    /// `len` bytes from the current position, fewer at the end.
+    fn window(&mut self, len: u64) -> io::Result<Bytes> {
+        let len = len.min(self.end.saturating_sub(self.pos));
+        let have = self.chunk_pos + self.chunk.len() as u64;
+        if self.pos < self.chunk_pos || self.pos + len > have {
+            let want = len.max(self.stride).min(self.end.saturating_sub(self.pos));
+            self.stride = (self.stride * 2).min(self.chunk_bytes);
+            let known = self.pos.checked_sub(self.chunk_pos).and_then(|from| self.chunk.get(from as usize..));
+            let known = known.unwrap_or_default();
+            let (behind, left) = (self.pos + known.len() as u64, want as usize - known.len());
+            let chunk = read_with_prefix(self.file, known, behind, left)?;
+            self.read_bytes += (chunk.len() - known.len()) as u64;
+            (self.chunk, self.chunk_pos) = (chunk.into(), self.pos);
+        }
+        let from = (self.pos - self.chunk_pos) as usize;
+        let to = (from + len as usize).min(self.chunk.len());
+        Ok(self.chunk.slice(from.min(to)..to))
+    }
+}
+
+/// Valid frames, wherever they stand: how to go on behind damage.
+pub(crate) struct Search<'a> {
+    file: &'a dyn VfsFile,
+    salt: FileSalt,
+    pos: u64,
+    end: u64,
+    chunk: Vec<u8>,
+    chunk_pos: u64,
+}
+
+impl<'a> Search<'a> {
+    /// Looks at every aligned position of `from..end`.
+    pub(crate) fn new(file: &'a dyn VfsFile, salt: FileSalt, from: u64, end: u64) -> Search<'a> {
+        let pos = from.next_multiple_of(ALIGN as u64);
+        Search { file, salt, pos, end, chunk: Vec::new(), chunk_pos: pos }
+    }
+
+    /// The next valid header and its position. Its payload is not looked at.
+    pub(crate) fn next(&mut self) -> io::Result<Option<(u64, DecodedHeader)>> {
+        while self.pos + HEADER as u64 <= self.end {
+            let mut at = (self.pos - self.chunk_pos) as usize;
+            if at + HEADER > self.chunk.len() {
+                self.chunk = read_vec(self.file, self.pos, CHUNK.min(self.end - self.pos) as usize)?;
+                (self.chunk_pos, at) = (self.pos, 0);
+                if self.chunk.len() < HEADER {
+                    break;
+                }
+            }
+            let (pos, bytes) = (self.pos, &self.chunk[at..]);
+            self.pos += ALIGN as u64;
+            if u32_at(bytes, 8) == self.salt.tag()
+                && let Some(read) = decode(bytes, &self.salt, pos)
+            {
+                return Ok(Some((pos, read)));
+            }
+        }
+        Ok(None)
+    }
+
+    /// Where the next frame stands that can follow on one written when the file was durable up to `synced`. What a power loss
+    /// had cut off is still there, behind the end that the file was given since, and was written before.
+    pub(crate) fn next_since(&mut self, synced: u64) -> io::Result<Option<u64>> {
+        while let Some((pos, read)) = self.next()? {
+            if read.synced >= synced {
+                return Ok(Some(pos));
+            }
+        }
+        Ok(None)
+    }
+}
+
+/// What lies behind a bad frame.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Probe {
+    /// Some valid frame of this use of the file.
+    pub(crate) any: bool,
+    /// A frame written when the file was durable beyond the position asked about: what is bad there was good once.
+    pub(crate) proof: bool,
+}
+
+/// Looks at every aligned position of `from..end` for frames of `place`.
+pub(crate) fn probe_after(file: &dyn VfsFile, salt: &FileSalt, bad: u64, from: u64, end: u64) -> io::Result<Probe> {
+    let mut search = Search::new(file, *salt, from, end);
+    let mut found = Probe::default();
+    while let Some((_, read)) = search.next()? {
+        found = Probe { any: true, proof: read.synced > bad };
+        if found.proof {
+            break;
+        }
+    }
+    Ok(found)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use super::*;
+    use crate::frame::{crc_of, padding};
+    use crate::sim::SimVfs;
+    use crate::vfs::{Open, Vfs};
+
+    /// Where a read ends in the middle of a frame, the rest is read and not all of it again.
+    #[test]
+    fn no_byte_is_read_twice() {
+        let salt = FileSalt::journal(1, 1);
+        let payload = vec![7; 20_000];
+        let (len, payload_crc) = (payload.len() as u32, crc32fast::hash(&payload));
+        let head = FrameHeader { len, payload_crc, ..FrameHeader::bare(Kind::Pad, GroupId::default()) };
+        let (mut written, mut prev) = (Vec::new(), 0);
+        for _ in 0..20 {
+            let header = head.encode(&salt, written.len() as u64, prev, 0);
+            prev = crc_of(&header);
+            written.extend_from_slice(&header);
+            written.extend_from_slice(&payload);
+            written.extend_from_slice(padding(payload.len()));
+        }
+        let vfs = SimVfs::new();
+        vfs.create_dir_all(Path::new("/d")).unwrap();
+        let file = vfs.open(Path::new("/d/frames"), Open::Fresh).unwrap();
+        file.write_at(&[io::IoSlice::new(&written)], 0).unwrap();
+        let end = written.len() as u64;
+        let mut scanner = Scanner::new(&*file, salt, 0, end, Some(0)).reading(30_000);
+        while scanner.pos() < end {
+            let found = scanner.next().unwrap();
+            assert!(matches!(&found, Found::Frame(_, read) if *read == payload), "{found:?}");
+        }
+        assert_eq!(scanner.read_bytes(), end);
+    }
+}

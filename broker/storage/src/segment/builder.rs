@@ -1,0 +1,68 @@
+//! Builds a complete segment under a temporary name, for a rewrite or a repair.
+
+use std::io::{self, IoSlice};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+
+use super::file::{Segment, header, write_footer};
+use super::index::IndexBuilder;
+use crate::frame::{FrameHeader, padding};
+use crate::hard_state::{SEGMENT_HEADER_BYTES, SegmentEnd};
+use crate::shared::Core;
+use crate::vfs::{Open, VfsFile};
+
+/// What the names of unfinished files end in.
+pub(crate) const UNFINISHED: &str = ".new";
+
+/// The new file.
+pub(crate) struct SegmentBuilder {
+    pub(crate) file: Arc<dyn VfsFile>,
+    pub(crate) end: SegmentEnd,
+    indexer: IndexBuilder,
+    points: Vec<u8>,
+}
+
+impl SegmentBuilder {
+    /// Begins the file `log`, which is to become `segment`.
+    pub(crate) fn create(core: &Core, log: &Path, segment: &Segment, first_mark: u64) -> io::Result<SegmentBuilder> {
+        let file = core.vfs.open(log, Open::Fresh)?;
+        file.write_at(&[IoSlice::new(&header(segment.group, segment.first))], 0)?;
+        let end = SegmentEnd {
+            chain: segment.start().chain.unwrap_or_default(),
+            first_mark,
+            ..SegmentEnd::empty(segment.first)
+        };
+        let indexer = IndexBuilder::new(core.options.index_interval_bytes, SEGMENT_HEADER_BYTES, 0, i64::MIN);
+        Ok(SegmentBuilder { file, end, indexer, points: Vec::new() })
+    }
+
+    /// Writes the footer, and the index beside it; both files are to be synced.
+    pub(crate) fn finish(self, core: &Core, index: &Path, segment: &Segment) -> io::Result<[Arc<dyn VfsFile>; 2]> {
+        write_footer(&*self.file, segment.group, &segment.salt, &self.end)?;
+        let points = core.vfs.open(index, Open::Fresh)?;
+        points.write_at(&[IoSlice::new(&self.points)], 0)?;
+        Ok([self.file, points])
+    }
+
+    pub(crate) fn write(&mut self, segment: &Segment, frames: &[(FrameHeader, Bytes)]) -> io::Result<()> {
+        let start = self.end.bytes;
+        let mut headers = Vec::with_capacity(frames.len());
+        for (head, _) in frames {
+            let point = self.indexer.pass(head.index, self.end.bytes, head.mark, head.time_ms);
+            self.points.extend(point.iter().flat_map(|point| point.encode(&segment.salt)));
+            headers.push(self.end.extend(head, &segment.salt));
+        }
+        let mut slices = Vec::with_capacity(frames.len() * 3);
+        for (bytes, (_, payload)) in headers.iter().zip(frames) {
+            slices.extend([&bytes[..], payload, padding(payload.len())].map(IoSlice::new));
+        }
+        self.file.write_at(&slices, start)
+    }
+}
+
+/// Removes unfinished files, if it can: else it is done at the next start.
+pub(crate) fn discard(core: &Core, files: &[PathBuf; 2]) {
+    files.iter().for_each(|path| drop(core.vfs.remove_file(path)));
+}

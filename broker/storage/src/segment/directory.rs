@@ -1,0 +1,206 @@
+//! A group's history: its segments, oldest first, opened when they are first needed.
+//!
+//! Opening the engine touches no segment, so it takes the same time for a gigabyte as for a terabyte. The journal says
+//! where the newest segment ends; all others are sealed and say it themselves.
+//!
+//! Invariants: segments are contiguous and hold committed entries only; only the upkeep thread changes the list; a file
+//! newer than what the journal knows was never completed and is removed.
+
+use std::collections::VecDeque;
+use std::io;
+use std::sync::Arc;
+
+use super::builder::UNFINISHED;
+use super::file::Segment;
+use super::origin::Origin;
+use crate::group::Group;
+use crate::hard_state::{SEGMENT_HEADER_BYTES, SegmentEnd};
+use crate::jobs::Job;
+use crate::shared::Core;
+use crate::types::SegmentInfo;
+
+/// The segments; lists the folder the first time.
+pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<Segment>>> {
+    let mut list = group.segments.list.lock();
+    if let Some(segments) = &*list {
+        return Ok(segments.clone());
+    }
+    let (newest, first) = {
+        let inner = group.inner.lock();
+        if inner.removed {
+            return Ok(VecDeque::new()); // nothing is known of them any more, and the removal may not be durable yet
+        }
+        (inner.hard.segment, inner.hard.first)
+    };
+    let names = match core.vfs.list(&group.segments.dir) {
+        Ok(names) => names,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => Vec::new(),
+        Err(e) => return Err(e),
+    };
+    for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
+        core.vfs.remove_file(&group.segments.dir.join(name))?; // a crash ended the rewriting
+    }
+    let mut segments = VecDeque::new();
+    let mut found: Vec<(u64, Origin)> = names.iter().filter_map(|name| Origin::parse(name)).collect();
+    found.sort_unstable();
+    for (start, origin) in found {
+        let end = newest.filter(|end| end.first == start && origin.ends_at(end));
+        let segment = Segment::of(origin, &group.segments.dir, group.id, start, end);
+        let mut duplicate = segments.back().filter(|before: &&Arc<Segment>| before.first == start).cloned();
+        if let Some(empty) =
+            duplicate.take_if(|before| before.bytes(&core.store).is_ok_and(|bytes| bytes <= SEGMENT_HEADER_BYTES))
+        {
+            remove(core, &empty)?; // begun on a full disk, and nothing was written to it
+            segments.pop_back();
+        }
+        let is_replaced = duplicate.is_some();
+        if !is_replaced && newest.is_some_and(|newest| start <= newest.first) {
+            core.track_share(&segment);
+            segments.push_back(Arc::new(segment));
+        } else {
+            remove(core, &segment)?;
+        }
+    }
+    let stale = segments.get(1).is_some_and(|second: &Arc<Segment>| second.first <= first);
+    *list = Some(segments.clone());
+    if stale {
+        core.add_job(Job::Unlink(Arc::clone(group)));
+    }
+    Ok(segments)
+}
+
+/// The last of the segments. Upkeep only.
+pub(crate) fn newest(core: &Core, group: &Arc<Group>) -> io::Result<Option<Arc<Segment>>> {
+    if group.segments.list.lock().is_none() {
+        list(core, group)?; // lists the folder
+    }
+    Ok(group.segments.list.lock().as_ref().and_then(|list| list.back().cloned()))
+}
+
+/// The index after the last entry in segments, as far as this run knows; 0 when there is none. Upkeep only.
+pub(crate) fn next_index(core: &Core, group: &Arc<Group>) -> io::Result<u64> {
+    let end = newest(core, group)?.and_then(|newest| newest.end(&core.store).ok());
+    Ok(end.filter(|end| end.bytes > SEGMENT_HEADER_BYTES).map_or(0, |end| end.last.index + 1))
+}
+
+/// Takes an empty newest segment back. Upkeep only.
+pub(crate) fn discard(core: &Core, group: &Group, segment: &Segment) -> io::Result<()> {
+    if let Some(list) = &mut *group.segments.list.lock() {
+        list.retain(|known| known.first != segment.first);
+    }
+    remove(core, segment)
+}
+
+/// Removes segments that lie wholly below the log's start; their purge is durable. Upkeep only.
+pub(crate) fn unlink(core: &Core, group: &Arc<Group>) -> io::Result<()> {
+    let segments = list(core, group)?;
+    let first = group.inner.lock().first_durable;
+    let mut gone = 0;
+    for (n, segment) in segments.iter().enumerate() {
+        let next = match segments.get(n + 1) {
+            Some(next) => Some(next.first),
+            // What was added to it counts even before the journal knows of it.
+            None => segment
+                .end(&core.store)
+                .ok()
+                .filter(|end| end.bytes > SEGMENT_HEADER_BYTES)
+                .map(|end| end.last.index + 1),
+        };
+        if next.is_none_or(|next| next > first) {
+            break;
+        }
+        gone += 1;
+    }
+    if gone == 0 {
+        return Ok(());
+    }
+    if let Some(list) = &mut *group.segments.list.lock() {
+        list.drain(..gone);
+    }
+    segments.iter().take(gone).try_for_each(|segment| remove(core, segment))?;
+    core.vfs.sync_dir(&group.segments.dir)
+}
+
+/// Removes the whole folder. Upkeep only.
+pub(crate) fn destroy(core: &Core, group: &Group) -> io::Result<()> {
+    *group.segments.list.lock() = Some(VecDeque::new());
+    // Whoever was mending it may have begun another file since it was listed, or have removed one.
+    let mut retries = 0..3;
+    while let Err(error) = remove_dir(core, group) {
+        let is_race = matches!(error.kind(), io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::NotFound);
+        if !is_race || retries.next().is_none() {
+            return Err(error);
+        }
+    }
+    core.vfs.sync_dir(&core.groups_dir())
+}
+
+fn remove_dir(core: &Core, group: &Group) -> io::Result<()> {
+    let names = match core.vfs.list(&group.segments.dir) {
+        Ok(names) => names,
+        Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(()),
+        Err(e) => return Err(e),
+    };
+    for name in names {
+        core.vfs.remove_file(&group.segments.dir.join(&name))?;
+        if let Some((_, origin)) = Origin::parse(&name) {
+            core.untrack_share(group.id, origin);
+        }
+    }
+    core.vfs.remove_dir(&group.segments.dir)
+}
+
+/// Bytes on disk. Asked for all the time, and there may be thousands of segments: they are gone over where they are.
+pub(crate) fn size_bytes(core: &Core, group: &Arc<Group>, newest: Option<SegmentEnd>) -> io::Result<u64> {
+    let size = |segment: &Arc<Segment>| match newest {
+        Some(end) if end.first == segment.first && segment.origin.ends_at(&end) => Ok(segment.bytes_to(&end, false)),
+        Some(end) if end.first >= segment.first => segment.sealed_bytes(&core.store),
+        _ => Ok(0), // what it will have counts in the journal
+    };
+    loop {
+        if let Some(segments) = &*group.segments.list.lock() {
+            return segments.iter().map(size).sum();
+        }
+        list(core, group)?; // lists the folder
+    }
+}
+
+pub(crate) fn infos(core: &Core, group: &Arc<Group>) -> Vec<SegmentInfo> {
+    let Ok(segments) = list(core, group) else { return Vec::new() };
+    let (newest, first) = {
+        let inner = group.inner.lock();
+        (inner.hard.segment, inner.hard.first)
+    };
+    let purged = segments.iter().skip(1).take_while(|next| next.first <= first).count();
+    let mut infos = Vec::with_capacity(segments.len());
+    for segment in segments.iter().skip(purged) {
+        let growing = newest.filter(|end| end.first == segment.first && segment.origin.ends_at(end));
+        if growing.is_none() && newest.is_none_or(|end| end.first < segment.first) {
+            break; // being written for the first time
+        }
+        let Some(end) = growing.or_else(|| segment.end(&core.store).ok()) else { break };
+        infos.push(SegmentInfo {
+            first_index: segment.first,
+            last_index: end.last.index,
+            last_term: end.last.term,
+            first_mark: end.first_mark,
+            last_mark: end.mark,
+            bytes: segment.bytes_to(&end, growing.is_none()),
+            last_time_ms: end.max_time_ms,
+            sealed: growing.is_none(),
+        });
+    }
+    infos
+}
+
+pub(crate) fn remove(core: &Core, segment: &Segment) -> io::Result<()> {
+    segment.close();
+    for path in [segment.index_path(), segment.end_path(), segment.path.clone()] {
+        match core.vfs.remove_file(&path) {
+            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
+            _ => {}
+        }
+    }
+    core.untrack_share(segment.group, segment.origin);
+    Ok(())
+}

@@ -1,0 +1,48 @@
+//! What all segments of an engine share: the file system, the options, and the limit on open segments.
+
+use std::collections::VecDeque;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::{Arc, Weak};
+
+use parking_lot::Mutex;
+
+use super::file::Segment;
+use crate::options::LogOptions;
+use crate::vfs::Vfs;
+
+/// Bounds how many segments are open at once. When one too many is, the one that stands first in line is closed, unless
+/// it was used since it was put there: then it is put at the end once more (the "second chance" form of LRU, in which a use
+/// costs a store and no lock).
+#[derive(Debug, Default)]
+pub(crate) struct OpenSegments {
+    order: Mutex<VecDeque<Weak<Segment>>>,
+}
+
+impl OpenSegments {
+    pub(super) fn note(&self, segment: &Arc<Segment>, max: usize) {
+        let mut order = self.order.lock();
+        order.push_back(Arc::downgrade(segment));
+        // Whoever is in line twice over has been used: it ends, as each round forgets the uses it has seen.
+        while order.len() > max {
+            let Some(oldest) = order.pop_front() else { return };
+            match oldest.upgrade() {
+                Some(segment) if segment.used.swap(false, Relaxed) => order.push_back(oldest),
+                Some(segment) => segment.close(),
+                None => {}
+            }
+        }
+    }
+}
+
+/// The context in which a [`Segment`] opens and reads its files.
+pub(crate) struct SegmentStore {
+    pub(super) vfs: Arc<dyn Vfs>,
+    pub(super) options: LogOptions,
+    pub(super) open_segments: OpenSegments,
+}
+
+impl SegmentStore {
+    pub(crate) fn new(vfs: Arc<dyn Vfs>, options: LogOptions) -> SegmentStore {
+        SegmentStore { vfs, options, open_segments: OpenSegments::default() }
+    }
+}

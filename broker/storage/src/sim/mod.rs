@@ -1,0 +1,326 @@
+//! A file system in memory that can lose exactly what a real one may lose.
+//!
+//! Every change is recorded in a trace. From any prefix of the trace, [`SimVfs::crashed_at`] makes the file system that
+//! could be found after a power loss at that point: synced bytes and names are there, unsynced ones are there, gone or
+//! torn as [`Loss`] says. What else goes wrong with disks is in `faults`.
+//!
+//! Deterministic: the same calls and seeds give the same states.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use parking_lot::Mutex;
+
+use self::disk::{Change, Disk, Inode};
+use self::faults::{BadBlocks, unreadable};
+use crate::vfs::{Open, Vfs, VfsFile, VfsLock};
+
+mod disk;
+pub mod entries;
+mod faults;
+mod files;
+pub mod forge;
+mod settle;
+
+/// Unsynced writes survive or vanish in units of this many bytes.
+const SECTOR: usize = 512;
+
+/// What a power loss does to what was not synced.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Loss {
+    /// All of it is gone: the least that must be there.
+    All,
+    /// None of it is gone, as after a killed process.
+    None,
+    /// Each sector and each name is there or not, by this seed.
+    Some(u64),
+    /// Everything is there but the end of the last write, cut at this many bytes: finer than disks tear.
+    TornLast(usize),
+    /// The same, cut where a sector of the file begins, at most this many bytes in.
+    TornSector(usize),
+}
+
+#[derive(Debug, Default)]
+struct State {
+    disk: Disk,
+    /// What the trace starts from.
+    base: Disk,
+    trace: Vec<Change>,
+    recording: bool,
+    next_inode: Inode,
+    /// Files that somebody has open, as long as there is another one of these: they stay when their name is gone.
+    open: BTreeMap<Inode, Arc<()>>,
+    locks: BTreeSet<PathBuf>,
+    capacity: Option<u64>,
+    sync_fails: Option<String>,
+    write_fails: Option<String>,
+    read_fails: Option<String>,
+    bad_blocks: BadBlocks,
+    refuses_direct: bool,
+    syncs: u64,
+}
+
+/// See the module. Clones are the same file system.
+#[derive(Clone, Debug, Default)]
+pub struct SimVfs {
+    state: Arc<Mutex<State>>,
+}
+
+#[derive(Debug)]
+struct SimFile {
+    state: Arc<Mutex<State>>,
+    inode: Inode,
+    path: PathBuf,
+    mode: OpenMode,
+    _open: Arc<()>,
+}
+
+/// How a file was opened.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum OpenMode {
+    Cached,
+    /// In whole blocks only.
+    Direct,
+    /// In whole blocks only, and durable when the write returns.
+    Durable,
+}
+
+struct SimLock {
+    state: Arc<Mutex<State>>,
+    path: PathBuf,
+}
+
+impl VfsLock for SimLock {}
+
+impl Drop for SimLock {
+    fn drop(&mut self) {
+        self.state.lock().locks.remove(&self.path);
+    }
+}
+
+fn injected(what: &str) -> io::Error {
+    io::Error::other(format!("injected {what} error"))
+}
+
+fn hits(pattern: &Option<String>, path: &Path) -> bool {
+    pattern.as_ref().is_some_and(|part| path.to_string_lossy().contains(part.as_str()))
+}
+
+impl State {
+    fn change(&mut self, change: Change) {
+        self.disk.apply(&change);
+        if self.recording {
+            self.trace.push(change);
+        }
+    }
+
+    fn check_capacity(&self, inode: Inode, end: u64) -> io::Result<()> {
+        let Some(capacity) = self.capacity else { return Ok(()) };
+        let len = self.disk.files.get(&inode).map_or(0, |file| file.len() as u64);
+        let grown = end.saturating_sub(len);
+        if grown > 0 && self.disk.used() + grown > capacity {
+            return Err(io::Error::from(io::ErrorKind::StorageFull));
+        }
+        Ok(())
+    }
+}
+
+impl SimVfs {
+    /// An empty file system.
+    pub fn new() -> SimVfs {
+        SimVfs::default()
+    }
+
+    /// Records changes from here on.
+    pub fn record(&self) {
+        let mut state = self.state.lock();
+        state.base = state.disk.clone();
+        state.trace.clear();
+        state.recording = true;
+    }
+
+    /// Forgets the recorded changes that no power loss could take any more, so that a long recording stays short, and files
+    /// that nobody can read any more. Counts of changes begin anew with what is left.
+    pub fn settle(&self) {
+        let state = &mut *self.state.lock();
+        state.trace = settle::settle(&mut state.base, std::mem::take(&mut state.trace));
+        state.open.retain(|_, open| Arc::strong_count(open) > 1);
+        let named: BTreeSet<Inode> = state.disk.names.values().copied().collect();
+        state.disk.files.retain(|inode, _| named.contains(inode) || state.open.contains_key(inode));
+    }
+
+    /// Changes recorded so far.
+    pub fn trace_len(&self) -> usize {
+        self.state.lock().trace.len()
+    }
+
+    /// How many syncs of file content there were.
+    pub fn sync_count(&self) -> u64 {
+        self.state.lock().syncs
+    }
+
+    /// What would be found after a power loss behind the first `changes` recorded changes. What was there when the
+    /// recording began counts as synced.
+    pub fn crashed_at(&self, changes: usize, loss: Loss) -> SimVfs {
+        let state = self.state.lock();
+        let trace = &state.trace[..changes.min(state.trace.len())];
+        let disk = match loss {
+            Loss::None => replay_all(&state.base, trace),
+            Loss::All => replay_synced(&state.base, trace, |_| false),
+            Loss::Some(seed) => {
+                let mut random = Random(seed);
+                replay_synced(&state.base, trace, move |_| random.next().is_multiple_of(2))
+            }
+            Loss::TornLast(keep) => replay_torn(&state.base, trace, |_| keep),
+            Loss::TornSector(most) => replay_torn(&state.base, trace, |pos| {
+                let border = (pos as usize + most) / SECTOR * SECTOR;
+                border.saturating_sub(pos as usize)
+            }),
+        };
+        let (next_inode, read_fails, bad_blocks) =
+            (state.next_inode, state.read_fails.clone(), state.bad_blocks.after_reboot());
+        let found = State { disk, next_inode, read_fails, bad_blocks, ..State::default() };
+        SimVfs { state: Arc::new(Mutex::new(found)) }
+    }
+
+    /// What a process finds that is started when the one before was killed behind the first `changes` recorded changes: all
+    /// of it, while a power loss can still take what was not synced. Goes on recording.
+    pub fn killed_at(&self, changes: usize) -> SimVfs {
+        let state = self.state.lock();
+        let (base, trace) = (state.base.clone(), state.trace[..changes.min(state.trace.len())].to_vec());
+        let (disk, next_inode) = (replay_all(&base, &trace), state.next_inode);
+        let found = State { disk, base, trace, recording: true, next_inode, ..State::default() };
+        SimVfs { state: Arc::new(Mutex::new(found)) }
+    }
+
+    fn file(&self, state: &mut State, inode: Inode, path: &Path, mode: OpenMode) -> SimFile {
+        let open = Arc::clone(state.open.entry(inode).or_default());
+        SimFile { state: Arc::clone(&self.state), inode, path: path.to_owned(), mode, _open: open }
+    }
+
+    /// Bytes of all files together.
+    pub fn used_bytes(&self) -> u64 {
+        self.state.lock().disk.used()
+    }
+
+    /// A file's bytes.
+    pub fn content(&self, path: &Path) -> Option<Vec<u8>> {
+        let state = self.state.lock();
+        state.disk.files.get(state.disk.names.get(path)?).cloned()
+    }
+
+    /// Replaces a file's bytes, durably.
+    pub fn set_content(&self, path: &Path, bytes: Vec<u8>) {
+        let mut state = self.state.lock();
+        if let Some(inode) = state.disk.names.get(path).copied() {
+            state.disk.files.insert(inode, bytes);
+        }
+    }
+
+    /// Paths of all files.
+    pub fn paths(&self) -> Vec<PathBuf> {
+        self.state.lock().disk.names.keys().cloned().collect()
+    }
+
+    /// A copy that shares nothing.
+    pub fn fork(&self) -> SimVfs {
+        let state = self.state.lock();
+        let (disk, next_inode, bad_blocks) = (state.disk.clone(), state.next_inode, state.bad_blocks.after_reboot());
+        let copy = State { disk, next_inode, bad_blocks, ..State::default() };
+        SimVfs { state: Arc::new(Mutex::new(copy)) }
+    }
+}
+
+/// SplitMix64: small, seedable, good enough to choose what is lost.
+struct Random(u64);
+
+impl Random {
+    fn next(&mut self) -> u64 {
+        self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
+        let mut z = self.0;
+        z = (z ^ (z >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
+        z = (z ^ (z >> 27)).wrapping_mul(0x94D0_49BB_1331_11EB);
+        z ^ (z >> 31)
+    }
+}
+
+fn replay_all(base: &Disk, trace: &[Change]) -> Disk {
+    let mut disk = base.clone();
+    trace.iter().for_each(|change| disk.apply(change));
+    disk
+}
+
+/// Everything, but of the last write only the first bytes.
+/// `keep` says how many bytes of the last write are there, from its position.
+fn replay_torn(base: &Disk, trace: &[Change], keep: impl Fn(u64) -> usize) -> Disk {
+    let mut disk = base.clone();
+    let last = trace.iter().rposition(|change| matches!(change, Change::Write(..)));
+    let later_sync =
+        last.is_some_and(|at| trace[at..].iter().any(|change| matches!(change, Change::Sync(_) | Change::SyncAll)));
+    for (n, change) in trace.iter().enumerate() {
+        match change {
+            Change::Write(inode, pos, bytes) if Some(n) == last && !later_sync => {
+                disk.write(*inode, *pos, &bytes[..keep(*pos).min(bytes.len())]);
+            }
+            _ => disk.apply(change),
+        }
+    }
+    disk
+}
+
+/// What is synced, and of the rest what `survives` says.
+fn replay_synced(base: &Disk, trace: &[Change], mut survives: impl FnMut(usize) -> bool) -> Disk {
+    let mut disk = base.clone();
+    let all_later = |at: usize| trace[at..].iter().any(|c| matches!(c, Change::SyncAll));
+    let synced_later = |at: usize, inode: Inode| {
+        let is_relevant = |change: &&Change| match change {
+            Change::Sync(synced) | Change::SyncFailed(synced) => *synced == inode,
+            other => matches!(other, Change::SyncAll),
+        };
+        trace[at..].iter().find(is_relevant).is_some_and(|first| !matches!(first, Change::SyncFailed(_)))
+    };
+    let named_later = |at: usize, path: &Path| {
+        path.parent().is_none()
+            || all_later(at)
+            || trace[at..].iter().any(|c| matches!(c, Change::SyncDir(dir) if path.parent() == Some(dir)))
+    };
+    for (n, change) in trace.iter().enumerate() {
+        match change {
+            Change::Write(inode, ..) | Change::SetLen(inode, _) if synced_later(n, *inode) => disk.apply(change),
+            Change::Write(inode, pos, bytes) => {
+                let (mut pos, mut rest) = (*pos, &bytes[..]);
+                while !rest.is_empty() {
+                    let (sector, behind) = rest.split_at(rest.len().min(SECTOR - pos as usize % SECTOR));
+                    if survives(n) {
+                        disk.write(*inode, pos, sector);
+                    }
+                    (pos, rest) = (pos + sector.len() as u64, behind);
+                }
+            }
+            Change::SetLen(..) => {
+                if survives(n) {
+                    disk.apply(change);
+                }
+            }
+            Change::Create(path, inode) => {
+                disk.files.entry(*inode).or_default();
+                if named_later(n, path) || survives(n) {
+                    disk.apply(change);
+                }
+            }
+            Change::Rename(path, _) | Change::Remove(path) | Change::MakeDir(path) | Change::RemoveDir(path) => {
+                if named_later(n, path) || survives(n) {
+                    disk.apply(change);
+                }
+            }
+            Change::Damage(..) => disk.apply(change),
+            Change::Sync(_) | Change::SyncFailed(_) | Change::SyncDir(_) | Change::SyncAll => {}
+        }
+    }
+    // A name inside a folder that is gone is gone, too.
+    let dirs = disk.dirs.clone();
+    disk.names.retain(|path, _| path.parent().is_none_or(|dir| dirs.contains(dir)));
+    disk
+}
