@@ -1,10 +1,10 @@
-//! Appends from many groups to a real folder and prints MB/s and the time from append to durable.
+//! Appends from many groups to a real directory and prints MB/s and the time from append to durable.
 //!
 //! ```text
 //! cargo run --release -p busbar-storage --example append_bench -- DIR [SECONDS] [direct] [NUMBER OF ONE RUN]
 //! ```
 //! Each group keeps a few entries in flight, as a pipelined raft leader would. Committed follows durable, so retiring
-//! runs as it does in production. The folder is removed afterwards.
+//! runs as it does in production. The directory is removed afterwards.
 
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
@@ -49,7 +49,7 @@ fn main() {
 fn run(dir: &Path, groups: u64, size: usize, in_flight: usize, time: Duration, direct_io: bool) {
     let _ = std::fs::remove_dir_all(dir);
     let options = LogOptions { direct_io, ..LogOptions::default() };
-    let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir, options).expect("the folder can be used");
+    let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir, options).expect("the directory can be used");
     let payload = Bytes::from((0..size).map(|n| (n * 7 % 251) as u8).collect::<Vec<u8>>());
     let began = Instant::now();
     let run = Arc::new(Run { bytes: AtomicU64::new(0), micros: Mutex::default(), stop: began + time });

@@ -1,11 +1,11 @@
-//! The budget of the tail cache: the newest entries of all groups stay in memory until it is used up.
+//! The tail cache's budget: the newest entries of all groups stay in memory until the budget is used up.
 //!
-//! The entries themselves hang in their group ([`crate::group::Inner::cache`]); this only counts bytes and remembers
-//! in which order entries reached the journal, which is the order in which they are evicted.
+//! The entries themselves live in their group ([`crate::group::state::GroupState::cache`]). This module only counts
+//! bytes and records the order in which entries reached the journal, which is the eviction order.
 //!
-//! Invariant: only entries that have a place on disk are ever evicted, so the memory in use is at most the budget plus
-//! what the journal's queue holds. A payload that is a slice of a larger buffer keeps that buffer alive: callers who
-//! care hand in payloads of their own.
+//! Invariant: only entries that were written to the journal are evicted, so memory use is at most the budget plus the
+//! journal's queue. A payload that is a slice of a larger buffer keeps that buffer alive; callers can avoid that by
+//! passing a copy.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,7 +16,7 @@ use parking_lot::Mutex;
 
 use crate::group::Group;
 
-/// See the module.
+/// The byte count and eviction order of all cached entries on the node.
 pub(crate) struct TailCache {
     budget: usize,
     bytes: AtomicUsize,
@@ -32,17 +32,17 @@ impl TailCache {
         self.bytes.load(Relaxed)
     }
 
-    /// Entries were put into a group's cache.
+    /// Counts entries that were added to a group's cache.
     pub(crate) fn added(&self, bytes: usize) {
         self.bytes.fetch_add(bytes, Relaxed);
     }
 
-    /// Entries were taken out of a group's cache.
+    /// Counts entries that were removed from a group's cache.
     pub(crate) fn dropped(&self, bytes: usize) {
         self.bytes.fetch_sub(bytes, Relaxed);
     }
 
-    /// The group's entries up to `last` may be evicted from now on.
+    /// Allows the group's entries up to `last` to be evicted.
     pub(crate) fn mark_evictable(&self, group: Arc<Group>, last: u64, cost: usize) {
         if cost > 0 {
             self.order.lock().push_back((group, last));
@@ -54,7 +54,7 @@ impl TailCache {
         loop {
             let (group, last) = {
                 let mut order = self.order.lock();
-                // Entries dropped by truncation and purging leave notes behind; those must not pile up.
+                // Truncated and purged entries leave stale items in `order`, so its length is bounded too.
                 if self.bytes() <= self.budget && order.len() <= 1024 + self.budget / 160 {
                     return;
                 }

@@ -1,14 +1,16 @@
-//! The engine: opens the folder, owns the threads, hands out groups.
+//! The log engine: opens the directory, owns the threads and hands out group logs.
 //!
 //! ```text
-//!   GroupLog ── append, vote, cut ──▶ Queue ──▶ Writer (thread 1) ──▶ journal files
-//!      │                                            │ retired, freed          ▲
-//!      └── read ── memory, journal, segments        ▼                         │ zero-filled spares
-//!                                     Upkeep (thread 2) ──▶ segments ── carried entries, segment ends
+//!   GroupLog ── append, vote, truncate ──▶ Queue ──▶ Writer (thread 1) ──▶ journal files
+//!      │                                               │ retired, freed       ▲
+//!      └── read ── memory, journal, segments           ▼                      │ zero-filled spares
+//!                                     Maintenance (thread 2) ──▶ segments ── relocated entries, segment ends
 //! ```
 //!
-//! Invariants: one engine per folder (an exclusive lock); after the first failed write or sync every call fails and
-//! the fatal hook was called once; closing makes everything queued durable before it returns.
+//! Invariants:
+//! - An exclusive lock allows one engine per directory.
+//! - After the first failed write or sync, every call fails and the fatal hook has been called once.
+//! - Closing makes everything queued durable before it returns.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -35,17 +37,17 @@ use crate::shared::Core;
 use crate::types::{EngineStats, GroupId, RepairSource};
 use crate::vfs::{Vfs, VfsLock};
 
-/// With less than this free a disk counts as full, however large the reserve.
+/// Upper bound of the free space below which the disk counts as full, however large the reserve is.
 const FULL_BELOW: u64 = 64 << 20;
 
-/// Who does the work.
+/// The journal writer and the maintenance worker, on their own threads or driven by the caller.
 enum Workers {
     Threads(std::thread::JoinHandle<()>, std::thread::JoinHandle<()>),
     Manual(Box<(Writer, Maintenance)>),
     None,
 }
 
-/// Ends with the last [`LogEngine`].
+/// Owns the workers and the lock. Dropped with the last [`LogEngine`].
 struct Owner {
     core: Arc<Core>,
     workers: Mutex<Workers>,
@@ -66,11 +68,11 @@ impl std::fmt::Debug for LogEngine {
 }
 
 impl LogEngine {
-    /// Opens the folder, creating it when missing, and recovers what is in it. Blocking; reads at most the ring.
+    /// Opens the directory, creating it if needed, and recovers its contents. Blocks; reads at most the journal ring.
     ///
     /// # Errors
-    /// [`OpenError::Locked`] when the folder is in use, [`OpenError::Corrupt`] when durable bytes are damaged (nothing
-    /// is changed then), and I/O errors.
+    /// [`OpenError::Locked`] if the directory is in use, [`OpenError::Corrupt`] if durable bytes are damaged (nothing
+    /// on disk is changed then), and I/O errors.
     pub fn open(vfs: Arc<dyn Vfs>, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
         options.validate()?;
         let (journal, groups) = (dir.join("journal"), dir.join("groups"));
@@ -80,8 +82,8 @@ impl LogEngine {
         let lock_path = dir.join("LOCK");
         let lock = vfs.lock(&lock_path).map_err(OpenError::io("lock", &lock_path))?;
         let Some(lock) = lock else { return Err(OpenError::Locked(dir.to_owned())) };
-        // A process that was killed may have left names, and the end of a file, in the system's cache only. What is found
-        // there is gone on with, and told to others as durable.
+        // A killed process may have left directory entries and the end of a file in the page cache only. This run
+        // builds on them and reports them as durable, so they must be synced.
         let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
         for path in parent.into_iter().chain([dir, journal.as_path()]) {
             vfs.sync_dir(path).map_err(OpenError::io("sync", path))?;
@@ -114,11 +116,11 @@ impl LogEngine {
         &self.owner.core
     }
 
-    /// The log of a group, created empty when it is not known. The same log for the same id, every time.
+    /// Returns a group's log, and creates an empty one for an unknown id. The same id always gives the same log.
     ///
     /// # Errors
-    /// [`OpenError::Removed`] until nothing is left of a removed group, [`OpenError::TooManyGroups`] when the largest
-    /// entry would no longer fit into a journal file behind the states of all groups.
+    /// [`OpenError::Removed`] while a removed group's files still exist. [`OpenError::TooManyGroups`] if a journal file
+    /// could not hold both the hard states of all groups and the largest entry.
     pub fn group(&self, id: GroupId) -> Result<GroupLog, OpenError> {
         let core = self.core();
         if let Some(text) = core.stopped() {
@@ -132,7 +134,7 @@ impl LogEngine {
         if removed.contains(&id) {
             return Err(OpenError::Removed(id));
         }
-        // Groups whose removal is not written yet still take their full room.
+        // A group whose removal is not written yet still takes its full space in the snapshot.
         let known = groups.len() + 1 + core.removing.lock().len();
         let states = Snapshot::size_of(known, removed.len(), tombstones.len());
         let largest = size_of(core.options.max_payload_bytes()) + size_of(0);
@@ -144,43 +146,45 @@ impl LogEngine {
         Ok(GroupLog::new(Arc::clone(core), group))
     }
 
-    /// The log of a group that is known already.
+    /// Returns the log of an existing group.
     pub fn find(&self, id: GroupId) -> Option<GroupLog> {
         let core = self.core();
         core.groups.read().get(&id).map(|group| GroupLog::new(Arc::clone(core), Arc::clone(group)))
     }
 
-    /// Every group known, in order.
+    /// The ids of all groups, sorted.
     pub fn groups(&self) -> Vec<GroupId> {
         let mut ids: Vec<GroupId> = self.core().groups.read().keys().copied().collect();
         ids.sort_unstable();
         ids
     }
 
-    /// Groups that have left this node, are not back, and are remembered here; see [`LogEngine::leave_group`].
+    /// The groups that have only a replica tombstone on this node. See [`LogEngine::leave_group`].
     pub fn left_groups(&self) -> Vec<GroupId> {
         let groups = self.core().groups.read();
         self.core().tombstones.lock().keys().filter(|id| !groups.contains_key(id)).copied().collect()
     }
 
-    /// What such a group stands for.
+    /// The replica tombstone of a group that has left this node and has not returned.
     pub fn replica_tombstone_of(&self, id: GroupId) -> Option<ReplicaTombstone> {
         let groups = self.core().groups.read();
         self.core().tombstones.lock().get(&id).filter(|_| !groups.contains_key(&id)).copied()
     }
 
-    /// Forgets a group that is no more anywhere, or will never be here again, and what it stood for if it has left before. Its
-    /// files go in the background, and only then can the id be used again, for a new and empty log. Blocks until the removal is
-    /// durable. Unknown ids are fine.
+    /// Removes a group permanently, including any replica tombstone. Use it when the group was deleted or will never
+    /// return to this node. Blocks until the removal is durable; an unknown id is not an error. The files are deleted
+    /// in the background, and only then can the id be used for a new, empty log.
     ///
     /// # Errors
-    /// The engine has stopped or has no room; [`io::ErrorKind::WouldBlock`], too, when files of a group that has left are not gone yet.
+    /// The engine has stopped or the journal has no free space. [`io::ErrorKind::WouldBlock`] also if the group left
+    /// earlier and its files are not deleted yet.
     pub fn remove_group(&self, id: GroupId) -> io::Result<()> {
         self.remove(id, false)
     }
 
-    /// The same for a group that lives on elsewhere and may come back: what it had here is remembered. Its next log begins with its
-    /// vote, and tells how far this one reached ([`GroupLog::replica_tombstone`]).
+    /// Removes the local replica of a group that still exists on other nodes, and keeps a replica tombstone. If the
+    /// group returns, its new log starts with the old vote and reports the old log's end
+    /// ([`GroupLog::replica_tombstone`]).
     ///
     /// # Errors
     /// As [`LogEngine::remove_group`].
@@ -202,16 +206,17 @@ impl LogEngine {
             }
         }
         group.changed.notify_waiters();
-        let closed = || io::Error::new(io::ErrorKind::BrokenPipe, "the log engine was closed meanwhile");
+        let closed = || io::Error::new(io::ErrorKind::BrokenPipe, "the log engine closed during the removal");
         if core.options.drive == Threading::Manual {
             self.drive();
-            let full = || io::Error::new(io::ErrorKind::WouldBlock, "queued: the journal has no room now");
+            let full =
+                || io::Error::new(io::ErrorKind::WouldBlock, "the removal is queued: the journal has no free space");
             return receiver.try_recv().unwrap_or_else(|_| Err(full()));
         }
         receiver.recv().unwrap_or_else(|_| Err(closed()))
     }
 
-    /// Takes a group out of what is known, so that nobody finds it any more; `None` when there is nothing to remove.
+    /// Unregisters a group so that lookups stop finding it. Returns `None` if there is nothing to remove.
     fn begin_removal(&self, id: GroupId, keep_tombstone: bool) -> io::Result<Option<Arc<Group>>> {
         let core = self.core();
         let mut groups = core.groups.write();
@@ -220,10 +225,10 @@ impl LogEngine {
             Some(group) => group,
             None if keep_tombstone || !tombstones.contains_key(&id) => return Ok(None),
             None if removed.contains(&id) => {
-                let text = format!("files of group {id} are still there: try again");
+                let text = format!("the files of group {id} are not deleted yet: try again");
                 return Err(io::Error::new(io::ErrorKind::WouldBlock, text));
             }
-            None => core.make_group(id, GroupState::default()), // only what it stands for is left
+            None => core.make_group(id, GroupState::default()), // only its tombstone is left
         };
         let mut inner = group.inner.lock();
         match ReplicaTombstone::of(&inner.hard, inner.replica_tombstone).filter(|_| keep_tombstone) {
@@ -231,25 +236,25 @@ impl LogEngine {
             None => drop(tombstones.remove(&id)),
         }
         removed.insert(id);
-        // From here on no file with its entries goes before the removal is durable.
+        // From here on, no file with the group's entries is recycled until the removal is durable.
         inner.drops += 1;
         drop(inner);
         core.removing.lock().push(Arc::clone(&group));
         Ok(Some(group))
     }
 
-    /// Bytes that can still be written on the folder's file system.
+    /// Free bytes on the directory's file system.
     pub fn free_disk_bytes(&self) -> u64 {
         self.core().vfs.available_bytes(&self.core().dir).unwrap_or(0)
     }
 
-    /// True below the reserve: new data should be refused now, before the disk is full.
+    /// Whether free space is below the reserve. Callers should reject new data now, before the disk is full.
     pub fn is_disk_low(&self) -> bool {
         self.free_disk_bytes() < self.core().options.reserve_disk_bytes
     }
 
-    /// True well below the reserve, once the journal runs out of free files, too, and anyway when next to nothing is left: that is for
-    /// what is small, and for what gives room back.
+    /// Whether free space is far below the reserve and the journal is short of spare files, or almost no space is left.
+    /// The remaining space is kept for small writes and for operations that free space.
     pub fn is_disk_full(&self) -> bool {
         let full_below = (self.core().options.reserve_disk_bytes / 4).min(FULL_BELOW);
         match self.free_disk_bytes() {
@@ -258,23 +263,24 @@ impl LogEngine {
         }
     }
 
-    /// Counters since it was opened.
+    /// Counters since the engine was opened.
     pub fn stats(&self) -> EngineStats {
         self.core().stats()
     }
 
-    /// Bytes that wait to be written.
+    /// Bytes queued for the journal.
     pub fn queue_bytes(&self) -> usize {
         self.core().queue.bytes()
     }
 
-    /// Whether the background was asked for something that it has not done yet.
+    /// Whether the maintenance worker has queued jobs.
     pub fn has_jobs(&self) -> bool {
         self.core().has_jobs()
     }
 
-    /// Sets what is called, once, when a write or sync failed. The process should exit there: what the kernel holds
-    /// of this folder can no longer be trusted. Called at once when it already happened. Only the first hook counts.
+    /// Sets the hook that is called once when a write or sync fails. The process should exit there, because the page
+    /// cache for this directory cannot be trusted. If the engine has already stopped, the hook is called immediately.
+    /// Only the first hook is kept.
     pub fn on_fatal(&self, hook: impl Fn(&str) + Send + Sync + 'static) {
         let core = self.core();
         if core.hook.set(Box::new(hook)).is_ok()
@@ -284,29 +290,28 @@ impl LogEngine {
         }
     }
 
-    /// Names where intact copies of damaged entries come from; reads that meet damage ask there from then on. Only the
-    /// first one counts.
+    /// Sets the source of intact copies, which reads use when they hit a damaged entry. Only the first source is kept.
     pub fn set_repair_source(&self, repair_source: Arc<dyn RepairSource>) {
         let _ = self.core().repair_source.set(repair_source);
     }
 
-    /// With [`Threading::Manual`]: does all work there is, then returns. Otherwise does nothing.
+    /// With [`Threading::Manual`], runs all pending work and returns. Otherwise does nothing.
     pub fn drive(&self) {
         self.owner.drive(false);
     }
 
-    /// The same, but what nobody waits for (lazy appends) is left until it is due, as with [`Threading::Threads`].
+    /// Like [`LogEngine::drive`], but syncs lazy appends only when they are due, as [`Threading::Threads`] does.
     pub fn drive_due(&self) {
         self.owner.drive(true);
     }
 
-    /// Makes everything queued durable, stops the threads and gives the folder free. Later calls fail. Idempotent.
+    /// Makes everything queued durable, stops the threads and unlocks the directory. Later calls fail. Idempotent.
     pub fn close(&self) {
         self.owner.close();
     }
 }
 
-/// Folders below `groups/` that no group accounts for.
+/// The directories under `groups/` that belong to no known group.
 fn orphans(dir: &Path, names: &[String], written: &Snapshot) -> Vec<PathBuf> {
     let known = |name: &String| {
         let id = u64::from_str_radix(name, 16).map(GroupId);
@@ -321,7 +326,8 @@ fn start(core: &Arc<Core>, writer: Writer, drive: Threading) -> io::Result<Worke
         return Ok(Workers::Manual(Box::new((writer, maintenance))));
     }
     let journal = std::thread::Builder::new().name("log-journal".to_owned()).spawn(move || writer.run())?;
-    let maintenance = std::thread::Builder::new().name("log-upkeep".to_owned()).spawn(move || maintenance.run())?;
+    let maintenance =
+        std::thread::Builder::new().name("log-maintenance".to_owned()).spawn(move || maintenance.run())?;
     Ok(Workers::Threads(journal, maintenance))
 }
 
@@ -360,7 +366,7 @@ impl Owner {
                 pump_until_closed(&mut writer);
             }
             Workers::Threads(journal, maintenance) => {
-                // The upkeep goes on until the writer is done: the last writes may need the room it makes.
+                // Maintenance runs until the writer exits: the last writes may need the space that it frees.
                 if journal.thread().id() != std::thread::current().id() {
                     let _ = journal.join();
                 }
@@ -377,7 +383,7 @@ impl Owner {
     }
 }
 
-/// Runs the writer once for an upkeep that waits; false when there is nothing more it can do.
+/// Runs one writer step while maintenance waits for it. Returns false if the writer can make no progress.
 fn pump(writer: &mut Writer) -> bool {
     match writer.step(false) {
         Ok(step) => step == Step::Busy,
@@ -395,7 +401,7 @@ fn pump_until_closed(writer: &mut Writer) {
                 return writer.shut_down(&io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closed"));
             }
             Ok(Step::NoSpace) => {
-                return writer.shut_down(&io::Error::new(io::ErrorKind::StorageFull, "the journal has no room"));
+                return writer.shut_down(&io::Error::new(io::ErrorKind::StorageFull, "the journal has no free space"));
             }
             Ok(_) => {}
             Err(error) => return writer.fail(&error),

@@ -1,27 +1,29 @@
-//! What can go wrong, one enum per operation. Corruption, a torn tail and an I/O failure are three different things:
-//! a torn tail is not an error at all (see [`crate::RecoveryReport`]), corruption is never repaired by dropping bytes,
-//! and an I/O failure on the write path is final for the process.
+//! The engine's errors, one enum per operation.
+//!
+//! A torn tail, corruption and an I/O failure are handled differently. A torn tail is not an error (see
+//! [`crate::RecoveryReport`]). Corruption is never resolved by dropping data. An I/O failure on the write path is fatal
+//! for the process.
 
 use std::io;
 use std::path::PathBuf;
 
 use crate::types::GroupId;
 
-/// Why a log folder could not be opened.
+/// Why a log directory could not be opened.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process, or another engine in this one, holds the folder.
-    #[error("{} is in use by another process: stop it, or give this node its own data folder", .0.display())]
+    /// Another process, or another engine in this process, has locked the directory.
+    #[error("{} is in use by another process: stop it, or give this node its own data directory", .0.display())]
     Locked(PathBuf),
-    /// Bytes that were durable once no longer say what they said. Nothing was changed on disk.
-    #[error("{place} is damaged: {detail}; keep the folder for inspection and let the node rebuild from its peers")]
+    /// Data that was durable is damaged. Nothing on disk was changed.
+    #[error("{place} is damaged: {detail}; keep the directory for inspection and let the node rebuild from its peers")]
     Corrupt {
         /// File and position.
         place: String,
         /// What was expected there.
         detail: String,
     },
-    /// A file was written by a version this one does not know.
+    /// A file has an unknown format version.
     #[error(
         "{place} has format version {found}, this binary reads {known}: use the binary that wrote it, or a newer one"
     )]
@@ -30,30 +32,30 @@ pub enum OpenError {
         place: String,
         /// Version found.
         found: u32,
-        /// Version known.
+        /// Version that this binary supports.
         known: u32,
     },
-    /// Options outside their bounds; names every fault.
+    /// Options are out of bounds. The text lists every violation.
     #[error("log options: {0}")]
     Options(String),
-    /// The group was removed, and its files are not gone yet: try again later.
-    #[error("group {0} was removed from this node, and its files are not gone yet")]
+    /// The group was removed and its files are not deleted yet. Try again later.
+    #[error("group {0} was removed from this node, and its files are not deleted yet")]
     Removed(GroupId),
-    /// No room left for another group at a journal file's head.
+    /// The snapshot at the start of a journal file has no space for another group.
     #[error("{groups} groups do not fit into one journal file: raise the journal's file size")]
     TooManyGroups {
-        /// Groups known.
+        /// Number of groups.
         groups: usize,
     },
     /// The engine failed earlier, or was closed.
     #[error("the log engine is stopped: {0}")]
     Stopped(String),
-    /// The operating system refused.
+    /// An I/O error.
     #[error("cannot {action} {}: {source}", path.display())]
     Io {
-        /// Verb.
+        /// The operation that failed, as a verb.
         action: &'static str,
-        /// File or folder.
+        /// File or directory.
         path: PathBuf,
         /// Cause.
         source: io::Error,
@@ -67,33 +69,33 @@ impl OpenError {
     }
 }
 
-/// Why something was not taken into the log. Nothing was changed, and the callback will not be called.
+/// Why a write was rejected. Nothing was changed, and the callback will not be called.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 pub enum AppendError {
-    /// Entries do not follow on the log's end, or on each other; or an index is 2^63 or more.
+    /// The entries are not contiguous with the log's end or with each other, or an index is 2^63 or more.
     #[error("group {group}: entry {found} does not follow the log, which continues at {expected}")]
     NotContiguous {
         /// Group.
         group: GroupId,
-        /// Index that was due.
+        /// Index expected.
         expected: u64,
         /// Index given.
         found: u64,
     },
-    /// A mark below the one before it.
-    #[error("group {group}: the mark of entry {index} goes back from {before} to {found}")]
+    /// An entry's mark is below the previous entry's mark.
+    #[error("group {group}: the mark of entry {index} decreases from {before} to {found}")]
     MarkDecreased {
         /// Group.
         group: GroupId,
         /// Entry.
         index: u64,
-        /// Mark before it.
+        /// The previous entry's mark.
         before: u64,
         /// Its mark.
         found: u64,
     },
-    /// A cut at or below what is committed.
-    #[error("group {group}: refused to cut after {after:?}, everything up to {committed} is committed")]
+    /// A truncation would remove committed entries.
+    #[error("group {group}: cannot truncate after {after:?}: entries up to {committed} are committed")]
     BelowCommitted {
         /// Group.
         group: GroupId,
@@ -102,8 +104,8 @@ pub enum AppendError {
         /// Committed index.
         committed: u64,
     },
-    /// One entry is larger than the journal takes, or its head is longer than its payload.
-    #[error("group {group}: entry {index} has {bytes} bytes, at most {limit} are possible")]
+    /// An entry is too large for the journal, or its head is longer than its payload.
+    #[error("group {group}: entry {index} has {bytes} bytes; the limit is {limit}")]
     TooLarge {
         /// Group.
         group: GroupId,
@@ -115,7 +117,7 @@ pub enum AppendError {
         limit: usize,
     },
     /// The journal's queue stayed at its hard cap for `append_wait`.
-    #[error("the journal has {queued} bytes queued and takes no more: the disk is too slow or has no room left")]
+    #[error("the journal queue is full ({queued} bytes): the disk is too slow or has no free space")]
     Overloaded {
         /// Bytes queued.
         queued: usize,
@@ -142,20 +144,20 @@ impl From<AppendError> for io::Error {
 /// Why entries could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Below the log's start.
+    /// The index is below the log's start.
     #[error("the log begins at {first}")]
     Purged {
         /// First readable index.
         first: u64,
     },
-    /// At or above the log's end.
+    /// The index is at or beyond the log's end.
     #[error("the log ends before {next}")]
     BeyondEnd {
         /// Index the next entry will get.
         next: u64,
     },
     /// Stored bytes fail their checksum. The entry is never served; it must come from a peer.
-    #[error("group {group}: entry {index} is damaged at {place}; it has to come from another replica")]
+    #[error("group {group}: entry {index} is damaged at {place}; it must be repaired from another replica")]
     Corrupt {
         /// Group.
         group: GroupId,
@@ -165,14 +167,14 @@ pub enum ReadError {
         place: String,
     },
     /// The group was removed, or the engine was stopped.
-    #[error("the log of group {group} is gone: {why}")]
+    #[error("the log of group {group} is unavailable: {why}")]
     Gone {
         /// Group.
         group: GroupId,
         /// Cause.
         why: String,
     },
-    /// The operating system refused.
+    /// An I/O error.
     #[error("cannot read the log of group {group}: {source}")]
     Io {
         /// Group.
@@ -182,20 +184,20 @@ pub enum ReadError {
     },
 }
 
-/// Why damage was not looked after.
+/// Why a repair failed.
 #[derive(Debug, thiserror::Error)]
 pub enum RepairError {
-    /// The last attempt was in vain, a moment ago.
-    #[error("group {0}: no other replica had an intact copy a moment ago; it is tried again soon")]
+    /// A recent attempt failed, and its backoff has not expired.
+    #[error("group {0}: the last repair attempt found no intact copy on another replica; retrying after a delay")]
     BackingOff(GroupId),
-    /// The file can't be gone over.
+    /// The file could not be read.
     #[error(transparent)]
     Read(#[from] ReadError),
-    /// The file can't be written anew.
+    /// The segment could not be rewritten.
     #[error(transparent)]
     Rewrite(#[from] RewriteError),
     /// The intact copy could not be written.
-    #[error("cannot mend the log of group {group}: {source}")]
+    #[error("cannot repair the log of group {group}: {source}")]
     Io {
         /// Group.
         group: GroupId,
@@ -203,31 +205,31 @@ pub enum RepairError {
         source: io::Error,
     },
     /// The group was removed, or the engine was stopped.
-    #[error("the log of group {0} is gone")]
+    #[error("the log of group {0} was removed or closed")]
     Gone(GroupId),
 }
 
-/// Why a segment was not rewritten. It is as it was, and can be read as before.
+/// Why a segment was not rewritten. The segment is unchanged and still readable.
 #[derive(Debug, thiserror::Error)]
 pub enum RewriteError {
-    /// There is no sealed segment that begins there, or it went meanwhile.
+    /// No sealed segment starts at that index, or the segment was deleted during the rewrite.
     #[error("group {group}: no sealed segment begins at entry {first}")]
     Missing {
         /// Group.
         group: GroupId,
-        /// First index wanted.
+        /// First index requested.
         first: u64,
     },
-    /// Stored bytes fail their checksum: nothing is made of them.
-    #[error("group {group}: the segment is damaged at {place} and was left alone")]
+    /// Stored bytes fail their checksum, so they are not copied.
+    #[error("group {group}: the segment is damaged at {place} and was not rewritten")]
     Damaged {
         /// Group.
         group: GroupId,
         /// File and position.
         place: String,
     },
-    /// An entry's new payload is longer than the journal takes, or its head is longer than that.
-    #[error("group {group}: the new payload of entry {index} has {bytes} bytes, which can't be")]
+    /// An entry's new payload is too large for the journal, or its head is longer than the payload.
+    #[error("group {group}: the new payload of entry {index} ({bytes} bytes) is too large, or shorter than its head")]
     BadPayload {
         /// Group.
         group: GroupId,
@@ -236,7 +238,7 @@ pub enum RewriteError {
         /// Its size.
         bytes: usize,
     },
-    /// The operating system refused; a full disk, as a rule.
+    /// An I/O error, usually a full disk.
     #[error("cannot rewrite a segment of group {group}: {source}")]
     Io {
         /// Group.
@@ -245,7 +247,7 @@ pub enum RewriteError {
         source: io::Error,
     },
     /// The group was removed, or the engine was stopped.
-    #[error("the log of group {0} is gone")]
+    #[error("the log of group {0} was removed or closed")]
     Gone(GroupId),
 }
 

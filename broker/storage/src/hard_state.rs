@@ -1,10 +1,10 @@
-//! The hard state: what must survive of a group besides its entries, as of one place in the journal.
+//! The hard state: the durable state of a group, other than its entries, at one position of the journal.
 //!
-//! It is a pure function of the frames written so far: [`HardState::apply`] is run by the writer for each frame it
-//! encodes and by recovery for each frame it reads, so both arrive at the same state, and recovery checks that they
-//! did. Every journal file begins with the hard state of all groups, which is why older files can be recycled.
+//! It is a pure function of the frames written so far. The writer calls [`HardState::apply`] for each frame that it
+//! encodes, and recovery calls it for each frame that it reads. Both reach the same state, and recovery checks that.
+//! Every journal file starts with the hard state of all groups, which is why older files can be recycled.
 //!
-//! Invariants: `first <= next`; `purged < next`; a segment end at or below `purged` is forgotten; a log that has not
+//! Invariants: `first <= next`; `purged < next`; a segment end at or below `purged` is dropped; a log that has not
 //! started is empty.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,19 +15,19 @@ use crate::types::{GroupId, INDEX_LIMIT, Position, Vote};
 
 /// Bytes of one group in a snapshot.
 const RECORD: usize = 160;
-/// Bytes of the file header.
+/// Size of a segment's file header.
 pub(crate) const SEGMENT_HEADER_BYTES: u64 = 64;
-/// No segment is as long as that.
+/// Upper bound on a valid segment length.
 const SEGMENT_MAX: u64 = 1 << 48;
 /// Bytes of an encoded [`SegmentEnd`].
 pub(crate) const SEGMENT_END: usize = 64;
 
-/// How far a group's history reaches in its segments. Everything up to `last` is durable there.
+/// The end of a group's newest segment. All entries up to `last` are durable in segments.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct SegmentEnd {
-    /// First index of the newest segment: its name.
+    /// First index of the segment, which is also its file name.
     pub(crate) first: u64,
-    /// Bytes of it that count.
+    /// Valid length of the file.
     pub(crate) bytes: u64,
     /// Last entry in it.
     pub(crate) last: Position,
@@ -39,12 +39,12 @@ pub(crate) struct SegmentEnd {
     pub(crate) max_time_ms: i64,
     /// Header crc of its last frame.
     pub(crate) chain: u32,
-    /// All this is said of a journal file that became the segment. Written anew, it ends elsewhere, and says so itself.
+    /// These fields describe a promoted journal file. A rewrite of that segment ends elsewhere and has its own footer.
     pub(crate) promoted: bool,
 }
 
 impl SegmentEnd {
-    /// Whether nothing will be added any more to the segment that begins with entry `first`.
+    /// Whether the segment that starts at entry `first` is closed to appends.
     pub(crate) fn is_closed(&self, first: u64) -> bool {
         first < self.first || first == self.first && self.promoted
     }
@@ -106,13 +106,13 @@ impl SegmentEnd {
     }
 }
 
-/// See the module.
+/// A group's vote, committed position, log bounds and segment end.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct HardState {
     pub(crate) vote: Option<Vote>,
     pub(crate) committed: Option<Position>,
     pub(crate) purged: Option<Position>,
-    /// False until the first entry or purge fixed where the log begins.
+    /// False until the first entry or purge sets the log's start.
     pub(crate) started: bool,
     /// First index that is not purged.
     pub(crate) first: u64,
@@ -126,7 +126,7 @@ pub(crate) struct HardState {
 }
 
 impl HardState {
-    /// Takes one frame of this group into account; `None` when the frame contradicts the state.
+    /// Applies one of this group's frames. Returns `None` if the frame contradicts the state.
     #[must_use]
     pub(crate) fn apply(&mut self, head: &FrameHeader, payload: &[u8]) -> Option<()> {
         let at = Position { term: head.term, index: head.index };
@@ -169,8 +169,7 @@ impl HardState {
         }
     }
 
-    /// Whether a log can be in this state at all. A checksum says that bytes are as they were written, not that what they say
-    /// makes sense.
+    /// Whether the fields are consistent. A checksum shows that bytes are unchanged, not that their values make sense.
     pub(crate) fn is_valid(&self) -> bool {
         let ends = self.committed.into_iter().chain(self.purged).all(|at| at.index < u64::MAX);
         let segment_is_valid = self.segment.is_none_or(|end| {
@@ -248,14 +247,14 @@ impl HardState {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Snapshot {
     pub(crate) groups: BTreeMap<GroupId, HardState>,
-    /// Groups removed whose files may still be there.
+    /// Removed groups whose files may still exist.
     pub(crate) removed: BTreeSet<GroupId>,
-    /// What groups that have left stand for, until a new log of theirs has it all.
+    /// The tombstones of groups that left this node. Each is kept until a new log of the group reaches its position.
     pub(crate) tombstones: ReplicaTombstones,
 }
 
 impl Snapshot {
-    /// Takes one journal frame into account; `None` when the frame contradicts the state.
+    /// Applies one journal frame. Returns `None` if the frame contradicts the state.
     #[must_use]
     pub(crate) fn apply(&mut self, head: &FrameHeader, payload: &[u8]) -> Option<()> {
         match head.kind {
@@ -283,7 +282,7 @@ impl Snapshot {
         Some(())
     }
 
-    /// A group's log is gone, and was in this state. One that had none yet stands for what it stood for before.
+    /// Records the tombstone of a log removed in state `gone`. A group that had no log keeps its earlier tombstone.
     fn add_tombstone(&mut self, group: GroupId, gone: Option<HardState>) {
         let Some(gone) = gone else { return };
         let earlier = self.tombstones.get(&group).and_then(|tombstone| tombstone.last);
@@ -292,12 +291,12 @@ impl Snapshot {
         }
     }
 
-    /// Bytes [`Snapshot::encode`] makes for so many.
+    /// The encoded size of a snapshot with these counts.
     pub(crate) fn size_of(groups: usize, removed: usize, tombstones: usize) -> u64 {
         (16 + groups * RECORD + removed * 8 + tombstones * TOMBSTONE_BYTES) as u64
     }
 
-    /// Bytes [`Snapshot::encode`] makes.
+    /// The encoded size in bytes.
     pub(crate) fn size(&self) -> u64 {
         Self::size_of(self.groups.len(), self.removed.len(), self.tombstones.len())
     }

@@ -1,7 +1,7 @@
-//! Looking at the log folder of a node that does not run, without changing it.
+//! Read-only inspection of a stopped node's log directory.
 //!
-//! It is opened like the real thing, on a disk that forgets what is written to it: so what is found is what the node would
-//! find, and where it would refuse to start, that is what one is told.
+//! The normal recovery runs on a file system that discards writes. Inspection therefore sees what the node would see,
+//! and fails with the error that would stop the node from starting.
 
 use std::ops::Range;
 use std::path::Path;
@@ -20,19 +20,19 @@ use crate::types::{Entry, GroupId, LogState, Position, ReadMode, Vote};
 use crate::vfs::read_only::ReadOnlyVfs;
 use crate::vfs::{Open, Vfs, VfsLock};
 
-/// Bytes gone over at once.
+/// Bytes verified per step.
 const STEP: u64 = 8 << 20;
 
-/// What is wrong with a log.
+/// A damaged part of a log.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Corruption {
-    /// The entries that can't be read; empty when nothing is lost.
+    /// The unreadable entries. Empty if no entry is affected.
     pub entries: Range<u64>,
     /// File and position.
     pub place: String,
 }
 
-/// See the module.
+/// A log directory opened for inspection.
 pub struct Inspection {
     core: Arc<Core>,
     report: RecoveryReport,
@@ -40,10 +40,10 @@ pub struct Inspection {
 }
 
 impl Inspection {
-    /// Opens the folder of a log engine. No node can be started on it meanwhile.
+    /// Opens and locks a log directory. No node can start on it until this is dropped.
     ///
     /// # Errors
-    /// [`OpenError::Locked`] while a node runs on it; else what the node itself would say.
+    /// [`OpenError::Locked`] while a node uses the directory; otherwise the error that the node would get at startup.
     pub fn open(vfs: Arc<dyn Vfs>, dir: &Path) -> Result<Inspection, OpenError> {
         let journal = dir.join("journal");
         vfs.list(&journal).map_err(OpenError::io("find a log in", dir))?;
@@ -63,12 +63,12 @@ impl Inspection {
         Ok(Inspection { core, report: found.report, _lock: lock })
     }
 
-    /// What opening found.
+    /// The results of recovery.
     pub fn report(&self) -> &RecoveryReport {
         &self.report
     }
 
-    /// Every group, in order.
+    /// The logs of all groups, sorted by id.
     pub fn groups(&self) -> Vec<InspectedLog> {
         let groups = self.core.groups.read();
         let mut logs: Vec<_> = groups
@@ -100,7 +100,7 @@ impl InspectedLog {
         self.0.read_vote()
     }
 
-    /// How far it is known to be committed.
+    /// The last position known to be committed.
     pub fn committed(&self) -> Option<Position> {
         self.0.read_committed()
     }
@@ -110,15 +110,17 @@ impl InspectedLog {
     /// # Errors
     /// As [`GroupLog::read`].
     pub fn read(&self, from: u64, to: u64, bytes: usize) -> Result<Vec<Entry>, ReadError> {
-        // Driven by hand, a log reads at once and never waits.
+        // With `Threading::Manual` a read completes on its first poll.
         let mut read = std::pin::pin!(self.0.read_without_repair(from, to, bytes, ReadMode::Full));
         match read.as_mut().poll(&mut std::task::Context::from_waker(std::task::Waker::noop())) {
             std::task::Poll::Ready(read) => read,
-            std::task::Poll::Pending => Err(ReadError::Gone { group: self.id(), why: "it would wait".to_owned() }),
+            std::task::Poll::Pending => {
+                Err(ReadError::Gone { group: self.id(), why: "the read would block".to_owned() })
+            }
         }
     }
 
-    /// All that is not as it was written, segments first; blocks, and reads everything.
+    /// Finds all damage, segments first. Blocks, and reads every segment.
     pub fn corruptions(&self) -> Vec<Corruption> {
         let (core, group) = (&self.0.core, &self.0.group);
         let mut corruptions = Vec::new();
@@ -135,7 +137,7 @@ impl InspectedLog {
                 Err(error) => corruptions.push(Corruption { entries: 0..0, place: error.to_string() }),
             }
             let Some(segment) = view.segments.get(at) else { break };
-            // One of which nothing can be read counts as a gap.
+            // A segment that is entirely unreadable is reported as a gap.
             match self.verify(segment, at + 1 < view.segments.len(), &mut corruptions) {
                 Ok(()) | Err(SegmentError::Damaged(_)) => {}
                 Err(error) => {

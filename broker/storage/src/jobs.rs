@@ -15,18 +15,18 @@ use crate::hard_state::SegmentEnd;
 use crate::segment::file::Segment;
 use crate::types::{Entry, RewriteFn, Rewritten};
 
-/// Something to be done that is not about the ring.
+/// A maintenance task that does not concern the ring.
 #[derive(Debug)]
 pub(crate) enum Job {
-    /// A purge became durable: segments below it can go.
+    /// A purge became durable: delete the segments below it.
     Unlink(Arc<Group>),
-    /// A removal became durable: all of the group's files can go.
+    /// A removal became durable: delete all of the group's files.
     Remove(Arc<Group>),
-    /// Bytes of a segment are to be as they were.
+    /// Restore damaged bytes of a segment.
     PatchSegment(SegmentPatch),
-    /// A segment that was written anew is to get its name.
+    /// Give a rebuilt segment its final name.
     InstallSegment(NewSegment),
-    /// Journal files that are segments may hardly be used any more.
+    /// Check whether shared files have become mostly unused.
     ReclaimSharedFiles,
 }
 
@@ -37,12 +37,12 @@ pub(crate) struct SegmentPatch {
     pub(crate) segment: Arc<Segment>,
     pub(crate) pos: u64,
     pub(crate) bytes: Bytes,
-    /// They are the file's last: what stands behind them belongs to nobody.
+    /// The bytes end the file, so the file is truncated after them.
     pub(crate) is_end: bool,
     pub(crate) done: oneshot::Sender<io::Result<()>>,
 }
 
-/// A new segment that is whole, and waits for its name.
+/// A rebuilt segment that is complete and synced, but still has its temporary name.
 #[derive(Debug)]
 pub(crate) struct NewSegment {
     pub(crate) group: Arc<Group>,
@@ -52,14 +52,14 @@ pub(crate) struct NewSegment {
     pub(crate) done: oneshot::Sender<io::Result<()>>,
 }
 
-/// Somebody wants a segment rewritten.
+/// A request to rewrite a segment.
 pub(crate) struct RewriteRequest {
     pub(crate) group: Arc<Group>,
     pub(crate) first: u64,
     pub(crate) decide: RewriteFn,
-    /// In place of entries that can't be read.
+    /// Replacements for unreadable entries.
     pub(crate) copies: BTreeMap<u64, Entry>,
-    /// `None`: it is to leave its journal file, and nobody waits for that.
+    /// `None` for a copy out of a shared file, which no caller waits for.
     pub(crate) reply: Option<oneshot::Sender<Result<Rewritten, RewriteError>>>,
 }
 
@@ -67,13 +67,13 @@ impl RewriteRequest {
     pub(crate) fn finish(self, result: Result<Rewritten, RewriteError>) {
         match (self.reply, result) {
             (Some(reply), result) => drop(reply.send(result)),
-            (None, Err(error)) => tracing::debug!(%error, "a segment stays in its journal file"),
+            (None, Err(error)) => tracing::debug!(%error, "cannot copy a segment out of its shared journal file"),
             (None, Ok(_)) => {}
         }
     }
 }
 
-/// Those that wait; `None` once nobody will look after them any more.
+/// The pending rewrites, or `None` once the queue is closed.
 pub(crate) struct RewriteQueue(Mutex<Option<VecDeque<RewriteRequest>>>);
 
 impl Default for RewriteQueue {
@@ -83,12 +83,12 @@ impl Default for RewriteQueue {
 }
 
 impl RewriteQueue {
-    /// Whoever waits is told that it will not happen.
+    /// Drops all pending rewrites, which fails their callers, and rejects new ones.
     pub(crate) fn close(&self) {
         self.0.lock().take();
     }
 
-    /// A segment that is a journal file is to be written anew as it is, so that the file can go.
+    /// Queues an unchanged copy of a promoted segment, so that its shared file can be deleted.
     pub(crate) fn push_copy_out(&self, group: Arc<Group>, first: u64) {
         self.push(RewriteRequest { group, first, decide: Box::new(|_| None), copies: BTreeMap::new(), reply: None });
     }

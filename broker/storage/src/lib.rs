@@ -6,28 +6,28 @@
 //!    [ tail cache ]────────────────────────────────▶ memory         newest, bounded in bytes
 //!         │                                              │
 //!    [ journal: ring of recycled files, one fdatasync ]  (file, pos)    recent log of ALL groups
-//!         │  retire: committed runs, in bulk; a file     │
-//!         │  that is one group's goes over as it is      │
-//!    [ segments: per group, committed, immutable ]   (segment, pos) history; retention unlinks whole files
+//!         │  retire: copy committed runs in bulk, or     │
+//!         │  promote a whole file with a hard link       │
+//!    [ segments: per group, committed, immutable ]   (segment, pos) older log; retention unlinks whole files
 //! ```
 //!
-//! An entry is in exactly one place at a time (plus memory). Uncommitted entries live in the journal only, so a
-//! truncation never touches a segment.
+//! An entry is in either the journal or a segment, and may also be cached. Uncommitted entries live in the journal
+//! only, so a truncation never touches a segment.
 //!
-//! | module | owns |
+//! | module | job |
 //! |---|---|
-//! | `engine`, `log` | the engine and one group's log: the public API |
-//! | `group`, `shared` | what a log holds and where, in memory; what all parts of an engine share |
-//! | `queue`, `journal` | the write path: lanes, frames, ring, recovery |
-//! | `segment`, `retire`, `takeover`, `upkeep` | history, and moving entries into it |
-//! | `read`, `cache` | the read path |
-//! | `repair`, `scrub` | damaged entries made whole, with copies from elsewhere; looking for them |
-//! | `inspect` | a log folder, looked at without a node |
-//! | `frame`, `hard`, `replica_tombstone` | formats; what is known of every group, and of those that have left |
-//! | `vfs`, `sim` | the disk, real and simulated |
+//! | `engine`, `log`, `read`, `search` | the public API: the engine, and writes, reads and searches of one group's log |
+//! | `shared`, `group`, `cache`, `jobs` | in-memory state of the engine and of each group |
+//! | `journal` | the write path: queue, writer, ring, superblock and recovery |
+//! | `segment` | each group's older entries |
+//! | `maintenance` | the background thread: retiring journal files, rewriting and deleting segments |
+//! | `repair` | finding damaged entries and replacing them with other replicas' copies |
+//! | `inspect` | read-only access to a stopped node's directory |
+//! | `frame`, `scan`, `hard_state`, `replica_tombstone` | on-disk formats |
+//! | `vfs`, `sim` | the file system, real and simulated |
 //!
-//! The crate knows nothing of raft, gRPC or topics. It uses tokio for waking readers and for its blocking pool only;
-//! with [`Threading::Manual`] it starts no thread and is a deterministic function of the calls made.
+//! The crate does not depend on Raft, gRPC or topics. It uses tokio only to wake readers and for the blocking pool.
+//! With [`Threading::Manual`] it starts no thread and is a deterministic function of the calls made.
 
 mod cache;
 mod engine;

@@ -1,9 +1,9 @@
-//! One group's log: the calls its owner makes.
+//! The handle to one group's log, and its write API.
 //!
-//! Every change takes effect in memory at once, in the order of the calls, and is queued for the journal in that same
-//! order. What is durable is told by callbacks, [`GroupLog::durable_index`] and [`GroupLog::wait_durable`].
+//! Every change takes effect in memory immediately, in call order, and is queued for the journal in the same order.
+//! Callbacks, [`GroupLog::durable_index`] and [`GroupLog::wait_durable`] report durability.
 //!
-//! Never blocks on the disk. The one place where a call may wait is the queue's hard cap.
+//! Writes never block on the disk. A call waits only when the journal's queue is at its hard cap.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -42,16 +42,16 @@ impl GroupLog {
         self.group.id
     }
 
-    /// Whether an entry, if there is one at `index`, is read from memory.
+    /// Whether the entry at `index`, if it exists, would be read from memory.
     pub fn is_cached(&self, index: u64) -> bool {
         index >= self.group.inner.lock().cache_base()
     }
 
-    /// Appends entries that follow on the log's end (the first ones ever may begin anywhere). They can be read when
-    /// this returns; `done` is called from the journal's thread once they are durable.
+    /// Appends entries at the log's end; the very first append may start at any index. The entries are readable when
+    /// this returns. The journal thread calls `done` once they are durable.
     ///
-    /// While more than `queue_bytes` wait for the disk this blocks the calling thread, at most `append_wait`. Bound
-    /// what is proposed upstream so that it never comes to that.
+    /// While more than `queue_bytes` are queued, this blocks the calling thread for at most `append_wait`. Limit
+    /// proposals upstream so that this does not happen.
     ///
     /// # Errors
     /// Nothing was appended and `done` will not be called.
@@ -64,13 +64,13 @@ impl GroupLog {
         self.enqueue_entries(entries, Some(done), true)
     }
 
-    /// Waits, without a thread, until less than `queue_bytes` wait for the disk, or the engine closes. Cancel safe.
+    /// Waits asynchronously until fewer than `queue_bytes` are queued, or the engine closes. Cancel safe.
     pub async fn room(&self) {
         self.core.queue.wait_for_capacity().await;
     }
 
-    /// As [`GroupLog::append`] or, `lazy`, [`GroupLog::append_lazy`], right after [`GroupLog::room`] has returned: does not
-    /// wait. Of many that wait one is let in at a time, so the cap is passed by about one append.
+    /// Like [`GroupLog::append`] (or [`GroupLog::append_lazy`] if `lazy`), but never waits. Call it right after
+    /// [`GroupLog::room`] returns. Waiters are admitted one at a time, so the cap is exceeded by about one append.
     ///
     /// # Errors
     /// As [`GroupLog::append`], but never [`AppendError::Overloaded`].
@@ -90,8 +90,8 @@ impl GroupLog {
         core.queue.admit(core.options.append_wait).map_err(|queued| AppendError::Overloaded { queued })
     }
 
-    /// As [`GroupLog::append`], but `done` is called at once, on this thread: the entries are in memory, and durable
-    /// within about `flush_interval`. For logs whose durability is that a majority has them.
+    /// Like [`GroupLog::append`], but calls `done` immediately on this thread. The entries are in memory and become
+    /// durable within about `flush_interval`. For logs that are acknowledged once a quorum holds the entries in memory.
     pub fn append_lazy(&self, entries: Vec<Entry>, done: FlushCallback) -> Result<(), AppendError> {
         if !entries.is_empty() {
             self.admit()?;
@@ -129,8 +129,8 @@ impl GroupLog {
         Ok(())
     }
 
-    /// Drops the entries above `last` (all of them for `None`), for readers at once, on disk in order with appends.
-    /// Nothing committed can be dropped.
+    /// Drops the entries above `last`, or all entries for `None`. Readers see the truncation immediately; it reaches
+    /// the disk in order with appends. Committed entries cannot be dropped.
     pub fn truncate_after(&self, last: Option<u64>) -> Result<(), AppendError> {
         let mut inner = self.group.inner.lock();
         self.check_alive(inner.removed)?;
@@ -152,7 +152,7 @@ impl GroupLog {
         queued
     }
 
-    /// Stores a vote; `done` is called once it is durable. In order with appends.
+    /// Stores a vote, in order with appends. `done` is called once the vote is durable.
     pub fn save_vote(&self, vote: Vote, done: FlushCallback) -> Result<(), AppendError> {
         let mut inner = self.group.inner.lock();
         self.check_alive(inner.removed)?;
@@ -165,13 +165,13 @@ impl GroupLog {
         self.group.inner.lock().hard.vote
     }
 
-    /// The last entry that an earlier log of the group had here, until this one is as long: the group had left this node, and lived
-    /// on elsewhere. Its vote is this log's.
+    /// The last position of this group's earlier log on this node, if the replica was removed and has returned. `None`
+    /// once this log reaches that position. This log starts with the earlier log's vote.
     pub fn replica_tombstone(&self) -> Option<Position> {
         self.group.inner.lock().replica_tombstone
     }
 
-    /// Notes how far the log is committed: in memory now, on disk with the next write of any group. Going back is
+    /// Records the committed position: in memory now, and on disk with the next write of any group. A lower position is
     /// ignored.
     pub fn save_committed(&self, at: Option<Position>) {
         let mut inner = self.group.inner.lock();
@@ -185,26 +185,28 @@ impl GroupLog {
         }
     }
 
-    /// Lets entries up to there move into segments. They count as committed once they do: until then they can be dropped.
-    /// For logs that are acknowledged from memory, where a majority can lose what it had agreed on.
+    /// Allows the entries up to `upto` to move into segments. They can be truncated until they move, and count as
+    /// committed afterwards. For logs that are acknowledged from memory, where a quorum can lose committed entries.
     pub fn allow_retire_to(&self, upto: u64) {
         let mut inner = self.group.inner.lock();
         inner.movable = inner.movable.max(upto.saturating_add(1));
     }
 
-    /// Takes back what [`GroupLog::allow_retire_to`] has allowed, as far as nothing has moved yet.
+    /// Revokes [`GroupLog::allow_retire_to`] for the entries that have not moved yet.
     pub fn revoke_retire(&self) {
         self.group.inner.lock().movable = 0;
     }
 
-    /// How far the log is committed, but never above its durable end.
+    /// The committed position, clamped to the log's durable end.
     pub fn read_committed(&self) -> Option<Position> {
         self.group.inner.lock().committed()
     }
 
-    /// Moves the log's start behind `upto`. Beyond the log's end the log becomes empty and goes on at `upto.index + 1`.
-    /// What is purged counts as committed. Durable within about `flush_interval`; segments that lie wholly below are
-    /// unlinked after that. Going back is ignored, and so is an index that no entry can have: 2^63 or more.
+    /// Drops the entries up to and including `upto`, which then count as committed. If `upto` is beyond the log's end,
+    /// the log becomes empty and continues at `upto.index + 1`.
+    ///
+    /// The purge is durable within about `flush_interval`; segments entirely below it are deleted after that. An
+    /// earlier position is ignored, and so is an index of 2^63 or more.
     pub fn purge(&self, upto: Position) {
         let mut inner = self.group.inner.lock();
         if self.check_alive(inner.removed).is_err() {
@@ -214,7 +216,7 @@ impl GroupLog {
         let Some(freed) = inner.purge(upto) else { return };
         self.core.cache.dropped(freed);
         inner.drops += 1;
-        let _ = self.enqueue(Pending::new(&self.group, Op::Purge(upto, was_durable), inner.epoch)); // a closed engine forgets it
+        let _ = self.enqueue(Pending::new(&self.group, Op::Purge(upto, was_durable), inner.epoch)); // a closed engine ignores the purge
     }
 
     /// First and last entry, purge position, last mark.
@@ -267,29 +269,30 @@ impl GroupLog {
         self.core.options.segment_bytes
     }
 
-    /// The segments, oldest first. What is still in the journal is not part of it. Reads a little from disk the first
-    /// time; an unreadable segment ends the list.
+    /// The segments, oldest first. Entries still in the journal are not included. The first call reads from disk. The
+    /// list stops at the first unreadable segment.
     pub fn oldest_segments(&self) -> Vec<SegmentInfo> {
         directory::infos(&self.core, &self.group)
     }
 
-    /// The same where waiting for the disk is in nobody's way. Cancel safe.
+    /// Like [`GroupLog::oldest_segments`], but reads on the blocking pool. Cancel safe.
     pub async fn segments(&self) -> Vec<SegmentInfo> {
         let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
         self.run_blocking(move || Ok(directory::infos(&core, &group))).await.unwrap_or_default()
     }
 
-    /// Rewrites the sealed segment that begins at `first_index`: each entry keeps its index, term, kind, mark and time, and
-    /// its payload unless `decide` gives another one. In the background, slowly; reading goes on meanwhile. When nothing
-    /// is replaced, nothing is written. Dropped while it waits, it is given up.
+    /// Rewrites the sealed segment that starts at `first_index`. Each entry keeps its index, term, kind, mark and time,
+    /// and also its payload unless `decide` returns a new one. The rewrite is paced and does not block reads. Nothing
+    /// is written if no payload changes. Dropping the future cancels the rewrite.
     ///
     /// # Errors
-    /// [`RewriteError`]; the segment is as it was.
+    /// [`RewriteError`]; the segment is unchanged.
     pub async fn rewrite_segment(&self, first_index: u64, decide: RewriteFn) -> Result<Rewritten, RewriteError> {
         self.rewrite_with(first_index, decide, BTreeMap::new()).await
     }
 
-    /// The same, with `copies` in place of entries that can't be read; always written then.
+    /// Like [`GroupLog::rewrite_segment`], with `copies` for unreadable entries. With copies, the file is always
+    /// written.
     pub(crate) async fn rewrite_with(
         &self,
         first: u64,

@@ -1,25 +1,24 @@
-//! The engine's knobs: sizes in bytes, times as `Duration`, each with its default and its bounds.
+//! The engine's options, each with its default and bounds. Sizes are in bytes.
 
 use std::time::Duration;
 
 use crate::error::OpenError;
 
-/// Who runs the journal writer and the background work.
+/// How the journal writer and maintenance are run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Threading {
-    /// Two threads of the engine's own; disk reads go to tokio's blocking pool.
+    /// On two dedicated threads. Disk reads run on tokio's blocking pool.
     Threads,
-    /// Nobody: the caller calls [`crate::LogEngine::drive`], and everything happens inside that call, in a fixed
-    /// order. For tests and simulation. Reads run inline.
+    /// Inside [`crate::LogEngine::drive`], in a fixed order. Reads run inline. For tests and simulation.
     Manual,
 }
 
-/// Sizes and paces of a [`crate::LogEngine`].
+/// The sizes and rate limits of a [`crate::LogEngine`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LogOptions {
-    /// Size of one journal file. Default 32 MiB, at least 64 KiB, a multiple of 4 KiB. An entry may take
-    /// three quarters; the rest is for the groups' states at the file's head. Where hundreds of groups write at once new
-    /// files are up to four times as large.
+    /// Size of one journal file. Default 32 MiB, at least 64 KiB, a multiple of 4 KiB. An entry may take three quarters
+    /// of it; the rest is reserved for the groups' hard states. When hundreds of groups write at once, new files are up
+    /// to four times as large.
     pub file_bytes: u64,
     /// Journal files the ring starts with. Default 2, at least 1.
     pub files_min: usize,
@@ -38,25 +37,24 @@ pub struct LogOptions {
     pub append_wait: Duration,
     /// Most bytes written before a sync. Default 8 MiB.
     pub batch_bytes: usize,
-    /// Below this much free disk [`crate::LogEngine::is_disk_low`] says so. Default 256 MiB.
+    /// [`crate::LogEngine::is_disk_low`] is true below this much free space. Default 256 MiB.
     pub reserve_disk_bytes: u64,
     /// Write small batches with `O_DIRECT | O_DSYNC` where the file system allows it. Default false.
     pub direct_io: bool,
-    /// Runs of at least this many bytes go into a segment past the page cache, if `direct_io`. Default 128 KiB.
+    /// With `direct_io`, runs of at least this many bytes are written to segments with direct I/O. Default 128 KiB.
     pub direct_run_bytes: u64,
-    /// What is not waited for (lazy appends, purges) becomes durable within this. Default 50 ms.
+    /// Writes that no caller waits for (lazy appends, purges) become durable within this time. Default 50 ms.
     pub flush_interval: Duration,
     /// Bytes moved into a segment between two syncs. Default 4 MiB, at least 64 KiB.
     pub retire_step_bytes: usize,
-    /// Make a journal file that is nearly all one group's a segment as it is, where the file system gives a file two names, and
-    /// segments may be as long.
-    /// Default true.
+    /// Promote a journal file that a few groups nearly fill: hard-link it as their segment instead of copying the
+    /// entries. Needs hard links and `segment_bytes >= file_bytes`. Default true.
     pub promote_files: bool,
-    /// Share of the time the retiring may keep the disk busy while the ring is not short of files. Default 30 %.
+    /// Share of the time that retirement may keep the disk busy while the ring has enough spare files. Default 30 %.
     pub retire_duty_percent: u32,
-    /// Segments kept open for reading and writing history, one file each. Default 256, at least 1.
+    /// Maximum number of open segments, each with one file descriptor. Default 256, at least 1.
     pub open_segments_max: usize,
-    /// Who runs the work. Default [`Threading::Threads`].
+    /// How the workers are run. Default [`Threading::Threads`].
     pub drive: Threading,
 }
 
@@ -86,7 +84,7 @@ impl Default for LogOptions {
 }
 
 impl LogOptions {
-    /// Checks every bound and reports all faults at once.
+    /// Checks every bound and reports all violations at once.
     pub fn validate(&self) -> Result<(), OpenError> {
         let rules = [
             (self.file_bytes >= 64 << 10 && self.file_bytes <= 4 << 30, "file_bytes must be 64 KiB to 4 GiB"),
@@ -106,7 +104,7 @@ impl LogOptions {
         if errors.is_empty() { Ok(()) } else { Err(OpenError::Options(errors.join("; "))) }
     }
 
-    /// Free files the background strives for: the cushion a burst is written into while older files are emptied.
+    /// The target number of spare files. They absorb a burst of writes while older files are retired.
     pub(crate) fn spares_wanted(&self) -> usize {
         (self.files_max / 4).max(2)
     }

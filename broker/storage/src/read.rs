@@ -1,12 +1,12 @@
-//! The read path: memory when the entries are there, else one large read of a journal file or a segment.
+//! The read path: from memory if the entries are cached, otherwise with one large read of a journal file or a segment.
 //!
 //! ```text
 //!   read(from) ─▶ plan (group locked, no I/O) ─▶ cached entries ─▶ done, no await
 //!                                            └▶ journal run / segment ─▶ blocking pool ─▶ verify ─▶ entries
 //! ```
 //!
-//! A journal file may be recycled between the plan and the read. Its frames then fail their checks, the plan is made
-//! again, and only the same failure at the same place is damage. Entries are slices of the buffer they were read into.
+//! A journal file may be recycled between the plan and the read. Its frames then fail their checks and the read is
+//! planned again. Only a second failure at the same location counts as damage. Entries are slices of the read buffer.
 
 use std::sync::Arc;
 
@@ -25,15 +25,15 @@ use crate::segment::view::{SegmentView, corrupt, gone, segment_of, segment_view}
 use crate::shared::Core;
 use crate::types::{Entry, ReadMode};
 
-/// With so many entries a read comes back from the blocking pool, where it can't be cancelled.
+/// A read returns from the blocking pool after this many entries, because it cannot be cancelled there.
 const ENTRIES_PER_BLOCKING_CALL: usize = 64;
 
-/// Where entries are to be taken from.
+/// Where to read the entries from.
 #[derive(Debug)]
 enum Plan {
     Memory(Vec<Entry>),
     Journal(Run),
-    /// The journal file is not the entries' place any more: look again.
+    /// The entries' journal file was recycled: plan again.
     Moved,
     Segments,
 }
@@ -54,7 +54,7 @@ fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError>
     }
     if range.from >= inner.slots.base {
         if inner.slots.get(range.from).is_some_and(Slot::is_lost) {
-            let place = "no journal file has it".to_owned();
+            let place = "an unknown location (no journal file holds it)".to_owned();
             return Err(ReadError::Corrupt { group: group.id, index: range.from, place });
         }
         let to = range.to.min(inner.cache_base());
@@ -63,7 +63,7 @@ fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError>
     Ok(Plan::Segments)
 }
 
-/// Heads are small: reading bodies over is cheaper than many reads.
+/// The disk budget of a read. For heads, reading through the bodies is cheaper than many small reads.
 fn disk_bytes(range: ReadRange) -> u64 {
     if range.mode == ReadMode::HeadOnly { RUN_MAX } else { range.bytes as u64 }
 }
@@ -84,7 +84,7 @@ fn cached(inner: &GroupState, range: ReadRange) -> Vec<Entry> {
     entries
 }
 
-/// One read, part by part.
+/// A read that is assembled from several parts.
 struct PartialRead {
     rest: ReadRange,
     entries: Vec<Entry>,
@@ -96,7 +96,7 @@ impl PartialRead {
         PartialRead { rest: range, entries: Vec::new(), is_done: range.from >= range.to }
     }
 
-    /// A failure behind the first part only ends the result.
+    /// Adds a part. An error after the first part only ends the result early.
     fn add(&mut self, part: Result<Vec<Entry>, ReadError>) -> Result<(), ReadError> {
         self.is_done = true;
         let part = match part {
@@ -105,7 +105,7 @@ impl PartialRead {
         };
         let size: usize = part.iter().map(|entry| entry.payload.len()).sum();
         if !self.entries.is_empty() && size > self.rest.bytes {
-            return Ok(()); // its first entry alone is more than what is left of the budget
+            return Ok(()); // its first entry alone exceeds the remaining budget
         }
         self.rest.from += part.len() as u64;
         self.rest.bytes = self.rest.bytes.saturating_sub(size);
@@ -114,8 +114,8 @@ impl PartialRead {
         Ok(())
     }
 
-    /// Where many groups write, each entry is a run of its own, and the way to another thread and back takes longer than
-    /// reading it. So one visit reads many.
+    /// Reads many runs in one call on the blocking pool. When many groups write, each entry is a run of its own, and
+    /// the thread switch costs more than the read.
     fn read_from_disk(mut self, core: &Arc<Core>, group: &Arc<Group>) -> Result<PartialRead, ReadError> {
         let enough = self.entries.len() + ENTRIES_PER_BLOCKING_CALL;
         while !self.is_done && self.entries.len() < enough {
@@ -126,14 +126,14 @@ impl PartialRead {
 }
 
 impl GroupLog {
-    /// Entries `from..to_exclusive`, contiguous from `from`: as many as exist and as their payloads (heads, for
-    /// [`ReadMode::HeadOnly`]) fit into `max_bytes`, but at least one. Uncommitted and not yet durable entries are
-    /// read like any other. Cached entries are returned without awaiting. Cancel safe.
+    /// Reads contiguous entries from `from`, below `to_exclusive`. Returns as many as fit into `max_bytes` of payload
+    /// (of heads, for [`ReadMode::HeadOnly`]), but at least one. Uncommitted and unsynced entries are included. Cached
+    /// entries are returned without awaiting. Cancel safe.
     ///
     /// # Errors
-    /// [`ReadError::Purged`], [`ReadError::BeyondEnd`]; [`ReadError::Corrupt`] when the entry at `from` is damaged, and no
-    /// intact copy was found ([`crate::LogEngine::set_repair_source`]).
-    /// Damage behind it ends the result, and is the error of the read that begins there.
+    /// [`ReadError::Purged`] and [`ReadError::BeyondEnd`]. [`ReadError::Corrupt`] if the entry at `from` is damaged and
+    /// no intact copy was found ([`crate::LogEngine::set_repair_source`]). Damage after `from` only ends the result; a
+    /// read that starts there gets the error.
     pub async fn read(
         &self,
         from: u64,
@@ -144,7 +144,7 @@ impl GroupLog {
         self.read_with_repair(|| self.read_without_repair(from, to_exclusive, max_bytes, mode)).await
     }
 
-    /// Reads once more when what was damaged could be mended.
+    /// Runs `read`, and runs it again after each successful repair of the damage that it hit.
     pub(crate) async fn read_with_repair<T, F: Future<Output = Result<T, ReadError>>>(
         &self,
         read: impl Fn() -> F,
@@ -156,7 +156,7 @@ impl GroupLog {
                 other => return other,
             };
             let ReadError::Corrupt { index, .. } = error else { return Err(error) };
-            // Mended and still damaged: the disk does not keep what is written there.
+            // An entry that is still damaged after its repair means that the disk loses writes there.
             if repaired == Some(index) || !self.try_repair(index).await {
                 return Err(error);
             }
@@ -168,13 +168,13 @@ impl GroupLog {
         match self.repair(index).await {
             Ok(repaired) => !repaired.missing.iter().any(|missing| missing.contains(&index)),
             Err(error) => {
-                tracing::debug!(%error, index, "a read meets damage");
+                tracing::debug!(%error, index, "a read hit a damaged entry and the repair failed");
                 false
             }
         }
     }
 
-    /// As [`GroupLog::read`], but damage stays.
+    /// Like [`GroupLog::read`], but does not try to repair damage.
     pub(crate) async fn read_without_repair(
         &self,
         from: u64,
@@ -209,7 +209,7 @@ impl GroupLog {
         held.then(|| cached(&inner, ReadRange { from, to: to_exclusive, bytes: max_bytes, mode }))
     }
 
-    /// The term of an entry, also of one whose payload is damaged. Cancel safe.
+    /// The term of an entry, even if its payload is damaged. Cancel safe.
     pub async fn term_of(&self, index: u64) -> Result<u64, ReadError> {
         let known = {
             let inner = self.group.inner.lock();
@@ -217,7 +217,7 @@ impl GroupLog {
                 return Err(ReadError::Purged { first: inner.hard.first });
             }
             if inner.unknown_term.contains(&index) {
-                let place = "no journal file has it".to_owned();
+                let place = "an unknown location (no journal file holds it)".to_owned();
                 return Err(ReadError::Corrupt { group: self.id(), index, place });
             }
             inner.term_at(index)
@@ -235,7 +235,7 @@ impl GroupLog {
         self.read_with_repair(read).await
     }
 
-    /// Runs a disk read where it may block.
+    /// Runs a disk read on the blocking pool, or inline with manual threading or without a runtime.
     pub(crate) async fn run_blocking<T: Send + 'static>(
         &self,
         read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
@@ -299,7 +299,7 @@ fn take(frames: Vec<(FrameHeader, Bytes)>, range: ReadRange) -> Vec<Entry> {
     entries
 }
 
-/// `None` when the entries are not in segments any more (purged meanwhile).
+/// Reads from segments. Returns `None` if the entries were purged meanwhile.
 fn read_segments(core: &Core, group: &Arc<Group>, range: ReadRange) -> Result<Option<Vec<Entry>>, ReadError> {
     let SegmentView { segments, first, .. } = segment_view(core, group)?;
     if range.from < first {

@@ -1,16 +1,18 @@
-//! What is left of a group that has left this node and lives on elsewhere: the last entry that its log had here, and its vote.
+//! The tombstone of a removed replica whose group still exists on other nodes: its last log position and its vote.
 //!
-//! Both were promises to the others. The group may come back, and one of them may have missed all that was agreed on meanwhile:
-//! with the vote of a replica that has forgotten, it would lead beside the leader that there is.
+//! Both were promises to the other replicas. The group may return to this node, and another replica may have missed
+//! everything committed meanwhile. With the vote of a replica that forgot its state, that stale replica could become a
+//! second leader.
 //!
 //! ```text
-//!   log ── Remove frame, flavour 1 ──▶ pledge ── begun anew ──▶ log with that vote, and the pledge ── as long again ──▶ log
+//!   log ── Remove frame, subtype 1 ──▶ tombstone ── group returns ──▶ log with the vote + tombstone ── caught up ──▶ log
 //! ```
-//! A pledge is part of the state that each journal file begins with ([`crate::hard::Snapshot`]), and follows from the same frames: so
-//! it comes with the very frame that removes the log, is as durable as a vote, and survives what a vote survives. It takes 48 bytes.
+//! A tombstone takes 48 bytes in the snapshot that starts each journal file ([`crate::hard_state::Snapshot`]). It is
+//! created by the frame that removes the log, so it is as durable as a vote and survives the same failures.
 //!
-//! Invariant: from the first frame of a group on this node until its removal for good, the node's state holds a vote at least as
-//! new as any that was saved, and an end (of the log, or the pledge's) at least as far as any that was durable and not cut.
+//! Invariant: from a group's first frame on this node until its permanent removal, the node holds a vote at least as
+//! new as any that was saved. It also holds a last position (of the log or the tombstone) at least as high as any that
+//! was durable and not truncated.
 
 use std::collections::BTreeMap;
 
@@ -18,35 +20,36 @@ use crate::frame::u64_at;
 use crate::hard_state::HardState;
 use crate::types::{GroupId, Position, Vote};
 
-/// Bytes of one in a snapshot.
+/// Bytes of one tombstone in a snapshot.
 pub(crate) const TOMBSTONE_BYTES: usize = 48;
 
-/// See the module.
+/// The last log position and the vote of a replica that was removed from this node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ReplicaTombstone {
     /// The last entry; `None` when there was none.
     pub last: Option<Position>,
-    /// The vote. Whoever was elected with it has to say so again.
+    /// The vote, with `committed` cleared: the leader must confirm its election again.
     pub vote: Option<Vote>,
 }
 
-/// Those of a node.
+/// All replica tombstones of a node.
 pub(crate) type ReplicaTombstones = BTreeMap<GroupId, ReplicaTombstone>;
 
 impl ReplicaTombstone {
-    /// Of a log that is removed in this state, and has stood for `more` itself. `None` when there is nothing to stand for.
+    /// The tombstone of a log that is removed in state `gone`. `earlier` is the position of the group's previous
+    /// tombstone. Returns `None` if there is neither an entry nor a vote to remember.
     pub(crate) fn of(gone: &HardState, earlier: Option<Position>) -> Option<ReplicaTombstone> {
         let vote = gone.vote.map(|vote| Vote { committed: false, ..vote });
         Some(ReplicaTombstone { last: gone.last().max(earlier), vote })
             .filter(|tombstone| *tombstone != ReplicaTombstone::default())
     }
 
-    /// Whether a log that ends with `last` has all of it.
+    /// Whether a log that ends at `last` has reached the tombstone's position.
     pub(crate) fn is_reached(&self, last: Option<Position>) -> bool {
         self.last <= last
     }
 
-    /// How the group's next log begins.
+    /// The hard state with which the group's next log starts.
     pub(crate) fn initial_state(&self) -> HardState {
         HardState { vote: self.vote, ..HardState::default() }
     }
@@ -58,7 +61,7 @@ impl ReplicaTombstone {
         numbers.iter().for_each(|number| out.extend_from_slice(&number.to_le_bytes()));
     }
 
-    /// The caller made sure that the bytes are there.
+    /// The caller has checked the length of `b`.
     pub(crate) fn decode(b: &[u8]) -> (GroupId, ReplicaTombstone) {
         let on = |bit: u64| u64_at(b, 8) & (1 << bit) != 0;
         let last = on(0).then(|| Position { term: u64_at(b, 16), index: u64_at(b, 24) });

@@ -1,10 +1,10 @@
-//! Walking frames of one file, front to back, in large reads.
+//! Scans the frames of one file in order, with large reads.
 //!
-//! In a journal file that became a segment ([`crate::segment::origin`]) it sees that group's entries only. What is others' there
-//! is passed by its headers, or leapt over where somebody knows the place of the group's next entry.
+//! In a promoted journal file ([`crate::segment::origin`]) the scanner returns only one group's entries. It steps over
+//! other frames by their headers, or seeks past them if the index has the offset of the group's next entry.
 //!
-//! A header with one wrong byte is read as it was, and noted for whoever can write it back. Else the scanner never decides
-//! what a bad frame means: it says what is at a position and leaves torn-or-damaged to the caller.
+//! A header with one wrong byte is corrected and offered to the caller to write back. The scanner only reports other
+//! bad frames. The caller decides whether they are a torn write or damage.
 
 use std::io;
 
@@ -15,26 +15,26 @@ use crate::frame::{ALIGN, DecodedHeader, FileSalt, FrameHeader, HEADER, Kind, de
 use crate::types::{GroupId, INDEX_LIMIT};
 use crate::vfs::{VfsFile, read_vec, read_with_prefix};
 
-/// Bytes of one read.
+/// Maximum size of one read.
 const CHUNK: u64 = 2 << 20;
-/// The same at the least.
+/// Minimum size of one read.
 const CHUNK_MIN: u64 = 16 << 10;
 
-/// Where entry `index` stands, for all that is known.
+/// Looks up the file offset of an entry by its index.
 pub(crate) type OffsetLookup<'a> = Box<dyn Fn(u64) -> Option<u64> + 'a>;
 
-/// What stands at a position.
+/// What the scanner found at an offset.
 #[derive(Debug)]
 pub(crate) enum Found {
-    /// A frame whose payload is as it was written.
+    /// An intact frame.
     Frame(DecodedHeader, Bytes),
     /// A frame whose header is valid and whose payload is not.
     BadPayload(DecodedHeader),
-    /// Not a frame of this file, at this position, behind the frame before.
+    /// No valid frame for this file, this offset and the previous frame.
     Bad,
 }
 
-/// See the module.
+/// A sequential reader of frames.
 pub(crate) struct Scanner<'a> {
     file: &'a dyn VfsFile,
     salt: FileSalt,
@@ -45,22 +45,22 @@ pub(crate) struct Scanner<'a> {
     chunk_pos: u64,
     read_bytes: u64,
     chunk_bytes: u64,
-    /// Bytes of the next read: few where the group's entries stand apart.
+    /// Size of the next read. Small where the group's entries are far apart.
     stride: u64,
     corrected: Option<(u64, [u8; HEADER])>,
-    /// Passes over everything but this group's entries.
+    /// If set, only this group's entries are returned.
     only: Option<GroupId>,
-    /// Knows where entries of that group stand. A hint like any index.
+    /// The offsets of that group's entries. Like any index, it is only a hint.
     offsets: Option<OffsetLookup<'a>>,
-    /// The group's entry after the last one.
+    /// The index of the group's next entry.
     next: Option<u64>,
-    /// Where the last frame stands, and the chain there.
+    /// The offset of the last result, and the header crc of the frame before it.
     found_at: u64,
     found_prev: Option<u32>,
 }
 
 impl<'a> Scanner<'a> {
-    /// Walks from `pos` to at most `end`; `prev` is the chain at `pos`, or `None` to take it from the first frame.
+    /// Scans from `pos` to at most `end`. `prev` is the previous frame's header crc, or `None` to accept any.
     pub(crate) fn new(file: &'a dyn VfsFile, salt: FileSalt, pos: u64, end: u64, prev: Option<u32>) -> Scanner<'a> {
         Scanner {
             file,
@@ -82,28 +82,28 @@ impl<'a> Scanner<'a> {
         }
     }
 
-    /// Sees only the entries of this group, of which `next` is the first; `places` may know where they stand.
+    /// Restricts the scan to one group's entries, starting with `next`. `offsets` lets the scanner seek to them.
     pub(crate) fn only(self, group: GroupId, next: u64, offsets: Option<OffsetLookup<'a>>) -> Scanner<'a> {
         Scanner { only: Some(group), next: Some(next), offsets, stride: CHUNK_MIN, ..self }
     }
 
-    /// Reads about so many bytes at once instead of the large default.
+    /// Sets the read size, instead of the large default.
     pub(crate) fn reading(self, chunk_bytes: u64) -> Scanner<'a> {
         let chunk_bytes = chunk_bytes.clamp(CHUNK_MIN, CHUNK);
         Scanner { chunk_bytes, stride: if self.only.is_some() { CHUNK_MIN } else { chunk_bytes }, ..self }
     }
 
-    /// Where the next frame is looked for.
+    /// The offset at which the next frame is expected.
     pub(crate) fn pos(&self) -> u64 {
         self.pos
     }
 
-    /// Where the frame stands that was found last, or what is none.
+    /// The offset of the last result, valid or not.
     pub(crate) fn found_at(&self) -> u64 {
         self.found_at
     }
 
-    /// The chain at [`Scanner::found_at`], where it is known.
+    /// The header crc of the frame before [`Scanner::found_at`], if known.
     pub(crate) fn found_prev(&self) -> Option<u32> {
         self.found_prev
     }
@@ -118,12 +118,12 @@ impl<'a> Scanner<'a> {
         self.read_bytes
     }
 
-    /// A header of the last frame that is not on disk as it was, with its position and its right bytes.
+    /// Takes the offset and the corrected bytes of the last frame's header, if it was corrected.
     pub(crate) fn take_corrected(&mut self) -> Option<(u64, [u8; HEADER])> {
         self.corrected.take()
     }
 
-    /// The next frame; steps over it unless it is [`Found::Bad`].
+    /// Reads the next frame. Advances unless the result is [`Found::Bad`].
     pub(crate) fn next(&mut self) -> io::Result<Found> {
         if self.chunk.is_empty() {
             self.skip_to_next_entry()?;
@@ -151,14 +151,14 @@ impl<'a> Scanner<'a> {
     fn frame(&mut self, read: DecodedHeader) -> io::Result<Found> {
         let whole = self.window(read.head.size())?;
         let range = HEADER..HEADER + read.head.len as usize;
-        // A file may end before its last payload does: that is stepped over, too.
+        // The file may end inside its last payload. That frame is stepped over too.
         let good = whole.get(range.clone()).is_some_and(|payload| crc32fast::hash(payload) == read.head.payload_crc);
         self.pos += read.head.size();
         self.prev = Some(read.crc);
         Ok(if good { Found::Frame(read, whole.slice(range)) } else { Found::BadPayload(read) })
     }
 
-    /// Where others' frames stand: goes on at the group's next entry, if its place is known and was not read already.
+    /// Seeks past other groups' frames to this group's next entry, if its offset is known and is not buffered already.
     fn skip_to_next_entry(&mut self) -> io::Result<()> {
         if self.only.is_none() || self.pos < self.chunk_pos + self.chunk.len() as u64 {
             return Ok(());
@@ -169,12 +169,12 @@ impl<'a> Scanner<'a> {
         let head = read_vec(self.file, at, HEADER)?;
         match decode(&head, &self.salt, at).filter(|read| !self.is_foreign(&read.head) && read.head.index == next) {
             Some(read) => (self.pos, self.prev) = (at, Some(read.prev)),
-            None => self.offsets = None, // what is wrong there is found on foot
+            None => self.offsets = None, // a sequential scan will find the damage
         }
         Ok(())
     }
 
-    /// Behind [`Found::Bad`]: goes on at the next valid frame, however far away; its header, or `None` at the end.
+    /// After [`Found::Bad`], moves to the next valid frame, however far away. Returns its header, or `None` at the end.
     pub(crate) fn resync(&mut self) -> io::Result<Option<DecodedHeader>> {
         let mut search = Search::new(self.file, self.salt, self.pos + ALIGN as u64, self.end);
         let found = loop {
@@ -217,7 +217,7 @@ impl<'a> Scanner<'a> {
     }
 }
 
-/// Valid frames, wherever they stand: how to go on behind damage.
+/// Searches for valid frames at any offset, to continue after damage.
 pub(crate) struct Search<'a> {
     file: &'a dyn VfsFile,
     salt: FileSalt,
@@ -228,13 +228,13 @@ pub(crate) struct Search<'a> {
 }
 
 impl<'a> Search<'a> {
-    /// Looks at every aligned position of `from..end`.
+    /// Searches every aligned offset in `from..end`.
     pub(crate) fn new(file: &'a dyn VfsFile, salt: FileSalt, from: u64, end: u64) -> Search<'a> {
         let pos = from.next_multiple_of(ALIGN as u64);
         Search { file, salt, pos, end, chunk: Vec::new(), chunk_pos: pos }
     }
 
-    /// The next valid header and its position. Its payload is not looked at.
+    /// The next valid header and its offset. Does not check the payload.
     pub(crate) fn next(&mut self) -> io::Result<Option<(u64, DecodedHeader)>> {
         while self.pos + HEADER as u64 <= self.end {
             let mut at = (self.pos - self.chunk_pos) as usize;
@@ -256,8 +256,8 @@ impl<'a> Search<'a> {
         Ok(None)
     }
 
-    /// Where the next frame stands that can follow on one written when the file was durable up to `synced`. What a power loss
-    /// had cut off is still there, behind the end that the file was given since, and was written before.
+    /// The offset of the next frame that was written when the file was durable up to at least `synced`. This skips
+    /// older frames of a torn tail, which remain in the file beyond its current end.
     pub(crate) fn next_since(&mut self, synced: u64) -> io::Result<Option<u64>> {
         while let Some((pos, read)) = self.next()? {
             if read.synced >= synced {
@@ -268,16 +268,16 @@ impl<'a> Search<'a> {
     }
 }
 
-/// What lies behind a bad frame.
+/// What a search found after a bad frame.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Probe {
-    /// Some valid frame of this use of the file.
+    /// There is a valid frame of this generation.
     pub(crate) any: bool,
-    /// A frame written when the file was durable beyond the position asked about: what is bad there was good once.
+    /// There is a frame written after the bad offset was durable, so the bad bytes were once intact.
     pub(crate) proof: bool,
 }
 
-/// Looks at every aligned position of `from..end` for frames of `place`.
+/// Searches every aligned offset in `from..end` for this file's frames. `bad` is the offset of the bad frame.
 pub(crate) fn probe_after(file: &dyn VfsFile, salt: &FileSalt, bad: u64, from: u64, end: u64) -> io::Result<Probe> {
     let mut search = Search::new(file, *salt, from, end);
     let mut found = Probe::default();
@@ -299,7 +299,7 @@ mod tests {
     use crate::sim::SimVfs;
     use crate::vfs::{Open, Vfs};
 
-    /// Where a read ends in the middle of a frame, the rest is read and not all of it again.
+    /// If a read ends inside a frame, the next read fetches only the rest of the frame.
     #[test]
     fn no_byte_is_read_twice() {
         let salt = FileSalt::journal(1, 1);

@@ -1,5 +1,5 @@
-//! Searches in a group's log by mark and by time: memory's slots and cached entries first, then the segments' ends, and
-//! only then the one segment that has the answer. They never read payloads.
+//! Searches a group's log by mark or by time. A search checks the slots and cached entries, then the segments' ends,
+//! and scans only the segment that holds the result. Entry headers are enough to decide.
 
 use std::sync::Arc;
 
@@ -21,8 +21,8 @@ impl GroupLog {
         self.read_with_repair(find).await
     }
 
-    /// The first entry *that can be made out* whose mark is above `mark`. One that can't, before it, may have such a mark,
-    /// too: who asks must know what else those could hold. Mends nothing. Cancel safe.
+    /// Like [`GroupLog::find_mark`], but skips unreadable entries and repairs nothing. A skipped entry may also have a
+    /// mark above `mark`, which the caller must allow for. Cancel safe.
     pub async fn find_mark_past_damage(&self, mark: u64) -> Result<Option<u64>, ReadError> {
         let in_segments = move |core: &Core, group: &Arc<Group>| segment_mark(core, group, mark, OnDamage::Skip);
         self.find(move |inner| find_mark_in_memory(inner, mark), in_segments).await
@@ -33,7 +33,7 @@ impl GroupLog {
         self.find_time_from(0, time_ms).await
     }
 
-    /// The same among the entries from `from` on. Cancel safe.
+    /// Like [`GroupLog::find_time`], for the entries from `from` on. Cancel safe.
     pub async fn find_time_from(&self, from: u64, time_ms: i64) -> Result<Option<u64>, ReadError> {
         let recent = move |inner: &GroupState| Recent {
             found: find_time_in_memory(inner, from, time_ms),
@@ -56,10 +56,10 @@ impl GroupLog {
     }
 }
 
-/// What memory knows about a search.
+/// The result of the in-memory part of a search.
 struct Recent {
     found: Option<u64>,
-    /// Segments may hold an earlier answer.
+    /// Segments may hold an earlier match.
     in_segments: bool,
 }
 
@@ -92,7 +92,7 @@ fn segment_mark(core: &Core, group: &Arc<Group>, mark: u64, damage: OnDamage) ->
         let end = segments[middle].end(&core.store).map_err(|error| corrupt(group, segments[middle].first, error))?;
         if end.mark <= mark || end.last.index < first { low = middle + 1 } else { high = middle }
     }
-    // Of entries that are in no file nobody knows the marks: a search must not pass over them.
+    // The marks of entries in a gap are unknown, so a search must not skip the gap.
     let begins_behind = match segments.get(low) {
         _ if damage == OnDamage::Skip => false,
         Some(next) => next.end(&core.store).map_err(|error| corrupt(group, next.first, error))?.first_mark > mark,

@@ -1,7 +1,7 @@
-//! What all parts of one engine share: the groups, the queue, the ring, the counters, and whether it still works.
+//! The state that all parts of one engine share: the groups, the queue, the ring, the counters and the stop reason.
 //!
-//! Invariants: once stopped, it stays stopped, and says the first reason; the fatal hook is called at most once.
-//! Never writes or reads a file.
+//! Invariants: a stopped engine stays stopped and reports the first reason. The fatal hook is called at most once. This
+//! module never reads or writes a file.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 use std::io;
@@ -29,12 +29,12 @@ use crate::segment::store::SegmentStore;
 use crate::types::{EngineStats, GroupId, RepairSource};
 use crate::vfs::Vfs;
 
-/// Longest rest of the background between two steps.
+/// Longest delay between two maintenance steps.
 const DELAY_MAX: Duration = Duration::from_millis(500);
-/// What the background writes at least in a second, when there is something to write.
+/// Minimum rate of paced maintenance writes.
 const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
 
-/// What a fatal error is reported to: called once, from an engine thread.
+/// Receives a fatal error. Called once, from an engine thread.
 pub type FatalHook = Box<dyn Fn(&str) + Send + Sync>;
 
 /// Counters behind [`EngineStats`].
@@ -64,7 +64,7 @@ impl Stats {
     }
 }
 
-/// What all parts of one engine share.
+/// The shared state of one engine.
 pub(crate) struct Core {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) dir: PathBuf,
@@ -76,26 +76,27 @@ pub(crate) struct Core {
     pub(crate) shared_files: SharedFiles,
     pub(crate) stats: Stats,
     pub(crate) groups: RwLock<HashMap<GroupId, Arc<Group>>>,
-    /// Removed groups of which something may be left. Locked inside `groups`, where both are.
+    /// Removed groups whose files may still exist. Lock order: `groups`, then this.
     pub(crate) removed: Mutex<BTreeSet<GroupId>>,
-    /// What groups stand for that have left. Those that have come back keep their room here, and hold what is left of it themselves.
-    /// Locked inside `removed`, where both are.
+    /// The tombstones of groups that left this node. A group that returned stays listed, to reserve its space in the
+    /// snapshot, but tracks its tombstone in its own state. Lock order: `removed`, then this.
     pub(crate) tombstones: Mutex<ReplicaTombstones>,
     /// Removed groups whose removal is not yet durable.
     pub(crate) removing: Mutex<Vec<Arc<Group>>>,
     jobs: Mutex<VecDeque<Job>>,
-    /// Segments to be rewritten, when there is nothing else to do.
+    /// Queued segment rewrites, which run when maintenance is otherwise idle.
     pub(crate) rewrites: RewriteQueue,
     pub(crate) stopped: OnceLock<(String, io::Error)>,
     pub(crate) hook: OnceLock<FatalHook>,
     /// Where intact copies of damaged entries come from.
     pub(crate) repair_source: OnceLock<Arc<dyn RepairSource>>,
-    /// Stands in for the node where an operation belongs to no group.
+    /// A placeholder group for operations that belong to no group.
     pub(crate) node: Arc<Group>,
 }
 
 impl Core {
-    /// Whether the disk has room for a journal file of that size. One that is larger than usual leaves most of the room to others.
+    /// Whether the disk has space for a journal file of `bytes`. An enlarged file may take at most a quarter of the
+    /// free space.
     pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
         let times = if bytes > self.options.file_bytes { 4 } else { 1 };
         self.vfs.available_bytes(&self.dir).is_ok_and(|free| free / times >= bytes)
@@ -126,7 +127,7 @@ impl Core {
         }
     }
 
-    /// Takes over what recovery found, and queues what was left undone.
+    /// Registers the recovered groups and queues the unfinished removals.
     pub(crate) fn restore(&self, found: BTreeMap<GroupId, GroupState>, written: &Snapshot) {
         let mut groups = self.groups.write();
         for (id, mut inner) in found {
@@ -140,9 +141,9 @@ impl Core {
         }
     }
 
-    /// Background work has just written `bytes` and kept the disk busy for `took`: leaves it to the journal for a
-    /// while, so that it goes about twice as fast as the journal fills; unless the ring is short of files, or other
-    /// work waits behind this.
+    /// Sleeps after a maintenance step that wrote `bytes` in `took`, to leave the disk to the journal. The delay keeps
+    /// maintenance at about twice the journal's fill rate. There is no delay if the ring is short of files or other
+    /// jobs are waiting.
     pub(crate) fn pace_after(&self, took: Duration, bytes: u64) {
         let can_wait = |job: &Job| matches!(job, Job::ReclaimSharedFiles);
         let urgent = self.ring.is_stopping() || self.ring.is_urgent() || !self.jobs.lock().iter().all(can_wait);
@@ -155,7 +156,7 @@ impl Core {
         self.ring.sleep((took * (100 - duty) / duty).max(spread).min(DELAY_MAX));
     }
 
-    /// Counters since it was opened.
+    /// Counters since the engine was opened.
     pub(crate) fn stats(&self) -> EngineStats {
         let stats = &self.stats;
         EngineStats {
@@ -190,24 +191,25 @@ impl Core {
         Group::new(&self.dir, id, inner)
     }
 
-    /// Why nothing works any more, if so.
+    /// Why the engine stopped, if it has.
     pub(crate) fn stopped(&self) -> Option<&str> {
         self.stopped.get().map(|(text, _)| text.as_str())
     }
 
-    /// The error of whoever asks a stopped engine.
+    /// The error that a stopped engine returns to callers.
     pub(crate) fn stopped_error(&self) -> Option<io::Error> {
         self.stopped.get().map(|(text, error)| io::Error::new(error.kind(), text.clone()))
     }
 
-    /// A write or sync failed: nothing is certain about the pages behind it, so nothing is tried again.
+    /// Stops the engine after a failed write or sync. The state of the affected pages is unknown, so nothing is
+    /// retried.
     pub(crate) fn poison(&self, action: &str, error: &io::Error) {
         let text = format!("cannot {action} in {}: {error}", self.dir.display());
         if self.stopped.set((text, clone_error(error))).is_err() {
             return;
         }
         let text = self.stopped().unwrap_or_default();
-        tracing::error!(error = text, "log engine stopped for good; restart the process");
+        tracing::error!(error = text, "the log engine has stopped permanently; restart the process");
         self.queue.close();
         self.rewrites.close();
         self.cancel_jobs();
@@ -223,7 +225,7 @@ impl Core {
         self.ring.wake();
     }
 
-    /// Nothing of what waits will be done: whoever waits for it is told.
+    /// Drops all queued jobs, which fails the callers that wait for them.
     pub(crate) fn cancel_jobs(&self) {
         self.jobs.lock().clear();
     }

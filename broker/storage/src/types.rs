@@ -1,7 +1,7 @@
-//! The words of the log engine: group, position, entry, vote, and what a log looks like from outside.
+//! The log engine's basic types: group, position, entry, vote, and the values that its API exchanges.
 //!
-//! Plain data, no behaviour beyond conversions. Nothing here knows of files, of raft, or of topics: a group is a
-//! number, an entry is bytes with a place in that group's log.
+//! These types do not depend on files, Raft or topics. A group is a number, and an entry is bytes at a position in that
+//! group's log.
 
 use std::future::Future;
 use std::ops::Range;
@@ -9,8 +9,8 @@ use std::pin::Pin;
 
 use bytes::Bytes;
 
-/// Indexes of entries and generations of files are below this. No log gets there, and a file that says so is damaged: so
-/// counting on from what was read never overflows.
+/// Entry indexes and file generations are below this limit. No log reaches it, so a larger value on disk is damage.
+/// Incrementing a value that was read from disk therefore never overflows.
 pub(crate) const INDEX_LIMIT: u64 = 1 << 63;
 
 /// One replicated log on this node. Ids are chosen by the caller.
@@ -23,7 +23,7 @@ impl std::fmt::Display for GroupId {
     }
 }
 
-/// Where an entry stands: the term that wrote it and its index. Ordered by term, then index.
+/// The term and index of an entry. Ordered by term, then index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Position {
     /// Term of the leader that created the entry.
@@ -69,7 +69,7 @@ impl Entry {
     }
 }
 
-/// A raft vote, as stored: the highest term seen, whom it went to, and whether a quorum confirmed that leader.
+/// A stored Raft vote: the highest term seen, the node voted for, and whether a quorum confirmed that leader.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Vote {
     /// Term voted in.
@@ -102,7 +102,7 @@ pub enum ReadMode {
     HeadOnly,
 }
 
-/// One segment file of a group's history, for retention decisions.
+/// One segment of a group's log, for retention decisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {
     /// Index of its first entry.
@@ -123,7 +123,7 @@ pub struct SegmentInfo {
     pub sealed: bool,
 }
 
-/// What takes the place of an entry's payload when its segment is rewritten; all else of the entry stays.
+/// An entry's replacement payload in a segment rewrite. The entry's other fields are kept.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NewPayload {
     /// How many leading bytes make the head.
@@ -132,14 +132,14 @@ pub struct NewPayload {
     pub payload: Bytes,
 }
 
-/// Decides on each entry of a segment, once and in order; `None` = it stays as it is. Called on the background thread: it
-/// must not wait for anything.
+/// Chooses the new payload of each entry of a segment, once and in order; `None` keeps the entry unchanged. Runs on the
+/// maintenance thread and must not block.
 pub type RewriteFn = Box<dyn FnMut(&Entry) -> Option<NewPayload> + Send>;
 
-/// What came of rewriting a segment.
+/// The result of a segment rewrite.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Rewritten {
-    /// Entries with a new payload; with none the segment was left alone.
+    /// Number of entries with a new payload. If zero, the segment was not changed.
     pub entries: u64,
     /// Bytes on disk before.
     pub bytes_before: u64,
@@ -147,8 +147,8 @@ pub struct Rewritten {
     pub bytes_after: u64,
 }
 
-/// Called exactly once, on the journal's thread, when what it was handed in with is durable, or failed for good.
-/// It must be short and must not block: every group's next write waits for it.
+/// Called exactly once, on the journal thread, when its operation is durable or has failed permanently. It must be
+/// short and must not block, because every group's next write waits for it.
 pub type FlushCallback = Box<dyn FnOnce(Result<(), std::io::Error>) + Send>;
 
 /// Counters of one engine since it was opened. Bytes and counts, times in microseconds.
@@ -156,7 +156,7 @@ pub type FlushCallback = Box<dyn FnOnce(Result<(), std::io::Error>) + Send>;
 pub struct EngineStats {
     /// Durable flushes of the journal.
     pub syncs: u64,
-    /// Those of them that went past the page cache: one trip to the disk instead of a write and a sync.
+    /// The flushes that used direct I/O: one disk operation instead of a write and a sync.
     pub direct_writes: u64,
     /// Bytes written to the journal.
     pub journal_bytes: u64,
@@ -168,11 +168,11 @@ pub struct EngineStats {
     pub files: u64,
     /// Bytes moved from the journal into segments.
     pub retired_bytes: u64,
-    /// Bytes written into segments that took the place of older ones.
+    /// Bytes written by segment rewrites.
     pub rewritten_bytes: u64,
-    /// Bytes of entries in journal files that became segments as they were.
+    /// Bytes of entries in journal files that were promoted to segments.
     pub promoted_bytes: u64,
-    /// Bytes of uncommitted entries written again at the journal's head so that an old file could be recycled.
+    /// Bytes of entries appended to the journal again, to recycle an old file or to repair them.
     pub relocated_bytes: u64,
     /// Bytes held by the tail cache.
     pub cache_bytes: u64,
@@ -184,32 +184,32 @@ pub struct EngineStats {
     pub sync_us_total: u64,
     /// Times the writer had to wait for a free journal file.
     pub stalls: u64,
-    /// Damaged entries that are whole again.
+    /// Damaged entries that were repaired.
     pub repaired: u64,
 }
 
-/// Entries whose stored bytes are damaged.
+/// A request for copies of damaged entries.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RepairRequest {
     /// The group.
     pub group: GroupId,
     /// Their indexes.
     pub indexes: Range<u64>,
-    /// Their term; `None` when it is lost, too. Then only committed entries will do.
+    /// Their term, or `None` if it is lost too. In that case only committed entries are accepted.
     pub term: Option<u64>,
 }
 
-/// What another replica has of them.
+/// One replica's response to a [`RepairRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairData {
-    /// Entries from the first wanted one on, without a gap; perhaps not all.
+    /// Contiguous entries from the first requested index. May be fewer than requested.
     pub entries: Vec<Entry>,
-    /// Index up to which that replica knows its log as committed.
+    /// The last index that the replica knows to be committed.
     pub committed: u64,
 }
 
-/// The other replicas.
+/// Fetches copies of entries from the other replicas.
 pub trait RepairSource: Send + Sync + 'static {
-    /// Asks them all; answers within a few seconds with what those that answered have.
+    /// Sends the request to all other replicas. Resolves within a few seconds, with the responses received by then.
     fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>>;
 }

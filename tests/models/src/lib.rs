@@ -1,18 +1,18 @@
-//! Busbar's lock-heavy pieces under [`shuttle`]: a scheduler of its own runs their threads and tasks in thousands of
-//! different orders, and a wakeup that gets lost shows as a deadlock.
+//! Models of Busbar's lock-heavy components under [`shuttle`]. Its scheduler runs their threads and tasks in thousands
+//! of different orders, so a lost wakeup shows up as a deadlock.
 //!
-//! The pieces are the very files that ship, taken by `build.rs` and compiled once more: only here `tokio` and `parking_lot` are the names of this
-//! crate, which has shuttle's types under them. So the product has no switch for it, and a model can't drift away from the
-//! code.
+//! `build.rs` copies the shipped source files, and this crate compiles them again. Here `tokio` and `parking_lot` are
+//! aliases of this crate, which provides shuttle's types under those names. So the product needs no test switch, and a
+//! model cannot drift from the code.
 //!
-//! | model | piece |
+//! | model | component |
 //! |---|---|
-//! | [`channels`] | the broker's channel: senders, places, wakers |
-//! | [`queues`] | what waits for the journal's writer: its cap, and who is let in |
-//! | [`caches`] | the tail cache's count of bytes, while entries are added, dropped and evicted |
-//! | [`rooms`] | a producer's room for records, and the share of stuck partitions |
+//! | [`channels`] | the broker's channel: senders, capacity and wakers |
+//! | [`queues`] | the journal writer's queue: its cap and its admission |
+//! | [`caches`] | the tail cache's byte count, while entries are added, dropped and evicted |
+//! | [`buffer_pools`] | a producer's buffer pool, and the share of stalled partitions |
 //!
-//! Not modelled: time (nothing times out, so that whoever waits must be woken) and the memory order of atomics.
+//! Not modelled: time (nothing times out, so every waiter must be woken) and the memory ordering of atomics.
 
 extern crate self as parking_lot;
 extern crate self as tokio;
@@ -21,7 +21,7 @@ mod locks;
 pub mod models;
 
 pub use locks::{Condvar, Mutex, MutexGuard};
-pub use models::{caches, channels, queues, rooms};
+pub use models::{buffer_pools, caches, channels, queues};
 
 /// As in tokio.
 pub mod sync {

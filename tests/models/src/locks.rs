@@ -1,5 +1,5 @@
-//! `parking_lot`'s mutex and condition variable over shuttle's: no poisoning, and waiting borrows the guard. A wait with a
-//! deadline never reaches it.
+//! The `parking_lot` mutex and condition variable API on top of shuttle: no poisoning, and waits borrow the guard.
+//! Timed waits never time out.
 
 use std::{
     ops::{Deref, DerefMut},
@@ -17,18 +17,18 @@ pub struct Mutex<T>(model::Mutex<T>);
 pub struct MutexGuard<'a, T>(Option<model::MutexGuard<'a, T>>);
 
 impl<T> Mutex<T> {
-    /// A free mutex.
+    /// An unlocked mutex.
     pub fn new(value: T) -> Self {
         Self(model::Mutex::new(value))
     }
 
-    /// Waits for it.
+    /// Blocks until the mutex is acquired.
     pub fn lock(&self) -> MutexGuard<'_, T> {
         MutexGuard(self.0.lock().ok())
     }
 }
 
-const HELD: &str = "a guard holds its mutex, and no model goes on after a panic";
+const HELD: &str = "a guard holds its mutex, and no model continues after a panic";
 
 impl<T> Deref for MutexGuard<'_, T> {
     type Target = T;
@@ -53,7 +53,7 @@ pub struct Condvar(model::Condvar);
 pub struct WaitTimeoutResult;
 
 impl WaitTimeoutResult {
-    /// Never.
+    /// Always false.
     pub fn timed_out(&self) -> bool {
         false
     }
@@ -65,19 +65,19 @@ impl Condvar {
         Self::default()
     }
 
-    /// Gives the mutex up until it is notified.
+    /// Releases the mutex and waits for a notification.
     pub fn wait<T>(&self, guard: &mut MutexGuard<'_, T>) {
         let held = guard.0.take().expect(HELD);
         guard.0 = self.0.wait(held).ok();
     }
 
-    /// The same: time does not pass.
+    /// Like [`Condvar::wait`]: time does not pass in a model.
     pub fn wait_until<T>(&self, guard: &mut MutexGuard<'_, T>, _until: Instant) -> WaitTimeoutResult {
         self.wait(guard);
         WaitTimeoutResult
     }
 
-    /// The same: time does not pass.
+    /// Like [`Condvar::wait`]: time does not pass in a model.
     pub fn wait_for<T>(&self, guard: &mut MutexGuard<'_, T>, _wait: Duration) -> WaitTimeoutResult {
         self.wait(guard);
         WaitTimeoutResult

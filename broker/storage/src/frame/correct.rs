@@ -1,23 +1,23 @@
-//! One wrong byte, put right by the checksum that it fails.
+//! Single-byte error correction by CRC.
 //!
-//! A CRC is linear: how far it is off depends only on where a byte is wrong and on what was added to it. So going back
-//! from the difference, byte by byte, finds the place, if one byte is all that is wrong.
+//! A CRC is linear: the difference between the stored and the computed checksum depends only on the error's position
+//! and value. Running the CRC backwards from that difference finds the position, if only one byte is wrong.
 //!
-//! A header is corrected only when all else of it fits: the checksum, the file's tag, the frame before. Together they
-//! are far too much to come about by chance, so what is corrected is what stood there, and no guess. A payload has
-//! nothing but its checksum: one that a single bit *could* put right has rotted and was not torn, and that is all that
-//! is concluded from it. The right bytes come from another replica.
+//! A header is corrected only if its checksum, the file's tag and the link to the previous frame all match afterwards.
+//! That is too unlikely to happen by chance, so the result is the original header. A payload has only its checksum. If
+//! one flipped bit *could* explain a mismatch, the payload counts as bit rot and not as a torn write, but it is not
+//! corrected. Its correct bytes come from another replica.
 
 use super::{FileSalt, HEADER, decode, u32_at};
 
-/// Longest payload that is looked at: in longer ones a place is found by chance too often.
+/// The longest payload that is tested for bit rot. Longer payloads match by chance too often.
 const PAYLOAD_MAX: usize = 64 << 10;
-/// Disks write at least this many bytes whole, or none of them.
+/// Disks write at least this many bytes atomically.
 const SECTOR: u64 = 512;
 
-/// The CRC-32 of each single byte (polynomial of IEEE 802.3, reflected), as it adds to what comes before it.
+/// The CRC-32 lookup table (IEEE 802.3 polynomial, reflected).
 const TABLE: [u32; 256] = table();
-/// The byte whose entry in [`TABLE`] has this highest byte: each occurs once.
+/// Maps the highest byte of a [`TABLE`] entry, which is unique, to that entry's index.
 const BY_HIGHEST: [u8; 256] = by_highest();
 
 const fn table() -> [u32; 256] {
@@ -45,8 +45,8 @@ const fn by_highest() -> [u8; 256] {
     bytes
 }
 
-/// The places in `len` bytes where one wrong byte makes their checksum differ by `difference`, the last one first, and
-/// what is to be added (xor) there.
+/// The single-byte errors in `len` bytes that would change their checksum by `difference`, as (position, xor mask),
+/// last position first.
 fn wrong_bytes(len: usize, difference: u32) -> impl Iterator<Item = (usize, u8)> {
     let mut rest = difference;
     (0..len).rev().filter_map(move |at| {
@@ -58,8 +58,7 @@ fn wrong_bytes(len: usize, difference: u32) -> impl Iterator<Item = (usize, u8)>
     })
 }
 
-/// The header that stood at `pos` of `place` behind the frame with header crc `prev` (`None` = not known), when exactly
-/// one of its bytes is wrong now.
+/// Corrects a header at `pos` in which exactly one byte is wrong. `prev` is the previous frame's header crc, if known.
 pub(crate) fn correct_header(raw: &[u8], salt: &FileSalt, pos: u64, prev: Option<u32>) -> Option<[u8; HEADER]> {
     let raw: [u8; HEADER] = raw.get(..HEADER)?.try_into().ok()?;
     let difference = salt.crc(pos, &raw[4..]) ^ u32_at(&raw, 0);
@@ -74,7 +73,7 @@ pub(crate) fn correct_header(raw: &[u8], salt: &FileSalt, pos: u64, prev: Option
     })
 }
 
-/// The bytes with this checksum, when one of them is wrong now. Only for a few of them: see the module.
+/// Corrects one wrong byte in `bytes`. Only for short inputs, because long ones match by chance.
 pub(crate) fn correct_short(bytes: &[u8], crc: u32) -> Option<Vec<u8>> {
     let (at, byte) = wrong_bytes(bytes.len(), crc32fast::hash(bytes) ^ crc).next()?;
     let mut right = bytes.to_vec();
@@ -82,9 +81,12 @@ pub(crate) fn correct_short(bytes: &[u8], crc: u32) -> Option<Vec<u8>> {
     Some(right)
 }
 
-/// Whether the payload at `pos` of its file was whole once: all but one of its bits are as they were, and no torn write
-/// leaves that behind. One may: where a sector that never came holds but one byte of the payload, or zeros but for one.
-/// By chance another bit explains one in 8,000 torn payloads of 64 KiB. If any other byte would do, it were one in 250.
+/// Whether one flipped bit explains the checksum mismatch of the payload at file offset `pos`, which means that the
+/// payload was once intact.
+///
+/// A torn write can look the same if the unwritten sector holds only one payload byte, or zeros except for one; those
+/// cases return false. By chance, one flipped bit explains 1 in 8,000 torn payloads of 64 KiB. Accepting any wrong byte
+/// would raise that to 1 in 250.
 pub(crate) fn is_bit_rot(payload: &[u8], pos: u64, crc: u32) -> bool {
     if payload.len() > PAYLOAD_MAX {
         return false;
@@ -95,7 +97,7 @@ pub(crate) fn is_bit_rot(payload: &[u8], pos: u64, crc: u32) -> bool {
             return false;
         }
         let before = ((pos + at as u64) % SECTOR) as usize;
-        // A sector that begins with the frame's header did come.
+        // The sector that holds the frame's header was written.
         let Some(start) = at.checked_sub(before) else { return true };
         let sector = &payload[start..payload.len().min(start + SECTOR as usize)];
         sector.len() > 1 && sector.iter().any(|byte| *byte != 0)
@@ -109,7 +111,7 @@ mod tests {
     use crate::types::GroupId;
 
     #[test]
-    fn any_wrong_byte_of_a_header_is_put_right() {
+    fn any_wrong_byte_of_a_header_is_corrected() {
         let salt = FileSalt::journal(3, 77);
         let head = FrameHeader {
             len: 5,
@@ -130,9 +132,13 @@ mod tests {
         let mut raw = right;
         raw[20] ^= 1;
         assert_eq!(correct_header(&raw, &salt, 4096, None), Some(right));
-        assert_eq!(correct_header(&raw, &salt, 4096, Some(1)), None, "behind another frame");
-        assert_eq!(correct_header(&raw, &salt, 4104, Some(12345)), None, "at another place");
-        assert_eq!(correct_header(&raw, &FileSalt::journal(3, 76), 4096, Some(12345)), None, "of an earlier use");
+        assert_eq!(correct_header(&raw, &salt, 4096, Some(1)), None, "after another frame");
+        assert_eq!(correct_header(&raw, &salt, 4104, Some(12345)), None, "at another offset");
+        assert_eq!(
+            correct_header(&raw, &FileSalt::journal(3, 76), 4096, Some(12345)),
+            None,
+            "from an earlier generation"
+        );
         raw[60] ^= 1;
         assert_eq!(correct_header(&raw, &salt, 4096, Some(12345)), None, "two wrong bytes");
         assert_eq!(correct_header(&[0; HEADER], &salt, 4096, Some(12345)), None);
@@ -140,7 +146,7 @@ mod tests {
     }
 
     #[test]
-    fn a_rotten_payload_is_told_from_a_torn_one() {
+    fn bit_rot_is_distinguished_from_a_torn_write() {
         let right: Vec<u8> = (0..5000u32).map(|n| ((n * n) >> 3) as u8).collect();
         let crc = crc32fast::hash(&right);
         for at in (0..right.len()).step_by(37) {
@@ -155,18 +161,18 @@ mod tests {
     }
 
     #[test]
-    fn a_sector_that_never_came_is_torn_though_one_byte_is_wrong() {
+    fn an_unwritten_sector_is_torn_even_if_only_one_byte_differs() {
         let mut right = vec![7; 1025];
         let crc = crc32fast::hash(&right);
         right[1024] ^= 0x10;
         assert!(!is_bit_rot(&right, 4096, crc), "the last byte has a sector of its own");
-        assert!(is_bit_rot(&right, 4095, crc), "it has company that did come");
+        assert!(is_bit_rot(&right, 4095, crc), "other bytes of its sector were written");
         let mut zeros = vec![7; 512];
         zeros.resize(1024, 0);
         zeros[700] = 1;
         let crc = crc32fast::hash(&zeros);
         zeros[700] = 0;
         assert!(!is_bit_rot(&zeros, 4096, crc));
-        assert!(is_bit_rot(&zeros, 4096 + 300, crc), "a part of its sector did come");
+        assert!(is_bit_rot(&zeros, 4096 + 300, crc), "part of its sector was written");
     }
 }

@@ -1,17 +1,17 @@
-//! The frame: the one record format of journal and segments.
+//! The frame: the record format of both the journal and the segments.
 //!
-//! All numbers little-endian; a frame starts at a multiple of 8 and is zero-padded to one.
+//! All numbers are little-endian. A frame starts at a multiple of 8 and is zero-padded to a multiple of 8.
 //!
 //! ```text
 //!  off size field
-//!    0   4  header crc   CRC-32 of (place seed, position in the file, bytes 4..72)
+//!    0   4  header crc   CRC-32 of (file salt, position in the file, bytes 4..72)
 //!    4   4  prev         header crc of the frame before it in this file (of the file header, for the first)
 //!    8   4  tag          low half of the file's generation (journal) or first index (segment)
 //!   12   4  synced / 8   how far this file was durable when the frame was written (journal; 0 in segments)
 //!   16   4  len          payload bytes
 //!   20   4  payload crc  CRC-32 of the payload alone: computed once, valid in journal and segment
 //!   24   1  kind         see [`Kind`]
-//!   25   1  flavour      the caller's kind for entries; flags for other kinds
+//!   25   1  subtype      the caller's kind for entries; flags for other kinds
 //!   26   2  zero
 //!   28   4  head len     leading payload bytes that make the head
 //!   32   8  group
@@ -22,9 +22,9 @@
 //!   72  len payload, then zeros up to a multiple of 8
 //! ```
 //!
-//! Invariants: a frame is accepted only in the file generation, at the position and behind the frame it was written
-//! for, so recycled, misplaced or reordered blocks never pass. Lengths are checked against the file's end before
-//! anything is read or allocated by them.
+//! Invariants: a frame is accepted only in the file generation, at the offset and after the frame that it was written
+//! for, so recycled, misplaced or reordered blocks never pass. Lengths are checked against the file's end before they
+//! are used to read or allocate.
 
 use bytes::Bytes;
 
@@ -37,17 +37,17 @@ pub(crate) const HEADER: usize = 72;
 /// Frames start at multiples of this.
 pub(crate) const ALIGN: usize = 8;
 
-/// What a frame says.
+/// The type of a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub(crate) enum Kind {
     /// A new entry.
     Entry = 1,
-    /// An entry written again because its first place is about to be recycled.
+    /// An entry written again, because its old file is about to be recycled or its old copy is damaged.
     Relocated = 2,
-    /// Entries above `index` are dropped (all of them when flavour is 0); term and mark are those of `index`.
+    /// Drops the entries above `index` (all entries if the subtype is 0). Term and mark are those of entry `index`.
     Truncate = 3,
-    /// A vote: term, node in `index`, flavour 1 when committed.
+    /// A vote: the term, the node in `index`, and subtype 1 if committed.
     Vote = 4,
     /// Committed position.
     Committed = 5,
@@ -55,11 +55,11 @@ pub(crate) enum Kind {
     Purge = 6,
     /// Entries up to the segment end in the payload now live in segments.
     Retired = 7,
-    /// The group is removed: for good, or, flavour 1, it lives on elsewhere.
+    /// The group is removed: permanently, or with a replica tombstone if the subtype is 1.
     Remove = 8,
-    /// A removed group's files are gone.
+    /// A removed group's files are deleted.
     Forget = 9,
-    /// Journal files up to generation `index` hold nothing that is needed.
+    /// Journal files up to generation `index` can be recycled.
     Freed = 10,
     /// The engine was opened for the `index`-th time.
     Opened = 11,
@@ -82,7 +82,7 @@ impl Kind {
     }
 }
 
-/// What ties a frame to its file: mixed into every checksum.
+/// Binds a frame to its file: mixed into every header checksum.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileSalt {
     seed: u32,
@@ -90,22 +90,22 @@ pub(crate) struct FileSalt {
 }
 
 impl FileSalt {
-    /// A journal file: `slot` names the file, `generation` its current use.
+    /// The salt of a journal file: `slot` identifies the file and `generation` its current use.
     pub(crate) fn journal(slot: u32, generation: u64) -> FileSalt {
         FileSalt { seed: digest(b"journal.", slot.into(), generation), tag: generation as u32 }
     }
 
-    /// A segment file.
+    /// The salt of a segment file.
     pub(crate) fn segment(group: GroupId, first: u64) -> FileSalt {
         FileSalt { seed: digest(b"segment.", group.0, first), tag: first as u32 }
     }
 
-    /// What marks this file's frames at first sight.
+    /// The tag in each of this file's frames, which can be checked without computing a checksum.
     pub(crate) fn tag(&self) -> u32 {
         self.tag
     }
 
-    /// Checksum of bytes that stand at `pos` in this file.
+    /// The checksum of `bytes` at offset `pos` of this file.
     pub(crate) fn crc(&self, pos: u64, bytes: &[u8]) -> u32 {
         let mut hasher = crc32fast::Hasher::new_with_initial(self.seed);
         hasher.update(&pos.to_le_bytes());
@@ -122,7 +122,7 @@ fn digest(what: &[u8; 8], a: u64, b: u64) -> u32 {
     hasher.finalize()
 }
 
-/// A frame without its payload, and without what the place adds.
+/// The fields of a frame header that do not depend on where the frame is stored.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FrameHeader {
     pub(crate) kind: Kind,
@@ -137,7 +137,7 @@ pub(crate) struct FrameHeader {
     pub(crate) time_ms: i64,
 }
 
-/// A frame header as read: the head plus the chain it stands in.
+/// A frame header as read from disk, with its links in the checksum chain.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct DecodedHeader {
     pub(crate) head: FrameHeader,
@@ -149,7 +149,7 @@ pub(crate) struct DecodedHeader {
 }
 
 impl FrameHeader {
-    /// A frame with neither payload nor numbers.
+    /// A header without payload whose other fields are zero.
     pub(crate) fn bare(kind: Kind, group: GroupId) -> FrameHeader {
         FrameHeader {
             kind,
@@ -165,7 +165,7 @@ impl FrameHeader {
         }
     }
 
-    /// The frame of an entry; hashes the payload.
+    /// The header for an entry. Computes the payload checksum.
     pub(crate) fn of_entry(kind: Kind, group: GroupId, entry: &Entry) -> FrameHeader {
         FrameHeader {
             kind,
@@ -199,7 +199,7 @@ impl FrameHeader {
         size_of(self.len as usize)
     }
 
-    /// The header's bytes at `pos` of `place`, behind the frame whose header crc is `prev`.
+    /// Encodes the header for offset `pos` of a file, after the frame whose header crc is `prev`.
     pub(crate) fn encode(&self, salt: &FileSalt, pos: u64, prev: u32, synced: u64) -> [u8; HEADER] {
         let mut b = [0; HEADER];
         b[4..8].copy_from_slice(&prev.to_le_bytes());
@@ -236,7 +236,7 @@ pub(crate) fn crc_of(header: &[u8; HEADER]) -> u32 {
     u32_at(header, 0)
 }
 
-/// Reads a header; `None` when the bytes are not a frame of this place at this position. The payload is not looked at.
+/// Decodes a header. Returns `None` unless the bytes were written for this file and offset. Does not check the payload.
 pub(crate) fn decode(bytes: &[u8], salt: &FileSalt, pos: u64) -> Option<DecodedHeader> {
     let b = bytes.get(..HEADER)?;
     if u32_at(b, 8) != salt.tag || u32_at(b, 0) != salt.crc(pos, &b[4..]) {
@@ -260,14 +260,14 @@ pub(crate) fn decode(bytes: &[u8], salt: &FileSalt, pos: u64) -> Option<DecodedH
     Some(DecodedHeader { head, crc: u32_at(b, 0), prev: u32_at(b, 4), synced: u64::from(u32_at(b, 12)) * ALIGN as u64 })
 }
 
-/// A little-endian u32; the caller made sure it is there.
+/// Reads a little-endian u32. The caller has checked the bounds.
 pub(crate) fn u32_at(b: &[u8], at: usize) -> u32 {
     let mut raw = [0; 4];
     raw.copy_from_slice(&b[at..at + 4]);
     u32::from_le_bytes(raw)
 }
 
-/// A little-endian u64; the caller made sure it is there.
+/// Reads a little-endian u64. The caller has checked the bounds.
 pub(crate) fn u64_at(b: &[u8], at: usize) -> u64 {
     let mut raw = [0; 8];
     raw.copy_from_slice(&b[at..at + 8]);

@@ -1,4 +1,4 @@
-//! Frames: golden bytes, round trips, and every flipped bit refused.
+//! Frame tests: golden bytes, round trips, and rejection of every flipped bit.
 
 use proptest::prelude::*;
 
@@ -10,7 +10,7 @@ fn sample() -> (FrameHeader, Bytes) {
     (FrameHeader::of_entry(Kind::Entry, GroupId(0x0102), &entry), payload)
 }
 
-/// The bytes on disk are a promise: this is what version 1 wrote.
+/// The on-disk format must not change: these are the bytes of version 1.
 #[test]
 fn golden_header() {
     let (head, _) = sample();

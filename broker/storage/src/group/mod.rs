@@ -16,14 +16,14 @@ pub(crate) mod repair_backoff;
 pub(crate) mod slots;
 pub(crate) mod state;
 
-/// One group: its state, its history, and whoever waits for it.
+/// One group's log state, segments and waiters.
 pub(crate) struct Group {
     pub(crate) id: GroupId,
     pub(crate) inner: Mutex<GroupState>,
     pub(crate) segments: SegmentSet,
-    /// Signalled when something became durable, was cut, or failed for good.
+    /// Notified after a sync, a truncation or a permanent failure.
     pub(crate) changed: Notify,
-    /// Held while damage is mended.
+    /// Locked for the duration of a repair.
     pub(crate) repair_backoff: tokio::sync::Mutex<RepairBackoff>,
     /// See [`crate::GroupLog::copied`].
     pub(crate) copied: AtomicU64,

@@ -3,12 +3,12 @@
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
-/// Between two attempts for the same entries, when the last one was in vain: at first, and at most.
+/// The first delay after a failed repair. It doubles up to [`DELAY_MAX`].
 const DELAY_MIN: Duration = Duration::from_secs(1);
 
 const DELAY_MAX: Duration = Duration::from_secs(60);
 
-/// Entries that were looked after in vain.
+/// A range of entries whose repair failed.
 #[derive(Debug)]
 struct FailedRepair {
     indexes: Range<u64>,
@@ -16,7 +16,7 @@ struct FailedRepair {
     delay: Duration,
 }
 
-/// How a group's mending went. What can't be mended now must not keep anything else from it.
+/// A group's failed repairs. A range that cannot be repaired now must not delay the repair of other ranges.
 #[derive(Debug, Default)]
 pub(crate) struct RepairBackoff(Vec<FailedRepair>);
 
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_nobody_has_keeps_nothing_else_from_being_mended() {
+    fn a_failed_repair_delays_only_its_own_range() {
         let mut backoff = RepairBackoff::default();
         backoff.record(5..6, false);
         backoff.record(20..40, false);

@@ -4,13 +4,14 @@ use std::collections::VecDeque;
 
 use crate::frame::size_of;
 
-/// Where in the journal an entry is, or that it is lost: in no file any more. 40 bytes, one for each entry the journal holds.
+/// The location of an entry in the journal, or a marker that the entry is lost. Costs 40 bytes per entry in the
+/// journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Slot {
     pub(crate) term: u64,
     pub(crate) mark: u64,
     pub(crate) time_ms: i64,
-    /// Low half of the file's generation; 0 when no file has it.
+    /// Low half of the file's generation; 0 for a lost entry.
     pub(crate) tag: u32,
     /// Position of the frame, in units of 8 bytes.
     pos8: u32,
@@ -23,12 +24,12 @@ impl Slot {
         Slot { term, mark, time_ms, tag: generation as u32, pos8: (pos / 8) as u32, len }
     }
 
-    /// An entry that no file has. Its mark and time are at most these.
+    /// The slot of an entry that is in no file. `mark` and `time_ms` are upper bounds.
     pub(crate) fn lost(term: u64, mark: u64, time_ms: i64) -> Slot {
         Slot::new(0, 0, (term, mark, time_ms), 0)
     }
 
-    /// True when no file has it.
+    /// Whether the entry is in no file.
     pub(crate) fn is_lost(&self) -> bool {
         self.tag == 0
     }
@@ -44,7 +45,7 @@ impl Slot {
     }
 }
 
-/// The run of entries that live in the journal.
+/// The slots of the contiguous entries that live in the journal.
 #[derive(Debug, Default)]
 pub(crate) struct Slots {
     pub(crate) base: u64,
@@ -74,13 +75,14 @@ impl Slots {
         self.run.get_mut(usize::try_from(index.checked_sub(self.base)?).ok()?)
     }
 
-    /// Entry `index` has moved from the file `from`, unless it was cut or replaced meanwhile; true if so.
+    /// Points entry `index` from the file `from` to `slot`. Returns false if the entry was truncated or replaced
+    /// meanwhile.
     pub(crate) fn moved(&mut self, index: u64, from: u32, slot: Slot) -> bool {
         let Some(here) = self.get_mut(index).filter(|here| here.tag == from && here.term == slot.term) else {
             return false;
         };
         let before = std::mem::replace(here, slot).size();
-        self.bytes = self.bytes - before + slot.size(); // a copy from elsewhere may have another length
+        self.bytes = self.bytes - before + slot.size(); // another replica's copy may differ in length
         true
     }
 
@@ -90,8 +92,8 @@ impl Slots {
     }
 
     pub(super) fn push(&mut self, slot: Slot) {
-        // Of lost entries at the log's end nothing told how old they are at most: now this one does. Else their segment would
-        // never be past its retention.
+        // Lost entries at the log's end have no upper bound on their time until this entry gives them one. Without it,
+        // retention would never delete their segment.
         let lost = self.run.iter_mut().rev().take_while(|before| before.is_lost() && before.time_ms == i64::MAX);
         lost.for_each(|before| before.time_ms = slot.time_ms);
         self.bytes += slot.size();
@@ -105,7 +107,7 @@ impl Slots {
         }
     }
 
-    /// Keeps indexes from `base` on; an emptied run starts there.
+    /// Keeps indexes from `base` on. If none remain, the run restarts at `base`.
     pub(super) fn drop_below(&mut self, base: u64) {
         while self.base < base {
             match self.run.pop_front() {

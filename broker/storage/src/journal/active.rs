@@ -1,4 +1,4 @@
-//! Where the journal is written: the newest file, and how far it is filled. Decides nothing about what is written.
+//! The active journal file and the write position in it.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::file::JournalFile;
 use super::header::FileHeader;
 use crate::frame::{FileSalt, FrameHeader, size_of};
 
-/// Where the writer stands.
+/// The writer's position in the newest file.
 pub(crate) struct Active {
     pub(crate) file: Arc<JournalFile>,
     pub(crate) header: FileHeader,
@@ -20,13 +20,13 @@ pub(crate) struct Active {
     pub(crate) prev: u32,
     /// Everything below is durable.
     pub(crate) synced: u64,
-    /// For small batches, where the file system can do that.
+    /// Direct I/O for small batches, if the file system supports it.
     pub(crate) direct: Option<Direct>,
 }
 
 impl Active {
-    /// The frame that fills the last block, where blocks are written directly and end in the middle. Never so long that
-    /// it takes the room which the seal needs.
+    /// The Pad frame that fills the current block, if direct I/O is on and the position is unaligned. It never takes
+    /// the space that the seal needs.
     pub(crate) fn padding(&self) -> Option<(FrameHeader, Bytes)> {
         self.direct.as_ref()?;
         let end = (self.pos + size_of(0)).next_multiple_of(BLOCK);
@@ -34,7 +34,7 @@ impl Active {
         fits.then(|| pad_of(end - self.pos))
     }
 
-    /// True when not even the smallest frame fits in front of the seal.
+    /// Whether not even the smallest frame fits before the seal.
     pub(crate) fn is_full(&self) -> bool {
         self.pos + 2 * size_of(0) > self.file.bytes
     }

@@ -1,5 +1,5 @@
-//! What goes to the journal in one vectored write: frame headers and small payloads gathered, large payloads by
-//! reference.
+//! One vectored journal write. Frame headers and small payloads are copied into an arena; large payloads are
+//! referenced.
 
 use std::io::IoSlice;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ enum Piece {
     Payload(Bytes),
 }
 
-/// Entries of one operation that got their place in this batch.
+/// The entries of one operation that this batch writes, with their slots.
 pub(crate) struct Placed {
     pub(crate) group: Arc<Group>,
     pub(crate) epoch: u64,
@@ -30,28 +30,28 @@ pub(crate) struct Placed {
     pub(crate) cost: usize,
 }
 
-/// An entry that moved to the journal's head.
+/// An entry that this batch relocates.
 pub(crate) struct Moved {
     pub(crate) group: Arc<Group>,
     pub(crate) index: u64,
     /// Tag of the file it left.
     pub(crate) from: u32,
     pub(crate) slot: Slot,
-    /// It was damaged there, and is whole here.
+    /// The entry was damaged, and this copy is intact.
     pub(crate) repaired: bool,
 }
 
-/// What an operation means once it is durable.
+/// The state change to apply once an operation is durable.
 pub(crate) enum Effect {
-    /// Entries below this index.
+    /// The entries below this index are durable.
     Entries(u64),
     Cut,
-    /// Entries below this index are gone.
+    /// The entries below this index are purged.
     Purge(u64),
     Retired(SegmentEnd),
     Remove,
     Freed(u64),
-    /// Nothing is left of a removed group.
+    /// A removed group's files are deleted.
     Forgotten,
     Nothing,
 }
@@ -64,10 +64,10 @@ pub(crate) struct Finished {
     pub(crate) done: Option<FlushCallback>,
 }
 
-/// See the module.
+/// The frames of the next write, and the state changes that follow it.
 #[derive(Default)]
 pub(crate) struct Batch {
-    /// Where in the file it begins.
+    /// The file offset of the batch.
     pub(crate) start: u64,
     pieces: Vec<Piece>,
     arena: Vec<u8>,
@@ -76,9 +76,9 @@ pub(crate) struct Batch {
     pub(crate) placed: Vec<Placed>,
     pub(crate) moved: Vec<Moved>,
     pub(crate) finished: Vec<Finished>,
-    /// Queue bytes this batch gives back.
+    /// Queue budget to release once the batch is written.
     pub(crate) released: usize,
-    /// Somebody waits for it.
+    /// A caller waits for the batch to be durable.
     pub(crate) sync: bool,
 }
 
@@ -116,7 +116,7 @@ impl Batch {
             .collect()
     }
 
-    /// Empties it, keeping the memory unless it grew unusually large.
+    /// Clears the batch. Keeps the arena's memory unless it grew unusually large.
     pub(crate) fn restart(&mut self, start: u64) {
         let mut arena = std::mem::take(&mut self.arena);
         arena.clear();

@@ -1,9 +1,9 @@
-//! Writing a small batch past the page cache, durable when the write returns: one trip to the disk instead of two,
-//! and no page to read first when the cache has dropped it.
+//! Writes a small batch with direct I/O, durable on return. That takes one disk operation instead of two, and never has
+//! to read an evicted page first.
 //!
-//! Such a write begins and ends at a block boundary and comes from aligned memory. The writer fills the batch up to
-//! the boundary with a frame of its own ([`crate::frame::Kind::Pad`]), so a block that holds something durable is
-//! never written again: a write that tears can't touch what was acknowledged.
+//! A direct write must be block-aligned in the file and in memory. The writer pads each batch to a block boundary
+//! ([`crate::frame::Kind::Pad`]), so a block with durable data is never written again and a torn write cannot damage
+//! acknowledged data.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -16,10 +16,10 @@ use crate::vfs::VfsFile;
 
 /// Unit and alignment of direct I/O.
 pub(crate) const BLOCK: u64 = 4096;
-/// Larger batches go through the page cache: their cost is the bytes, not the trips.
+/// Larger batches go through the page cache, because their cost depends on bytes and not on the number of operations.
 const DIRECT_MAX: usize = 64 << 10;
 
-/// A frame of `size` bytes that says nothing; at most a header more than a block.
+/// A Pad frame of `size` bytes. `size` is at most one block plus a header.
 pub(crate) fn pad_of(size: u64) -> (FrameHeader, Bytes) {
     let zeros = Bytes::from_static(&[0; BLOCK as usize]).slice(..size as usize - HEADER);
     let (len, payload_crc) = (zeros.len() as u32, crc32fast::hash(&zeros));
@@ -41,18 +41,18 @@ impl Direct {
         Direct { file, memory, base }
     }
 
-    /// True when a batch of `len` bytes at `pos` can and should go this way.
+    /// Whether a batch of `len` bytes at `pos` is aligned and small enough for a direct write.
     pub(crate) fn takes(pos: u64, len: usize) -> bool {
         len <= DIRECT_MAX && pos.is_multiple_of(BLOCK) && (len as u64).is_multiple_of(BLOCK)
     }
 
-    /// True when a failed write only says that this device or file system does not take writes of this kind: nothing
-    /// is uncertain then, and the same bytes can go through the page cache.
+    /// Whether the error only means that the device or file system does not support direct writes. No data is in doubt
+    /// then, and the write can be repeated through the page cache.
     pub(crate) fn is_unsupported(error: &io::Error) -> bool {
         matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported)
     }
 
-    /// Writes `slices` at `pos`, durably; [`Direct::takes`] said that it can.
+    /// Writes `slices` durably at `pos`. The caller has checked [`Direct::takes`].
     pub(crate) fn write(&mut self, slices: &[IoSlice<'_>], pos: u64) -> io::Result<()> {
         let buf = &mut self.memory[self.base..];
         let mut at = 0;

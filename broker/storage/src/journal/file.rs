@@ -1,4 +1,4 @@
-//! A file of the journal: what is known of one in use, and of one that is free. Never reads or writes it.
+//! The in-memory descriptions of journal files, both in use and spare. Does no I/O.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -22,17 +22,17 @@ pub(crate) struct JournalFile {
     pub(crate) file: Arc<dyn VfsFile>,
     /// Groups that have entries in it.
     pub(crate) groups: Mutex<HashSet<GroupId>>,
-    /// Groups of which not all entries in it may count: some were cut off by what it says, or were written again here.
-    /// `None`: frames of it are lost, so that it may be any.
+    /// Groups with a Truncate or Relocated frame in this file, whose entries here may be obsolete or out of order.
+    /// `None` if frames of the file are lost, so that this may apply to any group.
     pub(crate) cut: Mutex<Option<HashSet<GroupId>>>,
-    /// It has another name, and is a segment: it may not be written to any more. Known when it is given free.
+    /// The file is hard-linked as a segment and must not be written again. Set just before the file is freed.
     pub(crate) is_shared: AtomicBool,
     /// See [`Spare::filled_to`].
     pub(crate) filled_to: AtomicU64,
 }
 
 impl JournalFile {
-    /// A frame is written to it, or was found in it.
+    /// Records a frame that is written to this file or recovered from it.
     pub(crate) fn note(&self, head: &FrameHeader) {
         if matches!(head.kind, Kind::Entry | Kind::Relocated) {
             self.groups.lock().insert(head.group);
@@ -42,7 +42,7 @@ impl JournalFile {
         }
     }
 
-    /// Whether all entries that it has of a group, up to the last one that counts, do.
+    /// Whether the group's entries in this file are in order, without obsolete ones between them.
     pub(crate) fn is_contiguous(&self, group: GroupId) -> bool {
         self.cut.lock().as_ref().is_some_and(|cut| !cut.contains(&group))
     }
@@ -57,18 +57,19 @@ impl JournalFile {
     }
 }
 
-/// A file that holds nothing that is needed.
+/// A journal file that is ready for reuse.
 #[derive(Debug)]
 pub(crate) struct Spare {
     pub(crate) slot: u32,
     pub(crate) bytes: u64,
     pub(crate) file: Arc<dyn VfsFile>,
-    /// Its blocks up to there were written before, so that a sync costs no metadata. What lies behind is only set aside.
+    /// The blocks below this offset were written before, so syncing them updates no metadata. The rest is only
+    /// preallocated.
     pub(crate) filled_to: u64,
 }
 
 impl Spare {
-    /// What a last entry has left free does not count.
+    /// Whether the file is written almost to its end. The small gap after a last entry is ignored.
     pub(crate) fn is_filled(&self) -> bool {
         is_filled(self.filled_to, self.bytes)
     }
@@ -78,7 +79,7 @@ fn is_filled(to: u64, bytes: u64) -> bool {
     bytes.saturating_sub(to) <= bytes / 16
 }
 
-/// Name of a ring file.
+/// The name of the journal file in `slot`.
 pub(crate) fn file_name(slot: u32) -> String {
     format!("{slot:04}.journal")
 }

@@ -1,9 +1,9 @@
-//! How large journal files should be. Pure.
+//! Chooses the size of journal files. Pure functions.
 //!
-//! Each group that writes much has a part of a file, and with less than so much in it a file is no segment of it: all of it is
-//! written again ([`crate::takeover`]). So where many groups write at once, files are made larger.
+//! A group's share of a file must reach a minimum size to be promoted ([`crate::maintenance`]); smaller shares are
+//! copied. So files are enlarged when many groups write at once.
 
-/// Most times as large as configured.
+/// The largest multiple of the configured file size.
 pub(crate) const SIZE_FACTOR_MAX: u64 = 4;
 /// Largest file.
 const BYTES_MAX: u64 = 4 << 30;
@@ -13,14 +13,14 @@ pub(crate) fn scaled_size(usual: u64, size_factor: u64) -> u64 {
     (usual * size_factor.clamp(1, SIZE_FACTOR_MAX)).min(BYTES_MAX.max(usual))
 }
 
-/// How many times as large as `usual` a file should be, so that those who would have `least` bytes in it have at least
-/// `quarters` of it; `parts` are what groups had in one of `file_bytes`. It is 1 where no size would do.
+/// The multiple of `usual` at which the groups with at least `least` bytes would fill `quarters` quarters of a file.
+/// `parts` are the groups' shares of a file of `file_bytes`. Returns 1 if no size is enough.
 pub(crate) fn size_factor(parts: &[u64], file_bytes: u64, usual: u64, least: u64, quarters: u64) -> u64 {
     let is_enough = |size_factor: &u64| {
         let scaled_part = |part: &u64| {
             u128::from(*part) * u128::from(scaled_size(usual, *size_factor)) / u128::from(file_bytes.max(1))
         };
-        // Not just so: next time some have less.
+        // Leave a margin of 25 %, because shares vary from file to file.
         let promotable: u64 = parts.iter().filter(|part| scaled_part(part) * 4 >= u128::from(least) * 5).sum();
         promotable >= file_bytes / 4 * quarters
     };
@@ -39,7 +39,7 @@ mod tests {
         };
         assert_eq!([1, 100, 200, 256, 400, 1024].map(|groups| of(groups, usual)), [1, 1, 2, 4, 4, 1]);
         assert_eq!([1, 100, 200, 256, 400, 1024].map(|groups| of(groups, 4 * usual)), [1, 1, 2, 4, 4, 1]);
-        // A crowd with next to nothing does not count, nor does a file that was left when it was half full.
+        // Neither many tiny shares nor a half-full file make files grow.
         let many_small: Vec<u64> = [20 << 20; 3].into_iter().chain([100; 5000]).collect();
         assert_eq!(size_factor(&many_small, usual, usual, least, 3), 1);
         assert_eq!(size_factor(&[200 << 10; 160], usual, usual, least, 3), 1);

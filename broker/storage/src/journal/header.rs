@@ -1,14 +1,14 @@
-//! The head of a journal file: which use of the file this is, and the hard state of every group when it began.
+//! The header of a journal file: its generation, and the hard state of every group when the generation began.
 //!
 //! ```text
 //!      0 ┌────────────────────────┐
 //!        │ header block           │ magic, version, slot, generation, ... crc
 //!   4096 ├────────────────────────┤
-//!        │ the same block again   │ one rotten sector does not make the file unreadable
+//!        │ the same block again   │ one bad sector does not make the file unreadable
 //!   8192 ├────────────────────────┤
 //!        │ snapshot, zero-padded  │ hard state of all groups
 //!   copy ├────────────────────────┤ multiple of 512
-//!        │ the snapshot again     │ votes must not be lost to one rotten sector, and no peer knows them
+//!        │ the snapshot again     │ votes must survive one bad sector, since no peer can restore them
 //!   data ├────────────────────────┤ multiple of 4096
 //!        │ frames ...       Seal  │
 //!        └────────────────────────┘ file_bytes
@@ -17,7 +17,7 @@
 //!         56 zero u32 · 60 crc u32 of bytes 0..60
 //! ```
 //!
-//! A block with a bad crc says nothing; whether that is a torn write or damage is recovery's to decide.
+//! A block with a bad crc is ignored. Recovery decides whether that is a torn write or damage.
 
 use crate::frame::{u32_at, u64_at};
 use crate::types::INDEX_LIMIT;
@@ -29,10 +29,10 @@ pub(crate) const VERSION: u32 = 2;
 pub(crate) const BLOCK: u64 = 4096;
 /// Where the snapshot begins.
 pub(crate) const SNAPSHOT_AT: u64 = 2 * BLOCK;
-/// What disks lose at once, at least.
+/// The smallest unit of disk damage.
 const SECTOR: u64 = 512;
 
-/// See the module.
+/// The fields of a journal file's header block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct FileHeader {
     pub(crate) slot: u32,
@@ -46,10 +46,10 @@ pub(crate) struct FileHeader {
     pub(crate) snapshot_crc: u32,
 }
 
-/// What a header block says.
+/// The result of parsing a header block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Parsed {
-    /// Nothing but zeros: never used.
+    /// All zeros: the file was never used.
     Blank,
     /// Not a header: torn or damaged.
     Invalid,
@@ -60,12 +60,12 @@ pub(crate) enum Parsed {
 }
 
 impl FileHeader {
-    /// Where frames begin in a file with so large a snapshot.
+    /// The offset of the first frame in a file whose snapshot has this size.
     pub(crate) fn data_start(snapshot_bytes: u64) -> u64 {
         (Self::copy_at(snapshot_bytes) + snapshot_bytes).next_multiple_of(BLOCK)
     }
 
-    /// Where a snapshot of that size begins again.
+    /// The offset of the second copy of a snapshot of this size.
     pub(crate) fn copy_at(snapshot_bytes: u64) -> u64 {
         (SNAPSHOT_AT + snapshot_bytes).next_multiple_of(SECTOR)
     }
@@ -75,7 +75,7 @@ impl FileHeader {
         u32_at(&self.block(), 60)
     }
 
-    /// Whether a file of `bytes` can begin with it. A checksum does not say that numbers make sense.
+    /// Whether the header's values are consistent for a file of `bytes`. A valid checksum does not guarantee that.
     pub(crate) fn fits(&self, bytes: u64) -> bool {
         let has_room = Self::data_start(self.snapshot_bytes.into()) <= self.file_bytes && self.file_bytes <= bytes;
         has_room && self.oldest <= self.generation && self.generation < INDEX_LIMIT
@@ -97,7 +97,7 @@ impl FileHeader {
         b
     }
 
-    /// Everything before the first frame.
+    /// Encodes everything before the first frame.
     pub(crate) fn encode(&self, snapshot: &[u8]) -> Vec<u8> {
         let mut out = vec![0; Self::data_start(snapshot.len() as u64) as usize];
         let block = self.block();

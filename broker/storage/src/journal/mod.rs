@@ -1,10 +1,14 @@
-//! The node-wide journal: the recent log of all groups, in a ring of recycled files, made durable by one sync for
-//! everything that waits.
+//! The node-wide journal: the recent log of all groups in a ring of recycled files. One sync covers all pending writes.
 //!
-//! `writer` turns queued operations into frames of the `active` file; `output` takes them to the disk, `direct` past the
-//! page cache when they are few; `ring` says which file is next; `header` is what a file begins with; `witness` says
-//! elsewhere how far the newest one got; `scan` walks frames. `recovery` rebuilds everything from what the files hold:
-//! `found` says which are in use, `replay` and `places` make groups of their frames.
+//! | module | job |
+//! |---|---|
+//! | `queue` | operations that wait for the writer |
+//! | `writer`, `batch`, `active` | turning operations into frames of the active file |
+//! | `output`, `direct` | writing and syncing a batch; direct I/O for small ones |
+//! | `ring`, `file`, `file_size` | which files exist, which one is next, and how large they are |
+//! | `header`, `superblock` | the hard state at the start of each file, and at the newest file's durable end |
+//! | `reader` | reading entries back |
+//! | `recovery` | rebuilding all groups at startup |
 
 pub(crate) mod active;
 pub(crate) mod batch;

@@ -1,7 +1,7 @@
-//! The way of a batch from the writer to the disk: padding, the write, the sync, and what is told to whom afterwards.
+//! Takes a batch to the disk: pads it, writes it, syncs it and completes its operations.
 //!
-//! Invariants: callbacks run in the order of the operations, after the sync that covers them; a direct write happens only
-//! behind what is durable, so that the frame chain never gets a hole.
+//! Invariants: callbacks run in operation order, after the sync that covers them. A direct write happens only when
+//! everything before it is durable, so the frame chain never has a gap.
 
 use std::io;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl JournalOutput {
         JournalOutput { core, active, batch, unsynced: Vec::new(), deadline: None, refuses_direct: false }
     }
 
-    /// Fills the batch up to a block boundary, so that it, or the next one, can be written directly.
+    /// Pads the batch to a block boundary, so that this batch or the next can be written with direct I/O.
     pub(super) fn pad(&mut self) {
         if self.batch.bytes > 0
             && let Some((head, zeros)) = self.active.as_ref().and_then(Active::padding)
@@ -55,7 +55,7 @@ impl JournalOutput {
         if self.batch.bytes > 0 {
             let slices = self.batch.slices();
             let (start, len) = (self.batch.start, self.batch.bytes);
-            // Only behind what is durable: the frame chain must not get a hole.
+            // A direct write must follow durable data, or the frame chain could get a gap.
             let direct_allowed = sync && active.synced == start && Direct::takes(start, len);
             let began = Instant::now();
             match active.direct.as_mut().filter(|_| direct_allowed).map(|direct| direct.write(&slices, start)) {
@@ -67,7 +67,7 @@ impl JournalOutput {
                 Some(Err(error)) if !Direct::is_unsupported(&error) => return Err(error),
                 refused => {
                     if let Some(Err(error)) = refused {
-                        tracing::warn!(%error, "the disk refuses direct writes: the journal goes through the page cache");
+                        tracing::warn!(%error, "the disk rejects direct writes: the journal will use the page cache");
                         (active.direct, self.refuses_direct) = (None, true);
                     }
                     overwrite(&*active.file.file, &slices, start, true)?;
@@ -76,7 +76,7 @@ impl JournalOutput {
             let stats = &self.core.stats;
             stats.journal_bytes.fetch_add(self.batch.bytes as u64, Relaxed);
             stats.frames.fetch_add(self.batch.frames, Relaxed);
-            // Who is driven by hand has no clock: what it does must not depend on this machine's.
+            // With manual threading, behaviour must not depend on the real clock.
             let now = (self.core.options.drive == Threading::Threads).then(Instant::now);
             self.core.ring.set_fill(active.pos, now);
         }
@@ -110,7 +110,7 @@ impl JournalOutput {
         Ok(())
     }
 
-    /// What was written has a place now: it can be read from disk and evicted from memory.
+    /// Records the slots of the written entries, which can now be read from disk and evicted from the cache.
     fn record_slots(&mut self) {
         for placed in self.batch.placed.drain(..) {
             let last = placed.from + placed.slots.len() as u64 - 1;
@@ -147,7 +147,7 @@ impl JournalOutput {
     }
 }
 
-/// An operation on this group reached the disk.
+/// Applies the effect of an operation of `group` that became durable.
 fn on_durable(core: &Core, group: &Arc<Group>, epoch: u64, effect: &Effect) {
     match effect {
         Effect::Entries(next) => group.inner.lock().mark_durable(epoch, *next),
@@ -166,7 +166,7 @@ fn on_durable(core: &Core, group: &Arc<Group>, epoch: u64, effect: &Effect) {
         Effect::Retired(end) => group.inner.lock().retired(*end),
         Effect::Remove => {
             let mut inner = group.inner.lock();
-            inner.drops_durable = inner.drops; // also of what it has passed
+            inner.drops_durable = inner.drops; // includes the operations that the removal made obsolete
             drop(inner);
             core.removing.lock().retain(|other| !Arc::ptr_eq(other, group));
             core.add_job(Job::Remove(Arc::clone(group)));

@@ -1,11 +1,11 @@
-//! What waits for the journal's writer: two lanes of operations, bounded in bytes.
+//! The journal writer's queue: two lanes of operations, bounded in bytes.
 //!
-//! The normal lane carries what callers ask for, in the order in which it took effect in memory. The urgent lane
-//! carries what makes room in the ring (carried entries, segment ends, freed files): it is served first, because the
-//! normal lane may be waiting for that very room.
+//! The normal lane carries callers' operations, in the order in which they took effect in memory. The urgent lane
+//! carries the operations that free space in the ring: relocated entries, segment ends and freed files. It is served
+//! first, because the normal lane may be waiting for that space.
 //!
-//! Invariant: for one group, the order in the normal lane is the order of the changes in [`crate::group::Inner`]
-//! (operations are pushed while the group is locked).
+//! Invariant: one group's operations are in the normal lane in the order of the changes to its
+//! [`crate::group::state::GroupState`], because they are pushed while the group is locked.
 
 use std::collections::VecDeque;
 use std::io;
@@ -22,16 +22,16 @@ use crate::group::Group;
 use crate::hard_state::SegmentEnd;
 use crate::types::{Entry, FlushCallback, Position, Vote};
 
-/// An entry to be written again at the journal's head.
+/// An entry to be written again at the journal's end.
 #[derive(Debug)]
 pub(crate) struct Relocated {
-    /// As it stands in the old file, kind [`crate::frame::Kind::Carried`]; the payload crc is kept as it was, so that
-    /// damage stays visible.
+    /// The header from the old file, with kind [`crate::frame::Kind::Relocated`]. The payload crc is unchanged, so
+    /// damage stays detectable.
     pub(crate) head: FrameHeader,
     pub(crate) payload: Bytes,
     /// Tag of the file it is leaving.
     pub(crate) from: u32,
-    /// It was damaged there, and is whole here.
+    /// This is an intact copy that replaces a damaged entry.
     pub(crate) repaired: bool,
 }
 
@@ -39,18 +39,18 @@ pub(crate) struct Relocated {
 #[derive(Debug)]
 pub(crate) enum Op {
     Entries(Vec<Entry>),
-    /// Last index kept, term and mark of it.
+    /// The last index kept, and that entry's term and mark.
     Truncate(Option<u64>, (u64, u64)),
     Vote(Vote),
-    /// Up to where, and whether all before it was durable when it was asked for.
+    /// The last position purged, and whether the log was durable up to it when the purge was requested.
     Purge(Position, bool),
-    /// Whether the group lives on elsewhere.
+    /// Whether to keep a replica tombstone.
     Remove(bool),
     Forget,
     Relocate(Vec<Relocated>),
     Retired(SegmentEnd),
     Freed(u64),
-    /// Nothing: it is complete when all before it is durable.
+    /// Writes nothing. Completes when all earlier operations are durable.
     Barrier,
 }
 
@@ -59,9 +59,9 @@ pub(crate) struct Pending {
     pub(crate) group: Arc<Group>,
     pub(crate) op: Op,
     pub(crate) done: Option<FlushCallback>,
-    /// Somebody waits for it to be durable.
+    /// A caller waits for this operation to be durable.
     pub(crate) sync: bool,
-    /// The group's cut epoch when it was queued.
+    /// The group's truncation epoch when the operation was queued.
     pub(crate) epoch: u64,
     /// How many of its entries are written.
     pub(crate) written: usize,
@@ -88,7 +88,7 @@ impl Pending {
         }
     }
 
-    /// Once this is durable, `other` needs not be written any more.
+    /// Takes over the bytes and the callback of `other`, which this operation makes obsolete.
     fn absorb(&mut self, other: Pending) {
         self.bytes += other.bytes;
         let Some(others) = other.done else { return };
@@ -102,7 +102,7 @@ impl Pending {
     }
 }
 
-/// Whether dropping everything up to `index` means the same before this as behind it.
+/// Whether a purge up to `index` has the same effect before and after the operation `before`.
 fn purge_may_pass(before: &Pending, index: u64) -> bool {
     match &before.op {
         Op::Vote(_) => true,
@@ -111,9 +111,10 @@ fn purge_may_pass(before: &Pending, index: u64) -> bool {
     }
 }
 
-/// Takes out of a lane that is held up what gives room on the disk back and may pass what is before it: nobody needs what a
-/// group had to write that is removed for good, what is purged lies before what is appended, and other groups' order is their
-/// own.
+/// Removes from a stalled lane the operations that free disk space and may safely pass the earlier ones.
+///
+/// A permanent removal makes its group's queued writes obsolete. A purge may pass appends of later entries. Operations
+/// of different groups need no order.
 pub(crate) fn take_space_freeing(lane: &mut VecDeque<Pending>) -> VecDeque<Pending> {
     let mut freeing = VecDeque::new();
     let frees_space = |pending: &Pending| matches!(pending.op, Op::Remove(_) | Op::Purge(..));
@@ -125,7 +126,7 @@ pub(crate) fn take_space_freeing(lane: &mut VecDeque<Pending>) -> VecDeque<Pendi
         let is_final_removal = matches!(lane[found].op, Op::Remove(false));
         let may_pass = match &lane[found].op {
             Op::Purge(upto, true) => before.iter().all(|before| purge_may_pass(&lane[*before], upto.index)),
-            // All others speak of what their group has written before.
+            // Other removals and purges depend on their group's earlier writes.
             _ => is_final_removal || before.is_empty(),
         };
         if !may_pass {
@@ -144,7 +145,7 @@ pub(crate) fn take_space_freeing(lane: &mut VecDeque<Pending>) -> VecDeque<Pendi
     freeing
 }
 
-/// The same error for one more receiver.
+/// Clones an error for another receiver.
 pub(crate) fn clone_error(error: &io::Error) -> io::Error {
     match error.raw_os_error() {
         Some(code) => io::Error::from_raw_os_error(code),
@@ -160,14 +161,14 @@ struct Lanes {
     dirty: Vec<Arc<Group>>,
     /// Bytes queued or being written.
     bytes: usize,
-    /// Once set, callers' operations are refused.
+    /// Once set, the normal lane rejects operations.
     closed: bool,
-    /// Once set, everything is refused: the writer is gone.
+    /// Once set, both lanes reject operations.
     writer_exited: bool,
     writer: Option<ThreadId>,
 }
 
-/// What one look at the queue brought.
+/// The result of one [`Queue::take`].
 #[derive(Default)]
 pub(crate) struct Taken {
     pub(crate) urgent: VecDeque<Pending>,
@@ -176,12 +177,12 @@ pub(crate) struct Taken {
     pub(crate) closed: bool,
 }
 
-/// See the module.
+/// The bounded queue between all groups and the journal writer.
 pub(crate) struct Queue {
     lanes: Mutex<Lanes>,
     work: Condvar,
     space: Condvar,
-    /// The same for those who wait without a thread: one is told at a time, and tells the next.
+    /// Like `space`, for async waiters. One waiter is woken at a time, and it wakes the next.
     capacity: Notify,
     limit: usize,
 }
@@ -191,8 +192,8 @@ impl Queue {
         Queue { lanes: Mutex::default(), work: Condvar::new(), space: Condvar::new(), capacity: Notify::new(), limit }
     }
 
-    /// Waits until the queue is below its cap; `Err` with the bytes queued when it stayed there. The writer's own
-    /// thread never waits: a callback that appends must not wait for itself.
+    /// Blocks until the queue is below its cap. On timeout, returns `Err` with the bytes queued. The writer's own
+    /// thread never waits, because a callback that appends would deadlock.
     pub(crate) fn admit(&self, wait: Duration) -> Result<(), usize> {
         let mut lanes = self.lanes.lock();
         if lanes.bytes < self.limit || lanes.writer == Some(std::thread::current().id()) {
@@ -218,7 +219,7 @@ impl Queue {
         }
     }
 
-    /// Whoever was let in has queued what it had: the next one may look.
+    /// Wakes the next async waiter. An admitted caller calls this after queueing its operation.
     pub(crate) fn wake_next(&self) {
         if self.has_capacity() {
             self.capacity.notify_one();
@@ -230,12 +231,12 @@ impl Queue {
         lanes.bytes < self.limit || lanes.closed
     }
 
-    /// Queues a caller's operation; hands it back when the queue is closed. Call with the group locked.
+    /// Queues a caller's operation, or returns it if the queue is closed. Call with the group locked.
     pub(crate) fn push(&self, pending: Pending) -> Result<(), Pending> {
         self.put(pending, false)
     }
 
-    /// Queues an operation that makes room; hands it back when the queue is closed.
+    /// Queues an operation that frees space, or returns it if the writer has exited.
     pub(crate) fn push_urgent(&self, pending: Pending) -> Result<(), Pending> {
         self.put(pending, true)
     }
@@ -253,12 +254,12 @@ impl Queue {
         Ok(())
     }
 
-    /// The group's committed position is to ride along with the next write.
+    /// Asks the writer to record the group's committed position with its next write.
     pub(crate) fn push_dirty(&self, group: Arc<Group>) {
         self.lanes.lock().dirty.push(group);
     }
 
-    /// Everything queued; waits for something until `until` (for good when `None`) unless `wait` is false.
+    /// Takes everything queued. If `wait` is set, first waits for work until `until`, or indefinitely for `None`.
     pub(crate) fn take(&self, wait: bool, until: Option<Instant>) -> Taken {
         let mut lanes = self.lanes.lock();
         while wait && lanes.urgent.is_empty() && lanes.normal.is_empty() && !lanes.closed {
@@ -277,12 +278,12 @@ impl Queue {
         }
     }
 
-    /// Groups whose committed position is to be written, also when nothing else is.
+    /// Takes the groups with an unwritten committed position, even if no operation is queued.
     pub(crate) fn take_dirty(&self) -> Vec<Arc<Group>> {
         std::mem::take(&mut self.lanes.lock().dirty)
     }
 
-    /// Sleeps until something happens to the queue, at most `wait`.
+    /// Sleeps until the queue is signalled, at most for `wait`.
     pub(crate) fn wait_for_work(&self, wait: Duration) {
         let mut lanes = self.lanes.lock();
         if lanes.urgent.is_empty() {
@@ -290,7 +291,7 @@ impl Queue {
         }
     }
 
-    /// `bytes` of what was taken are written, or failed.
+    /// Releases the budget of taken operations that were written or have failed.
     pub(crate) fn release(&self, bytes: usize) {
         let mut lanes = self.lanes.lock();
         lanes.bytes -= bytes;
@@ -304,7 +305,7 @@ impl Queue {
         self.lanes.lock().bytes
     }
 
-    /// The writer is gone: refuses everything from now on, and hands out what is left.
+    /// Called when the writer exits. Rejects all further operations and returns those still queued.
     pub(crate) fn shut_down(&self) -> Vec<Pending> {
         let mut lanes = self.lanes.lock();
         (lanes.closed, lanes.writer_exited) = (true, true);
@@ -314,7 +315,7 @@ impl Queue {
         lanes.urgent.drain(..).chain(lanes.normal.drain(..)).collect()
     }
 
-    /// Takes nothing more from callers; what is queued stays for the writer.
+    /// Rejects callers' further operations. The writer still processes those already queued.
     pub(crate) fn close(&self) {
         self.lanes.lock().closed = true;
         self.work.notify_all();
@@ -322,7 +323,7 @@ impl Queue {
         self.capacity.notify_waiters();
     }
 
-    /// Wakes the writer although nothing was queued: a file became free.
+    /// Wakes the writer without queueing anything, because a journal file became free.
     pub(crate) fn wake(&self) {
         let _held = self.lanes.lock();
         self.work.notify_all();

@@ -12,10 +12,10 @@ use crate::group::state::GroupState;
 use crate::shared::Core;
 use crate::vfs::read_vec;
 
-/// Most bytes of one read from disk.
+/// Maximum size of one disk read.
 pub(crate) const RUN_MAX: u64 = 4 << 20;
 
-/// A run may read over so many bytes of other groups between two of its entries.
+/// Maximum gap of other groups' bytes between two entries of a run.
 const GAP_MAX: u64 = 16 << 10;
 
 /// Consecutive entries in one journal file.
@@ -29,14 +29,14 @@ pub(crate) struct Run {
 /// A journal run could not be read.
 #[derive(Debug)]
 pub(crate) enum RunError {
-    /// The frame of this entry is not there, or not intact.
+    /// This entry's frame is missing or damaged.
     Bad(u64),
     Io(std::io::Error),
 }
 
 impl Run {
-    /// The run of journal entries from `from`, as long as they are close together, in one file, below `to` and
-    /// `bytes`; `None` when the file is gone from the ring.
+    /// Plans the longest run from `from` whose entries are close together in one file, below `to` and within `bytes`.
+    /// Returns `None` if the file has left the ring.
     pub(crate) fn plan(core: &Core, inner: &GroupState, from: u64, to: u64, bytes: u64) -> Option<Run> {
         let first = *inner.slots.get(from)?;
         let file = core.ring.find(first.tag)?;
@@ -54,7 +54,7 @@ impl Run {
         Some(Run { file, first: from, slots })
     }
 
-    /// Reads and checks the run; what was read before a bad frame is returned.
+    /// Reads and verifies the run. Returns the frames before the first bad one.
     pub(crate) fn read(&self, group: &Group) -> Result<Vec<(FrameHeader, Bytes)>, RunError> {
         let Some((first, last)) = self.slots.first().zip(self.slots.last()) else { return Ok(Vec::new()) };
         let (start, end) = (first.pos(), last.pos() + last.size());

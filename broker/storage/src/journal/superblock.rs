@@ -1,20 +1,23 @@
-//! A second word on the newest journal file, in a place of its own: how far it was durable, and the state of all groups there.
+//! The superblock: a separate file that records the newest journal file's durable end, and all groups' hard states
+//! there.
 //!
-//! What damage takes from an older file, the head of the next one tells again: votes, log ends, all but the entries. Behind
-//! the newest file there is no next one. So now and then, and whenever the journal falls silent, the writer testifies:
+//! If an older file is damaged, the next file's header restores votes, log ends and everything else except the entries.
+//! The newest file has no successor, so the writer writes a superblock periodically and whenever the journal goes idle.
 //!
 //! ```text
-//!   journal:  head │ frames ...... ▒▒▒▒▒▒ .... frames │ frames since        what is bad before the line is damage and no
-//!                                                     └ witness             torn write, and the state is known at the line
+//!   journal:  header │ frames ...... ▒▒▒▒▒▒ .... frames │ later frames     bad bytes before this point are damage, not a
+//!                                                       └ superblock       torn write, and the state here is known
 //! ```
-//! Two files take turns, so that a torn write leaves the word before it:
+//! The files `witness-0` and `witness-1` are written alternately, so a torn write leaves the previous superblock
+//! intact:
 //!
 //! ```text
 //!   0 magic "BUSBARW1" · 8 version u32 · 12 chain u32 (header crc of the last frame) · 16 position u64 ·
 //!  24 snapshot bytes u32 · 28 snapshot crc u32 · 32 zeros · 60 crc u32 of bytes 0..60
 //!  64 header block of the journal file, 64 bytes · 128 snapshot
 //! ```
-//! Invariant: what a witness says was durable before it was written. An old one is never wrong, only out of date.
+//! Invariant: a superblock describes only data that was durable before it was written. An old superblock is out of date
+//! but never wrong.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
@@ -32,21 +35,21 @@ const MAGIC: &[u8; 8] = b"BUSBARW1";
 const VERSION: u32 = 1;
 /// Bytes before the snapshot.
 const HEAD: usize = 128;
-/// Testimony is due after this part of a journal file,
+/// A superblock is due after `1 / DUE_AT_PART` of a journal file was written,
 const DUE_AT_PART: u64 = 4;
-/// and not before so many times its own size was written.
+/// but not before the journal has grown by this multiple of the snapshot's size.
 const DUE_AT_TIMES: u64 = 8;
 
-/// See the module.
+/// The contents of a superblock file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Superblock {
     /// The journal file's header.
     pub(crate) header: FileHeader,
-    /// Everything below is durable; a frame begins, or will begin, here.
+    /// The journal file is durable below this offset, which is a frame boundary.
     pub(crate) pos: u64,
-    /// Header crc of the last frame before.
+    /// Header crc of the frame that ends at `pos`.
     pub(crate) chain: u32,
-    /// The state of all groups here.
+    /// The hard state of all groups at `pos`.
     pub(crate) snapshot: Snapshot,
 }
 
@@ -71,7 +74,7 @@ impl Superblock {
         b
     }
 
-    /// `None` when it is torn, damaged, or of a version that is not known: then there is no witness.
+    /// Returns `None` if the superblock is torn, damaged or of an unknown version.
     fn decode(bytes: &[u8]) -> Option<Superblock> {
         let (b, rest) = bytes.split_at_checked(HEAD)?;
         if &b[..8] != MAGIC || u32_at(b, 60) != crc32fast::hash(&b[..60]) || u32_at(b, 8) != VERSION {
@@ -85,7 +88,7 @@ impl Superblock {
     }
 }
 
-/// The newest witness in `dir`, and whose turn it is next.
+/// The newest valid superblock in `dir`, and which of the two files to write next.
 pub(super) fn read(vfs: &dyn Vfs, dir: &Path) -> Result<(Option<Superblock>, usize), OpenError> {
     let mut found = (None, 0);
     for copy in 0..2 {
@@ -94,7 +97,7 @@ pub(super) fn read(vfs: &dyn Vfs, dir: &Path) -> Result<(Option<Superblock>, usi
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             file => file.map_err(OpenError::io("open", &path))?,
         };
-        let len = file.len().map_err(OpenError::io("measure", &path))?;
+        let len = file.len().map_err(OpenError::io("get the size of", &path))?;
         let len = usize::try_from(len).unwrap_or(usize::MAX).min(HEAD + u32::MAX as usize);
         let bytes = read_vec(&*file, 0, len).map_err(OpenError::io("read", &path))?;
         let at = |superblock: &Superblock| (superblock.header.generation, superblock.pos);
@@ -107,13 +110,13 @@ pub(super) fn read(vfs: &dyn Vfs, dir: &Path) -> Result<(Option<Superblock>, usi
     Ok(found)
 }
 
-/// The writer's side.
+/// Writes superblocks to the two files in turn.
 #[derive(Default)]
 pub(super) struct SuperblockWriter {
     files: [Option<Arc<dyn VfsFile>>; 2],
-    /// Whose turn it is.
+    /// The file to write next.
     copy: usize,
-    /// Generation and position of the last one.
+    /// The generation and offset in the last superblock written.
     last: (u64, u64),
 }
 
@@ -122,7 +125,8 @@ impl SuperblockWriter {
         SuperblockWriter { copy, ..SuperblockWriter::default() }
     }
 
-    /// Testifies if that is due, or `now`, if there is news. A full disk leaves the word before in force.
+    /// Writes a superblock if one is due, or if `force` is set and the journal has grown. On a full disk the previous
+    /// superblock stays valid.
     pub(super) fn write(&mut self, core: &Core, active: &Active, written: &Snapshot, force: bool) -> io::Result<()> {
         let (generation, start) = (active.file.generation, active.file.start);
         let last = Some(self.last).filter(|last| last.0 == generation).map_or(start, |last| last.1);
@@ -195,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn a_torn_or_damaged_one_says_nothing() {
+    fn a_torn_or_damaged_superblock_is_ignored() {
         let bytes = sample().encode();
         for cut in 0..bytes.len() {
             assert_eq!(Superblock::decode(&bytes[..cut]), None, "cut at {cut}");

@@ -1,14 +1,14 @@
-//! The journal's writer: everything queued by all groups, one write, one sync, then the callbacks in order.
+//! The journal writer does group commit: one write and one sync for all queued operations, then their callbacks in
+//! order.
 //!
-//! There is no timer on the hot path: while one sync runs, the next batch gathers in the queue. Each frame says how far the
-//! file was durable before it, so the last batch is proved by what follows; when nothing does for a while, a frame for that
-//! is written, and the witness says so, too. Damage there can't be taken for a torn write from then on.
+//! The hot path has no timer: the next batch accumulates in the queue during each sync. Each frame records how far the
+//! file was durable, so later frames confirm earlier batches. When the journal goes idle, the writer confirms the last
+//! batch with a Pad frame and a superblock. After that, damage there cannot be mistaken for a torn write.
 //!
 //! Invariants:
-//! - a frame of one file is written only after everything in the file before it is durable (the seal is synced with
-//!   it), so only the newest file can have a torn end;
-//! - `written` is exactly the state that replaying the journal up to the last encoded frame gives;
-//! - after a failed write or sync nothing is written any more: the pages may be lost and marked clean.
+//! - A file gets frames only after the previous file and its seal are durable, so only the newest file can be torn.
+//! - `written` equals the state that a replay up to the last encoded frame would give.
+//! - Nothing is written after a failed write or sync, because the pages may be lost and marked clean.
 
 use std::collections::{HashSet, VecDeque};
 use std::io;
@@ -34,10 +34,10 @@ use crate::hard_state::Snapshot;
 use crate::shared::Core;
 use crate::types::{GroupId, Position};
 
-/// Silence after which the last batch gets its proof.
+/// The idle time after which the last batch is confirmed.
 const CONFIRM_AFTER: Duration = Duration::from_secs(1);
 
-/// How a step ended.
+/// The result of one writer step.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Step {
     /// Something was written.
@@ -50,7 +50,7 @@ pub(crate) enum Step {
     Closed,
 }
 
-/// See the module.
+/// Turns queued operations into journal frames.
 pub(crate) struct Writer {
     core: Arc<Core>,
     out: JournalOutput,
@@ -61,17 +61,17 @@ pub(crate) struct Writer {
     urgent: VecDeque<Pending>,
     normal: VecDeque<Pending>,
     dirty: Vec<Arc<Group>>,
-    /// When the last batch gets its proof, if nothing follows.
+    /// When to confirm the last batch if no other write follows.
     confirm_at: Option<Instant>,
     stalled: bool,
     /// The closing frame is written.
     closed: bool,
-    /// What nobody waits for is left until it is due, also by a caller that does not wait.
+    /// Lazy writes are synced only when due, even if [`Writer::step`] is told not to wait.
     pub(crate) honors_deadlines: bool,
 }
 
 impl Writer {
-    /// Continues at `active`, or in a new file behind `generation`.
+    /// Continues at `active`, or in a new file after `generation`.
     pub(crate) fn new(
         core: Arc<Core>,
         active: Option<Active>,
@@ -96,8 +96,8 @@ impl Writer {
         }
     }
 
-    /// Notes in the journal that the engine was opened once more, which also sets this run's frames apart from
-    /// whatever an earlier run may have left behind them.
+    /// Writes an Opened frame. It also separates this run's frames from stale frames that an earlier run left after
+    /// them.
     pub(crate) fn begin(&mut self) -> io::Result<()> {
         self.out.open_direct();
         self.note_opened(0)
@@ -106,7 +106,7 @@ impl Writer {
     fn note_opened(&mut self, subtype: u8) -> io::Result<()> {
         let head = FrameHeader { subtype, index: self.opened, ..FrameHeader::bare(Kind::Opened, GroupId::default()) };
         if self.frame(&head, &Bytes::new(), true)?.is_none() {
-            return Err(io::Error::other("the journal has no file to begin with"));
+            return Err(io::Error::other("the journal has no file to write to"));
         }
         self.flush(true)
     }
@@ -123,10 +123,8 @@ impl Writer {
                     return self.shut_down(&io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closed"));
                 }
                 Ok(Step::NoSpace) if self.core.queue.is_closed() && since.elapsed() > self.core.options.append_wait => {
-                    return self.shut_down(&io::Error::new(
-                        io::ErrorKind::StorageFull,
-                        "closed while the journal had no room",
-                    ));
+                    return self
+                        .shut_down(&io::Error::new(io::ErrorKind::StorageFull, "closed while the journal was full"));
                 }
                 Ok(Step::NoSpace) => self.core.queue.wait_for_work(Duration::from_millis(10)),
                 Ok(Step::Busy | Step::Idle) => stuck = None,
@@ -135,13 +133,13 @@ impl Writer {
         }
     }
 
-    /// Fails everything that waits, and stops for good.
+    /// Stops the engine permanently and fails all pending operations.
     pub(crate) fn fail(&mut self, error: &io::Error) {
         self.core.poison("write the journal", error);
         self.shut_down(error);
     }
 
-    /// Nothing will be written any more.
+    /// Closes the queue and fails all pending operations with `error`.
     pub(crate) fn shut_down(&mut self, error: &io::Error) {
         let left = self.core.queue.shut_down();
         let finished = self.out.unsynced.drain(..).chain(self.out.batch.finished.drain(..));
@@ -156,7 +154,7 @@ impl Writer {
         self.core.queue.release(released);
     }
 
-    /// Writes what is queued, as far as one batch goes.
+    /// Writes one batch of queued operations.
     pub(crate) fn step(&mut self, wait: bool) -> io::Result<Step> {
         let empty = self.urgent.is_empty() && self.normal.is_empty();
         let until = [self.out.deadline, self.confirm_at].into_iter().flatten().min();
@@ -172,7 +170,7 @@ impl Writer {
         }
         let before = self.out.batch.frames;
         let mut has_space = self.fill(true)?;
-        // A carried entry must never come behind a truncation that was asked for later: urgent first, completely.
+        // Drain the urgent lane first: a relocated entry must never be written after a later truncation.
         if self.urgent.is_empty() && !self.normal.is_empty() {
             has_space &= self.core.ring.is_open() && self.fill_committed()? && self.fill(false)?;
         }
@@ -197,10 +195,10 @@ impl Writer {
         let waited = waited || self.honors_deadlines;
         if closed {
             if !std::mem::replace(&mut self.closed, true) {
-                self.flush(true)?; // so far committed positions can be noted
+                self.flush(true)?; // committed positions are written only for durable entries
                 self.fill_committed()?;
                 self.flush(true)?;
-                // Its `synced` proves at the next start that all before it was durable; without room it goes without.
+                // This frame's `synced` proves to recovery that all earlier frames were durable. A full file omits it.
                 if self.out.active.as_ref().is_some_and(|active| !active.is_full()) {
                     self.note_opened(1)?;
                 }
@@ -219,7 +217,7 @@ impl Writer {
         Ok(Step::Idle)
     }
 
-    /// Committed positions that wait for the next write come along.
+    /// Confirms the last batch with a frame and a superblock, and writes pending committed positions.
     fn confirm_last_batch(&mut self) -> io::Result<()> {
         self.confirm_at = None;
         self.dirty.extend(self.core.queue.take_dirty());
@@ -231,13 +229,13 @@ impl Writer {
         self.write_superblock(true)
     }
 
-    /// The ring has no room, and on a full disk gets none before something is removed: that goes first, if there is such a thing.
+    /// Moves removals and purges to the urgent lane when the ring is full, since a full disk needs them to free space.
     fn prioritize_space_freeing(&mut self) -> bool {
         let freeing = take_space_freeing(&mut self.normal);
         let is_any = !freeing.is_empty();
         let mut first = 0;
         for pending in freeing {
-            // What is urgent may be waiting for that very room; but each group's order stays.
+            // Urgent operations may be waiting for that space, so go first, but keep each group's order.
             let own = self.urgent.iter().rposition(|urgent| Arc::ptr_eq(&urgent.group, &pending.group));
             self.urgent.insert(own.map_or(first, |own| own + 1), pending);
             first += usize::from(own.is_none());
@@ -251,7 +249,7 @@ impl Writer {
             tracing::warn!(
                 files = self.core.ring.len(),
                 queued_bytes = self.core.queue.bytes(),
-                "journal waits for a free file: retiring does not keep up, or the disk is full"
+                "the journal is waiting for a free file: retirement is too slow, or the disk is full"
             );
         }
         if stalled || self.stalled {
@@ -261,7 +259,7 @@ impl Writer {
         self.stalled = stalled;
     }
 
-    /// Turns one lane's operations into frames; false when the ring has no room for the rest.
+    /// Encodes one lane's operations into the batch. Returns false if the ring has no space for the rest.
     fn fill(&mut self, urgent: bool) -> io::Result<bool> {
         loop {
             if self.out.batch.bytes >= self.core.options.batch_bytes {
@@ -298,8 +296,8 @@ impl Writer {
         }
     }
 
-    /// Committed positions ride along, each as far as its entries are durable. Noted before them it would speak, if the
-    /// power failed in between, of what still stands in their place. The rest of the way is noted with a later write.
+    /// Writes pending committed positions, each only as far as its entries are durable. Otherwise, after a power loss,
+    /// a position could cover old entries that were about to be replaced. A later write records the remainder.
     fn fill_committed(&mut self) -> io::Result<bool> {
         let mut early = Vec::new();
         while let Some(group) = self.dirty.pop() {
@@ -308,7 +306,7 @@ impl Writer {
                 let at = inner.committed().filter(|_| !inner.removed);
                 let is_all = inner.removed || at == inner.hard.committed;
                 inner.committed_dirty = !is_all;
-                // What is purged counts as committed, once that is written.
+                // A Purge frame already marks its entries as committed.
                 let purged = inner.hard.purged.map(|purged| purged.index);
                 (at.filter(|at| Some(at.index) > purged), is_all)
             };
@@ -328,7 +326,7 @@ impl Writer {
         Ok(true)
     }
 
-    /// Writes one operation's frames; false when the ring has no room for the rest of them.
+    /// Encodes one operation's frames. Returns false if the ring has no space for all of them.
     fn encode_op(&mut self, pending: &mut Pending, urgent: bool) -> io::Result<bool> {
         let id = pending.group.id;
         let none = Bytes::new();
@@ -396,7 +394,7 @@ impl Writer {
         Ok(true)
     }
 
-    /// Encodes one frame into the batch; returns generation and position, or `None` when the ring has no room.
+    /// Encodes one frame into the batch. Returns its generation and offset, or `None` if the ring has no space.
     fn frame(&mut self, head: &FrameHeader, payload: &Bytes, urgent: bool) -> io::Result<Option<(u64, u64)>> {
         let size = head.size();
         let fits = self.out.active.as_ref().is_some_and(|a| a.pos + size + size_of(0) <= a.file.bytes);
@@ -410,7 +408,7 @@ impl Writer {
         Ok(Some(self.out.encode(head, payload)))
     }
 
-    /// An error when not even a new file has room for a frame: nothing may ever be written over a file's end.
+    /// Fails if the frame would not fit even into a new file. A write must never pass a file's end.
     fn check_fits_empty(&self, size: u64) -> io::Result<()> {
         let bytes = self.core.options.file_bytes;
         if FileHeader::data_start(self.written.size()) + size + size_of(0) <= bytes {
@@ -418,12 +416,12 @@ impl Writer {
         }
         let groups = self.written.groups.len();
         let text = format!(
-            "a journal file of {bytes} bytes has no room for {size} behind the states of {groups} groups: raise its size"
+            "a journal file of {bytes} bytes cannot hold {size} bytes after the states of {groups} groups: raise its size"
         );
         Err(io::Error::new(io::ErrorKind::InvalidInput, text))
     }
 
-    /// Seals the active file and begins the next; false when there is none to take.
+    /// Seals the active file and starts the next. Returns false if no spare is available.
     fn roll(&mut self, urgent: bool) -> io::Result<bool> {
         let Some(spare) = self.core.ring.take_spare(urgent) else { return Ok(false) };
         if self.out.active.is_some() {

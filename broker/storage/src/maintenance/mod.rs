@@ -1,9 +1,9 @@
-//! The background: new journal files, emptying old ones, unlinking what retention and removal left behind, and, when there
-//! is nothing else to do, rewriting segments.
+//! The maintenance thread. It creates and retires journal files, deletes purged segments and removed groups, and
+//! rewrites segments when it is otherwise idle.
 //!
-//! One thread, one thing at a time, so that nothing here has to be locked against itself. It never touches the hot
-//! path: what it needs written goes through the journal's urgent lane like everything else. A full disk makes it wait
-//! and try again; only a failed sync, or a failure that leaves a file's content uncertain, stops the engine.
+//! It runs one task at a time, so its tasks need no locks against each other. It stays off the hot path: its journal
+//! writes go through the queue's urgent lane. On a full disk it waits and retries. Only a failed sync, or a failure
+//! that leaves a file's contents unknown, stops the engine.
 
 use std::io;
 use std::sync::Arc;
@@ -28,17 +28,17 @@ mod retire;
 mod rewrite;
 pub(crate) mod spares;
 
-/// After a failure nothing is tried for so long.
+/// The delay after a failure.
 const BACK_OFF: Duration = Duration::from_millis(500);
 
-/// See the module.
+/// The maintenance worker.
 pub(crate) struct Maintenance {
     core: Arc<Core>,
     retirer: Retirer,
     rewriter: Rewriter,
-    /// Nothing is tried before.
+    /// No step runs before this time.
     retry_at: Option<Instant>,
-    /// The disk was full: said once.
+    /// The full-disk warning was logged already.
     warned_full: bool,
 }
 
@@ -53,7 +53,7 @@ impl Maintenance {
         }
     }
 
-    /// Runs until the ring is told to stop or the engine failed.
+    /// Runs until the ring is stopped or the engine fails.
     pub(crate) fn run(mut self) {
         while !self.core.ring.is_stopping() && self.core.stopped().is_none() {
             let now = Instant::now();
@@ -65,12 +65,12 @@ impl Maintenance {
         }
     }
 
-    /// Does one thing; false when there was nothing to do or it could not be done now.
+    /// Runs one task. Returns false if there was no work or it cannot be done now.
     pub(crate) fn step(&mut self, pump: Pump<'_>) -> bool {
         let result = match self.core.next_job() {
             Some(job) => self.run_job(job).map(|()| true),
             None => match self.core.ring.need(&self.core.options) {
-                // On a full disk filling must not keep it from what gives room back.
+                // On a full disk, skip zero-filling so that tasks which free space can run.
                 Need::Nothing => match (!self.warned_full)
                     .then(|| self.core.ring.take_unfilled(self.core.options.file_bytes))
                     .flatten()
@@ -79,11 +79,11 @@ impl Maintenance {
                     None => shrink(&self.core).map(|worked| worked || self.rewriter.step()),
                 },
                 Need::File => match (add_file(&self.core), self.core.ring.oldest_sealed()) {
-                    // The disk has no room for one more, but perhaps for what is in one that is there.
+                    // The disk has no space for another file, but may have enough for the oldest file's entries.
                     (Err(error), Some(oldest)) if is_full(&error) && self.core.ring.is_under_pressure() => {
                         self.retire_file(&oldest, pump)
                     }
-                    // Nor must wanting one keep the disk from what gives room back.
+                    // Nor may the need for a file block the tasks that free space.
                     (Err(error), _) if is_full(&error) => shrink(&self.core)
                         .and_then(|worked| (worked || self.rewriter.step()).then_some(true).ok_or(error)),
                     (added, _) => added.map(|()| true),
@@ -108,7 +108,7 @@ impl Maintenance {
     fn retire_file(&mut self, file: &Arc<JournalFile>, pump: Pump<'_>) -> io::Result<bool> {
         let gained = self.retirer.retire(file, pump)?;
         self.core.ring.note_retired(gained);
-        // A ring that never rests must not keep it for ever.
+        // Run a rewrite step here too, so that a busy ring cannot starve rewrites.
         let _ = !self.core.ring.is_urgent() && self.rewriter.step();
         Ok(gained)
     }
@@ -121,7 +121,7 @@ impl Maintenance {
         if !is_full(error) {
             self.core.poison("move entries into segments", error);
         } else if !std::mem::replace(&mut self.warned_full, true) {
-            tracing::warn!(dir = %self.core.dir.display(), "disk is full: entries stay in the journal until there is room");
+            tracing::warn!(dir = %self.core.dir.display(), "the disk is full: entries stay in the journal until space is freed");
         }
     }
 
@@ -131,7 +131,7 @@ impl Maintenance {
             Job::Unlink(group) => directory::unlink(&self.core, &group),
             Job::Remove(group) => {
                 directory::destroy(&self.core, &group)?;
-                let _ = self.core.queue.push_urgent(Pending::new(&group, Op::Forget, 0)); // else at the next start
+                let _ = self.core.queue.push_urgent(Pending::new(&group, Op::Forget, 0)); // on failure, the next start does it
                 Ok(())
             }
             Job::PatchSegment(patch) => {

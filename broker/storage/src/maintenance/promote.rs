@@ -1,18 +1,17 @@
-//! A full journal file in which a few groups have nearly everything becomes a segment of each of them as it is, so that each
-//! byte is written once and not twice. What is left of other groups is moved out of it as ever.
+//! Promotion: hard-links a full journal file as a segment of each of the few groups that nearly fill it, so that their
+//! bytes are written once instead of twice. Other groups' entries are retired from it as usual.
 //!
 //! ```text
-//!   journal/0003.journal ─┬─ gets another name for each, groups/G/<first>.<origin>.log, durable ─▶ Retired frames: their
-//!                         │  histories have it
-//!                         └─ emptied of all others, Freed frame ─▶ loses its first name; the ring gets another file
+//!   journal/0003.journal ─┬─ one synced hard link per group, groups/G/<first>.<origin>.log ─▶ Retired frames
+//!                         └─ other entries moved out, Freed frame ─▶ journal name unlinked; the ring gets a new file
 //! ```
 //! Invariants:
-//! - the file is never written to again, neither here nor by the ring: a file with two names is no spare, whoever crashed when
-//!   ([`crate::journal::ring::JournalFile::is_shared`]);
-//! - all entries of such a group that count are committed, and stand in the file in their order, none twice: what a group
-//!   has in a file in which anything of it was cut off or written again is moved instead;
-//! - a second name that the journal does not know of yet is removed when the group's history is next listed, and so before
-//!   the file can be used again.
+//! - A promoted file is never written again. A file with more than one link never becomes a spare, even after a crash
+//!   ([`crate::journal::file::JournalFile::is_shared`]).
+//! - A promoted group's live entries are committed and appear in the file in order, once each. If the file holds a
+//!   truncation or a relocation of a group, that group's entries are copied instead.
+//! - A link that the journal has not recorded is removed when the group's directory is next listed, which happens
+//!   before the file can be recycled.
 
 use std::io;
 use std::sync::Arc;
@@ -35,31 +34,33 @@ use crate::shared::Core;
 use crate::types::Position;
 use crate::vfs::{Open, read_vec};
 
-/// The part of a file, in quarters, that must be theirs: what is others' takes room for as long as a segment lives.
+/// How many quarters of a file the promoted groups must fill. The rest wastes disk space as long as a segment lives.
 const QUARTERS: u64 = 3;
-/// What a group must have in a file, as a part of one of the usual size: less is moved into longer segments, as each is files
-/// and memory. Files are made larger where many groups write, so that they have it ([`crate::journal::size`]).
+/// A group needs at least `file_bytes / SHARE_PART` in a file to be promoted. Smaller shares are copied into longer
+/// segments, because each segment costs files and memory. When many groups write, journal files grow so that shares
+/// reach this size ([`crate::journal::file_size`]).
 const SHARE_PART: u64 = 128;
 
-/// A group's entries in a journal file, as they will be in the segment.
+/// A group's entries in a journal file, described as a segment.
 struct Extent {
     end: SegmentEnd,
     points: Vec<IndexPoint>,
-    /// Where the first entry stands, and the last.
+    /// The offsets of the first and the last entry.
     start: u64,
     last: u64,
-    /// Of its entries alone.
+    /// Bytes of the group's own frames.
     bytes: u64,
 }
 
-/// Makes `file` a segment of the groups that have much of it, if together they have nearly all.
+/// Promotes `file` for the groups with a large share of it, if together they nearly fill it. Returns whether they do.
+/// The caller must then sync `unsynced`.
 pub(crate) fn promote(
     core: &Core,
     unsynced: &mut UnsyncedWrites,
     file: &Arc<JournalFile>,
     groups: &[Arc<Group>],
 ) -> io::Result<bool> {
-    // Whoever wants short segments wants old records to go, or to be compacted, in small steps.
+    // Short segments are configured to get fine-grained retention or compaction, so keep them short.
     let usual = core.options.file_bytes;
     if !core.options.promote_files || usual > core.options.segment_bytes {
         return Ok(false);
@@ -74,7 +75,7 @@ pub(crate) fn promote(
     let sizes: Vec<u64> = parts.iter().map(|(_, bytes)| *bytes).collect();
     let factor = size_factor(&sizes, file.bytes, usual, least, QUARTERS);
     let wanted = core.ring.set_size_factor(factor, usual, |bytes| core.has_space_for(bytes));
-    // What was begun before files grew is not copied for that: it would take long, and the writer would wait for it.
+    // Lower the threshold for a file from before the size grew. Copying it would take long and stall the writer.
     let least = least / if core.shared_files.has_capacity() { wanted.div_ceil(file.bytes) } else { 1 };
     parts.retain(|(_, bytes)| *bytes >= least);
     let is_too_long = parts.iter().any(|(_, bytes)| *bytes > core.options.segment_bytes);
@@ -85,7 +86,7 @@ pub(crate) fn promote(
         let next = directory::next_index(core, group)?;
         let extent = {
             let mut inner = group.inner.lock();
-            // What was allowed to move may have been cut off since.
+            // Entries that were movable may have been truncated since the first pass.
             let extent = extent(&inner, next, file, core.options.index_interval_bytes);
             if let Some(extent) = &extent {
                 inner.commit_below(extent.end.last.index + 1);
@@ -99,7 +100,8 @@ pub(crate) fn promote(
     Ok(true)
 }
 
-/// Gives the file another name, with index and end beside it. Nothing of that counts before [`Upkeep::settle`].
+/// Hard-links the file into the group's directory and writes its index and end. None of it counts until the caller
+/// syncs.
 fn link_segment(
     core: &Core,
     unsynced: &mut UnsyncedWrites,
@@ -110,23 +112,23 @@ fn link_segment(
     let Extent { mut end, points, start, last, bytes } = extent;
     let salt = file.salt();
     let Some(frame) = decode(&read_vec(&*file.file, last, HEADER)?, &salt, last) else {
-        return Ok(()); // damaged: it is noticed when the file is emptied
+        return Ok(()); // damaged: retirement will detect it
     };
     end.chain = frame.crc;
     let origin = Origin::Journal { slot: file.slot, generation: file.generation, start, bytes };
     let segment = Segment::of(origin, &group.segments.dir, group.id, end.first, Some(end));
     core.vfs.create_dir_all(&group.segments.dir)?;
-    remove(core, &segment)?; // of an attempt that has failed
+    remove(core, &segment)?; // left by a failed attempt
     match core.vfs.link(&core.journal_dir().join(file_name(file.slot)), &segment.path) {
         Ok(()) => {}
         Err(error) if error.kind() == io::ErrorKind::StorageFull => return Err(error),
         Err(error) => {
-            tracing::debug!(%error, "the file system gives no second names: journal files are emptied");
+            tracing::debug!(%error, "cannot create a hard link: copying the journal file's entries instead");
             return Ok(());
         }
     }
     if let Err(error) = write_sidecars(core, unsynced, group, &segment, &end, &points) {
-        // Until the history has it, no second name may outlast this: the file may be emptied next time.
+        // Remove the link, since the segment is not registered: the next attempt may recycle the file.
         remove(core, &segment)?;
         return Err(error);
     }
@@ -138,7 +140,7 @@ fn link_segment(
     Ok(())
 }
 
-/// Writes what stands beside a segment that was a journal file, and ends the one before it.
+/// Seals the previous segment and writes the `.index` and `.end` files of a promoted one.
 fn write_sidecars(
     core: &Core,
     unsynced: &mut UnsyncedWrites,
@@ -148,7 +150,7 @@ fn write_sidecars(
     points: &[IndexPoint],
 ) -> io::Result<()> {
     close_newest(core, group, new.first, unsynced)?;
-    // A file of that name that was begun in vain would be taken for what replaces this one.
+    // A leftover file with this first index would be mistaken for a rewrite of the promoted segment.
     remove(core, &Segment::new(&group.segments.dir, group.id, new.first, None))?;
     if !points.is_empty() {
         let encoded: Vec<u8> = points.iter().flat_map(|point| point.encode(&new.salt)).collect();
@@ -160,7 +162,7 @@ fn write_sidecars(
     Ok(())
 }
 
-/// What of `file` can be the group's next segment, from entry `next` on; `None` if nothing can.
+/// The part of `file` that can become the group's next segment, starting at entry `next`. `None` if there is none.
 fn extent(inner: &GroupState, next: u64, file: &JournalFile, interval: u64) -> Option<Extent> {
     let (from, tag) = (inner.slots.base.max(next), file.generation as u32);
     let until = retirable_end(inner, from, tag, |other| other == tag);

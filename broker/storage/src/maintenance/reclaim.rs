@@ -7,7 +7,7 @@ use crate::segment::file::Segment;
 use crate::segment::shared_files::{USED_PART, UnderusedFile};
 use crate::shared::Core;
 
-/// Has what is left in files that are hardly used written anew. Upkeep only.
+/// Queues a copy of each segment that remains in a mostly unused shared file.
 pub(crate) fn reclaim_shared_files(core: &Core) {
     for UnderusedFile { generation, used, segments } in core.shared_files.take_underused() {
         let mut left: Vec<(Arc<Group>, Arc<Segment>)> = Vec::new();
@@ -17,7 +17,8 @@ pub(crate) fn reclaim_shared_files(core: &Core) {
             left.extend(known.map(|segment| (group, segment)));
         }
         let Some((_, segment)) = left.first() else { continue };
-        // Others may have much of it, or were not asked yet what they have. And it may be smaller than files are now.
+        // Check the link count, because large or unlisted shares are not tracked. Check the length, because the file
+        // may be smaller than current files.
         let names = left.len() as u64 + u64::from(core.ring.find(generation as u32).is_some());
         if core.vfs.links(&segment.path).is_ok_and(|links| links == names)
             && core.vfs.file_len(&segment.path).is_ok_and(|len| used < len / USED_PART)

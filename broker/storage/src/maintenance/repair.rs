@@ -10,44 +10,44 @@ use crate::segment::directory::remove;
 use crate::shared::Core;
 use crate::vfs::{Open, overwrite};
 
-/// On the upkeep's thread: nobody else writes to segments.
+/// Overwrites damaged bytes of a segment and syncs the file.
 pub(crate) fn patch_segment(core: &Core, job: SegmentPatch) {
     let SegmentPatch { group, segment, pos, bytes, is_end, done } = job;
     let write = || -> io::Result<()> {
         if !group.segments.contains(&segment) {
-            return Ok(()); // gone, or written anew: it is looked at again
+            return Ok(()); // deleted or rewritten meanwhile: the caller checks again
         }
         let file = core.vfs.open(&segment.path, Open::Existing)?;
         overwrite(&*file, &[IoSlice::new(&bytes)], pos, false)?;
         if is_end {
             file.set_len(pos + bytes.len() as u64)?;
         }
-        file.sync_data().inspect_err(|error| core.poison("sync a mended segment", error))
+        file.sync_data().inspect_err(|error| core.poison("sync a repaired segment", error))
     };
     let _ = done.send(write());
 }
 
-/// On the upkeep's thread: nobody else changes which segments there are.
+/// Renames a rebuilt segment into place and adds it to its group's segments.
 pub(crate) fn install_segment(core: &Core, job: NewSegment) {
     let NewSegment { group, segment, end, files, done } = job;
     let [log, index] = &files;
     let install = || -> io::Result<()> {
         if group.inner.lock().removed || !group.segments.fits_in(segment.first, end.last.index) {
             discard(core, &files);
-            return Ok(()); // it is looked at again
+            return Ok(()); // the caller checks the gap again
         }
         core.vfs.rename(index, &segment.index_path())?;
         core.vfs.rename(log, &segment.path)?;
         core.vfs.sync_dir(&group.segments.dir).inspect_err(|error| core.poison("sync a new segment", error))?;
         if let Some(unreadable) = group.segments.insert(Arc::clone(&segment)).filter(|old| !old.is_written()) {
-            let _ = remove(core, &unreadable); // its name is another: else it goes at the next start
+            let _ = remove(core, &unreadable); // it has a different name; on failure the next start removes it
         }
-        core.add_job(Job::Unlink(Arc::clone(&group))); // one that lies before the log's start now
+        core.add_job(Job::Unlink(Arc::clone(&group))); // a superseded segment may now lie before the log's start
         let inner = group.inner.lock();
-        // The newest segment's end is the journal's to know.
+        // If this is now the newest segment, the journal must record its end.
         if inner.hard.segment.is_some_and(|known| known.first <= end.first) && !inner.removed {
             let pending = Pending::new(&group, Op::Retired(end), inner.epoch);
-            let _ = core.queue.push_urgent(pending); // a closing engine finds the file at its next start
+            let _ = core.queue.push_urgent(pending); // if the engine is closing, the next start finds the file
         }
         Ok(())
     };

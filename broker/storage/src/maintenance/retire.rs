@@ -1,14 +1,16 @@
-//! Retiring: emptying the oldest journal file so that it can be used again.
+//! Retirement: moves all live entries out of the oldest journal file so that the file can be recycled.
 //!
 //! ```text
-//!   oldest file ── committed entries, in long runs ──▶ segments, synced ──▶ Retired frame ─┐
-//!               └─ entries not known to be committed ──▶ the journal's head, Carried frame ┤ all durable
-//!                                                                                          ▼
-//!                                                                        Freed frame ──▶ spare
+//!   oldest file ── committed entries, in long runs ──▶ segments, synced ──▶ Retired frame ───┐
+//!               └─ entries not known to be committed ──▶ the journal's end, Relocated frame ─┤ all durable
+//!                                                                                            ▼
+//!                                                                          Freed frame ──▶ spare
 //! ```
 //!
-//! Invariants: an entry leaves its file only after its new place is durable and the journal says so; a file becomes a
-//! spare only after its Freed frame is durable; damaged bytes are carried as they are, and stay visibly damaged.
+//! Invariants:
+//! - An entry leaves its file only after its new copy is durable and the journal has recorded the move.
+//! - A file becomes a spare only after its Freed frame is durable.
+//! - Damaged bytes are moved unchanged, so the damage stays detectable.
 
 use std::collections::HashSet;
 use std::io;
@@ -37,19 +39,19 @@ use crate::shared::Core;
 use crate::types::{Entry, FlushCallback, GroupId};
 use crate::vfs::read_vec;
 
-/// With more groups than this in a file, a sync covers many files anyway.
+/// With more groups than this in a file, each sync covers many segments anyway.
 const FEW_GROUPS: usize = 16;
-/// What a group should have to be moved at a time: with less in the oldest file, those behind it are emptied along with it, as one
-/// longer run is cheaper than several short ones. No more than that, as the next file is free the later for it.
+/// Target size of a group's run. If groups have less in the oldest file, their entries in the following files are moved
+/// too, because one long run is cheaper than several short ones. A larger target would delay freeing the file.
 const RUN_WANTED: u64 = 64 << 10;
-/// What a step is divided by when there is time: the journal's next sync waits for the disk that much less.
+/// Divides the step size when there is no urgency, so that the journal's next sync waits less for the disk.
 const QUIET_STEP_PART: u64 = 4;
 /// Entries taken from memory under one hold of the group's lock.
 const CACHED_AT_ONCE: usize = 64;
-/// Bytes carried in one operation.
+/// Bytes relocated in one operation.
 const RELOCATE_STEP: usize = 1 << 20;
 
-/// With [`Threading::Manual`]: runs the writer once, false when there is nothing it can do.
+/// With [`Threading::Manual`], runs one writer step and returns false if the writer can make no progress.
 pub(crate) type Pump<'a> = Option<&'a mut dyn FnMut() -> bool>;
 
 /// Empties the journal's oldest files.
@@ -78,12 +80,12 @@ impl Retirer {
         self.direct_writer.forget();
     }
 
-    /// Empties the oldest file; false when most of it had to be written again, so that going on with the next one at
-    /// once would only turn the ring around.
+    /// Retires the oldest file. Returns false if most of it had to be relocated: retiring the next file right away
+    /// would then only rotate the ring.
     pub(crate) fn retire(&mut self, file: &Arc<JournalFile>, mut pump: Pump<'_>) -> io::Result<bool> {
         let began = Instant::now();
         self.paused = Duration::ZERO;
-        self.sync_segments()?; // what an earlier attempt left
+        self.sync_segments()?; // writes left by an earlier attempt
         let mut ids: Vec<GroupId> = file.groups.lock().iter().copied().collect();
         ids.sort_unstable();
         let groups: Vec<Arc<Group>> = {
@@ -92,7 +94,7 @@ impl Retirer {
         };
         self.barrier(Op::Barrier, &mut pump)?; // gives queued purges a chance to be durable
         if !self.core.ring.is_sealed(file.generation as u32) {
-            return Ok(true); // an earlier attempt got as far as its Freed frame, and that was waiting for room
+            return Ok(true); // an earlier attempt got as far as its Freed frame, which was waiting for space
         }
         if promote(&self.core, &mut self.unsynced, file, &groups)? {
             self.sync_segments()?;
@@ -113,19 +115,19 @@ impl Retirer {
         for group in &groups {
             let inner = group.inner.lock();
             let left = inner.slots.iter().find(|(_, slot)| slot.tag == file.generation as u32);
-            assert!(left.is_none(), "nothing is left in a file that is given free");
+            assert!(left.is_none(), "a freed file holds no live entries");
         }
         let path = self.core.journal_dir().join(file_name(file.slot));
         file.is_shared.store(self.core.vfs.links(&path)? > 1, Relaxed);
         self.barrier(Op::Freed(file.generation), &mut pump)?;
-        shrink(&self.core)?; // one of an old size gives its room on the disk to the next
+        shrink(&self.core)?; // deleting a file of an outdated size frees disk space for the next one
         let gained = file.bytes.saturating_sub(relocated);
         self.core.ring.note_emptied(gained, began.elapsed().saturating_sub(self.paused));
         Ok(relocated < (file.bytes - file.start) / 2)
     }
 
-    /// Waits until everything dropped so far is dropped durably: recovery would miss it otherwise. Those operations may
-    /// themselves wait for room in the ring, behind others: then it gets one more file.
+    /// Waits until all truncations, purges and removals so far are durable. Otherwise recovery would report the dropped
+    /// entries as lost. If those operations are waiting for space in the ring, adds a file.
     fn await_drops(&self, groups: &[Arc<Group>], pump: &mut Pump<'_>) -> io::Result<()> {
         let removing = self.core.removing.lock().clone();
         let awaited = |group: &Arc<Group>| (Arc::clone(group), group.inner.lock().drops);
@@ -142,7 +144,7 @@ impl Retirer {
         }
     }
 
-    /// Queues an operation of the node, and waits until it and all before it are durable.
+    /// Queues an operation that belongs to no group, and waits until it and all earlier operations are durable.
     fn barrier(&self, op: Op, pump: &mut Pump<'_>) -> io::Result<()> {
         let (done, durable) = completion();
         let pending = Pending::new(&self.core.node, op, 0).durable(Some(done));
@@ -150,8 +152,8 @@ impl Retirer {
         self.wait(&durable, pump)
     }
 
-    /// Moves a group's committed entries into its segments: those in `file` and all before them, and those in the `ahead` oldest
-    /// files. `many`: of many groups.
+    /// Moves a group's committed entries into its segments, up to its last one in `file` or in the `ahead` oldest
+    /// files. `many` says that the file holds many groups.
     fn retire_group(
         &mut self,
         group: &Arc<Group>,
@@ -187,7 +189,8 @@ impl Retirer {
         Ok(())
     }
 
-    /// Fewer, larger syncs when speed counts more than smoothness, or when each covers many files anyway.
+    /// Bytes to write between two syncs. Steps are larger when throughput matters more than latency, or when each sync
+    /// covers many files anyway.
     fn step_bytes(&self, many_files: bool) -> u64 {
         let step = self.core.options.retire_step_bytes as u64;
         match self.core.ring.is_urgent() {
@@ -197,7 +200,7 @@ impl Retirer {
         }
     }
 
-    /// Makes what was written to segments durable, and has the journal say so.
+    /// Syncs the segment writes and queues their Retired frames.
     fn sync_segments(&mut self) -> io::Result<()> {
         if self.unsynced.ends.is_empty() {
             return Ok(());
@@ -223,12 +226,13 @@ impl Retirer {
         self.pace(began.elapsed(), bytes)
     }
 
-    /// A run for the segment, from memory as far as it is there, else gathered from as many places as it takes; `None`
-    /// when its first entry is gone or damaged.
+    /// Gathers a run of entries for a segment, from the cache where possible and otherwise from journal files. Returns
+    /// `None` if the first entry was dropped or is damaged.
     fn read_run(&self, group: &Group, from: u64, end: u64, step: u64) -> io::Result<Option<Vec<(FrameHeader, Bytes)>>> {
         let (mut frames, mut bytes): (Vec<(FrameHeader, Bytes)>, u64) = (Vec::new(), 0);
         let mut next = from;
-        // Gaps between entries count for the length of a read, not for the step: its rest is not worth reading for.
+        // Gaps between entries use up a read's budget but not the step. The last quarter of the step is not worth
+        // another read.
         while next < end && bytes < step / 4 * 3 + 1 {
             let cached = group.inner.lock().cached_run(next, end, CACHED_AT_ONCE, step - bytes);
             if !cached.is_empty() {
@@ -264,7 +268,7 @@ impl Retirer {
                     frames.push((raw.head, raw.payload));
                 }
                 Err(RunError::Bad(index)) => {
-                    tracing::error!(group = %group.id, index, "entry is damaged in the journal; it is kept as it is");
+                    tracing::error!(group = %group.id, index, "an entry in the journal is damaged; it is kept until it can be repaired");
                     group.inner.lock().damaged.insert(index);
                     break;
                 }
@@ -273,7 +277,7 @@ impl Retirer {
         Ok(Some(frames).filter(|frames| !frames.is_empty()))
     }
 
-    /// Keeps the disk free for the journal while there is time, and makes room when there is none.
+    /// Yields the disk to the journal when there is no urgency, and adds files when the ring needs them.
     fn pace(&mut self, took: Duration, bytes: u64) -> io::Result<()> {
         let core = Arc::clone(&self.core);
         let (options, ring) = (&core.options, &core.ring);
@@ -283,7 +287,7 @@ impl Retirer {
         let began = Instant::now();
         while ring.needs_file_now(options) {
             match add_file(&self.core) {
-                Err(error) if is_full(&error) => break, // then emptying this one is all that helps
+                Err(error) if is_full(&error) => break, // only retiring this file can free space now
                 added => added?,
             }
         }
@@ -292,7 +296,7 @@ impl Retirer {
         Ok(())
     }
 
-    /// Writes again, at the journal's head, what is left of a group in `file`; returns bytes.
+    /// Appends a group's remaining entries in `file` to the journal again. Returns their size in bytes.
     fn relocate(&self, group: &Arc<Group>, file: &Arc<JournalFile>, pump: &mut Pump<'_>) -> io::Result<u64> {
         let tag = file.generation as u32;
         let moved = directory::next_index(&self.core, group)?;
@@ -328,7 +332,7 @@ impl Retirer {
     ) -> io::Result<()> {
         let (done, written) = completion();
         {
-            // Under the group's lock: what is truncated later is queued later, and wins.
+            // Queue under the group's lock, so that a later truncation is queued later and wins.
             let inner = group.inner.lock();
             step.retain(|c| inner.slots.get(c.head.index).is_some_and(|s| s.tag == tag && s.term == c.head.term));
             if step.is_empty() {
@@ -340,9 +344,9 @@ impl Retirer {
         self.wait(&written, pump)
     }
 
-    /// Waits until an urgent operation is durable, making room for it when the ring has none.
+    /// Waits until an urgent operation is durable, and adds a file if the ring has no space for it.
     fn wait(&self, done: &Receiver<io::Result<()>>, pump: &mut Pump<'_>) -> io::Result<()> {
-        let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the journal's writer is gone");
+        let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the journal writer has exited");
         loop {
             match (&mut *pump, self.core.options.drive) {
                 (Some(pump), Threading::Manual) => match done.try_recv() {
@@ -370,11 +374,12 @@ fn closed() -> io::Error {
     io::Error::new(io::ErrorKind::BrokenPipe, "the log engine is closing")
 }
 
-/// Where the run of entries that can leave the journal ends, if it begins at `from`: everything up to the last durable
-/// entry that is committed, or may move, in a file that `may_leave`, provided that something of it lies in the file with
-/// this tag.
+/// The end of the run from `from` that can leave the journal. The run extends to the last entry that is durable,
+/// committed or movable, and in a file for which `may_leave` is true. It is empty unless part of it is in the file
+/// `tag`.
 ///
-/// Nothing leaves while a purge is not yet durable: a segment that begins behind it would leave a hole if it got lost.
+/// Nothing leaves while a purge is not durable: if the purge were lost, a segment that starts after it would leave a
+/// gap.
 pub(crate) fn retirable_end(inner: &GroupState, from: u64, tag: u32, may_leave: impl Fn(u32) -> bool) -> u64 {
     if inner.drops != inner.drops_durable {
         return from;
@@ -387,8 +392,8 @@ pub(crate) fn retirable_end(inner: &GroupState, from: u64, tag: u32, may_leave: 
         if index < from {
             continue;
         }
-        // What is damaged waits here for a copy, and all behind it with it. But not for ever, or it would take the whole ring:
-        // what nobody has moves on as it is, and may still be mended there.
+        // A damaged entry, and every entry after it, stays in the journal until it is repaired. If no replica has a
+        // copy, it moves as it is so that it cannot fill the ring. It can still be repaired in the segment.
         if index >= limit || (inner.damaged.contains(&index) && !inner.is_unrepairable(index)) {
             break;
         }
@@ -404,7 +409,7 @@ pub(crate) fn retirable_end(inner: &GroupState, from: u64, tag: u32, may_leave: 
     if needed { end } else { from }
 }
 
-/// What is known of an entry, with a checksum that its payload fails.
+/// A header built from an entry's slot, with a checksum that does not match the payload.
 fn damaged_header(group: GroupId, index: u64, slot: &Slot, payload: &Bytes) -> FrameHeader {
     FrameHeader {
         len: payload.len() as u32,
@@ -417,7 +422,8 @@ fn damaged_header(group: GroupId, index: u64, slot: &Slot, payload: &Bytes) -> F
     }
 }
 
-/// An entry as it stands in its file. When it is damaged it stays damaged: the checksum is kept, or made to fail.
+/// Reads an entry without verifying it. A damaged entry stays damaged: its checksum is kept, or replaced by one that
+/// fails.
 fn read_raw(group: &Group, file: &JournalFile, index: u64, slot: &Slot) -> io::Result<Relocated> {
     let bytes = Bytes::from(read_vec(&*file.file, slot.pos(), slot.size() as usize)?);
     let payload = bytes.slice(HEADER.min(bytes.len())..(HEADER + slot.len as usize).min(bytes.len()));
@@ -429,7 +435,7 @@ fn read_raw(group: &Group, file: &JournalFile, index: u64, slot: &Slot) -> io::R
     Ok(Relocated { head, payload, from: file.generation as u32, repaired: false })
 }
 
-/// A callback and where its result arrives.
+/// A callback, and the receiver of its result.
 fn completion() -> (FlushCallback, Receiver<io::Result<()>>) {
     let (sender, receiver) = channel();
     (Box::new(move |result| drop(sender.send(result))), receiver)

@@ -1,19 +1,21 @@
-//! Rewriting a sealed segment: the same entries, some with another payload, in a file that takes the old one's place.
+//! Rewrites a sealed segment: the same entries, some with new payloads, in a file that replaces the old one.
 //!
 //! ```text
-//!   probe: X.log is read until the first entry with a new payload      none: nothing is written
-//!   write: X.log ──▶ X.log.new, X.index.new, in synced steps, footer
-//!   swap:  rename X.log.new over X.log, X.index.new over X.index, sync the folder
+//!   probe: read X.log up to the first entry with a new payload; if there is none, write nothing
+//!   write: X.log ──▶ X.log.new, X.index.new, in synced steps, then the footer
+//!   swap:  rename X.log.new over X.log and X.index.new over X.index, sync the directory
 //! ```
-//! It is the background's least urgent work and goes in small paced steps, like retiring. One segment at a time.
+//! Rewrites are the lowest-priority maintenance. They run one at a time, in small paced steps.
 //!
-//! A damaged segment is rewritten with copies of the entries that can't be read, when those are not what stood there to the
-//! bit ([`crate::repair`]). Without them it stays as it is.
+//! [`crate::repair`] also rewrites a damaged segment if the available copies differ from the original bytes. Without
+//! copies a damaged segment is left unchanged.
 //!
-//! Invariants: at each moment, and after a crash at each moment, `X.log` is one whole segment, the old one or the new one;
-//! each frame is checked before it is copied, and one damaged frame leaves the segment as it is; who reads the old file
-//! goes on with it; unfinished files are removed when the folder is next listed. An index that a crash left with the
-//! other file is noticed when it is opened.
+//! Invariants:
+//! - At every moment, and after any crash, `X.log` is one complete segment: the old one or the new one.
+//! - Each frame is verified before it is copied.
+//! - Readers of the old file continue to use it.
+//! - Temporary files are deleted when the directory is next listed. An index that a crash left with the wrong file is
+//!   detected when the segment is opened.
 
 use std::io;
 use std::path::PathBuf;
@@ -36,22 +38,22 @@ use crate::segment::verify::Cursor;
 use crate::shared::Core;
 use crate::types::{NewPayload, Rewritten};
 
-/// Bytes of a step, as a part of those of a retiring one.
+/// A rewrite step is `retire_step_bytes / STEP_PART` bytes.
 const STEP_PART: usize = 4;
 
-/// A segment that is being rewritten.
+/// A rewrite in progress.
 struct Rewrite {
     request: RewriteRequest,
     old: Arc<Segment>,
-    /// What it becomes; of the same name, unless the old one was a journal file.
+    /// The new segment. It has the old one's name, unless that was a promoted file.
     new: Segment,
     opened: Arc<Opened>,
     end: SegmentEnd,
-    /// The next frame to read: its position, and the chain there where it is known.
+    /// The offset of the next frame to read, and the previous frame's header crc if known.
     pos: u64,
     prev: Option<u32>,
     next: u64,
-    /// Set by the probe: the first entry with a new payload, which is not decided on again.
+    /// Set by the probe: the first entry with a new payload, so that `decide` is not called for it twice.
     found: Option<(u64, Option<NewPayload>)>,
     builder: Option<SegmentBuilder>,
     replaced: u64,
@@ -69,7 +71,7 @@ impl Rewriter {
         Rewriter { core, rewriting: None }
     }
 
-    /// One step of the rewriting that is due; false when there is none.
+    /// Runs one step of the current or next rewrite. Returns false if there is none.
     pub(crate) fn step(&mut self) -> bool {
         let core = Arc::clone(&self.core);
         if self.rewriting.is_none() {
@@ -106,7 +108,7 @@ impl Rewrite {
             Ok((old, opened, end)) => {
                 let Cursor { index: next, pos, chain: prev } = old.start();
                 let new = Segment::new(&request.group.segments.dir, old.group, old.first, None);
-                // With copies, or to leave its file, there is nothing to probe for.
+                // A repair or a copy out of a shared file always writes, so it needs no probe.
                 let skips_probe = !request.copies.is_empty() || request.reply.is_none();
                 let found = skips_probe.then_some((old.first, None));
                 Ok(Rewrite { request, old, new, opened, end, pos, prev, next, found, builder: None, replaced: 0 })
@@ -122,7 +124,7 @@ impl Rewrite {
             return Err(RewriteError::Gone(group.id));
         }
         let segments = directory::list(core, group).map_err(failed)?;
-        // Durably so: the journal says it.
+        // This is the state recorded in the journal, so the segment is durably closed.
         let is_closed = group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(*first));
         let closed = segments.into_iter().find(|segment| segment.first == *first && is_closed);
         let old = closed.filter(|old| request.reply.is_some() || !old.is_written());
@@ -141,7 +143,7 @@ impl Rewrite {
         RewriteError::Io { group: self.request.group.id, source }
     }
 
-    /// Reads, and perhaps writes, a few frames; the outcome when that was all.
+    /// Reads, and possibly writes, a few frames. Returns the result once the rewrite is complete.
     fn step(&mut self, core: &Core) -> Result<Option<Rewritten>, RewriteError> {
         let group = &self.request.group;
         if group.inner.lock().removed || self.request.reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
@@ -177,7 +179,7 @@ impl Rewrite {
         }
     }
 
-    /// The next frames as they are to be written; when probing none, and only up to the first that changes.
+    /// The next frames to write. The probe returns none, and stops at the first entry that changes.
     fn read(&mut self, core: &Core) -> Result<Vec<(FrameHeader, Bytes)>, RewriteError> {
         let step = (core.options.retire_step_bytes / STEP_PART).max(1) as u64;
         let opened = Arc::clone(&self.opened);
@@ -211,7 +213,7 @@ impl Rewrite {
         Ok(frames)
     }
 
-    /// The copies for what can't be read here, and the scanner behind it.
+    /// Returns the copies for the unreadable entries at this position, and moves the scanner past the damage.
     fn copied(
         &mut self,
         scanner: &mut Scanner<'_>,
@@ -227,7 +229,7 @@ impl Rewrite {
         };
         if next == self.next && !self.old.is_written() {
             self.pos = scanner.pos();
-            return Ok(Vec::new()); // it was another group's
+            return Ok(Vec::new()); // the damage is in another group's frames
         }
         let copies = (self.next..next).map_while(|index| self.request.copies.remove(&index));
         let group = self.request.group.id;
@@ -258,7 +260,7 @@ impl Rewrite {
                 let (group, index) = (self.request.group.id, head.index);
                 return Err(RewriteError::BadPayload { group, index, bytes: payload.len() });
             }
-            // The first one comes by twice: when it is found and when it is written.
+            // The first changed entry is seen twice, by the probe and by the write. Count it once.
             self.replaced += u64::from(self.builder.is_some());
         }
         Ok(new)
@@ -269,12 +271,12 @@ impl Rewrite {
         self.synced(core, builder.file.sync_data())
     }
 
-    /// A failed sync says that the disk is not to be trusted, whatever was on it.
+    /// Stops the engine if a sync failed: the disk cannot be trusted, whichever file it was.
     fn synced(&self, core: &Core, result: io::Result<()>) -> Result<(), RewriteError> {
         result.inspect_err(|error| core.poison("sync a rewritten segment", error)).map_err(|source| self.failed(source))
     }
 
-    /// The new file takes the old one's place; its size.
+    /// Replaces the old file with the new one and returns the new size.
     fn swap(&mut self, core: &Core, builder: SegmentBuilder) -> Result<u64, RewriteError> {
         let (old, group, end) = (Arc::clone(&self.old), Arc::clone(&self.request.group), builder.end);
         let [log, index] = unfinished(&self.new);
@@ -282,29 +284,29 @@ impl Rewrite {
         self.synced(core, files.iter().try_for_each(|file| file.sync_data()))?;
         old.pin(&self.opened);
         core.vfs.rename(&log, &self.new.path).map_err(|source| self.failed(source))?;
-        // From here on it is the new one that will be found, or the old one after a power loss: both are right.
+        // From here on readers open the new file. A power loss may bring back the old one, which is also valid.
         let renamed =
             core.vfs.rename(&index, &self.new.index_path()).and_then(|()| core.vfs.sync_dir(&group.segments.dir));
         self.synced(core, renamed)?;
         let new = Arc::new(Segment::new(&group.segments.dir, old.group, old.first, Some(end)));
-        assert!(group.segments.replace(&old, new), "only the background changes the list");
+        assert!(group.segments.replace(&old, new), "only maintenance changes the segment list");
         if !old.is_written()
             && let Err(error) = remove(core, &old)
         {
-            tracing::warn!(path = %old.path.display(), %error, "a replaced segment stays until the next start");
+            tracing::warn!(path = %old.path.display(), %error, "cannot delete a replaced segment; the next start will");
         }
-        // What the new file does not have any more must not be read from memory either.
+        // Evict the old payloads, so that they are not served from memory.
         let freed = group.inner.lock().evict(end.last.index);
         core.cache.dropped(freed);
         Ok(end.bytes + FOOTER)
     }
 
-    /// Tells the outcome; nothing unfinished stays.
+    /// Removes any temporary files and reports the result.
     fn finish(self, core: &Core, result: Result<Rewritten, RewriteError>) {
         for path in unfinished(&self.new) {
             match core.vfs.remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %path.display(), %error, "an unfinished file stays until the next start");
+                    tracing::warn!(path = %path.display(), %error, "cannot delete a temporary file; the next start will");
                 }
                 _ => {}
             }

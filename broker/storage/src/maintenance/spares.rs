@@ -8,17 +8,17 @@ use crate::journal::file::{Spare, file_name};
 use crate::shared::Core;
 use crate::vfs::{Open, Vfs};
 
-/// Bytes of zeros between two syncs of a new file, when the ring is short of files.
+/// Bytes of zeros written between two syncs of a new file, when the ring is short of files.
 const ZERO_STEP: u64 = 4 << 20;
 
-/// The same when there is time: the journal's next sync waits for the disk that much less.
+/// The step when there is no urgency. It is smaller, so the journal's next sync waits less for the disk.
 const ZERO_STEP_QUIET: u64 = 512 << 10;
 
-/// Adds a file to the ring: zero-filled, unless there is no time for that.
+/// Adds a file to the ring: zero-filled, or only preallocated if the ring is busy.
 pub(crate) fn add_file(core: &Core) -> io::Result<()> {
     let usual = core.options.file_bytes;
     let free = core.vfs.available_bytes(&core.dir).unwrap_or(u64::MAX);
-    // Filling the disk to its end first would take the room from everybody else.
+    // Fail early: a write that fills the disk would take the last space from all other users.
     if free < usual {
         return Err(io::ErrorKind::StorageFull.into());
     }
@@ -60,12 +60,12 @@ fn add_zero_filled(core: &Core) -> io::Result<()> {
     Ok(())
 }
 
-/// Writes zeros where a free file's blocks are only set aside, until there is no time for that.
+/// Writes zeros over a spare's preallocated blocks. Stops early if the ring urgently needs the file.
 pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
     let (ring, usual) = (&core.ring, core.options.file_bytes);
     let zeros = vec![0; ZERO_STEP_QUIET as usize];
     let mut result = Ok(());
-    // One that was never used, and was to be shared by many.
+    // An enlarged file that was never used shrinks to the configured size.
     if spare.bytes > usual && spare.filled_to == 0 {
         result = spare.file.set_len(usual).map(|()| spare.bytes = usual);
     }
@@ -84,7 +84,7 @@ pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
     result
 }
 
-/// Removes a file that the ring needed once and has no use for now.
+/// Deletes one file that the ring does not need. Returns false if there is none.
 pub(crate) fn shrink(core: &Core) -> io::Result<bool> {
     let Some(spare) = core.ring.shrink(&core.options) else { return Ok(false) };
     let dir = core.journal_dir();
@@ -93,8 +93,8 @@ pub(crate) fn shrink(core: &Core) -> io::Result<bool> {
     Ok(true)
 }
 
-/// Creates a journal file full of zeros: rewriting blocks that exist costs a sync no metadata. `pace` is told how long
-/// a step took and how many bytes it wrote, may rest, and says how many the next one may have.
+/// Creates a zero-filled journal file. Overwriting allocated blocks lets later syncs skip metadata updates. `pace` gets
+/// the duration and size of the last step, may sleep, and returns the size of the next step.
 pub(crate) fn new_file(
     vfs: &dyn Vfs,
     dir: &Path,
@@ -120,7 +120,8 @@ pub(crate) fn new_file(
     Ok(Spare { slot, bytes, file, filled_to: bytes })
 }
 
-/// Creates a journal file for which the disk only sets blocks aside; `None` where it can't.
+/// Creates a journal file by preallocation, without writing it. Returns `None` if the file system does not support
+/// that.
 fn preallocate(vfs: &dyn Vfs, dir: &Path, slot: u32, bytes: u64) -> io::Result<Option<Spare>> {
     let path = dir.join(file_name(slot));
     let unfinished = path.with_extension("new");
@@ -137,7 +138,7 @@ fn preallocate(vfs: &dyn Vfs, dir: &Path, slot: u32, bytes: u64) -> io::Result<O
     Ok(Some(Spare { slot, bytes, file, filled_to: 0 }))
 }
 
-/// A pace that never rests, for a file that somebody waits for.
+/// A `pace` function that never sleeps, for a file that a caller is waiting for.
 pub(crate) fn unpaced(_: Duration, _: u64) -> u64 {
     ZERO_STEP
 }

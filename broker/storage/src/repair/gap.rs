@@ -1,11 +1,12 @@
-//! Segments that are gone, or shorter than they were: the entries between two others that no file holds.
+//! Repairs gaps: entries that no segment holds because a file is missing or truncated.
 //!
 //! ```text
-//!   1.log ─── entries 1 to 40 │ 41 to 100: cut off, or the file is gone │ 101.log ───
-//!                             └ 41.log: written anew, with the copies of other replicas
+//!   1.log ─── entries 1 to 40 │ 41 to 100: truncated, or the file is missing │ 101.log ───
+//!                             └ 41.log: built from other replicas' copies
 //! ```
-//! What stood there is proved by nothing here, but it was committed, so there is one entry for each index. The new file gets its
-//! name when it is whole and durable; a crash before that leaves nothing but a file to be removed.
+//! No local checksum can verify the copies. But the entries were committed, so each index has only one entry. The new
+//! file gets its final name once it is complete and durable. A crash before that leaves only a temporary file, which is
+//! deleted.
 
 use std::io;
 use std::ops::Range;
@@ -28,7 +29,7 @@ use crate::segment::view::{gap_before, segment_view};
 use crate::shared::Core;
 use crate::types::{Entry, RepairData};
 
-/// The entries around `index` that no segment holds, though they were moved into one.
+/// The gap that contains `index`: entries that were retired, but that no segment holds.
 fn find_gap(core: &Core, group: &Arc<Group>, index: u64) -> Result<Option<Range<u64>>, ReadError> {
     let view = segment_view(core, group)?;
     let at = view.segments.partition_point(|segment| segment.first <= index);
@@ -46,7 +47,7 @@ struct Draft {
 impl Draft {
     fn create(core: &Core, group: &Group, first: &Entry) -> io::Result<Draft> {
         if group.inner.lock().removed {
-            return Err(io::ErrorKind::NotFound.into()); // nor must its folder come back
+            return Err(io::ErrorKind::NotFound.into()); // do not recreate a removed group's directory
         }
         core.vfs.create_dir_all(&group.segments.dir)?;
         core.vfs.sync_dir(&core.groups_dir())?;
@@ -63,7 +64,7 @@ impl Draft {
         Ok(Draft { segment, builder, files })
     }
 
-    /// Adds entries. On a full disk nothing stays of it.
+    /// Appends entries. On failure, such as a full disk, removes the temporary files.
     fn write(mut self, core: &Core, entries: Vec<Entry>) -> io::Result<Draft> {
         let group = self.segment.group;
         let frames =
@@ -79,10 +80,10 @@ pub(super) async fn gap_at(log: &GroupLog, index: u64) -> Result<Option<Range<u6
     Ok(log.run_blocking(move || find_gap(&core, &group, index)).await?)
 }
 
-/// Writes a segment with the gap's entries, as far as others have them and as many as a segment takes.
+/// Builds a segment from other replicas' copies of the gap's entries, up to the segment size.
 ///
-/// `whole`: with all of them or not at all. From the log's start on it takes the place of a damaged segment that begins before:
-/// nothing of that is read any more, and it goes.
+/// With `whole`, builds it from all the entries or not at all. Such a segment starts at the log's start and supersedes
+/// a damaged segment that starts earlier, which is then deleted.
 pub(super) async fn repair_gap(
     log: &GroupLog,
     gap: Range<u64>,

@@ -1,7 +1,7 @@
-//! Damaged entries in the journal, and those that were there and are in no file any more.
+//! Repairs damaged and lost entries in the journal.
 //!
-//! Of the first the place is known, so what they were is known, too. Of the others only that they were: see
-//! [`crate::journal::replay`].
+//! A damaged entry has a known location, term and index. Of a lost entry, recovery may know only the index (see
+//! [`crate::journal::recovery`]).
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ pub(super) async fn repair_journal_entry(log: &GroupLog, index: u64, slot: Slot)
     let copies: Vec<Entry> = responses.into_iter().flat_map(|response| response.entries).collect();
     let limit = log.core.options.max_payload_bytes();
     let matches_entry = |e: &&Entry| (e.index, e.term) == (index, slot.term) && e.payload.len() <= limit;
-    // Another replica may have compacted its copy: that one will do when nobody has it as it was here.
+    // Another replica may have compacted its copy. Use such a copy only if no replica has the original payload.
     let has_same_payload = |e: &&Entry| Some(crc32fast::hash(&e.payload)) == payload_crc;
     let same = copies.iter().filter(matches_entry).find(has_same_payload).or_else(|| copies.iter().find(matches_entry));
     let Some(entry) = same else {
@@ -50,7 +50,7 @@ pub(super) async fn repair_journal_entry(log: &GroupLog, index: u64, slot: Slot)
     Ok(RepairReport { entries: 1, ..RepairReport::default() })
 }
 
-/// Gets the entries of a lost stretch, as many of them as others have.
+/// Repairs as many entries of a lost range as other replicas can supply.
 pub(super) async fn repair_lost_entries(
     log: &GroupLog,
     lost: Range<u64>,
@@ -78,18 +78,18 @@ pub(super) async fn repair_lost_entries(
     Ok((lost, repaired))
 }
 
-/// Copies for a part of a lost stretch, if anybody has some.
+/// Fetches verified copies for some part of a lost range. Empty if no replica has any.
 async fn copies_of_lost(log: &GroupLog, lost: &Range<u64>) -> Vec<Entry> {
     let count = (lost.end - lost.start - 1).checked_ilog2().map_or(0, |power| power + 1);
-    let steps = (0..count).map(|power| 1 << power); // all below its length
-    // An answer does not hold everything: what proves the rest may be no part of it, while the last ones have it near. Or
-    // nobody has the first ones.
+    let steps = (0..count).map(|power| 1 << power); // powers of two below the range's length
+    // A response is limited in size, so it may not reach the later entry that verifies the copies. Starting nearer the
+    // end helps then. Starting later also helps if no replica has the first entries.
     let behind = steps.clone().rev().map(|step| lost.end - step).chain(steps.map(|step| lost.start + step));
     for from in std::iter::once(lost.start).chain(behind) {
         let known = log.group.inner.lock().position_after(lost.end);
         let responses = log.ask(from..known.map_or(lost.end, |at| at.index + 1), None).await;
         if responses.is_empty() {
-            break; // nobody is there
+            break; // no replica responded
         }
         let inner = log.group.inner.lock();
         let limit = log.core.options.max_payload_bytes();
@@ -99,7 +99,7 @@ async fn copies_of_lost(log: &GroupLog, lost: &Range<u64>) -> Vec<Entry> {
             return response.entries[..count].to_vec();
         }
         if from == lost.start && replaced_in(&inner, &responses).is_some() {
-            break; // nobody goes on as this log does
+            break; // this log has diverged from the committed one
         }
     }
     Vec::new()
@@ -108,11 +108,11 @@ async fn copies_of_lost(log: &GroupLog, lost: &Range<u64>) -> Vec<Entry> {
 async fn write_copies(log: &GroupLog, mut copies: Vec<Relocated>) -> Result<(), RepairError> {
     let (done, written) = oneshot::channel();
     {
-        // Under the group's lock: what is truncated later is queued later, and wins.
+        // Queue under the group's lock, so that a later truncation is queued later and wins.
         let mut inner = log.group.inner.lock();
         copies.retain(|copy| inner.accepts_copy(copy.head.index, copy.from, copy.head.term));
         if copies.is_empty() {
-            return Ok(()); // cut, or moved: it is looked at again
+            return Ok(()); // truncated or moved meanwhile: the caller checks again
         }
         let done = Box::new(move |result| drop(done.send(result)));
         let pending = Pending::new(&log.group, Op::Relocate(copies), inner.epoch).durable(Some(done));
@@ -122,12 +122,13 @@ async fn write_copies(log: &GroupLog, mut copies: Vec<Relocated>) -> Result<(), 
     written.map_err(|source| RepairError::Io { group: log.id(), source })
 }
 
-/// The payload's checksum, if the entry does not read: `Some(None)` when that is lost, too.
+/// Returns `None` if the entry is readable. Otherwise returns its payload checksum, or `Some(None)` if that is lost
+/// too.
 fn damaged_slot(core: &Core, group: &Group, index: u64, slot: Slot) -> Result<Option<Option<u32>>, ReadError> {
     let Some(run) = Run::plan(core, &group.inner.lock(), index, index + 1, u64::MAX) else { return Ok(None) };
     match run.read(group) {
         Ok(_) => {
-            // Nothing waits for a copy any more: all behind it would, until the ring has no room.
+            // Clear the damage flag. It would keep all later entries in the journal until the ring is full.
             group.inner.lock().mark_intact(index, &run.slots[0]);
             Ok(None)
         }
@@ -140,7 +141,7 @@ fn damaged_slot(core: &Core, group: &Group, index: u64, slot: Slot) -> Result<Op
     }
 }
 
-/// How many of the lost entries an offer begins with; `behind` is an entry that this log has behind them.
+/// How many leading entries of a response are verified copies of the lost ones. `behind` is a later entry of this log.
 fn matching_prefix(
     inner: &GroupState,
     response: &RepairData,
@@ -149,7 +150,7 @@ fn matching_prefix(
     limit: usize,
 ) -> usize {
     let without_gap = (lost.start..).zip(&response.entries).take_while(|(index, e)| e.index == *index);
-    // Who has that one has all before it, too.
+    // Log matching: a log that has this entry also has all earlier ones.
     let same_log = without_gap.clone().any(|(_, e)| Some(e.position()) == behind);
     let matches_entry = |e: &Entry| match inner.unknown_term.contains(&e.index) {
         true => same_log || e.index <= response.committed,

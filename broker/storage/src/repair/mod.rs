@@ -1,21 +1,26 @@
-//! Putting intact copies in the place of damaged entries.
+//! Replaces damaged entries with intact copies from other replicas.
+//!
+//! The method resembles protocol-aware recovery (PAR): the storage layer tells corruption from a torn write and
+//! identifies the damaged entries by term and index. It then fetches them from the replication group instead of
+//! truncating the log.
 //!
 //! ```text
-//!   a read, a check ──▶ damage ──▶ Copies: who else has entry (term, index)?
-//!                                     │ in the journal (`journal`): written again at its head
-//!                                     │ in a segment (`segment`): the very bytes that stood there, in their place
-//!                                     └ in a file that is gone (`gap`): a new segment in its place
+//!   a read or a scrub ──▶ damage ──▶ RepairSource: which replica has entry (term, index)?
+//!                                      │ in the journal (`journal`): append the copy to the journal
+//!                                      │ in a segment (`segment`): restore the original bytes in place
+//!                                      └ in a missing file (`gap`): build a new segment
 //! ```
-//! Why a copy can be trusted to be the same entry:
-//! - A leader writes each index once in its term, and a node that is started anew never goes on leading in an old term.
-//!   So term and index name one entry, whoever holds it, committed or not.
-//! - Where the term is lost with the frame, there is one committed entry for an index: a copy counts if its holder knows it
-//!   as committed. So does one from a log that has the same entry as this one further on: then all before it is the same.
+//! Why a copy is the same entry:
+//! - A leader writes each index once in its term, and a restarted node never resumes leadership in an old term. So term
+//!   and index identify one entry on every replica, committed or not.
+//! - If the term is lost with the frame, a copy is accepted when its replica knows it to be committed, since an index
+//!   has only one committed entry. A copy is also accepted from a log that shares a later entry with this one (Raft's
+//!   log matching property).
 //!
-//! Why damage endangers no acknowledged entry meanwhile: a log never becomes shorter by it. Its last position and its vote
-//! are what they were, so this replica goes on refusing its vote to whoever lacks what it had acknowledged.
+//! Why acknowledged entries stay safe until the repair: damage never shortens a log. Its last position and its vote are
+//! unchanged, so this replica still refuses to vote for a candidate that lacks entries it acknowledged.
 //!
-//! Never cuts, skips or invents an entry: what nobody has a copy of stays damaged, and is told.
+//! Repair never truncates, skips or invents an entry. An entry without an intact copy stays damaged and is reported.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -38,27 +43,27 @@ mod journal;
 pub(crate) mod scrub;
 mod segment;
 
-/// An entry that is known as damaged.
+/// An entry that is known to be damaged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Damaged {
-    /// Where it stands.
+    /// Its term and index.
     pub at: Position,
-    /// The mark before it, and its own.
+    /// From the previous entry's mark to its own.
     pub marks: Range<u64>,
-    /// Nothing tells its term: the one in `at` is the largest that it can be. A log can't take part in anything before that
-    /// is known.
+    /// The entry's term is unknown, and the term in `at` is an upper bound. The replica must not take part in Raft
+    /// until the term is known.
     pub is_unsure: bool,
 }
 
-/// What came of mending.
+/// The result of a repair.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RepairReport {
-    /// Entries that are whole again.
+    /// Number of entries repaired.
     pub entries: u64,
-    /// Entries that stay damaged: nobody who answered has an intact copy.
+    /// Entries that remain damaged, because no responding replica has an intact copy.
     pub missing: Vec<Range<u64>>,
-    /// The first entry, as far as others tell, that they have committed another one in the place of: the first missing one, or
-    /// one before it. So it never was committed, nor what follows on it: the log's owner may cut both, as the leader would.
+    /// The first index, at or before the first missing entry, at which another replica has committed a different entry.
+    /// The local entries from there on were never committed, so the caller may truncate them, as the leader would.
     pub replaced: Option<u64>,
 }
 
@@ -72,12 +77,11 @@ impl RepairReport {
 }
 
 impl GroupLog {
-    /// Makes entry `index` whole, if it is damaged, and whatever else is damaged in its segment. What stays damaged is in
-    /// [`GroupLog::missing`], too. One at a time a group.
-    /// Cancel safe: what is mended stays so.
+    /// Repairs entry `index` if it is damaged, and any other damage in its segment. Entries that remain damaged also
+    /// appear in [`GroupLog::missing`]. A group runs one repair at a time. Cancel safe: repaired entries stay repaired.
     ///
     /// # Errors
-    /// [`RepairError::NotNow`] shortly after an attempt in vain, and when the disk or the engine fails.
+    /// [`RepairError::BackingOff`] shortly after a failed attempt. Other errors if the disk or the engine fails.
     pub async fn repair(&self, index: u64) -> Result<RepairReport, RepairError> {
         let mut backoff = self.group.repair_backoff.lock().await;
         if backoff.is_too_soon(index) && self.core.options.drive != Threading::Manual {
@@ -96,14 +100,14 @@ impl GroupLog {
         if repaired.entries > 0 {
             let (group, entries) = (self.id(), repaired.entries);
             self.core.stats.repaired.fetch_add(entries, Relaxed);
-            tracing::info!(%group, entries, index, "mended");
+            tracing::info!(%group, entries, index, "repaired damaged entries");
         }
         self.group.inner.lock().note_missing(&seen, &repaired.missing);
         backoff.record(seen, repaired.missing.is_empty());
         Ok(repaired)
     }
 
-    /// Damaged entries that are known of in the part of the log that is not in segments yet.
+    /// The known damaged entries that are not in segments yet.
     pub fn damaged(&self) -> Vec<Damaged> {
         let inner = self.group.inner.lock();
         let known = |index: &u64| {
@@ -116,23 +120,23 @@ impl GroupLog {
         inner.damaged.iter().filter_map(known).collect()
     }
 
-    /// Entries that stayed damaged when they were last looked after.
+    /// The entries that the last repair attempt left damaged.
     pub fn missing(&self) -> Vec<Range<u64>> {
         self.group.inner.lock().missing.clone()
     }
 
-    /// How often entries of a closed segment were replaced by another replica's copies, which may hold what was compacted
-    /// here.
+    /// How often entries of a closed segment were replaced by another replica's copies. Such copies may contain records
+    /// that were already compacted here.
     pub fn copied(&self) -> u64 {
         self.group.copied.load(Relaxed)
     }
 
-    /// The head of an entry, if it can be read here as it is.
+    /// The head of an entry, if it is readable without a repair.
     pub async fn peek(&self, index: u64) -> Option<Entry> {
         self.read_without_repair(index, index + 1, 1, ReadMode::HeadOnly).await.ok()?.pop()
     }
 
-    /// What this log has of entries that another replica lost. Reads only.
+    /// Serves another replica's repair request from this log. Changes nothing.
     pub async fn offer(&self, request: &RepairRequest, max_bytes: usize) -> RepairData {
         let Range { start, end } = request.indexes;
         let committed = self.read_committed().map_or(0, |at| at.index);
@@ -140,7 +144,7 @@ impl GroupLog {
         RepairData { entries: read.unwrap_or_default(), committed }
     }
 
-    /// Which entries were looked after, and what came of it.
+    /// Runs one repair attempt. Returns the range of entries examined and the result.
     async fn repair_now(&self, index: u64) -> Result<(Range<u64>, RepairReport), RepairError> {
         let (slot, lost) = {
             let inner = self.group.inner.lock();
@@ -163,8 +167,9 @@ impl GroupLog {
         }
     }
 
-    /// An error while nothing can be read from the disk. A segment of one block looks the same then as when that block is lost, and
-    /// writing over what is only out of reach for a moment could cost the last copy. The journal's files are larger.
+    /// Fails if the whole disk is unreadable, by probing a journal file. For a one-block segment such an outage looks
+    /// like a lost block, and overwriting data that is only briefly unreachable could destroy the last copy. Journal
+    /// files are large enough to tell the two cases apart.
     async fn check_disk(&self) -> Result<(), RepairError> {
         let (core, group) = (Arc::clone(&self.core), self.id());
         let probe = move || {
@@ -178,8 +183,9 @@ impl GroupLog {
         Ok(self.run_blocking(probe).await?)
     }
 
-    /// The first entry up to `last` that others have committed another one in the place of, as far as they tell. Never one that
-    /// is committed here. They need not have come as far as this log: a new leader may have begun before its end.
+    /// The first index up to `last` at which another replica reports a different committed entry. Never an index that
+    /// is committed here. The other logs may be shorter than this one, since a new leader's term may start before its
+    /// end.
     async fn first_replaced(&self, last: u64) -> Option<u64> {
         let first = {
             let inner = self.group.inner.lock();
@@ -190,7 +196,8 @@ impl GroupLog {
         }
         let responses = self.ask(first..last + 1, None).await;
         let found = replaced_in(&self.group.inner.lock(), &responses);
-        // An answer does not hold everything. But behind the first other entry all are others: the last one tells as well.
+        // A response may be incomplete. But logs that diverge once differ at every later index, so checking the last
+        // index is enough.
         let unanswered = |response: &RepairData| {
             let next = response.entries.last().map_or(first, |entry| entry.index + 1);
             Some(response.committed.min(last)).filter(|end| next <= *end)
@@ -205,17 +212,17 @@ impl GroupLog {
         source.ask(RepairRequest { group: self.id(), indexes, term }).await
     }
 
-    /// Goes over about `bytes` of the log's segments, from `at` on or from the first one. Cancel safe.
+    /// Verifies about `bytes` of the log's segments, from `at` or from the first segment. Cancel safe.
     ///
     /// # Errors
-    /// A file can't be read at all.
+    /// A file cannot be read at all.
     pub async fn scrub(&self, at: Option<ScrubCursor>, bytes: u64) -> Result<ScrubReport, ReadError> {
         let (core, group) = (Arc::clone(&self.core), Arc::clone(&self.group));
         self.run_blocking(move || scrub(&core, &group, at, bytes)).await
     }
 }
 
-/// The first of the entries that others offer that is committed there, and another one here.
+/// The first index at which a response has a committed entry that differs from the local one.
 fn replaced_in(inner: &GroupState, responses: &[RepairData]) -> Option<u64> {
     let is_other =
         |e: &Entry| !inner.unknown_term.contains(&e.index) && inner.term_at(e.index).is_some_and(|term| term != e.term);

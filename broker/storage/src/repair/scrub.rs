@@ -1,9 +1,9 @@
-//! Going over what nobody reads: the disk's bytes of all segments, a little at a time.
+//! Scrubbing: verifies all segments on disk, a little at a time.
 //!
-//! What is read often is checked often. What is not can rot on one replica after the other, until no intact copy is left:
-//! whoever goes over all of it in time finds damage while there is one.
+//! Reads verify hot data often. Cold data can decay on one replica after another until no intact copy is left. A
+//! periodic scrub finds the damage while a copy still exists.
 //!
-//! Reads past the page cache: what memory remembers of a file says nothing about the disk.
+//! A scrub bypasses the page cache, because cached pages say nothing about the state of the disk.
 
 use std::sync::Arc;
 
@@ -15,26 +15,27 @@ use crate::segment::view::{gap_before, segment_view};
 use crate::shared::Core;
 use crate::vfs::uncached;
 
-/// Where going over a log goes on.
+/// The position at which a scrub continues.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ScrubCursor {
-    /// First index of the segment, or the next one's if there is none.
+    /// First index of the segment. If no segment starts there, the scrub continues with the next one.
     segment: u64,
     frame: Option<Cursor>,
 }
 
-/// What was found on a stretch of a log.
+/// The result of one scrub step.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScrubReport {
-    /// Bytes read for it.
+    /// Bytes read.
     pub bytes: u64,
-    /// Where to go on; `None` at the end of the segments.
+    /// Where to continue, or `None` after the last segment.
     pub next: Option<ScrubCursor>,
-    /// Damaged entries, the first of each place that is. See [`GroupLog::repair`].
+    /// The first entry of each damaged range. See [`GroupLog::repair`].
     pub damaged: Vec<u64>,
 }
 
-/// The first entry of a hole that is in a log that begins with entry `first`. What is around the entries is needed with any.
+/// The first entry of `damage` at or after the log's start `first`, or `None` if all its entries are purged. Damage to
+/// a file's header or footer always counts.
 fn needed(damage: &DamagedRange, first: u64) -> Option<u64> {
     let is_past = damage.missing_entries().is_some_and(|(indexes, _)| indexes.end <= first);
     (!is_past).then_some(damage.at.index.max(first))
@@ -62,14 +63,14 @@ pub(crate) fn scrub(
     let end = match segment.end(&core.store) {
         Ok(end) => end,
         Err(SegmentError::Io(source)) if source.kind() != std::io::ErrorKind::NotFound => return Err(io(source)),
-        // Nothing in it can be read: it is as good as gone.
+        // The whole segment is unreadable and counts as a gap.
         Err(_) => return Ok(ScrubReport { bytes: 0, next: Some(behind), damaged }),
     };
-    // Written anew since the last step, it may be shorter than what was gone over by then: from its beginning.
+    // A rewrite since the last step may have shortened the file. In that case, start it again.
     let here = here.filter(|from| from.pos <= end.bytes);
     let file = uncached::open(&*core.vfs, &segment.path).map_err(io)?;
     if !segment.is_written() {
-        let _ = segment.opened(&core.store); // it need not be gone over on foot then
+        let _ = segment.opened(&core.store); // loads the index, so the scan can skip other groups' frames
     }
     let around = match here {
         Some(_) => Vec::new(),
@@ -77,7 +78,7 @@ pub(crate) fn scrub(
     };
     let from = here.unwrap_or_else(|| segment.start());
     let VerifyProgress { next, damage, read_bytes } = verify(&*file, segment, from, &end, bytes).map_err(io)?;
-    // Written anew meanwhile, it is another file.
+    // Ignore the findings if a rewrite replaced the file meanwhile.
     if group.segments.contains(segment) {
         damaged.extend(around.into_iter().chain(damage).filter_map(|damage| needed(&damage, view.first)));
     }

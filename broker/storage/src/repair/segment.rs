@@ -1,4 +1,4 @@
-//! Damage in a segment: what is around a hole proves what belongs into it.
+//! Repairs damage inside a segment. The checksums around a damaged range verify the copies that fill it.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -19,15 +19,15 @@ use crate::shared::Core;
 use crate::types::{Entry, RepairData};
 use crate::vfs::uncached;
 
-/// Bytes gone over at once.
+/// Bytes verified per step.
 const STEP: u64 = 4 << 20;
-/// Most bytes of entries that are gathered for one hole.
+/// Maximum bytes of entries collected for one damaged range.
 const HOLE_MAX: usize = 64 << 20;
 
-/// What came of a hole.
+/// The result of trying to fill a damaged range.
 enum Outcome {
     Filled,
-    /// Copies of the same entries, but not the bytes that stood there: they were compacted, here or elsewhere.
+    /// Copies of the same entries with different bytes, because one of the replicas has compacted them.
     Other(Vec<Entry>),
     Missing,
 }
@@ -59,7 +59,7 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
             at = next;
             continue;
         };
-        // What was filled is read again. When it still does not read, the disk does not keep what is written there.
+        // A filled range is verified again. If it is still damaged, the disk loses writes there.
         let outcome = match filled == Some((damage.at, damage.missing_entries())) {
             true => Outcome::Missing,
             false => fill_from_copies(log, &segment, &damage).await?,
@@ -72,8 +72,9 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
                 continue;
             }
             Outcome::Other(entries) => others.extend(entries.into_iter().map(|entry| (entry.index, entry))),
-            Outcome::Missing if indexes.is_empty() => {} // what the other bytes tell: nothing is missing
-            // Others may have removed what lies before the log's start, and nobody reads it here.
+            Outcome::Missing if indexes.is_empty() => {} // only derivable bytes are damaged: no entry is missing
+            // Entries before the log's start are not missing: other replicas may have deleted them, and they are never
+            // read.
             Outcome::Missing => {
                 before |= indexes.start < start;
                 if indexes.end > start {
@@ -84,7 +85,7 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
         at = next;
     }
     if !log.group.segments.contains(&segment) {
-        return Ok((index..index, RepairReport::default())); // gone, or written anew: what was looked at is another file
+        return Ok((index..index, RepairReport::default())); // the segment was deleted or rewritten meanwhile
     }
     if sealed && before && start < at.index {
         let (_, rebuilt) = repair_gap(log, start..at.index, true).await?;
@@ -100,7 +101,7 @@ pub(super) async fn repair_segment(log: &GroupLog, index: u64) -> Result<(Range<
     Ok((segment.first..at.index, repaired))
 }
 
-/// Puts a new file in the place of a closed segment, with other copies of entries that can't be read.
+/// Rewrites a closed segment, using compacted or uncompacted copies for its unreadable entries.
 async fn rewrite_with_copies(
     log: &GroupLog,
     segment: &Segment,
@@ -109,7 +110,7 @@ async fn rewrite_with_copies(
     repaired: &mut RepairReport,
 ) -> Result<(), RepairError> {
     let indexes: Vec<u64> = others.keys().copied().collect();
-    // One that is being written to is closed some day. All of it must be readable by then.
+    // An open segment must wait until it is closed, and a rewrite needs all other entries to be readable.
     if !indexes.is_empty() && sealed && repaired.missing.is_empty() {
         log.group.copied.fetch_add(1, Relaxed);
         log.rewrite_with(segment.first, Box::new(|_| None), others).await?;
@@ -121,7 +122,7 @@ async fn rewrite_with_copies(
     Ok(())
 }
 
-/// Fills a hole with what the others have.
+/// Fills a damaged range with other replicas' copies.
 async fn fill_from_copies(
     log: &GroupLog,
     segment: &Arc<Segment>,
@@ -140,7 +141,7 @@ async fn fill_from_copies(
             let run = (next..indexes.end).zip(&response.entries);
             run.take_while(|(index, e)| e.index == *index && known(e)).count()
         };
-        // One may have compacted its copy and another not: whoever has all of it is tried.
+        // Some replicas may have compacted their copies, so try every complete response.
         for response in responses.iter().filter(|response| next == indexes.start && !response.entries.is_empty()) {
             let count = fits(response);
             if next + count as u64 == indexes.end && fill(log, segment, damage, &response.entries[..count]).await? {
@@ -178,7 +179,7 @@ async fn fill(
     written.map(|()| true).map_err(|source| RepairError::Io { group: log.id(), source })
 }
 
-/// Reads in a segment, where it may block.
+/// Runs a read of `segment` on the blocking pool.
 async fn read_blocking<T: Send + 'static>(
     log: &GroupLog,
     segment: &Arc<Segment>,

@@ -13,10 +13,10 @@ use crate::hard_state::{SEGMENT_HEADER_BYTES, SegmentEnd};
 use crate::shared::Core;
 use crate::vfs::{Open, VfsFile};
 
-/// What the names of unfinished files end in.
+/// The suffix of temporary files.
 pub(crate) const UNFINISHED: &str = ".new";
 
-/// The new file.
+/// A new segment file that is being written.
 pub(crate) struct SegmentBuilder {
     pub(crate) file: Arc<dyn VfsFile>,
     pub(crate) end: SegmentEnd,
@@ -25,7 +25,7 @@ pub(crate) struct SegmentBuilder {
 }
 
 impl SegmentBuilder {
-    /// Begins the file `log`, which is to become `segment`.
+    /// Creates the temporary file `log`, which will become `segment`.
     pub(crate) fn create(core: &Core, log: &Path, segment: &Segment, first_mark: u64) -> io::Result<SegmentBuilder> {
         let file = core.vfs.open(log, Open::Fresh)?;
         file.write_at(&[IoSlice::new(&header(segment.group, segment.first))], 0)?;
@@ -38,7 +38,7 @@ impl SegmentBuilder {
         Ok(SegmentBuilder { file, end, indexer, points: Vec::new() })
     }
 
-    /// Writes the footer, and the index beside it; both files are to be synced.
+    /// Writes the footer and the index file. The caller must sync both returned files.
     pub(crate) fn finish(self, core: &Core, index: &Path, segment: &Segment) -> io::Result<[Arc<dyn VfsFile>; 2]> {
         write_footer(&*self.file, segment.group, &segment.salt, &self.end)?;
         let points = core.vfs.open(index, Open::Fresh)?;
@@ -62,7 +62,7 @@ impl SegmentBuilder {
     }
 }
 
-/// Removes unfinished files, if it can: else it is done at the next start.
+/// Removes temporary files. If that fails, the next start removes them.
 pub(crate) fn discard(core: &Core, files: &[PathBuf; 2]) {
     files.iter().for_each(|path| drop(core.vfs.remove_file(path)));
 }

@@ -1,8 +1,8 @@
-//! Writing long runs into a segment past the page cache.
+//! Writes long runs to a segment with direct I/O.
 //!
-//! What goes into a segment was read a moment ago and will be read again late, if ever. Through the page cache each such
-//! write takes new pages from the kernel and pushes others out; on a virtual machine whose free memory belongs to the
-//! host that cost more than everything else that a broker under full load did (docs/decisions/0009).
+//! Retired entries were read recently and will be read again late, if ever. A buffered write would allocate new pages
+//! and evict others. On a virtual machine whose free memory is returned to the host, that cost more than all other work
+//! of a broker under full load (docs/decisions/0009).
 //!
 //! ```text
 //!            start                                    end
@@ -10,9 +10,9 @@
 //!   │ kept     │ the run           │                   │ zeros  │   all of it in whole blocks
 //!   └──────────┴───────────────────┴───────────────────┴────────┘
 //! ```
-//! The first block may hold the end of what was written before: it is read, and written again with the same bytes, as the
-//! kernel would do with its page. Behind the end stand zeros, which belong to nobody, like everything behind a growing
-//! segment's end. Nothing is durable before the segment is synced.
+//! The first block may hold the end of earlier data. It is read and written back unchanged, as the kernel would do. The
+//! zeros after the end are unused, like everything after a growing segment's end. Nothing is durable until the segment
+//! is synced.
 
 use std::io::{self, IoSlice};
 use std::sync::Arc;
@@ -25,20 +25,21 @@ use crate::vfs::VfsFile;
 /// Bytes of one write.
 const CHUNK: usize = 1 << 20;
 
-/// Aligned memory, and the file that was written last.
+/// An aligned buffer, and the segment that was written last.
 #[derive(Default)]
 pub(crate) struct DirectWriter {
     memory: Vec<u8>,
     /// Where the aligned part of `memory` begins.
     base: usize,
     file: Option<(Arc<Segment>, Arc<dyn VfsFile>)>,
-    /// The file system does not take such writes.
+    /// The file system does not support direct writes.
     refused: bool,
 }
 
 impl DirectWriter {
-    /// Writes `slices`, `len` bytes together, at `start` of `segment`, which `file` is open on; false when they should go
-    /// through the page cache, and nothing is written then. Short runs should: many of them share one sync of the file system.
+    /// Writes `slices` (`len` bytes in total) at offset `start` of `segment`, whose buffered handle is `file`. Returns
+    /// false, having written nothing, if the caller should use the page cache. That is better for short runs, because
+    /// many of them share one file system sync.
     pub(crate) fn write(
         &mut self,
         core: &Core,
@@ -56,7 +57,7 @@ impl DirectWriter {
         match self.write_blocks(&*direct, file, start, slices) {
             Ok(()) => Ok(true),
             Err(error) if Direct::is_unsupported(&error) => {
-                tracing::warn!(%error, "the disk refuses direct writes: segments go through the page cache");
+                tracing::warn!(%error, "the disk rejects direct writes: segments will use the page cache");
                 (self.refused, self.file) = (true, None);
                 Ok(false)
             }
@@ -64,12 +65,12 @@ impl DirectWriter {
         }
     }
 
-    /// Lets go of the file: it may be closed or removed.
+    /// Closes the cached handle, so that the segment can be closed or deleted.
     pub(crate) fn forget(&mut self) {
         self.file = None;
     }
 
-    /// By segment, not by name: another file may get the name of one that is gone.
+    /// Opens the segment for direct I/O. The handle is cached by segment and not by path, because paths are reused.
     fn open(&mut self, core: &Core, segment: &Arc<Segment>) -> Option<Arc<dyn VfsFile>> {
         if let Some((known, file)) = &self.file
             && Arc::ptr_eq(known, segment)
@@ -96,10 +97,7 @@ impl DirectWriter {
         let mut pos = start - start % BLOCK;
         let mut filled = (start - pos) as usize;
         if file.read_at(&mut buf[..filled], pos)? < filled {
-            return Err(io::Error::new(
-                io::ErrorKind::UnexpectedEof,
-                "a segment is shorter than what was written to it",
-            ));
+            return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "a segment is shorter than its recorded length"));
         }
         for slice in slices {
             let mut rest: &[u8] = slice;
@@ -128,7 +126,7 @@ mod tests {
     use crate::vfs::{Open, Vfs as _, read_vec};
 
     #[test]
-    fn runs_of_any_length_at_any_place_change_nothing_before_them() {
+    fn runs_of_any_length_at_any_offset_preserve_earlier_bytes() {
         let vfs = SimVfs::new();
         let (dir, path) = (Path::new("/d"), Path::new("/d/segment"));
         vfs.create_dir_all(dir).unwrap();
@@ -141,7 +139,7 @@ mod tests {
             let run: Vec<u8> = (0..len).map(|at| (at * 7 + number as u64) as u8).collect();
             let (a, b) = run.split_at(run.len() / 3);
             let slices = [IoSlice::new(a), IoSlice::new(&[]), IoSlice::new(b)];
-            // The file system in memory refuses what is not in whole blocks.
+            // The simulated file system rejects unaligned direct writes.
             direct_writer.write_blocks(&*direct, &*file, want.len() as u64, &slices).unwrap();
             want.extend_from_slice(&run);
             let end = want.len().next_multiple_of(BLOCK as usize);

@@ -1,10 +1,10 @@
-//! A group's history: its segments, oldest first, opened when they are first needed.
+//! A group's segment directory: lists it on first use, and deletes segments.
 //!
-//! Opening the engine touches no segment, so it takes the same time for a gigabyte as for a terabyte. The journal says
-//! where the newest segment ends; all others are sealed and say it themselves.
+//! Opening the engine touches no segment, so startup time does not depend on the amount of data. The journal records
+//! where the newest segment ends. All other segments are sealed and record their own end.
 //!
-//! Invariants: segments are contiguous and hold committed entries only; only the upkeep thread changes the list; a file
-//! newer than what the journal knows was never completed and is removed.
+//! Invariants: segments are contiguous and hold only committed entries. Only the maintenance thread changes the list. A
+//! file newer than the segment end in the journal was never completed and is deleted.
 
 use std::collections::VecDeque;
 use std::io;
@@ -19,7 +19,7 @@ use crate::jobs::Job;
 use crate::shared::Core;
 use crate::types::SegmentInfo;
 
-/// The segments; lists the folder the first time.
+/// The group's segments. The first call lists the directory and deletes leftover files.
 pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<Segment>>> {
     let mut list = group.segments.list.lock();
     if let Some(segments) = &*list {
@@ -28,7 +28,7 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
     let (newest, first) = {
         let inner = group.inner.lock();
         if inner.removed {
-            return Ok(VecDeque::new()); // nothing is known of them any more, and the removal may not be durable yet
+            return Ok(VecDeque::new()); // the state is cleared, but the removal may not be durable: delete nothing
         }
         (inner.hard.segment, inner.hard.first)
     };
@@ -38,7 +38,7 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
         Err(e) => return Err(e),
     };
     for name in names.iter().filter(|name| name.ends_with(UNFINISHED)) {
-        core.vfs.remove_file(&group.segments.dir.join(name))?; // a crash ended the rewriting
+        core.vfs.remove_file(&group.segments.dir.join(name))?; // left by a crash during a rewrite
     }
     let mut segments = VecDeque::new();
     let mut found: Vec<(u64, Origin)> = names.iter().filter_map(|name| Origin::parse(name)).collect();
@@ -50,7 +50,7 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
         if let Some(empty) =
             duplicate.take_if(|before| before.bytes(&core.store).is_ok_and(|bytes| bytes <= SEGMENT_HEADER_BYTES))
         {
-            remove(core, &empty)?; // begun on a full disk, and nothing was written to it
+            remove(core, &empty)?; // created on a full disk and never written
             segments.pop_back();
         }
         let is_replaced = duplicate.is_some();
@@ -69,21 +69,21 @@ pub(crate) fn list(core: &Core, group: &Arc<Group>) -> io::Result<VecDeque<Arc<S
     Ok(segments)
 }
 
-/// The last of the segments. Upkeep only.
+/// The newest segment. Maintenance thread only.
 pub(crate) fn newest(core: &Core, group: &Arc<Group>) -> io::Result<Option<Arc<Segment>>> {
     if group.segments.list.lock().is_none() {
-        list(core, group)?; // lists the folder
+        list(core, group)?; // loads the list
     }
     Ok(group.segments.list.lock().as_ref().and_then(|list| list.back().cloned()))
 }
 
-/// The index after the last entry in segments, as far as this run knows; 0 when there is none. Upkeep only.
+/// The index after the last entry written to segments, or 0 if there is none. Maintenance thread only.
 pub(crate) fn next_index(core: &Core, group: &Arc<Group>) -> io::Result<u64> {
     let end = newest(core, group)?.and_then(|newest| newest.end(&core.store).ok());
     Ok(end.filter(|end| end.bytes > SEGMENT_HEADER_BYTES).map_or(0, |end| end.last.index + 1))
 }
 
-/// Takes an empty newest segment back. Upkeep only.
+/// Deletes an empty newest segment. Maintenance thread only.
 pub(crate) fn discard(core: &Core, group: &Group, segment: &Segment) -> io::Result<()> {
     if let Some(list) = &mut *group.segments.list.lock() {
         list.retain(|known| known.first != segment.first);
@@ -91,7 +91,7 @@ pub(crate) fn discard(core: &Core, group: &Group, segment: &Segment) -> io::Resu
     remove(core, segment)
 }
 
-/// Removes segments that lie wholly below the log's start; their purge is durable. Upkeep only.
+/// Deletes the segments that lie entirely below the log's durable start. Maintenance thread only.
 pub(crate) fn unlink(core: &Core, group: &Arc<Group>) -> io::Result<()> {
     let segments = list(core, group)?;
     let first = group.inner.lock().first_durable;
@@ -99,7 +99,7 @@ pub(crate) fn unlink(core: &Core, group: &Arc<Group>) -> io::Result<()> {
     for (n, segment) in segments.iter().enumerate() {
         let next = match segments.get(n + 1) {
             Some(next) => Some(next.first),
-            // What was added to it counts even before the journal knows of it.
+            // Count appended entries even if the journal has not recorded them yet.
             None => segment
                 .end(&core.store)
                 .ok()
@@ -121,10 +121,10 @@ pub(crate) fn unlink(core: &Core, group: &Arc<Group>) -> io::Result<()> {
     core.vfs.sync_dir(&group.segments.dir)
 }
 
-/// Removes the whole folder. Upkeep only.
+/// Deletes the group's directory. Maintenance thread only.
 pub(crate) fn destroy(core: &Core, group: &Group) -> io::Result<()> {
     *group.segments.list.lock() = Some(VecDeque::new());
-    // Whoever was mending it may have begun another file since it was listed, or have removed one.
+    // A concurrent repair may have created or removed a file since the listing, so retry.
     let mut retries = 0..3;
     while let Err(error) = remove_dir(core, group) {
         let is_race = matches!(error.kind(), io::ErrorKind::DirectoryNotEmpty | io::ErrorKind::NotFound);
@@ -150,18 +150,18 @@ fn remove_dir(core: &Core, group: &Group) -> io::Result<()> {
     core.vfs.remove_dir(&group.segments.dir)
 }
 
-/// Bytes on disk. Asked for all the time, and there may be thousands of segments: they are gone over where they are.
+/// The size of all segments on disk. This is called often and there may be thousands, so the list is not cloned.
 pub(crate) fn size_bytes(core: &Core, group: &Arc<Group>, newest: Option<SegmentEnd>) -> io::Result<u64> {
     let size = |segment: &Arc<Segment>| match newest {
         Some(end) if end.first == segment.first && segment.origin.ends_at(&end) => Ok(segment.bytes_to(&end, false)),
         Some(end) if end.first >= segment.first => segment.sealed_bytes(&core.store),
-        _ => Ok(0), // what it will have counts in the journal
+        _ => Ok(0), // its entries still count in the journal
     };
     loop {
         if let Some(segments) = &*group.segments.list.lock() {
             return segments.iter().map(size).sum();
         }
-        list(core, group)?; // lists the folder
+        list(core, group)?; // loads the list
     }
 }
 

@@ -1,5 +1,5 @@
-//! One segment file: committed entries of one group, in order, never changed once written. This is how one looks that was
-//! written as such; a journal file may become one, too ([`super::origin`]).
+//! One segment file: one group's committed entries, in order, immutable once written. This is the layout of a segment
+//! written by retirement; for promoted journal files see [`super::origin`].
 //!
 //! ```text
 //!    0 ┌──────────┐ header: 0 magic "BUSBARS1" · 8 version u32 · 12 zero u32 · 16 group u64 · 24 first index u64 ·
@@ -11,8 +11,8 @@
 //!      └──────────┘ end of file
 //! ```
 //!
-//! Invariants: nothing below `end` is ever written again; bytes behind `end` of a growing segment belong to nobody. A
-//! sealed segment may be replaced as a whole, see [`super::rewrite`]: whoever reads the old file goes on with it.
+//! Invariants: nothing below `end` is ever changed, and the bytes after `end` of a growing segment are unused. A
+//! rewrite may replace a sealed segment as a whole; readers of the old file continue to use it.
 
 use std::io::{self, IoSlice};
 use std::path::{Path, PathBuf};
@@ -41,9 +41,9 @@ pub(crate) const FOOTER: u64 = (HEADER + SEGMENT_END) as u64;
 /// Why a segment could not be read.
 #[derive(Debug)]
 pub(crate) enum SegmentError {
-    /// The file as a whole is not what it was; says where.
+    /// The file as a whole is damaged. Holds the location.
     Damaged(String),
-    /// This entry, and perhaps more behind it, can't be read; says where.
+    /// This entry, and possibly later ones, cannot be read. Holds the index and the location.
     BadEntry(u64, String),
     Io(io::Error),
 }
@@ -54,7 +54,7 @@ impl From<io::Error> for SegmentError {
     }
 }
 
-/// The first bytes of a segment.
+/// Encodes a segment's file header.
 pub(crate) fn header(group: GroupId, first: u64) -> [u8; SEGMENT_HEADER_BYTES as usize] {
     let mut b = [0; SEGMENT_HEADER_BYTES as usize];
     b[..8].copy_from_slice(MAGIC);
@@ -70,13 +70,13 @@ fn is_header(b: &[u8]) -> bool {
     b.len() == SEGMENT_HEADER_BYTES as usize && &b[..8] == MAGIC && u32_at(b, 60) == crc32fast::hash(&b[..60])
 }
 
-/// Name of a segment that was written as one.
+/// The file name of a segment that was not promoted.
 #[cfg(test)]
 pub(crate) fn log_name(first: u64) -> String {
     Origin::Written.name(first)
 }
 
-/// What is kept of a segment while it is in use.
+/// The file handle and the index of an open segment.
 #[derive(Debug)]
 pub(crate) struct Opened {
     pub(crate) file: Arc<dyn VfsFile>,
@@ -84,14 +84,14 @@ pub(crate) struct Opened {
 }
 
 impl Opened {
-    /// Where an entry stands, if its index says so.
+    /// The offset of an entry, if the sparse index has it.
     fn offset_of(&self, index: u64) -> Option<u64> {
         let points = self.points.lock();
         points.binary_search_by_key(&index, |point| point.index).ok().map(|at| points[at].pos)
     }
 }
 
-/// See the module.
+/// A segment file, opened on first use.
 #[derive(Debug)]
 pub(crate) struct Segment {
     pub(crate) group: GroupId,
@@ -100,20 +100,20 @@ pub(crate) struct Segment {
     pub(crate) salt: FileSalt,
     pub(super) origin: Origin,
     opened: Mutex<Option<Arc<Opened>>>,
-    /// It was read or written since it last stood in line for being closed.
+    /// The segment was used since it was last queued for closing.
     pub(super) used: AtomicBool,
-    /// The file, once another one has taken its name: it can't be opened again.
+    /// The open file, kept after a rewrite has taken its name, since it cannot be reopened.
     pinned: OnceLock<Arc<Opened>>,
     /// `None` until the footer was read.
     end: Mutex<Option<SegmentEnd>>,
-    /// Where the entry after the last read stands: reading on needs no search.
+    /// The index and offset of the entry after the last read, so that sequential reads need no search.
     hint: Mutex<Option<(u64, u64)>>,
-    /// Bytes on disk, once it was measured when nothing was to be added any more.
+    /// The size on disk, cached once the segment is sealed.
     sealed_bytes: OnceLock<u64>,
 }
 
 impl Segment {
-    /// One that was written as such, or is going to be.
+    /// A segment that is written by the engine, not promoted.
     pub(crate) fn new(dir: &Path, group: GroupId, first: u64, end: Option<SegmentEnd>) -> Segment {
         Segment::of(Origin::Written, dir, group, first, end)
     }
@@ -138,17 +138,17 @@ impl Segment {
         self.path.with_extension("index")
     }
 
-    /// Where the end of a journal file stands that became a segment.
+    /// The path of a promoted segment's `.end` file.
     pub(crate) fn end_path(&self) -> PathBuf {
         self.path.with_extension("end")
     }
 
-    /// Whether it was written as a segment: only such a one is written to.
+    /// Whether the file was written as a segment and not promoted. Only such segments take appends.
     pub(crate) fn is_written(&self) -> bool {
         self.origin == Origin::Written
     }
 
-    /// The first frame.
+    /// The position of the first frame.
     pub(crate) fn start(&self) -> Cursor {
         let (pos, chain) = match self.origin {
             Origin::Written => (SEGMENT_HEADER_BYTES, Some(u32_at(&header(self.group, self.first), 60))),
@@ -157,7 +157,7 @@ impl Segment {
         Cursor { index: self.first, pos, chain }
     }
 
-    /// Walks its entries in `file`, which is this one however it was opened, from a mark on.
+    /// Scans the segment's entries from `from`. `file` is any handle to this segment, buffered or direct.
     pub(crate) fn scan<'a>(&self, file: &'a dyn VfsFile, from: Cursor, end: u64) -> Scanner<'a> {
         let scanner = Scanner::new(file, self.salt, from.pos, end, from.chain);
         if self.is_written() {
@@ -172,12 +172,12 @@ impl Segment {
         SegmentError::Damaged(format!("{} at byte {pos}", self.path.display()))
     }
 
-    /// Entry `index` should be at `pos`.
+    /// The error for entry `index`, which was expected at `pos`.
     pub(crate) fn bad_entry(&self, index: u64, pos: u64) -> SegmentError {
         SegmentError::BadEntry(index, format!("{} at byte {pos}", self.path.display()))
     }
 
-    /// Its end; reads the footer the first time, or all of it where that is lost.
+    /// The segment's end. The first call reads the footer, or scans the file if the footer is lost.
     pub(crate) fn end(&self, store: &SegmentStore) -> Result<SegmentEnd, SegmentError> {
         if let Some(end) = *self.end.lock() {
             return Ok(end);
@@ -188,12 +188,12 @@ impl Segment {
             true => self.footer(&*file, len)?,
             false => read_end(&*store.vfs, &self.end_path(), &self.salt)?.filter(|end| end.first == self.first),
         };
-        // Without it the file ends behind its last frame. Whether entries are missing there, the next segment tells.
+        // Without a footer, the segment ends after its last frame. The next segment shows whether entries are missing.
         let end = match footer {
             Some(end) => end,
             None => scan_for_end(&*file, self, len)?.ok_or_else(|| self.damaged(len))?,
         };
-        // What was read may be the end of a file that has just taken this one's name.
+        // Keep an end that was set meanwhile: the file just read may be a rewrite that took this name.
         Ok(*self.end.lock().get_or_insert(end))
     }
 
@@ -204,7 +204,7 @@ impl Segment {
         }
     }
 
-    /// What a footer at `at` says; one wrong byte in its header and one in its payload do no harm.
+    /// Decodes a footer at offset `at`. Tolerates one wrong byte in its header and one in its payload.
     pub(super) fn end_in(&self, bytes: &[u8], at: u64) -> Option<SegmentEnd> {
         let read = decode(bytes, &self.salt, at)
             .or_else(|| decode(&correct_header(bytes, &self.salt, at, None)?, &self.salt, at))
@@ -222,7 +222,7 @@ impl Segment {
         *self.end.lock() = Some(end);
     }
 
-    /// The file and its index; opens them the first time.
+    /// The file handle and the index. Opens them if necessary.
     pub(crate) fn opened(self: &Arc<Self>, store: &SegmentStore) -> Result<Arc<Opened>, SegmentError> {
         if let Some(opened) = self.pinned.get().or(self.opened.lock().as_ref()) {
             self.used.store(true, Relaxed);
@@ -231,18 +231,18 @@ impl Segment {
         let end = self.end(store)?;
         let file = store.vfs.open(&self.path, Open::Existing)?;
         if let Some(pinned) = self.pinned.get() {
-            return Ok(Arc::clone(pinned)); // what was opened may be the file that has taken this one's name
+            return Ok(Arc::clone(pinned)); // the file just opened may be a rewrite that took this name
         }
         let head = read_vec(&*file, 0, SEGMENT_HEADER_BYTES as usize)?;
-        // A damaged header is no loss: the file's name says the same, and each frame's checksum proves it.
+        // A damaged header loses nothing: the file name has the same data, and each frame's checksum confirms it.
         if self.is_written() && head != header(self.group, self.first) && is_header(&head) {
             let found = format!("{}: format version {}", self.path.display(), u32_at(&head, 8));
             return Err(if u32_at(&head, 8) == VERSION { self.damaged(0) } else { SegmentError::Damaged(found) });
         }
         let points = self.read_points(store, end.bytes).unwrap_or_default();
-        // One point per interval is due; clearly fewer means the index was lost.
+        // Expect one point per interval. Clearly fewer points mean that the index was lost.
         let span = match self.origin {
-            Origin::Journal { bytes, .. } if bytes > 0 => bytes, // others' entries between them want no points
+            Origin::Journal { bytes, .. } if bytes > 0 => bytes, // other groups' frames need no points
             _ => end.bytes.saturating_sub(self.start().pos),
         };
         let due = span / (store.options.index_interval_bytes + store.options.max_payload_bytes() as u64);
@@ -254,19 +254,19 @@ impl Segment {
         Ok(opened)
     }
 
-    /// Whether the index belongs to this file: a crash may have left that of the file that had its name before.
+    /// Whether the index belongs to this file. A crash during a rewrite may leave the old file's index.
     fn is_index_of(&self, points: &[IndexPoint], file: &dyn VfsFile) -> io::Result<bool> {
         let Some(last) = points.last() else { return Ok(true) };
         let head = read_vec(file, last.pos, HEADER)?;
         Ok(decode(&head, &self.salt, last.pos).is_some_and(|read| read.head.index == last.index))
     }
 
-    /// Another file is about to take its name: whoever still reads this one keeps it. Its end must be known.
+    /// Keeps the file open for its readers before a rewrite takes its name. The segment's end must be loaded already.
     pub(crate) fn pin(&self, opened: &Arc<Opened>) {
-        let _ = self.pinned.set(Arc::clone(opened)); // only ever the same
+        let _ = self.pinned.set(Arc::clone(opened)); // a second call pins the same file
     }
 
-    /// Gives file and index back; the next use opens them again.
+    /// Closes the file and drops the index. The next use opens them again.
     pub(crate) fn close(&self) {
         self.opened.lock().take();
     }
@@ -294,14 +294,14 @@ impl Segment {
                     let head = read.head;
                     points.extend(indexer.pass(head.index, scanner.found_at(), head.mark, head.time_ms));
                 }
-                // Readers that get there will say so.
+                // Skip the damage. Readers report it when they reach it.
                 Found::Bad => drop(scanner.resync()?),
             }
         }
         Ok(points)
     }
 
-    /// Where to begin scanning for entry `index`: an entry at or below it, and its position.
+    /// Where to start a scan for entry `index`: the index and offset of an entry at or before it.
     pub(crate) fn seek(&self, opened: &Opened, index: u64) -> (u64, u64) {
         let points = opened.points.lock();
         let at = points.partition_point(|p| p.index <= index);
@@ -310,12 +310,12 @@ impl Segment {
         hint.filter(|hint| hint.0 <= index && hint.0 >= found.0).unwrap_or(found)
     }
 
-    /// Entry `index` stands at `pos`.
+    /// Remembers that entry `index` is at `pos`.
     pub(crate) fn set_hint(&self, index: u64, pos: u64) {
         *self.hint.lock() = Some((index, pos));
     }
 
-    /// Bytes on disk of a segment that is not the newest: asked for often, so measured once.
+    /// The size on disk of a sealed segment. Cached, because it is requested often.
     pub(crate) fn sealed_bytes(&self, store: &SegmentStore) -> io::Result<u64> {
         match self.sealed_bytes.get() {
             Some(bytes) => Ok(*bytes),
@@ -323,7 +323,7 @@ impl Segment {
         }
     }
 
-    /// Bytes on disk; of a journal file what is the group's.
+    /// The size on disk. For a promoted file, only this group's share.
     pub(crate) fn bytes(&self, store: &SegmentStore) -> io::Result<u64> {
         match self.origin {
             Origin::Journal { bytes, .. } if bytes > 0 => Ok(bytes),
@@ -331,7 +331,7 @@ impl Segment {
         }
     }
 
-    /// The same where it ends at `end`, sealed or not.
+    /// Like [`Segment::bytes`], computed from `end` without I/O.
     pub(crate) fn bytes_to(&self, end: &SegmentEnd, sealed: bool) -> u64 {
         match self.origin {
             Origin::Journal { bytes, .. } if bytes > 0 => bytes,
@@ -342,7 +342,7 @@ impl Segment {
 
 const _: () = assert!(FOOTER == 136);
 
-/// The last frame of a sealed segment, behind its end.
+/// Writes the footer after the segment's end and truncates the file there.
 pub(super) fn write_footer(file: &dyn VfsFile, group: GroupId, salt: &FileSalt, end: &SegmentEnd) -> io::Result<()> {
     file.write_at(&[IoSlice::new(&footer_bytes(group, salt, end))], end.bytes)?;
     file.set_len(end.bytes + FOOTER)

@@ -1,22 +1,21 @@
-//! The sparse index of a segment: every so many bytes, which entry stands where.
+//! A segment's sparse index: the offset of one entry per interval of bytes.
 //!
 //! ```text
 //!  file: points of 40 bytes, one after the other
 //!   0 index u64 · 8 pos u64 · 16 mark u64 · 24 max time i64 · 32 crc u32 of (segment seed, bytes 0..32) · 36 zero u32
 //! ```
-//! `mark` and `max time` are those of the entries *before* `index`, so that the last point at or below what is
-//! searched is always a place from which scanning forward finds it.
+//! `mark` and `max time` describe the entries *before* `index`. So a forward scan from the last point at or below the
+//! search key always finds the result.
 //!
-//! A point is a hint: the frame at `pos` proves it or not, and any subset of the points is a valid index. So the file
-//! is synced only when its segment is sealed, points with a bad crc are skipped, and a lost index is rebuilt by
-//! walking the segment.
+//! A point is a hint that the frame at `pos` must confirm, and any subset of the points is a valid index. So the file
+//! is synced only when its segment is sealed, points with a bad crc are skipped, and a lost index is rebuilt by a scan.
 
 use crate::frame::{FileSalt, u32_at, u64_at};
 
 /// Bytes of a point.
 pub(crate) const POINT: usize = 40;
 
-/// See the module.
+/// One record of the sparse index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct IndexPoint {
     pub(crate) index: u64,
@@ -59,7 +58,7 @@ pub(crate) fn decode_points(bytes: &[u8], salt: &FileSalt, end: u64) -> Vec<Inde
     points
 }
 
-/// Collects points while frames go by, in order.
+/// Produces index points from frames in file order.
 #[derive(Clone, Debug)]
 pub(crate) struct IndexBuilder {
     interval: u64,
@@ -69,13 +68,12 @@ pub(crate) struct IndexBuilder {
 }
 
 impl IndexBuilder {
-    /// Continues behind a point at `last_pos` (the segment's start, for the first), with the mark and the largest
-    /// time of everything before.
+    /// Continues after the point at `last_pos` (or the segment's start), given the mark and the largest time so far.
     pub(crate) fn new(interval: u64, last_pos: u64, mark: u64, max_time_ms: i64) -> IndexBuilder {
         IndexBuilder { interval, last_pos, mark, max_time_ms }
     }
 
-    /// The next entry stands at `pos`; returns a point when one is due.
+    /// Records the next entry, at `pos`. Returns a point if one is due.
     pub(crate) fn pass(&mut self, index: u64, pos: u64, mark: u64, time_ms: i64) -> Option<IndexPoint> {
         let due = pos - self.last_pos >= self.interval;
         let point = due.then_some(IndexPoint { index, pos, mark: self.mark, max_time_ms: self.max_time_ms });
@@ -94,7 +92,7 @@ mod tests {
     use crate::types::GroupId;
 
     #[test]
-    fn round_trip_skips_what_is_damaged_or_beyond_the_end() {
+    fn round_trip_skips_damaged_points_and_points_beyond_the_end() {
         let salt = FileSalt::segment(GroupId(1), 1);
         let points: Vec<IndexPoint> =
             (1..=4).map(|n| IndexPoint { index: n, pos: n * 100, mark: n, max_time_ms: -(n as i64) }).collect();

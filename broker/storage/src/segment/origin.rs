@@ -1,17 +1,17 @@
-//! Where a segment's file comes from: it was written as one, or it was a file of the journal in which a few groups had nearly
-//! everything, and became a segment of each of them as it is ([`crate::takeover`]).
+//! A segment's origin and file name. A segment is either written by the engine, or is a journal file that was promoted
+//! for a few groups ([`crate::maintenance`]).
 //!
 //! ```text
 //!   <first>.log           written as a segment
-//!   <first>.<origin>.log  a journal file; <origin> is <slot>-<generation>-<start>-<bytes>: its frames are tied to that slot
-//!                         and generation, the group's begin at `start`, take `bytes`, and others stand between them
-//!   <first>.<origin>.end  where it ends: 0 SegmentEnd · 64 crc u32 of (seed, bytes 0..64) · 68 zero u32
+//!   <first>.<origin>.log  a promoted file; <origin> is <slot>-<generation>-<start>-<bytes>. Slot and generation give its
+//!                         salt. The group's frames begin at `start`, total `bytes`, and are interleaved with others
+//!   <first>.<origin>.end  its end: 0 SegmentEnd · 64 crc u32 of (salt, bytes 0..64) · 68 zero u32
 //! ```
-//! The name says all that is needed to read the file, as its first bytes may rot. Nothing is ever written into a journal file
-//! that became a segment: as long as it has its other name, too, the journal needs it as it was. So its end stands beside it;
-//! where that is lost, it is found by the frames.
+//! The name holds everything needed to read the file, because the file's header may be damaged. A promoted file is
+//! never appended to, since the journal needs it unchanged while both links exist. So its end is stored in a separate
+//! file, and is recovered by a scan if that file is lost.
 //!
-//! Invariant: of two files that begin with the same entry, the one written as a segment is whole, and the other one is replaced.
+//! Invariant: if two files start with the same entry, the written segment is complete and supersedes the promoted one.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
@@ -22,27 +22,27 @@ use crate::hard_state::{SEGMENT_END, SegmentEnd};
 use crate::types::GroupId;
 use crate::vfs::{Open, Vfs, VfsFile, read_vec};
 
-/// See the module. Those written as segments come first.
+/// How a segment file was created. Written segments sort first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Origin {
     Written,
     Journal {
         slot: u32,
         generation: u64,
-        /// Where the group's first entry stands.
+        /// The offset of the group's first entry.
         start: u64,
-        /// Of the group's frames; 0 in names that don't say it.
+        /// Total size of the group's frames; 0 if the name omits it.
         bytes: u64,
     },
 }
 
 impl Origin {
-    /// Whether what the journal says of a segment's end is said of the file from here.
+    /// Whether the segment end recorded in the journal applies to a file of this origin.
     pub(crate) fn ends_at(&self, end: &SegmentEnd) -> bool {
         !end.promoted || *self != Origin::Written
     }
 
-    /// The first entry and the origin that a file's name tells; `None` for other files.
+    /// Parses a file name into the first index and the origin. Returns `None` for other files.
     pub(crate) fn parse(name: &str) -> Option<(u64, Origin)> {
         let name = name.strip_suffix(".log")?;
         let Some((first, journal)) = name.split_once('.') else { return Some((name.parse().ok()?, Origin::Written)) };
@@ -64,7 +64,7 @@ impl Origin {
         }
     }
 
-    /// What ties its frames to it.
+    /// The salt of the file's frames.
     pub(crate) fn salt(&self, group: GroupId, first: u64) -> FileSalt {
         match self {
             Origin::Written => FileSalt::segment(group, first),
@@ -73,7 +73,7 @@ impl Origin {
     }
 }
 
-/// Writes where a journal file ends as a segment; it is to be synced.
+/// Writes a promoted segment's `.end` file. The caller must sync the returned file.
 pub(crate) fn write_end(vfs: &dyn Vfs, path: &Path, salt: &FileSalt, end: &SegmentEnd) -> io::Result<Arc<dyn VfsFile>> {
     let mut bytes = [0; SEGMENT_END + 8];
     bytes[..SEGMENT_END].copy_from_slice(&end.encode());
@@ -84,7 +84,7 @@ pub(crate) fn write_end(vfs: &dyn Vfs, path: &Path, salt: &FileSalt, end: &Segme
     Ok(file)
 }
 
-/// Reads it; `None` where it is lost.
+/// Reads an `.end` file. Returns `None` if it is missing or damaged.
 pub(crate) fn read_end(vfs: &dyn Vfs, path: &Path, salt: &FileSalt) -> io::Result<Option<SegmentEnd>> {
     let bytes = match vfs.open(path, Open::Existing) {
         Ok(file) => read_vec(&*file, 0, SEGMENT_END + 8)?,
@@ -101,7 +101,7 @@ mod tests {
     use crate::sim::SimVfs;
 
     #[test]
-    fn a_name_says_where_a_segment_comes_from() {
+    fn file_names_encode_the_origin() {
         let journal = |bytes| Origin::Journal { slot: 3, generation: 0x1_0000_002a, start: 12288, bytes };
         for (origin, name) in [
             (Origin::Written, "00000000000000001000.log"),
@@ -117,14 +117,14 @@ mod tests {
     }
 
     #[test]
-    fn an_end_is_read_as_it_was_written_or_not_at_all() {
+    fn an_end_file_round_trips_or_is_rejected() {
         let (vfs, path) = (SimVfs::new(), Path::new("/d/x.end"));
         vfs.create_dir_all(Path::new("/d")).unwrap();
         let (salt, end) = (FileSalt::journal(1, 2), SegmentEnd { bytes: 4096, chain: 7, ..SegmentEnd::empty(5) });
         assert_eq!(read_end(&vfs, path, &salt).unwrap(), None);
         write_end(&vfs, path, &salt, &end).unwrap();
         assert_eq!(read_end(&vfs, path, &salt).unwrap(), Some(end));
-        assert_eq!(read_end(&vfs, path, &FileSalt::journal(1, 3)).unwrap(), None, "of another use of the file");
+        assert_eq!(read_end(&vfs, path, &FileSalt::journal(1, 3)).unwrap(), None, "another generation");
         let mut bytes = vfs.content(path).unwrap();
         bytes[9] ^= 1;
         vfs.set_content(path, bytes);

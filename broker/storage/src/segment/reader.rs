@@ -1,7 +1,7 @@
-//! Reading a segment: runs of entries from an index on, and searches by mark and time.
+//! Reads runs of entries from a segment, and searches a segment by mark or time.
 //!
-//! A frame is served only after its header, its payload and its place in the order were checked. Damage hides only what is
-//! damaged: what stands behind it is found again.
+//! A frame is served only after its header, payload and index were verified. Damage hides only the damaged entries: the
+//! reader finds the frames after it.
 
 use std::ops::Range;
 use std::sync::Arc;
@@ -15,10 +15,10 @@ use crate::scan::Found;
 use crate::shared::Core;
 use crate::types::{Entry, ReadMode};
 
-/// Most bytes read from disk at a time, however much is wanted.
+/// Maximum size of one disk read, whatever the budget.
 const CHUNK_MAX: u64 = 4 << 20;
 
-/// How much a read may return.
+/// The index range, byte budget and mode of a read.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct ReadRange {
     pub(crate) from: u64,
@@ -27,26 +27,26 @@ pub(crate) struct ReadRange {
     pub(crate) mode: ReadMode,
 }
 
-/// What a search does where entries can't be made out.
+/// What a search does at unreadable entries.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum OnDamage {
-    /// It ends there: one of them may be what is looked for.
+    /// Fail, because one of them may be the result.
     Fail,
-    /// It goes on behind them.
+    /// Skip them.
     Skip,
 }
 
-/// What a walk comes by.
+/// One item of a scan.
 enum Visited<'a> {
     Entry(&'a FrameHeader, &'a Bytes),
-    /// An entry whose header is whole and whose payload is not.
+    /// An entry with a valid header and a damaged payload.
     BadEntry(&'a FrameHeader),
-    /// These entries can't be made out at all.
+    /// Entries whose headers are unreadable too.
     Lost(Range<u64>),
 }
 
-/// Entries from `want.from` on: as many as there are in this segment and in the budget, at least one. When damage is
-/// met behind the first, what was read before it is returned.
+/// Reads at least one entry from `range.from`, up to the segment's end or the budget. Damage after the first entry only
+/// ends the result.
 pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Result<Vec<Entry>, SegmentError> {
     let mut entries = Vec::new();
     let mut bytes = 0;
@@ -88,7 +88,7 @@ pub(crate) fn read(core: &Core, segment: &Arc<Segment>, range: ReadRange) -> Res
     }
 }
 
-/// First entry from `from` on that `found` accepts; `start` is a place to begin. A header is enough to decide.
+/// The first entry from `from` whose header satisfies `found`. The scan begins at `start`, an index and offset.
 fn find(
     core: &Core,
     segment: &Arc<Segment>,
@@ -113,7 +113,7 @@ fn find(
     result
 }
 
-/// Term of entry `index`: its header is enough.
+/// The term of entry `index`. Needs only a valid header.
 pub(crate) fn term_of(core: &Core, segment: &Arc<Segment>, index: u64) -> Result<u64, SegmentError> {
     let opened = segment.opened(&core.store)?;
     let mut term = None;
@@ -162,8 +162,8 @@ pub(crate) fn find_time(
     find(core, segment, start, from, OnDamage::Fail, |head| head.time_ms >= time_ms)
 }
 
-/// Visits entries, with their position and that of the next, from a place that the index, or an earlier read, gave, until
-/// told to stop. Falls back to the segment's beginning when that place turns out to be no frame: an index is only a hint.
+/// Calls `visit` with each item, its offset and the next offset, until it returns false. `start` comes from the index
+/// or an earlier read and is only a hint: if no matching frame is there, the scan restarts at the segment's beginning.
 fn walk_from(
     core: &Core,
     segment: &Arc<Segment>,
@@ -194,7 +194,7 @@ fn walk_from(
             }
             Found::Bad => {
                 let next = scanner.resync()?.map_or(end.last.index + 1, |read| read.head.index);
-                // Nothing, if what is damaged is another group's.
+                // No entry is lost if the damage is in another group's frames.
                 let proceed =
                     next == expected || next > expected && visit(Visited::Lost(expected..next), pos, scanner.pos());
                 (expected, first) = (next, false);

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 
 use super::file::Segment;
 
-/// See the module.
+/// One group's segments.
 #[derive(Debug)]
 pub(crate) struct SegmentSet {
     pub(crate) dir: PathBuf,
@@ -21,21 +21,21 @@ impl SegmentSet {
         SegmentSet { dir, list: Mutex::new(None) }
     }
 
-    /// Adds the newest segment. Upkeep only.
+    /// Adds the newest segment. Maintenance thread only.
     pub(crate) fn add(&self, segment: Arc<Segment>) {
         if let Some(list) = &mut *self.list.lock() {
             list.push_back(segment);
         }
     }
 
-    /// Whether entries `first..=last` have room between the segments that begin before and behind them. Upkeep only.
+    /// Whether no segment starts after `first` and at or before `last`. Maintenance thread only.
     pub(crate) fn fits_in(&self, first: u64, last: u64) -> bool {
         let list = self.list.lock();
         list.as_ref().is_some_and(|list| list.iter().all(|known| known.first <= first || known.first > last))
     }
 
-    /// Adds a segment where entries are missing, in the place of one with that name of which nothing can be read: that is
-    /// returned. Upkeep only.
+    /// Inserts a segment into a gap. Replaces and returns an unreadable segment with the same first index. Maintenance
+    /// thread only.
     pub(crate) fn insert(&self, segment: Arc<Segment>) -> Option<Arc<Segment>> {
         let mut list = self.list.lock();
         let list = list.as_mut()?;
@@ -47,21 +47,21 @@ impl SegmentSet {
         None
     }
 
-    /// Puts `new` in the place of a segment with the same entries; false when that is not there any more. Upkeep only.
+    /// Replaces `old` by its rewrite `new`. Returns false if `old` is not in the list. Maintenance thread only.
     pub(crate) fn replace(&self, old: &Arc<Segment>, new: Arc<Segment>) -> bool {
         let mut list = self.list.lock();
         let slot = list.as_mut().and_then(|list| list.iter_mut().find(|known| Arc::ptr_eq(known, old)));
         slot.map(|slot| *slot = new).is_some()
     }
 
-    /// The segment that begins with entry `first`, if it is among those known.
+    /// The listed segment that starts at entry `first`.
     pub(crate) fn get(&self, first: u64) -> Option<Arc<Segment>> {
         let list = self.list.lock();
         let list = list.as_ref()?;
         list.binary_search_by_key(&first, |segment| segment.first).ok().map(|at| Arc::clone(&list[at]))
     }
 
-    /// Whether a segment is among those known. Upkeep only.
+    /// Whether this exact segment is in the list.
     pub(crate) fn contains(&self, segment: &Arc<Segment>) -> bool {
         self.list.lock().as_ref().is_some_and(|list| list.iter().any(|known| Arc::ptr_eq(known, segment)))
     }

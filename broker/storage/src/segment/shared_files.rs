@@ -1,10 +1,10 @@
-//! Journal files that are segments of several groups ([`crate::takeover`]): who has little of which.
+//! Tracks promoted journal files that several groups share, and the size of each group's share.
 //!
-//! The disk gets a file's room back when the last of them lets go of it. So that a few records that are kept for long do not hold
-//! a whole file each, those who are left write what they have anew once that is less than a quarter of it.
+//! The disk reclaims such a file only when its last link is removed. To keep a few long-lived records from pinning a
+//! whole file, the remaining groups copy their shares out once less than a quarter of the file is in use.
 //!
-//! Known as far as histories were listed, so it is only a guess, and the disk is asked how many names a file has. Invariant: a
-//! group's part of a file is known from when its segment is in its history until it is removed.
+//! Only groups whose directories were listed are tracked, so the totals are estimates and are checked against the
+//! file's link count. Invariant: a share is tracked from when its segment joins the group's list until it is deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -15,12 +15,12 @@ use super::origin::Origin;
 use crate::journal::file_size::{SIZE_FACTOR_MAX, scaled_size};
 use crate::types::GroupId;
 
-/// A file with less than this part of it in use is given up. Who has more than that in one has no small share.
+/// A file is reclaimed when less than `1 / USED_PART` of it is in use. Shares above that fraction are not small.
 pub(crate) const USED_PART: u64 = 4;
-/// Small shares that a node has at most, as each is a segment with its files and some memory: about 100 MB in all.
+/// Maximum number of small shares on a node. Each costs files and memory: about 100 MB in total at this limit.
 const SHARES_MAX: usize = 1 << 18;
 
-/// Who has more even of the largest file, where they have `usual` bytes, would not write it anew.
+/// The size from which a share is never copied out, even of the largest file. `usual` is the configured file size.
 fn large(usual: u64) -> u64 {
     scaled_size(usual, SIZE_FACTOR_MAX) / USED_PART
 }
@@ -30,36 +30,36 @@ fn is_small(file_bytes: u64, bytes: u64) -> bool {
     bytes < file_bytes / USED_PART
 }
 
-/// A use of a journal file: slot and generation.
+/// A journal file's slot and generation.
 type File = (u32, u64);
 
-/// A group's segment.
+/// One group's segment in a shared file.
 #[derive(Clone, Copy, Debug)]
 struct Share {
     first: u64,
     bytes: u64,
 }
 
-/// A file that is hardly used.
+/// A shared file that is mostly unused.
 pub(crate) struct UnderusedFile {
     pub(crate) generation: u64,
     /// Bytes in use.
     pub(crate) used: u64,
-    /// The first entries of the groups' segments in it.
+    /// The group and first index of each remaining segment.
     pub(crate) segments: Vec<(GroupId, u64)>,
 }
 
 #[derive(Debug, Default)]
 struct Registry {
-    /// But for what is [`large`].
+    /// The shares of each file, except [`large`] ones.
     files: BTreeMap<File, BTreeMap<GroupId, Share>>,
-    /// How many of all files' are small, whatever the file.
+    /// The number of small shares in all files.
     count: usize,
-    /// Files of which something has changed since they were looked at.
+    /// Files whose shares changed since the last check.
     changed: BTreeSet<File>,
 }
 
-/// See the module.
+/// The shares of all promoted files on the node.
 #[derive(Debug)]
 pub(crate) struct SharedFiles {
     /// The configured size of a journal file.
@@ -72,10 +72,10 @@ impl SharedFiles {
         SharedFiles { file_bytes, known: Mutex::default() }
     }
 
-    /// A group's history has this segment.
+    /// Tracks a promoted segment. Calls `schedule` if a check for underused files must be queued.
     pub(crate) fn insert(&self, segment: &Segment, schedule: impl FnOnce()) {
         let Origin::Journal { slot, generation, bytes, .. } = segment.origin else { return };
-        // What an older build took over was one group's.
+        // A name without a size belongs to a file that holds only one group.
         if bytes == 0 || bytes >= large(self.file_bytes) {
             return;
         }
@@ -87,7 +87,7 @@ impl SharedFiles {
         known.mark_changed(file, schedule);
     }
 
-    /// It has not any more.
+    /// Stops tracking a deleted segment. Calls `schedule` if a check for underused files must be queued.
     pub(crate) fn remove(&self, group: GroupId, origin: Origin, schedule: impl FnOnce()) {
         let Origin::Journal { slot, generation, .. } = origin else { return };
         let (mut known, file) = (self.known.lock(), (slot, generation));
@@ -100,12 +100,12 @@ impl SharedFiles {
         }
     }
 
-    /// Whether there may be more of them.
+    /// Whether more small shares are allowed.
     pub(crate) fn has_capacity(&self) -> bool {
         self.known.lock().count < SHARES_MAX
     }
 
-    /// Changed files of which less is in use than is worth them, as far as is known.
+    /// Takes the changed files that appear to be mostly unused.
     pub(crate) fn take_underused(&self) -> Vec<UnderusedFile> {
         let mut known = self.known.lock();
         let changed = std::mem::take(&mut known.changed);

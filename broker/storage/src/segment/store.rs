@@ -10,9 +10,8 @@ use super::file::Segment;
 use crate::options::LogOptions;
 use crate::vfs::Vfs;
 
-/// Bounds how many segments are open at once. When one too many is, the one that stands first in line is closed, unless
-/// it was used since it was put there: then it is put at the end once more (the "second chance" form of LRU, in which a use
-/// costs a store and no lock).
+/// Limits the number of open segments with the second-chance algorithm. Over the limit, the oldest segment is closed,
+/// unless it was used since it was queued; then it is queued again. A use costs one atomic store and no lock.
 #[derive(Debug, Default)]
 pub(crate) struct OpenSegments {
     order: Mutex<VecDeque<Weak<Segment>>>,
@@ -22,7 +21,7 @@ impl OpenSegments {
     pub(super) fn note(&self, segment: &Arc<Segment>, max: usize) {
         let mut order = self.order.lock();
         order.push_back(Arc::downgrade(segment));
-        // Whoever is in line twice over has been used: it ends, as each round forgets the uses it has seen.
+        // The loop terminates, because each pass clears the `used` flags that it sees.
         while order.len() > max {
             let Some(oldest) = order.pop_front() else { return };
             match oldest.upgrade() {

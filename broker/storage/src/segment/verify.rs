@@ -1,12 +1,12 @@
-//! Going over a segment from its first byte to its last: what of it is not as it was written, and which bytes belong there.
+//! Verifies a segment from its first byte to its last, and computes the bytes that repair each damaged range.
 //!
 //! ```text
-//!   ... frame 6 │ frame 7: header whole, payload not │ frame 8 │ ▒▒▒▒ 9, 10, 11: nothing to be made out ▒▒▒▒ │ frame 12 ...
-//!               └ length and checksum of the payload            └ checksum of frame 8          checksum of frame 11 ┘
+//!   ... frame 6 │ frame 7: valid header, bad payload │ frame 8 │ ▒▒▒▒ 9, 10, 11: unreadable ▒▒▒▒ │ frame 12 ...
+//!               └ length and checksum of the payload └ checksum of frame 8  checksum of frame 11 ┘
 //! ```
-//! Whatever an entry from another replica is worth is proved by what is left here: it fits into the hole only when it
-//! gives the very bytes that stood there. So a hole is filled in place, and whoever reads the file meanwhile finds either
-//! damage or the right bytes. Where nothing fits (a copy that was compacted), the file is written anew instead.
+//! The surviving checksums verify another replica's copy: it fits only if it reproduces the original bytes. So a range
+//! is repaired in place, and a concurrent reader sees either damage or the correct bytes. If no copy fits, for example
+//! after compaction, the segment is rewritten instead.
 
 use std::io;
 
@@ -19,46 +19,46 @@ use crate::scan::{Found, Scanner};
 use crate::types::{Entry, GroupId, Position};
 use crate::vfs::{VfsFile, read_vec};
 
-/// What is missing at a place.
+/// What a damaged range has lost.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Loss {
-    /// Nothing but these bytes, which follow from the others.
+    /// Only these bytes, which can be derived from the rest of the file.
     Known(Vec<u8>),
-    /// The same, and they end the file.
+    /// The footer, which can also be derived. It ends the file.
     Footer(Vec<u8>),
-    /// The payload of an entry; its header is whole.
+    /// An entry's payload. Its header is intact.
     Payload(FrameHeader),
-    /// Everything up to `to`: the entries below `next`. `last` is the header checksum of the last of them.
+    /// All bytes up to offset `to`, which held the entries below `next`. `last` is the header crc of the last of them.
     Frames { next: u64, to: u64, last: u32 },
 }
 
-/// A place where a segment is not as it was written.
+/// A damaged part of a segment.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DamagedRange {
-    /// The entry there, or the first of them.
+    /// The first affected entry.
     pub(crate) at: Cursor,
     pub(crate) loss: Loss,
 }
 
-/// Where a survey goes on.
+/// A position in a segment: an entry's index and offset.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Cursor {
     pub(crate) index: u64,
     pub(crate) pos: u64,
-    /// Header checksum of the frame before, where it is known.
+    /// The previous frame's header crc, if known.
     pub(crate) chain: Option<u32>,
 }
 
-/// How far one has come in a segment.
+/// The result of one verification step.
 #[derive(Debug)]
 pub(crate) struct VerifyProgress {
-    /// Where to go on.
+    /// Where to continue.
     pub(crate) next: Cursor,
     pub(crate) damage: Option<DamagedRange>,
     pub(crate) read_bytes: u64,
 }
 
-/// Looks at the segment's frames from `at` to `end`, about `bytes` of them, or up to the first hole.
+/// Verifies about `bytes` of the frames between `at` and `end`. Stops at the first damaged range.
 pub(crate) fn verify(
     file: &dyn VfsFile,
     segment: &Segment,
@@ -91,7 +91,7 @@ fn verify_frames(
                 seen += scanner.pos() - scanner.found_at();
                 let (next, last) = next.map_or((end.last.index + 1, end.chain), |read| (read.head.index, read.prev));
                 if next == at.index && !segment.is_written() {
-                    at = Cursor { pos: scanner.pos(), chain: None, ..at }; // it was another group's
+                    at = Cursor { pos: scanner.pos(), chain: None, ..at }; // the damage is in another group's frames
                     continue;
                 }
                 let damage = DamagedRange { at, loss: Loss::Frames { next, to: scanner.pos(), last } };
@@ -110,8 +110,8 @@ fn verify_frames(
     Ok((at, None))
 }
 
-/// The end of a segment that has lost its footer: behind the last frame that can be made out in its `len` bytes. `None` when
-/// there is none.
+/// Finds the end of a segment without a footer: the end of the last valid frame in its `len` bytes. `None` if there is
+/// none.
 pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> io::Result<Option<SegmentEnd>> {
     let (mut found, first): (Option<SegmentEnd>, _) = (None, segment.first);
     let mut scanner = segment.scan(file, Cursor { chain: None, ..segment.start() }, len);
@@ -125,7 +125,7 @@ pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> i
         };
         let head = read.head;
         if head.kind != Kind::Entry {
-            break; // what is left of the footer
+            break; // the remains of the footer
         }
         let begin = || SegmentEnd { first_mark: head.mark, ..SegmentEnd::empty(first) };
         let end = found.get_or_insert_with(begin);
@@ -133,11 +133,11 @@ pub(super) fn scan_for_end(file: &dyn VfsFile, segment: &Segment, len: u64) -> i
         end.last = Position { term: head.term, index: head.index };
         end.max_time_ms = end.max_time_ms.max(head.time_ms);
     }
-    // The last payload may have been cut off with the rest: its entry is as lost as what followed.
+    // If the truncation cut into the last payload, that entry is lost too.
     Ok(found.filter(|end| end.bytes <= len && end.last.index < u64::MAX))
 }
 
-/// What is wrong with a file around its frames: its head, and its footer if it is sealed.
+/// Verifies the file header and, if the segment is sealed, the footer.
 pub(crate) fn verify_header_and_footer(
     segment: &Segment,
     file: &dyn VfsFile,
@@ -146,7 +146,7 @@ pub(crate) fn verify_header_and_footer(
 ) -> io::Result<Vec<DamagedRange>> {
     let mut ranges = Vec::new();
     if !segment.is_written() {
-        return Ok(ranges); // the journal's, and nobody's
+        return Ok(ranges); // a promoted file has no segment header or footer
     }
     let at = |pos: u64| Cursor { index: segment.first, pos, chain: None };
     let head = header(segment.group, segment.first).to_vec();
@@ -155,7 +155,7 @@ pub(crate) fn verify_header_and_footer(
     }
     if sealed {
         let footer = footer_bytes(segment.group, &segment.salt, end);
-        // A byte more: nothing may stand behind it.
+        // Read one extra byte to check that the footer ends the file.
         if read_vec(file, end.bytes, footer.len() + 1)? != footer {
             ranges.push(DamagedRange { at: at(end.bytes), loss: Loss::Footer(footer) });
         }
@@ -168,7 +168,7 @@ impl DamagedRange {
         matches!(self.loss, Loss::Footer(_))
     }
 
-    /// The entries that are missing, and their term where it is known.
+    /// The missing entries, and their term if it is known.
     pub(crate) fn missing_entries(&self) -> Option<(std::ops::Range<u64>, Option<u64>)> {
         match &self.loss {
             Loss::Known(_) | Loss::Footer(_) => None,
@@ -177,7 +177,8 @@ impl DamagedRange {
         }
     }
 
-    /// Position and bytes that make it whole; `None` when the entries (none for [`Loss::Known`]) do not give what stood there.
+    /// The offset and bytes that repair the range, or `None` if `entries` do not reproduce the original.
+    /// [`Loss::Known`] needs no entries.
     pub(crate) fn fill(&self, group: GroupId, salt: &FileSalt, entries: &[Entry]) -> Option<(u64, Bytes)> {
         match (&self.loss, entries) {
             (Loss::Known(right) | Loss::Footer(right), _) => Some((self.at.pos, right.clone().into())),

@@ -1,4 +1,5 @@
-//! What a reader of a log is told when a segment has failed it.
+//! A reader's view of a group's segments: which segment holds an entry, where the gaps are, and how segment errors map
+//! to read errors.
 
 use std::io;
 use std::ops::Range;
@@ -10,13 +11,13 @@ use crate::error::ReadError;
 use crate::group::Group;
 use crate::shared::Core;
 
-/// No segment holds an entry that was moved into one.
+/// The error for a retired entry that no segment holds.
 pub(crate) fn gone(group: &Group, index: u64) -> ReadError {
-    let place = format!("{}: no segment has it", group.segments.dir.display());
+    let place = format!("{} (no segment holds it)", group.segments.dir.display());
     ReadError::Corrupt { group: group.id, index, place }
 }
 
-/// What a fault of a segment is to whoever reads entry `index` there.
+/// Converts a segment error into the error for a read of entry `index`.
 pub(crate) fn corrupt(group: &Group, index: u64, error: SegmentError) -> ReadError {
     match error {
         SegmentError::Damaged(place) => ReadError::Corrupt { group: group.id, index, place },
@@ -28,17 +29,17 @@ pub(crate) fn corrupt(group: &Group, index: u64, error: SegmentError) -> ReadErr
     }
 }
 
-/// The segments that hold something, as they were at one moment.
+/// A group's non-empty segments at one moment.
 pub(crate) struct SegmentView {
     pub(crate) segments: Vec<Arc<Segment>>,
     /// The log's first index.
     pub(crate) first: u64,
-    /// Everything below was moved into segments.
+    /// All entries below this index were moved into segments.
     pub(crate) end: u64,
 }
 
 pub(crate) fn segment_view(core: &Core, group: &Arc<Group>) -> Result<SegmentView, ReadError> {
-    let end = group.inner.lock().slots.base; // first: segments that come meanwhile do no harm
+    let end = group.inner.lock().slots.base; // read first: segments added meanwhile are harmless
     let segments = directory::list(core, group).map_err(|source| ReadError::Io { group: group.id, source })?;
     let inner = group.inner.lock();
     let newest = inner.hard.segment.map(|end| end.first);
@@ -49,7 +50,7 @@ pub(crate) fn segment_view(core: &Core, group: &Arc<Group>) -> Result<SegmentVie
     Ok(SegmentView { segments: known.collect(), first, end })
 }
 
-/// The segment that entry `index` is in, and whether nothing will be added to it any more.
+/// The segment that holds entry `index`, and whether that segment is sealed.
 pub(crate) fn segment_of(
     core: &Core,
     group: &Arc<Group>,
@@ -63,7 +64,7 @@ pub(crate) fn segment_of(
         .map(|segment| (Arc::clone(segment), at < segments.len())))
 }
 
-/// Entries that should stand right before segment number `at`, or behind the last one, and do not.
+/// The entries that are missing just before segment number `at`, or after the last segment.
 pub(crate) fn gap_before(
     core: &Core,
     group: &Arc<Group>,
@@ -75,7 +76,7 @@ pub(crate) fn gap_before(
         None => view.first,
         Some(before) => match before.end(&core.store) {
             Ok(end) => end.last.index + 1,
-            // Nothing in it can be read.
+            // The whole segment is unreadable.
             Err(SegmentError::Damaged(_)) => before.first,
             Err(SegmentError::Io(error)) if error.kind() == io::ErrorKind::NotFound => before.first,
             Err(error) => return Err(corrupt(group, before.first, error)),

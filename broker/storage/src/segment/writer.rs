@@ -1,7 +1,7 @@
-//! Adding committed entries to a group's newest segment, and sealing it when it is full. Upkeep only.
+//! Appends committed entries to a group's newest segment, and seals full segments. Maintenance thread only.
 //!
-//! Nothing is synced here: what was touched is collected in [`Touched`], so that the runs of many groups can share one
-//! sync. Until that sync returned, the entries' place is still the journal.
+//! Nothing is synced here. Changes are collected in [`UnsyncedWrites`], so that many groups can share one sync. Until
+//! that sync returns, the entries are still read from the journal.
 
 use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
@@ -21,24 +21,24 @@ use crate::journal::direct::BLOCK;
 use crate::shared::Core;
 use crate::vfs::{Open, VfsFile, is_unreadable, overwrite};
 
-/// Files and folders with changes that are not durable, and what will be true once they are.
+/// Files and directories with unsynced changes, and the segment ends that a sync will make durable.
 #[derive(Default)]
 pub(crate) struct UnsyncedWrites {
     files: Vec<Arc<dyn VfsFile>>,
-    /// So many that the whole file system will be synced. They are not kept open for that: with thousands of groups they
-    /// would be more than a process may have.
+    /// So many files changed that the whole file system will be synced. Their handles are dropped, because thousands of
+    /// groups would exceed the process's descriptor limit.
     many: bool,
     pub(crate) dirs: BTreeSet<PathBuf>,
-    /// The newest end of each group's history.
+    /// Each group's new segment end.
     pub(crate) ends: Vec<(Arc<Group>, SegmentEnd)>,
     pub(crate) bytes: u64,
 }
 
-/// From so many files on, one sync of the whole file system is cheaper.
+/// From this number of files on, one sync of the whole file system is cheaper.
 const MANY: usize = 8;
 
 impl UnsyncedWrites {
-    /// The file has changed.
+    /// Records that the file has changed.
     pub(crate) fn add(&mut self, file: &Arc<dyn VfsFile>) {
         if self.many || self.files.last().is_some_and(|last| Arc::ptr_eq(last, file)) {
             return;
@@ -50,7 +50,7 @@ impl UnsyncedWrites {
         }
     }
 
-    /// Makes it all durable.
+    /// Makes all recorded changes durable.
     pub(crate) fn sync(&self, core: &Core) -> io::Result<()> {
         if self.many {
             return core.vfs.sync_all(&core.dir);
@@ -63,7 +63,7 @@ impl UnsyncedWrites {
     }
 }
 
-/// Writes a run of entries behind the group's history.
+/// Appends a run of entries to the group's segments.
 pub(crate) fn append(
     core: &Core,
     group: &Arc<Group>,
@@ -125,12 +125,12 @@ fn target(
     unsynced: &mut UnsyncedWrites,
 ) -> io::Result<(Arc<Segment>, Option<SegmentEnd>)> {
     let newest = match newest(core, group)? {
-        // Created, and then the disk was full.
+        // An earlier attempt created the segment and then ran out of disk space.
         Some((segment, end)) if end.bytes == SEGMENT_HEADER_BYTES && segment.first == index => {
             return Ok((segment, None));
         }
         Some((segment, end)) if end.last.index + 1 == index && end.bytes < core.options.segment_bytes => {
-            // What took a journal file's place ends elsewhere than the journal says.
+            // The rewrite of a promoted file does not end where the journal says, so it takes no appends.
             let replaces_promoted = |known: SegmentEnd| known.first == segment.first && known.promoted;
             let can_append = segment.is_written() && !group.inner.lock().hard.segment.is_some_and(replaces_promoted);
             can_append.then_some((segment, end))
@@ -152,7 +152,7 @@ fn newest(core: &Core, group: &Arc<Group>) -> io::Result<Option<(Arc<Segment>, S
     Ok(newest.and_then(|segment| segment.end(&core.store).ok().map(|end| (segment, end))))
 }
 
-/// Seals the newest segment, as another one is about to begin with entry `next`.
+/// Seals the newest segment before a new one starts at entry `next`.
 pub(crate) fn close_newest(
     core: &Core,
     group: &Arc<Group>,
@@ -167,14 +167,14 @@ pub(crate) fn close_newest(
         return Ok(());
     }
     if !can_append(core, &segment, &end)? {
-        tracing::error!(segment = %segment.path.display(), "segment has lost its end: the next one begins");
+        tracing::error!(segment = %segment.path.display(), "the end of a segment is truncated or unreadable; starting a new segment");
         return Ok(());
     }
     seal(core, &segment, end, unsynced)
 }
 
-/// Whether something can be written behind a segment's end: not if that is cut off, nor if the disk can't read the block that
-/// it ends in. To write that anew would give up what it may still give back.
+/// Whether the segment can take an append. It cannot if it was truncated or its last block is unreadable. Overwriting
+/// that block would destroy data that the disk may still return.
 fn can_append(core: &Core, segment: &Arc<Segment>, end: &SegmentEnd) -> io::Result<bool> {
     if segment.bytes(&core.store)? < end.bytes {
         return Ok(false);
@@ -185,10 +185,10 @@ fn can_append(core: &Core, segment: &Arc<Segment>, end: &SegmentEnd) -> io::Resu
     }
 }
 
-/// Drops what an interrupted run left behind the end.
+/// Truncates leftovers of an interrupted run after the segment's end, and rewrites an incomplete index.
 fn resume(core: &Core, segment: &Arc<Segment>, end: SegmentEnd) -> io::Result<()> {
     let opened = segment.opened(&core.store).map_err(into_io)?;
-    // Up to the end of a block stand the zeros of a long run.
+    // A direct write leaves zeros up to the end of its last block.
     if opened.file.len()? > end.bytes.next_multiple_of(BLOCK) {
         opened.file.set_len(end.bytes)?;
     }
@@ -202,12 +202,12 @@ fn resume(core: &Core, segment: &Arc<Segment>, end: SegmentEnd) -> io::Result<()
     Ok(())
 }
 
-/// Writes the footer: nothing will be added.
+/// Seals the segment by writing its footer.
 fn seal(core: &Core, segment: &Arc<Segment>, end: SegmentEnd, unsynced: &mut UnsyncedWrites) -> io::Result<()> {
     let opened = segment.opened(&core.store).map_err(into_io)?;
     write_footer(&*opened.file, segment.group, &segment.salt, &end)?;
     unsynced.add(&opened.file);
-    // Without an index nothing is lost: it is rebuilt when the segment is opened.
+    // A missing index is harmless: it is rebuilt when the segment is opened.
     if let Ok(index) = core.vfs.open(&segment.index_path(), Open::Existing) {
         unsynced.add(&index);
     }
@@ -224,7 +224,7 @@ fn create(core: &Core, group: &Arc<Group>, first: u64, unsynced: &mut UnsyncedWr
         core.vfs.open(&segment.path, Open::Fresh)?.write_at(&[IoSlice::new(&header(group.id, first))], 0)
     };
     if let Err(error) = begun() {
-        // Nobody knows of these names: left behind on a full disk, they would stand for what comes there later.
+        // Remove the untracked files, or they would later be mistaken for the real segment at this index.
         let _ = remove(core, &segment);
         return Err(error);
     }

@@ -1,4 +1,4 @@
-//! The simulated disk's content, and the changes that make it. Knows nothing of what is durable.
+//! The simulated disk's contents and the changes to them. Does not track durability.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
@@ -14,9 +14,9 @@ pub(super) enum Change {
     Write(Inode, u64, Bytes),
     SetLen(Inode, u64),
     Sync(Inode),
-    /// It failed: what was not synced stays readable, and no later sync writes it any more, as on Linux.
+    /// A failed sync. As on Linux, the unsynced data stays readable but no later sync writes it.
     SyncFailed(Inode),
-    /// Bytes that the disk has changed by itself, whatever was synced.
+    /// Corruption by the disk itself, which applies regardless of syncs.
     Damage(Inode, u64, Bytes),
     Rename(PathBuf, PathBuf),
     Remove(PathBuf),
@@ -43,7 +43,7 @@ impl Disk {
         file[pos as usize..end].copy_from_slice(bytes);
     }
 
-    /// Never makes a file longer.
+    /// Overwrites existing bytes only.
     fn damage(&mut self, inode: Inode, pos: u64, bytes: &[u8]) {
         let file = self.files.get_mut(&inode).and_then(|file| file.get_mut(pos as usize..));
         file.into_iter().flatten().zip(bytes).for_each(|(byte, other)| *byte = *other);

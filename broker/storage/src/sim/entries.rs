@@ -1,4 +1,4 @@
-//! What stands where in a log's files: for whoever does harm to some of it, and none to the rest.
+//! Locates entries in a log's files, so that fault injection can damage exactly the chosen bytes.
 
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -9,20 +9,20 @@ use crate::journal::header::{BLOCK, FileHeader, Parsed};
 use crate::segment::origin::Origin;
 use crate::types::GroupId;
 
-/// An entry as it stands in a file.
+/// The location of an entry in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Standing {
     /// Its group.
     pub group: GroupId,
     /// Its index.
     pub index: u64,
-    /// Where its payload is; its frame's header ends there.
+    /// The byte range of its payload. The frame header ends where it starts.
     pub payload: Range<u64>,
-    /// Whether what stands behind it tells that it was durable. Where nothing does, damage looks like a write that never ended.
+    /// Whether later frames prove that the entry was durable. If not, damage to it looks like a torn write.
     pub is_proved: bool,
 }
 
-/// The entries in one of a log's files, in order; none in files of another kind.
+/// The entries in a journal or segment file, in order. Empty for other files.
 pub fn entries(path: &Path, bytes: &[u8]) -> Vec<Standing> {
     let Some((salt, is_journal)) = salt_of(path, bytes) else { return Vec::new() };
     let (mut frames, mut pos) = (Vec::new(), 0);
@@ -36,7 +36,7 @@ pub fn entries(path: &Path, bytes: &[u8]) -> Vec<Standing> {
             pos += ALIGN;
         }
     }
-    // The journal's frames say how far it was durable when they were written. A segment's end is told by the journal.
+    // Journal frames record how far their file was durable. A segment's durable end is recorded in the journal.
     let mut durable = if is_journal { 0 } else { u64::MAX };
     let mut found = Vec::new();
     for (pos, read) in frames.into_iter().rev() {
@@ -51,8 +51,8 @@ pub fn entries(path: &Path, bytes: &[u8]) -> Vec<Standing> {
     found
 }
 
-/// The files of a log that are closed: segments, and journal files behind which another one was begun. What any block of them
-/// held, other replicas have, or the next journal file tells.
+/// The closed files of a log: sealed segments and sealed journal files. Any block of them can be recovered from other
+/// replicas or from the next journal file.
 pub fn closed(vfs: &SimVfs) -> Vec<PathBuf> {
     let named = |extension: &str| {
         let paths = vfs.paths().into_iter();
@@ -66,14 +66,14 @@ pub fn closed(vfs: &SimVfs) -> Vec<PathBuf> {
     let newest = journals.iter().filter_map(header).max_by_key(|header| header.generation);
     let range = newest.map_or(0..0, |newest| newest.oldest..newest.generation);
     journals.retain(|path| header(path).is_some_and(|header| range.contains(&header.generation)));
-    // Their names are in the order of their entries.
+    // Segment names sort by their first index.
     let segments = named("log");
     let pairs = segments.windows(2).filter(|pair| pair[0].parent() == pair[1].parent());
     journals.extend(pairs.map(|pair| pair[0].clone()));
     journals
 }
 
-/// What ties frames to this file, and whether it is one of the journal's.
+/// The file's salt, and whether it is a journal file.
 fn salt_of(path: &Path, bytes: &[u8]) -> Option<(FileSalt, bool)> {
     let name = path.file_name()?.to_str()?;
     if let Some(slot) = name.strip_suffix(".journal") {

@@ -1,5 +1,4 @@
-//! What goes wrong with a disk besides the loss of what was not synced: it fills up, it refuses, it does not keep what it was
-//! given, and it does not read what it has.
+//! Disk faults other than the loss of unsynced data: a full disk, I/O errors, corruption and misreads.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -11,30 +10,30 @@ use bytes::Bytes;
 use super::SimVfs;
 use super::disk::{Change, Inode};
 
-/// Bytes that a disk loses, or reads wrong, together.
+/// The unit of bad blocks and misreads.
 const BLOCK: u64 = 4096;
 
-/// Numbers of the blocks that these bytes are in.
+/// The numbers of the blocks that contain these bytes.
 fn blocks(bytes: &Range<u64>) -> Range<u64> {
     if bytes.is_empty() { 0..0 } else { bytes.start / BLOCK..bytes.end.div_ceil(BLOCK) }
 }
 
-/// Blocks that are not read as they were written, by file and number.
+/// Faulty blocks, by inode and block number.
 #[derive(Debug, Default)]
 pub(super) struct BadBlocks {
-    /// Not at all, until one is written again as a whole.
+    /// Blocks that are unreadable until they are completely overwritten.
     lost: BTreeSet<(Inode, u64)>,
-    /// With this content, for now.
+    /// Blocks that temporarily read as these bytes.
     misread: BTreeMap<(Inode, u64), Bytes>,
 }
 
 impl BadBlocks {
-    /// What is left of it when the machine starts again.
+    /// The faults that survive a reboot.
     pub(super) fn after_reboot(&self) -> BadBlocks {
         BadBlocks { lost: self.lost.clone(), misread: BTreeMap::new() }
     }
 
-    /// Puts into `buf`, which was read at `pos`, what the disk gives in truth.
+    /// Applies the faults to `buf`, which was read at `pos`.
     pub(super) fn read(&self, inode: Inode, pos: u64, buf: &mut [u8]) -> io::Result<()> {
         if self.lost.is_empty() && self.misread.is_empty() {
             return Ok(());
@@ -52,7 +51,7 @@ impl BadBlocks {
         Ok(())
     }
 
-    /// Whatever is written is read well from then on. But to write a part of a block the disk has to read the rest.
+    /// Clears the faults of written blocks. A partial write of a bad block fails, because it has to read the rest.
     pub(super) fn write(&mut self, inode: Inode, bytes: Range<u64>) -> io::Result<()> {
         let blocks = blocks(&bytes);
         let is_part = |block: u64| block * BLOCK < bytes.start || bytes.end < (block + 1) * BLOCK;
@@ -66,26 +65,26 @@ impl BadBlocks {
         Ok(())
     }
 
-    /// All of a file is read well, or it was emptied.
+    /// Clears all faults of a file.
     pub(super) fn forget(&mut self, inode: Inode) {
         self.lost.retain(|(bad_blocks, _)| *bad_blocks != inode);
         self.misread.retain(|(bad_blocks, _), _| *bad_blocks != inode);
     }
 }
 
-/// What the system says of a block that the disk has given up.
+/// The error for a bad block.
 pub(super) fn unreadable() -> io::Error {
     rustix::io::Errno::IO.into()
 }
 
 impl SimVfs {
-    /// Gives a block of a file up: reading it fails from now on, and so does writing a part of it.
+    /// Marks a block of a file as bad: reads and partial writes of it fail.
     pub fn lose_block(&self, path: &Path, block: u64) {
         let state = &mut *self.state.lock();
         state.bad_blocks.lost.extend(state.disk.names.get(path).map(|inode| (*inode, block)));
     }
 
-    /// Gives all of a file back that was given up.
+    /// Makes all blocks of a file readable again.
     pub fn find_blocks(&self, path: &Path) {
         let state = &mut *self.state.lock();
         if let Some(inode) = state.disk.names.get(path) {
@@ -93,18 +92,18 @@ impl SimVfs {
         }
     }
 
-    /// Reads of a block give `other` bytes, until it is written, the machine starts again, or [`SimVfs::read_well`].
+    /// Makes reads of a block return `other`, until a write to it, a reboot or [`SimVfs::read_well`].
     pub fn misread_block(&self, path: &Path, block: u64, other: impl Into<Bytes>) {
         let state = &mut *self.state.lock();
         state.bad_blocks.misread.extend(state.disk.names.get(path).map(|inode| ((*inode, block), other.into())));
     }
 
-    /// Reads give what the disk has again.
+    /// Ends all misreads.
     pub fn read_well(&self) {
         self.state.lock().bad_blocks.misread.clear();
     }
 
-    /// Puts other bytes where a file has some, as a disk does that fails: no power loss brings back what was synced there.
+    /// Corrupts existing bytes of a file. The corruption survives any power loss.
     pub fn damage(&self, path: &Path, pos: u64, bytes: impl Into<Bytes>) {
         let mut state = self.state.lock();
         if let Some(inode) = state.disk.names.get(path).copied() {
@@ -124,7 +123,7 @@ impl SimVfs {
         }
     }
 
-    /// Bytes the disk holds in all, or no limit.
+    /// Sets the disk's capacity in bytes, or `None` for no limit.
     pub fn set_capacity(&self, bytes: Option<u64>) {
         self.state.lock().capacity = bytes;
     }
@@ -139,12 +138,12 @@ impl SimVfs {
         self.state.lock().write_fails = part.map(str::to_owned);
     }
 
-    /// Files can be opened for direct writes, but each such write is refused, as where blocks are larger.
+    /// Rejects every direct write, although opening for direct I/O succeeds, as on a device with larger blocks.
     pub fn refuse_direct_writes(&self) {
         self.state.lock().refuses_direct = true;
     }
 
-    /// Reads of files whose path contains this fail, also when the machine has started again.
+    /// Reads of files whose path contains this fail, even after a reboot.
     pub fn fail_reads(&self, part: Option<&str>) {
         self.state.lock().read_fails = part.map(str::to_owned);
     }
@@ -158,9 +157,9 @@ mod tests {
     use crate::sim::Loss;
     use crate::vfs::{Open, Vfs as _};
 
-    /// What was written is still in the recording, and a crash begins with that.
+    /// The original write is still in the trace, and a crash replays it.
     #[test]
-    fn no_crash_mends_what_is_damaged() {
+    fn corruption_survives_every_crash() {
         let (vfs, path) = (SimVfs::new(), Path::new("/file"));
         vfs.create_dir_all(Path::new("/")).unwrap();
         vfs.record();
@@ -199,7 +198,11 @@ mod tests {
         file.write_at(&[IoSlice::new(&[3; 4097])], 4095).unwrap();
         assert_eq!((read(4094, 3), read(8190, 4)), (Some(vec![7, 3, 3]), Some(vec![3, 3, 7, 7])));
         vfs.lose_block(path, 2);
-        assert_eq!((read(12_000, 5), read(11_999, 1)), (Some(vec![0; 5]), None), "behind the end nothing is read");
+        assert_eq!(
+            (read(12_000, 5), read(11_999, 1)),
+            (Some(vec![0; 5]), None),
+            "a read beyond the end touches no block"
+        );
         vfs.find_blocks(path);
         assert_eq!(read(11_999, 1), Some(vec![7]));
     }

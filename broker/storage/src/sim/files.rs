@@ -1,4 +1,5 @@
-//! The file system in memory as the engine sees it: each call changes the disk, fails as it was told to, and is noted in the trace.
+//! The [`Vfs`] implementation of the simulated file system. Each call changes the disk or fails as configured, and is
+//! recorded in the trace.
 
 use std::io::{self, IoSlice};
 use std::path::Path;

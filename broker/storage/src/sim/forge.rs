@@ -1,6 +1,7 @@
-//! Log folders that no engine ever wrote. A flipped bit is found by the first checksum that covers it, so what stands behind
-//! checksums is never tried by flipping bits: here they are made right again. No disk does that; somebody who edits a file
-//! does, and a bug may.
+//! Forges log files with valid checksums and arbitrary contents.
+//!
+//! A checksum catches any flipped bit, so bit flips never exercise the validation behind the checksums. This module
+//! recomputes them after an edit. Disks do not do that, but a manual edit or a bug can.
 
 use std::path::Path;
 
@@ -9,8 +10,8 @@ use crate::hard_state::SEGMENT_HEADER_BYTES;
 use crate::journal::header::{BLOCK, FileHeader, SNAPSHOT_AT};
 use crate::types::GroupId;
 
-/// Makes every checksum in one of a log's files right, whatever it says, as far as its frames can be followed. Other files are
-/// left alone.
+/// Recomputes every checksum in a journal, segment or superblock file, as far as its frames can be followed. Ignores
+/// other files.
 pub fn seal(path: &Path, bytes: &mut [u8]) {
     let Some(name) = path.file_name().and_then(|name| name.to_str()) else { return };
     if let Some(slot) = name.strip_suffix(".journal").and_then(|name| name.parse().ok()) {
@@ -30,7 +31,7 @@ pub fn seal(path: &Path, bytes: &mut [u8]) {
     }
 }
 
-/// The last four of 64 bytes are the checksum of those before.
+/// Sets the last 4 of 64 bytes to the checksum of the first 60.
 fn seal_head(head: &mut [u8]) -> u32 {
     let crc = crc32fast::hash(&head[..60]);
     head[60..64].copy_from_slice(&crc.to_le_bytes());
@@ -55,7 +56,7 @@ fn seal_journal(slot: u32, bytes: &mut [u8]) {
 }
 
 fn seal_frames(bytes: &mut [u8], salt: &FileSalt, mut pos: usize, mut prev: u32) {
-    // Behind the last frame there may be some of an earlier use of the file.
+    // Stop at frames of an earlier generation.
     while pos + HEADER <= bytes.len() && u32_at(bytes, pos + 8) == salt.tag() && bytes[pos + 24] != 0 {
         let len = u32_at(bytes, pos + 16) as usize;
         let size = size_of(len) as usize;

@@ -1,8 +1,8 @@
-//! A file system in memory that can lose exactly what a real one may lose.
+//! An in-memory file system that can lose exactly the data that a real one may lose.
 //!
-//! Every change is recorded in a trace. From any prefix of the trace, [`SimVfs::crashed_at`] makes the file system that
-//! could be found after a power loss at that point: synced bytes and names are there, unsynced ones are there, gone or
-//! torn as [`Loss`] says. What else goes wrong with disks is in `faults`.
+//! Every change is recorded in a trace. [`SimVfs::crashed_at`] builds the file system that a power loss after any
+//! prefix of the trace could leave. Synced data and directory entries survive; unsynced ones survive, vanish or tear as
+//! [`Loss`] says. The `faults` module injects other disk failures.
 //!
 //! Deterministic: the same calls and seeds give the same states.
 
@@ -27,30 +27,30 @@ mod settle;
 /// Unsynced writes survive or vanish in units of this many bytes.
 const SECTOR: usize = 512;
 
-/// What a power loss does to what was not synced.
+/// What a power loss does to unsynced changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Loss {
-    /// All of it is gone: the least that must be there.
+    /// All are lost, which leaves the guaranteed minimum.
     All,
-    /// None of it is gone, as after a killed process.
+    /// None are lost, as after a killed process.
     None,
-    /// Each sector and each name is there or not, by this seed.
+    /// Each sector and each directory entry survives or not at random, from this seed.
     Some(u64),
-    /// Everything is there but the end of the last write, cut at this many bytes: finer than disks tear.
+    /// All survive, except that the last write is cut after this many bytes. Real disks tear only at sector boundaries.
     TornLast(usize),
-    /// The same, cut where a sector of the file begins, at most this many bytes in.
+    /// Like `TornLast`, but cut at the last sector boundary within this many bytes.
     TornSector(usize),
 }
 
 #[derive(Debug, Default)]
 struct State {
     disk: Disk,
-    /// What the trace starts from.
+    /// The disk at the start of the trace.
     base: Disk,
     trace: Vec<Change>,
     recording: bool,
     next_inode: Inode,
-    /// Files that somebody has open, as long as there is another one of these: they stay when their name is gone.
+    /// One reference count per open file. An unlinked file stays readable while it has a handle.
     open: BTreeMap<Inode, Arc<()>>,
     locks: BTreeSet<PathBuf>,
     capacity: Option<u64>,
@@ -62,7 +62,7 @@ struct State {
     syncs: u64,
 }
 
-/// See the module. Clones are the same file system.
+/// The simulated file system. Clones share their state.
 #[derive(Clone, Debug, Default)]
 pub struct SimVfs {
     state: Arc<Mutex<State>>,
@@ -81,9 +81,9 @@ struct SimFile {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum OpenMode {
     Cached,
-    /// In whole blocks only.
+    /// Direct I/O: whole blocks only.
     Direct,
-    /// In whole blocks only, and durable when the write returns.
+    /// Direct I/O whose writes are durable on return.
     Durable,
 }
 
@@ -141,8 +141,8 @@ impl SimVfs {
         state.recording = true;
     }
 
-    /// Forgets the recorded changes that no power loss could take any more, so that a long recording stays short, and files
-    /// that nobody can read any more. Counts of changes begin anew with what is left.
+    /// Folds durable changes into the base, to keep a long trace short, and frees unreachable files. Change counts
+    /// restart from the remaining trace.
     pub fn settle(&self) {
         let state = &mut *self.state.lock();
         state.trace = settle::settle(&mut state.base, std::mem::take(&mut state.trace));
@@ -161,8 +161,8 @@ impl SimVfs {
         self.state.lock().syncs
     }
 
-    /// What would be found after a power loss behind the first `changes` recorded changes. What was there when the
-    /// recording began counts as synced.
+    /// The file system after a power loss that follows the first `changes` recorded changes. Data from before the
+    /// recording counts as synced.
     pub fn crashed_at(&self, changes: usize, loss: Loss) -> SimVfs {
         let state = self.state.lock();
         let trace = &state.trace[..changes.min(state.trace.len())];
@@ -185,8 +185,8 @@ impl SimVfs {
         SimVfs { state: Arc::new(Mutex::new(found)) }
     }
 
-    /// What a process finds that is started when the one before was killed behind the first `changes` recorded changes: all
-    /// of it, while a power loss can still take what was not synced. Goes on recording.
+    /// The file system after the process is killed following the first `changes` recorded changes. All changes are
+    /// visible, but a later power loss can still lose the unsynced ones. Recording continues.
     pub fn killed_at(&self, changes: usize) -> SimVfs {
         let state = self.state.lock();
         let (base, trace) = (state.base.clone(), state.trace[..changes.min(state.trace.len())].to_vec());
@@ -252,8 +252,7 @@ fn replay_all(base: &Disk, trace: &[Change]) -> Disk {
     disk
 }
 
-/// Everything, but of the last write only the first bytes.
-/// `keep` says how many bytes of the last write are there, from its position.
+/// Replays everything, but only a prefix of the last write. `keep` maps that write's offset to the prefix length.
 fn replay_torn(base: &Disk, trace: &[Change], keep: impl Fn(u64) -> usize) -> Disk {
     let mut disk = base.clone();
     let last = trace.iter().rposition(|change| matches!(change, Change::Write(..)));
@@ -270,7 +269,7 @@ fn replay_torn(base: &Disk, trace: &[Change], keep: impl Fn(u64) -> usize) -> Di
     disk
 }
 
-/// What is synced, and of the rest what `survives` says.
+/// Replays the synced changes, and those unsynced changes for which `survives` is true.
 fn replay_synced(base: &Disk, trace: &[Change], mut survives: impl FnMut(usize) -> bool) -> Disk {
     let mut disk = base.clone();
     let all_later = |at: usize| trace[at..].iter().any(|c| matches!(c, Change::SyncAll));
@@ -319,7 +318,7 @@ fn replay_synced(base: &Disk, trace: &[Change], mut survives: impl FnMut(usize) 
             Change::Sync(_) | Change::SyncFailed(_) | Change::SyncDir(_) | Change::SyncAll => {}
         }
     }
-    // A name inside a folder that is gone is gone, too.
+    // Files in a lost directory are lost too.
     let dirs = disk.dirs.clone();
     disk.names.retain(|path, _| path.parent().is_none_or(|dir| dirs.contains(dir)));
     disk

@@ -1,8 +1,8 @@
-//! Takes what has become durable out of a recording. Invariant: a power loss at its end, or at any later point, finds
-//! the same with and without this.
+//! Folds durable changes out of a trace. Invariant: a power loss at or after the trace's end gives the same result with
+//! and without this step.
 //!
-//! What was written to a file before a sync of it has failed stays unsynced for good, unless it is written again: until then all
-//! that comes to that file later is kept, too, so that it stays in order.
+//! Data written before a failed sync stays unsynced until it is written again. Until then, all later changes to that
+//! file stay in the trace, to keep their order.
 
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -10,18 +10,18 @@ use std::path::PathBuf;
 
 use super::disk::{Change, Disk, Inode};
 
-/// What was synced later, as one sees it going back in time.
+/// The syncs seen so far in a backward pass over the trace.
 #[derive(Default)]
 struct LaterSyncs {
     all: bool,
     files: BTreeSet<Inode>,
     dirs: BTreeSet<PathBuf>,
-    /// Files that stay as they are recorded, with all syncs.
+    /// Files whose changes and syncs all stay in the trace.
     kept: BTreeSet<Inode>,
 }
 
 impl LaterSyncs {
-    /// Whether a change is durable by what came after it; notes it if it is a sync.
+    /// Whether a later sync made the change durable. Records the change if it is a sync.
     fn covers(&mut self, change: &Change) -> bool {
         match change {
             Change::SyncAll => {
@@ -53,7 +53,7 @@ impl LaterSyncs {
     }
 }
 
-/// Files of which something was written before a failed sync, and not again since.
+/// The files with data that was written before a failed sync and not written again.
 fn failed(trace: &[Change]) -> BTreeSet<Inode> {
     let failed = trace.iter().filter_map(|change| match change {
         Change::SyncFailed(inode) => Some(*inode),
@@ -63,7 +63,7 @@ fn failed(trace: &[Change]) -> BTreeSet<Inode> {
 }
 
 fn has_lost_writes(trace: &[Change], inode: Inode) -> bool {
-    // What the next sync came to, as one sees it going back in time, and the bytes that are durable by now.
+    // Going backwards: whether the next sync succeeded, and the byte ranges that are durable.
     let (mut next, mut durable) = (None, Vec::new());
     for change in trace.iter().rev() {
         match change {
@@ -95,7 +95,7 @@ fn is_covered(bytes: Range<u64>, by: &[Range<u64>]) -> bool {
     left.is_empty()
 }
 
-/// Applies to `base` what is durable in `trace`; returns the rest.
+/// Applies the durable changes in `trace` to `base` and returns the rest.
 pub(super) fn settle(base: &mut Disk, trace: Vec<Change>) -> Vec<Change> {
     let mut later = LaterSyncs { kept: failed(&trace), ..LaterSyncs::default() };
     let mut durable: Vec<bool> = trace.iter().rev().map(|change| later.covers(change)).collect();
@@ -103,7 +103,7 @@ pub(super) fn settle(base: &mut Disk, trace: Vec<Change>) -> Vec<Change> {
     let mut rest = Vec::new();
     for (change, durable) in trace.into_iter().zip(durable) {
         match change {
-            // A file exists as soon as it is written to, whether its name is durable or not.
+            // The inode exists from its creation, even if its directory entry is not durable.
             Change::Create(_, inode) if !durable => {
                 base.files.entry(inode).or_default();
                 rest.push(change);
@@ -133,7 +133,7 @@ mod tests {
     use crate::vfs::{Open, Vfs as _};
 
     #[test]
-    fn a_removed_file_stays_as_long_as_somebody_has_it_open() {
+    fn a_removed_file_stays_while_it_is_open() {
         let (vfs, root) = (SimVfs::new(), Path::new("/"));
         vfs.create_dir_all(root).unwrap();
         vfs.record();
@@ -148,7 +148,7 @@ mod tests {
         assert!(vfs.state.lock().disk.files.is_empty());
     }
 
-    /// Random work on a few files; the twin is settled now and then.
+    /// Runs the same random operations on two file systems, and settles one of them periodically.
     #[test]
     fn a_settled_recording_loses_what_the_whole_one_loses() {
         for seed in 0..200 {

@@ -1,4 +1,4 @@
-//! One thing at a time: what each call promises.
+//! Tests of each call's contract, and helpers for the other tests.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -31,7 +31,7 @@ pub(super) fn open(vfs: &SimVfs) -> (LogEngine, RecoveryReport) {
     open_with_promotion(vfs, true)
 }
 
-/// Journal files become segments, or are always emptied into them.
+/// Opens an engine with promotion of journal files on or off.
 pub(super) fn open_with_promotion(vfs: &SimVfs, promote_files: bool) -> (LogEngine, RecoveryReport) {
     LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), LogOptions { promote_files, ..options() }).unwrap()
 }
@@ -43,8 +43,8 @@ pub(super) fn entry(index: u64, term: u64, len: usize) -> Entry {
     Entry { term, index, kind: 1, mark: index * 10, time_ms: index as i64 * 100, head_len, payload }
 }
 
-/// A torn entry was reported as damaged, as a single other bit would explain its checksum. That is chance, and no fault; what
-/// was durable once and is torn now is one.
+/// Whether a torn entry was reported as damaged only because one flipped bit happens to explain its checksum. That is
+/// an expected false positive, not a bug.
 pub(super) fn is_mistaken_for_bit_rot(vfs: &SimVfs, damaged: &DamagedEntry) -> bool {
     let (path, pos) = damaged.place.split_once(" at byte ").unwrap();
     let (file, pos) = (vfs.content(Path::new(path)).unwrap(), pos.parse::<usize>().unwrap());
@@ -83,7 +83,7 @@ pub(super) fn read_all(log: &GroupLog) -> Vec<Entry> {
     entries
 }
 
-/// Manual engines never really wait.
+/// Runs a future to completion. With manual threading, reads never wait.
 pub(super) fn block<F: std::future::Future>(future: F) -> F::Output {
     tokio::runtime::Builder::new_current_thread().build().unwrap().block_on(future)
 }
@@ -157,11 +157,11 @@ fn unsynced_entries_may_be_lost_and_synced_ones_not() {
 }
 
 #[test]
-fn ring_turns_and_history_is_read_from_segments() {
-    [false, true].into_iter().for_each(ring_turns);
+fn the_ring_rotates_and_old_entries_are_read_from_segments() {
+    [false, true].into_iter().for_each(rotate_ring);
 }
 
-fn ring_turns(promote_files: bool) {
+fn rotate_ring(promote_files: bool) {
     let vfs = SimVfs::new();
     let open = |vfs: &SimVfs| open_with_promotion(vfs, promote_files);
     let (engine, _) = open(&vfs);
@@ -192,7 +192,7 @@ fn ring_turns(promote_files: bool) {
     for i in [1, 2, 63, 64, 65, 300, 599, 600] {
         assert_eq!(block(log.find_mark(i * 10 - 1)).unwrap(), Some(i));
         assert_eq!(block(log.find_time(i as i64 * 100)).unwrap(), Some(i));
-        assert_eq!(block(log.find_time_from(i, 100)).unwrap(), Some(i), "those before are passed over");
+        assert_eq!(block(log.find_time_from(i, 100)).unwrap(), Some(i), "earlier entries are skipped");
         assert_eq!(block(log.read(i, i + 1, 1, ReadMode::Full)).unwrap(), [entry(i, 1, 1000)]);
     }
     assert_eq!(block(log.find_mark(6000)).unwrap(), None);

@@ -1,4 +1,4 @@
-//! What the model is asked to do, at random.
+//! Random calls for the model tests.
 
 use proptest::prelude::*;
 
@@ -39,11 +39,11 @@ pub(super) enum Call {
     Remove {
         group: u64,
     },
-    /// It lives on elsewhere, and comes back at once.
+    /// Removes the replica with a tombstone. The group returns immediately.
     Leave {
         group: u64,
     },
-    /// Journal files are to be so many times as large as usual, until the next one is emptied.
+    /// Sets the size factor of journal files, until the next retirement.
     SetSizeFactor {
         times: u64,
     },

@@ -1,4 +1,4 @@
-//! Power losses at particular moments, against the model: while a full ring is set free, and one after the other.
+//! Model tests of power losses at particular moments: while a full ring is freed, and repeatedly.
 
 use super::basic::{entry, open};
 use super::calls::{Call, small};
@@ -6,9 +6,9 @@ use super::model::{ModelGroup, World, observe};
 use crate::sim::Loss;
 use crate::*;
 
-/// The ring is full of uncommitted entries, more are queued; then what is there is dropped, in each possible way.
+/// The ring is full of uncommitted entries and more are queued. The entries are then dropped, in each possible way.
 #[test]
-fn a_crash_while_a_full_ring_is_set_free() {
+fn a_crash_while_a_full_ring_is_freed() {
     let frees = [
         Call::Truncate { group: 0, keep: 3 },
         Call::Truncate { group: 0, keep: 200 },
@@ -37,7 +37,7 @@ fn a_crash_while_a_full_ring_is_set_free() {
     }
 }
 
-/// A crash, more work on what was found, another crash: nothing of the first run's lost tail comes back.
+/// A crash, more writes, and another crash. The tail lost in the first crash must not return.
 #[test]
 fn crashes_on_top_of_crashes() {
     for seed in 0..40u64 {

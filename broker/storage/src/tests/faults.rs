@@ -1,4 +1,4 @@
-//! Disks that fail, fill up, rot, or hand back old blocks.
+//! Tests with disks that fail, fill up, corrupt data or return stale blocks.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,7 +21,7 @@ fn try_open(vfs: &SimVfs) -> Result<(LogEngine, RecoveryReport), OpenError> {
     LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), options())
 }
 
-/// Two groups with entries, a vote and a truncation; closed in order, or killed.
+/// Two groups with entries, a vote and a truncation, after a clean shutdown or a kill.
 fn sample(closed: bool) -> (SimVfs, Vec<Entry>, Vec<Entry>) {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
@@ -41,15 +41,15 @@ fn sample(closed: bool) -> (SimVfs, Vec<Entry>, Vec<Entry>) {
     (vfs, (1..=5).map(|i| entry(i, 1, 40)).collect(), (1..=4).map(|i| entry(i, 2, 25)).collect())
 }
 
-/// What a reader gets; damaged entries are errors.
+/// Reads each entry separately. Damaged entries give errors.
 fn read_each(log: &GroupLog) -> Vec<Result<Entry, ReadError>> {
     let (Some(first), Some(last)) = (log.state().first, log.state().last) else { return Vec::new() };
     let one = |i| block(log.read(i, i + 1, 1, ReadMode::Full)).map(|mut entries| entries.remove(0));
     (first..=last.index).map(one).collect()
 }
 
-/// Every byte of the journal's used part, one at a time, behind an orderly stop and behind a kill: the node opens, nothing
-/// is gone, and a payload that can't be read is known as damaged.
+/// Corrupts each used byte of the journal in turn, after a clean shutdown and after a kill. The engine opens, no entry
+/// disappears, and unreadable payloads are reported as damaged.
 #[test]
 fn one_bad_byte_in_the_journal_loses_nothing() {
     let (closed, a, b) = sample(true);
@@ -76,13 +76,13 @@ fn one_bad_byte_in_the_journal_loses_nothing() {
             damaged += report.damaged.len();
             corrected += report.corrected;
             drop(engine);
-            assert_eq!(try_open(&vfs).unwrap().1.corrected, 0, "{place}: what was corrected stays so");
+            assert_eq!(try_open(&vfs).unwrap().1.corrected, 0, "{place}: the correction is durable");
         }
         assert!(damaged > 200 && corrected > 900, "{way}: {damaged} damaged, {corrected} corrected");
     }
 }
 
-/// Every byte of the newest segment and of its index.
+/// Corrupts bytes throughout a segment and its index.
 #[test]
 fn flipped_bits_in_segments_are_never_served() {
     let vfs = SimVfs::new();
@@ -123,7 +123,7 @@ fn flipped_bits_in_segments_are_never_served() {
 }
 
 #[test]
-fn a_torn_tail_is_cut_kept_aside_and_reported() {
+fn a_torn_tail_is_cut_saved_and_reported() {
     let vfs = SimVfs::new();
     vfs.record();
     let (engine, _) = open(&vfs);
@@ -147,9 +147,9 @@ fn a_torn_tail_is_cut_kept_aside_and_reported() {
     assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()), [entry(1, 1, 100), entry(2, 5, 60)]);
 }
 
-/// Whoever spoils single entries has to know where they stand, and which of them could be taken for a torn write.
+/// Fault injection needs each entry's location, and whether damage to it could be mistaken for a torn write.
 #[test]
-fn entries_are_found_where_they_stand() {
+fn entries_are_located_in_their_file() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(7)).unwrap();
@@ -166,7 +166,7 @@ fn entries_are_found_where_they_stand() {
     }
 }
 
-/// A block of an earlier use of the file, or of another file, is not taken for the journal's continuation.
+/// A block from an earlier generation or another file is not accepted as the journal's continuation.
 #[test]
 fn recycled_and_misplaced_blocks_are_refused() {
     let (vfs, a, _) = sample(true);
@@ -197,7 +197,7 @@ fn recycled_and_misplaced_blocks_are_refused() {
 }
 
 #[test]
-fn history_without_a_journal_is_damage() {
+fn segments_without_a_journal_are_damage() {
     let (vfs, ..) = sample(true);
     let names = vfs.paths().into_iter().filter(|path| path.starts_with(Path::new(DIR).join("journal")));
     names.for_each(|name| vfs::Vfs::remove_file(&vfs, &name).unwrap());
@@ -231,7 +231,7 @@ fn a_stuck_group_does_not_pin_the_ring() {
     assert_eq!(read_all(&stuck).len(), 4);
 }
 
-/// More uncommitted data than the ring holds: appends wait, nothing is lost, and committing sets them free.
+/// With more uncommitted data than the ring holds, appends wait and nothing is lost. A commit unblocks them.
 #[test]
 fn a_full_ring_waits_for_commit() {
     let vfs = SimVfs::new();
@@ -344,10 +344,10 @@ fn a_failed_read_is_an_error_of_that_read() {
     assert_eq!(read_all(&log).len(), 20);
 }
 
-/// What is damaged is carried to the journal's head as it is, perhaps in one write with new entries. It must not be taken for the
-/// journal's torn end, which those would be cut off with.
+/// A damaged entry is relocated unchanged, possibly in one write with new entries. Recovery must not take it for a torn
+/// tail and cut those entries off.
 #[test]
-fn damage_that_was_carried_is_no_torn_end() {
+fn relocated_damage_is_not_a_torn_tail() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
@@ -402,9 +402,10 @@ fn damaged_entries_survive_the_recycling_of_their_file_as_damaged() {
     check(&engine.group(GroupId(1)).unwrap());
 }
 
-/// The system keeps what a failed sync was to write, and takes it for written: it was told as durable to whoever started again.
+/// After a failed sync the kernel keeps the pages and marks them clean. A restarted engine must write them again before
+/// it reports them as durable.
 #[test]
-fn what_a_failed_sync_has_left_is_written_before_it_counts() {
+fn data_left_by_a_failed_sync_is_rewritten_on_open() {
     for sealed in [false, true] {
         let vfs = SimVfs::new();
         vfs.record();
@@ -414,7 +415,7 @@ fn what_a_failed_sync_has_left_is_written_before_it_counts() {
             log.append(vec![entry(index, 1, 3000)], Box::new(|_| ())).unwrap();
             engine.drive();
         };
-        // With the other one the file is full, and the failed sync is that of its seal.
+        // With `sealed`, the file is full and the sync of its seal fails.
         let count = if sealed { 20 } else { 5 };
         (1..=count).for_each(|index| append(&engine, &log, index));
         vfs.fail_syncs(Some("journal"));

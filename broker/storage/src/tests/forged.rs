@@ -1,5 +1,5 @@
-//! Folders whose every checksum is right and whose content makes no sense. libFuzzer tries the same for longer
-//! (`tests/fuzz/fuzz_targets/log.rs`); what it finds is kept here.
+//! Tests with log directories whose checksums are valid but whose contents are not. libFuzzer runs the same test for
+//! longer (`tests/fuzz/fuzz_targets/log.rs`); its findings become tests here.
 
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, LazyLock};
@@ -16,7 +16,7 @@ use crate::*;
 
 static LOG_DIR: LazyLock<SimVfs> = LazyLock::new(filled);
 
-/// Some bytes of one file, wherever it is in use.
+/// An overwrite of a few bytes in the used part of one file.
 #[derive(Clone, Debug)]
 struct Patch {
     file: prop::sample::Index,
@@ -50,7 +50,7 @@ fn forged(patches: &[Patch]) -> SimVfs {
     vfs
 }
 
-/// Opens it, if it can be opened, and does a little of everything.
+/// Opens the log if possible and exercises each kind of call.
 fn work(vfs: &SimVfs) -> bool {
     let Ok((engine, _)) = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), options()) else { return false };
     for id in engine.groups().into_iter().take(5) {
@@ -73,7 +73,7 @@ fn work(vfs: &SimVfs) -> bool {
 }
 
 #[test]
-fn sealing_changes_nothing_that_is_right() {
+fn sealing_leaves_valid_files_unchanged() {
     for path in LOG_DIR.paths() {
         let right = LOG_DIR.content(&path).unwrap();
         let mut sealed = right.clone();
@@ -82,12 +82,12 @@ fn sealing_changes_nothing_that_is_right() {
     }
 }
 
-/// A log with entries that was said not to have started began anew with its next entry, and the journal's writer panicked.
+/// A hard state that has entries but claims not to have started must be rejected, or the next append panics the writer.
 #[test]
-fn no_flag_of_a_state_is_believed_against_its_entries() {
+fn forged_hard_state_flags_cause_no_panic() {
     let dir = SimVfs::new();
     let (engine, _) = LogEngine::open(Arc::new(dir.clone()), Path::new(DIR), options()).unwrap();
-    // The second group fills a file, so that the next one begins with a state of the first which no frame changes.
+    // The second group fills a file, so the next file starts with a state of the first group that no frame changes.
     for (group, count) in [(1, 5), (2, options().file_bytes / 700)] {
         for index in 1..=count {
             engine.group(GroupId(group)).unwrap().append(vec![entry(index, 1, 700)], Box::new(|_| ())).unwrap();
@@ -95,7 +95,7 @@ fn no_flag_of_a_state_is_believed_against_its_entries() {
         }
     }
     engine.close();
-    let flags = SNAPSHOT_AT as usize + 24; // behind the counts and the first group's id
+    let flags = SNAPSHOT_AT as usize + 24; // after the counts and the first group's id
     for path in dir.paths().iter().filter(|path| path.extension().is_some_and(|kind| kind == "journal")) {
         for bit in 0..8 {
             let (vfs, mut bytes) = (dir.fork(), dir.content(path).unwrap());
@@ -107,9 +107,9 @@ fn no_flag_of_a_state_is_believed_against_its_entries() {
     }
 }
 
-/// Behind a frame that does not follow no state says which indexes there can be, and the largest one overflowed.
+/// After an inconsistent frame no hard state bounds the indexes. The largest index must not cause an overflow.
 #[test]
-fn no_index_is_too_large_to_count_on_from() {
+fn a_forged_index_causes_no_overflow() {
     for path in LOG_DIR.paths() {
         let (vfs, mut bytes) = (LOG_DIR.fork(), LOG_DIR.content(&path).unwrap());
         for at in (0..bytes.len().saturating_sub(HEADER)).step_by(ALIGN) {
@@ -126,9 +126,9 @@ fn no_index_is_too_large_to_count_on_from() {
     }
 }
 
-/// The witness was held against its own copy of the header only, and reading went on behind the file's end.
+/// The superblock's position must be checked against the journal file's own header, not only against its copy of it.
 #[test]
-fn no_witness_is_believed_beyond_the_end_of_its_file() {
+fn a_superblock_beyond_the_end_of_its_file_is_rejected() {
     let is_journal = |path: &PathBuf| path.extension().is_some_and(|kind| kind == "journal");
     let generation = |path: &PathBuf| u64_at(&LOG_DIR.content(path).unwrap(), 16);
     let newest = LOG_DIR.paths().into_iter().filter(is_journal).max_by_key(generation).unwrap();
@@ -145,7 +145,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn no_content_is_believed_because_its_checksums_are_right(patches in patches()) {
+    fn forged_content_with_valid_checksums_causes_no_panic(patches in patches()) {
         let vfs = forged(&patches);
         if work(&vfs) {
             work(&vfs);

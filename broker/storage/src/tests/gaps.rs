@@ -1,4 +1,4 @@
-//! Segments that are gone, cut off, or have lost their end.
+//! Tests with segments that are missing, truncated or without a footer.
 
 use std::path::Path;
 use std::pin::Pin;
@@ -9,7 +9,7 @@ use super::repair::{COUNT, GROUP, Peer, driven, filled, intact, peer, read_drive
 use crate::sim::SimVfs;
 use crate::*;
 
-/// What happened to a segment, and how many of its entries it may cost at most.
+/// Copies of the file system, each with a different kind of damage to the segment at `path`.
 fn ways(vfs: &SimVfs, path: &Path) -> Vec<(&'static str, SimVfs)> {
     let bytes = vfs.content(path).unwrap();
     let changed = |bytes: &[u8]| {
@@ -29,7 +29,7 @@ fn ways(vfs: &SimVfs, path: &Path) -> Vec<(&'static str, SimVfs)> {
         ("empty", changed(&[])),
         ("only a header", changed(&bytes[..64])),
         ("cut in the middle", changed(&bytes[..bytes.len() / 2])),
-        ("cut behind a frame", changed(&bytes[..64 + 976 * 20])),
+        ("cut after a frame", changed(&bytes[..64 + 976 * 20])),
         ("without its footer", changed(&no_footer)),
         ("cut by a byte", changed(&bytes[..bytes.len() - 1])),
         ("longer", changed(&longer)),
@@ -38,7 +38,7 @@ fn ways(vfs: &SimVfs, path: &Path) -> Vec<(&'static str, SimVfs)> {
 }
 
 #[test]
-fn whatever_happens_to_a_segment_is_found_and_mended() {
+fn any_damage_to_a_segment_is_found_and_repaired() {
     let whole = filled();
     let paths = segments(&whole);
     for path in &paths {
@@ -50,14 +50,14 @@ fn whatever_happens_to_a_segment_is_found_and_mended() {
             for (want, got) in intact().into_iter().zip(&alone) {
                 assert!(got.as_ref().map_or_else(|at| *at == want.index, |got| *got == want), "{why}: {}", want.index);
             }
-            // A search must not pass over what is missing.
+            // A search must not skip missing entries.
             for (want, got) in intact().iter().zip(&alone).filter(|(_, got)| got.is_err()) {
                 let found = driven(&engine, log.find_mark(want.mark - 1));
-                assert!(found.is_err() || found.unwrap() == Some(want.index), "{why}: {got:?} was passed over");
+                assert!(found.is_err() || found.unwrap() == Some(want.index), "{why}: {got:?} was skipped");
             }
             engine.set_repair_source(peer());
             assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()), "{why}");
-            // What nothing is lost by is left to whoever goes over all of it.
+            // Damage that affects no entry is left for the scrub to find.
             for index in scrubbed(&engine, &log) {
                 driven(&engine, log.repair(index)).unwrap();
             }
@@ -65,11 +65,11 @@ fn whatever_happens_to_a_segment_is_found_and_mended() {
             engine.close();
             let (engine, _) = open(&vfs);
             let log = engine.group(GROUP).unwrap();
-            assert!(read_all(&log) == intact(), "{why}: it stays mended");
+            assert!(read_all(&log) == intact(), "{why}: the repair is durable");
             for want in intact().iter().step_by(7) {
                 assert_eq!(block(log.find_mark(want.mark - 1)).unwrap(), Some(want.index), "{why}");
             }
-            // And it grows on.
+            // The log still grows afterwards.
             for index in COUNT + 1..=2 * COUNT {
                 log.append(vec![super::basic::entry(index, 9, 904)], Box::new(|_| ())).unwrap();
                 log.save_committed(Some(Position { term: 9, index }));
@@ -80,7 +80,7 @@ fn whatever_happens_to_a_segment_is_found_and_mended() {
     }
 }
 
-/// The first damaged entries of a log, as going over all of it finds them.
+/// Scrubs the whole log and returns the first entry of each damaged range.
 pub(super) fn scrubbed(engine: &LogEngine, log: &GroupLog) -> Vec<u64> {
     let (mut at, mut damaged) = (None, Vec::new());
     loop {
@@ -93,9 +93,9 @@ pub(super) fn scrubbed(engine: &LogEngine, log: &GroupLog) -> Vec<u64> {
     }
 }
 
-/// Nobody reads here: going over the log finds each kind of damage, and tells an entry to mend.
+/// Without any reads, a scrub finds each kind of damage and reports an entry to repair.
 #[test]
-fn scrubbing_finds_and_mends_what_nobody_reads() {
+fn a_scrub_finds_damage_in_unread_segments() {
     let whole = filled();
     for path in segments(&whole) {
         for (why, vfs) in ways(&whole, &path) {
@@ -103,7 +103,7 @@ fn scrubbing_finds_and_mends_what_nobody_reads() {
             engine.set_repair_source(peer());
             let log = engine.group(GROUP).unwrap();
             let found = scrubbed(&engine, &log);
-            // The journal says where the newest one ends: what stands behind that is of no account.
+            // The journal records the newest segment's end, so bytes after it do not matter.
             let newest = segments(&whole).last() == Some(&path);
             assert!(!found.is_empty() || newest, "{} {why}", path.display());
             for index in found {
@@ -115,7 +115,7 @@ fn scrubbing_finds_and_mends_what_nobody_reads() {
     }
 }
 
-/// Another replica, asked just before this one is removed.
+/// A repair source that removes the local group before it responds.
 struct RemovingPeer(LogEngine);
 
 impl RepairSource for RemovingPeer {
@@ -126,10 +126,9 @@ impl RepairSource for RemovingPeer {
     }
 }
 
-/// What can't be finished leaves no files behind: on a full disk they would be in the way, and a folder that is gone must not
-/// come back.
+/// A failed repair leaves no files. They would waste space on a full disk, and a removed directory must not reappear.
 #[test]
-fn a_gap_that_stays_leaves_nothing_behind() {
+fn a_failed_gap_repair_leaves_no_files() {
     let whole = filled();
     vfs::Vfs::remove_file(&whole, &segments(&whole)[1]).unwrap();
     let lost =
@@ -158,7 +157,7 @@ fn a_gap_that_stays_leaves_nothing_behind() {
     assert_eq!(dirs, [""; 0]);
 }
 
-/// What others have of a gap is taken; the rest is told, and waited for.
+/// The entries that other replicas have are repaired. The rest are reported as missing.
 #[test]
 fn a_gap_is_closed_as_far_as_there_are_copies() {
     let vfs = filled();
@@ -175,13 +174,13 @@ fn a_gap_is_closed_as_far_as_there_are_copies() {
     assert_eq!((repaired.entries, &repaired.missing[..]), (20, std::slice::from_ref(&rest)));
     assert_eq!(log.missing(), [rest]);
     assert_eq!(read_driven(&engine, &log).into_iter().filter_map(Result::err).next(), Some(first + 20));
-    assert!(vfs.paths().iter().all(|path| !path.to_string_lossy().ends_with(".new")), "nothing unfinished is left");
+    assert!(vfs.paths().iter().all(|path| !path.to_string_lossy().ends_with(".new")), "no temporary file is left");
 }
 
-/// The others have removed what lies before the log's start: nobody can fill a hole that begins there. From the
-/// start on all is whole again; a hole that ends before it was no loss.
+/// Other replicas have deleted the entries before the log's start, so a damaged range that begins there cannot be
+/// filled. The log is still repaired from its start on, and a range that ends before the start loses nothing.
 #[test]
-fn damage_before_the_logs_start_holds_nothing_up() {
+fn damage_before_the_logs_start_does_not_block_repair() {
     for last_purged in [11, 20] {
         let vfs = filled();
         let path = &segments(&vfs)[0];

@@ -1,5 +1,5 @@
-//! Stretches of the journal that can't be read at all, and files of it that are gone: the node knows what it has lost, keeps its
-//! votes, serves nothing else in the place of it, and gets it from others.
+//! Tests with unreadable journal ranges and missing journal files. The engine knows which entries it lost, keeps its
+//! votes, never serves wrong data, and repairs the entries from other replicas.
 
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
@@ -34,7 +34,7 @@ fn wipe(vfs: &SimVfs, path: &Path, from: usize, len: usize) {
 
 /// Sectors of zeros anywhere in any journal file, its head included.
 #[test]
-fn a_lost_stretch_of_the_journal_is_known_and_mended() {
+fn a_lost_journal_range_is_detected_and_repaired() {
     let whole = filled();
     let mut lost = 0;
     for path in journals(&whole) {
@@ -60,14 +60,14 @@ fn a_lost_stretch_of_the_journal_is_known_and_mended() {
             assert_eq!((log.damaged(), log.missing()), (vec![], vec![]), "{place}");
             engine.close();
             let (engine, report) = open(&vfs);
-            assert_eq!(report.damaged, [], "{place}: it stays mended");
+            assert_eq!(report.damaged, [], "{place}: the repair is durable");
             assert!(read_all(&engine.group(GROUP).unwrap()) == intact(), "{place}");
         }
     }
     assert!(lost > 100, "{lost}");
 }
 
-/// One file after the other; the newest, too, as its witness tells what it was.
+/// Deletes each journal file in turn. The superblock detects the loss of the newest one.
 #[test]
 fn a_lost_journal_file_costs_its_entries_and_nothing_else() {
     let whole = filled();
@@ -76,7 +76,7 @@ fn a_lost_journal_file_costs_its_entries_and_nothing_else() {
         let vfs = whole.fork();
         vfs::Vfs::remove_file(&vfs, &path).unwrap();
         match LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), options()) {
-            // Frames behind the last testimony may have been lost with it.
+            // Frames after the last superblock may have been lost with the file.
             Err(error) => assert!(error.to_string().contains("it was the newest"), "{error}"),
             Ok((engine, report)) => {
                 lost += report.damaged.len();
@@ -89,12 +89,13 @@ fn a_lost_journal_file_costs_its_entries_and_nothing_else() {
     assert!(lost > 30, "{lost}");
 }
 
-/// Found by fuzzing: cut right behind a frame, it was taken for the newest and left out of the ring, and reads never ended.
+/// An older file that is truncated right after a frame must not be mistaken for the newest file. It would drop out of
+/// the ring, and reads would never finish.
 #[test]
-fn an_older_journal_file_that_was_cut_short_keeps_what_is_left() {
+fn an_older_journal_file_that_was_cut_short_keeps_its_remaining_entries() {
     let whole = SimVfs::new();
     let (engine, _) = open(&whole);
-    // Not committed, so that they stay in the journal.
+    // Uncommitted, so that they stay in the journal.
     let entries = &intact()[..70];
     engine.group(GROUP).unwrap().append(entries.to_vec(), Box::new(drop)).unwrap();
     engine.drive();
@@ -114,7 +115,7 @@ fn an_older_journal_file_that_was_cut_short_keeps_what_is_left() {
     }
 }
 
-/// Entries 1 to 20 of two terms, the first 7 of them committed; the frames of some are wiped out.
+/// Entries 1 to 20 in two terms, the first 7 committed. The frames of the `lost` entries are zeroed.
 fn without(lost: RangeInclusive<usize>) -> (SimVfs, Vec<Entry>) {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
@@ -134,10 +135,10 @@ fn without(lost: RangeInclusive<usize>) -> (SimVfs, Vec<Entry>) {
     (vfs, entries)
 }
 
-/// The log ends with what a deposed leader wrote, and the others have gone on without it. What stood before that was
-/// acknowledged: whoever cuts the end must not be led to cut what was just mended.
+/// The log ends with an entry of a deposed leader that the other replicas never committed. The entries before it were
+/// acknowledged, so the suggested truncation must not include the repaired entries.
 #[test]
-fn what_was_mended_is_not_to_be_cut() {
+fn repaired_entries_are_not_reported_as_replaced() {
     let (vfs, entries) = without(8..=20);
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
@@ -151,15 +152,15 @@ fn what_was_mended_is_not_to_be_cut() {
     assert!(read_all(&log) == entries[..19]);
 }
 
-/// A term began within the lost stretch: only what is committed elsewhere, or what comes from a log that goes on as this one
-/// does, is the same entry.
+/// A term begins within the lost range. A copy is accepted only if it is committed, or comes from a log that shares a
+/// later entry with this one.
 #[test]
 fn entries_of_an_unknown_term_need_proof() {
     let (vfs, entries) = without(8..=12);
     let others: Vec<Entry> = (1..=20).map(|index| entry(index, 1 + u64::from(index > 7), 900)).collect();
     let offers = [
         ("another log, nothing committed", Peer { entries: others[..12].to_vec(), committed: 0 }, false),
-        ("the same log, cut before it goes on", Peer { entries: entries[..12].to_vec(), committed: 0 }, false),
+        ("the same log, without a later entry", Peer { entries: entries[..12].to_vec(), committed: 0 }, false),
         ("the same log", Peer { entries: entries.clone(), committed: 0 }, true),
         ("committed", Peer { entries: entries[..12].to_vec(), committed: 12 }, true),
     ];
@@ -169,11 +170,11 @@ fn entries_of_an_unknown_term_need_proof() {
         assert_eq!(report.damaged.iter().map(|damaged| damaged.index).collect::<Vec<_>>(), [8, 9, 10, 11, 12]);
         let log = engine.group(GROUP).unwrap();
         assert!(log.damaged().iter().all(|damaged| damaged.is_unsure));
-        assert!(driven(&engine, log.term_of(10)).is_err(), "a guess would do harm");
+        assert!(driven(&engine, log.term_of(10)).is_err(), "the term must not be guessed");
         engine.set_repair_source(Arc::new(peer));
         let repaired = driven(&engine, log.repair(8)).unwrap();
         assert_eq!(repaired.entries, if proves { 5 } else { 0 }, "{why}");
-        // The ring turns, and takes what is known with it: a term that is not known must not be made up.
+        // The ring rotates and retires the known entries. An unknown term must not be invented.
         log.save_committed(Some(Position { term: 2, index: 20 }));
         let other = engine.group(GroupId(9)).unwrap();
         for index in 1..=300 {
@@ -189,10 +190,10 @@ fn entries_of_an_unknown_term_need_proof() {
     }
 }
 
-/// Nobody has a damaged entry any more: it must not hold what follows in the journal for ever, or the ring fills up with it and
-/// all groups stand still.
+/// No replica has a copy of a damaged entry. It must not keep later entries in the journal, or the ring fills up and
+/// all groups stall.
 #[test]
-fn what_nobody_has_does_not_fill_the_ring() {
+fn unrepairable_entries_do_not_fill_the_ring() {
     let vfs = filled();
     let at = |index: u64| {
         let payload = &intact()[index as usize - 1].payload;
@@ -202,7 +203,7 @@ fn what_nobody_has_does_not_fill_the_ring() {
         };
         journals(&vfs).into_iter().find_map(found).unwrap()
     };
-    // Two whole frames, one behind the other, and somewhere else a payload.
+    // Destroy two consecutive frames, and one payload elsewhere.
     let pair = (1..COUNT - 1).rev().find(|index| at(*index).0 == at(index + 1).0).unwrap();
     let ((path, from), (_, to)) = (at(pair), at(pair + 1));
     let bad = [pair - 4, pair, pair + 1];
@@ -224,7 +225,7 @@ fn what_nobody_has_does_not_fill_the_ring() {
         log.append(vec![entry(index, 9, 904)], Box::new(|_| ())).unwrap();
         log.save_committed(Some(Position { term: 9, index }));
         engine.drive();
-        assert_eq!(log.durable_index(), Some(index), "the journal has no room");
+        assert_eq!(log.durable_index(), Some(index), "the journal is full");
     }
     let read = |engine: &LogEngine, log: &GroupLog| -> Vec<u64> {
         let one = |index: u64| match driven(engine, log.read(index, index + 1, 1, ReadMode::Full)) {
@@ -233,18 +234,18 @@ fn what_nobody_has_does_not_fill_the_ring() {
         };
         (1..=5 * COUNT).filter_map(one).collect()
     };
-    assert_eq!(read(&engine, &log), bad, "refused, and nothing else is");
+    assert_eq!(read(&engine, &log), bad, "only the damaged entries fail");
     engine.close();
     let (engine, _) = open(&vfs);
     engine.set_repair_source(peer());
     let log = engine.group(GROUP).unwrap();
-    assert_eq!(read(&engine, &log), [0; 0], "somebody had them after all");
+    assert_eq!(read(&engine, &log), [0; 0], "a later repair finds copies");
 }
 
-/// The first write to a file tears: its header is there and nothing else. The next file that is begun after the crash gets the
-/// same generation, and is the one that counts.
+/// The first write to a file tears after its header. The next file started after the crash gets the same generation,
+/// and recovery must choose that one.
 #[test]
-fn a_torn_beginning_gives_way_to_the_file_that_follows() {
+fn a_file_with_a_torn_first_write_is_superseded() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
@@ -275,9 +276,10 @@ fn a_torn_beginning_gives_way_to_the_file_that_follows() {
     }
 }
 
-/// The power failed when the next file was begun, and the newest one has lost its head since: the witness is heard all the same.
+/// The power failed while the next file was started, and the newest file has since lost its header. The superblock
+/// still identifies it.
 #[test]
-fn a_torn_beginning_hides_no_lost_head() {
+fn a_torn_first_write_does_not_hide_a_lost_header() {
     let vfs = filled();
     let header = |path: &PathBuf| match FileHeader::parse(&vfs.content(path).unwrap()[..4096]) {
         Parsed::Header(header) => Some(header),
@@ -297,16 +299,16 @@ fn a_torn_beginning_hides_no_lost_head() {
     assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()));
 }
 
-/// Of a batch that a power loss has cut off the later frames had reached the disk, and the file went on in their place. When the
-/// frame is lost that ends the file, they are what stands behind it.
+/// The later frames of a torn batch reached the disk, and new frames then overwrote only its beginning. If the file's
+/// seal is lost, recovery must not accept the stale frames after it.
 #[test]
-fn what_a_power_loss_has_cut_off_does_not_come_back() {
+fn frames_of_a_torn_tail_do_not_return() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
     let append = |engine: &LogEngine, log: &GroupLog, entries: Vec<Entry>| {
         log.append(entries, Box::new(|_| ())).unwrap();
-        (0..3).for_each(|_| engine.drive()); // the ring may have to turn first
+        (0..3).for_each(|_| engine.drive()); // the ring may have to retire a file first
     };
     let mut want: Vec<Entry> = (1..=5).map(|index| entry(index, 1, 900)).collect();
     append(&engine, &log, want.clone());
@@ -327,7 +329,7 @@ fn what_a_power_loss_has_cut_off_does_not_come_back() {
         want.push(entry(index, 2, 20));
         append(&engine, &log, vec![entry(index, 2, 20)]);
     }
-    // There is no room for it in the same file.
+    // This entry does not fit into the same file.
     want.push(entry(21, 2, options().max_payload_bytes()));
     append(&engine, &log, want[20..].to_vec());
     assert_eq!(log.durable_index(), Some(21));
@@ -337,7 +339,7 @@ fn what_a_power_loss_has_cut_off_does_not_come_back() {
     assert!(read_all(&engine.group(GROUP).unwrap()) == want);
 }
 
-/// Other replicas of all groups, which hold what the model says.
+/// The other replicas of all groups, which hold the model's entries.
 struct Others(Model, BTreeMap<u64, Position>);
 
 impl RepairSource for Others {
@@ -353,10 +355,10 @@ impl RepairSource for Others {
 proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// After any calls, a stretch of any length is wiped out anywhere in the journal: votes and log ends are as they were, no
-    /// entry that was cut comes back, and with other replicas' copies everything is.
+    /// After random calls, a random range of the journal is zeroed. Votes and log ends are unchanged, no truncated
+    /// entry returns, and repair restores every entry.
     #[test]
-    fn any_calls_and_a_stretch_lost_anywhere(
+    fn any_calls_and_a_range_lost_anywhere(
         calls in proptest::collection::vec(calls(3, 3000), 1..100),
         which: prop::sample::Index,
         place: prop::sample::Index,
@@ -364,9 +366,9 @@ proptest! {
         closed: bool,
     ) {
         let mut world = World::new(small());
-        // A group that begins anew under its old id has other entries here. A raft group's are the same ones.
+        // Skip removals: here a recreated group gets different entries, whereas a Raft group would get the same ones.
         calls.iter().filter(|call| !matches!(call, Call::Remove { .. } | Call::Leave { .. })).for_each(|call| world.call(call));
-        prop_assume!(!world.is_stuck()); // closing would fail what waits
+        prop_assume!(!world.is_stuck()); // closing would fail the queued operations
         let killed = world.vfs.fork();
         drop(world.engine.take());
         let vfs = if closed { world.vfs.fork() } else { killed };
@@ -376,13 +378,14 @@ proptest! {
         wipe(&vfs, path, place.index(used), len);
         let opened = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), small());
         let Ok((engine, _)) = opened else {
-            prop_assert!(!closed, "a witness was there: {}", opened.unwrap_err());
+            prop_assert!(!closed, "a superblock was written: {}", opened.unwrap_err());
             return Ok(());
         };
         engine.set_repair_source(Arc::new(Others(world.model.clone(), world.committed.clone())));
         for (id, group) in &world.model {
             let log = engine.group(GroupId(*id)).unwrap();
-            // Nothing has testified for a killed process's last frames yet: wiped out, they look as if they were never written.
+            // Nothing confirms a killed process's last frames yet, so once zeroed they look as if they were never
+            // written.
             let last = group.entries.last().map(|last| Position { term: last.1, index: last.0 });
             if !closed && (log.state().last != last || log.read_vote() != group.vote) {
                 continue;

@@ -1,4 +1,4 @@
-//! The engine as a whole: on a simulated disk, driven by hand, and on a real one with its threads.
+//! Tests of the whole engine: with manual threading on a simulated disk, and with threads on a real one.
 
 mod basic;
 mod calls;

@@ -1,7 +1,7 @@
-//! The engine against a naive model: random calls, and a power loss at any point of any of them.
+//! Compares the engine with a naive model, under random calls and a power loss at any point.
 //!
-//! The journal is one ordered stream, so whatever survives a crash must be the model's state after some number of
-//! steps: at least those that were acknowledged, at most those that were asked for. An append of n entries is n steps.
+//! The journal is one ordered stream, so the state after a crash must equal the model's state after some number of
+//! steps: at least the acknowledged ones, at most the requested ones. An append of n entries is n steps.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -15,14 +15,14 @@ use super::calls::{Call, calls, small};
 use crate::sim::{Loss, SimVfs};
 use crate::*;
 
-/// What a group must look like.
+/// The expected state of a group.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct ModelGroup {
     /// Index, term, payload length.
     pub(super) entries: Vec<(u64, u64, usize)>,
     purged: Option<Position>,
     pub(super) vote: Option<Vote>,
-    /// How far it reached before it left, until it does again.
+    /// The last position before the group left, until the log reaches it again.
     replica_tombstone: Option<Position>,
 }
 
@@ -31,7 +31,7 @@ impl ModelGroup {
         self.entries.last().map(|last| Position { term: last.1, index: last.0 }).or(self.purged)
     }
 
-    /// The same, but for this purge, which was to come later.
+    /// This state with a later purge applied early.
     fn purged_up_to(&self, purged: Option<Position>) -> ModelGroup {
         let entries = self.entries.iter().filter(|entry| purged.is_none_or(|purged| entry.0 > purged.index));
         ModelGroup { entries: entries.copied().collect(), purged: purged.or(self.purged), ..self.clone() }
@@ -50,14 +50,14 @@ impl ModelGroup {
 
 pub(super) type Model = BTreeMap<u64, ModelGroup>;
 
-/// Length of the trace when a step was acknowledged, that step, and whose it was.
+/// The trace length at an acknowledgement, the step, and its group.
 type Ack = (usize, usize, Option<u64>);
 
-/// The model, its history, and the engine that must follow.
+/// The model, its past states, and the engine under test.
 pub(super) struct World {
     pub(super) vfs: SimVfs,
     pub(super) engine: Option<LogEngine>,
-    /// The state after each step, and how long the trace was when it was asked for.
+    /// The state after each step, and the trace length when the step was requested.
     steps: Vec<(Model, usize)>,
     acks: Arc<Mutex<Vec<Ack>>>,
     pub(super) model: Model,
@@ -65,9 +65,9 @@ pub(super) struct World {
     pub(super) committed: BTreeMap<u64, Position>,
     generation: BTreeMap<u64, u64>,
     options: LogOptions,
-    /// Its engines take themselves for busy.
+    /// Engines are opened with a simulated high fill rate.
     pub(super) is_busy: bool,
-    /// An earlier engine had no room in its ring.
+    /// An earlier engine stalled on a full ring.
     was_stuck: bool,
 }
 
@@ -92,7 +92,7 @@ impl World {
         world
     }
 
-    /// The same in engines that take themselves for busy.
+    /// Reopens the engine with or without a simulated high fill rate.
     fn busy(mut self, is_busy: bool) -> World {
         self.is_busy = is_busy;
         self.reopen();
@@ -119,7 +119,7 @@ impl World {
         self.engine.as_ref().unwrap()
     }
 
-    /// An id begins again when its removal is complete at once, else a new one takes its place.
+    /// A group's current id. The id is reused if its removal completed immediately, and replaced otherwise.
     fn id(&self, group: u64) -> u64 {
         group + 100 * self.generation.get(&group).copied().unwrap_or(0)
     }
@@ -177,7 +177,7 @@ impl World {
                     self.acks.lock().push((self.vfs.trace_len(), self.steps.len() - 1, None));
                 }
             }
-            Call::Reopen if self.is_stuck() => {} // closing would fail what waits
+            Call::Reopen if self.is_stuck() => {} // closing would fail the queued operations
             Call::Reopen => self.reopen(),
         }
         if matches!(call, Call::Drive | Call::Reopen) {
@@ -185,7 +185,7 @@ impl World {
         }
     }
 
-    /// So much is uncommitted that the ring has no room for what is queued.
+    /// Whether uncommitted entries fill the ring, so that queued operations cannot be written.
     pub(super) fn is_stuck(&self) -> bool {
         self.engine().drive();
         self.engine().stats().queue_bytes > 0
@@ -206,7 +206,7 @@ impl World {
             assert_eq!(error.kind(), std::io::ErrorKind::WouldBlock);
         }
         match self.engine().group(GroupId(id)) {
-            // Its files are not gone yet: go on with a new one.
+            // The group's files are not deleted yet, so continue with a new id.
             Err(OpenError::Removed(_)) if known => *self.generation.entry(group).or_default() += 1,
             again => assert_eq!(again.unwrap().state(), LogState::default()),
         }
@@ -271,12 +271,13 @@ impl World {
         self.log(id).purge(upto);
     }
 
-    /// The engine holds exactly this.
+    /// Asserts that the engine holds exactly `want`.
     fn check(&self, want: &Model, engine: &LogEngine) {
         assert_eq!(observe(engine), normal(want));
     }
 
-    /// A power loss behind the first `changes` changes; returns the file system found after it.
+    /// Simulates a power loss after the first `changes` changes, checks the recovered state and returns the file
+    /// system.
     pub(super) fn crash(&self, changes: usize, loss: Loss) -> SimVfs {
         let vfs = self.vfs.crashed_at(changes, loss);
         let what = format!("after {changes} changes, {loss:?}");
@@ -295,7 +296,8 @@ impl World {
         let least = least_of(None);
         let most = self.steps.iter().rposition(|step| step.1 <= changes).unwrap_or(0);
         let steps = |least: usize| self.steps[least..=most].iter().map(|step| normal(&step.0));
-        // In a ring without room what removes something may pass others, and a purge its own group's votes and later entries.
+        // In a full ring, a removal or purge may pass other groups' operations. A purge may also pass its own group's
+        // votes and later entries.
         let is_legal_of = |id: &u64| {
             let found = found.get(id);
             let purged = found.and_then(|found| found.purged);
@@ -333,12 +335,12 @@ impl World {
     }
 }
 
-/// Groups that hold nothing are as good as unknown ones.
+/// Drops empty groups, which are equivalent to unknown ones.
 fn normal(model: &Model) -> Model {
     model.iter().filter(|(_, g)| **g != ModelGroup::default()).map(|(id, g)| (*id, g.clone())).collect()
 }
 
-/// What the engine holds; checks every entry's content on the way.
+/// Reads the engine's state and checks every entry's contents.
 pub(super) fn observe(engine: &LogEngine) -> Model {
     let mut found = Model::new();
     for id in engine.groups() {
@@ -395,7 +397,7 @@ proptest! {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 64, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Entries of up to the limit, so that a file holds hardly more than one.
+    /// Entries up to the size limit, so that a file holds barely more than one.
     #[test]
     fn the_largest_entries_with_a_crash_anywhere(
         calls in proptest::collection::vec(calls(3, small().max_payload_bytes() + 1), 1..60),
@@ -411,13 +413,14 @@ proptest! {
     }
 }
 
-/// Every prefix of the file operations of a run that appends, votes, cuts, purges, rolls, retires, carries, removes.
+/// Crashes after every file operation of a run that appends, votes, truncates, purges, rolls, retires, relocates and
+/// removes.
 #[test]
-fn a_crash_behind_every_single_change() {
-    [false, true].into_iter().for_each(crash_behind_every_single_change);
+fn a_crash_after_every_single_change() {
+    [false, true].into_iter().for_each(crash_after_every_single_change);
 }
 
-fn crash_behind_every_single_change(direct_io: bool) {
+fn crash_after_every_single_change(direct_io: bool) {
     let mut world = World::new(LogOptions { direct_io, ..small() });
     for round in 0..90u64 {
         let group = round % 3;

@@ -1,4 +1,4 @@
-//! Disks that fill up at the worst moment, devices that refuse direct writes, more groups than a file's head has room for.
+//! Tests at resource limits: full disks, devices that reject direct writes, and the maximum number of groups.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ impl Random {
     }
 }
 
-/// The disk is full now and then, whatever is going on; once there is room everything goes on, and nothing is lost.
+/// The disk fills up at random moments. Once space is freed, all operations complete and nothing is lost.
 #[test]
 fn a_disk_that_fills_up_at_any_moment_loses_and_stops_nothing() {
     for seed in 0..300 {
@@ -82,10 +82,10 @@ fn a_disk_that_fills_up_at_any_moment_loses_and_stops_nothing() {
     }
 }
 
-/// A replica that has lost its disk gets much at once, and hears what of it is committed once that is durable: all of it. The same
-/// entries were written again and again, to make room for the rest. Found by simulation, seed 21633.
+/// A replica that lost its disk receives one huge append, and learns of the commit only once all of it is durable. The
+/// ring must grow instead of relocating the same entries forever.
 #[test]
-fn a_journal_that_can_t_hold_an_append_grows_until_it_can() {
+fn the_journal_grows_to_hold_a_large_append() {
     let vfs = SimVfs::new();
     let options = LogOptions { files_max: 4, ..options() };
     let (engine, _) = open_with(&vfs, &options).unwrap();
@@ -106,7 +106,7 @@ fn a_journal_that_can_t_hold_an_append_grows_until_it_can() {
     engine.close();
 }
 
-/// A device that opens a file for direct writes and then refuses them is written through the page cache.
+/// If a device accepts a direct open and then rejects the writes, the engine uses the page cache.
 #[test]
 fn refused_direct_writes_fall_back_to_the_page_cache() {
     let vfs = SimVfs::new();
@@ -128,7 +128,7 @@ fn refused_direct_writes_fall_back_to_the_page_cache() {
     assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()).len(), 200);
 }
 
-/// However many groups there may be, the largest entry fits behind their states.
+/// With the maximum number of groups, the largest entry still fits after the snapshot.
 #[test]
 fn the_largest_entry_fits_with_as_many_groups_as_are_allowed() {
     let vfs = SimVfs::new();
@@ -154,9 +154,9 @@ fn the_largest_entry_fits_with_as_many_groups_as_are_allowed() {
     assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()).len(), 10);
 }
 
-/// Journal files may be made larger between two starts. In those that are there the largest entry has no room.
+/// `file_bytes` may be raised between two starts. The new largest entry does not fit into the old files.
 #[test]
-fn files_of_an_old_size_take_nothing_new() {
+fn files_of_an_old_size_are_not_reused() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
@@ -164,7 +164,7 @@ fn files_of_an_old_size_take_nothing_new() {
     let append = |engine: &LogEngine, log: &GroupLog, index: u64, size: usize| {
         log.append(vec![entry(index, 1, size)], calls.expect(index)).unwrap();
         log.save_committed(Some(Position { term: 1, index }));
-        (0..3).for_each(|_| engine.drive()); // the ring may have to turn first
+        (0..3).for_each(|_| engine.drive()); // the ring may have to retire a file first
     };
     (1..=200).for_each(|index| append(&engine, &log, index, 900));
     engine.close();
@@ -174,18 +174,18 @@ fn files_of_an_old_size_take_nothing_new() {
     for index in 201..=220 {
         append(&engine, &log, index, larger.max_payload_bytes());
         assert_eq!(calls.seen().len() as u64, index);
-        let (copy, _) = open_with(&vfs.fork(), &larger).unwrap_or_else(|error| panic!("behind {index}: {error}"));
+        let (copy, _) = open_with(&vfs.fork(), &larger).unwrap_or_else(|error| panic!("after {index}: {error}"));
         assert_eq!(read_all(&copy.group(GroupId(1)).unwrap()).len() as u64, index);
     }
     let mut journal = vfs.paths().into_iter().filter(|path| path.extension().is_some_and(|e| e == "journal"));
     assert!(journal.all(|path| vfs.content(&path).unwrap().len() == 256 << 10));
 }
 
-/// Somebody deletes the indexes, which say nothing that the segments do not say, when a segment is about to be closed.
+/// The index files, which are redundant, are deleted just before a segment is sealed.
 #[test]
 fn a_lost_index_stops_nothing() {
     let vfs = SimVfs::new();
-    // One step for each journal file: segments are full now and then when it is done.
+    // One step per journal file, so that a retirement sometimes ends with a full segment.
     let options = LogOptions { retire_step_bytes: 512 << 10, ..options() };
     let (engine, _) = open_with(&vfs, &options).unwrap();
     let append = |engine: &LogEngine, index: u64| {
@@ -207,7 +207,7 @@ fn a_lost_index_stops_nothing() {
     assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()).len() as u64, full + 300);
 }
 
-/// A replica that moved away may come back under the same id, once nothing is left of it.
+/// A removed replica may return under the same id once its files are deleted.
 #[test]
 fn a_removed_group_can_begin_again_when_its_files_are_gone() {
     let vfs = SimVfs::new();
@@ -225,7 +225,7 @@ fn a_removed_group_can_begin_again_when_its_files_are_gone() {
     assert_eq!(read_all(&engine.group(GroupId(1)).unwrap()), [entry(70, 3, 50)]);
 }
 
-/// On a full disk a group's folder is created and nothing in it; then the group is removed, to make room.
+/// On a full disk a group's directory is created but stays empty. The group is then removed to free space.
 #[test]
 fn removing_a_group_on_a_full_disk_stops_nothing() {
     for later in (251..600).step_by(3) {
@@ -252,14 +252,14 @@ fn removing_a_group_on_a_full_disk_stops_nothing() {
         engine.drive();
         vfs.set_capacity(None);
         append(later + 21..=900);
-        assert_eq!(calls.seen().len(), 900, "full behind entry {later}");
+        assert_eq!(calls.seen().len(), 900, "full after entry {later}");
         assert!(calls.seen().iter().all(|call| call.1));
     }
 }
 
-/// Whoever waits for room holds no thread, is let in one at a time, and is not forgotten when the engine closes.
+/// Waiting for queue capacity blocks no thread, admits one waiter at a time, and ends when the engine closes.
 #[test]
-fn waiting_for_room_ends_with_room() {
+fn waiters_are_admitted_when_the_queue_has_capacity() {
     let vfs = SimVfs::new();
     let options = LogOptions { queue_bytes: 64 << 10, ..options() };
     let (engine, _) = open_with(&vfs, &options).unwrap();
@@ -290,7 +290,7 @@ fn waiting_for_room_ends_with_room() {
         for task in waiting {
             task.await.unwrap().unwrap();
         }
-        // The ring grows on the way.
+        // The ring grows during these steps.
         (0..10).for_each(|_| engine.drive());
         let mut seen: Vec<u64> = calls.seen().into_iter().map(|(call, _)| call).collect();
         seen.sort_unstable();
@@ -306,8 +306,8 @@ fn waiting_for_room_ends_with_room() {
     });
 }
 
-/// What fills the disk stays, and nobody but the engine makes room: removing a group has to be enough, though entries that
-/// have none wait before that. Votes wait behind them.
+/// The disk stays full, and only the engine can free space. Removing a group must be enough, although stalled appends
+/// and votes are queued before the removal.
 #[test]
 fn removing_a_group_is_enough_on_a_full_disk() {
     for free_bytes in (0..200_000).step_by(9_000) {
@@ -327,7 +327,7 @@ fn removing_a_group_is_enough_on_a_full_disk() {
             log.durable_index() != Some(*index)
         });
         let stuck = stuck.expect("the disk is full");
-        append(&gone, 201, 201); // it waits, too, and then nobody needs it
+        append(&gone, 201, 201); // stalls too, and the removal makes it obsolete
         log.save_vote(Vote { term: 2, node: 1, committed: false }, calls.expect(3000)).unwrap();
         drop(engine.remove_group(GroupId(1)));
         for index in stuck + 1..=stuck + 100 {
@@ -342,7 +342,7 @@ fn removing_a_group_is_enough_on_a_full_disk() {
     }
 }
 
-/// What is purged lies before entries of the same group that wait for the room.
+/// A purge frees space although later entries of the same group are stalled before it in the queue.
 #[test]
 fn purging_is_enough_on_a_full_disk() {
     for free_bytes in (0..200_000).step_by(9_000) {

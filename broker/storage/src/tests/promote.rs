@@ -1,4 +1,4 @@
-//! Journal files that become segments: nothing is lost with them, wherever the power fails and whatever the ring does next.
+//! Tests of promotion: no entry is lost, wherever the power fails and however the ring rotates afterwards.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -15,7 +15,7 @@ use crate::vfs::Vfs as _;
 use crate::*;
 
 const GROUP: GroupId = GroupId(1);
-/// Of which a file of the journal takes twenty.
+/// The payload size. A journal file holds twenty such entries.
 pub(super) const SIZE: usize = 2400;
 
 pub(super) fn append(engine: &LogEngine, log: &GroupLog, from: u64, count: u64) {
@@ -26,7 +26,7 @@ pub(super) fn append(engine: &LogEngine, log: &GroupLog, from: u64, count: u64) 
     }
 }
 
-/// Some files' worth of entries, with a little of another group between them.
+/// Fills a few files with one group's entries, interleaved with small writes of another group.
 fn filled(vfs: &SimVfs, count: u64) -> (LogEngine, GroupLog) {
     let (engine, _) = open(vfs);
     let (log, other) = (engine.group(GROUP).unwrap(), engine.group(GroupId(2)).unwrap());
@@ -46,7 +46,7 @@ pub(super) fn promoted(vfs: &SimVfs) -> Vec<PathBuf> {
     segments(vfs).into_iter().filter(promoted).collect()
 }
 
-/// Calls `check` with the disk as power losses leave it, after each `step`th change, and the place.
+/// Simulates power losses after every `step`th change, and calls `check` with each disk and a label.
 pub(super) fn at_power_losses(vfs: &SimVfs, step: usize, check: impl Fn(&SimVfs, &str)) {
     for changes in (0..=vfs.trace_len()).step_by(step) {
         for loss in [Loss::All, Loss::None, Loss::Some(changes as u64)] {
@@ -64,7 +64,7 @@ fn a_file_of_one_group_is_written_once() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs, 200);
     let stats = engine.stats();
-    // A file with a little less of the group than it takes is emptied.
+    // A file in which the group's share is just below the threshold is copied instead.
     assert!(stats.promoted_bytes > 2 * stats.retired_bytes && stats.retired_bytes > 0, "{stats:?}");
     assert!(promoted(&vfs).len() >= 4 && read_all(&log) == want(200));
     assert_eq!(log.oldest_segments()[0].first_index, 1);
@@ -72,7 +72,7 @@ fn a_file_of_one_group_is_written_once() {
         assert_eq!(block(log.find_mark(mark)).unwrap(), Some(found));
         assert_eq!(block(log.find_time(found as i64 * 100)).unwrap(), Some(found));
     }
-    // What is purged goes, and its files with it.
+    // A purge deletes the promoted files.
     let before = vfs.used_bytes();
     log.purge(Position { term: 1, index: 150 });
     engine.drive();
@@ -82,7 +82,7 @@ fn a_file_of_one_group_is_written_once() {
     assert_eq!(promoted(&vfs), Vec::<PathBuf>::new());
 }
 
-/// Whatever was found after a power loss stays, though the ring writes all of its files anew.
+/// Entries recovered after a power loss survive although the ring overwrites all of its files.
 #[test]
 fn a_segment_is_never_written_to_by_the_ring() {
     let vfs = SimVfs::new();
@@ -102,9 +102,9 @@ fn a_segment_is_never_written_to_by_the_ring() {
     });
 }
 
-/// The journal went on, and then the power failed before the file had lost its first name: it is no free file.
+/// The power failed before a promoted file's journal name was unlinked. The file must not become a spare.
 #[test]
-fn a_segment_that_is_still_in_the_journals_folder_is_left_alone() {
+fn a_promoted_file_still_linked_in_the_journal_is_not_reused() {
     let vfs = SimVfs::new();
     filled(&vfs, 100).0.close();
     for path in promoted(&vfs) {
@@ -120,9 +120,9 @@ fn a_segment_that_is_still_in_the_journals_folder_is_left_alone() {
     assert!(read_all(&log) == want(250));
 }
 
-/// Entries that were cut off stand between those that count: such a file is emptied.
+/// A file with truncated entries between the live ones is copied, not promoted.
 #[test]
-fn a_file_with_what_was_cut_off_is_emptied() {
+fn a_file_with_a_truncation_is_not_promoted() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
@@ -139,9 +139,9 @@ fn a_file_with_what_was_cut_off_is_emptied() {
     assert!(engine.stats().retired_bytes > 0 && read_all(&log) == want(100));
 }
 
-/// What said that entries were cut off is lost. They stand between those that count all the same.
+/// The Truncate frame is lost, but the truncated entries still lie between the live ones.
 #[test]
-fn a_file_that_may_not_say_what_was_cut_off_is_emptied() {
+fn a_file_with_lost_frames_is_not_promoted() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
@@ -178,9 +178,9 @@ fn a_file_that_may_not_say_what_was_cut_off_is_emptied() {
     assert!(engine.stats().promoted_bytes > 0 && engine.stats().retired_bytes > 0);
 }
 
-/// What stands beside a segment is only there to save time.
+/// The `.end` and `.index` files are only optimizations.
 #[test]
-fn a_segment_without_its_end_and_index_is_read_all_the_same() {
+fn a_segment_without_its_end_and_index_is_still_readable() {
     let vfs = SimVfs::new();
     filled(&vfs, 150).0.close();
     for extension in ["end", "index"] {
@@ -195,9 +195,9 @@ fn a_segment_without_its_end_and_index_is_read_all_the_same() {
     }
 }
 
-/// One bad byte anywhere, or a lost stretch: only what is damaged is refused, and it is mended from another replica.
+/// One bad byte or a lost range fails only the damaged entries, which are repaired from another replica.
 #[test]
-fn damage_is_found_and_mended() {
+fn damage_is_found_and_repaired() {
     const COUNT: u64 = 120;
     let whole = SimVfs::new();
     filled(&whole, COUNT).0.close();
@@ -222,9 +222,9 @@ fn damage_is_found_and_mended() {
     }
 }
 
-/// Nothing comes behind it yet, so it is not written anew: what is damaged in an entry is mended in place, to the bit.
+/// The newest segment is not rewritten. Its damaged payloads are restored in place, byte for byte.
 #[test]
-fn a_damaged_payload_is_mended_in_the_newest_segment_too() {
+fn a_damaged_payload_is_repaired_in_the_newest_segment_too() {
     const COUNT: u64 = 120;
     let whole = SimVfs::new();
     filled(&whole, COUNT).0.close();
@@ -245,9 +245,10 @@ fn a_damaged_payload_is_mended_in_the_newest_segment_too() {
     assert!(whole.content(&path).unwrap() == right);
 }
 
-/// Compaction writes it anew, as a segment like any other; the old file is gone then, also if the power fails meanwhile.
+/// Compaction rewrites a promoted file as a normal segment and deletes the old file. A power loss leaves one of the
+/// two.
 #[test]
-fn it_can_be_rewritten() {
+fn a_promoted_segment_can_be_rewritten() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs, 120);
     let first = log.oldest_segments()[1];
@@ -277,7 +278,7 @@ fn it_can_be_rewritten() {
 
 /// On a real disk, with the engine's own threads.
 #[test]
-fn a_real_file_has_two_names_for_a_moment() {
+fn promotion_works_on_a_real_file_system() {
     let dir = tempfile::tempdir().unwrap();
     let options = LogOptions { file_bytes: 1 << 20, files_max: 6, ..LogOptions::default() };
     let open = || LogEngine::open(Arc::new(vfs::real::RealVfs::default()), dir.path(), options.clone()).unwrap().0;
@@ -298,9 +299,9 @@ fn a_real_file_has_two_names_for_a_moment() {
     engine.close();
 }
 
-/// Single records wait for a sync each, which costs more in a file that was never written: there is time to fill one then.
+/// Syncs are slower in a preallocated file, so spares are zero-filled when the journal is quiet.
 #[test]
-fn free_files_are_filled_once_there_is_time() {
+fn spares_are_zero_filled_when_the_journal_is_quiet() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs, 100);
     assert!(engine.stats().promoted_bytes > 0);
@@ -310,9 +311,9 @@ fn free_files_are_filled_once_there_is_time() {
     assert!(read_all(&log) == want(150));
 }
 
-/// The disk is full in each moment of it, and then is not: no entry is lost, and none stands in two segments.
+/// The disk fills up at each point of a promotion and is then freed. No entry is lost, and none is in two segments.
 #[test]
-fn a_full_disk_leaves_no_second_name_behind() {
+fn a_full_disk_leaves_no_stray_hard_link() {
     for free_bytes in (0..6000).step_by(250) {
         let vfs = SimVfs::new();
         let (engine, log) = filled(&vfs, 30);
@@ -335,10 +336,10 @@ fn a_full_disk_leaves_no_second_name_behind() {
     }
 }
 
-/// A full disk ended the beginning of a segment that was to be written. The journal file that stood in for it was deleted when the
-/// folder was listed next.
+/// A full disk left an empty segment file with the same first index as a promoted one. Listing the directory must not
+/// delete the promoted file.
 #[test]
-fn a_segment_that_was_begun_in_vain_replaces_nothing() {
+fn an_empty_leftover_segment_replaces_nothing() {
     let vfs = SimVfs::new();
     filled(&vfs, 150).0.close();
     for (number, path) in promoted(&vfs).into_iter().enumerate() {

@@ -1,4 +1,4 @@
-//! The engine with its own threads: on a real folder, and on a simulated disk that loses power in the middle.
+//! Tests with the engine's own threads: on a real directory, and on a simulated disk that loses power.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ async fn append(log: &GroupLog, entries: Vec<Entry>) {
 }
 
 #[test]
-fn a_real_folder_keeps_what_was_acknowledged() {
+fn a_real_directory_keeps_acknowledged_entries() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node");
     let options = LogOptions { direct_io: true, ..threaded() };
@@ -138,8 +138,8 @@ fn waiting_ends_when_the_entry_is_cut_or_the_engine_closes() {
 /// Length of the trace at the acknowledgement, group, last index.
 type Acks = Arc<Mutex<Vec<(usize, u64, u64)>>>;
 
-/// Three writers, the journal and the upkeep race; power is lost at random places of the trace. What was acknowledged by then is
-/// there, what is there was asked for.
+/// Three writers race with the journal and maintenance threads, and power is lost at random points of the trace. Every
+/// acknowledged entry survives and is readable.
 #[test]
 fn power_loss_under_racing_threads() {
     for round in 0..6u64 {
@@ -180,7 +180,7 @@ fn power_loss_under_racing_threads() {
     }
 }
 
-/// Appends a sliding window, commits and purges behind it; entries above what was acknowledged are cut now and then.
+/// Appends entries, and commits and purges behind them. Occasionally truncates unacknowledged entries.
 fn drive_one(log: &GroupLog, vfs: &SimVfs, acks: &Acks, id: u64, round: u64) {
     let (mut next, mut term) = (1u64, 1u64);
     for step in 0..120u64 {
@@ -194,7 +194,7 @@ fn drive_one(log: &GroupLog, vfs: &SimVfs, acks: &Acks, id: u64, round: u64) {
             let _ = sender.send(());
         };
         if (step + round) % 9 == 8 {
-            // Never acknowledged, soon cut.
+            // Never acknowledged, and truncated right away.
             log.append_lazy(entries, Box::new(|_| ())).unwrap();
             log.truncate_after(Some(next - 4)).unwrap();
             (next, term) = (next - 3, term + 1);
@@ -213,9 +213,10 @@ fn drive_one(log: &GroupLog, vfs: &SimVfs, acks: &Acks, id: u64, round: u64) {
     }
 }
 
-/// Damage to what was written last looks like a torn write. But it may have been acknowledged: a moment later that is known.
+/// Damage to the last batch looks like a torn write, although the batch may have been acknowledged. Once the idle
+/// writer confirms the batch, the damage is recognized.
 #[test]
-fn the_last_batch_is_proved_when_nothing_follows() {
+fn the_last_batch_is_confirmed_when_the_journal_is_idle() {
     let vfs = SimVfs::new();
     let (killed, proved) = runtime().block_on(async {
         let (engine, _) = LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), threaded()).unwrap();
@@ -237,9 +238,9 @@ fn the_last_batch_is_proved_when_nothing_follows() {
     }
 }
 
-/// A node that had been killed took seconds to open its replicas: each of their entries went to another thread and back.
+/// One switch to the blocking pool per entry would make opening replicas after a kill take seconds.
 #[tokio::test]
-async fn scattered_entries_are_read_in_few_visits_to_the_blocking_pool() {
+async fn scattered_entries_are_read_in_few_calls_to_the_blocking_pool() {
     let dir = tempfile::tempdir().unwrap();
     let options = || LogOptions { file_bytes: 8 << 20, ..LogOptions::default() };
     let open = || LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options()).unwrap().0;

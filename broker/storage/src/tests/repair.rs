@@ -1,4 +1,4 @@
-//! Damage of every kind and place, and copies that fit or do not.
+//! Repair tests: every kind and location of damage, with matching and mismatching copies.
 
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
@@ -15,7 +15,7 @@ use crate::*;
 pub(super) const GROUP: GroupId = GroupId(1);
 pub(super) const COUNT: u64 = 250;
 
-/// Another replica: what it would answer.
+/// A fake replica that responds to repair requests.
 #[derive(Clone, Default)]
 pub(super) struct Peer {
     pub(super) entries: Vec<Entry>,
@@ -39,7 +39,7 @@ pub(super) fn peer() -> Arc<Peer> {
     Arc::new(Peer { entries: intact(), committed: COUNT })
 }
 
-/// Several segments and a journal with entries of about 900 bytes; closed.
+/// A closed engine with several segments and a journal. Entries have about 900 bytes.
 pub(super) fn filled() -> SimVfs {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
@@ -56,7 +56,7 @@ pub(super) fn filled() -> SimVfs {
     vfs
 }
 
-/// Runs what needs the engine's work to go on.
+/// Runs `work` while driving the engine.
 pub(super) fn driven<T>(engine: &LogEngine, work: impl Future<Output = T>) -> T {
     block(async {
         tokio::pin!(work);
@@ -87,9 +87,9 @@ pub(super) fn segments(vfs: &SimVfs) -> Vec<PathBuf> {
     vfs.paths().into_iter().filter(|path| path.extension().is_some_and(|e| e == "log")).collect()
 }
 
-/// One bad byte anywhere in a segment: mended on the spot, and the file is again what it was, to the bit.
+/// A read repairs one bad byte anywhere in a segment and returns the original entries.
 #[test]
-fn a_bad_byte_in_a_segment_is_mended_when_it_is_met() {
+fn a_bad_byte_in_a_segment_is_repaired_on_read() {
     let whole = filled();
     for path in segments(&whole) {
         let right = whole.content(&path).unwrap();
@@ -107,7 +107,7 @@ fn a_bad_byte_in_a_segment_is_mended_when_it_is_met() {
 
 /// Sectors of zeros: headers and payloads of several entries at once.
 #[test]
-fn a_lost_stretch_is_filled_with_the_very_bytes() {
+fn a_lost_range_is_restored_byte_for_byte() {
     let whole = filled();
     for path in segments(&whole) {
         let right = whole.content(&path).unwrap();
@@ -123,7 +123,7 @@ fn a_lost_stretch_is_filled_with_the_very_bytes() {
             for (index, got) in (1..).zip(&alone) {
                 match got {
                     Ok(got) => assert_eq!(*got, intact()[index as usize - 1]),
-                    Err(at) => assert_eq!(*at, index, "only what is damaged is refused"),
+                    Err(at) => assert_eq!(*at, index, "only damaged entries fail"),
                 }
             }
             let bad = alone.iter().filter(|got| got.is_err()).count();
@@ -136,9 +136,9 @@ fn a_lost_stretch_is_filled_with_the_very_bytes() {
     }
 }
 
-/// Many bad places in one file: all are mended at the first of them.
+/// The first repair in a segment fixes all of its damaged ranges.
 #[test]
-fn all_damage_of_a_segment_is_mended_at_once() {
+fn all_damage_of_a_segment_is_repaired_at_once() {
     let vfs = filled();
     let path = &segments(&vfs)[0];
     let right = vfs.content(path).unwrap();
@@ -183,7 +183,7 @@ fn only_the_same_entry_is_taken() {
         let (engine, _) = open(&vfs.fork());
         engine.set_repair_source(Arc::new(peer));
         let log = engine.group(GROUP).unwrap();
-        // The first one's header is whole: its term and checksum say that a copy is right, committed or not.
+        // The first entry's header is intact, so its term and checksum verify a copy even if it is uncommitted.
         let repaired = u64::from(matches!(why, "not committed" | "one missing"));
         let missing = std::iter::once(bad[0] + repaired..bad[bad.len() - 1] + 1).collect();
         assert_eq!(
@@ -196,9 +196,9 @@ fn only_the_same_entry_is_taken() {
     }
 }
 
-/// The other replica has compacted its copy: it is the same entry all the same, and the file is written anew with it.
+/// The other replica has compacted its copy. It is still the same entry, so the segment is rewritten with it.
 #[test]
-fn a_compacted_copy_will_do() {
+fn a_compacted_copy_is_accepted() {
     let vfs = filled();
     let path = &segments(&vfs)[0];
     let mut bytes = vfs.content(path).unwrap();
@@ -222,9 +222,9 @@ fn a_compacted_copy_will_do() {
     assert!(read_all(&engine.group(GROUP).unwrap()) == entries);
 }
 
-/// Damage in the journal: reported when the node starts, and mended for good.
+/// Damage in the journal is reported at startup, and its repair is durable.
 #[test]
-fn entries_in_the_journal_are_mended_and_stay_so() {
+fn entries_in_the_journal_are_repaired_durably() {
     let vfs = filled();
     let (at, name) = find(&vfs, &intact()[COUNT as usize - 3].payload);
     vfs.flip_bit(&name, at + 450, 3);
@@ -245,7 +245,7 @@ fn entries_in_the_journal_are_mended_and_stay_so() {
     assert_eq!(report.damaged, []);
     let log = engine.group(GROUP).unwrap();
     assert!(read_all(&log) == intact());
-    // The ring turns: what was mended moves on like all else.
+    // The ring rotates, and the repaired entry is retired like any other.
     for i in COUNT + 1..=3 * COUNT {
         log.append(vec![entry(i, 9, 904)], Box::new(|_| ())).unwrap();
         log.save_committed(Some(Position { term: 9, index: i }));
@@ -254,10 +254,10 @@ fn entries_in_the_journal_are_mended_and_stay_so() {
     assert!(read_all(&log)[..COUNT as usize] == intact());
 }
 
-/// The disk has given other bytes than it has, and gives the right ones now. The entry does not stay marked as damaged: nothing
-/// behind one leaves the journal, and the ring would fill up.
+/// A transient misread must not leave the entry marked as damaged. Later entries could not leave the journal, and the
+/// ring would fill up.
 #[test]
-fn what_was_only_read_wrong_holds_nothing_up() {
+fn a_transient_misread_does_not_block_retirement() {
     let vfs = filled();
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
@@ -272,14 +272,14 @@ fn what_was_only_read_wrong_holds_nothing_up() {
         log.append(vec![entry(index, 9, 904)], Box::new(|_| ())).unwrap();
         log.save_committed(Some(Position { term: 9, index }));
         engine.drive();
-        assert_eq!(log.durable_index(), Some(index), "the journal has no room");
+        assert_eq!(log.durable_index(), Some(index), "the journal is full");
     }
 }
 
-/// Nobody has come as far as the damaged entry. But a new leader has begun before it: it was never committed, and need not be
-/// waited for until the others have.
+/// No other replica has reached the damaged entry, but a new leader's term starts before it. So it was never committed,
+/// and the caller need not wait for a copy.
 #[test]
-fn damage_behind_a_new_leaders_beginning_is_void() {
+fn damage_after_a_divergence_is_reported_as_replaced() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GROUP).unwrap();
@@ -299,7 +299,7 @@ fn damage_behind_a_new_leaders_beginning_is_void() {
     }
 }
 
-/// Where a payload stands in the journal.
+/// The offset and the journal file of a payload.
 fn find(vfs: &SimVfs, payload: &[u8]) -> (u64, PathBuf) {
     let journals = vfs.paths().into_iter().filter(|path| path.extension().is_some_and(|e| e == "journal"));
     let at = |path: PathBuf| {
@@ -310,9 +310,9 @@ fn find(vfs: &SimVfs, payload: &[u8]) -> (u64, PathBuf) {
     journals.into_iter().find_map(at).expect("in the journal")
 }
 
-/// A power loss behind each change that mending makes: an entry is damaged or whole, never another, and can be mended.
+/// A power loss after each write of a repair leaves every entry intact or damaged, never wrong, and still repairable.
 #[test]
-fn a_power_loss_while_mending_harms_nothing() {
+fn a_power_loss_during_a_repair_is_harmless() {
     let vfs = filled();
     let path = &segments(&vfs)[0];
     let mut bytes = vfs.content(path).unwrap();
@@ -341,7 +341,7 @@ fn a_power_loss_while_mending_harms_nothing() {
 }
 
 #[test]
-fn file_names_are_as_the_tests_think() {
+fn file_names_match_the_test_helpers() {
     let vfs = filled();
     let mut segments = segments(&vfs);
     assert!(segments.contains(&file(1)));
@@ -349,5 +349,5 @@ fn file_names_are_as_the_tests_think() {
     let closed = closed(&vfs);
     assert!(segments.iter().all(|path| closed.contains(path)), "{closed:?}");
     let journals = vfs.paths().into_iter().filter(|path| path.extension().is_some_and(|e| e == "journal")).count();
-    assert!((segments.len() + 1..segments.len() + journals).contains(&closed.len()), "one is written: {closed:?}");
+    assert!((segments.len() + 1..segments.len() + journals).contains(&closed.len()), "one file is active: {closed:?}");
 }

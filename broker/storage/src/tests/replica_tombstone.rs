@@ -1,4 +1,4 @@
-//! Groups that have left and live on elsewhere: what they stand for stays, whatever becomes of the journal, and goes with them.
+//! Tests of replica tombstones: they survive recycling and damage, and go when the group is removed permanently.
 
 use super::basic::{DIR, entry, open, read_all};
 use crate::sim::SimVfs;
@@ -11,7 +11,7 @@ const VOTE: Vote = Vote { term: 4, node: 2, committed: true };
 const TOMBSTONE: ReplicaTombstone =
     ReplicaTombstone { last: Some(LAST), vote: Some(Vote { committed: false, ..VOTE }) };
 
-/// A node that a group has left which reached [`LAST`] and had voted in term 4.
+/// An engine from which a group has left, after reaching [`LAST`] and voting in term 4.
 fn left(vfs: &SimVfs) -> LogEngine {
     let (engine, _) = open(vfs);
     let log = engine.group(GONE).unwrap();
@@ -22,7 +22,7 @@ fn left(vfs: &SimVfs) -> LogEngine {
     engine
 }
 
-/// Writes until every file that there was is in use for something else.
+/// Writes until every journal file has been recycled.
 fn recycle(engine: &LogEngine) {
     let log = engine.group(OTHER).unwrap();
     let next = log.state().last.map_or(1, |last| last.index + 1);
@@ -34,7 +34,7 @@ fn recycle(engine: &LogEngine) {
 }
 
 #[test]
-fn what_a_group_stands_for_outlives_every_file_that_told_of_it() {
+fn a_tombstone_survives_journal_recycling() {
     let vfs = SimVfs::new();
     let engine = left(&vfs);
     for _ in 0..2 {
@@ -50,8 +50,8 @@ fn what_a_group_stands_for_outlives_every_file_that_told_of_it() {
         (log.state(), log.read_vote(), log.replica_tombstone()),
         (LogState::default(), TOMBSTONE.vote, Some(LAST))
     );
-    assert!(engine.left_groups().is_empty(), "it is back");
-    // Back without a word written, gone again, and back: as long as it is shorter, nothing changes.
+    assert!(engine.left_groups().is_empty(), "the group has returned");
+    // The group returns without writing, leaves, and returns again. A shorter log does not change the tombstone.
     engine.leave_group(GONE).unwrap();
     engine.drive();
     let log = engine.group(GONE).unwrap();
@@ -67,8 +67,8 @@ fn what_a_group_stands_for_outlives_every_file_that_told_of_it() {
     log.append((1..=4).map(|index| entry(index, 3, 10)).collect(), Box::new(|_| ())).unwrap();
     assert_eq!(log.replica_tombstone(), Some(LAST));
     log.append(vec![entry(5, 3, 10)], Box::new(|_| ())).unwrap();
-    assert_eq!(log.replica_tombstone(), None, "it has all of it again");
-    // From here on a later leader may cut it, as any log.
+    assert_eq!(log.replica_tombstone(), None, "the log has reached the tombstone");
+    // From here on, a later leader may truncate the log as usual.
     log.truncate_after(Some(2)).unwrap();
     engine.close();
     let (engine, _) = open(&vfs);
@@ -76,12 +76,12 @@ fn what_a_group_stands_for_outlives_every_file_that_told_of_it() {
     assert_eq!((log.replica_tombstone(), log.read_vote(), read_all(&log).len()), (None, TOMBSTONE.vote, 2));
 }
 
-/// The frame that removed the log is lost with all around it. What comes behind tells the state, as it does for votes.
+/// The Remove frame is lost with its neighbours. The next snapshot restores the tombstone, as it does a vote.
 #[test]
-fn what_a_group_stands_for_outlives_damage() {
+fn a_tombstone_survives_damage() {
     let vfs = SimVfs::new();
     let engine = left(&vfs);
-    engine.close(); // with a witness
+    engine.close(); // writes a superblock
     let journal = std::path::Path::new(DIR).join("journal");
     for path in vfs.paths().into_iter().filter(|path| path.starts_with(&journal)) {
         if path.extension().is_none_or(|kind| kind != "journal") {
@@ -98,7 +98,7 @@ fn what_a_group_stands_for_outlives_damage() {
 }
 
 #[test]
-fn what_a_group_stood_for_goes_when_it_is_removed_for_good() {
+fn a_permanent_removal_deletes_the_tombstone() {
     for is_back in [false, true] {
         let vfs = SimVfs::new();
         let engine = left(&vfs);

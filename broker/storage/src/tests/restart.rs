@@ -1,4 +1,4 @@
-//! What a node goes on from when it comes back: after a power loss, and after a kill that a power loss follows.
+//! Tests of the state after a restart: after a power loss, and after a kill followed by a power loss.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -8,10 +8,10 @@ use super::basic::{DIR, entry, open, options, read_all};
 use crate::sim::{Loss, SimVfs};
 use crate::*;
 
-/// A follower hears of new entries and of their commit in one message, and drops what it had in their place. Wherever the
-/// power fails, what was dropped never counts as committed.
+/// A follower receives new entries and their commit in one message, and drops its conflicting entries. After a power
+/// loss at any point, the dropped entries never count as committed.
 #[test]
-fn what_was_replaced_never_counts_as_committed() {
+fn replaced_entries_never_count_as_committed() {
     for installs in [false, true] {
         let vfs = SimVfs::new();
         let (engine, _) = open(&vfs);
@@ -42,14 +42,14 @@ fn what_was_replaced_never_counts_as_committed() {
         engine.close();
         let (engine, _) = open(&vfs);
         let committed = engine.group(GroupId(1)).unwrap().read_committed();
-        assert_eq!(committed, Some(Position { term: 2, index: next + 1 }), "closed in order, it is known");
+        assert_eq!(committed, Some(Position { term: 2, index: next + 1 }), "a clean shutdown records the commit");
     }
 }
 
-/// A killed process leaves what it wrote in the system's cache. The next one tells others that it has it, and adds to it:
-/// all of that must outlast a power loss.
+/// A killed process leaves its writes in the page cache. The next process reports them as durable and appends after
+/// them, so all of that must survive a power loss.
 #[test]
-fn what_is_found_after_a_kill_outlasts_a_power_loss() {
+fn data_recovered_after_a_kill_survives_a_power_loss() {
     let vfs = SimVfs::new();
     vfs.record();
     let (engine, _) = open(&vfs);
@@ -74,7 +74,7 @@ fn what_is_found_after_a_kill_outlasts_a_power_loss() {
             at.store(files.trace_len(), Ordering::Relaxed);
         };
         log.append(vec![added], Box::new(done)).unwrap();
-        (0..3).for_each(|_| engine.drive()); // the ring may have to turn first
+        (0..3).for_each(|_| engine.drive()); // the ring may have to retire a file first
         let lost = killed.crashed_at(acknowledged.load(Ordering::Relaxed), Loss::All);
         let opened = LogEngine::open(Arc::new(lost), Path::new(DIR), options());
         let (engine, _) = opened.unwrap_or_else(|error| panic!("killed after {changes} changes: {error}"));
@@ -83,9 +83,10 @@ fn what_is_found_after_a_kill_outlasts_a_power_loss() {
     }
 }
 
-/// Of a log that is acknowledged from memory a majority can lose what it had agreed on, and this replica has to follow.
+/// If a log is acknowledged from memory, a quorum can lose committed entries, and this replica must be able to drop
+/// them.
 #[test]
-fn what_may_move_can_be_dropped_until_it_has() {
+fn movable_entries_can_be_truncated_until_they_are_retired() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let log = engine.group(GroupId(1)).unwrap();
@@ -95,7 +96,7 @@ fn what_may_move_can_be_dropped_until_it_has() {
         engine.drive();
     }
     let moved = log.read_committed().map_or(0, |at| at.index);
-    assert!((1..150).contains(&moved), "{moved}: some of it lies in segments");
+    assert!((1..150).contains(&moved), "{moved}: some entries are in segments");
     assert!(matches!(log.truncate_after(Some(moved - 1)), Err(AppendError::BelowCommitted { .. })));
     log.truncate_after(Some(moved)).unwrap();
     log.append(vec![entry(moved + 1, 2, 900)], Box::new(|_| ())).unwrap();

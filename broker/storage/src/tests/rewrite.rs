@@ -1,4 +1,4 @@
-//! Rewriting sealed segments: what is replaced and what stays, at each moment of a crash, with readers, on bad disks.
+//! Tests of segment rewrites: their result, crashes at every point, concurrent readers and disk failures.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use crate::*;
 
 const COUNT: u64 = 250;
 
-/// Three sealed segments at least, of entries of about 900 bytes.
+/// A log with several sealed segments. Entries have about 900 bytes.
 fn filled(vfs: &SimVfs) -> (LogEngine, GroupLog) {
     let (engine, _) = open(vfs);
     fill(engine)
@@ -103,16 +103,16 @@ fn entries_keep_everything_but_their_payload() {
     assert_eq!(read_all(&log), want(&segments, &firsts));
     searches_agree(&log);
     assert_eq!((unfinished(&vfs), sealed(&log)), (vec![], now));
-    // Again, and larger than ever.
+    // Rewrite again, with a payload larger than the original.
     let grow = |entry: &Entry| (entry.index == 3).then(|| NewPayload { head_len: 0, payload: vec![7; 20_000].into() });
     assert_eq!(rewrite(&engine, &log, 1, Box::new(grow)).unwrap().entries, 1);
     assert_eq!(block(log.read(3, 4, 1, ReadMode::Full)).unwrap()[0].payload.len(), 20_000);
     searches_agree(&log);
 }
 
-/// Memory is asked before the disk: what the new file does not have must be gone there, too.
+/// Reads try the cache first, so a rewrite must evict the old payloads.
 #[test]
-fn what_was_replaced_is_not_read_from_memory() {
+fn replaced_payloads_are_not_read_from_memory() {
     let vfs = SimVfs::new();
     let options = LogOptions { tail_cache_bytes: 8 << 20, ..options() };
     let (engine, _) = LogEngine::open(std::sync::Arc::new(vfs), Path::new(DIR), options).unwrap();
@@ -128,9 +128,9 @@ fn what_was_replaced_is_not_read_from_memory() {
     assert!(engine.stats().cache_bytes < cached);
 }
 
-/// Going over a segment takes many steps, and between two of them it can become another, shorter file.
+/// A scrub takes many steps, and a rewrite can shorten the segment between two of them.
 #[test]
-fn a_segment_may_be_rewritten_while_it_is_gone_over() {
+fn a_segment_may_be_rewritten_during_a_scrub() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
     let first = sealed(&log)[0].first_index;
@@ -156,9 +156,9 @@ fn nothing_is_written_when_nothing_changes() {
     assert_eq!(vfs.trace_len(), 0);
 }
 
-/// Whatever a power loss leaves: each segment is the old one or the new one as a whole, and it can be rewritten again.
+/// After any power loss each segment is entirely old or entirely new, and can be rewritten again.
 #[test]
-fn a_power_loss_at_any_moment_leaves_one_of_the_two() {
+fn a_power_loss_at_any_moment_leaves_the_old_or_the_new_segment() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
     let segments = sealed(&log);
@@ -198,12 +198,12 @@ fn a_power_loss_at_any_moment_leaves_one_of_the_two() {
 }
 
 #[test]
-fn who_reads_the_old_file_goes_on_with_it() {
+fn a_reader_of_the_old_file_keeps_reading_it() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
     let old = directory::list(&log.core, &log.group).unwrap()[0].clone();
     let last = old.end(&log.core.store).unwrap().last.index;
-    // Not open when it is replaced, and its end is not known to anybody else.
+    // The segment is closed when it is replaced, and only this handle knows its end.
     old.close();
     rewrite(&engine, &log, old.first, Box::new(compacted)).unwrap();
     old.close();
@@ -229,12 +229,12 @@ fn a_damaged_segment_is_left_alone() {
     let bytes = vfs.content(&path).unwrap().len() as u64;
     for byte in (64..bytes - 138).step_by(997) {
         let vfs = vfs.fork();
-        // Two bytes: one alone is put right where it is in a header.
+        // Damage two bytes, because a single wrong header byte would be corrected.
         (byte..byte + 2).for_each(|byte| vfs.flip_bit(&path, byte, (byte % 8) as u8));
         let before = vfs.content(&path);
         let (engine, _) = open(&vfs);
         let log = engine.group(GroupId(1)).unwrap();
-        // Also behind entries that are to be replaced: what was written of them by then is thrown away.
+        // If the damage follows changed entries, the partial new file is discarded.
         let result = rewrite(&engine, &log, first, Box::new(compacted));
         assert!(matches!(&result, Err(RewriteError::Damaged { .. })), "byte {byte}: {result:?}");
         assert_eq!((vfs.content(&path), unfinished(&vfs)), (before, vec![]), "byte {byte}");
@@ -244,7 +244,7 @@ fn a_damaged_segment_is_left_alone() {
 }
 
 #[test]
-fn a_full_disk_leaves_the_old_one() {
+fn a_full_disk_keeps_the_old_segment() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
     let segments = sealed(&log);
@@ -261,7 +261,7 @@ fn a_full_disk_leaves_the_old_one() {
 }
 
 #[test]
-fn a_journal_that_wants_a_file_keeps_no_full_disk_from_it() {
+fn a_ring_that_needs_a_file_does_not_block_rewrites_on_a_full_disk() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
     let (first, bytes) = (sealed(&log)[0].first_index, log.size_bytes());
@@ -275,7 +275,7 @@ fn a_journal_that_wants_a_file_keeps_no_full_disk_from_it() {
 }
 
 #[test]
-fn what_is_no_sealed_segment_any_more_is_not_rewritten() {
+fn only_existing_sealed_segments_are_rewritten() {
     let vfs = SimVfs::new();
     let (engine, log) = filled(&vfs);
     let segments = log.oldest_segments();
@@ -287,7 +287,7 @@ fn what_is_no_sealed_segment_any_more_is_not_rewritten() {
     }
     let bad = |_: &Entry| Some(NewPayload { head_len: 6, payload: Bytes::from_static(b"short") });
     assert!(matches!(rewrite(&engine, &log, 1, Box::new(bad)), Err(RewriteError::BadPayload { index: 1, .. })));
-    // Retention was here first.
+    // Retention deletes the segment first.
     log.purge(Position { term: 1, index: segments[0].last_index });
     engine.drive();
     assert!(matches!(rewrite(&engine, &log, 1, Box::new(compacted)), Err(RewriteError::Missing { .. })));

@@ -1,4 +1,4 @@
-//! Journal files that are segments of several groups at once.
+//! Tests of promoted journal files that several groups share.
 
 use std::collections::BTreeSet;
 use std::path::Path;
@@ -18,7 +18,7 @@ fn logs(engine: &LogEngine) -> Vec<GroupLog> {
     GROUPS.map(|id| engine.group(GroupId(id)).unwrap()).collect()
 }
 
-/// Entries `from..=to` of all groups, `run` of one after the other.
+/// Appends entries `from..=to` to all groups in turn, `run` entries at a time.
 fn fill(engine: &LogEngine, logs: &[GroupLog], from: u64, to: u64, run: u64) {
     for index in (from..=to).step_by(run as usize) {
         logs.iter().for_each(|log| append(engine, log, index, run.min(to + 1 - index)));
@@ -32,7 +32,7 @@ fn filled(vfs: &SimVfs, count: u64) -> (LogEngine, Vec<GroupLog>) {
     (engine, logs)
 }
 
-/// How many files the segments are that were the journal's.
+/// The number of distinct journal files behind the promoted segments.
 fn files(vfs: &SimVfs) -> usize {
     let name =
         |path: std::path::PathBuf| path.file_stem()?.to_str()?.split_once('.').map(|(_, origin)| origin.to_owned());
@@ -41,7 +41,7 @@ fn files(vfs: &SimVfs) -> usize {
 }
 
 #[test]
-fn what_several_groups_have_is_written_once() {
+fn entries_of_several_groups_are_written_once() {
     let vfs = SimVfs::new();
     let (engine, logs) = filled(&vfs, 80);
     let stats = engine.stats();
@@ -50,7 +50,7 @@ fn what_several_groups_have_is_written_once() {
     for log in &logs {
         assert!(read_all(log) == want(80));
         let size = log.size_bytes() as usize;
-        assert!((80 * SIZE..90 * SIZE).contains(&size), "each counts what is its own: {size}");
+        assert!((80 * SIZE..90 * SIZE).contains(&size), "each group counts only its share: {size}");
         for (mark, found) in [(0, 1), (405, 41), (799, 80)] {
             assert_eq!(block(log.find_mark(mark)).unwrap(), Some(found));
             assert_eq!(block(log.find_time(found as i64 * 100)).unwrap(), Some(found));
@@ -58,7 +58,7 @@ fn what_several_groups_have_is_written_once() {
     }
 }
 
-/// Files were larger when this one was begun, or many groups wrote.
+/// The file is larger than configured, because of an earlier setting or because many groups wrote.
 #[test]
 fn a_larger_file_than_usual_is_shared_too() {
     let vfs = SimVfs::new();
@@ -73,7 +73,7 @@ fn a_larger_file_than_usual_is_shared_too() {
     assert_eq!(longest, Some(4 * usual.file_bytes));
     assert!(logs.iter().all(|log| read_all(log) == want(80)));
 
-    // One after the other has nothing in it any more. The last one moves out of it, however much of a usual file it has there.
+    // The groups purge one by one. The last group copies its share out, even if that is large for a normal file.
     for log in &logs[1..] {
         log.purge(Position { term: 1, index: 79 });
         engine.drive();
@@ -83,7 +83,7 @@ fn a_larger_file_than_usual_is_shared_too() {
     assert!(read_all(&logs[0]) == want(80));
 }
 
-/// What is being written to segments counts where it still is, or retention would take it for twice as much.
+/// Entries that are being retired count only in the journal. Otherwise retention would count them twice.
 #[test]
 fn nothing_counts_twice_while_it_moves() {
     let vfs = SimVfs::new();
@@ -95,9 +95,9 @@ fn nothing_counts_twice_while_it_moves() {
     assert_eq!(log.size_bytes(), size);
 }
 
-/// Whatever was found after a power loss stays, though the ring goes on.
+/// Entries recovered after a power loss survive further rotation of the ring.
 #[test]
-fn no_power_loss_takes_anything_from_any_of_them() {
+fn no_group_loses_entries_in_a_power_loss() {
     let vfs = SimVfs::new();
     vfs.record();
     let (engine, logs) = filled(&vfs, 16);
@@ -116,9 +116,9 @@ fn no_power_loss_takes_anything_from_any_of_them() {
     });
 }
 
-/// The disk is full in each moment of it, with some of them in the file and others not yet.
+/// The disk fills up at each point of a promotion, when only some groups are linked.
 #[test]
-fn a_full_disk_takes_nothing_from_any_of_them() {
+fn no_group_loses_entries_on_a_full_disk() {
     for free_bytes in (0..12_000).step_by(500) {
         let vfs = SimVfs::new();
         let (engine, logs) = filled(&vfs, 10);
@@ -143,9 +143,9 @@ fn a_full_disk_takes_nothing_from_any_of_them() {
     }
 }
 
-/// Larger journal files are no reason to write all history anew.
+/// A larger `file_bytes` must not cause existing shared files to be rewritten.
 #[test]
-fn who_fills_a_file_stays_in_it_whatever_the_size_of_the_next_ones() {
+fn a_larger_file_size_rewrites_no_shared_file() {
     let vfs = SimVfs::new();
     filled(&vfs, 80).0.close();
     let before = files(&vfs);
@@ -157,9 +157,9 @@ fn who_fills_a_file_stays_in_it_whatever_the_size_of_the_next_ones() {
     assert_eq!((engine.stats().rewritten_bytes, files(&vfs)), (0, before));
 }
 
-/// One byte or a lost stretch: only what is damaged is refused, to whom it belongs, and it is mended.
+/// One bad byte or a lost range fails only the damaged entries of the affected groups, and is repaired.
 #[test]
-fn damage_is_its_owners_alone_and_is_mended() {
+fn damage_affects_only_its_group_and_is_repaired() {
     const COUNT: u64 = 40;
     let whole = SimVfs::new();
     filled(&whole, COUNT).0.close();
@@ -185,9 +185,9 @@ fn damage_is_its_owners_alone_and_is_mended() {
     }
 }
 
-/// Three delete what they had, or go. The fourth does not keep whole files for its part.
+/// Three groups purge their entries or are removed. The fourth must not pin whole files for its share.
 #[test]
-fn whoever_is_left_moves_out() {
+fn the_last_share_is_copied_out() {
     for removes in [false, true] {
         let vfs = SimVfs::new();
         let (engine, mut logs) = filled(&vfs, 80);
@@ -220,15 +220,15 @@ fn whoever_is_left_moves_out() {
     }
 }
 
-/// Nothing was asked for since the start: the last one is found all the same, whoever is listed when.
+/// After a restart the last share is still found, in whatever order the directories are listed.
 #[test]
-fn whoever_is_left_moves_out_after_a_start_too() {
+fn the_last_share_is_copied_out_after_a_restart() {
     let vfs = SimVfs::new();
     let (engine, logs) = filled(&vfs, 80);
     let paths = promoted(&vfs);
     engine.close();
     drop(logs);
-    // As if the others had gone while it could not be done.
+    // Simulate the other groups' removal without the last share being copied out.
     for path in paths.iter().filter(|path| !path.to_string_lossy().contains("0000000000000003/")) {
         vfs.remove_file(path).unwrap();
     }

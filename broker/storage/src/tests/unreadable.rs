@@ -1,4 +1,4 @@
-//! Blocks that the disk can't read any more: an error to whoever asks the disk, and to a log damage like any other.
+//! Tests with bad blocks. The disk returns an I/O error for them, which the log treats as ordinary damage.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -13,10 +13,10 @@ use crate::*;
 
 const BLOCK: u64 = 4096;
 
-/// Any block of any journal file but the last one: the node starts, has everything back in the end, and writes over that place
-/// in time.
+/// For any journal block except the last one written, the engine opens, repairs every entry and later overwrites the
+/// block.
 #[test]
-fn a_bad_block_in_the_journal_is_mended_and_written_over() {
+fn a_bad_block_in_the_journal_is_repaired_and_overwritten() {
     let whole = filled();
     for path in journals(&whole) {
         for block in (0..(used(&whole, &path) as u64).div_ceil(BLOCK)).step_by(3) {
@@ -24,7 +24,7 @@ fn a_bad_block_in_the_journal_is_mended_and_written_over() {
             vfs.lose_block(&path, block);
             let engine = match LogEngine::open(Arc::new(vfs.clone()), Path::new(DIR), options()) {
                 Ok((engine, _)) => engine,
-                // Where the journal ends, nobody knows what stood there.
+                // The contents of the journal's last block cannot be reconstructed.
                 Err(error) => {
                     assert!((block + 1) * BLOCK + 72 > used(&whole, &path) as u64, "{place}: {error}");
                     continue;
@@ -46,9 +46,9 @@ fn a_bad_block_in_the_journal_is_mended_and_written_over() {
     }
 }
 
-/// It is met when the file is emptied, and nobody was asked for copies yet.
+/// Retirement hits the bad block before any repair was attempted.
 #[test]
-fn a_journal_file_with_a_bad_block_is_emptied() {
+fn a_journal_file_with_a_bad_block_is_retired() {
     let vfs = SimVfs::new();
     let (engine, _) = open(&vfs);
     let (log, other) = (engine.group(GROUP).unwrap(), engine.group(GroupId(2)).unwrap());
@@ -69,9 +69,9 @@ fn a_journal_file_with_a_bad_block_is_emptied() {
     }
 }
 
-/// There are two witnesses: the other one speaks until this one is written again.
+/// The other superblock file is used until the damaged one is written again.
 #[test]
-fn a_bad_block_in_a_witness_is_written_over() {
+fn a_bad_block_in_a_superblock_is_overwritten() {
     let whole = filled();
     let paths = whole.paths().into_iter().filter(|path| path.to_string_lossy().contains("witness-"));
     for path in paths {
@@ -85,10 +85,10 @@ fn a_bad_block_in_a_witness_is_written_over() {
     }
 }
 
-/// Any block of any segment, its head and its end included: what stood there is refused and all else is served. With other
-/// replicas' copies all of it is, for good.
+/// For any block of any segment, including header and footer, only the affected entries fail. Repair restores them
+/// durably.
 #[test]
-fn a_bad_block_in_a_segment_is_mended() {
+fn a_bad_block_in_a_segment_is_repaired() {
     let whole = filled();
     let mut lost = 0;
     for path in segments(&whole) {
@@ -111,15 +111,15 @@ fn a_bad_block_in_a_segment_is_mended() {
             assert_eq!(scrubbed(&engine, &log), [0; 0], "{place}");
             engine.close();
             let (engine, _) = open(&vfs);
-            assert!(read_all(&engine.group(GROUP).unwrap()) == intact(), "{place}: it stays mended");
+            assert!(read_all(&engine.group(GROUP).unwrap()) == intact(), "{place}: the repair is durable");
         }
     }
     assert!(lost > 100, "{lost}");
 }
 
-/// For a moment nothing can be read. A file of one block can't tell that from a lost one, and is neither fetched nor written.
+/// The whole disk is briefly unreadable. For a one-block file that looks like a bad block, but it must not be repaired.
 #[test]
-fn a_disk_that_is_out_of_reach_is_waited_for() {
+fn an_unavailable_disk_triggers_no_repair() {
     let vfs = SimVfs::new();
     let (engine, _) = open_with_promotion(&vfs, false);
     let (log, other) = (engine.group(GROUP).unwrap(), engine.group(GroupId(2)).unwrap());
@@ -132,7 +132,7 @@ fn a_disk_that_is_out_of_reach_is_waited_for() {
         engine.drive();
     }
     let path = Path::new(DIR).join("groups").join(GROUP.to_string()).join(log_name(1));
-    assert!(vfs.content(&path).is_some_and(|file| (file.len() as u64) < BLOCK), "they were moved");
+    assert!(vfs.content(&path).is_some_and(|file| (file.len() as u64) < BLOCK), "the entries were retired");
     engine.set_repair_source(Arc::new(Peer { entries: entries.clone(), committed: 9 }));
 
     vfs.fail_reads(Some(DIR));
@@ -146,10 +146,10 @@ fn a_disk_that_is_out_of_reach_is_waited_for() {
     assert_eq!(engine.stats().repaired, 9, "that block alone is lost");
 }
 
-/// Nothing is added to a segment that ends in such a block: what follows goes into another one. Its index is but a help, and is
-/// written over.
+/// A segment that ends in a bad block takes no appends, so a new segment starts. A bad block in its index is
+/// overwritten.
 #[test]
-fn a_log_grows_on_behind_a_bad_block() {
+fn a_log_keeps_growing_after_a_bad_block() {
     let whole = filled();
     let newest = segments(&whole).pop().unwrap();
     for path in [newest.with_extension("index"), newest] {

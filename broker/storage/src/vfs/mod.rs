@@ -1,11 +1,11 @@
-//! The seam to the disk: everything the engine does to files goes through [`Vfs`] and [`VfsFile`].
+//! The file system abstraction. All of the engine's file access goes through [`Vfs`] and [`VfsFile`].
 //!
-//! The contract is POSIX at its least helpful: a write is durable only after `sync_data` returned, a created, renamed
-//! or removed name only after `sync_dir` of its folder. [`real::RealVfs`] maps it to the operating system,
-//! [`crate::sim::SimVfs`] keeps it in memory and can lose exactly what the contract allows to be lost.
+//! The contract is the weakest that POSIX allows. A write is durable only after `sync_data` returns. A create, rename
+//! or unlink is durable only after `sync_dir` on its directory. [`real::RealVfs`] uses the operating system.
+//! [`crate::sim::SimVfs`] works in memory and can lose exactly what the contract allows.
 //!
-//! A disk that has lost a place says so whenever it is read, until it is written. That is no failure of the disk as a whole, and
-//! to all above this file no more than wrong bytes.
+//! A bad block fails every read until it is overwritten. That is not a failure of the whole disk, so this module
+//! presents it to its callers as corrupt bytes.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
@@ -20,11 +20,11 @@ pub(crate) mod uncached;
 pub enum Open {
     /// It must exist.
     Existing,
-    /// Created when missing, emptied when not.
+    /// Created if missing, truncated otherwise.
     Fresh,
 }
 
-/// Held as long as the folder must not be opened by anyone else; released when dropped.
+/// An exclusive lock on a directory, released on drop.
 pub trait VfsLock: Send + Sync {}
 
 /// A file system.
@@ -34,30 +34,29 @@ pub trait Vfs: Send + Sync + std::fmt::Debug {
     /// Opens an existing file so that writes bypass the page cache and, if `durable`, are durable when they return.
     /// `None` where that is not possible.
     fn open_direct(&self, path: &Path, durable: bool) -> Option<Arc<dyn VfsFile>>;
-    /// Creates a folder and its parents; existing ones are fine.
+    /// Creates a directory and its parents. Existing directories are not an error.
     fn create_dir_all(&self, dir: &Path) -> io::Result<()>;
-    /// Names in a folder, in no particular order.
+    /// The names in a directory, in no particular order.
     fn list(&self, dir: &Path) -> io::Result<Vec<String>>;
     /// Length of a file in bytes, without opening it.
     fn file_len(&self, path: &Path) -> io::Result<u64>;
     /// Renames a file, replacing the target.
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
-    /// Gives a file one more name; an error where the file system has no such thing, or the name is taken.
+    /// Creates a hard link. Fails if the file system has no hard links or the name exists.
     fn link(&self, file: &Path, name: &Path) -> io::Result<()>;
-    /// How many names a file has.
+    /// The number of hard links to a file.
     fn links(&self, path: &Path) -> io::Result<u64>;
-    /// Removes a name of a file, and with the last one the file. Open handles stay usable.
+    /// Unlinks a file. Open handles stay usable.
     fn remove_file(&self, path: &Path) -> io::Result<()>;
-    /// Removes an empty folder.
+    /// Removes an empty directory.
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Makes created, renamed and removed names of a folder durable.
+    /// Makes the creates, renames and unlinks in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Makes everything on the file system of `dir` durable, content and names, in one go: cheaper than syncing many
-    /// files one by one.
+    /// Syncs all data and directories on the file system of `dir`. Cheaper than syncing many files one by one.
     fn sync_all(&self, dir: &Path) -> io::Result<()>;
     /// Bytes an unprivileged process can still write on the file system of `dir`.
     fn available_bytes(&self, dir: &Path) -> io::Result<u64>;
-    /// Takes an exclusive lock on a lock file, creating it; `None` when someone else holds it.
+    /// Takes an exclusive lock on a lock file, creating it if needed. Returns `None` if the lock is held already.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn VfsLock>>>;
 }
 
@@ -69,17 +68,17 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
     fn write_at(&self, bufs: &[IoSlice<'_>], pos: u64) -> io::Result<()>;
     /// Makes the content durable (not the name).
     fn sync_data(&self) -> io::Result<()>;
-    /// Cuts or extends with zeros.
+    /// Truncates the file or extends it with zeros.
     fn set_len(&self, len: u64) -> io::Result<()>;
-    /// Extends a new file with zeros for which the disk has set blocks aside, without writing them.
+    /// Preallocates `len` bytes of a new file without writing them. They read as zeros.
     ///
     /// # Errors
-    /// [`io::ErrorKind::Unsupported`] where the file system can't; the file is as it was.
+    /// [`io::ErrorKind::Unsupported`] if the file system cannot preallocate. The file is unchanged then.
     fn allocate(&self, len: u64) -> io::Result<()> {
         let _ = len;
         Err(io::ErrorKind::Unsupported.into())
     }
-    /// Its pages are not needed in memory any more. A hint.
+    /// Hints that the file's pages can be dropped from the page cache.
     fn drop_page_cache(&self) {}
     /// Length in bytes.
     fn len(&self) -> io::Result<u64>;
@@ -89,14 +88,14 @@ pub trait VfsFile: Send + Sync + std::fmt::Debug {
     }
 }
 
-/// Reads `len` bytes at `pos`; fewer only at the end of the file. In the place of what the disk can't give back stand other
-/// bytes: no checksum takes them for right, so that is damage like any other, and is mended like it. It stays an error where
-/// nothing of the file can be read: then the disk is gone, perhaps for a moment.
+/// Reads `len` bytes at `pos`, or fewer at the end of the file. Bad blocks are returned as filler bytes, which fail
+/// their checksums and are repaired like any other damage. Fails if no part of the file is readable: then the disk is
+/// unavailable, perhaps only briefly.
 pub(crate) fn read_vec(file: &dyn VfsFile, pos: u64, len: usize) -> io::Result<Vec<u8>> {
     read_with_prefix(file, &[], pos, len)
 }
 
-/// The same, with `before` in front of it.
+/// Like [`read_vec`], with `before` copied to the front of the result.
 pub(crate) fn read_with_prefix(file: &dyn VfsFile, before: &[u8], pos: u64, len: usize) -> io::Result<Vec<u8>> {
     let mut buf = vec![0; before.len() + len];
     let (there, wanted) = buf.split_at_mut(before.len());
@@ -109,19 +108,19 @@ pub(crate) fn read_with_prefix(file: &dyn VfsFile, before: &[u8], pos: u64, len:
     Ok(buf)
 }
 
-/// What disks lose at once, as a rule, and unit of the system's cache.
+/// The usual unit of disk damage, and the page size.
 const BLOCK: u64 = 4096;
-/// Longer stretches are no bad place on a disk but a disk that fails. Each block may take it seconds.
+/// More bad blocks than this in one read indicate a failing disk. Each bad block can take seconds to read.
 const UNREADABLE_MAX: usize = 16;
-/// In the place of each byte that can't be read.
+/// The filler for unreadable bytes.
 const LOST: u8 = 0xDB;
 
-/// True when the disk has lost what it held at a place, and only that: EIO, and what else Linux calls it past the page cache.
+/// Whether the error indicates a bad block: EIO, or ENODATA and EILSEQ, which Linux returns for direct I/O.
 pub(crate) fn is_unreadable(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(5 | 61 | 84))
 }
 
-/// Reads block by block what can't be read at once for this `error`.
+/// Retries a read that failed with `error` block by block.
 fn read_by_block(file: &dyn VfsFile, pos: u64, buf: &mut [u8], error: io::Error) -> io::Result<usize> {
     let bytes = file.len()?;
     let len = usize::try_from(bytes.saturating_sub(pos)).unwrap_or(usize::MAX).min(buf.len());
@@ -140,15 +139,17 @@ fn read_by_block(file: &dyn VfsFile, pos: u64, buf: &mut [u8], error: io::Error)
         }
         done = next;
     }
-    // A file of one block can't tell the one from the other.
+    // In a one-block file, a bad block cannot be told from an unavailable disk.
     let reads = |at: u64| file.read_at(&mut [0], at).is_ok();
     let is_there = is_there || bytes <= BLOCK || [0, bytes / 2, bytes - 1].into_iter().any(reads);
     if is_there { Ok(len) } else { Err(error) }
 }
 
-/// Writes all buffers at `pos`. Of a block that is written in part the system reads the rest first: one that the disk has lost
-/// is written as a whole, which makes it good again. What else was in it stays damage, and is nobody's behind what is `last` in
-/// a file; but what stands before that was durable, and must be readable.
+/// Writes all buffers at `pos`, even over a bad block.
+///
+/// A partial block write makes the kernel read the block first, which fails for a bad block. This function then writes
+/// whole blocks, which makes them readable again; their other bytes remain damaged. With `last`, the write is the end
+/// of the file's data: the bytes after it are unused, but the bytes before it were durable and must be readable.
 pub(crate) fn overwrite(file: &dyn VfsFile, bufs: &[IoSlice<'_>], pos: u64, last: bool) -> io::Result<()> {
     match file.write_at(bufs, pos) {
         Err(error) if is_unreadable(&error) => {}
@@ -172,8 +173,8 @@ mod tests {
     use super::*;
     use crate::sim::SimVfs;
 
-    /// 10,000 bytes, and the second of their three blocks is lost.
-    fn file_with_a_hole() -> (SimVfs, Arc<dyn VfsFile>, Vec<u8>) {
+    /// A file of 10,000 bytes whose second block, of three, is bad.
+    fn file_with_a_bad_block() -> (SimVfs, Arc<dyn VfsFile>, Vec<u8>) {
         let (vfs, path) = (SimVfs::new(), Path::new("/file"));
         vfs.create_dir_all(Path::new("/")).unwrap();
         let bytes: Vec<u8> = (0..10_000).map(|at: u32| (at % 100) as u8).collect();
@@ -185,7 +186,7 @@ mod tests {
 
     #[test]
     fn a_lost_block_is_damage_and_a_lost_disk_an_error() {
-        let (vfs, file, mut bytes) = file_with_a_hole();
+        let (vfs, file, mut bytes) = file_with_a_bad_block();
         bytes[4096..8192].fill(LOST);
         for (pos, len) in [(0, 5), (4000, 200), (5000, 10), (8000, 500), (0, 20_000), (9_990, 50)] {
             let want = &bytes[pos..(pos + len).min(bytes.len())];
@@ -197,9 +198,9 @@ mod tests {
 
     #[test]
     fn a_lost_block_is_written_as_a_whole() {
-        let (_, file, mut bytes) = file_with_a_hole();
+        let (_, file, mut bytes) = file_with_a_bad_block();
         let new = [IoSlice::new(&[1; 5]), IoSlice::new(&[2; 5])];
-        assert!(overwrite(&*file, &new, 5000, true).is_err(), "what stands before it must not be lost");
+        assert!(overwrite(&*file, &new, 5000, true).is_err(), "the preceding bytes must not be overwritten");
         overwrite(&*file, &new, 5000, false).unwrap();
         bytes[4096..8192].fill(LOST);
         bytes[5000..5005].fill(1);

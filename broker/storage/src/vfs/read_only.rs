@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use super::{Open, Vfs, VfsFile, VfsLock};
 
-/// A disk that is only read: writes succeed and are forgotten.
+/// A file system whose writes succeed and are discarded.
 #[derive(Debug)]
 pub(crate) struct ReadOnlyVfs(pub(crate) Arc<dyn Vfs>);
 

@@ -11,14 +11,14 @@ use parking_lot::Mutex;
 
 use super::{Open, Vfs, VfsFile, VfsLock};
 
-/// Buffers of one `pwritev`; the kernel takes at most 1024.
+/// Maximum number of buffers in one `pwritev` call (the kernel's limit).
 const SLICES_MAX: usize = 1024;
 
 /// The file system of the machine.
 #[derive(Debug, Default)]
 pub struct RealVfs {
-    /// Folders whose file systems were synced as a whole. They stay open: the kernel tells each descriptor of what it could not
-    /// write since that was opened, and a new one nothing that somebody else has heard.
+    /// Open handles of the directories used for `syncfs`. The kernel reports to each descriptor the writeback errors
+    /// since it was opened. A new descriptor would miss errors that another caller has already seen.
     synced: Mutex<BTreeMap<PathBuf, Arc<File>>>,
 }
 
@@ -45,8 +45,8 @@ impl Vfs for RealVfs {
     fn open_direct(&self, path: &Path, durable: bool) -> Option<Arc<dyn VfsFile>> {
         #[cfg(target_os = "linux")]
         {
-            // Not rustix's DSYNC, which is O_SYNC on Linux: each write would wait for the file's times, too, and they are in
-            // the file system's own journal.
+            // Not rustix's DSYNC, which is O_SYNC on Linux: each write would also wait for the file's timestamps to
+            // reach the file system's journal.
             let flags = libc::O_DIRECT | if durable { libc::O_DSYNC } else { 0 };
             let file = OpenOptions::new().read(true).write(true).custom_flags(flags).open(path).ok()?;
             Some(Arc::new(RealFile(file)))
@@ -119,7 +119,7 @@ impl Vfs for RealVfs {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         match file.try_lock() {
             Ok(()) => {
-                // Before anything is written: see `synced`.
+                // Open the handle before anything is written; see `synced`.
                 if let Some(dir) = path.parent() {
                     self.synced.lock().entry(dir.to_owned()).or_insert(Arc::new(File::open(dir)?));
                 }
@@ -139,7 +139,7 @@ impl VfsFile for RealFile {
                 Ok(0) => break,
                 Ok(n) => done += n,
                 Err(e) if e.kind() == io::ErrorKind::Interrupted => {}
-                // Past the page cache whole blocks are read: behind the end of the file there is none to begin with.
+                // With direct I/O, the read after a short last block is unaligned. That is the end of the file.
                 Err(e) if e.kind() == io::ErrorKind::InvalidInput && done > 0 => break,
                 Err(e) => return Err(e),
             }

@@ -1,5 +1,4 @@
-//! Reading past the page cache: what stands on the disk and not what memory remembers of it, and without pushing out of
-//! memory what others need.
+//! Reads with direct I/O, to see the bytes on disk and not the cached pages, and to avoid evicting other data.
 
 use std::io::{self, IoSlice};
 use std::path::Path;
@@ -11,12 +10,12 @@ use super::{Vfs, VfsFile, is_unreadable};
 
 /// Unit and alignment of such reads.
 const BLOCK: u64 = 4096;
-/// Bytes of one read, at most: no more than the file has, and many are short.
+/// Maximum size of one read. The buffer is no larger than the file, since many files are short.
 const CHUNK: usize = 1 << 20;
-/// Bytes of the first read behind a leap: perhaps little is wanted there.
+/// Size of the first read after a seek, where the caller may need only a little.
 const SEEK_READ_BYTES: usize = 64 << 10;
 
-/// Aligned memory, and what of the file is in it.
+/// An aligned buffer, and the range of the file that it holds.
 #[derive(Debug)]
 struct Window {
     memory: Vec<u8>,
@@ -26,18 +25,18 @@ struct Window {
     len: usize,
     /// Bytes of the last read.
     stride: usize,
-    /// Below there is a place that can't be read: it must not hide what stands around it.
+    /// Below this offset, read block by block, so that a bad block does not hide its neighbours.
     blocks_to: u64,
 }
 
-/// See the module. Read only.
+/// A read-only file that bypasses the page cache.
 #[derive(Debug)]
 pub(crate) struct Uncached {
     file: Arc<dyn VfsFile>,
     window: Mutex<Window>,
 }
 
-/// Opens `path` for reading past the page cache, or through it where that is not possible.
+/// Opens `path` for direct reads, or for buffered reads if direct I/O is not supported.
 pub(crate) fn open(vfs: &dyn Vfs, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
     let Some(file) = vfs.open_direct(path, false) else { return vfs.open(path, super::Open::Existing) };
     let chunk = usize::try_from(file.len()?).unwrap_or(CHUNK).clamp(1, CHUNK).next_multiple_of(BLOCK as usize);
@@ -45,7 +44,7 @@ pub(crate) fn open(vfs: &dyn Vfs, path: &Path) -> io::Result<Arc<dyn VfsFile>> {
     let base = memory.as_ptr().align_offset(BLOCK as usize).min(BLOCK as usize);
     let uncached =
         Uncached { file, window: Mutex::new(Window { memory, base, pos: 0, len: 0, stride: CHUNK, blocks_to: 1 }) };
-    // Some file systems open a file so, and then refuse to read it: a block tells.
+    // Some file systems accept the open and then reject reads, so test one block.
     match uncached.read_at(&mut [0], 0) {
         Ok(_) => Ok(Arc::new(uncached)),
         Err(error) if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::Unsupported) => {
@@ -66,7 +65,7 @@ impl VfsFile for Uncached {
                 let (start, base) = (at - at % BLOCK, window.base);
                 let is_seek = window.len > 0 && !(window.pos..=window.pos + window.len as u64).contains(&start);
                 window.stride = if is_seek { SEEK_READ_BYTES } else { window.stride.saturating_mul(2) };
-                // Nothing counts as read until it is.
+                // Invalidate the buffer first, in case the read fails.
                 (window.pos, window.len) = (start, 0);
                 let (block, capacity) = (BLOCK as usize, window.memory.len() - BLOCK as usize);
                 let chunk = window.stride.min(capacity);

@@ -1,4 +1,4 @@
-//! The tail cache: its count of bytes is that of the entries which are there, whoever adds, cuts and evicts meanwhile.
+//! The tail cache's byte count matches the cached entries under concurrent appends, truncations and evictions.
 
 use std::sync::Arc;
 
@@ -19,7 +19,7 @@ fn entry(index: u64) -> Entry {
     Entry { term: 1, index, kind: 1, mark: index, time_ms: 0, head_len: 0, payload: Bytes::from_static(&[0; 40]) }
 }
 
-/// As the log appends: into memory and into the queue under one lock.
+/// Mirrors the log's append: updates the cache and the queue under one lock.
 fn append(group: &Arc<Group>, cache: &TailCache, queue: &Queue) {
     let mut inner = group.inner.lock();
     let entries = vec![entry(inner.hard.next.max(1)), entry(inner.hard.next.max(1) + 1)];
@@ -27,8 +27,8 @@ fn append(group: &Arc<Group>, cache: &TailCache, queue: &Queue) {
     assert!(queue.push(Pending::new(group, Op::Entries(entries), inner.epoch)).is_ok());
 }
 
-/// As the journal's writer settles what it wrote.
-fn settle(cache: &TailCache, queue: &Queue) {
+/// Mirrors the journal writer: records slots for the written entries and trims the cache.
+fn run_writer(cache: &TailCache, queue: &Queue) {
     loop {
         let taken = queue.take(true, None);
         for pending in &taken.normal {
@@ -50,13 +50,13 @@ fn settle(cache: &TailCache, queue: &Queue) {
     }
 }
 
-/// Two groups grow, one of them is cut, and the writer evicts.
-pub fn the_count_is_that_of_the_entries() {
+/// Two groups append, one of them is truncated, and the writer evicts.
+pub fn the_byte_count_matches_the_entries() {
     let (cache, queue) = (Arc::new(TailCache::new(BUDGET)), Arc::new(Queue::new(usize::MAX)));
     let groups = [Arc::new(Group::default()), Arc::new(Group::default())];
     let writer = {
         let (cache, queue) = (cache.clone(), queue.clone());
-        thread::spawn(move || settle(&cache, &queue))
+        thread::spawn(move || run_writer(&cache, &queue))
     };
     let grow = |group: &Arc<Group>| {
         let (group, cache, queue) = (group.clone(), cache.clone(), queue.clone());

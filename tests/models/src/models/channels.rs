@@ -1,11 +1,11 @@
-//! The broker's channel: nothing lost, nothing twice, in order, and whoever waits is woken.
+//! The broker's channel delivers each message once and in order, and wakes every waiter.
 
 use shuttle::future::{block_on, spawn};
 
 use super::cancelled;
 use crate::channel::{Closed, Nothing, channel};
 
-/// Three senders, of which one gives up now and then, on a channel of one place.
+/// Three senders share a channel of capacity one. One of them sometimes cancels a send.
 pub fn everything_arrives_in_order() {
     const EACH: u32 = 3;
     let (sender, mut receiver) = channel::<(u32, u32)>(1);
@@ -14,7 +14,7 @@ pub fn everything_arrives_in_order() {
             let sender = sender.clone();
             spawn(async move {
                 for number in 0..EACH {
-                    // A cancelled send has queued nothing: the message is sent once all the same.
+                    // A cancelled send queues nothing, so the message is still sent only once.
                     if who == 0 && matches!(cancelled(sender.send((who, number))).await, Some(Ok(()))) {
                         continue;
                     }
@@ -37,8 +37,8 @@ pub fn everything_arrives_in_order() {
     });
 }
 
-/// The receiver goes while senders wait for a place: each gets its message back.
-pub fn senders_hear_that_the_receiver_is_gone() {
+/// The receiver is dropped while senders wait for capacity. Each sender gets its message back.
+pub fn senders_fail_when_the_receiver_is_dropped() {
     let (sender, mut receiver) = channel::<u32>(1);
     let senders: Vec<_> = (0..3)
         .map(|number| {
@@ -58,8 +58,8 @@ pub fn senders_hear_that_the_receiver_is_gone() {
     });
 }
 
-/// A weak sender is made a sender while the last other one goes: either it is too late, or its message arrives.
-pub fn the_last_sender_ends_it() {
+/// A weak sender is upgraded while the last sender is dropped. Either the upgrade fails or its message arrives.
+pub fn dropping_the_last_sender_closes_the_channel() {
     let (sender, mut receiver) = channel::<u32>(2);
     let weak = sender.downgrade();
     let late = spawn(async move {

@@ -1,4 +1,4 @@
-//! The journal's queue: its cap, and those who wait for room with a thread or without one.
+//! The journal's queue: its cap, and its blocking and async waiters.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,22 +13,22 @@ use crate::{
     queue::{Op, Pending, Queue},
 };
 
-/// Bytes that an operation without entries counts for.
+/// The bytes charged for an operation without entries.
 const ONE: usize = 160;
-/// A queue is below its cap while it holds one of them: so two may be queued, and one more of whoever was let in then.
+/// The queue is below its cap with one operation. So it can hold two, plus one per concurrently admitted caller.
 const CAP: usize = 2 * ONE;
 
 fn operation(group: &Arc<Group>) -> Pending {
     Pending::new(group, Op::Barrier, 0)
 }
 
-/// The journal's writer, until the queue is closed; how many operations there were.
+/// Mirrors the journal writer until the queue is closed. Returns the number of operations.
 fn write_all(queue: &Queue) -> usize {
     let mut written = 0;
     loop {
         let taken = queue.take(true, None);
         assert!(queue.bytes() <= CAP + 3 * ONE, "{} bytes", queue.bytes());
-        // All of it at once: of those who wait one is told, and tells the next.
+        // Release everything at once: one async waiter is woken, and it must wake the next.
         queue.release(taken.normal.iter().map(|pending| pending.bytes).sum());
         written += taken.normal.len();
         if taken.closed && taken.normal.is_empty() {
@@ -37,9 +37,9 @@ fn write_all(queue: &Queue) -> usize {
     }
 }
 
-/// Tasks that wait without a thread, of which one gives up at first and one has nothing to write, and a thread that waits:
-/// all get in.
-pub fn whoever_waits_for_room_gets_it() {
+/// Four async waiters and one blocking waiter are all admitted. One task cancels its first wait, and one queues
+/// nothing.
+pub fn every_waiter_is_admitted() {
     let (queue, group) = (Arc::new(Queue::new(CAP)), Arc::new(Group::default()));
     let writer = {
         let queue = queue.clone();
@@ -55,7 +55,7 @@ pub fn whoever_waits_for_room_gets_it() {
                     }
                     queue.wait_for_capacity().await;
                     if who == 0 {
-                        // What it had was refused: the one that was told has nothing to write, and tells the next.
+                        // This task's append was rejected. It queues nothing, but must still wake the next waiter.
                         queue.wake_next();
                         continue;
                     }
@@ -83,8 +83,8 @@ pub fn whoever_waits_for_room_gets_it() {
     assert_eq!(queue.bytes(), 0);
 }
 
-/// The writer dies with a full queue: nobody waits for it for ever, and what was queued comes back.
-pub fn nobody_waits_for_a_writer_that_is_gone() {
+/// The writer exits while the queue is full. No waiter hangs, and the queued operation is returned.
+pub fn waiters_are_released_when_the_writer_exits() {
     let (queue, group) = (Arc::new(Queue::new(ONE)), Arc::new(Group::default()));
     assert!(queue.push(operation(&group)).is_ok());
     let waiting: Vec<_> = (0..2)

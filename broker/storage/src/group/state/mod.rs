@@ -1,20 +1,21 @@
-//! One group's log in memory: what it holds, where each entry is, and how far it is durable.
+//! The state of one group's log in memory: its entries, their locations, and how far it is durable.
 //!
 //! ```text
-//!   first          slots.base            cache begins    durable   located      next
+//!   first          slots.base            cache begins    durable   written      next
 //!     |  segments      |      journal files     |            |        |           |
 //!     [--------------- )[-----------------------:------------:--------)           )
 //!                                               [ --------- tail cache --------- )
 //! ```
 //!
 //! Invariants:
-//! - `first <= slots.base <= slots.end() <= next`, `durable_next <= next`, `cache` ends at `next`;
-//! - entries at or above `slots.end()` exist only in the cache and are never evicted from it;
-//! - entries below `slots.base` are in segments, hence committed; nothing ever truncates below that;
-//! - `committed` and `first` never go back.
+//! - `first <= slots.base <= slots.end() <= next`, `durable_next <= next`, and `cache` ends at `next`.
+//! - Entries at or above `slots.end()` exist only in the cache and are never evicted.
+//! - Entries below `slots.base` are in segments. They are committed and never truncated.
+//! - `committed` and `first` never decrease.
+//! - Recording or repairing damage never changes the log's length.
 //!
-//! Never does I/O and never calls out: it is locked by the caller for short, and a lock on it may be held when the
-//! journal's queue is locked, not the other way round.
+//! This module does no I/O and runs no callbacks. Callers hold its lock briefly. Lock order: the group, then the
+//! journal's queue.
 
 use std::collections::{BTreeSet, VecDeque};
 use std::ops::Range;
@@ -25,47 +26,48 @@ use crate::hard_state::{HardState, SegmentEnd};
 use crate::replica_tombstone::ReplicaTombstone;
 use crate::types::{Entry, GroupId, INDEX_LIMIT, LogState, Position};
 
-/// A cut that was made in memory and has not yet reached the journal.
+/// A truncation that took effect in memory and has not reached the journal yet.
 #[derive(Clone, Copy, Debug)]
 struct Cut {
     epoch: u64,
     next: u64,
 }
 
-/// See the module.
+/// The mutable state of one group's log.
 #[derive(Debug, Default)]
 pub(crate) struct GroupState {
-    /// The state callers see.
+    /// The hard state as callers see it, including changes that are not written yet.
     pub(crate) hard: HardState,
     pub(crate) slots: Slots,
     pub(crate) cache: VecDeque<Entry>,
     pub(crate) durable_next: u64,
-    /// The log's start as far as it is durable: files below it can go.
+    /// The durable start of the log. Segments below it can be deleted.
     pub(crate) first_durable: u64,
-    /// Counts cuts (truncations, purges past the end); a queued write knows by it which cuts came after it.
+    /// Counts truncations. A queued write uses it to tell which truncations came after it.
     pub(crate) epoch: u64,
     cuts: VecDeque<Cut>,
-    /// Entries below may move into segments, although they don't count as committed before they do.
+    /// Entries below this index may move into segments. They count as committed only once they move.
     pub(crate) movable: u64,
-    /// `now.committed` differs from what the journal says, and the writer knows.
+    /// `hard.committed` is ahead of the journal, and the group is queued for the writer to record it.
     pub(crate) committed_dirty: bool,
     pub(crate) removed: bool,
-    /// Truncations, purges and removals queued so far, and those of them that are durable. What they dropped is gone
-    /// from memory at once, but its file must not be recycled before the journal says so, too.
+    /// The number of truncations, purges and removals queued so far, and how many of them are durable. Dropped entries
+    /// leave memory at once, but their file must not be recycled until the drop is durable.
     pub(crate) drops: u64,
     pub(crate) drops_durable: u64,
     /// Entries in the journal that are known to be damaged, or lost.
     pub(crate) damaged: BTreeSet<u64>,
-    /// Those of the lost ones whose term is not known either: it is at most the one in their slot.
+    /// The lost entries whose term is also unknown. The term in their slot is an upper bound.
     pub(crate) unknown_term: BTreeSet<u64>,
-    /// Entries, wherever they are, of which nobody had an intact copy.
+    /// Damaged entries, in the journal or in segments, for which the last repair found no intact copy.
     pub(crate) missing: Vec<Range<u64>>,
-    /// How far the group's log reached here before it was removed, until this one does. See [`crate::replica_tombstone`].
+    /// The last position of this group's removed log, kept until the new log reaches it. See
+    /// [`crate::replica_tombstone`].
     pub(crate) replica_tombstone: Option<Position>,
 }
 
 impl GroupState {
-    /// The state recovery found.
+    /// Builds the state from the results of recovery.
     pub(crate) fn recovered(
         hard: HardState,
         slots: Slots,
@@ -76,7 +78,7 @@ impl GroupState {
         GroupState { hard, slots, durable_next, first_durable, damaged, unknown_term, ..GroupState::default() }
     }
 
-    /// The first log of a group, or the next one of a group that has left with this.
+    /// An empty log. A group that returns to this node starts from its tombstone.
     pub(crate) fn new(replica_tombstone: Option<&ReplicaTombstone>) -> GroupState {
         let hard = replica_tombstone.map(ReplicaTombstone::initial_state).unwrap_or_default();
         GroupState {
@@ -105,7 +107,7 @@ impl GroupState {
         }
     }
 
-    /// Committed, but never above what is durable here.
+    /// The committed position, clamped to the locally durable end.
     pub(crate) fn committed(&self) -> Option<Position> {
         let saved = self.hard.committed?;
         if saved.index < self.durable_next {
@@ -115,7 +117,8 @@ impl GroupState {
         index.map_or(self.hard.purged, |index| self.term_at(index).map(|term| Position { term, index }))
     }
 
-    /// Entries below `next` are about to move into a segment, which is never cut: they count as committed from now on.
+    /// Marks the entries below `next` as committed, because they are about to move into a segment, which is never
+    /// truncated.
     pub(crate) fn commit_below(&mut self, next: u64) {
         let Some(index) = next.checked_sub(1) else { return };
         if self.hard.committed.is_none_or(|at| at.index < index)
@@ -134,7 +137,7 @@ impl GroupState {
         self.cache.get(usize::try_from(index.checked_sub(self.cache_base())?).ok()?)
     }
 
-    /// Entries `from..to` that are in memory, at most `count`, and no more than `bytes` but for the first.
+    /// The cached entries in `from..to`: at most `count` entries and `bytes` bytes. The first entry may exceed `bytes`.
     pub(crate) fn cached_run(&self, from: u64, to: u64, count: usize, bytes: u64) -> Vec<Entry> {
         let Some(skip) = from.checked_sub(self.cache_base()).and_then(|skip| usize::try_from(skip).ok()) else {
             return Vec::new();
@@ -149,7 +152,7 @@ impl GroupState {
         self.cache.iter().skip(skip).take(count).take_while(within).cloned().collect()
     }
 
-    /// Term of an entry in memory or journal, or of the last one in segments.
+    /// The term of an entry in memory or in the journal, or of the last entry in segments.
     pub(crate) fn term_at(&self, index: u64) -> Option<u64> {
         self.term_and_mark(index).map(|(term, _)| term)
     }
@@ -164,7 +167,7 @@ impl GroupState {
         self.hard.segment.filter(|end| end.last.index == index).map(|end| (end.last.term, end.mark))
     }
 
-    /// Refuses entries that do not belong behind the log's end.
+    /// Checks that `entries` can be appended at the log's end.
     pub(crate) fn check_append(&self, group: GroupId, entries: &[Entry], limit: usize) -> Result<(), AppendError> {
         let mut expected = if self.hard.started { self.hard.next } else { entries.first().map_or(0, |e| e.index) };
         let mut before = if self.is_empty() { 0 } else { self.hard.last_mark };
@@ -184,7 +187,7 @@ impl GroupState {
         Ok(())
     }
 
-    /// Takes checked entries; returns the memory they are charged with.
+    /// Appends checked entries and returns the memory that they are charged.
     pub(crate) fn push(&mut self, entries: &[Entry]) -> usize {
         let mut cost = 0;
         for entry in entries {
@@ -211,11 +214,12 @@ impl GroupState {
         (self.slots.base, self.durable_next) = (index, index);
     }
 
-    /// Drops entries from `next` on; returns freed cache bytes and term and mark of the new last entry.
+    /// Truncates the entries from `next` on. Returns the freed cache bytes, and the term and mark of the new last
+    /// entry.
     pub(crate) fn cut(&mut self, next: u64) -> (usize, (u64, u64)) {
         let next = next.clamp(self.hard.first, self.hard.next);
-        assert!(next >= self.slots.base, "a cut never reaches into segments");
-        assert!(self.hard.committed.is_none_or(|at| at.index < next), "a cut never removes what is committed");
+        assert!(next >= self.slots.base, "a truncation never reaches into segments");
+        assert!(self.hard.committed.is_none_or(|at| at.index < next), "a truncation never removes committed entries");
         let mut freed = 0;
         while self.hard.next > next {
             freed += self.cache.pop_back().map_or(0, |entry| entry.cost());
@@ -238,7 +242,7 @@ impl GroupState {
         self.durable_next = self.durable_next.min(next);
     }
 
-    /// Moves the start; returns freed cache bytes, or `None` when it already was there.
+    /// Advances the log's start. Returns the freed cache bytes, or `None` if the start does not move.
     pub(crate) fn purge(&mut self, upto: Position) -> Option<usize> {
         let first = upto.index.checked_add(1).filter(|first| *first <= INDEX_LIMIT)?;
         if self.hard.started && (first < self.hard.first || (first == self.hard.first && self.hard.purged.is_some())) {
@@ -258,7 +262,7 @@ impl GroupState {
                 None => break,
             }
         }
-        // Writes still queued for what was dropped find no room below the new base and are skipped.
+        // Queued writes of purged entries fall below the new base and get no slot.
         self.hard.next = self.hard.next.max(first);
         self.slots.drop_below(first);
         self.durable_next = self.durable_next.max(first);
@@ -269,35 +273,35 @@ impl GroupState {
         Some(freed)
     }
 
-    /// Where entries written before later cuts end: everything a write of `epoch` holds from there on is gone.
+    /// The lowest index truncated after `epoch`. A write queued in `epoch` is obsolete from that index on.
     pub(crate) fn limit(&self, epoch: u64) -> u64 {
         self.cuts.iter().filter(|cut| cut.epoch > epoch).map(|cut| cut.next).min().unwrap_or(u64::MAX)
     }
 
-    /// The cut of `epoch` and all before it reached the journal.
+    /// Records that the truncations up to `epoch` have reached the journal.
     pub(crate) fn cut_written(&mut self, epoch: u64) {
         self.cuts.retain(|cut| cut.epoch > epoch);
     }
 
-    /// Entries `from..` were written; those that still exist have a place now.
+    /// Records the slots of written entries `from..`, skipping entries that were truncated or purged meanwhile.
     pub(crate) fn set_slots(&mut self, epoch: u64, from: u64, slots: &[Slot]) {
         let limit = self.limit(epoch).min(self.hard.next);
         for (index, slot) in (from..).zip(slots) {
             if index >= limit || index < self.slots.base {
                 continue;
             }
-            assert_eq!(index, self.slots.end(), "entries get their place in order");
+            assert_eq!(index, self.slots.end(), "entries get their slots in order");
             self.slots.push(*slot);
         }
     }
 
-    /// Entries below `next` of a write of `epoch` are durable.
+    /// Records that a write queued in `epoch` made the entries below `next` durable.
     pub(crate) fn mark_durable(&mut self, epoch: u64, next: u64) {
         let next = next.min(self.limit(epoch)).min(self.hard.next);
         self.durable_next = self.durable_next.max(next);
     }
 
-    /// Everything up to the segment end is durable in segments. Of no account when the group was removed meanwhile.
+    /// Records that all entries up to `end` are durable in segments. Ignored if the group was removed meanwhile.
     pub(crate) fn retired(&mut self, end: SegmentEnd) {
         if self.removed || end.last.index < self.hard.first {
             return;
@@ -311,7 +315,7 @@ impl GroupState {
         self.damaged = self.damaged.split_off(&self.slots.base);
     }
 
-    /// Evicts entries up to `index` from the cache, unless they are nowhere else; returns freed bytes.
+    /// Evicts the entries up to `index` from the cache, except those not yet written. Returns the freed bytes.
     pub(crate) fn evict(&mut self, index: u64) -> usize {
         let end = self.slots.end().min(index.saturating_add(1));
         let mut freed = 0;
@@ -324,7 +328,7 @@ impl GroupState {
         freed
     }
 
-    /// Forgets everything; returns freed cache bytes.
+    /// Clears the state and marks the group as removed. Returns the freed cache bytes.
     pub(crate) fn clear(&mut self) -> usize {
         let freed = self.cache.iter().map(Entry::cost).sum();
         let (drops, drops_durable) = (self.drops, self.drops_durable);
@@ -332,20 +336,21 @@ impl GroupState {
         freed
     }
 
-    /// The lost entries from `index` on, up to the first that is not; empty when it is not lost.
+    /// The run of lost entries that starts at `index`. Empty if that entry is not lost.
     pub(crate) fn lost_from(&self, index: u64) -> Range<u64> {
         let is_lost = |index: &u64| self.slots.get(*index).is_some_and(Slot::is_lost);
         index..index + (index..self.hard.next).take_while(is_lost).count() as u64
     }
 
-    /// What is known of the log behind lost entries that end before `end`: the next entry, or the last of them.
+    /// The first known position after a run of lost entries that ends before `end`: the next entry, or the log's last
+    /// one.
     pub(crate) fn position_after(&self, end: u64) -> Option<Position> {
         let next = self.term_at(end).map(|term| Position { term, index: end });
         next.or_else(|| self.last())
     }
 
-    /// Whether the copy of an entry, of which it is proved that it is the same, has a damaged one to take the place of: that in
-    /// the file `from`, or a lost one, whose term is known by that.
+    /// Whether a verified copy of entry `index` can replace the damaged entry in the file `from`, or a lost entry. A
+    /// lost entry of unknown term takes the copy's term.
     pub(crate) fn accepts_copy(&mut self, index: u64, from: u32, term: u64) -> bool {
         let Some(slot) = self.slots.get_mut(index).filter(|slot| slot.tag == from) else { return false };
         if slot.is_lost() && self.unknown_term.remove(&index) {
@@ -354,21 +359,21 @@ impl GroupState {
         slot.term == term
     }
 
-    /// Entry `index` reads as it was written, if it still stands in `slot`: what failed was the reading.
+    /// Clears the damage flag of entry `index` if it is still in `slot`: the read error was transient.
     pub(crate) fn mark_intact(&mut self, index: u64, slot: &Slot) {
         if self.slots.get(index) == Some(slot) {
             self.damaged.remove(&index);
         }
     }
 
-    /// True for a damaged entry that nobody had an intact copy of when they were last asked. Not for one whose term is lost:
-    /// nothing may be written down in the place of that.
+    /// Whether the entry is damaged and the last repair found no intact copy. False if the entry's term is unknown,
+    /// because a guessed term must never be written.
     pub(crate) fn is_unrepairable(&self, index: u64) -> bool {
         let is_known = self.damaged.contains(&index) && !self.unknown_term.contains(&index);
         is_known && self.missing.iter().any(|missing| missing.contains(&index))
     }
 
-    /// The entries `seen` were looked after, and this is what stays damaged of them.
+    /// Records a repair attempt on the entries `seen`, of which `missing` remain damaged.
     pub(crate) fn note_missing(&mut self, seen: &Range<u64>, missing: &[Range<u64>]) {
         let first = self.hard.first;
         let unseen = |known: Range<u64>| {

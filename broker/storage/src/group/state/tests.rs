@@ -1,4 +1,4 @@
-//! A group's state in memory, without disk.
+//! Tests of a group's in-memory state, without a disk.
 
 use bytes::Bytes;
 
@@ -18,7 +18,7 @@ fn a_slot_stays_small() {
 }
 
 #[test]
-fn writes_that_were_cut_meanwhile_get_no_place() {
+fn entries_truncated_while_queued_get_no_slot() {
     let mut inner = GroupState::default();
     inner.push(&[entry(1, 1), entry(2, 1), entry(3, 1)]);
     let before = inner.epoch;
@@ -28,7 +28,7 @@ fn writes_that_were_cut_meanwhile_get_no_place() {
     inner.set_slots(before, 1, &[slot(1, 0), slot(1, 80), slot(1, 160)]);
     assert_eq!(inner.slots.end(), 2, "entries 2 and 3 of term 1 are gone");
     inner.mark_durable(before, 4);
-    assert_eq!(inner.durable_next, 2, "entry 2 of term 2 is not durable because that of term 1 is");
+    assert_eq!(inner.durable_next, 2, "a sync of entry 2 of term 1 does not cover entry 2 of term 2");
     inner.cut_written(after);
     inner.set_slots(after, 2, &[slot(2, 240)]);
     inner.mark_durable(after, 3);
@@ -36,7 +36,7 @@ fn writes_that_were_cut_meanwhile_get_no_place() {
 }
 
 #[test]
-fn lost_entries_are_no_younger_than_what_follows_them() {
+fn lost_entries_take_the_time_of_the_next_entry() {
     let lost = Slot::lost(1, 0, i64::MAX);
     let mut slots = Slots::from_run(1, [slot(1, 0), lost, lost].into());
     slots.push(Slot::new(1, 80, (2, 0, 7), 1));
@@ -45,7 +45,7 @@ fn lost_entries_are_no_younger_than_what_follows_them() {
 }
 
 #[test]
-fn eviction_spares_what_is_nowhere_else() {
+fn eviction_keeps_unwritten_entries() {
     let mut inner = GroupState::default();
     let cost = inner.push(&[entry(5, 1), entry(6, 1), entry(7, 1)]);
     assert_eq!(inner.evict(7), 0);
@@ -55,22 +55,22 @@ fn eviction_spares_what_is_nowhere_else() {
 }
 
 #[test]
-fn purge_beyond_the_end_empties_the_log_and_fixes_where_it_goes_on() {
+fn purge_beyond_the_end_empties_the_log_and_sets_the_next_index() {
     let mut inner = GroupState::default();
     inner.push(&[entry(1, 1), entry(2, 1)]);
     assert!(inner.purge(Position { term: 4, index: 9 }).is_some());
     assert_eq!(inner.last(), Some(Position { term: 4, index: 9 }));
     assert_eq!(inner.committed(), Some(Position { term: 4, index: 9 }));
     inner.set_slots(0, 1, &[slot(1, 0), slot(1, 80)]);
-    assert_eq!(inner.slots.end(), 10, "the queued write of what was purged leaves no trace");
+    assert_eq!(inner.slots.end(), 10, "the queued write of purged entries gets no slots");
     let gap = inner.check_append(GroupId(1), &[entry(11, 5)], 100);
     assert_eq!(gap, Err(AppendError::NotContiguous { group: GroupId(1), expected: 10, found: 11 }));
     inner.push(&[entry(10, 5)]);
-    assert_eq!(inner.purge(Position { term: 4, index: 8 }), None, "never back");
+    assert_eq!(inner.purge(Position { term: 4, index: 8 }), None, "the start never moves back");
 }
 
 #[test]
-fn committed_is_clamped_to_what_is_durable() {
+fn committed_is_clamped_to_the_durable_end() {
     let mut inner = GroupState::default();
     inner.push(&[entry(1, 1), entry(2, 2)]);
     inner.hard.committed = Some(Position { term: 2, index: 2 });
@@ -82,8 +82,8 @@ fn committed_is_clamped_to_what_is_durable() {
 }
 
 #[test]
-#[should_panic(expected = "never removes what is committed")]
-fn a_cut_below_committed_is_a_bug() {
+#[should_panic(expected = "never removes committed entries")]
+fn truncating_committed_entries_panics() {
     let mut inner = GroupState::default();
     inner.push(&[entry(1, 1), entry(2, 1)]);
     inner.hard.committed = Some(Position { term: 1, index: 2 });

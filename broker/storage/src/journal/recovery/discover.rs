@@ -1,6 +1,6 @@
-//! Which files of the ring are in use: by their headers, and where those are lost, by their frames and by the witness.
+//! Finds the journal files that are in use: by their headers or, if those are lost, by their frames and the superblock.
 //!
-//! A file whose header says nothing is free, unless frames in it prove that it was in use.
+//! A file without a valid header is a spare, unless its frames prove that it was in use.
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
@@ -16,10 +16,10 @@ use crate::journal::superblock::Superblock;
 use crate::scan::probe_after;
 use crate::vfs::{Open, Vfs, VfsFile, read_vec};
 
-/// So far into a file whose head is all zeros frames are looked for: most such files were never used.
+/// How far a file with an all-zero header is searched for frames. Most such files were never used.
 const BLANK_PROBE_BYTES: u64 = 1 << 20;
 
-/// One file of the ring as found.
+/// A journal file found on disk.
 pub(super) struct Candidate {
     pub(super) slot: u32,
     pub(super) path: PathBuf,
@@ -38,13 +38,13 @@ pub(super) fn candidates(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<Candidate>, Op
     for name in vfs.list(dir).map_err(OpenError::io("list", dir))? {
         let path = dir.join(&name);
         if name.ends_with(".new") {
-            vfs.remove_file(&path).map_err(OpenError::io("remove", &path))?; // never finished being zeroed
+            vfs.remove_file(&path).map_err(OpenError::io("remove", &path))?; // its zero-filling never finished
             continue;
         }
         let slot = name.strip_suffix(".journal").and_then(|n| n.parse::<u32>().ok());
         let Some(slot) = slot.filter(|slot| *slot < u32::MAX) else { continue };
         let file = vfs.open(&path, Open::Existing).map_err(OpenError::io("open", &path))?;
-        let bytes = file.len().map_err(OpenError::io("measure", &path))?;
+        let bytes = file.len().map_err(OpenError::io("get the size of", &path))?;
         let blocks = read_vec(&*file, 0, SNAPSHOT_AT as usize).map_err(OpenError::io("read", &path))?;
         let (mut header, mut blank) = (None, true);
         for block in blocks.chunks(BLOCK as usize) {
@@ -63,7 +63,7 @@ pub(super) fn candidates(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<Candidate>, Op
     Ok(found)
 }
 
-/// The header to start from. A file that was about to be used next, and was not yet, loses its header here.
+/// The header of the newest file in use. Discards the header of a file whose first write never became durable.
 pub(super) fn newest(
     dir: &Path,
     candidates: &mut [Candidate],
@@ -82,7 +82,7 @@ pub(super) fn newest(
                 None => has_segments,
             };
             if proof {
-                return Err(damage(dir, 0, "no journal file has a readable header, yet the folder was in use"));
+                return Err(damage(dir, 0, "no journal file has a readable header, but the directory was in use"));
             }
             return Ok(None);
         };
@@ -99,7 +99,7 @@ pub(super) fn newest(
     }
 }
 
-/// Gives the file that the witness speaks of its header back, unless a newer one was begun since.
+/// Restores the header of the file that the superblock describes, unless a newer file exists.
 fn restore_header(dir: &Path, candidates: &mut [Candidate], known: &FileHeader) -> Result<(), OpenError> {
     if candidates.iter().filter_map(|c| c.header).any(|h| h.generation >= known.generation) {
         return Ok(());
@@ -107,14 +107,14 @@ fn restore_header(dir: &Path, candidates: &mut [Candidate], known: &FileHeader) 
     match candidates.iter_mut().find(|c| c.slot == known.slot && known.fits(c.bytes)) {
         Some(c) => (c.header, c.blank) = (Some(*known), false),
         None => {
-            let text = format!("{} is missing or shorter than it was; it was the newest", file_name(known.slot));
+            let text = format!("{} is missing or truncated, and it was the newest journal file", file_name(known.slot));
             return Err(damage(dir, 0, text));
         }
     }
     Ok(())
 }
 
-/// The files from the oldest that `newest` asks for up to itself, in order, and all others.
+/// Splits `files` into the generations that `newest` requires, oldest first, and all other files.
 pub(super) fn in_use(
     mut files: Vec<Candidate>,
     newest: &FileHeader,
@@ -126,7 +126,7 @@ pub(super) fn in_use(
     wanted.sort_by_key(|c| c.header.map(|h| h.generation));
     let mut run: Vec<Candidate> = Vec::with_capacity(wanted.len());
     for c in wanted {
-        // A file whose first write was torn has left its generation to the one that was taken after the crash.
+        // After a torn first write, the file chosen after the crash reuses the same generation.
         match run.last_mut().filter(|last| last.generation() == c.generation()) {
             Some(last) if c.header == Some(*newest) || (last.header != Some(*newest) && c.has_durable_head()?) => {
                 spares.push(std::mem::replace(last, c));
@@ -138,7 +138,7 @@ pub(super) fn in_use(
     Ok((run, spares))
 }
 
-/// Finds files that should be there among those without a readable header.
+/// Identifies missing generations among the files without a readable header.
 fn infer_headers(files: &mut [Candidate], newest: &FileHeader) -> Result<(), OpenError> {
     let from = newest.oldest.max(newest.generation.saturating_sub(files.len() as u64));
     for generation in from..newest.generation {
@@ -148,7 +148,7 @@ fn infer_headers(files: &mut [Candidate], newest: &FileHeader) -> Result<(), Ope
         for c in files.iter_mut().filter(|c| c.header.is_none()) {
             if c.was_used(generation)? {
                 let (slot, file_bytes, opened) = (c.slot, c.bytes, 0);
-                // Its snapshot can't be found without it, which is what this says.
+                // These values match no snapshot, since the snapshot cannot be located without the header.
                 let (snapshot_bytes, snapshot_crc) = (0, u32::MAX);
                 let oldest = generation;
                 c.header =
@@ -165,13 +165,13 @@ impl Candidate {
         self.header.map(|header| header.generation)
     }
 
-    /// True when the first write under its header became durable, as far as one can tell.
+    /// Whether there is evidence that the first write of this generation became durable.
     fn has_durable_head(&self) -> Result<bool, OpenError> {
         let Some(header) = &self.header else { return Ok(false) };
         Ok(self.snapshot(header)?.is_some() || self.was_used(header.generation)?)
     }
 
-    /// True when frames in the file prove that some of it was durable under that generation.
+    /// Whether the file's frames prove that part of it was durable in `generation`.
     fn was_used(&self, generation: u64) -> Result<bool, OpenError> {
         let salt = FileSalt::journal(self.slot, generation);
         let end = if self.blank { self.bytes.min(BLANK_PROBE_BYTES) } else { self.bytes };
@@ -179,7 +179,7 @@ impl Candidate {
         Ok(behind.map_err(OpenError::io("read", &self.path))?.proof)
     }
 
-    /// The groups' states at its head, from whichever copy is whole.
+    /// Reads the snapshot at the start of the file, from whichever copy is intact.
     pub(super) fn snapshot(&self, header: &FileHeader) -> Result<Option<Snapshot>, OpenError> {
         let len = u64::from(header.snapshot_bytes);
         for at in [SNAPSHOT_AT, FileHeader::copy_at(len)] {
@@ -193,12 +193,12 @@ impl Candidate {
     }
 }
 
-/// Files of the right size, and those made for many groups, are used again; others are removed. One that became a segment lives
-/// on under its other name.
+/// Keeps files of the configured or an enlarged size as spares, and unlinks the others. A promoted file is unlinked
+/// too, and survives under its segment name.
 pub(super) fn reuse(vfs: &dyn Vfs, files: Vec<Candidate>, file_bytes: u64) -> Result<VecDeque<Spare>, OpenError> {
     let mut spares = VecDeque::new();
     for c in files {
-        let is_shared = vfs.links(&c.path).map_err(OpenError::io("look at", &c.path))? > 1;
+        let is_shared = vfs.links(&c.path).map_err(OpenError::io("stat", &c.path))? > 1;
         if (file_bytes..=scaled_size(file_bytes, SIZE_FACTOR_MAX)).contains(&c.bytes) && !is_shared {
             spares.push_back(Spare { slot: c.slot, bytes: c.bytes, file: c.file, filled_to: c.bytes });
         } else {

@@ -1,15 +1,14 @@
-//! Where the entries of one log stand in the journal, gathered frame by frame.
+//! The locations of one log's entries in the journal, collected frame by frame during recovery.
 //!
-//! Entries come in runs, but not in one: an old one is written again at the journal's head when its file is recycled, and
-//! behind damage a log goes on further up. So there are as many runs as it takes, and memory grows with the frames that were
-//! read, never with the indexes that they name.
+//! Entries form several runs: an old entry is relocated when its file is recycled, and a log continues at a higher
+//! index after damage. Storing runs makes memory proportional to the frames read, not to the indexes that they contain.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 
 use crate::group::slots::Slot;
 
-/// See the module. Keyed by the first index of a run; runs do not overlap.
+/// A map from index to slot, stored as non-overlapping runs keyed by their first index.
 #[derive(Debug, Default)]
 pub(super) struct EntryIndex(BTreeMap<u64, Vec<Slot>>);
 
@@ -30,7 +29,7 @@ impl EntryIndex {
         self.0.insert(index, vec![slot]);
     }
 
-    /// Forgets what lies outside of a range.
+    /// Drops the slots outside `indexes`.
     pub(super) fn keep(&mut self, indexes: Range<u64>) {
         let behind = self.0.split_off(&indexes.end);
         drop(behind);
@@ -51,7 +50,7 @@ impl EntryIndex {
         }
     }
 
-    /// All of them, in order.
+    /// All slots, in index order.
     pub(super) fn iter(&self) -> impl Iterator<Item = (u64, &Slot)> {
         self.0.iter().flat_map(|(first, run)| (*first..).zip(run))
     }
@@ -70,7 +69,7 @@ mod tests {
     }
 
     proptest! {
-        /// Against a plain map.
+        /// Compares the index with a plain map.
         #[test]
         fn any_order_of_changes(changes in proptest::collection::vec((0u8..8, 0u64..40, 0u64..40), 0..80)) {
             let (mut entries, mut model) = (EntryIndex::default(), BTreeMap::new());

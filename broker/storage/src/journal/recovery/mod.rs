@@ -1,22 +1,23 @@
-//! Opening the journal: where the newest file ends, what is damaged, and what is missing.
+//! Journal recovery: finds the end of the newest file, and the entries that are damaged or lost.
 //!
 //! ```text
-//!   every header ─▶ the newest generation ─▶ the files from the oldest that it asks for ─▶ replay, oldest first
+//!   all headers ─▶ the newest generation ─▶ the older files that it requires ─▶ replay, oldest first
 //! ```
 //!
-//! - Older files end with a seal. Anything else that does not read there is damage.
-//! - The newest file may end **torn**: bytes behind the last good frame that were never known to be durable. They are
-//!   kept aside and cut. Every frame says how far its file was durable when it was written, and so does the witness
-//!   ([`super::witness`]): either turns a bad place below that into **damage**.
-//! - A frame whose header has one wrong byte is read as it was, and its right bytes are written back: the checksums prove
-//!   them ([`crate::frame::correct`]). So one bad byte refuses nothing.
-//! - An entry whose frame reads but whose payload does not is damage of that one entry: it is reported, refused to
-//!   readers, and everything else goes on. That holds for the newest file's end, too, when the payload has clearly rotted
-//!   and was not torn: it may have been acknowledged, and a replica must not forget what it acknowledged.
-//! - Where whole frames can't be read, or a file is gone, the next snapshot tells what state the groups were in behind that,
-//!   the next file's or the witness's. Entries that are in no file then are **lost**: known to be missing, refused to readers
-//!   like damaged ones, and to be had from other replicas.
-//! - Lost frames behind the last snapshot refuse to open, and nothing on disk is changed: a vote may be among them.
+//! - Older files end with a seal. Anything unreadable in them is damage.
+//! - The newest file may have a **torn tail**: bytes after the last good frame that were never known to be durable.
+//!   They are saved to a separate file and cut off. Every frame records how far its file was durable when it was
+//!   written, and so does the superblock ([`super::superblock`]). Bad bytes below either position are **damage**.
+//! - A frame header with one wrong byte is corrected by its checksum and written back ([`crate::frame::correct`]), so
+//!   one bad byte never prevents startup.
+//! - A bad payload under a valid header damages only that entry. It is reported and never served, and recovery
+//!   continues. This also applies at the end of the newest file if the payload shows bit rot and not a torn write: the
+//!   entry may have been acknowledged, and a replica must not forget it.
+//! - After unreadable frames or a missing file, the next snapshot (in the next file or the superblock) restores the
+//!   groups' hard states. Entries that are then in no file are **lost**. Like damaged entries, they are never served
+//!   and must come from other replicas.
+//! - If frames after the last snapshot are lost, recovery fails without changing the disk, because they may include a
+//!   vote.
 
 use std::collections::{BTreeMap, HashSet, VecDeque};
 use std::io;
@@ -48,25 +49,25 @@ mod discover;
 mod entry_index;
 mod replay;
 
-/// Bytes of the newest file's end that are written once more together.
+/// Bytes per write when the newest file's tail is written again.
 const REWRITTEN_AT_ONCE: u64 = 64 << 10;
-/// Most bytes of a torn tail that are kept aside.
+/// Maximum number of bytes saved from a torn tail.
 const TORN_BYTES_MAX: u64 = 1 << 20;
-/// Most torn tails that are kept aside.
+/// Maximum number of saved torn tails.
 const TORN_FILES_MAX: usize = 16;
 
-/// What was cut off the newest journal file: written, never known to be durable, unreadable.
+/// The unreadable bytes cut from the end of the newest journal file. They were never known to be durable.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornTail {
     /// Generation of the file.
     pub generation: u64,
     /// Where the readable part ends.
     pub position: u64,
-    /// Copy of what stood there, bounded in size; `None` when it could not be written or enough are kept already.
+    /// The file with a bounded copy of the bytes. `None` if it could not be written or too many copies exist.
     pub saved_as: Option<PathBuf>,
 }
 
-/// An entry whose stored bytes are damaged. It is refused to readers and has to come from a peer.
+/// An entry whose stored bytes are damaged. It is never served and must be repaired from another replica.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DamagedEntry {
     /// Group.
@@ -75,14 +76,14 @@ pub struct DamagedEntry {
     pub term: u64,
     /// Index of the entry.
     pub index: u64,
-    /// File and position, or that no file has it.
+    /// File and position, or a note that no file holds the entry.
     pub place: String,
 }
 
-/// What opening found.
+/// The results of recovery.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// Groups known.
+    /// Number of groups.
     pub groups: usize,
     /// Journal files read.
     pub files: usize,
@@ -94,11 +95,11 @@ pub struct RecoveryReport {
     pub torn: Option<TornTail>,
     /// Damaged entries still in the journal, and lost ones.
     pub damaged: Vec<DamagedEntry>,
-    /// Frame headers that had one wrong byte and are whole again.
+    /// Number of single-byte errors that were corrected.
     pub corrected: u64,
-    /// Folders and files that belong to nobody; they were left alone.
+    /// Directories and files that belong to no group. They were left untouched.
     pub orphans: Vec<PathBuf>,
-    /// True when the engine was closed in order before.
+    /// Whether the previous run shut down cleanly.
     pub clean: bool,
 }
 
@@ -112,16 +113,16 @@ pub(crate) struct Recovered {
     pub(crate) generation: u64,
     pub(crate) opened: u64,
     pub(crate) next_slot: u32,
-    /// Which of the witness's files is to be written next.
+    /// Which of the two superblock files to write next.
     pub(crate) next_superblock: usize,
     pub(crate) report: RecoveryReport,
 }
 
-/// Reads the journal in `dir`. `has_history` says that segments exist, so a journal must, too.
+/// Recovers the journal in `dir`. `has_segments` says that segments exist, so a journal must exist too.
 pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: bool) -> Result<Recovered, OpenError> {
     let mut candidates = candidates(vfs, dir)?;
     let next_slot = candidates.iter().map(|c| c.slot + 1).max().unwrap_or(0);
-    // No more can ever be lost than there was room for.
+    // An upper bound on lost entries, derived from the journal's capacity.
     let lost_max = candidates.iter().map(|c| c.bytes).sum::<u64>().saturating_add(file_bytes) / HEADER as u64 * 2;
     let (superblock, next_superblock) = superblock::read(vfs, dir)?;
     let newest = newest(dir, &mut candidates, has_segments, superblock.as_ref())?;
@@ -162,14 +163,14 @@ fn payload_of(c: &Candidate, pos: u64, read: &DecodedHeader) -> Result<Vec<u8>, 
     read_vec(&*c.file, pos + HEADER as u64, read.head.len as usize).map_err(OpenError::io("read", &c.path))
 }
 
-/// Whether the payload of the frame at `pos` was whole once.
+/// Whether the bad payload of the frame at `pos` was once intact.
 fn payload_has_bit_rot(c: &Candidate, pos: u64, read: &DecodedHeader) -> Result<bool, OpenError> {
     Ok(is_bit_rot(&payload_of(c, pos, read)?, pos + HEADER as u64, read.head.payload_crc))
 }
 
-/// Makes sure that the disk has what stands between `from`, up to where it was durable, and `to`. A sync alone may say so and do
-/// nothing: when one has failed before, Linux keeps the pages and takes them for written. What is `bad` is left alone: another
-/// time the disk may read it as it was.
+/// Writes the bytes in `from..to` again and syncs them; the file was durable up to `from`. A sync alone is not enough:
+/// after a failed sync, Linux keeps the pages but marks them clean. The `bad` ranges are skipped, because the disk may
+/// still return their original bytes later.
 fn rewrite_tail(c: &Candidate, mut from: u64, to: u64, bad: &[Range<u64>]) -> Result<(), OpenError> {
     let to_be_left = bad.iter().cloned().chain(std::iter::once(to..to));
     for left in to_be_left {
@@ -179,7 +180,7 @@ fn rewrite_tail(c: &Candidate, mut from: u64, to: u64, bad: &[Range<u64>]) -> Re
                 Err(error) if is_unreadable(&error) => Ok(()),
                 read => read.and_then(|read| c.file.write_at(&[io::IoSlice::new(&bytes[..read])], from)),
             }
-            .map_err(OpenError::io("write again", &c.path))?;
+            .map_err(OpenError::io("rewrite", &c.path))?;
             from += bytes.len() as u64;
         }
         from = from.max(left.end);
@@ -192,15 +193,15 @@ type Files = (Option<Active>, VecDeque<Arc<JournalFile>>);
 struct Recovery<'a> {
     vfs: &'a dyn Vfs,
     dir: &'a Path,
-    /// Speaks of the newest file.
+    /// The superblock, if it describes the newest file.
     superblock: Option<Superblock>,
     replay: Replay,
     report: RecoveryReport,
 }
 
 impl Recovery<'_> {
-    /// Replays files, oldest first. One that was free may have been half overwritten when the power went: what is wrong with
-    /// it does no harm, as nothing in it is needed.
+    /// Replays the files, oldest first. A freed file may have been partly overwritten at a power loss. That is
+    /// harmless, because nothing in it is needed.
     fn read_run(&mut self, run: &[Candidate]) -> Result<Files, OpenError> {
         let (mut sealed, mut active, mut next) = (VecDeque::new(), None, None);
         self.report.files = run.len();
@@ -211,7 +212,7 @@ impl Recovery<'_> {
             }
             next = Some(header.generation + 1);
             if !self.replay.begin_file(c.snapshot(&header)?) {
-                tracing::debug!(file = %c.path.display(), "it does not follow on what could be read before it");
+                tracing::debug!(file = %c.path.display(), "the file's snapshot does not match the state replayed so far");
             }
             let file = Arc::new(JournalFile {
                 slot: c.slot,
@@ -230,12 +231,12 @@ impl Recovery<'_> {
             }
         }
         if self.replay.is_lost() {
-            return Err(damage(self.dir, 0, "the newest file's durable frames are lost, and perhaps votes with them"));
+            return Err(damage(self.dir, 0, "durable frames of the newest file are lost; they may include votes"));
         }
         Ok((active, sealed))
     }
 
-    /// Replays one file; `None` when it ends with a seal, else where to go on.
+    /// Replays one file. Returns the position at which writing continues, or `None` if the file is sealed.
     fn read_file(
         &mut self,
         c: &Candidate,
@@ -246,10 +247,10 @@ impl Recovery<'_> {
         let (salt, start, end) = (file.salt(), file.start, header.file_bytes);
         let mut superblock = self.superblock.take_if(|_| is_newest && !planted(Bug::CutAtDamage));
         if let Some(superblock) = superblock.as_ref().filter(|superblock| !(start..=end).contains(&superblock.pos)) {
-            let detail = format!("durable frames are said to end here, and its header has them in {start}..{end}");
+            let detail = format!("the superblock's durable end is outside the file's frames ({start}..{end})");
             return Err(damage(&c.path, superblock.pos, detail));
         }
-        // Up to here everything was durable once.
+        // The file is known to have been durable up to here.
         let durable = if is_newest { superblock.as_ref().map_or(0, |superblock| superblock.pos) } else { end };
         let mut scanner = Scanner::new(&*c.file, salt, start, end, Some(header.chain()));
         let (mut synced, mut bad) = (0, Vec::new());
@@ -257,7 +258,7 @@ impl Recovery<'_> {
             if is_newest && self.replay.is_lost() && scanner.pos() >= durable {
                 let Some(known) = superblock.take() else {
                     let detail =
-                        "durable frames are lost, and with them perhaps votes: no copy tells the groups' states";
+                        "durable frames are lost, possibly with votes, and no superblock holds the groups' states";
                     return Err(damage(&c.path, scanner.pos(), detail));
                 };
                 self.replay.resume(known.snapshot);
@@ -271,7 +272,7 @@ impl Recovery<'_> {
             if let Found::Frame(read, _) | Found::BadPayload(read) = &found {
                 synced = synced.max(read.synced);
             }
-            // An older file that was cut short right behind a frame ends here, and has not ended so.
+            // An older file that was truncated right after a frame seems to end here, but that is damage too.
             let was_durable = pos < durable || !is_newest;
             if !was_durable && self.is_tail(c, file, pos..scanner.pos(), &found)? {
                 self.report.bytes += scanner.read_bytes();
@@ -288,7 +289,7 @@ impl Recovery<'_> {
                     let mut behind = Search::new(&*c.file, salt, pos + ALIGN as u64, durable);
                     let next = behind.next_since(synced).map_err(OpenError::io("read", &c.path))?;
                     if next.is_none() && !is_newest {
-                        return Ok(None); // the next file tells how this one ended
+                        return Ok(None); // the next file's snapshot has the resulting state
                     }
                     self.report.bytes += scanner.read_bytes();
                     scanner = Scanner::new(&*c.file, salt, next.unwrap_or(durable), end, None);
@@ -304,7 +305,7 @@ impl Recovery<'_> {
         }
     }
 
-    /// Whether the journal ends with what was found in `span`, which is not known to have been durable.
+    /// Whether the journal ends at `span`, which is not known to have been durable.
     fn is_tail(
         &mut self,
         c: &Candidate,
@@ -314,7 +315,8 @@ impl Recovery<'_> {
     ) -> Result<bool, OpenError> {
         let behind = match found {
             Found::Frame(..) => return Ok(false),
-            // Perhaps it was damaged before. The file that it comes from is kept until later frames prove this one.
+            // The entry may have been damaged before its relocation. Its old file is kept until later frames confirm
+            // this one.
             Found::BadPayload(read) if read.head.kind == Kind::Relocated => return Ok(false),
             Found::BadPayload(read) if payload_has_bit_rot(c, span.start, read)? => return Ok(false),
             Found::BadPayload(_) => span.end,
@@ -323,13 +325,13 @@ impl Recovery<'_> {
         self.is_torn(c, &file.salt(), span.start, behind, file.bytes)
     }
 
-    /// Replays what was found at `pos`; says what kind of frame it was.
+    /// Replays the frame found at `pos` and returns its kind.
     fn take(&mut self, c: &Candidate, file: &JournalFile, pos: u64, found: Found) -> Result<Kind, OpenError> {
         let (read, payload) = match found {
             Found::Frame(read, payload) => (read, Some(payload)),
             Found::BadPayload(read) if read.head.kind == Kind::Retired => (read, self.small_payload(c, pos, &read)?),
             Found::BadPayload(read) => (read, None),
-            Found::Bad => return Err(damage(&c.path, pos, "no valid frame where durable ones must follow")),
+            Found::Bad => return Err(damage(&c.path, pos, "a durable frame is missing or invalid")),
         };
         let applied = self.replay.frame(file.generation, pos, &read, payload.as_deref());
         applied.map_err(|detail| damage(&c.path, pos, detail))?;
@@ -343,15 +345,15 @@ impl Recovery<'_> {
         Ok(read.head.kind)
     }
 
-    /// Puts the right bytes where one is wrong.
+    /// Writes corrected bytes back to the file.
     fn write_back(&mut self, c: &Candidate, pos: u64, bytes: &[u8]) -> Result<(), OpenError> {
-        tracing::warn!(file = %c.path.display(), pos, "one byte had rotted; its checksum proves what it was");
+        tracing::warn!(file = %c.path.display(), pos, "corrected one damaged byte in the journal by its checksum");
         self.report.corrected += 1;
         let written = c.file.write_at(&[io::IoSlice::new(bytes)], pos).and_then(|()| c.file.sync_data());
         written.map_err(OpenError::io("write", &c.path))
     }
 
-    /// A segment's end is a few numbers: what they say is checked again when the segment is read.
+    /// Corrects one wrong byte in a Retired frame's payload. The values are checked again when the segment is read.
     fn small_payload(&mut self, c: &Candidate, pos: u64, read: &DecodedHeader) -> Result<Option<Bytes>, OpenError> {
         let right = correct_short(&payload_of(c, pos, read)?, read.head.payload_crc);
         if let Some(right) = &right {
@@ -365,13 +367,13 @@ impl Recovery<'_> {
         self.report.damaged.push(DamagedEntry { group: head.group, term: head.term, index: head.index, place });
     }
 
-    /// True when nothing proves that `pos` was ever durable. Keeps a torn tail aside.
+    /// Whether nothing proves that `pos` was ever durable. If so, saves and reports the torn tail.
     fn is_torn(&mut self, c: &Candidate, salt: &FileSalt, pos: u64, from: u64, end: u64) -> Result<bool, OpenError> {
         let behind = probe_after(&*c.file, salt, pos, from, end).map_err(OpenError::io("read", &c.path))?;
         if behind.proof && !planted(Bug::CutAtDamage) {
             return Ok(false);
         }
-        // What the disk does not give back may have been acknowledged, and it may still give it back another time.
+        // An unreadable block is an error here: it may hold acknowledged data, and a later read may succeed.
         let mut frame = vec![0; (from.max(pos + HEADER as u64).min(end) - pos) as usize];
         let read = c.file.read_at(&mut frame, pos).map_err(OpenError::io("read", &c.path))?;
         let begun = read >= 16 && u32_at(&frame, 8) == salt.tag();

@@ -1,13 +1,13 @@
-//! From frames to groups: the pure half of recovery.
+//! Replays frames into group states. This is the part of recovery that does no I/O.
 //!
-//! Frames of all files come in the order in which they were written. The hard state is accumulated and compared with
-//! the snapshot at the head of each further file: where they differ, something was lost in between. Entries may come out
-//! of order, since an old one is carried to the journal's head when its file is recycled.
+//! Frames arrive in write order. The accumulated hard state is compared with the snapshot at the start of each file; a
+//! difference means that frames were lost in between. Entries may arrive out of index order, because old entries are
+//! relocated when their file is recycled.
 //!
-//! Where frames are lost, the state is not known until a snapshot tells it again, and neither is what a lost truncation has
-//! dropped. So of the entries from before the loss only those are kept that were committed then, or have the term of the
-//! log's last entry: the leader of that term had them in its log. All others are as lost as those that are in no file, and
-//! have to come from other replicas. A log never gets shorter by it.
+//! After lost frames the state is unknown until the next snapshot, and a lost truncation may have dropped any
+//! uncommitted entry. So an entry from before the loss is kept only if it was committed then, or has the term of the
+//! log's last entry (whose leader had it in its log). All other entries count as lost and must come from other
+//! replicas. A log never gets shorter this way.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
 
@@ -18,11 +18,11 @@ use crate::group::state::GroupState;
 use crate::hard_state::{HardState, Snapshot};
 use crate::types::{GroupId, Position};
 
-/// Where one group's entries stand.
+/// The entries of one group found so far.
 #[derive(Debug, Default)]
 struct GroupReplay {
     entries: EntryIndex,
-    /// From before the last loss: perhaps dropped in it.
+    /// Entries from before the last loss, which a lost truncation may have dropped.
     suspect: EntryIndex,
     damaged: BTreeSet<u64>,
 }
@@ -30,8 +30,8 @@ struct GroupReplay {
 impl GroupReplay {
     fn set(&mut self, index: u64, slot: Slot, kind: Kind, damaged: bool) {
         if let Some(known) = self.entries.get(index).filter(|_| kind == Kind::Relocated) {
-            // Truncated and replaced while it was being carried; or an intact copy is there already, and what was damaged was
-            // carried behind it.
+            // Ignore the relocated entry if it was truncated and replaced meanwhile, or if it is damaged and an intact
+            // copy is already known.
             if known.term != slot.term || (damaged && !self.damaged.contains(&index)) {
                 return;
             }
@@ -50,14 +50,15 @@ impl GroupReplay {
         self.damaged = self.damaged.split_off(&first);
     }
 
-    /// What was lost may have dropped any of these.
+    /// Marks all entries as suspect: the lost frames may have dropped any of them.
     fn mark_suspect(&mut self) {
         for (index, slot) in std::mem::take(&mut self.entries).iter() {
             self.suspect.set(index, *slot);
         }
     }
 
-    /// The state is known again: `hard`, and before the loss everything up to `committed` was.
+    /// Resolves the suspect entries once the state `hard` is known again. `committed` is the commit index before the
+    /// loss.
     fn resume(&mut self, committed: Option<u64>, hard: &HardState) {
         for (index, slot) in std::mem::take(&mut self.suspect).iter() {
             let is_kept = Some(index) <= committed || slot.term == hard.last_term;
@@ -71,20 +72,21 @@ impl GroupReplay {
     }
 }
 
-/// See the module.
+/// The state of a journal replay.
 #[derive(Debug, Default)]
 pub(crate) struct Replay {
     state: Option<Snapshot>,
-    /// Frames are lost, and this was the state before.
+    /// The state before the loss, while frames are lost.
     lost: Option<Snapshot>,
     runs: HashMap<GroupId, GroupReplay>,
-    /// The highest count of openings seen.
+    /// The highest open count seen.
     pub(crate) opened: u64,
     pub(crate) frames: u64,
 }
 
 impl Replay {
-    /// A file begins; `None` when its snapshot cannot be read. False when it does not follow on the file before.
+    /// Starts a file; `snapshot` is `None` if it is unreadable. Returns false if the file does not continue the
+    /// previous one.
     pub(crate) fn begin_file(&mut self, snapshot: Option<Snapshot>) -> bool {
         let follows = match (&self.state, &snapshot) {
             (Some(state), Some(snapshot)) => state == snapshot,
@@ -103,19 +105,19 @@ impl Replay {
         follows
     }
 
-    /// Frames that should follow can't be read: until [`Replay::settle`] the state is not known.
+    /// Records that frames are unreadable. The state is unknown until [`Replay::resume`].
     pub(crate) fn begin_loss(&mut self) {
         self.runs.values_mut().for_each(GroupReplay::mark_suspect);
         let before = self.state.take().unwrap_or_default();
         self.lost.get_or_insert(before);
     }
 
-    /// True while the state is not known.
+    /// Whether the state is unknown.
     pub(crate) fn is_lost(&self) -> bool {
         self.lost.is_some()
     }
 
-    /// This is the state here, whatever was lost before.
+    /// Continues from `snapshot` after a loss.
     pub(crate) fn resume(&mut self, snapshot: Snapshot) {
         let before = self.lost.take().unwrap_or_default();
         self.runs.retain(|id, run| {
@@ -127,7 +129,7 @@ impl Replay {
         self.state = Some(snapshot);
     }
 
-    /// One frame at `pos` of a file; the payload is `None` when it is damaged.
+    /// Replays the frame at `pos` of a file. `payload` is `None` if it is damaged.
     pub(crate) fn frame(
         &mut self,
         generation: u64,
@@ -138,7 +140,7 @@ impl Replay {
         let head = &read.head;
         let can_miss = matches!(head.kind, Kind::Entry | Kind::Relocated | Kind::Pad);
         if payload.is_none() && !can_miss && !self.is_lost() {
-            return Err(format!("a {:?} frame of group {} has lost its content", head.kind, head.group));
+            return Err(format!("a {:?} frame of group {} has a damaged payload", head.kind, head.group));
         }
         let hard = match self.is_lost() {
             true => None,
@@ -147,7 +149,9 @@ impl Replay {
                 let fits = state.apply(head, payload.unwrap_or_default());
                 let hard = state.groups.get(&head.group).copied().unwrap_or_default();
                 let fits = fits.filter(|()| hard.is_valid());
-                fits.ok_or_else(|| format!("{:?} {} of group {} does not follow", head.kind, head.index, head.group))?;
+                fits.ok_or_else(|| {
+                    format!("{:?} {} of group {} contradicts the log", head.kind, head.index, head.group)
+                })?;
                 Some(hard)
             }
         };
@@ -155,12 +159,12 @@ impl Replay {
         match head.kind {
             Kind::Entry | Kind::Relocated => {
                 if hard.is_some_and(|hard| !(hard.first..hard.next).contains(&head.index)) {
-                    return Ok(()); // carried, and purged since
+                    return Ok(()); // relocated, and purged since
                 }
                 let slot = Slot::new(generation, pos, (head.term, head.mark, head.time_ms), head.len);
                 let run = self.runs.entry(head.group).or_default();
                 if hard.is_none() && head.kind == Kind::Entry {
-                    run.keep(0, head.index); // it was the log's end
+                    run.keep(0, head.index); // a new entry is always the log's last
                 }
                 run.set(head.index, slot, head.kind, payload.is_none());
             }
@@ -184,8 +188,8 @@ impl Replay {
         Ok(())
     }
 
-    /// The groups as they were, and the state the journal's writer continues with. At most `lost_max` entries may be in no
-    /// file. Errors name the group and the first index that is nowhere.
+    /// Returns the recovered groups and the hard state with which the writer continues. Fails if more than `lost_max`
+    /// entries are lost, naming the group and its first lost index.
     pub(crate) fn finish(mut self, lost_max: u64) -> Result<(BTreeMap<GroupId, GroupState>, Snapshot), String> {
         let state = self.state.take().unwrap_or_default();
         let mut groups = BTreeMap::new();
@@ -198,7 +202,7 @@ impl Replay {
             lost_left = lost_left.checked_sub(hard.next - from - found).ok_or_else(|| {
                 let first = (from..hard.next).find(|index| run.entries.get(*index).is_none()).unwrap_or(from);
                 format!(
-                    "entry {first} of group {id} is in no file, nor are more behind it than the journal can have held"
+                    "entry {first} of group {id} is in no file, and more entries are missing than the journal could hold"
                 )
             })?;
             let (slots, unknown_term) = complete(&run.entries, from, hard, &mut run.damaged);
@@ -210,8 +214,8 @@ impl Replay {
     }
 }
 
-/// The slots of `from..hard.next`. Those that are in no file count as damaged; where their neighbours do not tell their term,
-/// they are returned.
+/// Builds the slots of `from..hard.next` and adds the lost entries to `damaged`. Also returns the lost entries whose
+/// term cannot be inferred from their neighbours.
 fn complete(
     entries: &EntryIndex,
     from: u64,
@@ -221,11 +225,11 @@ fn complete(
     let before = hard.segment.filter(|end| end.last.index + 1 == from).map(|end| end.last.term);
     let mut before = before.or(hard.purged.filter(|at| at.index + 1 == from).map(|at| at.term));
     let (mut slots, mut unknown_term) = (VecDeque::new(), BTreeSet::new());
-    // Behind the last one stands what the state says of it.
+    // The hard state gives the bounds for lost entries at the log's end.
     let end = Slot::lost(hard.last_term, hard.last_mark, i64::MAX);
     for (index, slot) in entries.iter().map(|(index, slot)| (index, *slot)).chain([(hard.next, end)]) {
         for lost in from + slots.len() as u64..index {
-            // Its mark and time are at most these: a search must never pass over it.
+            // Use the next entry's mark and time as upper bounds, so that a search never skips a lost entry.
             slots.push_back(Slot::lost(slot.term, slot.mark, slot.time_ms));
             damaged.insert(lost);
             if before != Some(slot.term) && lost + 1 != hard.next {
@@ -240,7 +244,8 @@ fn complete(
     (slots, unknown_term)
 }
 
-/// Committed rides along lazily: segments and purges prove more than was noted, lost unsynced entries leave less.
+/// The effective committed position. It is recorded lazily, so segments and purges may prove a higher one, and the loss
+/// of unsynced entries may force a lower one.
 fn committed(hard: &HardState) -> Option<Position> {
     let proven = [hard.committed, hard.segment.map(|end| end.last), hard.purged];
     let proven = proven.into_iter().flatten().max_by_key(|at| at.index)?;
@@ -265,9 +270,9 @@ mod tests {
         }
     }
 
-    /// Mending and recycling write an entry again side by side: whichever frame is the later one, the intact copy counts.
+    /// Repair and retirement can relocate the same entry concurrently. The intact copy wins in either order.
     #[test]
-    fn a_damaged_copy_takes_no_intact_ones_place() {
+    fn a_damaged_copy_does_not_replace_an_intact_one() {
         let mut replay = Replay::default();
         assert!(replay.begin_file(Some(Snapshot::default())));
         replay.frame(1, 4096, &frame(Kind::Entry, 1, 1), None).unwrap();
@@ -278,16 +283,16 @@ mod tests {
         assert_eq!((inner.damaged.len(), inner.slots.get(1).map(|slot| (slot.tag, slot.pos()))), (0, Some((2, 4096))));
     }
 
-    /// A truncation is among the lost frames: what it dropped does not come back, in whatever order one looks at it.
+    /// The lost frames include a truncation. The entries that it dropped must not return.
     #[test]
-    fn what_was_cut_in_a_lost_stretch_stays_away() {
+    fn entries_truncated_by_a_lost_frame_do_not_return() {
         let mut replay = Replay::default();
         replay.begin_file(Some(Snapshot::default()));
         for index in 1..=5 {
             replay.frame(1, 4096 * index, &frame(Kind::Entry, index, 1), Some(&[])).unwrap();
         }
         replay.frame(1, 30_000, &frame(Kind::Committed, 2, 1), Some(&[])).unwrap();
-        replay.begin_loss(); // entries 3 to 5 were cut, and written anew in term 2
+        replay.begin_loss(); // entries 3 to 5 were truncated and replaced in term 2
         replay.frame(1, 40_000, &frame(Kind::Entry, 6, 2), Some(&[])).unwrap();
         let hard = HardState { started: true, first: 1, next: 7, last_term: 2, last_mark: 6, ..HardState::default() };
         assert!(!replay.begin_file(Some(Snapshot { groups: [(GroupId(1), hard)].into(), ..Snapshot::default() })));
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_allocated_by_an_index_that_is_only_declared() {
+    fn a_huge_index_allocates_no_memory() {
         let far = crate::types::INDEX_LIMIT - 5;
         let hard = HardState { started: true, next: far, ..HardState::default() };
         let snapshot = Snapshot { groups: [(GroupId(1), hard)].into(), ..Snapshot::default() };

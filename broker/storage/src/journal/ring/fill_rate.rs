@@ -1,12 +1,12 @@
-//! How fast the journal fills.
+//! Measures the journal's write rate.
 
 use std::time::{Duration, Instant};
 
-/// Below this the journal fills so slowly that each record's sync counts, and not their sum.
+/// Below this rate the journal is quiet: the latency of each sync matters more than throughput.
 const QUIET: u64 = 8 << 20;
-/// The rate is measured over so long.
+/// The measurement window.
 const WINDOW: Duration = Duration::from_millis(200);
-/// After so many windows without a write nothing is left of what was before.
+/// The earlier rate is discarded after this many windows without a write.
 const FORGOTTEN_AFTER: u32 = 8;
 
 /// Bytes per second.
@@ -14,11 +14,11 @@ pub(super) fn rate(bytes: u64, took: Duration) -> u64 {
     (bytes as f64 / took.as_secs_f64().max(1e-3)) as u64
 }
 
-/// Bytes per second that go into the journal: grows at once, falls slowly.
+/// Bytes per second written to the journal. The estimate rises immediately and decays slowly.
 #[derive(Debug, Default)]
 pub(super) struct FillRate {
     rate: u64,
-    /// Since when, and bytes written since then.
+    /// The start of the current window, and the bytes written in it.
     window: Option<(Instant, u64)>,
 }
 
@@ -57,7 +57,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_grows_at_once_and_falls_slowly_unless_nothing_comes() {
+    fn the_rate_rises_at_once_decays_slowly_and_resets_when_idle() {
         let (mut fill, mut now) = (FillRate::default(), Instant::now());
         assert!(fill.is_quiet());
         let mut pass = |fill: &mut FillRate, took: Duration, bytes: u64| {

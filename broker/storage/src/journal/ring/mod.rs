@@ -1,13 +1,14 @@
-//! The ring of journal files: which is written, which are full, which are free, and who may take the next one.
+//! The ring of journal files: the active file, the sealed files, the spares, and the policy for growing and recycling.
 //!
 //! ```text
 //!   spares ──take──▶ active ──full──▶ sealed (oldest first) ──retired──▶ spares
 //! ```
 //!
 //! Invariants:
-//! - the writer's normal lane never takes the last spare while anything is sealed, and does not write while there is
-//!   none: so emptying the oldest sealed file (whose uncommitted entries must be written again) always finds room;
-//! - generations grow by one with each use; sealed files are consecutive and end right below the active one.
+//! - The normal lane never takes the last spare while a file is sealed, and does not write while there is no spare. So
+//!   retiring the oldest file always finds space to relocate its uncommitted entries.
+//! - The generation grows by one with each use of a file. Sealed files are consecutive and end just below the active
+//!   one.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -25,20 +26,20 @@ use crate::options::LogOptions;
 mod fill_rate;
 mod state;
 
-/// Longest a single write is stretched.
+/// The longest time to which throttling stretches one write.
 const THROTTLE_MAX: Duration = Duration::from_millis(50);
 
-/// The writer takes one, and one must remain.
+/// Spares needed for a roll: the writer takes one, and one must remain.
 const SPARES_TO_ROLL: usize = 2;
-/// How much more time than emptying one file takes there should be until the next turn; less is pressing.
+/// Retirement is urgent when the next roll is less than this many retirement durations away.
 const ROLL_SLACK: u64 = 8;
-/// Bytes of a file emptied per second, as long as neither that nor zero-filling was ever measured.
+/// The assumed retirement rate in bytes per second, until retirement or zero-filling has been measured.
 const DEFAULT_RETIRE_RATE: u64 = 32 << 20;
-/// A ring of few files gets another one once this part of the active file is full: early enough to make it slowly.
+/// A small ring gets another file once `1 / GROW_AT_PART` of the active file is full, early enough to create it slowly.
 const GROW_AT_PART: u64 = 8;
-/// How long after the writer was held back there is no resting.
+/// How long maintenance stays unpaced after the writer was throttled.
 const URGENT_AFTER_THROTTLE: Duration = Duration::from_secs(1);
-/// One is written, one is emptied, two wait: with fewer files the ring stops at each turn.
+/// One active file, one being retired and two spares. With fewer files the writer stalls at each roll.
 const FILES_TO_ROLL: usize = 4;
 
 /// What the ring needs next.
@@ -47,21 +48,21 @@ pub(crate) enum Need {
     Nothing,
     /// A new file.
     File,
-    /// The oldest sealed file emptied.
+    /// Retirement of the oldest sealed file.
     Retire(Arc<JournalFile>),
 }
 
-/// See the module.
+/// The journal's files, shared by the writer and maintenance.
 #[derive(Debug, Default)]
 pub(crate) struct Ring {
     state: Mutex<State>,
-    /// Signalled when the background has something to do.
+    /// Notified when maintenance has work.
     pub(crate) wanted: Condvar,
     /// How far the active file is filled.
     fill: AtomicU64,
-    /// Bytes of journal files emptied per second of work, the last time; 0 when it never was done.
+    /// The recent retirement rate, in bytes of journal per second of work; 0 until measured.
     emptied_per_second: AtomicU64,
-    /// Bytes of zeros written per second into the last new file; 0 when there was none.
+    /// The zero-filling rate of the last new file, in bytes per second; 0 until measured.
     zeroed_per_second: AtomicU64,
 }
 
@@ -71,7 +72,7 @@ impl Ring {
         Ring { state: Mutex::new(state), ..Ring::default() }
     }
 
-    /// Goes on with a file that an earlier run has filled up to `fill`, which is no traffic of this one.
+    /// Continues in a file that an earlier run filled up to `fill`. Those bytes do not count towards the fill rate.
     pub(crate) fn set_active(&self, file: Arc<JournalFile>, fill: u64) {
         self.state.lock().active = Some(file);
         self.fill.store(fill, Ordering::Relaxed);
@@ -90,7 +91,7 @@ impl Ring {
         None
     }
 
-    /// True when the normal lane may write into the active file.
+    /// Whether the normal lane may write to the active file.
     pub(crate) fn is_open(&self) -> bool {
         let mut state = self.state.lock();
         let open = !state.spares.is_empty() || state.sealed.is_empty();
@@ -101,15 +102,15 @@ impl Ring {
         open
     }
 
-    /// Whether the active file should be left before it is full: single records wait for their syncs, and in a file that is
-    /// there those take less time.
+    /// Whether to roll before the active file is full. In a quiet journal sync latency matters, and syncs are faster in
+    /// a zero-filled spare than in a preallocated file.
     pub(crate) fn should_roll_early(&self) -> bool {
         let state = self.state.lock();
         let is_unfilled = state.active.as_ref().is_some_and(|file| !file.is_filled());
         is_unfilled && state.fill_rate.is_quiet() && state.spares.len() > 1 && state.spares.iter().any(Spare::is_filled)
     }
 
-    /// Nothing more comes into the active file; `next` takes its place.
+    /// Seals the active file and makes `next` active.
     pub(crate) fn rolled(&self, next: Arc<JournalFile>) {
         let mut state = self.state.lock();
         let fill = self.fill.swap(0, Ordering::Relaxed);
@@ -121,7 +122,7 @@ impl Ring {
         self.wanted.notify_all();
     }
 
-    /// How far the active file is filled, in bytes. Without a time the ring takes itself for quiet.
+    /// Records how far the active file is filled. Without `now`, no rate is measured and the ring counts as quiet.
     pub(crate) fn set_fill(&self, bytes: u64, now: Option<Instant>) {
         let before = self.fill.swap(bytes, Ordering::Relaxed);
         let mut state = self.state.lock();
@@ -136,13 +137,13 @@ impl Ring {
         }
     }
 
-    /// The file of a generation, by its low half.
+    /// The file whose generation has the low half `tag`.
     pub(crate) fn find(&self, tag: u32) -> Option<Arc<JournalFile>> {
         let state = self.state.lock();
         state.active.iter().chain(&state.sealed).find(|file| file.generation as u32 == tag).cloned()
     }
 
-    /// The next file to be emptied.
+    /// The next file to retire.
     pub(crate) fn oldest_sealed(&self) -> Option<Arc<JournalFile>> {
         self.state.lock().sealed.front().cloned()
     }
@@ -153,9 +154,11 @@ impl Ring {
         state.sealed.front().or(state.active.as_ref()).map(|file| file.generation)
     }
 
-    /// The oldest sealed file is empty: it becomes a spare, if it is of the size that files should have now. Better another one
-    /// than none; but in one below the `usual` size, from before a change of that, the largest entry may have no room. Heard
-    /// twice when emptying it was tried again while the first word of it still waited for room.
+    /// Turns the retired oldest file into a spare if it has the size now wanted. A file of another size is kept if the
+    /// ring needs it, unless it is below `usual` (from an earlier configuration), where the largest entry might not
+    /// fit.
+    ///
+    /// Idempotent: a retirement may be retried while its first Freed frame still waits for space.
     pub(crate) fn freed(&self, generation: u64, usual: u64) {
         let mut state = self.state.lock();
         if state.sealed.front().is_none_or(|oldest| oldest.generation != generation) {
@@ -175,8 +178,9 @@ impl Ring {
         state.put(spare);
     }
 
-    /// New files should be so many times as large as usual, if the disk `has_room` for them; returns their size. The first two
-    /// come before others are emptied, if there may be more files, or the ring would go on with what it has.
+    /// Sets the size of new files to `size_factor` times `usual`, if the disk `has_space`, and returns the resulting
+    /// size. After an increase, two new files are created before more are retired (if `files_max` allows). Otherwise
+    /// the ring would keep recycling its small files.
     pub(crate) fn set_size_factor(&self, size_factor: u64, usual: u64, has_space: impl Fn(u64) -> bool) -> u64 {
         let mut state = self.state.lock();
         if size_factor > state.size_factor.max(1) {
@@ -191,23 +195,23 @@ impl Ring {
         self.state.lock().file_bytes(usual)
     }
 
-    /// No larger files can be had: those of the usual size go on being used. For now, or for good.
+    /// Falls back to files of the usual size, for now or permanently.
     pub(crate) fn disable_large_files(&self, permanently: bool) {
         let mut state = self.state.lock();
         state.is_disk_tight = true;
         state.cannot_preallocate |= permanently;
     }
 
-    /// Whether a new file may be one that the disk has only set aside: the first time it is written, a sync costs more. But to fill
-    /// it with zeros costs as much as what a segment has saved, or as there is time for.
+    /// Whether a new file should only be preallocated. Its first syncs then cost more. But zero-filling would cost as
+    /// much as promotion saved, or more time than is available.
     pub(crate) fn defers_zero_fill(&self) -> bool {
         let owes_files =
             |state: &State| (state.replacements_due > 0 || state.size_factor > 1) && !state.fill_rate.is_quiet();
         owes_files(&self.state.lock()) || self.is_urgent()
     }
 
-    /// A free file that is to be filled, as there is time: single records would wait for it. It comes back with
-    /// [`Ring::filled`], soon if the ring gets in a hurry.
+    /// Takes a preallocated spare for zero-filling while the journal is quiet, to lower later sync latency. Return it
+    /// with [`Ring::return_spare`], promptly if the ring becomes urgent.
     pub(crate) fn take_unfilled(&self, usual: u64) -> Option<Spare> {
         let mut state = self.state.lock();
         let unfilled = state.unfilled(usual);
@@ -216,49 +220,49 @@ impl Ring {
         taken
     }
 
-    /// What [`Ring::take_unfilled`] gave, filled or not.
+    /// Returns a spare from [`Ring::take_unfilled`], filled or not.
     pub(crate) fn return_spare(&self, spare: Spare) {
         let mut state = self.state.lock();
         state.being_filled -= 1;
         state.put(spare);
     }
 
-    /// A new file is ready.
+    /// Adds a newly created file.
     pub(crate) fn added(&self, spare: Spare) {
         let mut state = self.state.lock();
         state.replacements_due = state.replacements_due.saturating_sub(1);
-        // The next turn is to show whether yet another one is needed.
+        // Let the next retirement show whether yet another file is needed.
         state.futile_retirements = state.futile_retirements.min(state.sealed.len());
         state.put(spare);
     }
 
-    /// The number of a file that is about to be created.
+    /// Allocates the slot number of a new file.
     pub(crate) fn new_slot(&self) -> u32 {
         let mut state = self.state.lock();
         state.next_slot += 1;
         state.next_slot - 1
     }
 
-    /// Files in all.
+    /// The total number of files.
     pub(crate) fn len(&self) -> usize {
         self.state.lock().files()
     }
 
-    /// True when the writer waits, or the next turn would leave the ring without a spare.
+    /// Whether the writer is waiting, or the active file is half full and the next roll would leave no spare.
     pub(crate) fn is_under_pressure(&self) -> bool {
         let state = self.state.lock();
         let filling = state.active.as_ref().is_some_and(|f| self.fill.load(Ordering::Relaxed) > f.bytes / 2);
         state.waiting || (filling && state.spares.len() + state.being_filled < SPARES_TO_ROLL)
     }
 
-    /// True when the next turn would leave the ring without a spare, however far off that is.
+    /// Whether the next roll, however distant, would leave no spare.
     pub(crate) fn is_short_of_spares(&self) -> bool {
         let state = self.state.lock();
         state.spares.len() + state.being_filled < SPARES_TO_ROLL
     }
 
-    /// True when it is pressed and has no time to lose: no resting then. At the rate it goes there is not much more
-    /// time until the next turn than making room for it takes, or the writer is held back already.
+    /// Whether maintenance must run unpaced. That is so when the ring is under pressure, and either the writer is
+    /// already throttled or the next roll is due in little more time than freeing a file takes.
     pub(crate) fn is_urgent(&self) -> bool {
         if !self.is_under_pressure() {
             return false;
@@ -277,19 +281,19 @@ impl Ring {
             < u128::from(ROLL_SLACK) * u128::from(active.bytes) * u128::from(state.fill_rate.get())
     }
 
-    /// The writer was made to write more slowly than it could: see [`Ring::fair_time`].
+    /// Records that the writer was throttled. See [`Ring::throttle_time`].
     pub(crate) fn note_throttled(&self) {
         self.state.lock().throttled_at = Some(Instant::now());
     }
 
-    /// True when a new file should be made before anything else.
+    /// Whether a new file should be created before any other work.
     pub(crate) fn needs_file_now(&self, options: &LogOptions) -> bool {
         self.is_under_pressure() && matches!(self.need(options), Need::File)
     }
 
-    /// See [`Need`]. Emptying a file and zero-filling a new one cost about the same disk time, so a ring that is short of
-    /// files rather empties, unless that is much slower (many groups, or nothing committed); what it lacked it gets
-    /// when there is time.
+    /// Decides the next maintenance task for the ring. Retiring a file and zero-filling a new one cost about the same
+    /// disk time, so a ring that is short of files prefers to retire, unless retiring is much slower (many groups, or
+    /// nothing committed). It adds the files that it lacked once the pressure is over.
     pub(crate) fn need(&self, options: &LogOptions) -> Need {
         let under_pressure = self.is_under_pressure();
         let emptied = self.emptied_per_second.load(Ordering::Relaxed);
@@ -320,12 +324,12 @@ impl Ring {
         }
     }
 
-    /// Whether the normal lane has written a part of an append, and has no room for the rest.
+    /// Records whether the normal lane has written part of an append and has no space for the rest.
     pub(crate) fn set_partial_append(&self, has_partial_append: bool) {
         self.state.lock().has_partial_append = has_partial_append;
     }
 
-    /// A file was emptied: whether that gave room, or most of what was in it had to be written again.
+    /// Records whether a retirement freed space or had to relocate most of the file.
     pub(crate) fn note_retired(&self, freed_space: bool) {
         let mut state = self.state.lock();
         state.futile_retirements = if freed_space { 0 } else { state.futile_retirements + 1 };
@@ -334,21 +338,21 @@ impl Ring {
         }
     }
 
-    /// So many bytes of a file were emptied, in so much time of work. What was emptied before counts half as much each time: one
-    /// file may take others along.
+    /// Records that retiring `bytes` took `took` of work. Earlier samples decay by half each time, which smooths
+    /// retirements that also cover later files.
     pub(crate) fn note_emptied(&self, bytes: u64, took: Duration) {
         let (all, time) = &mut self.state.lock().emptied;
         (*all, *time) = (*all / 2 + bytes, *time / 2 + took);
         self.emptied_per_second.store(rate(*all, *time), Ordering::Relaxed);
     }
 
-    /// A new file was zero-filled.
+    /// Records the time taken to zero-fill a new file.
     pub(crate) fn note_zeroed(&self, bytes: u64, took: Duration) {
         self.zeroed_per_second.store(rate(bytes, took), Ordering::Relaxed);
     }
 
-    /// How long writing `bytes` should take so that the ring does not run dry: nothing while the next turn is safe,
-    /// then as long as emptying them takes. A writer that slows down in time never has to stop.
+    /// How long writing `bytes` should take so that the ring does not run out of spares: zero while the next roll is
+    /// safe, otherwise about the time to retire those bytes. A writer that slows down early never has to stall.
     pub(crate) fn throttle_time(&self, bytes: u64) -> Duration {
         let rate = self.emptied_per_second.load(Ordering::Relaxed);
         let spares = self.state.lock().spares.len();
@@ -359,12 +363,12 @@ impl Ring {
         Duration::from_secs_f64(bytes as f64 / (rate as f64 * share)).min(THROTTLE_MAX)
     }
 
-    /// Bytes per second that go into the journal.
+    /// Bytes per second written to the journal.
     pub(crate) fn fill_rate(&self) -> u64 {
         self.state.lock().fill_rate.get()
     }
 
-    /// Sleeps for `rest`, or until the ring is hurried or stops.
+    /// Sleeps for `duration`, or until the writer waits for a file or the ring is stopped.
     pub(crate) fn sleep(&self, duration: Duration) {
         let until = Instant::now() + duration;
         loop {
@@ -375,19 +379,19 @@ impl Ring {
         }
     }
 
-    /// Sleeps until something may be needed, at most `wait`.
+    /// Sleeps until maintenance may have work, at most for `wait`.
     pub(crate) fn wait(&self, wait: Duration) {
         let mut state = self.state.lock();
         self.wanted.wait_for(&mut state, wait);
     }
 
-    /// Wakes whoever sleeps in [`Ring::wait`].
+    /// Wakes the thread that sleeps in [`Ring::wait`].
     pub(crate) fn wake(&self) {
         let _held = self.state.lock();
         self.wanted.notify_all();
     }
 
-    /// The background is to end.
+    /// Tells the maintenance thread to exit.
     pub(crate) fn stop(&self) {
         self.state.lock().stopping = true;
         self.wanted.notify_all();
@@ -402,14 +406,14 @@ impl Ring {
         self.state.lock().waiting
     }
 
-    /// A file to be removed: one of another size, or a spare when there are more files than there should be.
+    /// Takes a file to delete: one that cannot be reused, or a spare if the ring is too large.
     pub(crate) fn shrink(&self, options: &LogOptions) -> Option<Spare> {
         let mut state = self.state.lock();
         if let Some(to_delete) = state.to_delete.pop() {
             return Some(to_delete);
         }
         if state.is_oversized(options) && state.spares.len() > state.spares_wanted(options) {
-            state.files_wanted = 0; // or the next step would make it again
+            state.files_wanted = 0; // or the next step would create it again
             return state.spares.pop_back();
         }
         None
@@ -425,7 +429,7 @@ impl Ring {
         self.state.lock().sealed.iter().take(count).any(|file| file.generation as u32 == tag)
     }
 
-    /// True when every entry of the file at `tag` is out of the writer's reach: it is sealed.
+    /// Whether the file `tag` is sealed, so that the writer adds nothing to it.
     pub(crate) fn is_sealed(&self, tag: u32) -> bool {
         self.state.lock().sealed.iter().any(|file| file.generation as u32 == tag)
     }
@@ -433,7 +437,7 @@ impl Ring {
 
 #[cfg(test)]
 impl Ring {
-    /// As if much had been written lately: without a clock nothing else says so.
+    /// Sets a high fill rate, which tests cannot otherwise get without a clock.
     pub(crate) fn simulate_load(&self) {
         self.state.lock().fill_rate = fill_rate::FillRate::of(100 << 20);
     }

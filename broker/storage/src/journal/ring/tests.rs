@@ -1,4 +1,4 @@
-//! The ring by itself: when it grows, which file it gives, and what it forgets.
+//! Tests of the ring's policy: when it grows, which spare it hands out, and which files it deletes.
 
 use std::path::Path;
 
@@ -19,7 +19,7 @@ fn file(vfs: &SimVfs, slot: u32, generation: u64, bytes: u64) -> Arc<JournalFile
     journal_file(&file, slot, generation, bytes)
 }
 
-/// A small ring that fills slowly grows early and without haste; a guess that was too low made it hurry.
+/// A small ring that fills slowly grows early and at a slow pace.
 #[test]
 fn a_small_ring_grows_early_and_slowly() {
     let vfs = SimVfs::new();
@@ -35,14 +35,14 @@ fn a_small_ring_grows_early_and_slowly() {
     ring.fill.store(bytes / GROW_AT_PART, Ordering::Relaxed);
     assert!(matches!(ring.need(&options), Need::File));
     assert!(!ring.is_urgent());
-    // Four seconds are left, and a file takes a fifth of one.
+    // The next roll is four seconds away, and freeing a file takes 0.2 seconds.
     ring.fill.store(bytes / 2 + 1, Ordering::Relaxed);
     assert!(ring.is_under_pressure() && !ring.is_urgent());
     ring.fill.store(bytes / 16 * 15, Ordering::Relaxed);
     assert!(ring.is_urgent());
 }
 
-/// Hundreds of groups write: what each has in a file must be worth a segment.
+/// When hundreds of groups write, each group's share of a file must be large enough for a segment.
 #[test]
 fn a_busy_ring_gets_files_that_suit_many_groups() {
     let vfs = SimVfs::new();
@@ -58,13 +58,13 @@ fn a_busy_ring_gets_files_that_suit_many_groups() {
         "quiet rings fill files with zeros, and read them at each start"
     );
     ring.simulate_load();
-    assert_eq!(ring.set_size_factor(4, usual, |bytes| bytes < 4 * usual), usual, "the disk has no room");
+    assert_eq!(ring.set_size_factor(4, usual, |bytes| bytes < 4 * usual), usual, "the disk has no space");
     assert_eq!(ring.set_size_factor(4, usual, |_| true), 4 * usual);
     assert!(ring.defers_zero_fill() && ring.file_bytes(usual) == 4 * usual);
     assert!(matches!(ring.need(&options), Need::File));
     ring.added(spare(6, 4 * usual));
 
-    // Those of the usual size go, unless they are all there is.
+    // Files of the usual size are deleted, unless there is no other spare.
     ring.freed(0, usual);
     assert_eq!(ring.shrink(&options).map(|spare| spare.slot), Some(0));
     while ring.take_spare(true).is_some() {}
@@ -75,9 +75,10 @@ fn a_busy_ring_gets_files_that_suit_many_groups() {
     assert_eq!(ring.file_bytes(usual), usual);
 }
 
-/// Each start reads what the ring has: once the many groups are quiet, the large files go, and no new ones come and go for ever.
+/// Every startup reads the whole ring. So a quiet ring deletes its enlarged files, and does not keep creating and
+/// deleting files afterwards.
 #[test]
-fn large_files_go_when_it_is_quiet() {
+fn a_quiet_ring_deletes_enlarged_files() {
     let vfs = SimVfs::new();
     vfs.create_dir_all(Path::new("/j")).unwrap();
     let (usual, options) = (32 << 20, LogOptions { files_max: 8, ..LogOptions::default() });
@@ -89,12 +90,12 @@ fn large_files_go_when_it_is_quiet() {
     let mut steps = 0;
     loop {
         steps += 1;
-        assert!(steps < 20, "it goes on and on");
+        assert!(steps < 20, "the ring never settles");
         match ring.need(&options) {
             Need::Retire(oldest) => ring.freed(oldest.generation, usual),
             Need::File => ring.added(Spare { filled_to: usual, ..spare(ring.new_slot(), usual) }),
             Need::Nothing => match ring.take_unfilled(usual) {
-                Some(spare) => ring.return_spare(Spare { bytes: usual, filled_to: usual, ..spare }), // as upkeep does
+                Some(spare) => ring.return_spare(Spare { bytes: usual, filled_to: usual, ..spare }), // as maintenance does
                 None if ring.shrink(&options).is_some() => {}
                 None => break,
             },
@@ -102,10 +103,10 @@ fn large_files_go_when_it_is_quiet() {
     }
     let state = ring.state.lock();
     let spares: Vec<u64> = state.spares.iter().map(|spare| spare.bytes / usual).collect();
-    assert_eq!((state.sealed.len(), spares), (0, vec![4, 1]), "all of the active file may have to be written again");
+    assert_eq!((state.sealed.len(), spares), (0, vec![4, 1]), "the whole active file may need relocation");
 }
 
-/// Under load the filled file stays for when single records wait for their syncs, and is taken then, before its time.
+/// Under load the zero-filled spare is saved. Once the journal is quiet, the writer rolls to it early.
 #[test]
 fn a_filled_file_is_kept_for_quiet_times() {
     let vfs = SimVfs::new();
@@ -118,19 +119,19 @@ fn a_filled_file_is_kept_for_quiet_times() {
     ring.set_active(unfilled, bytes / 2);
     ring.state.lock().fill_rate = FillRate::of(100 << 20);
     assert!(!ring.should_roll_early());
-    let taken = ring.take_spare(false).expect("two are there");
+    let taken = ring.take_spare(false).expect("there are two spares");
     assert_eq!((taken.slot, taken.is_filled()), (2, false));
     ring.added(taken);
 
     ring.state.lock().fill_rate = FillRate::of(1 << 20);
     assert!(ring.should_roll_early());
-    let taken = ring.take_spare(false).expect("two are there");
+    let taken = ring.take_spare(false).expect("there are two spares");
     assert_eq!((taken.slot, taken.is_filled()), (1, true));
     ring.rolled(file(&vfs, 1, 2, bytes));
     assert!(!ring.should_roll_early());
     ring.freed(1, bytes);
 
-    // The rest of them is filled, without a moment in which they do not count.
+    // The other spares are zero-filled, and count as part of the ring throughout.
     for filled_to in [0, bytes / 2] {
         let spare = ring.take_unfilled(bytes).expect("one is left");
         assert_eq!((spare.filled_to, ring.len()), (filled_to, 3));
@@ -139,9 +140,9 @@ fn a_filled_file_is_kept_for_quiet_times() {
     assert!(ring.take_unfilled(bytes).is_none());
 }
 
-/// It stayed as large as one moment had made it, as nothing was emptied while there were free files enough.
+/// A ring that grew beyond `files_max` retires files to shrink, even though it has enough spares.
 #[test]
-fn a_ring_that_has_borrowed_files_gives_them_back() {
+fn an_oversized_ring_shrinks() {
     let vfs = SimVfs::new();
     vfs.create_dir_all(Path::new("/j")).unwrap();
     let (bytes, options) = (32 << 20, LogOptions { files_max: 6, ..LogOptions::default() });
@@ -159,7 +160,7 @@ fn a_ring_that_has_borrowed_files_gives_them_back() {
         emptied += 1;
     }
     assert!(emptied < 8 && matches!(ring.need(&options), Need::Nothing));
-    // What has to be written again gives nothing back.
+    // A retirement that relocates its entries does not shrink the ring.
     let ring =
         Ring::new((0..7).map(|slot| file(&vfs, slot, slot.into(), bytes)).collect(), [spare(8), spare(9)].into(), 10);
     assert!(matches!(ring.need(&options), Need::Retire(_)));
@@ -167,9 +168,9 @@ fn a_ring_that_has_borrowed_files_gives_them_back() {
     assert!(matches!(ring.need(&options), Need::Nothing));
 }
 
-/// A full disk can end the wait for a Freed frame that is queued already; the next attempt queues another.
+/// A full disk can abort the wait for a queued Freed frame. The next attempt then queues a second one.
 #[test]
-fn a_file_that_is_given_free_twice_frees_no_other() {
+fn freeing_a_file_twice_frees_no_other() {
     let vfs = SimVfs::new();
     vfs.create_dir_all(Path::new("/j")).unwrap();
     let file = vfs.open(Path::new("/j/0000.journal"), Open::Fresh).unwrap();
