@@ -81,7 +81,7 @@ impl SegmentEnd {
         })
     }
 
-    /// Of a segment without entries.
+    /// The end of a segment without entries.
     pub(crate) fn empty(first: u64) -> SegmentEnd {
         let (last, mark, first_mark, chain) = Default::default();
         SegmentEnd {
@@ -96,7 +96,7 @@ impl SegmentEnd {
         }
     }
 
-    /// The end behind one more entry, and the header of that entry's frame.
+    /// Advances the end by one entry and returns that entry's encoded frame header.
     pub(crate) fn extend(&mut self, head: &FrameHeader, salt: &FileSalt) -> [u8; HEADER] {
         let bytes = FrameHeader { kind: Kind::Entry, ..*head }.encode(salt, self.bytes, self.chain, 0);
         (self.chain, self.bytes) = (crc_of(&bytes), self.bytes + head.size());

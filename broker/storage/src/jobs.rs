@@ -1,4 +1,4 @@
-//! Work items that other parts of the engine queue for the maintenance thread. Data only: [`crate::maintenance`] runs them.
+//! Work items queued for the maintenance thread. This module holds only their data; [`crate::maintenance`] runs them.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::io;

@@ -142,7 +142,7 @@ impl GroupLog {
             let (group, committed) = (self.group.id, committed.index);
             return Err(AppendError::BelowCommitted { group, after: last, committed });
         }
-        let (freed, tail) = inner.cut(next);
+        let (freed, tail) = inner.truncate(next);
         self.core.cache.dropped(freed);
         inner.drops += 1;
         let pending = Pending::new(&self.group, Op::Truncate(last, tail), inner.epoch);
@@ -216,7 +216,8 @@ impl GroupLog {
         let Some(freed) = inner.purge(upto) else { return };
         self.core.cache.dropped(freed);
         inner.drops += 1;
-        let _ = self.enqueue(Pending::new(&self.group, Op::Purge(upto, was_durable), inner.epoch)); // a closed engine ignores the purge
+        // A closed engine ignores the purge.
+        let _ = self.enqueue(Pending::new(&self.group, Op::Purge(upto, was_durable), inner.epoch));
     }
 
     /// First and last entry, purge position, last mark.
@@ -233,7 +234,7 @@ impl GroupLog {
     /// Waits until entry `index` is durable. Cancel safe.
     ///
     /// # Errors
-    /// The entry is not in the log (any more), or the engine stopped.
+    /// The entry is not in the log, for example after a truncation, or the engine stopped.
     pub async fn wait_durable(&self, index: u64) -> io::Result<()> {
         loop {
             let changed = self.group.changed.notified();

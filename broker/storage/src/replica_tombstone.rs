@@ -5,7 +5,7 @@
 //! second leader.
 //!
 //! ```text
-//!   log ── Remove frame, subtype 1 ──▶ tombstone ── group returns ──▶ log with the vote + tombstone ── caught up ──▶ log
+//!   log ── Remove frame, subtype 1 ──▶ tombstone ── group returns ──▶ log + vote + tombstone ── caught up ──▶ log
 //! ```
 //! A tombstone takes 48 bytes in the snapshot that starts each journal file ([`crate::hard_state::Snapshot`]). It is
 //! created by the frame that removes the log, so it is as durable as a vote and survives the same failures.

@@ -101,7 +101,7 @@ impl Slots {
     }
 
     /// Keeps indexes below `end`.
-    pub(super) fn cut_to(&mut self, end: u64) {
+    pub(super) fn truncate_to(&mut self, end: u64) {
         while self.end() > end.max(self.base) {
             self.bytes -= self.run.pop_back().map_or(0, |slot| slot.size());
         }

@@ -45,7 +45,7 @@ pub(crate) struct Moved {
 pub(crate) enum Effect {
     /// The entries below this index are durable.
     Entries(u64),
-    Cut,
+    Truncation,
     /// The entries below this index are purged.
     Purge(u64),
     Retired(SegmentEnd),

@@ -24,7 +24,7 @@ pub(crate) struct JournalFile {
     pub(crate) groups: Mutex<HashSet<GroupId>>,
     /// Groups with a Truncate or Relocated frame in this file, whose entries here may be obsolete or out of order.
     /// `None` if frames of the file are lost, so that this may apply to any group.
-    pub(crate) cut: Mutex<Option<HashSet<GroupId>>>,
+    pub(crate) fragmented: Mutex<Option<HashSet<GroupId>>>,
     /// The file is hard-linked as a segment and must not be written again. Set just before the file is freed.
     pub(crate) is_shared: AtomicBool,
     /// See [`Spare::filled_to`].
@@ -38,13 +38,13 @@ impl JournalFile {
             self.groups.lock().insert(head.group);
         }
         if matches!(head.kind, Kind::Truncate | Kind::Relocated) {
-            self.cut.lock().as_mut().map(|cut| cut.insert(head.group));
+            self.fragmented.lock().as_mut().map(|fragmented| fragmented.insert(head.group));
         }
     }
 
     /// Whether the group's entries in this file are in order, without obsolete ones between them.
     pub(crate) fn is_contiguous(&self, group: GroupId) -> bool {
-        self.cut.lock().as_ref().is_some_and(|cut| !cut.contains(&group))
+        self.fragmented.lock().as_ref().is_some_and(|fragmented| !fragmented.contains(&group))
     }
 
     /// See [`Spare::is_filled`].

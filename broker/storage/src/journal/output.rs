@@ -151,9 +151,9 @@ impl JournalOutput {
 fn on_durable(core: &Core, group: &Arc<Group>, epoch: u64, effect: &Effect) {
     match effect {
         Effect::Entries(next) => group.inner.lock().mark_durable(epoch, *next),
-        Effect::Cut => {
+        Effect::Truncation => {
             let mut inner = group.inner.lock();
-            inner.cut_written(epoch);
+            inner.truncation_written(epoch);
             inner.drops_durable += 1;
         }
         Effect::Purge(first) => {

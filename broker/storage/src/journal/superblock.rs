@@ -5,8 +5,8 @@
 //! The newest file has no successor, so the writer writes a superblock periodically and whenever the journal goes idle.
 //!
 //! ```text
-//!   journal:  header │ frames ...... ▒▒▒▒▒▒ .... frames │ later frames     bad bytes before this point are damage, not a
-//!                                                       └ superblock       torn write, and the state here is known
+//!   journal:  header │ frames ...... ▒▒▒▒▒▒ .... frames │ later frames   bad bytes before this point are damage, not
+//!                                                       └ superblock     a torn write, and the state here is known
 //! ```
 //! The files `witness-0` and `witness-1` are written alternately, so a torn write leaves the previous superblock
 //! intact:

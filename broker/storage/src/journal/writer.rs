@@ -283,7 +283,7 @@ impl Writer {
             self.out.batch.released += pending.bytes;
             let effect = match pending.op {
                 Op::Entries(entries) => entries.last().map_or(Effect::Nothing, |last| Effect::Entries(last.index + 1)),
-                Op::Truncate(..) => Effect::Cut,
+                Op::Truncate(..) => Effect::Truncation,
                 Op::Purge(upto, _) => Effect::Purge(upto.index + 1),
                 Op::Retired(end) => Effect::Retired(end),
                 Op::Remove(_) => Effect::Remove,
@@ -416,7 +416,7 @@ impl Writer {
         }
         let groups = self.written.groups.len();
         let text = format!(
-            "a journal file of {bytes} bytes cannot hold {size} bytes after the states of {groups} groups: raise its size"
+            "a journal file of {bytes} bytes cannot hold {size} bytes after {groups} group states: raise its size"
         );
         Err(io::Error::new(io::ErrorKind::InvalidInput, text))
     }
@@ -447,7 +447,7 @@ impl Writer {
             start: pos,
             file: spare.file,
             groups: Mutex::new(HashSet::new()),
-            cut: Mutex::new(Some(HashSet::new())),
+            fragmented: Mutex::new(Some(HashSet::new())),
             is_shared: AtomicBool::new(false),
             filled_to: spare.filled_to.into(),
         });
@@ -460,7 +460,7 @@ impl Writer {
         Ok(true)
     }
 
-    /// Writes the batch, and syncs and completes everything written so far when asked to.
+    /// Writes the batch. With `sync`, also syncs and completes everything written so far.
     fn flush(&mut self, sync: bool) -> io::Result<()> {
         if !sync {
             return self.out.write_out(false);

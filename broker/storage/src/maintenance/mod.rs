@@ -121,7 +121,10 @@ impl Maintenance {
         if !is_full(error) {
             self.core.poison("move entries into segments", error);
         } else if !std::mem::replace(&mut self.warned_full, true) {
-            tracing::warn!(dir = %self.core.dir.display(), "the disk is full: entries stay in the journal until space is freed");
+            tracing::warn!(
+                dir = %self.core.dir.display(),
+                "the disk is full: entries stay in the journal until space is freed"
+            );
         }
     }
 
@@ -131,7 +134,8 @@ impl Maintenance {
             Job::Unlink(group) => directory::unlink(&self.core, &group),
             Job::Remove(group) => {
                 directory::destroy(&self.core, &group)?;
-                let _ = self.core.queue.push_urgent(Pending::new(&group, Op::Forget, 0)); // on failure, the next start does it
+                // If the writer has exited, the next start repeats the removal.
+                let _ = self.core.queue.push_urgent(Pending::new(&group, Op::Forget, 0));
                 Ok(())
             }
             Job::PatchSegment(patch) => {

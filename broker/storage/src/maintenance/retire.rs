@@ -268,7 +268,7 @@ impl Retirer {
                     frames.push((raw.head, raw.payload));
                 }
                 Err(RunError::Bad(index)) => {
-                    tracing::error!(group = %group.id, index, "an entry in the journal is damaged; it is kept until it can be repaired");
+                    tracing::error!(group = %group.id, index, "a journal entry is damaged; keeping it for repair");
                     group.inner.lock().damaged.insert(index);
                     break;
                 }

@@ -293,7 +293,7 @@ impl Rewrite {
         if !old.is_written()
             && let Err(error) = remove(core, &old)
         {
-            tracing::warn!(path = %old.path.display(), %error, "cannot delete a replaced segment; the next start will");
+            tracing::warn!(path = %old.path.display(), %error, "a replaced segment remains until the next start");
         }
         // Evict the old payloads, so that they are not served from memory.
         let freed = group.inner.lock().evict(end.last.index);
@@ -306,7 +306,7 @@ impl Rewrite {
         for path in unfinished(&self.new) {
             match core.vfs.remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                    tracing::warn!(path = %path.display(), %error, "cannot delete a temporary file; the next start will");
+                    tracing::warn!(path = %path.display(), %error, "a temporary file remains until the next start");
                 }
                 _ => {}
             }

@@ -84,8 +84,8 @@ async fn copies_of_lost(log: &GroupLog, lost: &Range<u64>) -> Vec<Entry> {
     let steps = (0..count).map(|power| 1 << power); // powers of two below the range's length
     // A response is limited in size, so it may not reach the later entry that verifies the copies. Starting nearer the
     // end helps then. Starting later also helps if no replica has the first entries.
-    let behind = steps.clone().rev().map(|step| lost.end - step).chain(steps.map(|step| lost.start + step));
-    for from in std::iter::once(lost.start).chain(behind) {
+    let later = steps.clone().rev().map(|step| lost.end - step).chain(steps.map(|step| lost.start + step));
+    for from in std::iter::once(lost.start).chain(later) {
         let known = log.group.inner.lock().position_after(lost.end);
         let responses = log.ask(from..known.map_or(lost.end, |at| at.index + 1), None).await;
         if responses.is_empty() {
@@ -141,17 +141,17 @@ fn damaged_slot(core: &Core, group: &Group, index: u64, slot: Slot) -> Result<Op
     }
 }
 
-/// How many leading entries of a response are verified copies of the lost ones. `behind` is a later entry of this log.
+/// How many leading entries of a response are verified copies of the lost ones. `later` is a later entry of this log.
 fn matching_prefix(
     inner: &GroupState,
     response: &RepairData,
     lost: Range<u64>,
-    behind: Option<Position>,
+    later: Option<Position>,
     limit: usize,
 ) -> usize {
     let without_gap = (lost.start..).zip(&response.entries).take_while(|(index, e)| e.index == *index);
     // Log matching: a log that has this entry also has all earlier ones.
-    let same_log = without_gap.clone().any(|(_, e)| Some(e.position()) == behind);
+    let same_log = without_gap.clone().any(|(_, e)| Some(e.position()) == later);
     let matches_entry = |e: &Entry| match inner.unknown_term.contains(&e.index) {
         true => same_log || e.index <= response.committed,
         false => inner.term_at(e.index) == Some(e.term),

@@ -30,7 +30,7 @@ pub struct ScrubReport {
     pub bytes: u64,
     /// Where to continue, or `None` after the last segment.
     pub next: Option<ScrubCursor>,
-    /// The first entry of each damaged range. See [`GroupLog::repair`].
+    /// The first entry of each damaged range. See [`crate::GroupLog::repair`].
     pub damaged: Vec<u64>,
 }
 

@@ -3,7 +3,7 @@
 //! | module | job |
 //! |---|---|
 //! | `file`, `index`, `origin` | the formats: one segment, its sparse index, and its file name |
-//! | `set`, `store`, `shared_files` | state: one group's segments, the open segments, the journal files that groups share |
+//! | `set`, `store`, `shared_files` | state: a group's segments, the open segments, the shared journal files |
 //! | `directory`, `view` | a group's segment directory: listing, removal, and a consistent view for readers |
 //! | `reader`, `verify` | reads, searches and integrity checks |
 //! | `writer`, `direct_writer`, `builder` | appending to the newest segment, and building a replacement |

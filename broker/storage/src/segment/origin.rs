@@ -3,8 +3,8 @@
 //!
 //! ```text
 //!   <first>.log           written as a segment
-//!   <first>.<origin>.log  a promoted file; <origin> is <slot>-<generation>-<start>-<bytes>. Slot and generation give its
-//!                         salt. The group's frames begin at `start`, total `bytes`, and are interleaved with others
+//!   <first>.<origin>.log  a promoted file; <origin> is <slot>-<generation>-<start>-<bytes>. Slot and generation give
+//!                         its salt. The group's frames begin at `start`, total `bytes`, and lie between others
 //!   <first>.<origin>.end  its end: 0 SegmentEnd · 64 crc u32 of (salt, bytes 0..64) · 68 zero u32
 //! ```
 //! The name holds everything needed to read the file, because the file's header may be damaged. A promoted file is

@@ -1,4 +1,4 @@
-//! What all segments of an engine share: the file system, the options, and the limit on open segments.
+//! The state that all segments of an engine share: the file system, the options, and the limit on open segments.
 
 use std::collections::VecDeque;
 use std::sync::atomic::Ordering::Relaxed;

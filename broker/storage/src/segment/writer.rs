@@ -167,7 +167,7 @@ pub(crate) fn close_newest(
         return Ok(());
     }
     if !can_append(core, &segment, &end)? {
-        tracing::error!(segment = %segment.path.display(), "the end of a segment is truncated or unreadable; starting a new segment");
+        tracing::error!(segment = %segment.path.display(), "a segment's end is unreadable; starting a new segment");
         return Ok(());
     }
     seal(core, &segment, end, unsynced)

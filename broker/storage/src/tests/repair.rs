@@ -327,15 +327,15 @@ fn a_power_loss_during_a_repair_is_harmless() {
     assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()));
     let changes = vfs.trace_len();
     assert!(changes > 4);
-    for behind in 0..=changes {
-        for loss in [Loss::None, Loss::All, Loss::Some(behind as u64), Loss::TornLast(700)] {
-            let (engine, _) = open(&vfs.crashed_at(behind, loss));
+    for done in 0..=changes {
+        for loss in [Loss::None, Loss::All, Loss::Some(done as u64), Loss::TornLast(700)] {
+            let (engine, _) = open(&vfs.crashed_at(done, loss));
             let log = engine.group(GROUP).unwrap();
             for (want, got) in intact().into_iter().zip(read_driven(&engine, &log)) {
-                assert!(got.as_ref().map_or_else(|at| *at == want.index, |got| *got == want), "{behind} {loss:?}");
+                assert!(got.as_ref().map_or_else(|at| *at == want.index, |got| *got == want), "{done} {loss:?}");
             }
             engine.set_repair_source(peer());
-            assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()), "{behind} {loss:?}");
+            assert!(read_driven(&engine, &log).into_iter().map(|got| got.unwrap()).eq(intact()), "{done} {loss:?}");
         }
     }
 }

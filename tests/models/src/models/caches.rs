@@ -63,15 +63,15 @@ pub fn the_byte_count_matches_the_entries() {
         thread::spawn(move || (0..3).for_each(|_| append(&group, &cache, &queue)))
     };
     let growing = groups.each_ref().map(grow);
-    let cutting = {
+    let truncating = {
         let (group, cache) = (groups[0].clone(), cache.clone());
         thread::spawn(move || {
             let mut inner = group.inner.lock();
             let next = inner.hard.next.saturating_sub(1);
-            cache.dropped(inner.cut(next).0);
+            cache.dropped(inner.truncate(next).0);
         })
     };
-    for thread in growing.into_iter().chain([cutting]) {
+    for thread in growing.into_iter().chain([truncating]) {
         assert!(thread.join().is_ok());
     }
     queue.close();

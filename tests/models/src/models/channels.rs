@@ -10,15 +10,15 @@ pub fn everything_arrives_in_order() {
     const EACH: u32 = 3;
     let (sender, mut receiver) = channel::<(u32, u32)>(1);
     let senders: Vec<_> = (0..3)
-        .map(|who| {
+        .map(|id| {
             let sender = sender.clone();
             spawn(async move {
                 for number in 0..EACH {
                     // A cancelled send queues nothing, so the message is still sent only once.
-                    if who == 0 && matches!(cancelled(sender.send((who, number))).await, Some(Ok(()))) {
+                    if id == 0 && matches!(cancelled(sender.send((id, number))).await, Some(Ok(()))) {
                         continue;
                     }
-                    assert!(sender.send((who, number)).await.is_ok());
+                    assert!(sender.send((id, number)).await.is_ok());
                 }
             })
         })
@@ -26,9 +26,9 @@ pub fn everything_arrives_in_order() {
     drop(sender);
     block_on(async {
         let mut next = [0; 3];
-        while let Some((who, number)) = receiver.recv().await {
-            assert_eq!(number, next[who as usize], "of sender {who}");
-            next[who as usize] += 1;
+        while let Some((id, number)) = receiver.recv().await {
+            assert_eq!(number, next[id as usize], "sender {id}");
+            next[id as usize] += 1;
         }
         assert_eq!(next, [EACH; 3]);
         for sender in senders {

@@ -46,15 +46,15 @@ pub fn every_waiter_is_admitted() {
         thread::spawn(move || write_all(&queue))
     };
     let tasks: Vec<_> = (0..4)
-        .map(|who| {
+        .map(|id| {
             let (queue, group) = (queue.clone(), group.clone());
             spawn(async move {
                 for _ in 0..2 {
-                    if who == 1 {
+                    if id == 1 {
                         let _ = cancelled(queue.wait_for_capacity()).await;
                     }
                     queue.wait_for_capacity().await;
-                    if who == 0 {
+                    if id == 0 {
                         // This task's append was rejected. It queues nothing, but must still wake the next waiter.
                         queue.wake_next();
                         continue;

@@ -28,7 +28,7 @@ use crate::types::{Entry, GroupId, INDEX_LIMIT, LogState, Position};
 
 /// A truncation that took effect in memory and has not reached the journal yet.
 #[derive(Clone, Copy, Debug)]
-struct Cut {
+struct Truncation {
     epoch: u64,
     next: u64,
 }
@@ -45,7 +45,7 @@ pub(crate) struct GroupState {
     pub(crate) first_durable: u64,
     /// Counts truncations. A queued write uses it to tell which truncations came after it.
     pub(crate) epoch: u64,
-    cuts: VecDeque<Cut>,
+    truncations: VecDeque<Truncation>,
     /// Entries below this index may move into segments. They count as committed only once they move.
     pub(crate) movable: u64,
     /// `hard.committed` is ahead of the journal, and the group is queued for the writer to record it.
@@ -216,7 +216,7 @@ impl GroupState {
 
     /// Truncates the entries from `next` on. Returns the freed cache bytes, and the term and mark of the new last
     /// entry.
-    pub(crate) fn cut(&mut self, next: u64) -> (usize, (u64, u64)) {
+    pub(crate) fn truncate(&mut self, next: u64) -> (usize, (u64, u64)) {
         let next = next.clamp(self.hard.first, self.hard.next);
         assert!(next >= self.slots.base, "a truncation never reaches into segments");
         assert!(self.hard.committed.is_none_or(|at| at.index < next), "a truncation never removes committed entries");
@@ -225,9 +225,9 @@ impl GroupState {
             freed += self.cache.pop_back().map_or(0, |entry| entry.cost());
             self.hard.next -= 1;
         }
-        self.slots.cut_to(next);
+        self.slots.truncate_to(next);
         self.movable = self.movable.min(next);
-        self.note_cut(next);
+        self.note_truncation(next);
         let last = next.checked_sub(1).filter(|_| !self.is_empty()).and_then(|last| self.term_and_mark(last));
         (self.hard.last_term, self.hard.last_mark) = last.unwrap_or_default();
         self.damaged.split_off(&next);
@@ -236,9 +236,9 @@ impl GroupState {
         (freed, (self.hard.last_term, self.hard.last_mark))
     }
 
-    fn note_cut(&mut self, next: u64) {
+    fn note_truncation(&mut self, next: u64) {
         self.epoch += 1;
-        self.cuts.push_back(Cut { epoch: self.epoch, next });
+        self.truncations.push_back(Truncation { epoch: self.epoch, next });
         self.durable_next = self.durable_next.min(next);
     }
 
@@ -275,12 +275,12 @@ impl GroupState {
 
     /// The lowest index truncated after `epoch`. A write queued in `epoch` is obsolete from that index on.
     pub(crate) fn limit(&self, epoch: u64) -> u64 {
-        self.cuts.iter().filter(|cut| cut.epoch > epoch).map(|cut| cut.next).min().unwrap_or(u64::MAX)
+        self.truncations.iter().filter(|cut| cut.epoch > epoch).map(|cut| cut.next).min().unwrap_or(u64::MAX)
     }
 
     /// Records that the truncations up to `epoch` have reached the journal.
-    pub(crate) fn cut_written(&mut self, epoch: u64) {
-        self.cuts.retain(|cut| cut.epoch > epoch);
+    pub(crate) fn truncation_written(&mut self, epoch: u64) {
+        self.truncations.retain(|cut| cut.epoch > epoch);
     }
 
     /// Records the slots of written entries `from..`, skipping entries that were truncated or purged meanwhile.

@@ -22,14 +22,14 @@ fn entries_truncated_while_queued_get_no_slot() {
     let mut inner = GroupState::default();
     inner.push(&[entry(1, 1), entry(2, 1), entry(3, 1)]);
     let before = inner.epoch;
-    inner.cut(2);
+    inner.truncate(2);
     inner.push(&[entry(2, 2)]);
     let after = inner.epoch;
     inner.set_slots(before, 1, &[slot(1, 0), slot(1, 80), slot(1, 160)]);
     assert_eq!(inner.slots.end(), 2, "entries 2 and 3 of term 1 are gone");
     inner.mark_durable(before, 4);
     assert_eq!(inner.durable_next, 2, "a sync of entry 2 of term 1 does not cover entry 2 of term 2");
-    inner.cut_written(after);
+    inner.truncation_written(after);
     inner.set_slots(after, 2, &[slot(2, 240)]);
     inner.mark_durable(after, 3);
     assert_eq!((inner.slots.get(2).unwrap().term, inner.durable_next), (2, 3));
@@ -87,7 +87,7 @@ fn truncating_committed_entries_panics() {
     let mut inner = GroupState::default();
     inner.push(&[entry(1, 1), entry(2, 1)]);
     inner.hard.committed = Some(Position { term: 1, index: 2 });
-    inner.cut(2);
+    inner.truncate(2);
 }
 
 #[test]

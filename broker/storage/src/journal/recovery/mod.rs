@@ -141,7 +141,7 @@ pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: 
     let (groups, written) =
         replay.finish(lost_max).map_err(|detail| OpenError::Corrupt { place: dir.display().to_string(), detail })?;
     report.damaged.retain(|d| groups.get(&d.group).is_some_and(|inner| inner.damaged.contains(&d.index)));
-    report.damaged.reverse(); // where an entry was carried to is its salt
+    report.damaged.reverse(); // keep a relocated entry's newest location
     let mut seen = HashSet::new();
     report.damaged.retain(|d| seen.insert((d.group, d.index)));
     report.damaged.reverse();
@@ -212,7 +212,7 @@ impl Recovery<'_> {
             }
             next = Some(header.generation + 1);
             if !self.replay.begin_file(c.snapshot(&header)?) {
-                tracing::debug!(file = %c.path.display(), "the file's snapshot does not match the state replayed so far");
+                tracing::debug!(file = %c.path.display(), "the snapshot differs from the replayed state");
             }
             let file = Arc::new(JournalFile {
                 slot: c.slot,
@@ -221,7 +221,7 @@ impl Recovery<'_> {
                 start: FileHeader::data_start(header.snapshot_bytes.into()),
                 file: Arc::clone(&c.file),
                 groups: Mutex::new(HashSet::new()),
-                cut: Mutex::new(Some(HashSet::new())),
+                fragmented: Mutex::new(Some(HashSet::new())),
                 is_shared: AtomicBool::new(false),
                 filled_to: c.bytes.into(),
             });
@@ -285,7 +285,7 @@ impl Recovery<'_> {
                 Ok(kind) => kind,
                 Err(OpenError::Corrupt { .. }) if was_durable => {
                     self.replay.begin_loss();
-                    file.cut.lock().take();
+                    file.fragmented.lock().take();
                     let mut behind = Search::new(&*c.file, salt, pos + ALIGN as u64, durable);
                     let next = behind.next_since(synced).map_err(OpenError::io("read", &c.path))?;
                     if next.is_none() && !is_newest {

@@ -201,9 +201,7 @@ impl Replay {
             let found = run.entries.iter().count() as u64;
             lost_left = lost_left.checked_sub(hard.next - from - found).ok_or_else(|| {
                 let first = (from..hard.next).find(|index| run.entries.get(*index).is_none()).unwrap_or(from);
-                format!(
-                    "entry {first} of group {id} is in no file, and more entries are missing than the journal could hold"
-                )
+                format!("entry {first} of group {id} is in no file, and more are missing than the journal could hold")
             })?;
             let (slots, unknown_term) = complete(&run.entries, from, hard, &mut run.damaged);
             let recovered = HardState { committed: committed(hard), ..*hard };

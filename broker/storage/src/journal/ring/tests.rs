@@ -10,8 +10,8 @@ use crate::vfs::{Open, Vfs, VfsFile};
 
 fn journal_file(file: &Arc<dyn VfsFile>, slot: u32, generation: u64, bytes: u64) -> Arc<JournalFile> {
     let (file, filled_to) = (Arc::clone(file), bytes.into());
-    let (groups, cut, is_shared) = Default::default();
-    Arc::new(JournalFile { slot, generation, bytes, start: 0, file, groups, cut, is_shared, filled_to })
+    let (groups, fragmented, is_shared) = Default::default();
+    Arc::new(JournalFile { slot, generation, bytes, start: 0, file, groups, fragmented, is_shared, filled_to })
 }
 
 fn file(vfs: &SimVfs, slot: u32, generation: u64, bytes: u64) -> Arc<JournalFile> {
@@ -95,7 +95,7 @@ fn a_quiet_ring_deletes_enlarged_files() {
             Need::Retire(oldest) => ring.freed(oldest.generation, usual),
             Need::File => ring.added(Spare { filled_to: usual, ..spare(ring.new_slot(), usual) }),
             Need::Nothing => match ring.take_unfilled(usual) {
-                Some(spare) => ring.return_spare(Spare { bytes: usual, filled_to: usual, ..spare }), // as maintenance does
+                Some(spare) => ring.return_spare(Spare { bytes: usual, filled_to: usual, ..spare }),
                 None if ring.shrink(&options).is_some() => {}
                 None => break,
             },
