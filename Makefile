@@ -1,61 +1,77 @@
-# Busbar's commands; `make` alone lists them. Every target uses cargo's release profile, the only one, so that
-# RocksDB's C++ is compiled once.
+# Busbar's commands; `make` alone lists them. Programs are built in cargo's release profile, lints and tests in its dev
+# profile. Scenarios run the release programs.
 
 SHELL := /bin/sh
 # Read when a recipe runs, not when make starts: `deps` may have changed what it finds.
 ENV := . ./.ci/env
 CARGO := $(ENV); cargo
+PACKAGES := $(if $(P),--package $(P),--workspace)
 
 .DEFAULT_GOAL := help
-.PHONY: help deps build demo test verify deny fix bench soak fuzz image clean
+.PHONY: help deps busbar build demo check test lint fix compat dist installcheck deny bench soak fuzz image clean
 
 help: ## list the targets
-	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 10
+	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
 
-deps: ## install what build and tests need and this machine lacks (a C++ compiler, libclang, cargo-nextest)
+deps: ## install what the build and the tests need and this machine lacks
 	@.ci/deps
 
-build: ## build busbar and busbar-bench
+busbar: ## build busbar
 	@.ci/deps build
-	$(CARGO) build --release --locked -p busbar -p busbar-bench
+	$(CARGO) build --release --locked -p busbar
 
-demo: build ## three brokers, a killed leader, every acknowledged record checked
+build: ## build busbar, busbar-bench, busbar-sim and busbar-chaos
+	@.ci/deps build
+	$(CARGO) build --release --locked -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos
+
+demo: busbar ## start three brokers, kill the leader, check every acknowledged record
 	@$(ENV); "$$CARGO_TARGET_DIR/release/busbar" demo
 
-verify: deps ## format, lints, documentation, and that the fuzz targets compile; never writes to the tree
-	$(CARGO) fmt --all --check
-	$(CARGO) clippy --release --locked --workspace --all-targets -- -D warnings
-	$(CARGO) clippy --release --locked -p busbar-client --features tracing -- -D warnings
-	$(CARGO) clippy --release --locked -p busbar-client --all-features --all-targets -- -D warnings
-	$(CARGO) check --release --locked --manifest-path tests/fuzz/Cargo.toml
-	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps
-	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --release --locked -p busbar-client --all-features --no-deps
+check: lint ## format, lints and the quick tests (P=crate: only that crate)
+	$(CARGO) nextest run --locked $(PACKAGES) --profile quick --no-tests=pass
 
-test: verify ## verify, doctests, then every test (nextest builds the programs that the tests run)
-	$(CARGO) test --release --locked --workspace --doc
-	$(CARGO) nextest run --release --locked --workspace
-	$(CARGO) test --release --locked -p busbar-client --all-features --doc
-	$(CARGO) nextest run --release --locked -p busbar-client --all-features
+lint: deps ## format and lints; never writes to the tree
+	$(CARGO) fmt $(if $(P),--package $(P),--all) --check
+	$(CARGO) clippy --locked $(PACKAGES) --all-targets -- -D warnings
 
-deny: ## hold dependencies to deny.toml: licences, sources, bans (needs cargo-deny; `cargo deny check` asks for advisories, too)
-	cargo deny --locked check bans licenses sources
+# The workspace turns on the client's optional features, so the client is also linted without them.
+test: lint build ## lints, documentation, and every test but the long ones of `soak`
+	$(CARGO) clippy --locked -p busbar-client -- -D warnings
+	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
+	$(CARGO) nextest run --locked --workspace
+	$(CARGO) test --locked --workspace --doc
 
-fix: ## format and apply clippy's suggestions
-	$(CARGO) clippy --release --workspace --all-targets --fix --allow-dirty --allow-staged
+fix: deps ## format and apply clippy's suggestions
+	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
+
+compat: build ## against the last release: public API, old and new clients and brokers, a rolling upgrade
+	@.ci/deps compat
+	@$(ENV); tests/released/compat.sh
+
+# A package must not depend on a RocksDB that happens to be installed here.
+dist: export ROCKSDB_STATIC = 1
+dist: busbar ## a tarball and a Debian package, in dist/ of the target directory
+	@$(ENV); broker/cli/dist/build.sh
+
+installcheck: dist ## run `busbar demo` from the tarball, the Debian package and `cargo install`; use the packaged crates
+	@$(ENV); broker/cli/dist/check.sh
+
+deny: ## check the dependencies' licences, sources and bans against deny.toml (needs cargo-deny)
+	cargo deny --locked check bans licenses sources
 
 bench: build ## a local three-node cluster under full load for 10 s (ARGS: options of busbar-bench)
 	@$(ENV); benches/local.sh $(ARGS)
 
-soak: deps ## HOURS=8 of simulated and real clusters under faults, then planted bugs, overload and fuzzing; writes soak.md
-	$(CARGO) build --release --locked --workspace --bins
+soak: deps build ## HOURS=8 of simulated and real clusters under faults, then the other long tests; writes soak.md
 	@$(ENV); tests/soak.sh $(or $(HOURS),8)
 
 fuzz: ## libFuzzer on decoders and the log's recovery, SECONDS=60 each (TARGETS: only these)
 	@$(ENV); tests/fuzz/run.sh $(or $(SECONDS),60) $(TARGETS)
 
-image: build ## the container image busbar:dev, from the binary built here
+image: busbar ## the container image busbar:dev, from the binary built here
 	@$(ENV); docker/image.sh
 
 clean: ## remove what cargo built for Busbar; RocksDB and the other dependencies stay
+	$(CARGO) clean --workspace
 	$(CARGO) clean --release --workspace

@@ -31,6 +31,9 @@ printf '# Soak: %s hours\n\n%s, %s, %s cores\n' "$hours" "$("$bin/busbar" --vers
 half=$(awk "BEGIN { print $minutes / 2 }")
 note "Simulated clusters" "$bin/busbar-sim" --minutes "$half"
 note "Simulated clusters that live for hours" "$bin/busbar-sim" --hours 4 --minutes "$half"
+note "200 short seeds" "$bin/busbar-sim" --seeds 200 --seconds 20 --from 2000
+note "Real processes, 30 kills" "$bin/busbar-chaos" --seed 1 --minutes 1 --kills 30 --faults kill-leader,kill,kill-all,pause,cut
+note "Long tests" cargo nextest run --locked --workspace --profile soak
 note "Real processes" "$bin/busbar-chaos" --minutes "$each" --runs "$runs"
 note "Planted bugs" "$here/sim/planted.sh"
 note "Overload" "$bin/busbar-bench" overload

@@ -1,10 +1,14 @@
 #!/bin/sh
 # Plants each bug in turn and prints, as a Markdown table, how many seeds it took to find it: from three first seeds, and their
-# median. Ends with 1 when one was not found within SEEDS (300). Needs busbar-sim in the target folder.
+# median. Ends with 1 when one was not found within SEEDS (300).
 #   tests/sim/planted.sh [SEEDS]
 set -eu
 
-sim="${CARGO_TARGET_DIR:-target}/release/busbar-sim"
+# A build of its own, so that no other program gets the switches.
+cargo build --quiet --release --locked -p busbar-sim --features planted
+sim=$(mktemp)
+trap 'rm -f "$sim"' EXIT
+install "${CARGO_TARGET_DIR:-target}/release/busbar-sim" "$sim"
 bugs=$("$sim" --list-planted)
 code=0
 

@@ -63,7 +63,7 @@ struct Args {
     /// List the bugs that can be planted
     #[arg(long)]
     list_planted: bool,
-    /// One line of JSON and nothing else
+    /// Print one line of JSON for each seed
     #[arg(long, hide = true)]
     json: bool,
     /// Run what is asked for on the standard input
@@ -233,6 +233,11 @@ fn many(args: &Args) -> anyhow::Result<u8> {
     let began = Instant::now();
     let done = campaign.run(told).context("a run can't be started")?;
     let took = began.elapsed().as_secs_f64();
+    if args.json {
+        for summary in &done {
+            println!("{}", serde_json::to_string(summary)?);
+        }
+    }
     let mut total = Summary::default();
     done.iter().for_each(|summary| total.add(summary));
     if let Some(failed) = done.iter().find(|summary| summary.exit_code == 1) {

@@ -1,0 +1,53 @@
+#!/bin/sh
+# Packs the release build of busbar, stripped, as a tarball and a Debian package. `make dist` calls it.
+set -eu
+umask 022
+
+here=broker/cli/dist
+out="$CARGO_TARGET_DIR/dist"
+version=$("$CARGO_TARGET_DIR/release/busbar" --version | cut -d ' ' -f 2)
+name="busbar-$version-$(uname -m)-linux"
+stage=$(mktemp -d)
+trap 'rm -rf "$stage"' EXIT
+rm -rf "$out"
+mkdir -p "$out" "$stage/$name"
+
+strip -o "$stage/$name/busbar" "$CARGO_TARGET_DIR/release/busbar"
+install -m 644 "$here/busbar.service" "$here/node.toml" README.md CHANGELOG.md LICENSE-APACHE LICENSE-MIT "$stage/$name"
+tar -C "$stage" --owner=0 --group=0 --sort=name -czf "$out/$name.tar.gz" "$name"
+echo "$out/$name.tar.gz"
+
+if ! command -v dpkg-shlibdeps >/dev/null; then
+    echo "dist: no Debian package, because dpkg-dev is not installed" >&2
+    exit 0
+fi
+
+root="$stage/root"
+install -D -m 755 -t "$root/usr/bin" "$stage/$name/busbar"
+install -D -m 644 -t "$root/lib/systemd/system" "$here/busbar.service"
+install -D -m 644 -t "$root/etc/busbar" "$here/node.toml"
+install -D -m 644 -t "$root/usr/share/doc/busbar" README.md CHANGELOG.md docs/OPERATIONS.md
+cat LICENSE-MIT LICENSE-APACHE >"$root/usr/share/doc/busbar/copyright"
+size=$(du -sk "$root" | cut -f 1)
+install -D -m 755 -t "$root/DEBIAN" "$here/postinst" "$here/prerm"
+echo /etc/busbar/node.toml >"$root/DEBIAN/conffiles"
+
+# dpkg-shlibdeps insists on a control file in its working directory.
+install -D -m 644 /dev/null "$stage/debian/control"
+libraries=$(cd "$stage" && dpkg-shlibdeps -O root/usr/bin/busbar)
+cat >"$root/DEBIAN/control" <<END
+Package: busbar
+Version: $version
+Architecture: $(dpkg --print-architecture)
+Maintainer: The Busbar project
+Section: net
+Priority: optional
+Installed-Size: $size
+Depends: ${libraries#shlibs:Depends=}, passwd
+Description: event broker on a Raft-replicated log
+ Busbar stores records in partitioned topics and acknowledges each after
+ fsync on a quorum. This package has the broker and its command line.
+END
+deb="$out/busbar_${version}_$(dpkg --print-architecture).deb"
+dpkg-deb --root-owner-group --build "$root" "$deb" >/dev/null
+echo "$deb"

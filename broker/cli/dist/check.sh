@@ -1,0 +1,34 @@
+#!/bin/sh
+# Tries each way to get Busbar, outside the checkout and without changing the system. `make installcheck` calls it.
+# `cargo package` and `cargo install --git` see the last commit, so commit first.
+set -eu
+
+checkout=$PWD
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+cp rust-toolchain.toml "$work"
+cd "$work"
+
+echo "== the tarball"
+mkdir tarball
+tar -C tarball --strip-components 1 -xzf "$CARGO_TARGET_DIR"/dist/*.tar.gz
+tarball/busbar check-config --config tarball/node.toml >/dev/null
+tarball/busbar demo
+
+echo "== the Debian package"
+dpkg-deb --extract "$CARGO_TARGET_DIR"/dist/*.deb deb
+deb/usr/bin/busbar demo
+
+echo "== the packaged crates"
+cargo package --quiet --locked --manifest-path "$checkout/Cargo.toml" -p busbar-proto -p busbar-client --no-verify
+for crate in busbar-proto busbar-client; do
+    mkdir "$crate"
+    version=$(cargo pkgid --manifest-path "$checkout/Cargo.toml" "$crate" | sed 's/.*[@#]//')
+    tar -C "$crate" --strip-components 1 -xzf "$CARGO_TARGET_DIR/package/$crate-$version.crate"
+done
+"$checkout/tests/released/program.sh" "$work/busbar-client" "$work/busbar-proto" "$work/program"
+"$checkout/tests/released/with-cluster.sh" tarball/busbar "$work/program"
+
+echo "== cargo install"
+cargo install --quiet --locked --root installed --git "file://$checkout" busbar
+installed/bin/busbar demo

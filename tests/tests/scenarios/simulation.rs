@@ -1,0 +1,45 @@
+//! The simulator, in its release build: seeds are clean and repeat exactly. `make soak` runs many more, and the planted
+//! bugs.
+
+use busbar_tests::node::release_binary;
+use serde_json::Value;
+
+/// Runs the simulator, which must find nothing, and returns its output.
+fn simulate(arguments: &str) -> String {
+    let output = std::process::Command::new(release_binary("busbar-sim")).args(arguments.split(' ')).output();
+    let output = output.expect("the simulator starts");
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    assert!(output.status.success(), "{stdout}{}", String::from_utf8_lossy(&output.stderr));
+    stdout
+}
+
+/// The trace hash of each seed that was run.
+fn traces(arguments: &str) -> Vec<String> {
+    let output = simulate(&format!("{arguments} --json"));
+    let summaries = output.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+    summaries.map(|summary| summary["trace"].as_str().expect("a summary has a trace").to_owned()).collect()
+}
+
+#[test]
+fn a_seed_repeats_exactly() {
+    let first = simulate("--seed 5 --seconds 20 --json");
+    assert_eq!(simulate("--seed 5 --seconds 20 --json"), first);
+    assert_ne!(simulate("--seed 6 --seconds 20 --json"), first);
+}
+
+#[test]
+fn soak_a_simulated_hour_repeats_exactly() {
+    assert_eq!(simulate("--seed 5 --hours 1 --json"), simulate("--seed 5 --hours 1 --json"));
+}
+
+#[test]
+fn a_seed_runs_the_same_in_a_campaign_as_alone() {
+    let alone = [5, 6, 7].map(|seed| traces(&format!("--seed {seed} --seconds 20"))).concat();
+    assert_eq!(alone.len(), 3);
+    assert_eq!(traces("--seeds 3 --from 5 --jobs 1 --seconds 20"), alone);
+}
+
+#[test]
+fn fifty_seeds_lose_duplicate_and_reorder_nothing() {
+    assert_eq!(traces("--seeds 50 --from 2000 --seconds 20").len(), 50);
+}
