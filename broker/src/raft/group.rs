@@ -14,27 +14,32 @@ use busbar_storage::{GroupLog, ReadError, ReadMode};
 use bytes::Bytes;
 use openraft::Raft;
 
-pub use super::handle::{GroupHandle, Lag, Leadership, LeadershipWatch, Progress, ProposeError, Proposed};
 use super::{
     adapter::{
         convert,
         log_store::LogStore,
+        read_retry::ReadRetry,
         shared::{Applier as _, Shared},
         state_machine::{StateMachine, StateMachineParts},
     },
+    control::RaftControl,
+    core_handle::CoreHandle,
     machine::Machine,
     network::{Links, client::NetworkFactory},
-    pulse::Pulse,
-    recovery::{divergence::Overruled, repair::Patience},
+    recovery::fatal::FailureReason,
     registry::Registry,
-    types::{RaftTiming, TypeConfig},
+    types::RaftTiming,
+};
+pub use super::{
+    handle::{GroupHandle, Lag, Progress},
+    leadership::{Leadership, LeadershipWatch},
+    proposal::{ProposeError, Proposed},
+    types::GroupError,
 };
 use crate::env::{StateStore, Tasks};
 
-pub(crate) type RaftHandle = Raft<TypeConfig, StateMachine>;
-
 /// How long the log's end may take to be durable when its group starts.
-const SETTLING_MAX: Duration = Duration::from_secs(5);
+const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What a group is made of.
 pub struct GroupOptions {
@@ -56,16 +61,6 @@ pub struct GroupOptions {
     pub tasks: Tasks,
     /// Acknowledge from memory instead of after the fsync.
     pub lazy: bool,
-}
-
-/// A group could not be started or changed; the text says what happened.
-#[derive(Debug, thiserror::Error)]
-#[error("raft group {group}: {message}")]
-pub struct GroupError {
-    /// The group.
-    pub group: GroupId,
-    /// What happened.
-    pub message: String,
 }
 
 /// One entry with records, as stored.
@@ -98,12 +93,12 @@ impl<M: Machine> Group<M> {
     pub async fn start(options: GroupOptions, machine: M) -> Result<Self, GroupError> {
         let GroupOptions { id, node, log, store, links, registry, timing, tasks, lazy } = options;
         let failed = |message: String| GroupError { group: id, message };
-        settled(&log).await.map_err(|error| failed(error.to_string()))?;
+        wait_until_durable(&log).await.map_err(|error| failed(error.to_string()))?;
         let replica_tombstone = log.replica_tombstone();
         let config = timing.to_config(format!("group-{id}"), lazy, replica_tombstone.is_none());
         let config = config.map_err(|error| failed(error.to_string()))?;
         let shared = Arc::new(Shared::new(machine));
-        let floor = Arc::new(AtomicU64::new(0));
+        let mark_floor = Arc::new(AtomicU64::new(0));
         let parts = StateMachineParts {
             group: id,
             store: store.clone(),
@@ -111,14 +106,14 @@ impl<M: Machine> Group<M> {
             tasks: tasks.clone(),
             shared: shared.clone(),
         };
-        let machine = StateMachine::open(parts, floor.clone()).await.map_err(|error| failed(error.to_string()))?;
-        let patience = Patience::none();
-        let log_store = LogStore::new(log.clone(), floor, lazy, patience.clone());
-        let (checkpoints, ended) = (machine.checkpoints(), machine.ended());
+        let machine = StateMachine::open(parts, mark_floor.clone()).await.map_err(|error| failed(error.to_string()))?;
+        let read_retry = ReadRetry::disabled();
+        let log_store = LogStore::new(log.clone(), mark_floor, lazy, read_retry.clone());
+        let (checkpoints, exited) = (machine.checkpoints(), machine.exited());
         let network = NetworkFactory { group: id, links, checkpoints: Some(checkpoints.clone()) };
         let raft = Raft::new(node.get(), config, network, log_store, machine).await;
         let raft = raft.map_err(|fatal| failed(fatal.to_string()))?;
-        patience.begin();
+        read_retry.enable();
         if lazy {
             // Answered once the core has told how far the log is committed: what leaders send is compared with that.
             raft.is_initialized().await.map_err(|fatal| failed(fatal.to_string()))?;
@@ -128,25 +123,24 @@ impl<M: Machine> Group<M> {
                 log.allow_retire_to(applied);
             }
         }
-        let overruled = Overruled::new(lazy.then(|| log.clone()));
-        let pulse = Arc::new(Pulse::new(raft.clone(), ended.clone(), overruled, replica_tombstone));
-        registry.insert(id, pulse.clone());
-        let failure = OnceLock::new();
+        let core = CoreHandle::new(raft.clone(), exited);
+        let control = Arc::new(RaftControl::new(core, lazy.then(|| log.clone()), replica_tombstone));
+        registry.insert(id, control.clone());
+        let failure = FailureReason::default();
         let applier = shared.clone();
-        let leading = LeadershipWatch::new(node, &raft, &ended);
+        let leadership = LeadershipWatch::new(node, &control.core);
         let handle = GroupHandle {
             id,
             node,
             raft,
-            leading,
-            pulse,
+            leadership,
+            control,
             applier,
             checkpoints,
             log,
             store,
             registry,
-            patience,
-            ended,
+            read_retry,
             failure,
             tasks,
             stopped: OnceLock::new(),
@@ -205,9 +199,10 @@ impl<M: Machine> Group<M> {
 
 /// Waits until all of the log is durable. openraft takes it for that, and its leader would count on it; but what a core has
 /// written that ended by itself, and is started again, may still be on its way to the disk.
-async fn settled(log: &GroupLog) -> io::Result<()> {
+async fn wait_until_durable(log: &GroupLog) -> io::Result<()> {
     let Some(last) = log.state().last else { return Ok(()) };
-    let durable = tokio::time::timeout(SETTLING_MAX, log.wait_durable(last.index)).await;
-    let late = || io::Error::new(io::ErrorKind::TimedOut, "the end of its log is not on the disk yet: is that full?");
-    durable.unwrap_or_else(|_| Err(late()))
+    let durable = tokio::time::timeout(DURABLE_TIMEOUT, log.wait_durable(last.index)).await;
+    let timed_out =
+        || io::Error::new(io::ErrorKind::TimedOut, "the end of its log is not on the disk yet: is that full?");
+    durable.unwrap_or_else(|_| Err(timed_out()))
 }

@@ -7,22 +7,14 @@
 use std::collections::BTreeSet;
 
 use busbar_proto::{LogIndex, LogPosition, NodeId};
-use openraft::{ChangeMembers, async_runtime::watch::WatchReceiver as _, impls::EmptyNode, raft::Precondition};
+use openraft::{ChangeMembers, async_runtime::watch::WatchReceiver as _, impls::EmptyNode};
 
-use super::{
-    group::GroupError,
-    handle::{GroupHandle, position},
-    types::LogId,
-};
+use super::{adapter::convert, handle::GroupHandle, types::GroupError, workarounds};
 
 impl GroupHandle {
     /// Voters and learners as last agreed here.
     pub fn members(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
-        let metrics = self.raft.server_metrics();
-        let membership = metrics.borrow_watched().membership_config.clone();
-        let voters = membership.voter_ids().map(NodeId::new).collect();
-        let learners = membership.membership().learner_ids().map(NodeId::new).collect();
-        (voters, learners)
+        self.control.core.members()
     }
 
     /// The log index at which the members were last agreed on here.
@@ -36,13 +28,13 @@ impl GroupHandle {
     pub fn members_entry(&self) -> Option<LogPosition> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
-        metrics.membership_config.log_id().as_ref().map(position)
+        metrics.membership_config.log_id().as_ref().map(convert::log_position)
     }
 
     /// Whether this node leads, and the members that it knows are final: their last change is committed, and so is an entry of
     /// this term.
     pub fn may_change_members(&self) -> bool {
-        if self.own_commit().is_none() {
+        if workarounds::committed_in_own_term(&self.raft, self.leadership()).is_none() {
             return false;
         }
         let metrics = self.raft.server_metrics();
@@ -74,21 +66,10 @@ impl GroupHandle {
     }
 
     async fn change(&self, change: ChangeMembers<u64, EmptyNode>) -> Result<(), GroupError> {
-        self.pulse.wake_to_write().await;
-        let own =
-            self.own_commit().ok_or_else(|| self.failed(&"this node has not committed anything as its leader"))?;
-        // By the time that the core gets to it, this node may lead in a later term.
-        let same_term = Precondition::CommittedLeaderId { committed_leader_id: *own.committed_leader_id() };
-        // Any change ends one that has stopped half-way; nobody leaves because another comes.
-        let all_stay = matches!(change, ChangeMembers::AddNodes(_));
-        let changed = self.raft.change_membership_if(change, all_stay, [same_term]).await;
-        changed.map(drop).map_err(|error| self.failed(&error))
-    }
-
-    /// The last committed entry, if it is of the term in which this node leads.
-    fn own_commit(&self) -> Option<LogId> {
-        let leadership = self.leadership();
-        let committed = self.raft.data_metrics().borrow_watched().local_committed;
-        committed.filter(|at| leadership.is_self && position(at).term == leadership.term)
+        self.control.ticks.wake_for_write().await;
+        // Any change completes an interrupted one. Adding a learner must not remove a member as a side effect.
+        let retain_removed = matches!(change, ChangeMembers::AddNodes(_));
+        let changed = workarounds::change_membership(&self.raft, self.leadership(), change, retain_removed).await;
+        changed.map_err(|message| self.failed(&message))
     }
 }

@@ -1,38 +1,40 @@
-//! The raft adapter: the only code that names openraft. Owns the mapping between openraft's traits and Busbar's
-//! log engine, state machines and peer links, and every hazard that comes with it (each named where it is met).
+//! Raft groups on top of openraft. This is the only code that names openraft. It connects openraft's traits to Busbar's
+//! log engine, state machines and peer links, and works around openraft's faults (see `workarounds.rs`).
 //!
 //! ```text
 //!   partition, catalog ──▶ Group ──▶ openraft core ──▶ LogStore ──▶ busbar_storage::GroupLog
 //!                                      │      └──────▶ StateMachine ──▶ a pure Machine + checkpoints
 //!                                      └─ Network ──▶ peer links (one task per peer and lane)
-//!   liveness ──▶ succession: elections when a node is lost          hibernation ──▶ pulse: groups without work sleep
+//!
+//!   failover, hibernation, peer server ──▶ Registry ──▶ RaftControl (one per replica) ──▶ openraft core
 //! ```
 
 pub mod adapter;
-#[cfg(test)]
-mod ending_tests;
+mod control;
+mod core_handle;
 pub mod failover;
 mod follower_reads;
 pub mod group;
 pub mod handle;
-#[cfg(test)]
-mod hazard_tests;
-#[cfg(test)]
-mod heir_tests;
 pub mod hibernation;
+mod leadership;
 pub mod machine;
 mod membership;
 pub mod network;
-mod pulse;
+mod proposal;
 pub mod recovery;
 pub mod registry;
 #[cfg(test)]
-mod suite_tests;
+mod tests;
 pub mod types;
+mod workarounds;
 
 pub use adapter::shared::{AppliedState, Shared};
 pub use follower_reads::ReaderGuard;
-pub use group::{Group, GroupHandle, GroupOptions, ProposeError, Proposed};
+pub use group::{Group, GroupOptions};
+pub use handle::GroupHandle;
+pub use leadership::{Leadership, LeadershipWatch};
 pub use machine::{Applied, Machine};
+pub use proposal::{ProposeError, Proposed};
 pub use registry::Registry;
-pub use types::{Proposal, RaftTiming};
+pub use types::{GroupError, Proposal, RaftTiming};

@@ -1,62 +1,64 @@
-//! The groups that this node takes part in, by id: where the peer server finds whom a frame is for, and whoever watches
-//! over all of them finds them all.
+//! The Raft groups that have a replica on this node, by id. The peer server looks up the group of each frame here, and
+//! failover and hibernation scan the groups.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_proto::GroupId;
 use parking_lot::RwLock;
 
-use super::pulse::Pulse;
+use super::control::RaftControl;
 
-/// So many replicas that are awake take about a quarter of a core for their heartbeats and ticks. More on one node are a crowd, in
-/// which leaders call their followers later and quiet groups sleep sooner: the heartbeats of thousands would leave no time to answer
-/// them.
-pub(super) const CROWD: usize = 1_200;
-/// A group that sleeps is looked at in one of so many looks.
-const SLEEPERS_EVERY: u64 = 8;
+/// This many awake replicas use about a quarter of a CPU core for heartbeats and ticks. Above it, leaders send
+/// heartbeats later and idle groups sleep sooner. Otherwise the heartbeats of thousands of groups would leave no time
+/// to respond to them.
+pub(super) const AWAKE_REPLICAS_HIGH: usize = 1_200;
+/// A sleeping group is included in one of this many scans.
+const ASLEEP_SCAN_PERIOD: u64 = 8;
 
 /// All groups on this node.
 #[derive(Default)]
-pub struct Registry(RwLock<BTreeMap<GroupId, Arc<Pulse>>>);
+pub struct Registry(RwLock<BTreeMap<GroupId, Arc<RaftControl>>>);
 
 impl Registry {
-    pub(crate) fn insert(&self, group: GroupId, pulse: Arc<Pulse>) {
-        self.0.write().insert(group, pulse);
+    pub(crate) fn insert(&self, group: GroupId, control: Arc<RaftControl>) {
+        self.0.write().insert(group, control);
     }
 
     pub(crate) fn remove(&self, group: GroupId) {
         self.0.write().remove(&group);
     }
 
-    pub(crate) fn pulse(&self, group: GroupId) -> Option<Arc<Pulse>> {
+    pub(crate) fn get(&self, group: GroupId) -> Option<Arc<RaftControl>> {
         self.0.read().get(&group).cloned()
     }
 
-    /// All of them, as of now.
-    pub(crate) fn all(&self) -> Vec<(GroupId, Arc<Pulse>)> {
-        self.such_as(|_, _| true)
+    /// A snapshot of all groups.
+    pub(crate) fn all(&self) -> Vec<(GroupId, Arc<RaftControl>)> {
+        self.filter(|_, _| true)
     }
 
-    /// Those that are awake.
-    pub(super) fn awake(&self) -> Vec<(GroupId, Arc<Pulse>)> {
-        self.such_as(|_, pulse| !pulse.is_asleep())
+    /// The groups that are awake.
+    pub(super) fn awake(&self) -> Vec<(GroupId, Arc<RaftControl>)> {
+        self.filter(|_, control| !control.ticks.is_asleep())
     }
 
-    /// For the look with this number, of one who looks again and again: those that are awake, and some of the others, each in its
-    /// turn. Little can happen to a group without waking it, and looking at all would be most of what an idle node does.
-    pub(super) fn due_at(&self, look: u64) -> Vec<(GroupId, Arc<Pulse>)> {
-        self.such_as(|group, pulse| group.get() % SLEEPERS_EVERY == look % SLEEPERS_EVERY || !pulse.is_asleep())
+    /// The groups for the periodic scan number `scan`: all awake groups and a rotating share of the sleeping ones. Few
+    /// events leave a group asleep, and scanning all groups would be most of the work of an idle node.
+    pub(super) fn due_in_scan(&self, scan: u64) -> Vec<(GroupId, Arc<RaftControl>)> {
+        self.filter(|group, control| {
+            group.get() % ASLEEP_SCAN_PERIOD == scan % ASLEEP_SCAN_PERIOD || !control.ticks.is_asleep()
+        })
     }
 
-    fn such_as(&self, is_wanted: impl Fn(GroupId, &Pulse) -> bool) -> Vec<(GroupId, Arc<Pulse>)> {
+    fn filter(&self, is_wanted: impl Fn(GroupId, &RaftControl) -> bool) -> Vec<(GroupId, Arc<RaftControl>)> {
         let groups = self.0.read();
-        let wanted = groups.iter().filter(|(group, pulse)| is_wanted(**group, pulse));
-        wanted.map(|(group, pulse)| (*group, pulse.clone())).collect()
+        let wanted = groups.iter().filter(|(group, control)| is_wanted(**group, control));
+        wanted.map(|(group, control)| (*group, control.clone())).collect()
     }
 
-    /// How many sleep, of how many.
+    /// The number of sleeping groups and the number of all groups.
     pub fn asleep(&self) -> (usize, usize) {
         let groups = self.0.read();
-        (groups.values().filter(|pulse| pulse.is_asleep()).count(), groups.len())
+        (groups.values().filter(|control| control.ticks.is_asleep()).count(), groups.len())
     }
 }

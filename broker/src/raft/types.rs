@@ -2,11 +2,22 @@
 
 use std::{fmt, sync::Arc};
 
+use busbar_proto::GroupId;
 use bytes::Bytes;
 use openraft::{Config, SnapshotPolicy, alias, impls::EmptyNode};
 
 use super::machine::Applied;
 use crate::config;
+
+/// A group could not be started or changed; the text says what happened.
+#[derive(Debug, thiserror::Error)]
+#[error("raft group {group}: {message}")]
+pub struct GroupError {
+    /// The group.
+    pub group: GroupId,
+    /// What happened.
+    pub message: String,
+}
 
 /// One proposal: what becomes the payload of a normal raft entry.
 #[derive(Clone, PartialEq, Eq)]
@@ -88,27 +99,27 @@ pub struct RaftTiming {
 
 /// A group's own timers are this many times slower than the node's watch over its peers, which is what notices a lost
 /// leader: see [`super::failover::election`].
-const GROUP_SLOWNESS: u64 = 8;
+const GROUP_TIMER_FACTOR: u64 = 8;
 
 impl RaftTiming {
     /// Of the groups of a node that is configured so.
     pub fn of_groups(config: &config::Raft) -> Self {
         Self {
-            heartbeat_ms: config.heartbeat_ms.get() * GROUP_SLOWNESS,
-            election_min_ms: config.election_min_ms.get() * GROUP_SLOWNESS,
-            election_max_ms: config.election_max_ms.get() * GROUP_SLOWNESS,
+            heartbeat_ms: config.heartbeat_ms.get() * GROUP_TIMER_FACTOR,
+            election_min_ms: config.election_min_ms.get() * GROUP_TIMER_FACTOR,
+            election_max_ms: config.election_max_ms.get() * GROUP_TIMER_FACTOR,
         }
     }
 
     /// openraft's configuration for a group whose log is the message log: the application decides when to
     /// checkpoint, and everything up to the checkpoint may go. `lazy`: appends are acknowledged from memory, so a
     /// restarted follower may have lost what it had acknowledged and must be fed again; elsewhere that is a fault.
-    /// `stands`: whether it may stand for election from the start.
+    /// `may_campaign`: whether it may stand for election from the start.
     pub(crate) fn to_config(
         self,
         name: String,
         lazy: bool,
-        stands: bool,
+        may_campaign: bool,
     ) -> Result<Arc<Config>, openraft::ConfigError> {
         let config = Config {
             cluster_name: name,
@@ -123,11 +134,11 @@ impl RaftTiming {
             max_payload_entries: 256,
             install_snapshot_timeout: 10_000,
             enable_pre_vote: Some(true),
-            enable_elect: stands,
+            enable_elect: may_campaign,
             allow_log_reversion: Some(lazy),
             // A restarted leader must not resume its term before its applied state is rebuilt.
             enable_leader_restore: Some(false),
-            // It would hold back the first heartbeats of a leader that wakes: `Pulse::pace_heartbeats` does the same better.
+            // It would hold back the first heartbeats of a leader that wakes: `RaftControl::pace_heartbeats` does the same better.
             quorum_loss_probe_interval: None,
             // Times of an entry's way that nobody reads: 24 bytes each, six times.
             log_stage_capacity: Some(1),

@@ -5,12 +5,14 @@
 //! `peer.Checkpoint` message.
 //!
 //! Invariant: a row that this replica made itself is written only after the log is durable up to its index, so only
-//! an *installed* row may lie beyond the log's end. That rule is what `each` checks (openraft would otherwise
+//! an *installed* row may lie beyond the log's end. That rule is what `for_each` checks (openraft would otherwise
 //! "clean the hole" by purging every retained message of the replica).
 
 use std::ops::RangeInclusive;
 
+use busbar_planted::{Bug, planted};
 use busbar_proto::{GroupId, peer as wire};
+use busbar_storage::GroupLog;
 use bytes::Bytes;
 use prost::Message as _;
 
@@ -83,8 +85,16 @@ fn key(group: GroupId, index: u64) -> Vec<u8> {
     key
 }
 
-fn all(group: GroupId) -> RangeInclusive<Vec<u8>> {
+fn key_range(group: GroupId) -> RangeInclusive<Vec<u8>> {
     key(group, 0)..=key(group, u64::MAX)
+}
+
+/// The last index up to which this replica's own checkpoints may be believed: what is durable, or was and is purged.
+pub(crate) fn durable_end(log: &GroupLog) -> Option<u64> {
+    if planted(Bug::BelieveCheckpoint) {
+        return Some(u64::MAX);
+    }
+    log.durable_index().max(log.state().purged.map(|at| at.index))
 }
 
 /// Stores and syncs a checkpoint.
@@ -92,21 +102,21 @@ pub(crate) fn save(store: &dyn StateStore, group: GroupId, checkpoint: &Checkpoi
     store.put(&key(group, checkpoint.at.index()), &checkpoint.encode())
 }
 
-/// Shows every usable checkpoint of a group from entry `from` on, oldest first, until `see` returns false; `durable_end` is the
+/// Shows every usable checkpoint of a group from entry `from` on, oldest first, until `visit` returns false; `durable_end` is the
 /// last index that its log holds durably. A row that fails its checksum is skipped with a warning: an older one or the log
 /// itself stands in for it.
 ///
 /// One at a time: a log that is never trimmed has dozens of them, and a machine may remember megabytes.
-pub(crate) fn each(
+pub(crate) fn for_each(
     store: &dyn StateStore,
     group: GroupId,
     from: u64,
     durable_end: Option<u64>,
-    mut see: impl FnMut(Checkpoint) -> bool,
+    mut visit: impl FnMut(Checkpoint) -> bool,
 ) -> Result<(), StateError> {
     store.visit(key(group, from)..=key(group, u64::MAX), &mut |_, value| {
         match Checkpoint::decode(value) {
-            Ok(row) if row.installed || Some(row.at.index()) <= durable_end => return see(row),
+            Ok(row) if row.installed || Some(row.at.index()) <= durable_end => return visit(row),
             Ok(row) => {
                 tracing::warn!(%group, at = %row.at, ?durable_end, "ignoring a checkpoint beyond the durable log")
             }
@@ -124,7 +134,7 @@ pub(crate) fn first_from(
     durable_end: Option<u64>,
 ) -> Result<Option<Checkpoint>, StateError> {
     let mut first = None;
-    each(store, group, from, durable_end, |row| {
+    for_each(store, group, from, durable_end, |row| {
         first = Some(row);
         false
     })?;
@@ -138,7 +148,7 @@ pub(crate) fn newest(
     durable_end: Option<u64>,
 ) -> Result<Option<Checkpoint>, StateError> {
     let mut newest = None;
-    each(store, group, 0, durable_end, |row| {
+    for_each(store, group, 0, durable_end, |row| {
         newest = Some(row);
         true
     })?;
@@ -146,7 +156,7 @@ pub(crate) fn newest(
 }
 
 /// Deletes the checkpoints below `index`.
-pub(crate) fn forget_below(store: &dyn StateStore, group: GroupId, index: u64) -> Result<(), StateError> {
+pub(crate) fn delete_below(store: &dyn StateStore, group: GroupId, index: u64) -> Result<(), StateError> {
     match index.checked_sub(1) {
         Some(last) => store.delete_range(key(group, 0)..=key(group, last)),
         None => Ok(()),
@@ -154,18 +164,18 @@ pub(crate) fn forget_below(store: &dyn StateStore, group: GroupId, index: u64) -
 }
 
 /// Deletes the checkpoints above `index`.
-pub(crate) fn forget_above(store: &dyn StateStore, group: GroupId, index: u64) -> Result<(), StateError> {
+pub(crate) fn delete_above(store: &dyn StateStore, group: GroupId, index: u64) -> Result<(), StateError> {
     store.delete_range(key(group, index.saturating_add(1))..=key(group, u64::MAX))
 }
 
 /// Deletes the checkpoint at `index`.
-pub(crate) fn forget(store: &dyn StateStore, group: GroupId, index: u64) -> Result<(), StateError> {
+pub(crate) fn delete(store: &dyn StateStore, group: GroupId, index: u64) -> Result<(), StateError> {
     store.delete_range(key(group, index)..=key(group, index))
 }
 
 /// Deletes every checkpoint of a group.
 pub(crate) fn forget_all(store: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
-    store.delete_range(all(group))
+    store.delete_range(key_range(group))
 }
 
 #[cfg(test)]
@@ -189,11 +199,11 @@ mod tests {
         save(&store, GroupId::new(8), &row(5, false)).unwrap();
         let indexes = |end| {
             let mut indexes = Vec::new();
-            let see = |row: Checkpoint| {
+            let visit = |row: Checkpoint| {
                 indexes.push(row.at.index());
                 true
             };
-            each(&store, group, 0, end, see).unwrap();
+            for_each(&store, group, 0, end, visit).unwrap();
             indexes
         };
         assert_eq!(indexes(Some(25)), [10, 20]);
@@ -203,12 +213,12 @@ mod tests {
         let first = |from| first_from(&store, group, from, Some(25)).unwrap().map(|row| row.at.index());
         assert_eq!((first(0), first(11), first(21), first(41)), (Some(10), Some(20), Some(40), None));
         assert_eq!(newest(&store, group, Some(25)).unwrap().map(|row| row.at.index()), Some(40));
-        forget_below(&store, group, 40).unwrap();
+        delete_below(&store, group, 40).unwrap();
         assert_eq!(indexes(Some(25)), [40]);
     }
 
     #[test]
-    fn a_flipped_bit_is_noticed() {
+    fn a_flipped_bit_is_detected() {
         let encoded = row(3, false).encode();
         assert!(Checkpoint::decode(&encoded).is_ok());
         for position in 0..encoded.len() {

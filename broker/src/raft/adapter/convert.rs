@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_proto::{NodeId, peer as wire};
+use busbar_proto::{LogPosition, NodeId, peer as wire};
 use busbar_storage as log;
 use bytes::Bytes;
 use openraft::{EntryPayload, entry::RaftEntry as _, impls::EmptyNode, vote::RaftLeaderId as _};
@@ -31,6 +31,10 @@ pub(crate) fn log_id(term: u64, index: u64) -> LogId {
 
 pub(crate) fn position(id: &LogId) -> log::Position {
     log::Position { term: id.committed_leader_id().term, index: id.index() }
+}
+
+pub(crate) fn log_position(id: &LogId) -> LogPosition {
+    LogPosition::new(id.committed_leader_id().term, id.index())
 }
 
 pub(crate) fn from_position(at: log::Position) -> LogId {
@@ -69,7 +73,7 @@ pub(crate) fn entry_to_log(entry: RaftEntry, mark_floor: u64) -> log::Entry {
 }
 
 /// A group's first entry, as each of its founders writes it: the one that openraft writes when a group is initialized.
-pub(crate) fn founding_entry(voters: &[NodeId]) -> log::Entry {
+pub(crate) fn initial_entry(voters: &[NodeId]) -> log::Entry {
     let nodes: BTreeMap<u64, EmptyNode> = voters.iter().map(|voter| (voter.get(), EmptyNode {})).collect();
     let payload = EntryPayload::Membership(RaftMembership::from(nodes));
     entry_to_log(RaftEntry::new(log_id(0, 0), payload), 0)

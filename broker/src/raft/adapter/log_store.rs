@@ -29,11 +29,8 @@ use openraft::{
 };
 use tokio::sync::oneshot;
 
-use super::convert;
-use crate::raft::{
-    recovery::repair::Patience,
-    types::{LogId, RaftEntry, RaftVote, TypeConfig},
-};
+use super::{convert, read_retry::ReadRetry};
+use crate::raft::types::{LogId, RaftEntry, RaftVote, TypeConfig};
 
 /// Bytes of summaries that one read for apply returns at most.
 pub(crate) const APPLY_READ_BYTES: usize = 4 << 20;
@@ -48,26 +45,26 @@ pub struct LogStore {
     mark: Arc<AtomicU64>,
     /// Acknowledge appends from memory (`durability = replicated`) instead of after the fsync.
     lazy: bool,
-    patience: Patience,
+    read_retry: ReadRetry,
     /// Term and candidate of the vote that counted when this reader was made.
-    reign: Option<(u64, u64)>,
+    reader_vote: Option<(u64, u64)>,
 }
 
 impl LogStore {
     /// Wraps `log`. `mark` is shared with the state machine, which raises it to its checkpoint's mark.
-    pub(crate) fn new(log: GroupLog, mark: Arc<AtomicU64>, lazy: bool, patience: Patience) -> Self {
+    pub(crate) fn new(log: GroupLog, mark: Arc<AtomicU64>, lazy: bool, read_retry: ReadRetry) -> Self {
         mark.fetch_max(log.state().last_mark.unwrap_or(0), Ordering::AcqRel);
-        Self { log, mark, lazy, patience, reign: None }
+        Self { log, mark, lazy, read_retry, reader_vote: None }
     }
 
-    fn reign_now(&self) -> Option<(u64, u64)> {
+    fn current_vote(&self) -> Option<(u64, u64)> {
         self.log.read_vote().map(|vote| (vote.term, vote.node))
     }
 
     async fn read(&self, from: u64, to: u64, max_bytes: usize, mode: ReadMode) -> io::Result<Vec<RaftEntry>> {
         let entries = loop {
             match self.log.read(from, to, max_bytes, mode).await {
-                Err(ReadError::Corrupt { .. }) if self.patience.lasts().await => {}
+                Err(ReadError::Corrupt { .. }) if self.read_retry.wait().await => {}
                 read => break read.map_err(read_failed)?,
             }
         };
@@ -122,8 +119,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
         // Who replicates hears of the end of its reign a little later, and an error would end the whole group. openraft
         // takes nothing for a pause, and then looks who leads.
         let (from, to) = self.clamp(start..end);
-        let is_cut = from != start || from >= to;
-        if read.is_err() && is_cut && self.reign_now() != self.reign { Ok(Vec::new()) } else { read }
+        let is_removed = from != start || from >= to;
+        if read.is_err() && is_removed && self.current_vote() != self.reader_vote { Ok(Vec::new()) } else { read }
     }
 
     async fn entries_stream<RB: RangeBounds<u64> + Clone + Debug + OptionalSend>(
@@ -187,7 +184,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn get_log_reader(&mut self) -> Self {
-        Self { reign: self.reign_now(), ..self.clone() }
+        Self { reader_vote: self.current_vote(), ..self.clone() }
     }
 
     async fn save_vote(&mut self, vote: &RaftVote) -> Result<(), io::Error> {
@@ -264,7 +261,7 @@ mod tests {
 
     /// openraft ends a group for good when a read fails, and what replicated for the old leader reads on for a moment.
     #[tokio::test]
-    async fn who_leads_no_more_reads_nothing_where_its_log_was_cut() {
+    async fn a_deposed_leader_reads_no_entries_where_its_log_was_truncated() {
         let options = LogOptions { file_bytes: 1 << 20, drive: Threading::Manual, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
         let log = engine.group(busbar_storage::GroupId(7)).unwrap();
@@ -272,7 +269,7 @@ mod tests {
         let entry = |index| Entry { term: 1, index, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload: Bytes::new() };
         log.append((0..10).map(entry).collect(), Box::new(drop)).unwrap();
         vote(1, 1);
-        let mut store = LogStore::new(log.clone(), Arc::default(), false, Patience::none());
+        let mut store = LogStore::new(log.clone(), Arc::default(), false, ReadRetry::disabled());
         let mut reader = store.get_log_reader().await;
         assert_eq!(reader.limited_get_log_entries(5, 10).await.unwrap().len(), 5);
         assert!(reader.limited_get_log_entries(10, 12).await.is_err(), "no leader's log is cut");

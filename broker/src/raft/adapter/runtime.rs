@@ -21,10 +21,10 @@ use openraft::{
 use crate::util::channel::{self, Closed, Nothing};
 
 /// Half of what tokio's timers can tell apart.
-const SHORTEST: Duration = Duration::from_micros(500);
+const SLEEP_MIN: Duration = Duration::from_micros(500);
 /// How long openraft gathers completed writes. No other deadline may end early: the one of its ticks would be computed
 /// anew, and be the same, until its time has passed.
-const GATHERING: Duration = Duration::from_micros(1);
+const IO_BATCH_DELAY: Duration = Duration::from_micros(1);
 
 type Tokio<T> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
 
@@ -59,11 +59,11 @@ impl AsyncRuntime for Runtime {
     }
 
     fn sleep(duration: Duration) -> Self::Sleep {
-        if duration < SHORTEST { Either::Left(ready(())) } else { Either::Right(TokioRuntime::sleep(duration)) }
+        if duration < SLEEP_MIN { Either::Left(ready(())) } else { Either::Right(TokioRuntime::sleep(duration)) }
     }
 
     fn sleep_until(deadline: Self::Instant) -> Self::Sleep {
-        let is_near = (deadline - GATHERING).elapsed() > Duration::ZERO;
+        let is_near = (deadline - IO_BATCH_DELAY).elapsed() > Duration::ZERO;
         if is_near { Either::Left(ready(())) } else { Either::Right(TokioRuntime::sleep_until(deadline)) }
     }
 
@@ -144,23 +144,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_microsecond_is_not_rounded_up_to_a_timer_tick_and_longer_sleeps_are_slept() {
+    fn only_sleeps_below_the_timer_resolution_return_at_once() {
         let mut runtime = Runtime::new(1);
         runtime.block_on(async {
-            let began = Instant::now();
+            let start = Instant::now();
             for _ in 0..1_000 {
                 Runtime::sleep(Duration::from_micros(1)).await;
             }
-            assert!(began.elapsed() < Duration::from_millis(500), "{:?}", began.elapsed());
+            assert!(start.elapsed() < Duration::from_millis(500), "{:?}", start.elapsed());
             for _ in 0..10 {
                 let now = <Runtime as AsyncRuntime>::Instant::now;
                 let deadline = now() + Duration::from_micros(400);
                 Runtime::sleep_until(deadline).await;
                 assert!(now() >= deadline, "a tick's deadline does not end early");
             }
-            let began = Instant::now();
+            let start = Instant::now();
             Runtime::sleep(Duration::from_millis(20)).await;
-            assert!(began.elapsed() >= Duration::from_millis(19), "{:?}", began.elapsed());
+            assert!(start.elapsed() >= Duration::from_millis(19), "{:?}", start.elapsed());
         });
     }
 }

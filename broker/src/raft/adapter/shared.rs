@@ -55,7 +55,7 @@ pub(crate) trait Applier: Send + Sync + 'static {
     fn forget_below(&self, index: LogIndex);
     fn publish(&self, state: AppliedState);
     /// Another one, with nothing applied.
-    fn anew(&self) -> Box<dyn Applier>;
+    fn new_empty(&self) -> Box<dyn Applier>;
 }
 
 impl<M: Machine> Applier for Shared<M> {
@@ -87,7 +87,7 @@ impl<M: Machine> Applier for Shared<M> {
         self.applied.send_replace(state);
     }
 
-    fn anew(&self) -> Box<dyn Applier> {
+    fn new_empty(&self) -> Box<dyn Applier> {
         Box::new(Self::new(M::default()))
     }
 }

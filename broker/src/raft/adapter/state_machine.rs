@@ -11,12 +11,12 @@ use std::{
     io,
     sync::{
         Arc,
-        atomic::{AtomicBool, AtomicU64, Ordering},
+        atomic::{AtomicU64, Ordering},
     },
 };
 
 use busbar_planted::{Bug, planted};
-use busbar_proto::{GroupId, LogPosition};
+use busbar_proto::GroupId;
 use busbar_storage::GroupLog;
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _};
@@ -24,11 +24,11 @@ use openraft::{
     EntryPayload, OptionalSend, RaftSnapshotBuilder,
     storage::{EntryResponder, RaftStateMachine},
 };
-use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    checkpoint::{self, Checkpoint},
+    checkpoint::{self, Checkpoint, durable_end},
+    checkpoint_set::Checkpoints,
     convert,
     shared::{AppliedState, Applier},
 };
@@ -48,179 +48,17 @@ const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
 
 /// The log's size is looked at after so many entries at the latest. That goes over all of its segments: for each entry it would
 /// take longer than to store it, where there is much history.
-const LOOK_ENTRIES_MAX: u64 = 64;
+const SIZE_CHECK_ENTRIES_MAX: u64 = 64;
 /// The least that an entry is taken to add until then.
-const ENTRY_BYTES: u64 = 256 << 10;
-
-/// Checkpoints kept of one group. Beyond that the older half is thinned out: a log that is never trimmed must not
-/// gather them without end, and one that is trimmed late only lags a little more.
-const CHECKPOINTS_MAX: usize = 64;
-
-/// Where a group's checkpoints stand. Shared with the upkeep that asks for a purge.
-pub(crate) struct Checkpoints {
-    group: GroupId,
-    store: Arc<dyn StateStore>,
-    log: GroupLog,
-    tasks: Tasks,
-    /// Stored rows, oldest first.
-    rows: Mutex<Vec<LogId>>,
-    /// Newest index that may be checkpointed away; raised by the replicated log start.
-    retain_from: AtomicU64,
-    /// Index of the last row that openraft was given as the log's start. It purges up to there once no follower reads there.
-    begins_at: AtomicU64,
-    /// A replica needed the row at the log's start, and that is lost.
-    take_checkpoint_miss: AtomicBool,
-}
-
-impl Checkpoints {
-    /// Allows everything up to `index` to be covered by a checkpoint and purged; true if a stored row is there.
-    pub(crate) fn allow_purge_to(&self, index: u64) -> bool {
-        self.retain_from.fetch_max(index, Ordering::AcqRel);
-        self.candidate(&self.rows.lock()).is_some()
-    }
-
-    fn candidate(&self, rows: &[LogId]) -> Option<LogId> {
-        let limit = self.retain_from.load(Ordering::Acquire);
-        let purged = self.log.state().purged.map_or(0, |at| at.index);
-        rows.iter().rev().find(|row| row.index() <= limit && row.index() > purged).copied()
-    }
-
-    /// The row that the log begins with from now on.
-    fn begin(&self) -> Option<LogId> {
-        let rows = self.rows.lock();
-        let at = self.candidate(&rows)?;
-        // While no row can go.
-        self.begins_at.fetch_max(at.index(), Ordering::AcqRel);
-        Some(at)
-    }
-
-    /// Where the log begins, or will when it is purged.
-    fn start(&self) -> u64 {
-        let purged = self.log.state().purged.map_or(0, |at| at.index);
-        purged.max(self.begins_at.load(Ordering::Acquire))
-    }
-
-    fn first_from(&self, index: u64) -> io::Result<Option<Checkpoint>> {
-        let end = durable_end(&self.log);
-        checkpoint::first_from(&*self.store, self.group, index, end).map_err(io::Error::other)
-    }
-
-    fn read(&self, at: &LogId) -> io::Result<Option<Checkpoint>> {
-        Ok(self.first_from(at.index())?.filter(|row| row.at == *at))
-    }
-
-    /// Found and read in one look: a row chosen before could be forgotten by now, and openraft ends a leader that has none to
-    /// send.
-    fn current(&self) -> io::Result<Option<Checkpoint>> {
-        self.first_from(self.start())
-    }
-
-    /// Whether a new replica can begin with the row at `index`: it would lack the records before that which are still kept here. A
-    /// row that came from a peer for one that was lost may lie so late, and so may the one behind a damaged one.
-    pub(crate) fn covers_all_that_is_gone(&self, index: u64) -> bool {
-        let has_records = self.log.state().last_mark.is_some_and(|mark| mark > 0);
-        let is_late = has_records && index > self.start().max(self.retain_from.load(Ordering::Acquire));
-        self.take_checkpoint_miss.fetch_or(is_late, Ordering::AcqRel);
-        !is_late
-    }
-
-    /// Whether that was asked for in vain since this was called last.
-    pub(crate) fn take_checkpoint_miss(&self) -> bool {
-        self.take_checkpoint_miss.swap(false, Ordering::AcqRel)
-    }
-
-    /// The oldest stored row that covers `from`, for a peer that has lost its own.
-    pub(crate) fn oldest_from(&self, from: u64) -> io::Result<Option<Checkpoint>> {
-        let found = self.rows.lock().iter().find(|row| row.index() >= from).copied();
-        found.map_or(Ok(None), |at| self.read(&at))
-    }
-
-    /// The newest stored row as of `index` or before.
-    pub(crate) fn newest_to(&self, index: u64) -> io::Result<Option<Checkpoint>> {
-        let found = self.rows.lock().iter().rev().find(|row| row.index() <= index).copied();
-        found.map_or(Ok(None), |at| self.read(&at))
-    }
-
-    /// Stores `row` once the log is durable up to it; in the background, off the apply path.
-    fn save_when_durable(self: &Arc<Self>, row: Checkpoint) {
-        let this = self.clone();
-        self.tasks.spawn("save checkpoint", async move {
-            if !planted(Bug::BelieveCheckpoint) && this.log.wait_durable(row.at.index()).await.is_err() {
-                return; // the engine is poisoned: the process is on its way out
-            }
-            let saver = this.clone();
-            let saved = this.tasks.spawn_blocking(move || saver.save(&row)).await;
-            if let Ok(Err(error)) = saved {
-                tracing::warn!(group = %this.group, %error, "a checkpoint could not be stored; a restart will replay more");
-            }
-        });
-    }
-
-    fn save(&self, row: &Checkpoint) -> io::Result<()> {
-        if !planted(Bug::TrimBeforeCheckpoint) {
-            checkpoint::save(&*self.store, self.group, row).map_err(io::Error::other)?;
-        }
-        let mut rows = self.rows.lock();
-        rows.push(row.at);
-        rows.sort_unstable_by_key(LogId::index);
-        rows.dedup();
-        let dropped = thin_out(&mut rows, self.start());
-        drop(rows);
-        for at in dropped {
-            checkpoint::forget(&*self.store, self.group, at.index()).map_err(io::Error::other)?;
-        }
-        Ok(())
-    }
-
-    /// Drops the rows that a purge has made useless.
-    pub(crate) fn forget_purged(&self) -> io::Result<()> {
-        let purged = self.log.state().purged.map_or(0, |at| at.index);
-        let keep_from = {
-            let mut rows = self.rows.lock();
-            let Some(current) = rows.iter().find(|row| row.index() >= purged).map(LogId::index) else { return Ok(()) };
-            let before = rows.len();
-            rows.retain(|row| row.index() >= current);
-            if rows.len() == before {
-                return Ok(());
-            }
-            current
-        };
-        checkpoint::forget_below(&*self.store, self.group, keep_from).map_err(io::Error::other)
-    }
-}
-
-/// Takes every second row out of the older half when there are too many; never the first from `start` on: a new replica
-/// begins with it, and would lack what lies between it and the next.
-fn thin_out(rows: &mut Vec<LogId>, start: u64) -> Vec<LogId> {
-    if rows.len() <= CHECKPOINTS_MAX {
-        return Vec::new();
-    }
-    let older = rows.len() / 2;
-    let first = rows.partition_point(|at| at.index() < start);
-    let all = std::mem::take(rows);
-    let mut dropped = Vec::new();
-    for (n, at) in all.into_iter().enumerate() {
-        let kept = n >= older || n == first || n.is_multiple_of(2);
-        if kept { &mut *rows } else { &mut dropped }.push(at);
-    }
-    dropped
-}
-
-/// The last index up to which this replica's own checkpoints may be believed: what is durable, or was and is purged.
-pub(crate) fn durable_end(log: &GroupLog) -> Option<u64> {
-    if planted(Bug::BelieveCheckpoint) {
-        return Some(u64::MAX);
-    }
-    log.durable_index().max(log.state().purged.map(|at| at.index))
-}
+const ENTRY_BYTES_ESTIMATE_MIN: u64 = 256 << 10;
 
 /// An installed checkpoint is stored at once, the cuts that go with it are only queued for the journal: a crash in between
 /// brings back the log that it replaced, which openraft takes for damaged, or for more than there is. That log ends before
 /// the checkpoint, or has another entry in its place.
 async fn drop_replaced_log(log: &GroupLog, row: &Checkpoint) -> io::Result<()> {
     let (at, state) = (convert::position(&row.at), log.state());
-    let is_begun = state.purged.is_some_and(|purged| purged.index >= at.index);
-    let Some(last) = state.last.filter(|_| row.installed && !is_begun) else { return Ok(()) };
+    let is_purged = state.purged.is_some_and(|purged| purged.index >= at.index);
+    let Some(last) = state.last.filter(|_| row.installed && !is_purged) else { return Ok(()) };
     if last.index >= at.index {
         // What can't be read lies in a segment, and so was committed: then it is the entry of the checkpoint.
         if log.term_of(at.index).await.map_or(true, |term| term == at.term) {
@@ -235,20 +73,20 @@ async fn drop_replaced_log(log: &GroupLog, row: &Checkpoint) -> io::Result<()> {
 
 /// The last look at the log's size.
 #[derive(Clone, Copy, Debug, Default)]
-struct Looked {
+struct SizeCheck {
     at: u64,
     bytes: u64,
     /// The next one.
-    again_at: u64,
+    next_at: u64,
 }
 
-impl Looked {
+impl SizeCheck {
     /// Another look, at so many bytes; `left` of them make a checkpoint due. Entries that come are taken for up to four times as
     /// large as those since the last look.
-    fn again(self, at: u64, bytes: u64, left: u64) -> Self {
-        let each = bytes.saturating_sub(self.bytes) / at.saturating_sub(self.at).max(1);
-        let entries = left / each.saturating_mul(4).max(ENTRY_BYTES);
-        Self { at, bytes, again_at: at + entries.clamp(1, LOOK_ENTRIES_MAX) }
+    fn next(self, at: u64, bytes: u64, left: u64) -> Self {
+        let per_entry = bytes.saturating_sub(self.bytes) / at.saturating_sub(self.at).max(1);
+        let entries = left / per_entry.saturating_mul(4).max(ENTRY_BYTES_ESTIMATE_MIN);
+        Self { at, bytes, next_at: at + entries.clamp(1, SIZE_CHECK_ENTRIES_MAX) }
     }
 }
 
@@ -263,14 +101,14 @@ pub struct StateMachine {
     checkpointed_bytes: u64,
     /// Growth of the log that makes a checkpoint due.
     checkpoint_bytes: u64,
-    looked: Looked,
+    size_check: SizeCheck,
     /// Cancelled when this is dropped: the sign that the group's core has ended, see [`crate::raft::recovery::fatal`].
-    ended: CancellationToken,
+    exited: CancellationToken,
 }
 
 impl Drop for StateMachine {
     fn drop(&mut self) {
-        self.ended.cancel();
+        self.exited.cancel();
     }
 }
 
@@ -288,12 +126,12 @@ impl StateMachine {
     pub(crate) async fn open(parts: StateMachineParts, mark_floor: Arc<AtomicU64>) -> io::Result<Self> {
         let StateMachineParts { group, store, log, tasks, shared } = parts;
         let (mut rows, mut newest) = (Vec::new(), None::<Checkpoint>);
-        let note = |row: Checkpoint| {
+        let collect = |row: Checkpoint| {
             rows.push(row.at);
             newest = Some(row);
             true
         };
-        checkpoint::each(&*store, group, 0, durable_end(&log), note).map_err(io::Error::other)?;
+        checkpoint::for_each(&*store, group, 0, durable_end(&log), collect).map_err(io::Error::other)?;
         // An older checkpoint would leave out what lies between it and the log's start, without a word.
         let covered = newest.as_ref().map(|row| row.at.index());
         if let Some(purged) = log.state().purged.filter(|purged| covered < Some(purged.index)) {
@@ -312,28 +150,22 @@ impl StateMachine {
         let applied = newest.as_ref().map(|row| row.at);
         let membership = newest.map(|row| row.membership).unwrap_or_default();
         mark_floor.fetch_max(shared.mark(), Ordering::AcqRel);
-        shared.publish(AppliedState { at: applied.map(position).unwrap_or_default(), mark: shared.mark() });
-        let checkpoints = Arc::new(Checkpoints {
-            group,
-            store,
-            log,
-            tasks,
-            rows: Mutex::new(rows),
-            retain_from: AtomicU64::new(0),
-            begins_at: AtomicU64::new(0),
-            take_checkpoint_miss: AtomicBool::new(false),
+        shared.publish(AppliedState {
+            at: applied.as_ref().map(convert::log_position).unwrap_or_default(),
+            mark: shared.mark(),
         });
+        let checkpoints = Arc::new(Checkpoints::new(group, store, log, tasks, rows));
         Ok(Self {
             shared,
             checkpointed: applied.map_or(0, |at| at.index()),
-            checkpointed_bytes: checkpoints.log.size_bytes(),
-            checkpoint_bytes: CHECKPOINT_LOG_BYTES.min(checkpoints.log.segment_bytes() / 2),
-            looked: Looked::default(),
+            checkpointed_bytes: checkpoints.log().size_bytes(),
+            checkpoint_bytes: CHECKPOINT_LOG_BYTES.min(checkpoints.log().segment_bytes() / 2),
+            size_check: SizeCheck::default(),
             checkpoints,
             mark_floor,
             applied,
             membership,
-            ended: CancellationToken::new(),
+            exited: CancellationToken::new(),
         })
     }
 
@@ -343,8 +175,8 @@ impl StateMachine {
     }
 
     /// Cancelled once openraft has dropped this.
-    pub(crate) fn ended(&self) -> CancellationToken {
-        self.ended.clone()
+    pub(crate) fn exited(&self) -> CancellationToken {
+        self.exited.clone()
     }
 
     fn checkpoint_now(&self, at: LogId, installed: bool) -> Checkpoint {
@@ -354,10 +186,10 @@ impl StateMachine {
 
     fn checkpoint_if_due(&mut self, at: LogId, all_trimmed: bool) {
         let is_due = at.index() - self.checkpointed >= CHECKPOINT_ENTRIES || all_trimmed;
-        if !is_due && at.index() < self.looked.again_at {
+        if !is_due && at.index() < self.size_check.next_at {
             return;
         }
-        let bytes = self.checkpoints.log.size_bytes();
+        let bytes = self.checkpoints.log().size_bytes();
         // Purging shrinks the log: follow it down, or growth would be measured from a stale peak.
         self.checkpointed_bytes = self.checkpointed_bytes.min(bytes);
         if is_due || bytes - self.checkpointed_bytes >= self.checkpoint_bytes {
@@ -366,7 +198,7 @@ impl StateMachine {
             self.checkpoints.save_when_durable(self.checkpoint_now(at, false));
         }
         let left = self.checkpoint_bytes.saturating_sub(bytes - self.checkpointed_bytes);
-        self.looked = self.looked.again(at.index(), bytes, left);
+        self.size_check = self.size_check.next(at.index(), bytes, left);
     }
 
     /// Takes a checkpoint of what is applied; for a clean shutdown.
@@ -375,10 +207,6 @@ impl StateMachine {
             self.checkpoints.save_when_durable(self.checkpoint_now(at, false));
         }
     }
-}
-
-fn position(at: LogId) -> LogPosition {
-    LogPosition::new(at.committed_leader_id().term, at.index())
 }
 
 /// Applies an entry to a machine; `membership` is the one in force there.
@@ -392,12 +220,12 @@ pub(crate) fn apply_entry(
         EntryPayload::Normal(proposal) => {
             let head = proposal.payload.get(..proposal.head_len as usize);
             let head = head.ok_or_else(|| io::Error::other(format!("entry {at} is shorter than its summary")))?;
-            return machine.apply(position(at), head).map_err(io::Error::other);
+            return machine.apply(convert::log_position(&at), head).map_err(io::Error::other);
         }
         EntryPayload::Membership(agreed) => *membership = StoredMembership::new(Some(at), agreed),
         EntryPayload::Blank => {}
     }
-    machine.advance(position(at));
+    machine.advance(convert::log_position(&at));
     Ok(Applied::Nothing)
 }
 
@@ -419,7 +247,7 @@ impl RaftSnapshotBuilder<TypeConfig> for CheckpointBuilder {
     async fn build_snapshot(&mut self) -> Result<Snapshot, io::Error> {
         if !self.stored {
             self.checkpoints.save(&self.row)?;
-            self.checkpoints.retain_from.fetch_max(self.row.at.index(), Ordering::AcqRel);
+            self.checkpoints.raise_purge_limit(self.row.at.index());
             self.stored = true;
         }
         Ok(snapshot_of(&self.row))
@@ -445,7 +273,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             self.applied = Some(at);
             let mark = self.shared.mark();
             let all_trimmed = applied.trims_everything(mark);
-            self.shared.publish(AppliedState { at: position(at), mark });
+            self.shared.publish(AppliedState { at: convert::log_position(&at), mark });
             if let Some(responder) = responder {
                 responder.send(applied);
             }
@@ -459,12 +287,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         if force {
             // Only openraft's start-up repair and its storage suite force; the row may lie beyond the log then. The
             // suite also forces with nothing applied and a purged log, which `open` refuses.
-            let purged = checkpoints.log.state().purged.map(convert::from_position);
+            let purged = checkpoints.log().state().purged.map(convert::from_position);
             let at = self.applied.max(purged)?;
-            let beyond = checkpoints.log.durable_index() < Some(at.index());
+            let beyond = checkpoints.log().durable_index() < Some(at.index());
             return Some(CheckpointBuilder { checkpoints, row: self.checkpoint_now(at, beyond), stored: false });
         }
-        let at = checkpoints.begin()?;
+        let at = checkpoints.advance_start()?;
         let row = match planted(Bug::TrimBeforeCheckpoint) {
             true => self.checkpoint_now(at, false),
             false => checkpoints.read(&at).ok().flatten()?,
@@ -484,12 +312,12 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
         self.shared.restore(&row.state, true).map_err(io::Error::other)?;
         self.mark_floor.fetch_max(self.shared.mark(), Ordering::AcqRel);
         self.checkpoints.save(&row)?;
-        self.checkpoints.begins_at.fetch_max(at.index(), Ordering::AcqRel);
+        self.checkpoints.raise_start(at.index());
         self.applied = Some(at);
         self.membership = row.membership;
         self.checkpointed = at.index();
         let mark = self.shared.mark();
-        self.shared.publish(AppliedState { at: position(at), mark });
+        self.shared.publish(AppliedState { at: convert::log_position(&at), mark });
         Ok(())
     }
 

@@ -1,4 +1,7 @@
 //! Detects failed nodes and elects new leaders for the groups that they led.
 
 pub mod election;
+pub(crate) mod heartbeat_suppression;
+pub(crate) mod lease;
 pub mod liveness;
+pub(crate) mod transfer;

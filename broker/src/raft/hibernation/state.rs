@@ -21,17 +21,17 @@ const UNCONFIRMED: u8 = 1;
 const ASLEEP: u8 = 2;
 
 /// See the module.
-pub(crate) struct Rest {
+pub(crate) struct TickState {
     state: AtomicU8,
     is_in_contact: AtomicBool,
     /// When it last woke. Held while it falls asleep, wakes or is in contact or not: state and ticks change together.
-    woken: Mutex<Option<Instant>>,
+    woken_at: Mutex<Option<Instant>>,
 }
 
-impl Rest {
+impl TickState {
     /// Awake.
     pub(crate) fn new() -> Self {
-        Self { state: AtomicU8::new(AWAKE), is_in_contact: AtomicBool::new(false), woken: Mutex::default() }
+        Self { state: AtomicU8::new(AWAKE), is_in_contact: AtomicBool::new(false), woken_at: Mutex::default() }
     }
 
     pub(crate) fn is_asleep(&self) -> bool {
@@ -50,13 +50,13 @@ impl Rest {
     }
 
     /// When it last woke.
-    pub(crate) fn woken(&self) -> Option<Instant> {
-        *self.woken.lock()
+    pub(crate) fn woken_at(&self) -> Option<Instant> {
+        *self.woken_at.lock()
     }
 
     /// It sleeps; `tick` turns the core's ticks on or off.
     pub(crate) fn fall_asleep(&self, tick: impl FnOnce(bool)) {
-        let _woken = self.woken.lock();
+        let _guard = self.woken_at.lock();
         self.state.store(ASLEEP, Ordering::Release);
         tick(false);
     }
@@ -66,12 +66,12 @@ impl Rest {
         if !self.is_asleep() {
             return false;
         }
-        let mut woken = self.woken.lock();
+        let mut woken_at = self.woken_at.lock();
         if !self.is_asleep() {
             return false;
         }
         // The time first: whoever finds it unconfirmed waits for words that came after it.
-        *woken = Some(deadline_after(Duration::ZERO));
+        *woken_at = Some(deadline_after(Duration::ZERO));
         self.state.store(UNCONFIRMED, Ordering::Release);
         self.is_in_contact.store(false, Ordering::Release);
         tick(true);
@@ -79,11 +79,11 @@ impl Rest {
     }
 
     /// Whether it has heard enough of the others to do without ticks.
-    pub(crate) fn note_contact(&self, is_in_contact: bool, tick: impl FnOnce(bool)) {
+    pub(crate) fn set_in_contact(&self, is_in_contact: bool, tick: impl FnOnce(bool)) {
         if self.is_in_contact.load(Ordering::Acquire) == is_in_contact {
             return;
         }
-        let _woken = self.woken.lock();
+        let _guard = self.woken_at.lock();
         let changes = self.is_in_contact.swap(is_in_contact, Ordering::AcqRel) != is_in_contact;
         if changes && !self.is_asleep() {
             tick(!is_in_contact);
@@ -102,44 +102,44 @@ mod tests {
 
     #[test]
     fn a_group_that_is_woken_while_it_falls_asleep_ticks() {
-        let (rest, ticks) = (Arc::new(Rest::new()), Arc::new(AtomicBool::new(true)));
-        let (told, woke) = mpsc::channel();
-        let (its_rest, its_ticks) = (rest.clone(), ticks.clone());
+        let (state, ticks) = (Arc::new(TickState::new()), Arc::new(AtomicBool::new(true)));
+        let (done, woke) = mpsc::channel();
+        let (shared_state, shared_ticks) = (state.clone(), ticks.clone());
         let wake = move || {
-            its_rest.wake(|on| its_ticks.store(on, Ordering::SeqCst));
-            told.send(()).expect("somebody listens");
+            shared_state.wake(|on| shared_ticks.store(on, Ordering::SeqCst));
+            done.send(()).expect("somebody listens");
         };
         let mut waker = None;
-        rest.fall_asleep(|on| {
+        state.fall_asleep(|on| {
             waker = Some(thread::spawn(wake));
             // It has to wait until this is over. One that did not would be done long before.
             assert!(woke.recv_timeout(Duration::from_millis(200)).is_err(), "it woke half asleep");
             ticks.store(on, Ordering::SeqCst);
         });
         waker.expect("it was started").join().expect("it ends");
-        assert!(!rest.is_asleep() && ticks.load(Ordering::SeqCst));
-        assert!(!rest.is_confirmed() && rest.woken().is_some());
-        rest.confirm();
-        assert!(rest.is_confirmed() && !rest.wake(|_| unreachable!("it is awake")));
+        assert!(!state.is_asleep() && ticks.load(Ordering::SeqCst));
+        assert!(!state.is_confirmed() && state.woken_at().is_some());
+        state.confirm();
+        assert!(state.is_confirmed() && !state.wake(|_| unreachable!("it is awake")));
     }
 
     #[test]
-    fn a_core_in_contact_does_not_tick_until_that_is_lost_or_it_has_slept() {
-        let (rest, ticks) = (Rest::new(), AtomicBool::new(true));
+    fn a_core_in_contact_ticks_again_after_losing_contact_or_waking() {
+        let (state, ticks) = (TickState::new(), AtomicBool::new(true));
         let tick = |on| ticks.store(on, Ordering::SeqCst);
         let ticks = || ticks.load(Ordering::SeqCst);
-        rest.note_contact(true, tick);
-        assert!(!ticks() && !rest.is_asleep());
-        rest.note_contact(true, |_| unreachable!("it is known"));
-        rest.note_contact(false, tick);
+        state.set_in_contact(true, tick);
+        assert!(!ticks() && !state.is_asleep());
+        state.set_in_contact(true, |_| unreachable!("it is known"));
+        state.set_in_contact(false, tick);
         assert!(ticks());
 
-        rest.note_contact(true, tick);
-        rest.fall_asleep(tick);
-        rest.note_contact(false, |_| unreachable!("it sleeps"));
-        rest.note_contact(true, |_| unreachable!("it sleeps"));
-        assert!(rest.wake(tick) && ticks(), "whoever wakes it wants ticks");
-        rest.note_contact(true, tick);
+        state.set_in_contact(true, tick);
+        state.fall_asleep(tick);
+        state.set_in_contact(false, |_| unreachable!("it sleeps"));
+        state.set_in_contact(true, |_| unreachable!("it sleeps"));
+        assert!(state.wake(tick) && ticks(), "whoever wakes it wants ticks");
+        state.set_in_contact(true, tick);
         assert!(!ticks());
     }
 }

@@ -7,7 +7,7 @@
 //!
 //! Invariant: the core gets the requests in their order; at most a window of them is unanswered.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, pin::Pin, sync::Arc};
 
 use busbar_proto::{
     GroupId,
@@ -21,9 +21,9 @@ use openraft::{
 };
 use tokio::task::coop::unconstrained;
 
-use super::{WINDOW_REQUESTS, server::failed};
+use super::protocol::{WINDOW_REQUESTS, failed};
 use crate::{
-    raft::{adapter::convert, group::RaftHandle, pulse::Pulse, types::TypeConfig},
+    raft::{adapter::convert, control::RaftControl, core_handle::RaftHandle, types::TypeConfig},
     util::channel::{Receiver, Sender},
 };
 
@@ -37,11 +37,11 @@ struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    async fn begin(raft: &'a RaftHandle, sequence: u64, request: Request) -> Self {
+    async fn start(raft: &'a RaftHandle, sequence: u64, request: Request) -> Self {
         let call = async move {
             let previous = request.prev_log_id;
             let last = request.entries.last().map(|entry| entry.log_id()).or(previous);
-            raft.append_entries(request).await.map(|answer| answer.into_stream_result(previous, last))
+            raft.append_entries(request).await.map(|response| response.into_stream_result(previous, last))
         };
         // A task that has had its share of the runtime would stop before the request is queued, and the next one pass it.
         let call: BoxFuture<'a, Outcome> = Box::pin(unconstrained(call));
@@ -63,11 +63,11 @@ async fn oldest(calls: &mut VecDeque<Call<'_>>) {
 /// Feeds a stream until it ends, its group stops, or the core refuses a request.
 pub(crate) async fn append_stream(
     group: GroupId,
-    pulse: Arc<Pulse>,
+    control: Arc<RaftControl>,
     mut requests: Receiver<(u64, Request)>,
     output: Sender<Frame>,
 ) {
-    let stopping = pulse.stopping().cancelled();
+    let stopping = control.core.stopping().cancelled();
     tokio::pin!(stopping);
     let mut calls: VecDeque<Call<'_>> = VecDeque::new();
     let (mut is_open, mut refused) = (true, None);
@@ -83,7 +83,7 @@ pub(crate) async fn append_stream(
                 let Some(mut call) = calls.pop_front() else { return };
                 let Some(outcome) = Pin::new(&mut call.outcome).take_output() else { return };
                 let is_last = !matches!(outcome, Ok(Ok(_)));
-                let body = Some(answer(group, &pulse, outcome));
+                let body = Some(response(group, &control, outcome));
                 let sent = output.send(Frame { group: group.get(), sequence: call.sequence, stream: 0, body }).await;
                 if is_last || sent.is_err() {
                     return;
@@ -94,8 +94,8 @@ pub(crate) async fn append_stream(
                     is_open = false;
                     continue;
                 };
-                if is_welcome(&pulse, &request).await {
-                    calls.push_back(Call::begin(pulse.raft(), sequence, request).await);
+                if admit(&control, &request).await {
+                    calls.push_back(Call::start(control.core.raft(), sequence, request).await);
                 } else {
                     (is_open, refused) = (false, Some(sequence));
                 }
@@ -109,22 +109,22 @@ pub(crate) async fn append_stream(
 }
 
 /// Whether the group takes a request; wakes it for one.
-async fn is_welcome(pulse: &Pulse, request: &Request) -> bool {
-    let agrees = pulse.agrees_on(pulse.named_of_committed(request)).await;
-    if !agrees || pulse.stopping().is_cancelled() {
+async fn admit(control: &RaftControl, request: &Request) -> bool {
+    let is_consistent = control.divergence.check_append(request).await;
+    if !is_consistent || control.core.stopping().is_cancelled() {
         return false;
     }
     // A heartbeat alone wakes nobody: one that was under way when the group fell asleep comes too late.
     if !request.entries.is_empty() {
-        pulse.wake();
+        control.ticks.wake();
     }
     true
 }
 
-fn answer(group: GroupId, pulse: &Pulse, outcome: Outcome) -> Body {
+fn response(group: GroupId, control: &RaftControl, outcome: Outcome) -> Body {
     let result = match outcome {
         Ok(Ok(matched)) => {
-            pulse.contact().record_activity();
+            control.ticks.contact().record_leader_request();
             append_reply::Result::Matched(wire::LogIdOrNone { log_id: matched.as_ref().map(convert::id_to_wire) })
         }
         Ok(Err(StreamAppendError::Conflict(at))) => append_reply::Result::Conflict(convert::id_to_wire(&at)),
@@ -132,7 +132,7 @@ fn answer(group: GroupId, pulse: &Pulse, outcome: Outcome) -> Body {
         Err(fatal) => return failed(&fatal.to_string()),
     };
     // Every node follows the catalog.
-    let unread = group != GroupId::CATALOG && !pulse.audience().is_there();
+    let unread = group != GroupId::CATALOG && control.readers.is_zero();
     Body::AppendReply(wire::AppendReply { result: Some(result), unread })
 }
 

@@ -32,16 +32,17 @@ use openraft::{
 use tokio::time::{Instant, Sleep};
 
 use super::{
-    Links, WINDOW_BYTES, WINDOW_REQUESTS,
     link::{Lane, Link, LinkError, Reply},
+    links::Links,
+    protocol::{WINDOW_BYTES, WINDOW_REQUESTS},
 };
 use crate::{
     env::clock::deadline_after,
     raft::{
         adapter::{
             checkpoint::Checkpoint,
+            checkpoint_set::Checkpoints,
             convert::{self, Malformed},
-            state_machine::Checkpoints,
         },
         types::{LogId, RaftVote, Snapshot, TypeConfig},
     },
@@ -49,7 +50,7 @@ use crate::{
 
 /// A follower hears within this what is committed, though no entry follows.
 /// Whoever comes to read there waits for longer than that, as it is not known here that he has come.
-const TOLD_WITHIN: Duration = Duration::from_secs(1);
+const COMMIT_UPDATE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 type AppendResult = StreamAppendResult<TypeConfig>;
@@ -58,7 +59,7 @@ type Failure = RPCError<TypeConfig>;
 fn failure(error: &LinkError) -> Failure {
     match error {
         LinkError::Down { .. } | LinkError::Refused { .. } => RPCError::Unreachable(Unreachable::new(error)),
-        LinkError::Broken { .. } | LinkError::Late { .. } => RPCError::Network(NetworkError::new(error)),
+        LinkError::Broken { .. } | LinkError::TimedOut { .. } => RPCError::Network(NetworkError::new(error)),
     }
 }
 
@@ -108,7 +109,7 @@ pub(crate) struct Network {
 }
 
 impl Network {
-    async fn ask_vote(
+    async fn request_vote(
         &self,
         request: VoteRequest<TypeConfig>,
         pre_vote: bool,
@@ -120,8 +121,8 @@ impl Network {
             pre_vote,
             transfer: request.leadership_transfer,
         };
-        let answer = self.control.call(self.group, Body::Vote(message), limit).await;
-        let Body::VoteReply(reply) = answer.map_err(|error| failure(&error))? else { return Err(unexpected()) };
+        let response = self.control.call(self.group, Body::Vote(message), limit).await;
+        let Body::VoteReply(reply) = response.map_err(|error| failure(&error))? else { return Err(unexpected()) };
         let vote = convert::vote_from_wire(reply.vote).map_err(|error| malformed(&error))?;
         Ok(VoteResponse::new(vote, reply.last.map(convert::id_from_wire), reply.granted))
     }
@@ -129,7 +130,7 @@ impl Network {
 
 impl NetBackoff<TypeConfig> for Network {
     fn backoff(&self) -> Option<Backoff> {
-        Some(Backoff::new(self.link.backoffs().pauses()))
+        Some(Backoff::new(self.link.backoffs().delays()))
     }
 }
 
@@ -139,7 +140,7 @@ impl NetVote<TypeConfig> for Network {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Failure> {
-        self.ask_vote(rpc, false, option.hard_ttl()).await
+        self.request_vote(rpc, false, option.hard_ttl()).await
     }
 
     async fn pre_vote(
@@ -147,7 +148,7 @@ impl NetVote<TypeConfig> for Network {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> Result<VoteResponse<TypeConfig>, Failure> {
-        self.ask_vote(rpc, true, option.hard_ttl()).await
+        self.request_vote(rpc, true, option.hard_ttl()).await
     }
 }
 
@@ -163,8 +164,8 @@ impl NetTransferLeader<TypeConfig> for Network {
             last: request.last_log_id().map(convert::id_to_wire),
         };
         // Behind the log entries that the heir needs.
-        let answer = self.link.call(self.group, Body::TransferLeader(message), option.hard_ttl()).await;
-        match answer.map_err(|error| failure(&error))? {
+        let response = self.link.call(self.group, Body::TransferLeader(message), option.hard_ttl()).await;
+        match response.map_err(|error| failure(&error))? {
             Body::Done(_) => Ok(Ok(())),
             _ => Err(unexpected()),
         }
@@ -184,19 +185,19 @@ impl NetSnapshot<TypeConfig> for Network {
         let Some(at) = snapshot.meta.last_log_id else {
             return Err(StreamingError::Network(NetworkError::from_string("a checkpoint without a position")));
         };
-        if self.checkpoints.as_ref().is_some_and(|own| !own.covers_all_that_is_gone(at.index())) {
-            let why =
+        if self.checkpoints.as_ref().is_some_and(|own| !own.can_seed_replica(at.index())) {
+            let reason =
                 "the checkpoint for the log's start is lost: another replica has to lead until retention is past it";
-            return Err(StreamingError::Unreachable(Unreachable::from_string(why)));
+            return Err(StreamingError::Unreachable(Unreachable::from_string(reason)));
         }
         let row =
             Checkpoint { at, membership: snapshot.meta.last_membership, state: snapshot.snapshot, installed: true };
         let mut message = row.to_wire();
         message.vote = Some(convert::vote_to_wire(&vote));
-        let answered = self.link.call(self.group, Body::Checkpoint(message), option.hard_ttl());
+        let call = self.link.call(self.group, Body::Checkpoint(message), option.hard_ttl());
         let reply = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            reply = answered => reply,
+            reply = call => reply,
         };
         match reply {
             Ok(Body::CheckpointReply(reply)) => match convert::vote_from_wire(reply.vote) {
@@ -219,7 +220,7 @@ struct InFlight {
 }
 
 /// A request that tells what is committed and nothing else, and when it goes at the latest.
-struct FailoverEvents {
+struct CommitUpdate {
     request: Request,
     due: Instant,
 }
@@ -235,12 +236,12 @@ struct AppendStream<S> {
     /// The last entry that went out here.
     sent: Option<LogId>,
     /// Waits for an entry to go with. None once the input has ended.
-    news: Option<FailoverEvents>,
+    commit_update: Option<CommitUpdate>,
     /// Somebody may read at the follower: it hears news at once.
-    is_read: bool,
+    has_readers: bool,
     /// Rings at the latest when something is due, and is set anew only then: for each request it would cost more than the rest of
     /// what is done for it here.
-    alarm: Pin<Box<Sleep>>,
+    timer: Pin<Box<Sleep>>,
     bytes: usize,
     failed: bool,
 }
@@ -273,17 +274,17 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
 
     async fn advance(&mut self) -> Option<Result<AppendResult, Failure>> {
         loop {
-            let is_unanswered = !self.in_flight.is_empty();
-            if self.input_ended && !is_unanswered {
+            let has_in_flight = !self.in_flight.is_empty();
+            if self.input_ended && !has_in_flight {
                 return None;
             }
-            let room = self.bytes < WINDOW_BYTES && self.in_flight.len() < WINDOW_REQUESTS && !self.input_ended;
-            let is_set = self.set_alarm();
+            let has_capacity = self.bytes < WINDOW_BYTES && self.in_flight.len() < WINDOW_REQUESTS && !self.input_ended;
+            let is_armed = self.arm_timer();
             let done = tokio::select! {
                 biased;
-                answer = oldest(&mut self.in_flight), if is_unanswered => return Some(self.answered(answer)),
-                request = self.input.next(), if room => self.take(request).await,
-                () = self.alarm.as_mut(), if is_set => self.look().await,
+                response = oldest(&mut self.in_flight), if has_in_flight => return Some(self.on_response(response)),
+                request = self.input.next(), if has_capacity => self.on_request(request).await,
+                () = self.timer.as_mut(), if is_armed => self.on_timer().await,
             };
             if let Err(error) = done {
                 return Some(Err(failure(&error)));
@@ -292,46 +293,46 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
     }
 
     /// Makes sure that the alarm rings in time; false when nothing will be due.
-    fn set_alarm(&mut self) -> bool {
-        let answer = self.in_flight.front().map(|oldest| oldest.deadline);
-        let news = self.news.as_ref().map(|news| news.due);
-        let Some(due) = answer.into_iter().chain(news).min() else { return false };
-        if self.alarm.is_elapsed() || due < self.alarm.deadline() {
-            self.alarm.as_mut().reset(due);
+    fn arm_timer(&mut self) -> bool {
+        let response = self.in_flight.front().map(|oldest| oldest.deadline);
+        let commit_update = self.commit_update.as_ref().map(|commit_update| commit_update.due);
+        let Some(due) = response.into_iter().chain(commit_update).min() else { return false };
+        if self.timer.is_elapsed() || due < self.timer.deadline() {
+            self.timer.as_mut().reset(due);
         }
         true
     }
 
     /// The alarm has rung, perhaps for what is done by now.
-    async fn look(&mut self) -> Result<(), LinkError> {
+    async fn on_timer(&mut self) -> Result<(), LinkError> {
         let now = deadline_after(Duration::ZERO);
         if self.in_flight.front().is_some_and(|oldest| oldest.deadline <= now) {
-            return Err(LinkError::Late { peer: self.link.peer(), after: self.link.reply_deadline() });
+            return Err(LinkError::TimedOut { peer: self.link.peer(), after: self.link.reply_timeout() });
         }
-        match self.news.take_if(|news| news.due <= now) {
-            Some(news) => self.send(news.request).await,
+        match self.commit_update.take_if(|commit_update| commit_update.due <= now) {
+            Some(commit_update) => self.send(commit_update.request).await,
             None => Ok(()),
         }
     }
 
     /// Sends the next request, unless it can wait for the one after it.
-    async fn take(&mut self, request: Option<Request>) -> Result<(), LinkError> {
+    async fn on_request(&mut self, request: Option<Request>) -> Result<(), LinkError> {
         // Whatever comes later tells at least as much.
-        let before = self.news.take();
+        let before = self.commit_update.take();
         let Some(request) = request else {
             self.input_ended = true;
             return match before {
-                Some(news) => self.send(news.request).await,
+                Some(commit_update) => self.send(commit_update.request).await,
                 None => Ok(()),
             };
         };
         // Any other request without entries asks whether the follower has what the leader thinks.
-        let is_news = request.entries.is_empty() && self.sent.is_some() && request.prev_log_id == self.sent;
-        if !is_news || self.is_read {
+        let is_commit_update = request.entries.is_empty() && self.sent.is_some() && request.prev_log_id == self.sent;
+        if !is_commit_update || self.has_readers {
             return self.send(request).await;
         }
-        let due = before.map_or_else(|| deadline_after(TOLD_WITHIN), |news| news.due);
-        self.news = Some(FailoverEvents { request, due });
+        let due = before.map_or_else(|| deadline_after(COMMIT_UPDATE_DELAY_MAX), |commit_update| commit_update.due);
+        self.commit_update = Some(CommitUpdate { request, due });
         Ok(())
     }
 
@@ -346,7 +347,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
             committed: request.leader_commit.as_ref().map(convert::id_to_wire),
             entries,
         };
-        let deadline = deadline_after(self.link.reply_deadline());
+        let deadline = deadline_after(self.link.reply_timeout());
         let reply = self.link.send(self.group, self.number, Body::Append(message)).await?;
         self.sent = sent.or(self.sent);
         self.bytes += bytes;
@@ -355,22 +356,22 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
     }
 
     /// Whether somebody reads at the follower.
-    fn note_read(&mut self, is_read: bool) {
-        self.is_read = is_read;
-        if let Some(news) = self.news.as_mut().filter(|_| is_read) {
-            news.due = deadline_after(Duration::ZERO);
+    fn set_has_readers(&mut self, has_readers: bool) {
+        self.has_readers = has_readers;
+        if let Some(commit_update) = self.commit_update.as_mut().filter(|_| has_readers) {
+            commit_update.due = deadline_after(Duration::ZERO);
         }
     }
 
-    fn answered(&mut self, answer: Result<Body, LinkError>) -> Result<AppendResult, Failure> {
+    fn on_response(&mut self, response: Result<Body, LinkError>) -> Result<AppendResult, Failure> {
         let Some(request) = self.in_flight.pop_front() else { return Err(unexpected()) };
         self.bytes -= request.bytes;
-        let reply = match answer {
+        let reply = match response {
             Ok(Body::AppendReply(reply)) => reply,
             Ok(_) => return Err(unexpected()),
             Err(error) => return Err(failure(&error)),
         };
-        self.note_read(!reply.unread);
+        self.set_has_readers(!reply.unread);
         match reply.result {
             Some(append_reply::Result::Matched(matched)) => {
                 let matched = matched.log_id.map(convert::id_from_wire);
@@ -397,7 +398,7 @@ impl NetStreamAppend<TypeConfig> for Network {
         S: Stream<Item = Request> + OptionalSend + Unpin + 'static,
     {
         let link = self.link.clone();
-        let alarm = Box::pin(tokio::time::sleep(link.reply_deadline()));
+        let timer = Box::pin(tokio::time::sleep(link.reply_timeout()));
         let append = AppendStream {
             group: self.group,
             number: link.next_number(),
@@ -406,18 +407,18 @@ impl NetStreamAppend<TypeConfig> for Network {
             input_ended: false,
             in_flight: VecDeque::new(),
             sent: None,
-            news: None,
-            is_read: true,
-            alarm,
+            commit_update: None,
+            has_readers: true,
+            timer,
             bytes: 0,
             failed: false,
         };
         Box::pin(async move {
-            let answers = stream::unfold(append, |mut append| async move {
+            let responses = stream::unfold(append, |mut append| async move {
                 let next = append.next().await?;
                 Some((next, append))
             });
-            Ok(Box::pin(answers) as BoxStream<'s, _>)
+            Ok(Box::pin(responses) as BoxStream<'s, _>)
         })
     }
 }

@@ -45,7 +45,7 @@ const _: () = assert!(limits::ENTRY_BYTES_MAX <= FRAME_BYTES_MAX && HELLO_BYTES_
 /// Frames on their way into a socket: headers gathered in few buffers, long payloads by reference.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
-    pieces: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
     /// The last piece, still growing.
     open: BytesMut,
     bytes: usize,
@@ -54,7 +54,7 @@ pub(crate) struct Outgoing {
 impl Outgoing {
     /// Adds a frame.
     pub(crate) fn push(&mut self, mut frame: Frame) {
-        let payloads = hollow(&mut frame);
+        let payloads = take_payloads(&mut frame);
         let payload_bytes: usize = payloads.iter().map(Bytes::len).sum();
         let header_bytes = frame.encoded_len();
         debug_assert!(header_bytes <= FRAME_BYTES_MAX && payload_bytes <= FRAME_BYTES_MAX);
@@ -68,14 +68,14 @@ impl Outgoing {
                 self.open.extend_from_slice(&payload);
             } else {
                 self.close();
-                self.pieces.push_back(payload);
+                self.chunks.push_back(payload);
             }
         }
     }
 
     fn close(&mut self) {
         if !self.open.is_empty() {
-            self.pieces.push_back(self.open.split().freeze());
+            self.chunks.push_back(self.open.split().freeze());
         }
     }
 
@@ -93,29 +93,29 @@ impl Buf for Outgoing {
     }
 
     fn chunk(&self) -> &[u8] {
-        self.pieces.front().map_or(&[], |piece| piece)
+        self.chunks.front().map_or(&[], |chunk| chunk)
     }
 
     fn chunks_vectored<'a>(&'a self, into: &mut [IoSlice<'a>]) -> usize {
-        let pieces = self.pieces.iter().zip(into);
-        pieces.map(|(piece, slot)| *slot = IoSlice::new(piece)).count()
+        let chunks = self.chunks.iter().zip(into);
+        chunks.map(|(chunk, slot)| *slot = IoSlice::new(chunk)).count()
     }
 
     fn advance(&mut self, mut count: usize) {
         self.bytes -= count;
-        while let Some(front) = self.pieces.front_mut().filter(|_| count > 0) {
+        while let Some(front) = self.chunks.front_mut().filter(|_| count > 0) {
             let taken = count.min(front.len());
             front.advance(taken);
             count -= taken;
             if front.is_empty() {
-                self.pieces.pop_front();
+                self.chunks.pop_front();
             }
         }
     }
 }
 
 /// Takes the payloads out of a frame and leaves their lengths.
-fn hollow(frame: &mut Frame) -> Vec<Bytes> {
+fn take_payloads(frame: &mut Frame) -> Vec<Bytes> {
     let Some(Body::Append(append)) = &mut frame.body else { return Vec::new() };
     let take = |entry: &mut busbar_proto::peer::Entry| {
         entry.payload_bytes = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX);
@@ -125,20 +125,20 @@ fn hollow(frame: &mut Frame) -> Vec<Bytes> {
 }
 
 /// Gives a frame's entries their payloads back.
-fn fill(frame: &mut Frame, mut payloads: Bytes) -> io::Result<()> {
+fn restore_payloads(frame: &mut Frame, mut payloads: Bytes) -> io::Result<()> {
     if let Some(Body::Append(append)) = &mut frame.body {
         for entry in &mut append.entries {
             let bytes = entry.payload_bytes as usize;
             if bytes > payloads.len() || !entry.payload.is_empty() {
-                return Err(unsound("an entry's payload is not where it should be"));
+                return Err(invalid_data("an entry's payload is not where it should be"));
             }
             entry.payload = payloads.split_to(bytes);
         }
     }
-    if payloads.is_empty() { Ok(()) } else { Err(unsound("a payload without an entry")) }
+    if payloads.is_empty() { Ok(()) } else { Err(invalid_data("a payload without an entry")) }
 }
 
-fn unsound(what: &str) -> io::Error {
+fn invalid_data(what: &str) -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, what)
 }
 
@@ -155,16 +155,16 @@ pub(crate) async fn write_queued(
     queue: &mut Receiver<Frame>,
     socket: &mut (impl AsyncWrite + Unpin),
 ) -> io::Result<()> {
-    let (mut outgoing, mut convoy) = (Outgoing::default(), WriteCoalescer::default());
+    let (mut outgoing, mut coalescer) = (Outgoing::default(), WriteCoalescer::default());
     while let Some(frame) = queue.recv().await {
         outgoing.push(frame);
-        convoy.form().await;
+        coalescer.form().await;
         while outgoing.bytes < GATHER_BYTES {
             let Ok(frame) = queue.try_recv() else { break };
             outgoing.push(frame);
         }
         outgoing.write_to(socket).await?;
-        convoy.note_sent();
+        coalescer.note_sent();
     }
     Ok(())
 }
@@ -197,15 +197,15 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         }
         let (header_bytes, payload_bytes) = (self.buffer.get_u32() as usize, self.buffer.get_u32() as usize);
         if header_bytes > self.frame_bytes_max || payload_bytes > self.frame_bytes_max {
-            return Err(unsound("a frame longer than any node sends"));
+            return Err(invalid_data("a frame longer than any node sends"));
         }
         if !self.buffered(header_bytes).await? {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let mut frame = Frame::decode(&self.buffer[..header_bytes]).map_err(|_| unsound("no frame"))?;
+        let mut frame = Frame::decode(&self.buffer[..header_bytes]).map_err(|_| invalid_data("no frame"))?;
         self.buffer.advance(header_bytes);
         let payloads = self.payload(payload_bytes).await?;
-        fill(&mut frame, payloads)?;
+        restore_payloads(&mut frame, payloads)?;
         Ok(Some(frame))
     }
 
@@ -258,7 +258,7 @@ mod tests {
         Frame { group: 7, sequence: 1, body: Some(Body::Append(Append { entries, ..Append::default() })), stream: 3 }
     }
 
-    fn beat(sequence: u64) -> Frame {
+    fn heartbeat(sequence: u64) -> Frame {
         Frame { sequence, body: Some(Body::Beat(Beat {})), ..Frame::default() }
     }
 
@@ -311,23 +311,23 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_is_written_is_read_however_it_is_cut(
+        fn frames_round_trip_for_any_read_size(
             sizes in vec(vec(0usize..5_000, 0..5), 0..6),
             pipe in 1usize..40_000,
         ) {
             let payloads = |sizes: &Vec<usize>| sizes.iter().map(|&size| vec![size as u8; size]).collect::<Vec<_>>();
-            let frames: Vec<Frame> = sizes.iter().map(|sizes| append(&payloads(sizes))).chain([beat(4)]).collect();
+            let frames: Vec<Frame> = sizes.iter().map(|sizes| append(&payloads(sizes))).chain([heartbeat(4)]).collect();
             let got: Vec<Frame> = read(written(frames.clone()), pipe).into_iter().map(Result::unwrap).collect();
             prop_assert_eq!(got, frames);
         }
 
         #[test]
-        fn any_bytes_end_in_frames_or_an_error(bytes in vec(any::<u8>(), 0..200)) {
+        fn arbitrary_bytes_give_frames_or_an_error(bytes in vec(any::<u8>(), 0..200)) {
             read(bytes, 64);
         }
 
         #[test]
-        fn a_cut_stream_is_told_from_one_that_ended(cut in 1usize..3_000) {
+        fn a_truncated_frame_is_an_unexpected_eof(cut in 1usize..3_000) {
             let bytes = written(vec![append(&[vec![1; 2_950]])]);
             let cut = cut.min(bytes.len() - 1);
             prop_assert_eq!(read(bytes[..cut].to_vec(), 512), vec![Err(io::ErrorKind::UnexpectedEof)]);
@@ -335,22 +335,22 @@ mod tests {
     }
 
     #[test]
-    fn lengths_that_lie_are_refused_before_anything_is_kept() {
+    fn invalid_lengths_are_rejected_before_allocation() {
         let lengths = |header: u32, payload: u32| [header.to_be_bytes(), payload.to_be_bytes()].concat();
         let invalid = vec![Err(io::ErrorKind::InvalidData)];
-        let much = FRAME_BYTES_MAX as u32 + 1;
-        assert_eq!(read(lengths(much, 0), 64), invalid);
-        assert_eq!(read(lengths(0, much), 64), invalid);
+        let too_long = FRAME_BYTES_MAX as u32 + 1;
+        assert_eq!(read(lengths(too_long, 0), 64), invalid);
+        assert_eq!(read(lengths(0, too_long), 64), invalid);
         // A payload that belongs to nobody, and an entry whose payload is missing.
         assert_eq!(read([lengths(0, 3), vec![1, 2, 3]].concat(), 64), invalid);
-        let mut compacted = append(&[vec![1; 10]]);
-        hollow(&mut compacted);
-        let header = compacted.encode_to_vec();
+        let mut stripped = append(&[vec![1; 10]]);
+        take_payloads(&mut stripped);
+        let header = stripped.encode_to_vec();
         assert_eq!(read([lengths(header.len() as u32, 0), header].concat(), 64), invalid);
     }
 
     #[test]
-    fn a_stranger_may_say_little() {
+    fn frames_before_the_handshake_have_a_small_limit() {
         let hello = |bytes: usize| {
             let body = Body::Hello(Hello { cluster: "x".repeat(bytes), ..Hello::default() });
             written(vec![Frame { body: Some(body), ..Frame::default() }])

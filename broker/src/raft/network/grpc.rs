@@ -3,41 +3,17 @@
 use std::sync::Arc;
 
 use busbar_proto::{
-    GroupId, LogIndex, NodeId, Refusal, limits,
+    GroupId, LogIndex, limits,
     peer::{
-        Checkpoint, Cleaned, DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse,
-        FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, Hello, JoinRequest,
-        JoinResponse, Leaders,
+        DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest,
+        FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, Hello, JoinRequest, JoinResponse,
         peer_server::{Peer, PeerServer as GrpcServer},
     },
 };
-use bytes::Bytes;
-use futures::future::BoxFuture;
 use tonic::{Request, Response, Status};
 
+pub use super::hooks::PeerHooks;
 use super::server::PeerServer;
-
-/// What peers ask of the node beyond raft.
-pub trait PeerHooks: Send + Sync + 'static {
-    /// A node reports which groups it leads.
-    fn leaders(&self, node: NodeId, report: Leaders);
-    /// A node tells what its replica of a compacted partition still holds.
-    fn cleaned(&self, node: NodeId, group: GroupId, told: Cleaned);
-    /// A node forwards a catalog command.
-    fn forward(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>>;
-    /// Whether a node was removed from the cluster for good, as far as is known here.
-    fn is_removed(&self, node: NodeId) -> bool;
-    /// Whether the disk has room for records that other replicas have taken.
-    fn has_room(&self) -> bool;
-    /// A new node wants to join.
-    fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinResponse, Refusal>>;
-    /// A group's state as of an entry, or a later one.
-    fn checkpoint(&self, group: GroupId, at: LogIndex) -> BoxFuture<'static, Result<Option<Checkpoint>, Refusal>>;
-    /// Copies of log entries that are damaged on the peer; it belongs to this cluster.
-    fn entries(&self, request: FetchEntriesRequest) -> BoxFuture<'static, FetchEntriesResponse>;
-    /// A leader of this cluster has this node drop its replica of an earlier membership.
-    fn drop_stale_replica(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>>;
-}
 
 /// The gRPC service.
 pub struct PeerService<H> {

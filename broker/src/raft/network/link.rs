@@ -19,7 +19,8 @@ use std::{
 
 use busbar_proto::{
     GroupId, NodeId,
-    peer::{Beat, CloseStream, Frame, Hello, frame::Body},
+    backoff::Backoff,
+    peer::{Beat, CloseStream, Frame, frame::Body},
 };
 use parking_lot::Mutex;
 use tokio::{
@@ -28,9 +29,10 @@ use tokio::{
 };
 
 use super::{
-    AddressBook, Identity, PROTOCOL,
+    address_book::AddressBook,
     backoff::Backoffs,
     frames::{Incoming, PREAMBLE, write_frame, write_queued},
+    identity::Identity,
 };
 use crate::{
     env::{Net, Tasks, net::Stream},
@@ -43,9 +45,9 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(1000);
 /// A peer that was silent for so long is asked for a word.
-const ASK_AFTER: Duration = Duration::from_secs(1);
+const PING_AFTER: Duration = Duration::from_secs(1);
 /// One that was silent for so long is gone.
-const SILENCE_MAX: Duration = Duration::from_secs(4);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Which of the two connections to a peer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -67,7 +69,7 @@ pub(crate) enum LinkError {
     Broken { peer: NodeId },
     /// No answer in time.
     #[error("node {peer} did not answer within {after:?}")]
-    Late { peer: NodeId, after: Duration },
+    TimedOut { peer: NodeId, after: Duration },
     /// The peer refused.
     #[error("node {peer} refused: {message}")]
     Refused { peer: NodeId, message: String },
@@ -80,7 +82,7 @@ pub(crate) struct LinkOptions {
     pub(crate) lane: Lane,
     pub(crate) identity: Arc<Identity>,
     pub(crate) addresses: Arc<AddressBook>,
-    pub(crate) reply_deadline: Duration,
+    pub(crate) reply_timeout: Duration,
     pub(crate) net: Arc<dyn Net>,
 }
 
@@ -93,9 +95,9 @@ struct Inner {
     /// Ends the pause between two attempts to connect.
     redial: Notify,
     /// Which other node has answered at the peer's address; 0 = none.
-    stranger: AtomicU64,
+    unexpected_node: AtomicU64,
     /// Append streams that are over, and the peer has not been told: at most those that were opened on this connection.
-    over: Mutex<Vec<(GroupId, u64)>>,
+    closed_streams: Mutex<Vec<(GroupId, u64)>>,
     backoffs: Backoffs,
 }
 
@@ -119,7 +121,7 @@ impl fmt::Debug for Link {
 pub(crate) struct Reply {
     link: Link,
     sequence: u64,
-    answer: oneshot::Receiver<Body>,
+    response: oneshot::Receiver<Body>,
 }
 
 impl Link {
@@ -132,8 +134,8 @@ impl Link {
             sequence: AtomicU64::new(1),
             up: AtomicBool::new(false),
             redial: Notify::new(),
-            stranger: AtomicU64::new(0),
-            over: Mutex::default(),
+            unexpected_node: AtomicU64::new(0),
+            closed_streams: Mutex::default(),
             backoffs: Backoffs::default(),
         }));
         let run = link.clone();
@@ -154,8 +156,8 @@ impl Link {
         self.0.options.peer
     }
 
-    pub(crate) fn reply_deadline(&self) -> Duration {
-        self.0.options.reply_deadline
+    pub(crate) fn reply_timeout(&self) -> Duration {
+        self.0.options.reply_timeout
     }
 
     /// The groups whose replication fails on this link.
@@ -182,9 +184,9 @@ impl Link {
             return Err(LinkError::Down { peer });
         }
         let sequence = self.next_number();
-        let (tx, answer) = oneshot::channel();
+        let (tx, response) = oneshot::channel();
         self.0.pending.lock().insert(sequence, tx);
-        let reply = Reply { link: self.clone(), sequence, answer };
+        let reply = Reply { link: self.clone(), sequence, response };
         let frame = Frame { group: group.get(), sequence, stream, body: Some(body) };
         self.0.queue.send(frame).await.map_err(|_| LinkError::Broken { peer })?;
         // The link may have broken between the check above and the insertion: its drain has then missed this one.
@@ -206,19 +208,19 @@ impl Link {
     /// all that belongs to the stream.
     pub(crate) fn close_stream(&self, group: GroupId, stream: u64) {
         if self.is_up() {
-            self.0.over.lock().push((group, stream));
-            self.close_streams();
+            self.0.closed_streams.lock().push((group, stream));
+            self.flush_closed_streams();
         }
     }
 
     /// Tells the peer of the append streams that are over, as far as there are places.
-    pub(crate) fn close_streams(&self) {
-        let mut over = self.0.over.lock();
-        while let Some((group, stream)) = over.pop() {
+    pub(crate) fn flush_closed_streams(&self) {
+        let mut closed_streams = self.0.closed_streams.lock();
+        while let Some((group, stream)) = closed_streams.pop() {
             let body = Some(Body::CloseStream(CloseStream {}));
             let frame = Frame { group: group.get(), sequence: 0, stream, body };
             if let Err(Unsent::Full(_)) = self.0.queue.try_send(frame) {
-                over.push((group, stream));
+                closed_streams.push((group, stream));
                 return;
             }
         }
@@ -227,20 +229,20 @@ impl Link {
     /// Sends a request and waits for its reply, at most `limit`. Cancel safe: the reply is then dropped.
     pub(crate) async fn call(&self, group: GroupId, body: Body, limit: Duration) -> Result<Body, LinkError> {
         let peer = self.peer();
-        let answered = async { self.send(group, 0, body).await?.receive().await };
-        tokio::time::timeout(limit, answered).await.unwrap_or(Err(LinkError::Late { peer, after: limit }))
+        let exchange = async { self.send(group, 0, body).await?.receive().await };
+        tokio::time::timeout(limit, exchange).await.unwrap_or(Err(LinkError::TimedOut { peer, after: limit }))
     }
 
     async fn run(&self, frames: Receiver<Frame>) {
         let mut frames = frames;
-        let mut backoff = BACKOFF_MIN;
+        let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
         loop {
             match self.connect().await {
                 Ok(connection) => {
-                    backoff = BACKOFF_MIN;
+                    backoff.reset();
                     self.0.up.store(true, Ordering::Release);
                     tracing::info!(peer = %self.peer(), lane = ?self.0.options.lane, "peer link is up");
-                    let reason = self.pump(&mut frames, connection).await;
+                    let reason = self.exchange_frames(&mut frames, connection).await;
                     self.0.up.store(false, Ordering::Release);
                     tracing::info!(peer = %self.peer(), lane = ?self.0.options.lane, %reason, "peer link is down");
                 }
@@ -251,29 +253,28 @@ impl Link {
             // Whatever was queued for the broken stream is stale: its requests fail, openraft sends anew.
             while frames.try_recv().is_ok() {}
             self.0.pending.lock().clear();
-            self.0.over.lock().clear();
-            backoff = match tokio::time::timeout(backoff, self.0.redial.notified()).await {
-                Ok(()) => BACKOFF_MIN,
-                Err(_) => (backoff * 2).min(BACKOFF_MAX),
-            };
+            self.0.closed_streams.lock().clear();
+            if tokio::time::timeout(backoff.next_delay(), self.0.redial.notified()).await.is_ok() {
+                backoff.reset();
+            }
         }
     }
 
     async fn connect(&self) -> Result<Connection, String> {
         let LinkOptions { peer, identity, addresses, net, .. } = &self.0.options;
         let address = addresses.get(*peer).ok_or_else(|| format!("no address of node {peer} is known"))?;
-        let greeted = tokio::time::timeout(CONNECT_TIMEOUT, greet(&**net, identity, &address)).await;
-        let (connection, answer) =
-            greeted.map_err(|_| "no answer to hello".to_owned())?.map_err(|error| error.to_string())?;
-        match answer {
+        let outcome = tokio::time::timeout(CONNECT_TIMEOUT, handshake(&**net, identity, &address)).await;
+        let (connection, response) =
+            outcome.map_err(|_| "no answer to hello".to_owned())?.map_err(|error| error.to_string())?;
+        match response {
             // A lost node's address may be a new one's by now. What that one has must not count for both of them.
             Some(Frame { body: Some(Body::Hello(theirs)), .. }) if theirs.node != peer.get() => {
-                if self.0.stranger.swap(theirs.node, Ordering::Relaxed) != theirs.node {
+                if self.0.unexpected_node.swap(theirs.node, Ordering::Relaxed) != theirs.node {
                     tracing::warn!(%peer, %address, found = theirs.node, "another node answers at a peer's address");
                 }
                 Err(format!("node {} answers at {address}", theirs.node))
             }
-            Some(Frame { body: Some(Body::Hello(theirs)), .. }) => match identity.lost_data(&theirs) {
+            Some(Frame { body: Some(Body::Hello(theirs)), .. }) => match identity.check_data_loss(&theirs) {
                 Ok(()) => Ok(connection),
                 Err(lost) => {
                     tracing::error!(peer = %peer, %address, reason = lost.message, "refusing a peer");
@@ -282,7 +283,7 @@ impl Link {
             },
             Some(Frame { body: Some(Body::Failed(failed)), .. }) => {
                 tracing::error!(peer = %peer, %address, reason = failed.message, "the peer refuses this node");
-                if identity.is_final(&failed) {
+                if identity.is_permanent_refusal(&failed) {
                     identity.removal_reason.send_replace(Some(failed.message.clone()));
                 }
                 Err(failed.message)
@@ -292,9 +293,9 @@ impl Link {
     }
 
     /// Moves frames both ways until the connection breaks; says why it did.
-    async fn pump(&self, frames: &mut Receiver<Frame>, connection: Connection) -> String {
+    async fn exchange_frames(&self, frames: &mut Receiver<Frame>, connection: Connection) -> String {
         let Connection { mut replies, mut requests } = connection;
-        let heard = AtomicBool::new(true);
+        let received = AtomicBool::new(true);
         let send = async {
             match write_queued(frames, &mut requests).await {
                 Ok(()) => "the node is stopping".to_owned(),
@@ -305,7 +306,7 @@ impl Link {
             loop {
                 match replies.next().await {
                     Ok(Some(Frame { sequence, body: Some(body), .. })) => {
-                        heard.store(true, Ordering::Relaxed);
+                        received.store(true, Ordering::Relaxed);
                         if let Some(waiter) = self.0.pending.lock().remove(&sequence) {
                             drop(waiter.send(body)); // a dropped receiver no longer wants it
                         }
@@ -319,20 +320,20 @@ impl Link {
         tokio::select! {
             reason = send => reason,
             reason = receive => reason,
-            () = self.silence(&heard) => format!("nothing was heard for {SILENCE_MAX:?}"),
+            () = self.keep_alive(&received) => format!("nothing was heard for {IDLE_TIMEOUT:?}"),
         }
     }
 
     /// Ends once the peer has been silent for too long, though it was asked.
-    async fn silence(&self, heard: &AtomicBool) {
-        let mut silent = Duration::ZERO;
-        while silent < SILENCE_MAX {
-            tokio::time::sleep(ASK_AFTER).await;
-            if heard.swap(false, Ordering::Relaxed) {
-                silent = Duration::ZERO;
+    async fn keep_alive(&self, received: &AtomicBool) {
+        let mut idle = Duration::ZERO;
+        while idle < IDLE_TIMEOUT {
+            tokio::time::sleep(PING_AFTER).await;
+            if received.swap(false, Ordering::Relaxed) {
+                idle = Duration::ZERO;
                 continue;
             }
-            silent += ASK_AFTER;
+            idle += PING_AFTER;
             let sequence = self.next_number();
             // No place means that much else is on its way.
             drop(self.0.queue.try_send(Frame { sequence, body: Some(Body::Beat(Beat {})), ..Frame::default() }));
@@ -341,28 +342,22 @@ impl Link {
 }
 
 /// Connects and says hello; the answer is not looked at.
-async fn greet(net: &dyn Net, identity: &Identity, address: &str) -> io::Result<(Connection, Option<Frame>)> {
+async fn handshake(net: &dyn Net, identity: &Identity, address: &str) -> io::Result<(Connection, Option<Frame>)> {
     let (read, mut requests) = tokio::io::split(net.dial(address).await?);
-    let hello = Hello {
-        cluster: identity.cluster.clone(),
-        incarnation: identity.incarnation.read().clone(),
-        node: identity.node.get(),
-        protocol: PROTOCOL,
-        boot: identity.boot.get(),
-    };
+    let hello = identity.hello();
     requests.write_all(PREAMBLE).await?;
     write_frame(&mut requests, Frame { body: Some(Body::Hello(hello)), ..Frame::default() }).await?;
     let mut replies = Incoming::untrusted(read);
-    let answer = replies.next().await?;
+    let response = replies.next().await?;
     replies.trust();
-    Ok((Connection { replies, requests }, answer))
+    Ok((Connection { replies, requests }, response))
 }
 
 impl Reply {
     /// The reply's body. Cancel safe.
     pub(crate) async fn receive(&mut self) -> Result<Body, LinkError> {
         let peer = self.link.peer();
-        match (&mut self.answer).await {
+        match (&mut self.response).await {
             Ok(Body::Failed(failed)) => Err(LinkError::Refused { peer, message: failed.message }),
             Ok(body) => Ok(body),
             Err(_) => Err(LinkError::Broken { peer }),

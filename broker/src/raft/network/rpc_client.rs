@@ -30,7 +30,7 @@ use tonic::{
     transport::{Channel, Endpoint},
 };
 
-use super::Identity;
+use super::identity::Identity;
 use crate::env::{Net, net::Stream};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -109,8 +109,8 @@ impl RpcClient {
     /// Hands a catalog command to the node at `peer_address`, which must lead the catalog; its encoded outcome.
     pub async fn forward(&self, peer_address: &str, command: Bytes) -> Result<Bytes, Refusal> {
         let mut client = PeerClient::new(self.channel(peer_address)?);
-        let answer = client.forward_command(ForwardCommandRequest { command, hello: self.hello() }).await;
-        answer.map(|done| done.into_inner().outcome).map_err(|status| refusal(peer_address, &status))
+        let response = client.forward_command(ForwardCommandRequest { command, hello: self.hello() }).await;
+        response.map(|done| done.into_inner().outcome).map_err(|status| refusal(peer_address, &status))
     }
 
     /// Asks the node at `peer_address` to take this node into the cluster.
@@ -129,8 +129,8 @@ impl RpcClient {
         let mut client = PeerClient::new(self.channel(peer_address)?)
             .max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX);
         let request = FetchCheckpointRequest { group: group.get(), from_index: from.get(), hello: self.hello() };
-        let answer = client.fetch_checkpoint(request).await;
-        answer.map(|done| done.into_inner().checkpoint).map_err(|status| refusal(peer_address, &status))
+        let response = client.fetch_checkpoint(request).await;
+        response.map(|done| done.into_inner().checkpoint).map_err(|status| refusal(peer_address, &status))
     }
 
     /// What the node at `peer_address` has of log entries that are damaged here.
@@ -141,8 +141,8 @@ impl RpcClient {
     ) -> Result<FetchEntriesResponse, Refusal> {
         let mut client = PeerClient::new(self.channel(peer_address)?)
             .max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX);
-        let answer = client.fetch_entries(request).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| refusal(peer_address, &status))
+        let response = client.fetch_entries(request).await;
+        response.map(tonic::Response::into_inner).map_err(|status| refusal(peer_address, &status))
     }
 
     /// Has the node at `peer_address` drop its replica of an earlier membership.
@@ -162,8 +162,8 @@ impl RpcClient {
             AdminClient::new(self.channel(address)?).max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX);
         let mut request = tonic::Request::new(DescribeReplicasRequest { topic_id });
         request.set_timeout(limit);
-        let answer = tokio::time::timeout(limit, client.describe_replicas(request)).await;
-        match answer {
+        let response = tokio::time::timeout(limit, client.describe_replicas(request)).await;
+        match response {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(refusal(address, &status)),
             Err(_) => Err(Refusal::new(Reason::NoLeader, format!("the node at {address} did not answer in time"))),
@@ -183,27 +183,27 @@ impl RpcClient {
         request.set_timeout(limit);
         let mut client = self.groups(address)?;
         match tokio::time::timeout(limit, client.list_groups(request)).await {
-            Ok(answer) => answer.map(tonic::Response::into_inner).map_err(|status| refusal(address, &status)),
+            Ok(response) => response.map(tonic::Response::into_inner).map_err(|status| refusal(address, &status)),
             Err(_) => Err(Refusal::new(Reason::NoLeader, format!("the node at {address} did not answer in time"))),
         }
     }
 
     /// A consumer group, from the node at this client address, which must lead its shard.
     pub async fn describe_group(&self, address: &str, group: String) -> Result<DescribeGroupResponse, Refusal> {
-        let answer = self.groups(address)?.describe_group(DescribeGroupRequest { group, direct: true }).await;
-        answer.map(tonic::Response::into_inner).map_err(|status| refusal(address, &status))
+        let response = self.groups(address)?.describe_group(DescribeGroupRequest { group, direct: true }).await;
+        response.map(tonic::Response::into_inner).map_err(|status| refusal(address, &status))
     }
 
     /// Sets a consumer group's offsets at the node at this client address, which must lead its shard.
     pub async fn reset_group(&self, address: &str, request: ResetGroupRequest) -> Result<(), Refusal> {
-        let answer = self.groups(address)?.reset_group(ResetGroupRequest { direct: true, ..request }).await;
-        answer.map(drop).map_err(|status| refusal(address, &status))
+        let response = self.groups(address)?.reset_group(ResetGroupRequest { direct: true, ..request }).await;
+        response.map(drop).map_err(|status| refusal(address, &status))
     }
 
     /// Deletes a consumer group at the node at this client address, which must lead its shard.
     pub async fn delete_group(&self, address: &str, group: String) -> Result<(), Refusal> {
-        let answer = self.groups(address)?.delete_group(DeleteGroupRequest { group, direct: true }).await;
-        answer.map(drop).map_err(|status| refusal(address, &status))
+        let response = self.groups(address)?.delete_group(DeleteGroupRequest { group, direct: true }).await;
+        response.map(drop).map_err(|status| refusal(address, &status))
     }
 }
 
@@ -214,10 +214,10 @@ mod tests {
     /// A command of the catalog that was carried out, by a leader that was killed before it could say so, would be told as
     /// certainly undone.
     #[test]
-    fn who_was_reached_may_have_done_it() {
-        let broke_off = Status::from_error("connection reset".into());
-        let not_there = Status::from_error(Box::new(ConnectError("connection refused".into())));
-        for (status, certain) in [(broke_off, false), (not_there, true)] {
+    fn the_outcome_is_unknown_if_the_node_was_reached() {
+        let interrupted = Status::from_error("connection reset".into());
+        let unreachable = Status::from_error(Box::new(ConnectError("connection refused".into())));
+        for (status, certain) in [(interrupted, false), (unreachable, true)] {
             let reason = refusal("a:1", &status).reason;
             assert_eq!((reason.is_retryable(), reason.has_no_side_effects()), (true, certain), "{status}");
         }

@@ -22,10 +22,12 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
-    Identity, Links, NODE_REMOVED, PROTOCOL, WINDOW_REQUESTS,
     append_stream::{append_stream, refuse_stream},
     frames::{Incoming, write_frame, write_queued},
-    grpc::PeerHooks,
+    hooks::PeerHooks,
+    identity::Identity,
+    links::Links,
+    protocol::{NODE_REMOVED, PROTOCOL, WINDOW_REQUESTS, failed},
 };
 use crate::{
     env::{Clock, Tasks},
@@ -34,13 +36,14 @@ use crate::{
             checkpoint::Checkpoint,
             convert::{self, Malformed},
         },
+        control::RaftControl,
         failover::{
             election::FailoverEvents,
-            liveness::{Boot, Greeting, Liveness},
+            liveness::{Boot, HelloKind, Liveness},
         },
-        pulse::Pulse,
         registry::Registry,
         types::TypeConfig,
+        workarounds,
     },
     telemetry::LogRateLimiter,
     util::channel::{Sender, Unsent, channel},
@@ -49,14 +52,14 @@ use crate::{
 /// Append streams that one link may have open.
 const STREAMS_MAX: usize = 100_000;
 /// Answers queued towards one peer; a peer that does not read them stops its own requests only.
-const ANSWERS_QUEUED: usize = 1024;
+const RESPONSE_QUEUE_CAPACITY: usize = 1024;
 /// A peer's end of a link says something every other second: the links themselves see to that.
-const SILENCE_MAX: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long a new connection has to say who it is.
-const HELLO_WAIT: Duration = Duration::from_secs(5);
+const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long a peer waits before it hears that its records have no room here.
-const FULL_DISK_PAUSE: Duration = Duration::from_secs(1);
+const FULL_DISK_DELAY: Duration = Duration::from_secs(1);
 
 type Request = AppendEntriesRequest<TypeConfig>;
 
@@ -68,7 +71,7 @@ pub struct PeerServer<H> {
     tasks: Tasks,
     hooks: Arc<H>,
     /// Anybody can say hello as often as he likes.
-    refused: Arc<LogRateLimiter>,
+    refusal_log: Arc<LogRateLimiter>,
 }
 
 /// Who is told of what peers say by being there.
@@ -86,21 +89,21 @@ pub struct PeerWatch {
 
 impl PeerWatch {
     /// Whether the leader of a group is not there any more, as far as this node can tell.
-    fn is_lost(&self, pulse: &Pulse, leader: NodeId) -> bool {
-        !pulse.is_node(leader) && self.liveness.is_suspect(leader, self.clock.now())
+    fn is_suspected(&self, control: &RaftControl, leader: NodeId) -> bool {
+        !control.core.is_node(leader) && self.liveness.is_suspect(leader, self.clock.now())
     }
 }
 
 impl<H> Clone for PeerServer<H> {
     fn clone(&self) -> Self {
-        let Self { identity, registry, watch, tasks, hooks, refused } = self;
+        let Self { identity, registry, watch, tasks, hooks, refusal_log } = self;
         Self {
             identity: identity.clone(),
             registry: registry.clone(),
             watch: watch.clone(),
             tasks: tasks.clone(),
             hooks: hooks.clone(),
-            refused: refused.clone(),
+            refusal_log: refusal_log.clone(),
         }
     }
 }
@@ -114,7 +117,7 @@ impl<H: PeerHooks> PeerServer<H> {
         tasks: Tasks,
         hooks: Arc<H>,
     ) -> Self {
-        Self { identity, registry, watch, tasks, hooks, refused: Arc::default() }
+        Self { identity, registry, watch, tasks, hooks, refusal_log: Arc::default() }
     }
 
     /// What peers ask of the node beyond raft.
@@ -149,7 +152,7 @@ impl<H: PeerHooks> PeerServer<H> {
             );
             return refused("WRONG_CLUSTER", message);
         }
-        ours.lost_data(hello)?;
+        ours.check_data_loss(hello)?;
         // Only a node that surely is of this cluster: a new one that was pointed at a stranger's must not end for that.
         if both_known && self.hooks.is_removed(NodeId::new(hello.node)) {
             let message = format!(
@@ -163,57 +166,57 @@ impl<H: PeerHooks> PeerServer<H> {
         Ok(wire::Hello { cluster: ours.cluster.clone(), incarnation, node, protocol: PROTOCOL, boot })
     }
 
-    /// Serves one connection that began with the preamble, until it ends; `on_greeted` once it is known to be a peer's.
-    pub async fn serve(self, socket: impl AsyncRead + AsyncWrite + Send, on_greeted: impl FnOnce() + Send) {
+    /// Serves one connection that began with the preamble, until it ends; `on_handshake` once it is known to be a peer's.
+    pub async fn serve(self, socket: impl AsyncRead + AsyncWrite + Send, on_handshake: impl FnOnce() + Send) {
         let (read, mut write) = tokio::io::split(socket);
         let mut input = Incoming::untrusted(read);
-        let hello = match tokio::time::timeout(HELLO_WAIT, input.next()).await {
+        let hello = match tokio::time::timeout(HELLO_TIMEOUT, input.next()).await {
             Ok(Ok(Some(Frame { body: Some(Body::Hello(hello)), .. }))) => hello,
             _ => return tracing::debug!("closing a peer connection that did not begin with hello"),
         };
         let checked = self.check_hello(&hello);
         if let Err(failed) = &checked
-            && let Some(times) = self.refused.note(self.watch.clock.now())
+            && let Some(times) = self.refusal_log.note(self.watch.clock.now())
         {
             tracing::error!(peer = hello.node, reason = failed.message, times, "refusing a peer");
         }
         let is_peer = checked.is_ok();
         let body = Some(checked.map_or_else(Body::Failed, Body::Hello));
-        let answered = write_frame(&mut write, Frame { body, ..Frame::default() }).await;
-        if answered.is_err() || !is_peer {
+        let written = write_frame(&mut write, Frame { body, ..Frame::default() }).await;
+        if written.is_err() || !is_peer {
             return;
         }
-        on_greeted();
+        on_handshake();
         input.trust();
-        let (output, mut answers) = channel(ANSWERS_QUEUED);
-        let heard = AtomicBool::new(true);
+        let (output, mut responses) = channel(RESPONSE_QUEUE_CAPACITY);
+        let received = AtomicBool::new(true);
         tokio::select! {
-            () = self.listen(&hello, input, output, &heard) => {}
-            () = silence(&heard, SILENCE_MAX) => tracing::debug!(peer = hello.node, "a peer's end of a link is gone"),
-            written = write_queued(&mut answers, &mut write) => if let Err(error) = written {
+            () = self.dispatch_frames(&hello, input, output, &received) => {}
+            () = wait_idle(&received, IDLE_TIMEOUT) => tracing::debug!(peer = hello.node, "a peer's end of a link is gone"),
+            written = write_queued(&mut responses, &mut write) => if let Err(error) = written {
                 tracing::debug!(peer = hello.node, %error, "a peer takes no more answers");
             },
         }
     }
 
     /// Hands a peer's frames on until it ends, or is cut off.
-    async fn listen(
+    async fn dispatch_frames(
         &self,
         hello: &wire::Hello,
         mut input: Incoming<impl AsyncRead + Unpin>,
         output: Sender<Frame>,
-        heard: &AtomicBool,
+        received: &AtomicBool,
     ) {
-        self.greeted(hello);
+        self.on_hello(hello);
         let peer = NodeId::new(hello.node);
         let mut streams: HashMap<u64, Sender<(u64, Request)>> = HashMap::new();
         while let Ok(Some(frame)) = input.next().await {
-            heard.store(true, Ordering::Relaxed);
-            self.watch.liveness.heard(peer, self.watch.clock.now());
+            received.store(true, Ordering::Relaxed);
+            self.watch.liveness.record_message(peer, self.watch.clock.now());
             match frame.body {
                 Some(Body::Append(append)) => {
                     let (group, sequence, stream) = (GroupId::new(frame.group), frame.sequence, frame.stream);
-                    let has_room = group == GroupId::CATALOG || !has_records(&append) || self.hooks.has_room();
+                    let has_space = group == GroupId::CATALOG || !has_records(&append) || self.hooks.has_room();
                     let request = match append_from_wire(append) {
                         Ok(request) => request,
                         Err(error) => {
@@ -225,7 +228,7 @@ impl<H: PeerHooks> PeerServer<H> {
                         tracing::error!(peer = hello.node, "cutting off a peer with too many append streams");
                         return;
                     }
-                    if !has_room {
+                    if !has_space {
                         // What was sent behind it on this stream meets its end.
                         streams.insert(stream, channel(1).0);
                         self.refuse_later(Frame { group: frame.group, sequence, stream, body: None }, &output);
@@ -250,10 +253,10 @@ impl<H: PeerHooks> PeerServer<H> {
                 // It went on after it was removed: its next hello will tell it.
                 Some(Body::Leaders(_)) if self.hooks.is_removed(NodeId::new(hello.node)) => return,
                 Some(Body::Leaders(report)) => self.hooks.leaders(NodeId::new(hello.node), report),
-                Some(Body::Cleaned(told)) => {
-                    self.hooks.cleaned(NodeId::new(hello.node), GroupId::new(frame.group), told)
+                Some(Body::Cleaned(report)) => {
+                    self.hooks.cleaned(NodeId::new(hello.node), GroupId::new(frame.group), report)
                 }
-                Some(body) => self.answer(frame.group, frame.sequence, body, output.clone()),
+                Some(body) => self.spawn_request(frame.group, frame.sequence, body, output.clone()),
                 None => return,
             }
         }
@@ -261,19 +264,19 @@ impl<H: PeerHooks> PeerServer<H> {
 
     /// A peer has connected. One whose process is new leads nothing any more, and has heard of no leader yet: those here
     /// tell it.
-    fn greeted(&self, hello: &wire::Hello) {
+    fn on_hello(&self, hello: &wire::Hello) {
         let PeerWatch { liveness, news, links, clock } = &self.watch;
         let node = NodeId::new(hello.node);
-        match liveness.greeted(node, Boot::new(hello.boot), clock.now()) {
-            Greeting::Again => return,
-            Greeting::First => {}
-            Greeting::Restarted => news.restarted(node),
+        match liveness.record_hello(node, Boot::new(hello.boot), clock.now()) {
+            HelloKind::Reconnected => return,
+            HelloKind::First => {}
+            HelloKind::Restarted => news.restarted(node),
         }
         links.redial(node);
         let registry = self.registry.clone();
         self.tasks.spawn("wake groups", async move {
-            for (_, pulse) in registry.all() {
-                pulse.wake_if_leading(node).await;
+            for (_, control) in registry.all() {
+                control.ticks.wake_if_leader(node).await;
             }
         });
     }
@@ -283,8 +286,8 @@ impl<H: PeerHooks> PeerServer<H> {
         // Twice the window: requests that are answered here may not have been counted as such by the sender yet.
         let (queue, requests) = channel::<(u64, Request)>(WINDOW_REQUESTS * 2);
         let output = output.clone();
-        match self.registry.pulse(group) {
-            Some(pulse) => self.tasks.spawn("append stream", append_stream(group, pulse, requests, output)),
+        match self.registry.get(group) {
+            Some(control) => self.tasks.spawn("append stream", append_stream(group, control, requests, output)),
             None => self.tasks.spawn("append stream", refuse_stream(group, requests, output)),
         }
         queue
@@ -294,24 +297,24 @@ impl<H: PeerHooks> PeerServer<H> {
     fn refuse_later(&self, frame: Frame, output: &Sender<Frame>) {
         let output = output.clone();
         self.tasks.spawn("refuse records", async move {
-            tokio::time::sleep(FULL_DISK_PAUSE).await;
+            tokio::time::sleep(FULL_DISK_DELAY).await;
             let body = Some(failed("this node's disk is full"));
             drop(output.send(Frame { body, ..frame }).await);
         });
     }
 
     /// Answers one request that stands alone.
-    fn answer(&self, group: u64, sequence: u64, body: Body, output: Sender<Frame>) {
-        let pulse = self.registry.pulse(GroupId::new(group));
+    fn spawn_request(&self, group: u64, sequence: u64, body: Body, output: Sender<Frame>) {
+        let control = self.registry.get(GroupId::new(group));
         let watch = self.watch.clone();
         self.tasks.spawn("peer request", async move {
-            let body = match pulse {
-                Some(pulse) => tokio::select! {
+            let body = match control {
+                Some(control) => tokio::select! {
                     biased;
                     // What a core leaves unanswered when it is stopped, openraft takes for an error that a person must look at.
-                    () = pulse.stopping().cancelled() => failed("the group is stopping on this node"),
-                    answer = handle(GroupId::new(group), &pulse, &watch, body) => {
-                        answer.unwrap_or_else(|message| failed(&message))
+                    () = control.core.stopping().cancelled() => failed("the group is stopping on this node"),
+                    response = handle_request(GroupId::new(group), &control, &watch, body) => {
+                        response.unwrap_or_else(|message| failed(&message))
                     }
                 },
                 None => failed("no such group on this node"),
@@ -322,19 +325,15 @@ impl<H: PeerHooks> PeerServer<H> {
 }
 
 /// Resolves once nothing was heard for so long, and for twice as long at most.
-pub(super) async fn silence(heard: &AtomicBool, longest: Duration) {
-    while heard.swap(false, Ordering::Relaxed) {
-        tokio::time::sleep(longest).await;
+pub(super) async fn wait_idle(received: &AtomicBool, timeout: Duration) {
+    while received.swap(false, Ordering::Relaxed) {
+        tokio::time::sleep(timeout).await;
     }
 }
 
 /// Whether an entry has more than the head that says what it is.
 fn has_records(append: &wire::Append) -> bool {
     append.entries.iter().any(|entry| entry.payload.len() > entry.head_bytes as usize)
-}
-
-pub(super) fn failed(message: &str) -> Body {
-    Body::Failed(wire::Failed { reason: "FAILED".to_owned(), message: message.to_owned() })
 }
 
 pub(super) fn append_from_wire(append: wire::Append) -> Result<Request, Malformed> {
@@ -358,14 +357,14 @@ pub(super) fn append_from_wire(append: wire::Append) -> Result<Request, Malforme
     })
 }
 
-async fn handle(group: GroupId, pulse: &Pulse, watch: &PeerWatch, body: Body) -> Result<Body, String> {
-    let raft = pulse.raft();
+async fn handle_request(group: GroupId, control: &RaftControl, watch: &PeerWatch, body: Body) -> Result<Body, String> {
+    let raft = control.core.raft();
     match body {
-        Body::Vote(message) => vote(group, pulse, watch, message).await,
+        Body::Vote(message) => vote(group, control, watch, message).await,
         Body::Hibernate(message) => {
             let vote = convert::vote_from_wire(message.vote).map_err(|error| error.to_string())?;
             let last = message.last.map(convert::id_from_wire).ok_or("a position is missing")?;
-            let sleeps = pulse.sleep_beside(&vote, &last);
+            let sleeps = control.ticks.sleep_as_follower(&vote, &last);
             if sleeps { Ok(Body::Done(wire::Done {})) } else { Err("not now".to_owned()) }
         }
         Body::Checkpoint(message) => {
@@ -374,22 +373,22 @@ async fn handle(group: GroupId, pulse: &Pulse, watch: &PeerWatch, body: Body) ->
             if !vote.is_committed() {
                 return Err("only who was elected sends checkpoints".to_owned());
             }
-            let vote = pulse.install(vote, row).await?;
+            let vote = control.install_checkpoint(vote, row).await?;
             Ok(Body::CheckpointReply(wire::CheckpointReply { vote: Some(convert::vote_to_wire(&vote)) }))
         }
         Body::TransferLeader(message) => {
-            pulse.rouse();
-            pulse.forget_doubt();
+            control.ticks.resume();
+            control.lease.make_revocation_final();
             let from = convert::vote_from_wire(message.from).map_err(|error| error.to_string())?;
             let last = message.last.map(convert::id_from_wire);
             let request = TransferLeaderRequest::new(from, message.to, last);
-            match pulse.is_node(NodeId::new(message.to)) {
+            match control.core.is_node(NodeId::new(message.to)) {
                 // openraft's heir does not wait: it would let the chance pass.
-                true => pulse.catch_up(last.as_ref()).await,
-                false => watch.news.given_away(group, from),
+                true => workarounds::catch_up_for_transfer(&control.core, last.as_ref()).await,
+                false => watch.news.transfer_started(group, from),
             }
-            let answer = raft.handle_transfer_leader(request).await.map_err(|fatal| fatal.to_string())?;
-            answer.map(|()| Body::Done(wire::Done {})).map_err(|error| error.to_string())
+            let response = raft.handle_transfer_leader(request).await.map_err(|fatal| fatal.to_string())?;
+            response.map(|()| Body::Done(wire::Done {})).map_err(|error| error.to_string())
         }
         _ => Err("unexpected frame".to_owned()),
     }
@@ -397,38 +396,42 @@ async fn handle(group: GroupId, pulse: &Pulse, watch: &PeerWatch, body: Body) ->
 
 pub(crate) async fn vote(
     group: GroupId,
-    pulse: &Pulse,
+    control: &RaftControl,
     watch: &PeerWatch,
     message: wire::Vote,
 ) -> Result<Body, String> {
-    let raft = pulse.raft();
+    let raft = control.core.raft();
     let vote = convert::vote_from_wire(message.vote).map_err(|error| error.to_string())?;
     let last_log_id = message.last.map(convert::id_from_wire);
-    if let Some(replica_tombstone) = pulse.pledge_against(last_log_id.as_ref()) {
+    if let Some(replica_tombstone) = control.vote_restriction.blocking_position(last_log_id.as_ref()) {
         let last = Some(convert::id_to_wire(&convert::from_position(replica_tombstone)));
-        let vote = Some(convert::vote_to_wire(&pulse.vote()));
+        let vote = Some(convert::vote_to_wire(&control.core.vote()));
         return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last }));
     }
     // The lease of a group that slept is long over, though nobody has missed its leader. That is called, and has a moment to answer.
     // Should it be gone all the same, a later request finds the group awake.
-    let slept = pulse.wake_and_tell().await;
+    let was_asleep = control.ticks.wake_and_heartbeat().await;
     // A leader that asks for votes itself leads no more.
-    let leader = pulse.leader().filter(|leader| message.vote.is_none_or(|vote| vote.node != leader.get()));
-    let is_led = leader.is_some_and(|leader| !watch.is_lost(pulse, leader));
-    if slept && is_led {
-        pulse.note_called();
-        watch.news.missed(group);
+    let leader =
+        control.core.last_known_leader().filter(|leader| message.vote.is_none_or(|vote| vote.node != leader.get()));
+    let leader_is_alive = leader.is_some_and(|leader| !watch.is_suspected(control, leader));
+    if was_asleep && leader_is_alive {
+        control.lease.record_probe();
+        watch.news.leader_probe_needed(group);
     }
-    if message.pre_vote && is_led && (slept || pulse.awaits_leader() || pulse.is_led_again().await) {
-        let vote = Some(convert::vote_to_wire(&pulse.vote()));
+    if message.pre_vote
+        && leader_is_alive
+        && (was_asleep || control.lease.is_probe_pending() || control.lease.is_renewed().await)
+    {
+        let vote = Some(convert::vote_to_wire(&control.core.vote()));
         return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last: None }));
     }
     let request = VoteRequest::<TypeConfig> { vote, last_log_id, leadership_transfer: message.transfer };
-    let answer = if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
-    let answer = answer.map_err(|error| error.to_string())?;
+    let response = if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
+    let response = response.map_err(|error| error.to_string())?;
     Ok(Body::VoteReply(wire::VoteReply {
-        vote: Some(convert::vote_to_wire(&answer.vote)),
-        granted: answer.vote_granted,
-        last: answer.last_log_id.as_ref().map(convert::id_to_wire),
+        vote: Some(convert::vote_to_wire(&response.vote)),
+        granted: response.vote_granted,
+        last: response.last_log_id.as_ref().map(convert::id_to_wire),
     }))
 }

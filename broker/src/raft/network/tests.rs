@@ -23,11 +23,12 @@ use openraft::{
 use tokio::{io::AsyncReadExt as _, net::TcpStream};
 
 use super::{
-    AddressBook, DATA_LOST, Identity, Links, NODE_REMOVED, PROTOCOL,
+    AddressBook, Identity, Links,
     client::NetworkFactory,
     frames::{Incoming, PREAMBLE, write_frame},
     link::{Lane, LinkError},
-    server::{append_from_wire, silence},
+    protocol::{DATA_LOST, NODE_REMOVED, PROTOCOL},
+    server::{append_from_wire, wait_idle},
 };
 use crate::{
     env::{
@@ -45,7 +46,7 @@ use crate::{
 type Script = fn(&Body) -> Option<Body>;
 
 /// Answers one connection by the script, until it ends.
-async fn play(script: Script, mut socket: TcpStream) -> std::io::Result<()> {
+async fn run_script(script: Script, mut socket: TcpStream) -> std::io::Result<()> {
     let mut preamble = [0; PREAMBLE.len()];
     socket.read_exact(&mut preamble).await?;
     assert_eq!(preamble, *PREAMBLE);
@@ -70,24 +71,24 @@ async fn play(script: Script, mut socket: TcpStream) -> std::io::Result<()> {
 const PEER: NodeId = NodeId::new(2);
 
 /// Links to a scripted peer, up.
-async fn links(script: Script, reply_deadline: Duration) -> Arc<Links> {
-    links_on(&[Lane::Bulk, Lane::Control], script, reply_deadline).await
+async fn links(script: Script, reply_timeout: Duration) -> Arc<Links> {
+    links_on(&[Lane::Bulk, Lane::Control], script, reply_timeout).await
 }
 
 /// The same with these lanes only.
-async fn links_on(lanes: &[Lane], script: Script, reply_deadline: Duration) -> Arc<Links> {
+async fn links_on(lanes: &[Lane], script: Script, reply_timeout: Duration) -> Arc<Links> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((socket, _)) = listener.accept().await {
-            tokio::spawn(play(script, socket));
+            tokio::spawn(run_script(script, socket));
         }
     });
     let identity = Identity::new("test".into(), String::new(), NodeId::new(1));
     let addresses = AddressBook::default();
     addresses.insert(PEER, address);
     let links =
-        Arc::new(Links::new(Arc::new(identity), Arc::new(addresses), Arc::new(Tcp), Tasks::new(), reply_deadline));
+        Arc::new(Links::new(Arc::new(identity), Arc::new(addresses), Arc::new(Tcp), Tasks::new(), reply_timeout));
     for lane in lanes {
         let link = links.get(PEER, *lane);
         while !link.is_up() {
@@ -99,7 +100,7 @@ async fn links_on(lanes: &[Lane], script: Script, reply_deadline: Duration) -> A
 
 /// As when a lost node's address was given to a new one. What that one acknowledges would count for both of them.
 #[tokio::test]
-async fn another_node_at_a_peer_s_address_is_not_taken_for_it() {
+async fn a_link_rejects_another_node_at_the_peers_address() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let (identity, addresses) = (Identity::new("test".into(), String::new(), NodeId::new(1)), AddressBook::default());
     let lost = NodeId::new(3);
@@ -111,7 +112,7 @@ async fn another_node_at_a_peer_s_address_is_not_taken_for_it() {
     let again = async {
         for _ in 0..2 {
             let (socket, _) = listener.accept().await.unwrap();
-            tokio::spawn(play(alive, socket));
+            tokio::spawn(run_script(alive, socket));
         }
     };
     tokio::time::timeout(Duration::from_secs(20), again).await.expect("it gives up the first connection");
@@ -120,9 +121,9 @@ async fn another_node_at_a_peer_s_address_is_not_taken_for_it() {
 
 /// Refuses every connection, and tells of each attempt.
 #[derive(Debug, Default)]
-struct Refusing(tokio::sync::Notify);
+struct RefusingNet(tokio::sync::Notify);
 
-impl Net for Refusing {
+impl Net for RefusingNet {
     fn listen(&self, _: &str) -> std::io::Result<Box<dyn Listener>> {
         Err(std::io::ErrorKind::Unsupported.into())
     }
@@ -134,10 +135,10 @@ impl Net for Refusing {
 }
 
 #[tokio::test]
-async fn a_peer_that_is_back_is_dialled_without_a_pause() {
+async fn a_redial_skips_the_backoff() {
     let (identity, addresses) = (Identity::new("test".into(), String::new(), NodeId::new(1)), AddressBook::default());
     addresses.insert(PEER, "peer:1".into());
-    let net = Arc::new(Refusing::default());
+    let net = Arc::new(RefusingNet::default());
     let links = Links::new(Arc::new(identity), Arc::new(addresses), net.clone(), Tasks::new(), Duration::from_secs(5));
     links.get(PEER, Lane::Control);
     let dialled = async {
@@ -164,7 +165,7 @@ fn matched(index: u64) -> Body {
     Body::AppendReply(wire::AppendReply { result, unread: true })
 }
 
-async fn answers(
+async fn responses(
     links: Arc<Links>,
     requests: Vec<AppendEntriesRequest<TypeConfig>>,
 ) -> Vec<Result<openraft::raft::StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
@@ -172,10 +173,10 @@ async fn answers(
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     // Like openraft's replication stream, it stays open after its last request.
     let input = Box::pin(stream::iter(requests).chain(stream::pending()));
-    let answers = network.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
-    let until_failed = answers.scan(false, |failed, answer| {
-        let done = std::mem::replace(failed, !matches!(answer, Ok(Ok(_))));
-        futures::future::ready((!done).then_some(answer))
+    let responses = network.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
+    let until_failed = responses.scan(false, |failed, response| {
+        let done = std::mem::replace(failed, !matches!(response, Ok(Ok(_))));
+        futures::future::ready((!done).then_some(response))
     });
     tokio::time::timeout(Duration::from_secs(20), until_failed.collect::<Vec<_>>()).await.unwrap()
 }
@@ -184,42 +185,43 @@ async fn answers(
 #[tokio::test]
 async fn an_append_stream_to_a_black_hole_fails_within_the_deadline() {
     let links = links(|_| None, Duration::from_millis(200)).await;
-    let got = answers(links, vec![append(Some(3))]).await;
+    let got = responses(links, vec![append(Some(3))]).await;
     assert!(matches!(got.as_slice(), [Err(RPCError::Network(_))]), "{got:?}");
 }
 
 #[tokio::test]
-async fn a_peer_that_claims_more_than_it_was_sent_is_not_believed() {
+async fn an_acknowledgement_beyond_the_sent_entries_is_an_error() {
     let links = links(|_| Some(matched(9)), Duration::from_secs(5)).await;
-    let got = answers(links, vec![append(Some(3))]).await;
+    let got = responses(links, vec![append(Some(3))]).await;
     assert!(matches!(got.as_slice(), [Err(RPCError::Network(_))]), "{got:?}");
 }
 
 #[tokio::test]
-async fn answers_come_in_order_until_one_is_missing() {
-    let answer_low = |body: &Body| match body {
+async fn responses_arrive_in_order_until_one_is_missing() {
+    let respond_below_5 = |body: &Body| match body {
         Body::Append(append) if append.previous.is_some_and(|at| at.index < 5) => {
             Some(matched(append.previous.map_or(0, |at| at.index)))
         }
         _ => None,
     };
-    let links = links(answer_low, Duration::from_millis(300)).await;
-    let got = answers(links, vec![append(Some(3)), append(Some(4)), append(Some(5))]).await;
-    let indexes: Vec<_> = got.iter().map(|answer| answer.as_ref().ok()?.as_ref().ok()?.map(|id| id.index())).collect();
+    let links = links(respond_below_5, Duration::from_millis(300)).await;
+    let got = responses(links, vec![append(Some(3)), append(Some(4)), append(Some(5))]).await;
+    let indexes: Vec<_> =
+        got.iter().map(|response| response.as_ref().ok()?.as_ref().ok()?.map(|id| id.index())).collect();
     assert_eq!(indexes, [Some(3), Some(4), None]);
 }
 
 /// Else every entry would cost a follower two requests as long as few come.
 #[tokio::test]
-async fn what_is_committed_is_told_with_the_next_entry_or_a_little_later() {
-    static ALONE: AtomicUsize = AtomicUsize::new(0);
-    let take_all: Script = |body| {
+async fn the_commit_index_is_sent_with_the_next_entry_or_after_a_delay() {
+    static EMPTY_APPENDS: AtomicUsize = AtomicUsize::new(0);
+    let accept_all: Script = |body| {
         let Body::Append(append) = body else { return None };
-        ALONE.fetch_add(usize::from(append.entries.is_empty()), Ordering::Relaxed);
+        EMPTY_APPENDS.fetch_add(usize::from(append.entries.is_empty()), Ordering::Relaxed);
         let last = append.entries.last().map(|entry| entry.index);
         Some(matched(last.or(append.previous.map(|at| at.index)).unwrap_or_default()))
     };
-    let links = links(take_all, Duration::from_secs(20)).await;
+    let links = links(accept_all, Duration::from_secs(20)).await;
     let mut factory = NetworkFactory { group: GroupId::new(7), links, checkpoints: None };
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     let (requests, input) = channel(8);
@@ -227,21 +229,21 @@ async fn what_is_committed_is_told_with_the_next_entry_or_a_little_later() {
         entries: vec![RaftEntry::new(convert::log_id(1, index), EntryPayload::Blank)],
         ..append(Some(index - 1))
     };
-    let mut answers = network.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
-    let mut answered = async || answers.next().await.unwrap().unwrap().unwrap().map(|id| id.index());
+    let mut responses = network.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
+    let mut next_matched = async || responses.next().await.unwrap().unwrap().unwrap().map(|id| id.index());
     requests.send(entry(5)).await.unwrap();
-    assert_eq!(answered().await, Some(5));
+    assert_eq!(next_matched().await, Some(5));
     requests.send(append(Some(5))).await.unwrap();
     requests.send(entry(6)).await.unwrap();
-    assert_eq!((answered().await, ALONE.load(Ordering::Relaxed)), (Some(6), 0));
+    assert_eq!((next_matched().await, EMPTY_APPENDS.load(Ordering::Relaxed)), (Some(6), 0));
     requests.send(append(Some(6))).await.unwrap();
-    let later = tokio::time::timeout(Duration::from_secs(20), answered()).await;
-    assert_eq!((later.unwrap(), ALONE.load(Ordering::Relaxed)), (Some(6), 1), "nothing follows it");
+    let later = tokio::time::timeout(Duration::from_secs(20), next_matched()).await;
+    assert_eq!((later.unwrap(), EMPTY_APPENDS.load(Ordering::Relaxed)), (Some(6), 1), "nothing follows it");
 }
 
 /// openraft's default grants every pre-vote without asking.
 #[tokio::test]
-async fn a_pre_vote_is_asked_of_the_peer() {
+async fn a_pre_vote_is_sent_to_the_peer() {
     let deny_pre_votes = |body: &Body| match body {
         Body::Vote(vote) => {
             Some(Body::VoteReply(wire::VoteReply { vote: vote.vote, granted: !vote.pre_vote, last: None }))
@@ -259,7 +261,7 @@ async fn a_pre_vote_is_asked_of_the_peer() {
 
 /// A pipe that is full of log entries would delay elections by seconds.
 #[tokio::test]
-async fn votes_do_not_need_the_lane_of_log_entries() {
+async fn votes_do_not_need_the_bulk_lane() {
     let grant = |body: &Body| match body {
         Body::Vote(vote) => Some(Body::VoteReply(wire::VoteReply { vote: vote.vote, granted: true, last: None })),
         _ => None,
@@ -274,10 +276,10 @@ async fn votes_do_not_need_the_lane_of_log_entries() {
 
 /// Each heartbeat is a stream of its own, and what a peer keeps of one until it hears of its end adds up.
 #[tokio::test]
-async fn the_end_of_an_append_stream_is_told_as_soon_as_there_is_a_place() {
-    static ENDED: AtomicUsize = AtomicUsize::new(0);
+async fn a_stream_close_is_sent_once_the_queue_has_space() {
+    static CLOSED: AtomicUsize = AtomicUsize::new(0);
     let count: Script = |body| {
-        ENDED.fetch_add(usize::from(matches!(body, Body::CloseStream(_))), Ordering::Relaxed);
+        CLOSED.fetch_add(usize::from(matches!(body, Body::CloseStream(_))), Ordering::Relaxed);
         None
     };
     let links = links(count, Duration::from_secs(5)).await;
@@ -288,17 +290,17 @@ async fn the_end_of_an_append_stream_is_told_as_soon_as_there_is_a_place() {
     }
     link.close_stream(GroupId::new(7), 1);
     link.close_stream(GroupId::new(7), 2);
-    let told = async {
-        while ENDED.load(Ordering::Relaxed) < 2 {
-            links.beat();
+    let delivered = async {
+        while CLOSED.load(Ordering::Relaxed) < 2 {
+            links.send_heartbeat();
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), told).await.expect("the peer hears of both");
+    tokio::time::timeout(Duration::from_secs(20), delivered).await.expect("the peer hears of both");
 }
 
 #[test]
-fn what_no_leader_sends_does_not_reach_a_group() {
+fn an_invalid_append_does_not_reach_a_group() {
     let vote = |committed| Some(wire::RaftVote { term: 1, node: 2, committed });
     let heartbeat = || wire::Append { vote: vote(true), ..wire::Append::default() };
     assert!(append_from_wire(heartbeat()).is_ok());
@@ -309,40 +311,42 @@ fn what_no_leader_sends_does_not_reach_a_group() {
 
 /// A node of a new cluster could end at its very first start, when its peers were short of time.
 #[test]
-fn a_node_that_has_just_learned_its_cluster_is_not_taken_for_one_that_forgot() {
+fn a_data_lost_refusal_is_not_permanent_once_the_incarnation_is_known() {
     let refusal = |reason: &str| wire::Failed { reason: reason.to_owned(), message: String::new() };
     let identity = Identity::new("test".into(), String::new(), NodeId::new(1));
-    assert!(identity.is_final(&refusal(DATA_LOST)) && identity.is_final(&refusal(NODE_REMOVED)));
+    assert!(
+        identity.is_permanent_refusal(&refusal(DATA_LOST)) && identity.is_permanent_refusal(&refusal(NODE_REMOVED))
+    );
     identity.set_persisted("since the hello".into());
-    assert!(!identity.is_final(&refusal(DATA_LOST)), "its hello was older than that");
-    assert!(identity.is_final(&refusal(NODE_REMOVED)));
-    assert!(!identity.is_final(&refusal("WRONG_CLUSTER")));
+    assert!(!identity.is_permanent_refusal(&refusal(DATA_LOST)), "its hello was older than that");
+    assert!(identity.is_permanent_refusal(&refusal(NODE_REMOVED)));
+    assert!(!identity.is_permanent_refusal(&refusal("WRONG_CLUSTER")));
 }
 
 #[tokio::test]
-async fn a_request_without_an_answer_is_late_and_forgotten() {
+async fn a_request_without_a_response_times_out_and_is_removed() {
     let links = links(|_| None, Duration::from_secs(5)).await;
     let link = links.get(PEER, Lane::Bulk);
     let body = Body::Done(wire::Done {});
     let error = link.call(GroupId::new(1), body, Duration::from_millis(100)).await.unwrap_err();
-    assert!(matches!(error, LinkError::Late { .. }), "{error}");
+    assert!(matches!(error, LinkError::TimedOut { .. }), "{error}");
     assert_eq!(link.pending(), 0);
 }
 
 /// A machine that loses power closes no connection.
 #[tokio::test]
-async fn a_peer_that_says_nothing_any_more_is_not_listened_to_for_ever() {
-    let (heard, longest) = (AtomicBool::new(true), Duration::from_millis(100));
-    let speaks = async {
+async fn an_idle_incoming_connection_times_out() {
+    let (received, timeout) = (AtomicBool::new(true), Duration::from_millis(100));
+    let sends = async {
         for _ in 0..40 {
-            heard.store(true, Ordering::Relaxed);
-            tokio::time::sleep(longest / 10).await;
+            received.store(true, Ordering::Relaxed);
+            tokio::time::sleep(timeout / 10).await;
         }
     };
     tokio::select! {
         biased;
-        () = speaks => {}
-        () = silence(&heard, longest) => panic!("it has just said something"),
+        () = sends => {}
+        () = wait_idle(&received, timeout) => panic!("it has just said something"),
     }
-    tokio::time::timeout(Duration::from_secs(20), silence(&heard, longest)).await.expect("it is gone");
+    tokio::time::timeout(Duration::from_secs(20), wait_idle(&received, timeout)).await.expect("it is gone");
 }

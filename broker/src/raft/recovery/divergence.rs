@@ -1,111 +1,115 @@
-//! A replica that holds more than its leader, in a group that acknowledges from memory. When a majority loses power, what
-//! it acknowledged a moment before can be gone, and its next leader has other entries there. A replica that was spared
-//! still has the old ones, as committed. openraft takes what is committed for the same everywhere: such a replica would
-//! acknowledge the leader's entries without looking at them, keep its own, and count for a majority that does not exist.
+//! Detects a replica whose committed entries differ from its leader's. This can happen only in a group that
+//! acknowledges from memory. When a quorum loses power, it can lose entries that it has just acknowledged, and the next
+//! leader writes other entries at those indexes. A replica that kept running still has the old entries as committed.
 //!
-//! So whatever a leader sends is compared with what is committed here. Where they differ, the replica takes nothing more
-//! and is opened again ([`super::fatal`]). From then on only what lies in segments counts as committed, and raft replaces
-//! the rest.
+//! openraft assumes that committed entries are the same on all replicas. Such a replica would acknowledge the leader's
+//! entries without comparing them, keep its own, and count towards a quorum that does not exist.
 //!
-//! Segments are never cut. A replica that has the old entries there is removed with all that it has, and copied anew; once its
-//! leader has agreed on something with a majority, so that the others can do without this one.
+//! So every request from a leader is compared with the local committed entries. If they differ, the replica accepts
+//! nothing more and is restarted ([`super::fatal`]). After the restart only the entries in segments count as committed,
+//! and Raft replaces the rest.
+//!
+//! Segments are never truncated. A replica with divergent entries in segments is removed and copied again. That happens
+//! only after the leader has committed an entry of its own term, which shows that the group can do without it.
 
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering},
+};
 
 use busbar_storage::GroupLog;
 use openraft::{async_runtime::watch::WatchReceiver as _, raft::AppendEntriesRequest};
 
 use crate::raft::{
     adapter::convert,
-    pulse::Pulse,
+    core_handle::CoreHandle,
     types::{LogId, TypeConfig},
 };
 
-/// What is told of such a replica.
-pub(crate) const WHY: &str = "its leader has other entries in the place of some that are committed here: a majority of the \
-                              replicas has lost what it held in memory. What only this one has is given up";
+/// The failure reason of a replica that has diverged.
+pub(crate) const REASON: &str = "the leader's log differs from entries that are committed here: a quorum of the \
+                                 replicas lost entries that it held in memory. Entries that only this replica has are \
+                                 discarded";
 
-/// See the module.
-pub(crate) struct Overruled {
-    /// `None` where nothing that is committed can be lost, and nothing is compared.
+/// Compares the requests of leaders with one replica's committed entries, and remembers a mismatch.
+pub(crate) struct Divergence {
+    core: Arc<CoreHandle>,
+    /// `None` if committed entries can't be lost. Nothing is compared then.
     log: Option<GroupLog>,
-    found: AtomicBool,
-    /// Found in segments.
-    is_rooted: AtomicBool,
+    detected: AtomicBool,
+    needs_rebuild: AtomicBool,
 }
 
-/// An entry that a leader names of those that are committed here.
-pub(crate) struct Named {
+/// An entry of the leader at an index that is committed here.
+struct LeaderEntry {
     id: LogId,
-    /// The leader has agreed on something of its own with a majority.
-    by_majority: bool,
+    /// Whether the leader has committed an entry of its own term.
+    leader_has_committed: bool,
 }
 
-impl Overruled {
-    /// Not so far.
-    pub(crate) fn new(log: Option<GroupLog>) -> Self {
-        Self { log, found: AtomicBool::new(false), is_rooted: AtomicBool::new(false) }
-    }
-}
-
-impl Pulse {
-    /// Whether a leader has other entries than are committed here.
-    pub(crate) fn is_overruled(&self) -> bool {
-        self.overruled().found.load(Ordering::Acquire)
+impl Divergence {
+    pub(crate) fn new(core: Arc<CoreHandle>, log: Option<GroupLog>) -> Self {
+        Self { core, log, detected: AtomicBool::new(false), needs_rebuild: AtomicBool::new(false) }
     }
 
-    /// Whether it has them in segments, too, and the group can do without it.
-    pub(crate) fn is_rooted(&self) -> bool {
-        self.overruled().is_rooted.load(Ordering::Acquire)
+    /// Whether a leader's log differs from the entries that are committed here.
+    pub(crate) fn is_detected(&self) -> bool {
+        self.detected.load(Ordering::Acquire)
     }
 
-    /// How far the log is committed, if that can be lost elsewhere.
-    fn doubtful(&self) -> Option<LogId> {
-        self.overruled().log.as_ref()?;
-        self.raft().data_metrics().borrow_watched().local_committed
+    /// Whether the divergent entries are in segments, and the group can do without this replica.
+    pub(crate) fn needs_rebuild(&self) -> bool {
+        self.needs_rebuild.load(Ordering::Acquire)
     }
 
-    /// A leader has another entry than this one.
-    fn overrule(&self, named: &Named) {
-        let Overruled { log, found, is_rooted } = self.overruled();
-        let rooted_to = log.as_ref().and_then(GroupLog::read_committed).map(|at| at.index);
-        is_rooted.store(named.by_majority && rooted_to >= Some(named.id.index()), Ordering::Release);
-        found.store(true, Ordering::Release);
+    /// Returns whether `request` is consistent with the committed entries. Records the divergence if it is not.
+    pub(crate) async fn check_append(&self, request: &AppendEntriesRequest<TypeConfig>) -> bool {
+        let (Some(entry), Some(log)) = (self.last_committed_in(request), &self.log) else { return true };
+        // An entry that is purged or unreadable is so old that no replica has lost it.
+        let own_term = log.term_of(entry.id.index()).await;
+        let matches = own_term.map_or(true, |term| term == convert::position(&entry.id).term);
+        if !matches {
+            self.record(&entry);
+        }
+        matches
     }
 
-    /// The last entry that a request names of those that are committed here: where that one is the same, all before it are.
-    pub(crate) fn named_of_committed(&self, request: &AppendEntriesRequest<TypeConfig>) -> Option<Named> {
-        let committed = self.doubtful()?;
-        let reign = convert::vote_to_log(&request.vote).term;
-        // A leader from before that entry has other ones with good reason: openraft tells it that it leads no more.
-        if reign < convert::position(&committed).term {
+    /// Returns whether a leader's checkpoint is consistent with the committed entries. Records the divergence if it has
+    /// a later term at an index that is committed here, a case that openraft considers impossible.
+    pub(crate) fn check_checkpoint(&self, checkpoint: &LogId) -> bool {
+        let conflicts = |committed: LogId| checkpoint.index() <= committed.index() && *checkpoint > committed;
+        let diverges = self.volatile_commit().is_some_and(conflicts);
+        if diverges {
+            self.record(&LeaderEntry { id: *checkpoint, leader_has_committed: true });
+        }
+        !diverges
+    }
+
+    /// The last committed entry, if the other replicas can lose committed entries.
+    fn volatile_commit(&self) -> Option<LogId> {
+        self.log.as_ref()?;
+        self.core.raft().data_metrics().borrow_watched().local_committed
+    }
+
+    /// The last entry that `request` names at an index that is committed here. If it matches, all earlier ones do.
+    fn last_committed_in(&self, request: &AppendEntriesRequest<TypeConfig>) -> Option<LeaderEntry> {
+        let committed = self.volatile_commit()?;
+        let leader_term = convert::vote_to_log(&request.vote).term;
+        // A leader of an earlier term may have other entries. openraft responds with the higher vote.
+        if leader_term < convert::position(&committed).term {
             return None;
         }
-        let named = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
-        let id = named.take_while(|id| id.index() <= committed.index()).last()?;
-        let by_majority = request.leader_commit.is_some_and(|at| convert::position(&at).term == reign);
-        Some(Named { id, by_majority })
+        let ids = request.prev_log_id.into_iter().chain(request.entries.iter().map(|entry| entry.log_id));
+        let id = ids.take_while(|id| id.index() <= committed.index()).last()?;
+        let leader_has_committed = request.leader_commit.is_some_and(|at| convert::position(&at).term == leader_term);
+        Some(LeaderEntry { id, leader_has_committed })
     }
 
-    /// Whether that entry is the one that is committed here.
-    pub(crate) async fn agrees_on(&self, named: Option<Named>) -> bool {
-        let (Some(named), Some(log)) = (named, &self.overruled().log) else { return true };
-        // What is purged, or can't be read, lies so far back that nobody has lost it.
-        let own = log.term_of(named.id.index()).await;
-        let agrees = own.map_or(true, |term| term == convert::position(&named.id).term);
-        if !agrees {
-            self.overrule(&named);
-        }
-        agrees
-    }
-
-    /// Whether a leader's checkpoint ends before what is committed here, in another history. To openraft that can't be.
-    pub(crate) fn is_overruled_by(&self, checkpoint: &LogId) -> bool {
-        let is_other = |committed: LogId| checkpoint.index() <= committed.index() && *checkpoint > committed;
-        let overrules = self.doubtful().is_some_and(is_other);
-        if overrules {
-            self.overrule(&Named { id: *checkpoint, by_majority: true });
-        }
-        overrules
+    /// Records that `entry` differs from the local entry at its index.
+    fn record(&self, entry: &LeaderEntry) {
+        let immutable_to = self.log.as_ref().and_then(GroupLog::read_committed).map(|at| at.index);
+        let needs_rebuild = entry.leader_has_committed && immutable_to >= Some(entry.id.index());
+        self.needs_rebuild.store(needs_rebuild, Ordering::Release);
+        self.detected.store(true, Ordering::Release);
     }
 }

@@ -1,100 +1,79 @@
-//! The end of a group's core. openraft ends a core for good when one read or write of its storage fails, and what it has told
-//! of itself stays as it was: a leader seems to lead on. Owns how that is noticed, and what the others are told. Starting
-//! the group again is for whoever started it.
+//! Detects that a group's Raft core has failed, and notifies the other voters. The owner of the group restarts it.
 //!
-//! The sign is that openraft drops the state machine: it does so however the core ends, and when only the task that
-//! applies has ended, without which the core is of no use.
+//! openraft stops a core permanently when one storage read or write fails. The core's metrics stay as they were, so a
+//! leader still appears to lead. The reliable signal is that openraft drops the state machine. It does so whenever the
+//! core exits, and also when only the apply task has exited, without which the core is useless.
 
-use std::time::Duration;
+use std::{sync::OnceLock, time::Duration};
 
-use busbar_proto::{
-    LogIndex,
-    peer::{self as wire, frame::Body},
-};
-use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _, errors::Fatal, vote::RaftLeaderId as _};
+use busbar_proto::{GroupId, NodeId, peer::frame::Body};
+use openraft::{async_runtime::watch::WatchReceiver as _, errors::Fatal, vote::RaftLeaderId as _};
 
 use super::divergence;
 use crate::raft::{
-    adapter::convert,
-    handle::GroupHandle,
+    control::RaftControl,
+    core_handle::CoreHandle,
     network::{Links, link::Lane},
+    workarounds,
 };
 
-/// How long a core may take to say why it has ended.
-const TOLD_WITHIN: Duration = Duration::from_secs(1);
+/// How long a core may take to publish the reason for its exit.
+const REASON_TIMEOUT: Duration = Duration::from_secs(1);
 
-impl GroupHandle {
-    /// Why the group's core has ended by itself, or takes nothing more; `None` while it runs, and when it was stopped.
-    pub fn failure(&self) -> Option<&str> {
-        if self.pulse.is_overruled() {
-            return Some(divergence::WHY);
+/// The reason why a core has failed, cached at the first query after the failure.
+#[derive(Default)]
+pub(crate) struct FailureReason(OnceLock<String>);
+
+impl FailureReason {
+    /// Why the core has failed or accepts nothing more. `None` while it runs, and after a regular stop.
+    pub(crate) fn get(&self, control: &RaftControl) -> Option<&str> {
+        if control.divergence.is_detected() {
+            return Some(divergence::REASON);
         }
-        if !self.ended.is_cancelled() {
+        if !control.core.exited().is_cancelled() {
             return None;
         }
-        if let Some(known) = self.failure.get() {
+        if let Some(known) = self.0.get() {
             return Some(known);
         }
-        let running = self.raft.metrics().borrow_watched().running_state.clone();
-        let why = match running {
-            Ok(()) => "it has panicked, or can't apply an entry: the lines before say more".to_owned(),
+        let running = control.core.raft().metrics().borrow_watched().running_state.clone();
+        let reason = match running {
+            Ok(()) => "the Raft core panicked or could not apply an entry: see the preceding log lines".to_owned(),
             Err(Fatal::Stopped) => return None,
             Err(fatal) => fatal.to_string(),
         };
-        Some(self.failure.get_or_init(|| why))
+        Some(self.0.get_or_init(|| reason))
     }
 
-    /// Whether opening it again does not help: what its leader has lost lies in its segments, which are never cut.
-    pub fn needs_rebuild(&self) -> bool {
-        self.pulse.is_rooted()
-    }
-
-    /// Waits until the group's core has ended by itself; why. For ever when it is stopped. Cancel safe.
-    pub async fn wait_failed(&self) -> &str {
-        self.ended.cancelled().await;
-        let mut metrics = self.raft.metrics();
-        let told = async {
+    /// Waits until the core has failed and returns the reason. Never returns after a regular stop. Cancel safe.
+    pub(crate) async fn wait(&self, control: &RaftControl) -> &str {
+        control.core.exited().cancelled().await;
+        let mut metrics = control.core.raft().metrics();
+        let published = async {
             while metrics.borrow_watched().running_state.is_ok() {
                 if metrics.changed().await.is_err() {
                     return;
                 }
             }
         };
-        let _ = tokio::time::timeout(TOLD_WITHIN, told).await;
-        match self.failure() {
-            Some(why) => why,
+        let _ = tokio::time::timeout(REASON_TIMEOUT, published).await;
+        match self.get(control) {
+            Some(reason) => reason,
             None => std::future::pending().await,
         }
     }
+}
 
-    /// Where the core of a leader has ended: lets the other voters elect at once. They watch its node, which lives, and would
-    /// leave the group to its own slow timers, or asleep. Nothing happens where another leads by now.
-    pub fn trigger_election(&self, links: &Links) {
-        let vote = self.pulse.vote();
-        if !vote.is_committed() || *vote.leader_id().node_id() != self.node.get() {
-            return;
-        }
-        let (voters, _) = self.members();
-        for voter in voters.into_iter().filter(|voter| *voter != self.node) {
-            // As if it had named an heir that does not come: itself.
-            let message =
-                wire::TransferLeader { from: Some(convert::vote_to_wire(&vote)), to: self.node.get(), last: None };
-            links.get(voter, Lane::Control).notify(self.id, 0, Body::TransferLeader(message));
-        }
+/// Makes the other voters elect at once if `node`, whose core has failed, was the leader. They watch only its node,
+/// which is alive, so the group would wait for its own slow timers or stay asleep. The voters ignore the message if the
+/// leader has changed.
+pub(crate) fn resign(core: &CoreHandle, group: GroupId, node: NodeId, links: &Links) {
+    let vote = core.vote();
+    if !vote.is_committed() || *vote.leader_id().node_id() != node.get() {
+        return;
     }
-
-    /// What a leader has applied that has more, and has not got a majority for it yet, though one answers; `None` for all others.
-    pub fn stalled_at(&self) -> Option<LogIndex> {
-        let metrics = self.raft.metrics().borrow_watched().clone();
-        let applied = metrics.last_applied.map(|at| at.index());
-        let is_answered = metrics.last_quorum_acked.is_some_and(|at| at.into_inner().elapsed() < self.pulse.lease());
-        let waits = self.leadership().is_self && is_answered && metrics.last_log_index > applied;
-        waits.then(|| LogIndex::new(applied.unwrap_or_default()))
-    }
-
-    /// Whether the newest checkpoint can be read, as openraft does for a follower that needs it. If not, that ends the core.
-    #[cfg(test)]
-    pub(crate) async fn reads_checkpoint(&self) -> bool {
-        self.raft.get_snapshot().await.is_ok()
+    let (voters, _) = core.members();
+    for voter in voters.into_iter().filter(|voter| *voter != node) {
+        links.get(voter, Lane::Control).notify(group, 0, Body::TransferLeader(workarounds::resignation(&vote, node)));
     }
 }

@@ -21,11 +21,10 @@ use crate::{
     env::StateStore,
     raft::{
         adapter::{
-            checkpoint::{self, Checkpoint},
+            checkpoint::{self, Checkpoint, durable_end},
             convert,
-            state_machine::durable_end,
         },
-        group::GroupError,
+        types::GroupError,
     },
 };
 
@@ -54,7 +53,7 @@ impl StoredGroup {
         if !has_voted || self.log.replica_tombstone().is_some() {
             return Ok(());
         }
-        let first = convert::founding_entry(voters);
+        let first = convert::initial_entry(voters);
         self.log.append(vec![first], Box::new(drop)).map_err(|error| self.failed(&error))
     }
 
@@ -74,20 +73,20 @@ impl StoredGroup {
     /// # Errors
     /// Some that the group needs to start stay damaged; the text is for the operator.
     pub async fn repair(&self) -> Result<(), GroupError> {
-        let (mut missing, mut mended_entries, mut whole_to) = (Vec::new(), 0, 0);
+        let (mut missing, mut repaired_entries, mut repaired_to) = (Vec::new(), 0, 0);
         for damaged in self.log.damaged() {
             let index = damaged.at.index;
-            if index < whole_to {
+            if index < repaired_to {
                 continue; // came with one before it
             }
             match self.log.repair(index).await {
                 Ok(repaired) if repaired.missing.is_empty() => {
-                    mended_entries += repaired.entries;
-                    whole_to = index + repaired.entries;
+                    repaired_entries += repaired.entries;
+                    repaired_to = index + repaired.entries;
                 }
                 // Not while something before it is lost: then the last entry's term might not be known.
                 Ok(RepairReport { entries, replaced: Some(from), .. }) if missing.is_empty() => {
-                    mended_entries += entries;
+                    repaired_entries += entries;
                     tracing::warn!(group = %self.id, from, "entries were never committed, a damaged one among them: dropping them");
                     self.log.truncate_after(from.checked_sub(1)).map_err(|error| self.failed(&error))?;
                     break;
@@ -95,8 +94,8 @@ impl StoredGroup {
                 Ok(_) | Err(_) => missing.push(damaged),
             }
         }
-        if mended_entries > 0 {
-            tracing::warn!(group = %self.id, entries = mended_entries, "damaged entries are whole again, with other replicas' copies");
+        if repaired_entries > 0 {
+            tracing::warn!(group = %self.id, entries = repaired_entries, "damaged entries are whole again, with other replicas' copies");
         }
         if missing.is_empty() {
             return Ok(());
@@ -215,10 +214,10 @@ mod tests {
     }
 
     #[tokio::test(flavor = "multi_thread")]
-    async fn only_a_checkpoint_that_the_log_proves_is_adopted() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn only_a_checkpoint_that_matches_the_log_is_adopted() {
+        let dir = tempfile::tempdir().unwrap();
         let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
-        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), folder.path(), options).unwrap();
+        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options).unwrap();
         let log = engine.group(busbar_storage::GroupId(7)).unwrap();
         let stored = StoredGroup { id: GroupId::new(7), log: log.clone(), store: Arc::new(MemoryState::default()) };
         let entries = (0..=9).map(|index| entry(1, index)).chain((10..=12).map(|index| entry(3, index))).collect();
@@ -237,8 +236,8 @@ mod tests {
             assert!(!stored.adopt(offer(term, index)).await.unwrap(), "{term}/{index}: {why}");
         }
         assert_eq!(stored.missing().unwrap(), Some(LogIndex::new(5)), "nothing of that was stored");
-        for (term, index, is_passed) in [(1, 5, false), (1, 7, false), (3, 12, false), (2, 10, true), (3, 13, true)] {
-            assert_eq!(stored.is_behind(&offer(term, index)).await.unwrap(), is_passed, "{term}/{index}");
+        for (term, index, is_behind) in [(1, 5, false), (1, 7, false), (3, 12, false), (2, 10, true), (3, 13, true)] {
+            assert_eq!(stored.is_behind(&offer(term, index)).await.unwrap(), is_behind, "{term}/{index}");
         }
         assert!(stored.adopt(offer(3, 10)).await.unwrap());
         assert_eq!(stored.missing().unwrap(), None);
@@ -252,10 +251,10 @@ mod tests {
 
     /// The others have removed entries that can't be read here: no copy of them will ever come.
     #[tokio::test(flavor = "multi_thread")]
-    async fn a_log_begins_where_its_peers_begin() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn a_log_can_start_where_the_logs_of_its_peers_start() {
+        let dir = tempfile::tempdir().unwrap();
         let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
-        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), folder.path(), options).unwrap();
+        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options).unwrap();
         let log = engine.group(busbar_storage::GroupId(7)).unwrap();
         let stored = StoredGroup { id: GroupId::new(7), log: log.clone(), store: Arc::new(MemoryState::default()) };
         assert!(

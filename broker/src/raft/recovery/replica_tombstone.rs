@@ -17,12 +17,55 @@
 //! The log engine keeps pledges where it keeps votes ([`busbar_storage::LogEngine::leave_group`]), and begins the next log with the
 //! vote. Nothing of this is in the state store, which may be lost at any time.
 
-use std::io;
+use std::{io, sync::Arc};
 
 use busbar_proto::GroupId;
-use busbar_storage::{GroupLog, LogEngine};
+use busbar_storage::{GroupLog, LogEngine, Position};
 
-use crate::{env::StateStore, raft::adapter::checkpoint};
+use crate::{
+    env::StateStore,
+    raft::{
+        adapter::{checkpoint, convert},
+        core_handle::CoreHandle,
+        types::LogId,
+    },
+};
+
+/// Restricts the votes and campaigns of a replica until its log has reached its tombstone.
+pub(crate) struct VoteRestriction {
+    core: Arc<CoreHandle>,
+    /// The last entry of the removed log, if there was one.
+    tombstone: Option<Position>,
+}
+
+impl VoteRestriction {
+    pub(crate) fn new(core: Arc<CoreHandle>, tombstone: Option<Position>) -> Self {
+        Self { core, tombstone }
+    }
+
+    /// Whether this node had a log of the group before, which was removed.
+    pub(crate) fn has_tombstone(&self) -> bool {
+        self.tombstone.is_some()
+    }
+
+    /// Whether this replica's log is still behind the tombstone.
+    pub(crate) fn is_active(&self) -> bool {
+        self.core.last_log_id().as_ref().map(convert::position) < self.tombstone
+    }
+
+    /// The tombstone's position, if it forbids a vote for a candidate whose log ends at `last`.
+    pub(crate) fn blocking_position(&self, last: Option<&LogId>) -> Option<Position> {
+        self.tombstone.filter(|tombstone| last.map(convert::position) < Some(*tombstone) && self.is_active())
+    }
+
+    /// Lets the core campaign by itself only once the log has reached the tombstone. openraft would campaign earlier,
+    /// and at once if the entries received so far name no other voter.
+    pub(crate) fn update_elections(&self) {
+        if self.has_tombstone() {
+            self.core.raft().runtime_config().elect(!self.is_active());
+        }
+    }
+}
 
 /// The log of a replica that is about to be started.
 ///
@@ -41,18 +84,15 @@ pub(crate) fn open_log(engine: &LogEngine, store: &dyn StateStore, group: GroupI
 
 #[cfg(test)]
 mod tests {
-    use std::{path::Path, sync::Arc};
+    use std::path::Path;
 
-    use busbar_storage::{Entry, LogOptions, Position, Threading, Vote, sim::SimVfs};
+    use busbar_storage::{Entry, LogOptions, Threading, Vote, sim::SimVfs};
     use bytes::Bytes;
 
     use super::*;
     use crate::{
         env::state::MemoryState,
-        raft::{
-            adapter::{checkpoint::Checkpoint, convert},
-            types::StoredMembership,
-        },
+        raft::{adapter::checkpoint::Checkpoint, types::StoredMembership},
     };
 
     const GROUP: GroupId = GroupId::new(7);
@@ -63,7 +103,7 @@ mod tests {
     }
 
     /// A node with a log up to 2/9 that has voted in term 4, and then is removed.
-    fn left(vfs: &SimVfs) -> LogEngine {
+    fn engine_with_tombstone(vfs: &SimVfs) -> LogEngine {
         let engine = open(vfs);
         let log = open_log(&engine, &MemoryState::default(), GROUP).unwrap();
         assert_eq!(log.replica_tombstone(), None, "it was never here");
@@ -77,9 +117,9 @@ mod tests {
 
     /// It would vote a second time in a term in which it has voted, and elect whoever lacks what it had acknowledged.
     #[test]
-    fn a_node_that_has_lost_its_state_store_still_stands_for_what_it_had() {
+    fn the_tombstone_survives_the_loss_of_the_state_store() {
         let vfs = SimVfs::new();
-        left(&vfs).close();
+        engine_with_tombstone(&vfs).close();
         let (engine, lost) = (open(&vfs), MemoryState::default());
         let log = open_log(&engine, &lost, GROUP).unwrap();
         assert_eq!(log.replica_tombstone(), Some(Position { term: 2, index: 9 }));
@@ -89,9 +129,9 @@ mod tests {
 
     /// Else it would lack all records up to the checkpoint.
     #[test]
-    fn a_log_begins_anew_without_the_checkpoints_of_the_one_that_was_removed() {
+    fn a_new_log_starts_without_the_checkpoints_of_the_removed_log() {
         let vfs = SimVfs::new();
-        let (engine, store) = (left(&vfs), MemoryState::default());
+        let (engine, store) = (engine_with_tombstone(&vfs), MemoryState::default());
         let install = || {
             let (at, membership, state) = (convert::log_id(2, 8), StoredMembership::default(), Bytes::new());
             checkpoint::save(&store, GROUP, &Checkpoint { at, membership, state, installed: true }).unwrap();

@@ -13,62 +13,38 @@ use crate::{
     raft::{adapter::shared::Shared, types::RaftEntry},
 };
 
-#[test]
-fn checkpoints_of_a_log_that_is_never_trimmed_are_bounded_and_stay_spread() {
-    let mut rows = Vec::new();
-    for index in 1..=10_000 {
-        rows.push(convert::log_id(1, index));
-        let dropped = thin_out(&mut rows, 0);
-        assert!(dropped.iter().all(|at| !rows.contains(at)));
-        assert!(rows.len() <= CHECKPOINTS_MAX && rows[0].index() == 1 && rows.last().unwrap().index() == index);
-    }
-    let newer: Vec<u64> = rows[rows.len() / 2..].iter().map(LogId::index).collect();
-    assert!(newer.windows(2).all(|pair| pair[1] == pair[0] + 1), "the newer half is complete: {newer:?}");
-}
-
-/// What a purge has made useless stays in the list until upkeep looks again, so the log's start may be anywhere in it.
-#[test]
-fn the_checkpoint_that_a_log_begins_with_is_never_thinned_out() {
-    let indexes = 0..=CHECKPOINTS_MAX as u64;
-    for start in indexes.clone() {
-        let mut rows: Vec<LogId> = indexes.clone().map(|index| convert::log_id(1, index)).collect();
-        let dropped = thin_out(&mut rows, start);
-        assert!(!dropped.is_empty() && rows.iter().any(|at| at.index() == start), "{start}");
-    }
-}
-
 /// A look takes the longer, the more history there is.
 #[test]
-fn the_size_of_a_log_is_looked_at_now_and_then_and_in_time() {
+fn the_log_size_is_checked_rarely_but_in_time() {
     const MIB: u64 = 1 << 20;
-    for (entry_bytes, due_bytes, looks_max) in [(1_000, 64 * MIB, 110), (MIB, 64 * MIB, 40), (8 * MIB, 64 * MIB, 20)] {
-        let (mut looked, mut looks) = (Looked::default(), 0);
+    for (entry_bytes, due_bytes, checks_max) in [(1_000, 64 * MIB, 110), (MIB, 64 * MIB, 40), (8 * MIB, 64 * MIB, 20)] {
+        let (mut size_check, mut checks) = (SizeCheck::default(), 0);
         let entries = (1..).take_while(|index| index * entry_bytes < due_bytes && *index < 6_400);
         let mut last = 0;
         for index in entries {
-            if index >= looked.again_at {
-                looked = looked.again(index, index * entry_bytes, due_bytes - index * entry_bytes);
-                looks += 1;
+            if index >= size_check.next_at {
+                size_check = size_check.next(index, index * entry_bytes, due_bytes - index * entry_bytes);
+                checks += 1;
             }
             last = index;
         }
-        assert!(looks <= looks_max, "{looks} looks for entries of {entry_bytes} bytes");
-        assert!((looked.again_at - last) * entry_bytes <= MIB.max(8 * entry_bytes), "{looked:?} after {last}");
+        assert!(checks <= checks_max, "{checks} looks for entries of {entry_bytes} bytes");
+        assert!((size_check.next_at - last) * entry_bytes <= MIB.max(8 * entry_bytes), "{size_check:?} after {last}");
     }
 }
 
-struct World {
-    folder: tempfile::TempDir,
+struct Fixture {
+    dir: tempfile::TempDir,
     engine: LogEngine,
     store: Arc<MemoryState>,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
-        let folder = tempfile::tempdir().unwrap();
+        let dir = tempfile::tempdir().unwrap();
         let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
-        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), folder.path(), options).unwrap();
-        Self { folder, engine, store: Arc::default() }
+        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options).unwrap();
+        Self { dir, engine, store: Arc::default() }
     }
 
     async fn open(&self) -> io::Result<StateMachine> {
@@ -100,10 +76,10 @@ impl World {
     }
 }
 
-impl Drop for World {
+impl Drop for Fixture {
     fn drop(&mut self) {
         self.engine.close();
-        assert!(self.folder.path().exists());
+        assert!(self.dir.path().exists());
     }
 }
 
@@ -123,9 +99,9 @@ fn voters(meta: &SnapshotMeta) -> Vec<u64> {
 /// OPENRAFT.md hazard 4.5: what a checkpoint tells of the membership is what held there, not what holds now.
 #[tokio::test]
 async fn a_checkpoint_carries_the_membership_of_its_own_position() {
-    let world = World::new();
-    world.fill_log().await;
-    let mut machine = world.open().await.unwrap();
+    let fixture = Fixture::new();
+    fixture.fill_log().await;
+    let mut machine = fixture.open().await.unwrap();
     apply(&mut machine, 0, Some([1, 2])).await;
     apply(&mut machine, 1, None).await;
     let mut builder = machine.try_create_snapshot_builder(true).await.unwrap();
@@ -140,37 +116,37 @@ async fn a_checkpoint_carries_the_membership_of_its_own_position() {
     let current = machine.get_current_snapshot().await.unwrap().unwrap().meta;
     assert_eq!((current.last_log_id, voters(&current)), (Some(convert::log_id(1, 1)), vec![1, 2]));
     // And so after a restart, which goes on from there.
-    let (applied, membership) = world.open().await.unwrap().applied_state().await.unwrap();
+    let (applied, membership) = fixture.open().await.unwrap().applied_state().await.unwrap();
     assert_eq!(applied, Some(convert::log_id(1, 1)));
     assert_eq!(membership.voter_ids().collect::<Vec<_>>(), [1, 2]);
 }
 
 #[tokio::test]
-async fn a_log_without_its_checkpoint_is_refused_and_the_advice_is_given() {
-    let world = World::new();
-    world.fill_log().await;
-    world.log().purge(Position { term: 1, index: 4 });
-    let error = world.open().await.map(drop).unwrap_err().to_string();
+async fn a_log_without_its_checkpoint_is_refused_with_advice() {
+    let fixture = Fixture::new();
+    fixture.fill_log().await;
+    fixture.log().purge(Position { term: 1, index: 4 });
+    let error = fixture.open().await.map(drop).unwrap_err().to_string();
     assert!(error.contains("behind entry 4") && error.contains("empty data folder"), "{error}");
 }
 
-fn save_row(world: &World, term: u64, index: u64, installed: bool) {
+fn save_row(fixture: &Fixture, term: u64, index: u64, installed: bool) {
     let state = Shared::new(PartitionMachine::new()).encode();
     let row =
         Checkpoint { at: convert::log_id(term, index), membership: StoredMembership::default(), state, installed };
-    checkpoint::save(&*world.store, GroupId::new(1), &row).unwrap();
+    checkpoint::save(&*fixture.store, GroupId::new(1), &row).unwrap();
 }
 
 #[tokio::test]
-async fn a_checkpoint_from_before_the_start_of_the_log_does_not_stand_in_for_the_one_that_is_missing() {
-    let world = World::new();
-    world.fill_log().await;
-    save_row(&world, 1, 2, false);
-    world.log().purge(Position { term: 1, index: 4 });
-    let error = world.open().await.map(drop).unwrap_err().to_string();
+async fn a_checkpoint_before_the_log_start_does_not_replace_the_missing_one() {
+    let fixture = Fixture::new();
+    fixture.fill_log().await;
+    save_row(&fixture, 1, 2, false);
+    fixture.log().purge(Position { term: 1, index: 4 });
+    let error = fixture.open().await.map(drop).unwrap_err().to_string();
     assert!(error.contains("behind entry 4"), "{error}");
-    save_row(&world, 1, 4, false);
-    assert!(world.open().await.is_ok());
+    save_row(&fixture, 1, 4, false);
+    assert!(fixture.open().await.is_ok());
 }
 
 /// A crash right after an installed checkpoint was stored, and before the cuts of the log that go with it were.
@@ -185,12 +161,12 @@ async fn a_log_that_an_installed_checkpoint_had_replaced_does_not_come_back() {
         (mixed, 2, 5, false, "it is that very entry, and what follows may be good"),
         (mixed, 4, 9, false, "it ends with that very entry"),
     ] {
-        let world = World::new();
-        world.fill_log_of(terms).await;
-        save_row(&world, term, index, true);
-        let (applied, _) = world.open().await.unwrap().applied_state().await.unwrap();
+        let fixture = Fixture::new();
+        fixture.fill_log_of(terms).await;
+        save_row(&fixture, term, index, true);
+        let (applied, _) = fixture.open().await.unwrap().applied_state().await.unwrap();
         assert_eq!(applied, Some(convert::log_id(term, index)), "{why}");
-        let state = world.log().state();
+        let state = fixture.log().state();
         let want = match is_replaced {
             true => (None, Some(Position { term, index })),
             false => (Some(0), Some(Position { term: terms[9], index: 9 })),
@@ -206,12 +182,12 @@ async fn current(machine: &mut StateMachine) -> Option<LogId> {
 /// openraft purges later while a follower reads there, and has only the new start to offer already: with an older checkpoint
 /// a new replica would need another one, and get the same again.
 #[tokio::test]
-async fn a_new_replica_gets_the_checkpoint_that_the_log_is_about_to_begin_with() {
-    let world = World::new();
-    world.fill_log().await;
-    save_row(&world, 1, 2, false);
-    save_row(&world, 1, 5, false);
-    let mut machine = world.open().await.unwrap();
+async fn a_new_replica_gets_the_checkpoint_of_a_pending_purge() {
+    let fixture = Fixture::new();
+    fixture.fill_log().await;
+    save_row(&fixture, 1, 2, false);
+    save_row(&fixture, 1, 5, false);
+    let mut machine = fixture.open().await.unwrap();
     assert_eq!(current(&mut machine).await, Some(convert::log_id(1, 2)));
     assert!(machine.checkpoints().allow_purge_to(6));
     let mut builder = machine.try_create_snapshot_builder(false).await.unwrap();
@@ -221,20 +197,20 @@ async fn a_new_replica_gets_the_checkpoint_that_the_log_is_about_to_begin_with()
 
 /// openraft ends a leader that has no checkpoint for a follower that needs one.
 #[tokio::test]
-async fn a_checkpoint_that_upkeep_forgets_in_the_moment_it_is_wanted_gives_way_to_the_next() {
-    let world = World::new();
-    world.fill_log().await;
-    save_row(&world, 1, 2, false);
-    save_row(&world, 1, 5, false);
-    let mut machine = world.open().await.unwrap();
-    checkpoint::forget_below(&*world.store, GroupId::new(1), 3).unwrap();
+async fn the_next_checkpoint_is_used_if_the_current_one_was_just_deleted() {
+    let fixture = Fixture::new();
+    fixture.fill_log().await;
+    save_row(&fixture, 1, 2, false);
+    save_row(&fixture, 1, 5, false);
+    let mut machine = fixture.open().await.unwrap();
+    checkpoint::delete_below(&*fixture.store, GroupId::new(1), 3).unwrap();
     assert_eq!(current(&mut machine).await, Some(convert::log_id(1, 5)));
 }
 
 /// A peer's checkpoint may stand in for a lost one here, but a new replica that began with it lacked all records before it.
 #[tokio::test]
-async fn no_replica_begins_behind_records_that_are_kept() {
-    let world = World::new();
+async fn no_replica_is_seeded_with_a_checkpoint_that_skips_retained_records() {
+    let fixture = Fixture::new();
     let entry = |index| Entry {
         term: 1,
         index,
@@ -244,18 +220,16 @@ async fn no_replica_begins_behind_records_that_are_kept() {
         head_len: 0,
         payload: Bytes::from_static(b"x"),
     };
-    world.log().append((0..=9).map(entry).collect(), Box::new(drop)).unwrap();
-    world.log().wait_durable(9).await.unwrap();
-    world.log().purge(Position { term: 1, index: 2 });
-    save_row(&world, 1, 5, false);
-    let checkpoints = world.open().await.unwrap().checkpoints();
+    fixture.log().append((0..=9).map(entry).collect(), Box::new(drop)).unwrap();
+    fixture.log().wait_durable(9).await.unwrap();
+    fixture.log().purge(Position { term: 1, index: 2 });
+    save_row(&fixture, 1, 5, false);
+    let checkpoints = fixture.open().await.unwrap().checkpoints();
     assert!(
-        !checkpoints.take_checkpoint_miss()
-            && checkpoints.covers_all_that_is_gone(2)
-            && !checkpoints.take_checkpoint_miss()
+        !checkpoints.take_checkpoint_miss() && checkpoints.can_seed_replica(2) && !checkpoints.take_checkpoint_miss()
     );
-    assert!(!checkpoints.covers_all_that_is_gone(5), "entries 3 to 5 are wanted");
+    assert!(!checkpoints.can_seed_replica(5), "entries 3 to 5 are wanted");
     assert!(checkpoints.take_checkpoint_miss() && !checkpoints.take_checkpoint_miss());
     checkpoints.allow_purge_to(5);
-    assert!(checkpoints.covers_all_that_is_gone(5), "retention has let them go");
+    assert!(checkpoints.can_seed_replica(5), "retention has let them go");
 }

@@ -11,36 +11,38 @@ use openraft::{
 };
 use tempfile::TempDir;
 
-use super::{
-    adapter::{
-        log_store::LogStore,
-        shared::Shared,
-        state_machine::{StateMachine, StateMachineParts},
+use crate::{
+    env::{Tasks, state::MemoryState},
+    raft::{
+        adapter::{
+            log_store::LogStore,
+            read_retry::ReadRetry,
+            shared::Shared,
+            state_machine::{StateMachine, StateMachineParts},
+        },
+        types::TypeConfig,
     },
-    recovery::repair::Patience,
-    types::TypeConfig,
 };
-use crate::env::{Tasks, state::MemoryState};
 
 struct Builder;
 
 /// Keeps the engine and its folder alive while a test runs.
-struct Place {
-    _folder: TempDir,
+struct EngineGuard {
+    _dir: TempDir,
     engine: LogEngine,
 }
 
-impl Drop for Place {
+impl Drop for EngineGuard {
     fn drop(&mut self) {
         self.engine.close();
     }
 }
 
-impl StoreBuilder<TypeConfig, LogStore, StateMachine, Place> for Builder {
-    async fn build(&self) -> Result<(Place, LogStore, StateMachine), StorageError<TypeConfig>> {
-        let folder = tempfile::tempdir().unwrap();
+impl StoreBuilder<TypeConfig, LogStore, StateMachine, EngineGuard> for Builder {
+    async fn build(&self) -> Result<(EngineGuard, LogStore, StateMachine), StorageError<TypeConfig>> {
+        let dir = tempfile::tempdir().unwrap();
         let options = LogOptions { file_bytes: 1 << 20, ..LogOptions::default() };
-        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), folder.path(), options).unwrap();
+        let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options).unwrap();
         let log = engine.group(busbar_storage::GroupId(1)).unwrap();
         let floor = Arc::new(AtomicU64::new(0));
         let parts = StateMachineParts {
@@ -51,8 +53,8 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, Place> for Builder {
             shared: Arc::new(Shared::new(PartitionMachine::new())),
         };
         let machine = StateMachine::open(parts, floor.clone()).await.unwrap();
-        let store = LogStore::new(log, floor, false, Patience::none());
-        Ok((Place { _folder: folder, engine }, store, machine))
+        let store = LogStore::new(log, floor, false, ReadRetry::disabled());
+        Ok((EngineGuard { _dir: dir, engine }, store, machine))
     }
 }
 

@@ -1,0 +1,233 @@
+//! The stored checkpoints of one group: which ones exist, which one the log starts with, and which ones can be deleted.
+//!
+//! Invariant: the current snapshot is the oldest stored checkpoint at or above the start of the log as openraft knows
+//! it. The purge may follow much later. That checkpoint stays, and older ones are deleted only after the purge. So a
+//! sender always finds the checkpoint that it needs, and the receiver gets all retained entries after it.
+
+use std::{
+    io,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering},
+    },
+};
+
+use busbar_planted::{Bug, planted};
+use busbar_proto::GroupId;
+use busbar_storage::GroupLog;
+use parking_lot::Mutex;
+
+use super::checkpoint::{self, Checkpoint, durable_end};
+use crate::{
+    env::{StateStore, Tasks},
+    raft::types::LogId,
+};
+
+/// Checkpoints kept of one group. Beyond that the older half is thinned out: a log that is never trimmed must not
+/// gather them without end, and one that is trimmed late only lags a little more.
+const CHECKPOINTS_MAX: usize = 64;
+
+/// Where a group's checkpoints stand. Shared with the upkeep that asks for a purge.
+pub(crate) struct Checkpoints {
+    group: GroupId,
+    store: Arc<dyn StateStore>,
+    log: GroupLog,
+    tasks: Tasks,
+    /// Stored rows, oldest first.
+    rows: Mutex<Vec<LogId>>,
+    /// Newest index that may be checkpointed away; raised by the replicated log start.
+    purge_limit: AtomicU64,
+    /// Index of the last row that openraft was given as the log's start. It purges up to there once no follower reads there.
+    start_index: AtomicU64,
+    /// A replica needed the row at the log's start, and that is lost.
+    missed: AtomicBool,
+}
+
+impl Checkpoints {
+    /// `rows` are the positions of the stored checkpoints, oldest first.
+    pub(super) fn new(
+        group: GroupId,
+        store: Arc<dyn StateStore>,
+        log: GroupLog,
+        tasks: Tasks,
+        rows: Vec<LogId>,
+    ) -> Self {
+        let (purge_limit, start_index, missed) = Default::default();
+        Self { group, store, log, tasks, rows: Mutex::new(rows), purge_limit, start_index, missed }
+    }
+
+    pub(super) fn log(&self) -> &GroupLog {
+        &self.log
+    }
+
+    pub(super) fn raise_purge_limit(&self, index: u64) {
+        self.purge_limit.fetch_max(index, Ordering::AcqRel);
+    }
+
+    /// Records that openraft has the checkpoint at `index` as the start of the log.
+    pub(super) fn raise_start(&self, index: u64) {
+        self.start_index.fetch_max(index, Ordering::AcqRel);
+    }
+
+    /// Allows everything up to `index` to be covered by a checkpoint and purged; true if a stored row is there.
+    pub(crate) fn allow_purge_to(&self, index: u64) -> bool {
+        self.raise_purge_limit(index);
+        self.candidate(&self.rows.lock()).is_some()
+    }
+
+    fn candidate(&self, rows: &[LogId]) -> Option<LogId> {
+        let limit = self.purge_limit.load(Ordering::Acquire);
+        let purged = self.log.state().purged.map_or(0, |at| at.index);
+        rows.iter().rev().find(|row| row.index() <= limit && row.index() > purged).copied()
+    }
+
+    /// The row that the log begins with from now on.
+    pub(super) fn advance_start(&self) -> Option<LogId> {
+        let rows = self.rows.lock();
+        let at = self.candidate(&rows)?;
+        // While no row can go.
+        self.raise_start(at.index());
+        Some(at)
+    }
+
+    /// Where the log begins, or will when it is purged.
+    fn start(&self) -> u64 {
+        let purged = self.log.state().purged.map_or(0, |at| at.index);
+        purged.max(self.start_index.load(Ordering::Acquire))
+    }
+
+    fn first_from(&self, index: u64) -> io::Result<Option<Checkpoint>> {
+        let end = durable_end(&self.log);
+        checkpoint::first_from(&*self.store, self.group, index, end).map_err(io::Error::other)
+    }
+
+    pub(super) fn read(&self, at: &LogId) -> io::Result<Option<Checkpoint>> {
+        Ok(self.first_from(at.index())?.filter(|row| row.at == *at))
+    }
+
+    /// Found and read in one look: a row chosen before could be forgotten by now, and openraft ends a leader that has none to
+    /// send.
+    pub(super) fn current(&self) -> io::Result<Option<Checkpoint>> {
+        self.first_from(self.start())
+    }
+
+    /// Whether a new replica can begin with the row at `index`: it would lack the records before that which are still kept here. A
+    /// row that came from a peer for one that was lost may lie so late, and so may the one behind a damaged one.
+    pub(crate) fn can_seed_replica(&self, index: u64) -> bool {
+        let has_records = self.log.state().last_mark.is_some_and(|mark| mark > 0);
+        let is_too_new = has_records && index > self.start().max(self.purge_limit.load(Ordering::Acquire));
+        self.missed.fetch_or(is_too_new, Ordering::AcqRel);
+        !is_too_new
+    }
+
+    /// Whether that was asked for in vain since this was called last.
+    pub(crate) fn take_checkpoint_miss(&self) -> bool {
+        self.missed.swap(false, Ordering::AcqRel)
+    }
+
+    /// The oldest stored row that covers `from`, for a peer that has lost its own.
+    pub(crate) fn oldest_from(&self, from: u64) -> io::Result<Option<Checkpoint>> {
+        let found = self.rows.lock().iter().find(|row| row.index() >= from).copied();
+        found.map_or(Ok(None), |at| self.read(&at))
+    }
+
+    /// The newest stored row as of `index` or before.
+    pub(crate) fn newest_to(&self, index: u64) -> io::Result<Option<Checkpoint>> {
+        let found = self.rows.lock().iter().rev().find(|row| row.index() <= index).copied();
+        found.map_or(Ok(None), |at| self.read(&at))
+    }
+
+    /// Stores `row` once the log is durable up to it; in the background, off the apply path.
+    pub(super) fn save_when_durable(self: &Arc<Self>, row: Checkpoint) {
+        let this = self.clone();
+        self.tasks.spawn("save checkpoint", async move {
+            if !planted(Bug::BelieveCheckpoint) && this.log.wait_durable(row.at.index()).await.is_err() {
+                return; // the engine is poisoned: the process is on its way out
+            }
+            let saver = this.clone();
+            let saved = this.tasks.spawn_blocking(move || saver.save(&row)).await;
+            if let Ok(Err(error)) = saved {
+                tracing::warn!(group = %this.group, %error, "a checkpoint could not be stored; a restart will replay more");
+            }
+        });
+    }
+
+    pub(super) fn save(&self, row: &Checkpoint) -> io::Result<()> {
+        if !planted(Bug::TrimBeforeCheckpoint) {
+            checkpoint::save(&*self.store, self.group, row).map_err(io::Error::other)?;
+        }
+        let mut rows = self.rows.lock();
+        rows.push(row.at);
+        rows.sort_unstable_by_key(LogId::index);
+        rows.dedup();
+        let dropped = thin_out(&mut rows, self.start());
+        drop(rows);
+        for at in dropped {
+            checkpoint::delete(&*self.store, self.group, at.index()).map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+
+    /// Drops the rows that a purge has made useless.
+    pub(crate) fn delete_purged(&self) -> io::Result<()> {
+        let purged = self.log.state().purged.map_or(0, |at| at.index);
+        let keep_from = {
+            let mut rows = self.rows.lock();
+            let Some(current) = rows.iter().find(|row| row.index() >= purged).map(LogId::index) else { return Ok(()) };
+            let before = rows.len();
+            rows.retain(|row| row.index() >= current);
+            if rows.len() == before {
+                return Ok(());
+            }
+            current
+        };
+        checkpoint::delete_below(&*self.store, self.group, keep_from).map_err(io::Error::other)
+    }
+}
+
+/// Takes every second row out of the older half when there are too many; never the first from `start` on: a new replica
+/// begins with it, and would lack what lies between it and the next.
+fn thin_out(rows: &mut Vec<LogId>, start: u64) -> Vec<LogId> {
+    if rows.len() <= CHECKPOINTS_MAX {
+        return Vec::new();
+    }
+    let older = rows.len() / 2;
+    let first = rows.partition_point(|at| at.index() < start);
+    let all = std::mem::take(rows);
+    let mut dropped = Vec::new();
+    for (n, at) in all.into_iter().enumerate() {
+        let kept = n >= older || n == first || n.is_multiple_of(2);
+        if kept { &mut *rows } else { &mut dropped }.push(at);
+    }
+    dropped
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::raft::adapter::convert;
+
+    #[test]
+    fn checkpoints_of_a_log_that_is_never_trimmed_are_bounded_and_stay_spread() {
+        let mut rows = Vec::new();
+        for index in 1..=10_000 {
+            rows.push(convert::log_id(1, index));
+            let dropped = thin_out(&mut rows, 0);
+            assert!(dropped.iter().all(|at| !rows.contains(at)));
+            assert!(rows.len() <= CHECKPOINTS_MAX && rows[0].index() == 1 && rows.last().unwrap().index() == index);
+        }
+        let newer: Vec<u64> = rows[rows.len() / 2..].iter().map(LogId::index).collect();
+        assert!(newer.windows(2).all(|pair| pair[1] == pair[0] + 1), "the newer half is complete: {newer:?}");
+    }
+
+    /// What a purge has made useless stays in the list until upkeep looks again, so the log's start may be anywhere in it.
+    #[test]
+    fn the_checkpoint_at_the_log_start_is_never_thinned_out() {
+        let indexes = 0..=CHECKPOINTS_MAX as u64;
+        for start in indexes.clone() {
+            let mut rows: Vec<LogId> = indexes.clone().map(|index| convert::log_id(1, index)).collect();
+            let dropped = thin_out(&mut rows, start);
+            assert!(!dropped.is_empty() && rows.iter().any(|at| at.index() == start), "{start}");
+        }
+    }
+}

@@ -1,0 +1,74 @@
+//! Runtime control of one replica's Raft core. Each part has one job and owns its state. This file assembles the parts
+//! and holds the operations that need more than one of them.
+
+use std::sync::Arc;
+
+use busbar_storage::{GroupLog, Position};
+
+use super::{
+    adapter::checkpoint::Checkpoint,
+    core_handle::CoreHandle,
+    failover::{heartbeat_suppression::HeartbeatSuppression, lease::LeaderLease, transfer::LeaderTransfer},
+    follower_reads::ReaderCount,
+    hibernation::ticks::Ticks,
+    recovery::{divergence::Divergence, replica_tombstone::VoteRestriction},
+    types::{RaftVote, Snapshot, SnapshotMeta},
+    workarounds,
+};
+
+/// The view of one replica that failover, hibernation and the peer server work with.
+pub(crate) struct RaftControl {
+    pub(crate) core: Arc<CoreHandle>,
+    pub(crate) ticks: Ticks,
+    pub(crate) vote_restriction: VoteRestriction,
+    pub(crate) lease: LeaderLease,
+    pub(crate) heartbeats: HeartbeatSuppression,
+    pub(crate) transfer: LeaderTransfer,
+    pub(crate) divergence: Divergence,
+    pub(crate) readers: ReaderCount,
+}
+
+impl RaftControl {
+    /// `lazy_log` is the group's log if the group acknowledges from memory. Only such a log can diverge.
+    pub(crate) fn new(core: CoreHandle, lazy_log: Option<GroupLog>, replica_tombstone: Option<Position>) -> Self {
+        let core = Arc::new(core);
+        Self {
+            ticks: Ticks::new(core.clone()),
+            vote_restriction: VoteRestriction::new(core.clone(), replica_tombstone),
+            lease: LeaderLease::new(core.clone()),
+            heartbeats: HeartbeatSuppression::new(core.clone()),
+            transfer: LeaderTransfer::new(core.clone()),
+            divergence: Divergence::new(core.clone(), lazy_log),
+            readers: ReaderCount::default(),
+            core,
+        }
+    }
+
+    /// Starts an election with a pre-vote, unless the replica tombstone forbids it. The pre-vote fails while a quorum
+    /// knows a live leader.
+    pub(crate) async fn campaign(&self) {
+        if !self.vote_restriction.is_active() {
+            let _ = self.core.raft().trigger().elect(true).await;
+        }
+    }
+
+    /// Campaigns in place of the transfer target that the leader of `vote` named, unless the replica tombstone forbids
+    /// it. Does nothing if the leader has changed.
+    pub(crate) async fn take_over_transfer(&self, vote: RaftVote) {
+        if !self.vote_restriction.is_active() {
+            workarounds::campaign_as_transfer_target(&self.core, vote).await;
+        }
+    }
+
+    /// Installs a checkpoint from the leader of `vote`. Returns this replica's vote afterwards.
+    pub(crate) async fn install_checkpoint(&self, vote: RaftVote, checkpoint: Checkpoint) -> Result<RaftVote, String> {
+        let (raft, at) = (self.core.raft(), checkpoint.at);
+        if !self.divergence.check_checkpoint(&at) {
+            return Err("the group is stopping on this node".to_owned());
+        }
+        workarounds::commit_before_install(raft, vote, at).await?;
+        let meta = SnapshotMeta { last_log_id: Some(at), last_membership: checkpoint.membership };
+        let response = raft.install_full_snapshot(vote, Snapshot { meta, snapshot: checkpoint.state }).await;
+        response.map(|response| response.vote).map_err(|fatal| fatal.to_string())
+    }
+}

@@ -1,0 +1,92 @@
+//! The set of a node's outgoing links, and the node heartbeats that are sent on them.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_proto::{
+    GroupId, NodeId,
+    peer::{self as wire, frame::Body},
+};
+use parking_lot::Mutex;
+
+use super::{
+    address_book::AddressBook,
+    identity::Identity,
+    link::{Lane, Link, LinkOptions},
+};
+use crate::env::{Net, Tasks};
+
+/// The outgoing links of one node, opened on first use.
+pub struct Links {
+    identity: Arc<Identity>,
+    addresses: Arc<AddressBook>,
+    tasks: Tasks,
+    net: Arc<dyn Net>,
+    reply_timeout: Duration,
+    open: Mutex<BTreeMap<(NodeId, Lane), Link>>,
+}
+
+impl Links {
+    /// No link yet. `reply_timeout` bounds how long a request may stay unanswered.
+    pub fn new(
+        identity: Arc<Identity>,
+        addresses: Arc<AddressBook>,
+        net: Arc<dyn Net>,
+        tasks: Tasks,
+        reply_timeout: Duration,
+    ) -> Self {
+        Self { identity, addresses, tasks, net, reply_timeout, open: Mutex::new(BTreeMap::new()) }
+    }
+
+    /// The link to `peer` on `lane`.
+    pub(crate) fn get(&self, peer: NodeId, lane: Lane) -> Link {
+        let mut open = self.open.lock();
+        let options = || LinkOptions {
+            peer,
+            lane,
+            identity: self.identity.clone(),
+            addresses: self.addresses.clone(),
+            reply_timeout: self.reply_timeout,
+            net: self.net.clone(),
+        };
+        open.entry((peer, lane)).or_insert_with(|| Link::start(options(), &self.tasks)).clone()
+    }
+
+    /// Tells all peers that this node lives, for as long as it does. A task of its own: nothing else may hold it up.
+    pub async fn send_heartbeats(self: Arc<Self>, interval: Duration) {
+        let mut ticker = tokio::time::interval(interval);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        loop {
+            ticker.tick().await;
+            self.send_heartbeat();
+        }
+    }
+
+    pub(super) fn send_heartbeat(&self) {
+        for ((_, lane), link) in &*self.open.lock() {
+            if *lane == Lane::Control {
+                link.notify(GroupId::CATALOG, 0, Body::Beat(wire::Beat {}));
+            }
+            link.flush_closed_streams();
+        }
+    }
+
+    /// A new process of `peer` has said hello. Links to it connect at once: their pauses have grown longer than it waits for a
+    /// beat, so it would take this node for lost, and could not be asked for its vote.
+    pub(crate) fn redial(&self, peer: NodeId) {
+        self.open.lock().values().filter(|link| link.peer() == peer).for_each(Link::redial);
+    }
+
+    /// Those to whom there are links.
+    pub(crate) fn peers(&self) -> BTreeSet<NodeId> {
+        self.open.lock().keys().map(|(node, _)| *node).collect()
+    }
+
+    /// Whether a link to `peer` is up now.
+    pub fn is_up(&self, peer: NodeId) -> bool {
+        self.open.lock().iter().any(|((node, _), link)| *node == peer && link.is_up())
+    }
+}
