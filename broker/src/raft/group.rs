@@ -1,5 +1,5 @@
-//! One raft group on this node with its machine: start it, read what it has applied and its log. Everything that the rest
-//! of the broker knows of consensus goes through [`Group`] and its [`GroupHandle`].
+//! Starts a Raft group with its state machine on this node, and reads its applied state and its log. The rest of the
+//! broker uses consensus only through [`Group`] and its [`GroupHandle`].
 
 use std::{
     io,
@@ -38,10 +38,10 @@ pub use super::{
 };
 use crate::env::{StateStore, Tasks};
 
-/// How long the log's end may take to be durable when its group starts.
+/// How long the start of a group waits for the end of its log to become durable.
 const DURABLE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// What a group is made of.
+/// The dependencies and settings of a group.
 pub struct GroupOptions {
     /// The group.
     pub id: GroupId,
@@ -49,15 +49,15 @@ pub struct GroupOptions {
     pub node: NodeId,
     /// The group's log.
     pub log: GroupLog,
-    /// Where its checkpoints are kept.
+    /// The store for the group's checkpoints.
     pub store: Arc<dyn StateStore>,
-    /// The way to its peers.
+    /// The links to the group's peers.
     pub links: Arc<Links>,
-    /// Where peers find it.
+    /// The registry in which the peer server finds the group.
     pub registry: Arc<Registry>,
     /// Election timing.
     pub timing: RaftTiming,
-    /// Its background tasks.
+    /// The owner of the group's background tasks.
     pub tasks: Tasks,
     /// Acknowledge from memory instead of after the fsync.
     pub lazy: bool,
@@ -66,15 +66,16 @@ pub struct GroupOptions {
 /// One entry with records, as stored.
 #[derive(Clone, Debug)]
 pub struct Logged {
-    /// Its index.
+    /// The entry's index.
     pub index: LogIndex,
-    /// Its summary.
+    /// The entry's summary.
     pub head: Bytes,
-    /// Its records.
+    /// The entry's records.
     pub body: Bytes,
 }
 
-/// A raft group on this node. `M` is its state machine; all that needs none is the [`GroupHandle`] it derefs to.
+/// A Raft group on this node with the state machine `M`. It derefs to [`GroupHandle`] for operations that do not need
+/// the machine.
 pub struct Group<M> {
     handle: GroupHandle,
     shared: Arc<Shared<M>>,
@@ -89,7 +90,7 @@ impl<M> Deref for Group<M> {
 }
 
 impl<M: Machine> Group<M> {
-    /// Opens the group's log and state and joins in. Not cancel safe.
+    /// Opens the group's log and state and starts its Raft core. Not cancel safe.
     pub async fn start(options: GroupOptions, machine: M) -> Result<Self, GroupError> {
         let GroupOptions { id, node, log, store, links, registry, timing, tasks, lazy } = options;
         let failed = |message: String| GroupError { group: id, message };
@@ -115,9 +116,10 @@ impl<M: Machine> Group<M> {
         let raft = raft.map_err(|fatal| failed(fatal.to_string()))?;
         read_retry.enable();
         if lazy {
-            // Answered once the core has told how far the log is committed: what leaders send is compared with that.
+            // This returns once the core has published its commit index, which the divergence check needs.
             raft.is_initialized().await.map_err(|fatal| failed(fatal.to_string()))?;
-            // That was let go before. A follower of a leader that has nothing new would keep it in the journal for good.
+            // The previous core had allowed these entries to be retired. Without this call, the follower of an idle
+            // leader would keep them in the journal permanently.
             let applied = shared.applied().at.index.get();
             if applied > 0 {
                 log.allow_retire_to(applied);
@@ -153,13 +155,13 @@ impl<M: Machine> Group<M> {
         &self.shared
     }
 
-    /// Entries with records from `from` up to what is applied, at most `max_bytes` (but one), and the index to go on
-    /// from. Cancel safe.
+    /// Reads the applied entries with records, starting at `from`, up to `max_bytes` but at least one entry. Also
+    /// returns the index at which to continue. Cancel safe.
     pub async fn read_records(&self, from: LogIndex, max_bytes: usize) -> Result<(Vec<Logged>, LogIndex), ReadError> {
         self.read_records_to(from, self.shared.applied().at.index.next(), max_bytes).await
     }
 
-    /// The same up to `end`, which must not lie beyond what was applied a moment ago.
+    /// Like [`Group::read_records`], but stops before `end`. All entries before `end` must be applied.
     pub async fn read_records_to(
         &self,
         from: LogIndex,
@@ -185,24 +187,24 @@ impl<M: Machine> Group<M> {
         Ok((records.collect(), next))
     }
 
-    /// What the entry at `index` says that it is; `None` for those that are openraft's. Cancel safe.
+    /// The summary of the entry at `index`. `None` for openraft's blank and membership entries. Cancel safe.
     pub async fn head_at(&self, index: LogIndex) -> Result<Option<Bytes>, ReadError> {
         let entries = self.log().read(index.get(), index.get() + 1, 0, ReadMode::HeadOnly).await?;
         Ok(entries.into_iter().find(|entry| convert::is_normal(entry.kind)).map(|entry| entry.payload))
     }
 
-    /// The mark of what is applied: the high watermark of a partition.
+    /// The mark of the last applied entry. For a partition, this is the high watermark.
     pub fn mark(&self) -> u64 {
         self.shared.mark()
     }
 }
 
-/// Waits until all of the log is durable. openraft takes it for that, and its leader would count on it; but what a core has
-/// written that ended by itself, and is started again, may still be on its way to the disk.
+/// Waits until the whole log is durable. openraft assumes that it is, and the leader would rely on that. But when a
+/// failed core is restarted, its last writes may not have reached the disk yet.
 async fn wait_until_durable(log: &GroupLog) -> io::Result<()> {
     let Some(last) = log.state().last else { return Ok(()) };
     let durable = tokio::time::timeout(DURABLE_TIMEOUT, log.wait_durable(last.index)).await;
     let timed_out =
-        || io::Error::new(io::ErrorKind::TimedOut, "the end of its log is not on the disk yet: is that full?");
+        || io::Error::new(io::ErrorKind::TimedOut, "the end of the log is not durable yet: is the disk full?");
     durable.unwrap_or_else(|_| Err(timed_out()))
 }

@@ -1,5 +1,5 @@
-//! A raft group on this node, whatever its machine: propose, follow its leader, stop. What moves,
-//! reports and reconciliation need, they find here for partitions and other groups alike.
+//! The operations on a Raft group that do not depend on its state machine: propose, watch leadership, checkpoint, stop.
+//! Replica moves, reports and reconciliation use them for partitions and other groups alike.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,7 @@ use super::{
 };
 use crate::env::{StateStore, Tasks};
 
-/// How long what is being applied may take to end after the core.
+/// How long to wait for the apply task to finish its current work.
 pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a replay for a peer may take. The peer waits three times as long, and a stored checkpoint may do for it.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
@@ -48,35 +48,36 @@ const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct Lag {
     /// The replica.
     pub node: NodeId,
-    /// The last entry that it is known to have; `None` = none, as far as this leader has heard.
+    /// The last entry that the replica is known to have. `None` if this leader knows of none.
     pub has: Option<LogIndex>,
-    /// Entries that it is not known to have.
+    /// The number of entries that the replica is not known to have.
     pub entries: u64,
-    /// Since it last answered in this group, zero while the group sleeps; `None` = it never has in this leader's time.
+    /// The time since its last response in this group, or zero while the group sleeps. `None` if it has never responded
+    /// to this leader.
     pub silent: Option<Duration>,
 }
 
-/// How far a group has come on this node. Invariant: each is at least what is above it.
+/// The progress of a group on this node. Invariant: each position is at least the one listed before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Progress {
-    /// Removed from the log up to here.
+    /// The last entry that was purged from the log.
     pub purged: Option<LogPosition>,
     /// The newest checkpoint.
     pub checkpoint: Option<LogPosition>,
-    /// Applied by the state machine.
+    /// The last entry that the state machine has applied.
     pub applied: Option<LogPosition>,
-    /// Known to be committed.
+    /// The last entry that is known to be committed.
     pub committed: Option<LogPosition>,
     /// The log's last entry.
     pub last: Option<LogPosition>,
 }
 
-/// See the module.
+/// A running Raft group on this node, independent of the type of its state machine.
 pub struct GroupHandle {
     pub(super) id: GroupId,
     pub(super) node: NodeId,
     pub(super) raft: RaftHandle,
-    /// For a look without a copy: each publish takes one.
+    /// Kept here so that the leadership check of each publish does not clone a watch.
     pub(super) leadership: LeadershipWatch,
     pub(super) control: Arc<RaftControl>,
     pub(super) applier: Arc<dyn Applier>,
@@ -87,7 +88,7 @@ pub struct GroupHandle {
     pub(super) read_retry: ReadRetry,
     pub(super) failure: FailureReason,
     pub(super) tasks: Tasks,
-    /// There from the first [`GroupHandle::stop`] on; cancelled once the core has stopped.
+    /// Set by the first [`GroupHandle::stop`], and cancelled once the core has stopped.
     pub(super) stopped: OnceLock<CancellationToken>,
 }
 
@@ -107,17 +108,19 @@ impl GroupHandle {
         &self.log
     }
 
-    /// Whether it was stopped, or is about to be.
+    /// Whether the group is stopped or stopping.
     pub fn is_stopped(&self) -> bool {
         self.control.core.stopping().is_cancelled()
     }
 
-    /// Whether it had a log of the group before, which was removed: then others have one, and it is not to be founded.
+    /// Whether this node had a log of the group before, which was removed. The group then exists on other nodes and
+    /// must not be initialized.
     pub fn has_replica_tombstone(&self) -> bool {
         self.control.vote_restriction.has_tombstone()
     }
 
-    /// Founds the group with these voters; does nothing when it exists already, or is stopped meanwhile.
+    /// Initializes the group with these voters. Does nothing if it is already initialized, or is stopped during the
+    /// call.
     pub async fn initialize(&self, voters: impl IntoIterator<Item = NodeId>) -> Result<(), GroupError> {
         let members: BTreeMap<u64, EmptyNode> = voters.into_iter().map(|node| (node.get(), EmptyNode {})).collect();
         match self.raft.initialize(members).await {
@@ -136,12 +139,12 @@ impl GroupHandle {
         GroupError { group: self.id, message: error.to_string() }
     }
 
-    /// Follows who leads.
+    /// Returns a watch of the group's leadership.
     pub fn watch_leadership(&self) -> LeadershipWatch {
         LeadershipWatch::new(self.node, &self.control.core)
     }
 
-    /// Who leads now.
+    /// The current leadership.
     pub fn leadership(&self) -> Leadership {
         self.leadership.current()
     }
@@ -156,7 +159,7 @@ impl GroupHandle {
         Ok(Proposed(result))
     }
 
-    /// Proposes in whatever term this node leads and waits until it is applied.
+    /// Proposes in the current term and waits until the entry is applied.
     pub async fn propose(&self, proposal: Proposal) -> Result<Applied, ProposeError> {
         self.control.ticks.wake_for_write().await;
         let (responder, result) = OneshotResponder::new_pair();
@@ -165,7 +168,7 @@ impl GroupHandle {
         Proposed(result).outcome().await.map(|(_, applied)| applied)
     }
 
-    /// How far the group has come here.
+    /// The group's progress on this node.
     pub fn progress(&self) -> Progress {
         let metrics = self.raft.data_metrics();
         let metrics = metrics.borrow_watched();
@@ -179,7 +182,7 @@ impl GroupHandle {
         }
     }
 
-    /// Whether nothing has happened here for so long that it costs nothing.
+    /// Whether the group is asleep: it is idle and has no ticks or heartbeats.
     pub fn is_asleep(&self) -> bool {
         self.control.ticks.is_asleep()
     }
@@ -191,7 +194,7 @@ impl GroupHandle {
         let acked = metrics.heartbeat.unwrap_or_default();
         let asleep = self.control.ticks.is_asleep();
         let silent = |node: &u64| match acked.get(node).copied().flatten() {
-            // It had everything, and would have been heard of since.
+            // The replica was caught up when the group fell asleep, and its node is still watched.
             Some(_) if asleep => Some(Duration::ZERO),
             acked => acked.map(|at| at.into_inner().elapsed()),
         };
@@ -205,14 +208,14 @@ impl GroupHandle {
             .collect()
     }
 
-    /// Asks `to` to take over. Only on the leader; returns before it has happened.
+    /// Starts a leader transfer to `to` and does not wait for it. Call it only on the leader.
     pub async fn transfer_leader(&self, to: NodeId) -> Result<(), GroupError> {
         self.control.ticks.wake_and_heartbeat().await;
         self.control.transfer.start(to).await.map_err(|fatal| self.failed(&fatal))
     }
 
-    /// Lets the log go up to `index`: takes the newest stored checkpoint at or below it as the log's new start.
-    /// Purging is local; every replica calls this once the replicated log start has been applied.
+    /// Allows the log to be purged up to `index`. The newest stored checkpoint at or below `index` becomes the start of
+    /// the log. Purging is local: every replica calls this once it has applied the replicated log start.
     pub async fn allow_purge_to(&self, index: LogIndex) -> Result<(), GroupError> {
         if self.checkpoints.allow_purge_to(index.get()) {
             self.raft.trigger().snapshot().await.map_err(|fatal| self.failed(&fatal))?;
@@ -229,7 +232,7 @@ impl GroupHandle {
             machine.checkpoint_applied();
             Box::pin(async {})
         });
-        // One that waits for damaged entries must not hold up the others.
+        // A group that waits for the repair of damaged entries must not delay the others.
         if !matches!(tokio::time::timeout(APPLY_TIMEOUT, done).await, Ok(Ok(()))) {
             tracing::debug!(group = %self.id, "no checkpoint at shutdown");
         }
@@ -263,7 +266,8 @@ impl GroupHandle {
         }
     }
 
-    /// Whether a replica needed a checkpoint since this was called last that this one has lost: whoever has it has to lead.
+    /// Whether, since the last call, a follower needed a checkpoint that this replica has lost. A replica that has the
+    /// checkpoint must then become the leader.
     pub fn take_checkpoint_miss(&self) -> bool {
         self.checkpoints.take_checkpoint_miss()
     }
@@ -312,33 +316,33 @@ impl GroupHandle {
         self.raft.get_snapshot().await.is_ok()
     }
 
-    /// Leaves the group's tasks; the log stays. Cancel safe: whoever calls it again waits for the same end.
+    /// Stops the group's tasks and keeps its log. Cancel safe: another call waits for the same shutdown.
     pub async fn stop(&self) {
         self.registry.remove(self.id);
         self.read_retry.disable();
         self.control.core.stopping().cancel();
         let shutdown = || workarounds::spawn_shutdown(self.raft.clone(), self.id, &self.tasks);
         self.stopped.get_or_init(shutdown).cancelled().await;
-        // What is being applied ends a little later, and must not meet those who start the group again.
+        // The apply task exits a little later. It must not overlap with a restart of the group.
         let _ = tokio::time::timeout(APPLY_TIMEOUT, self.control.core.exited().cancelled()).await;
-        // The next core may know less as committed, and has to be able to drop the rest.
+        // The next core may have a lower commit index, and must be able to truncate the entries above it.
         self.log.revoke_retire();
-        // Those of entries that are given up would be believed once there are others in their place.
+        // Checkpoints of discarded entries would look valid once other entries have the same indexes.
         let committed = self.log.read_committed().map_or(0, |at| at.index);
         if self.control.divergence.is_detected()
             && let Err(error) = checkpoint::delete_above(&*self.store, self.id, committed)
         {
-            tracing::warn!(group = %self.id, %error, "checkpoints of what is given up stay");
+            tracing::warn!(group = %self.id, %error, "could not delete the checkpoints of discarded entries");
         }
     }
 
-    /// Deletes the group's checkpoints. After [`GroupHandle::stop`], when its log is removed too.
+    /// Deletes the group's checkpoints. Call it after [`GroupHandle::stop`], when the log is removed too.
     pub fn forget_checkpoints(&self) -> Result<(), GroupError> {
         checkpoint::forget_all(&*self.store, self.id).map_err(|error| self.failed(&error))
     }
 
-    /// Waits until this node has applied everything that was committed when it started, at most `limit`; an error when
-    /// the group has stopped.
+    /// Waits up to `limit` until this node has applied everything that was committed when it started. Returns false on
+    /// a timeout, and an error if the group has stopped.
     pub async fn recovered(&self, limit: Duration) -> Result<bool, GroupError> {
         match self.raft.wait_for_recovery(Some(limit)).await {
             Ok(_) => Ok(true),

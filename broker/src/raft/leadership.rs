@@ -6,18 +6,18 @@ use tokio_util::sync::CancellationToken;
 
 use super::{core_handle::CoreHandle, types::TypeConfig};
 
-/// Who leads a group, as this node sees it.
+/// The leadership of a group, as this node sees it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Leadership {
     /// The leader, if one is known.
     pub leader: Option<NodeId>,
     /// The term.
     pub term: Term,
-    /// Whether that is this node.
+    /// Whether this node is the leader.
     pub is_self: bool,
 }
 
-/// Follows a group's leadership.
+/// Watches a group's leadership.
 pub struct LeadershipWatch {
     node: u64,
     metrics: openraft::alias::WatchReceiverOf<TypeConfig, openraft::metrics::RaftServerMetrics<TypeConfig>>,
@@ -29,11 +29,11 @@ impl LeadershipWatch {
         Self { node: node.get(), metrics: core.raft().server_metrics(), exited: core.exited().clone() }
     }
 
-    /// The state now.
+    /// The current leadership.
     pub fn current(&self) -> Leadership {
-        // Held for these few lines only: it blocks openraft's core.
+        // Hold this guard only briefly: it blocks openraft's core.
         let metrics = self.metrics.borrow_watched();
-        // What has ended leads nothing, whatever it has said last.
+        // A core that has exited is not the leader, whatever its last metrics say.
         let leads = |leader: &u64| *leader == self.node;
         let leader = metrics.current_leader.filter(|leader| !leads(leader) || !self.exited.is_cancelled());
         Leadership {
@@ -43,8 +43,8 @@ impl LeadershipWatch {
         }
     }
 
-    /// Whether this replica hears of new records, by which nodes live: its leader's, or, where it leads itself, those of a
-    /// majority.
+    /// Whether this replica can receive new records, judged by node liveness. A follower needs its leader's node, and a
+    /// leader needs the nodes of a quorum.
     pub fn receives_records(&self, is_alive: impl Fn(NodeId) -> bool) -> bool {
         let now = self.current();
         if !now.is_self {
@@ -57,7 +57,7 @@ impl LeadershipWatch {
         })
     }
 
-    /// Waits for a change; false when the group has stopped. Cancel safe.
+    /// Waits for a change. Returns false if the group has stopped. Cancel safe.
     pub async fn changed(&mut self) -> bool {
         self.metrics.changed().await.is_ok()
     }
@@ -95,6 +95,6 @@ mod tests {
             assert_eq!(watch.receives_records(is_alive), want, "{alive:?}");
         }
         watch.exited.cancel();
-        assert!(!watch.receives_records(|_| true), "it leads no more");
+        assert!(!watch.receives_records(|_| true), "an exited core is not the leader");
     }
 }

@@ -1,15 +1,15 @@
-//! What the adapter asks of a replicated state machine, and the answers it carries back to proposers.
+//! The interface of a replicated state machine, and the results that it returns to proposers.
 
 use busbar_machine::{catalog, group, partition};
 use busbar_proto::{LogIndex, LogPosition};
 use bytes::Bytes;
 
-/// The state machine refuses bytes that consensus agreed on: a bug or corruption. The group must stop.
+/// The state machine rejected a committed entry or a checkpoint, which means a bug or corruption. The group must stop.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct MachineError(pub String);
 
-/// What applying an entry did; travels back to whoever proposed it.
+/// The result of applying an entry. It is returned to the proposer.
 #[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
     /// A blank or membership entry.
@@ -32,10 +32,10 @@ pub trait Machine: Default + Send + Sync + 'static {
     fn mark(&self) -> u64;
     /// The whole state as bytes.
     fn encode(&self) -> Bytes;
-    /// Replaces the state by an encoded one; empty bytes are the initial state. `installed`: it came from a peer, and
-    /// the entries that it covers are not held here.
+    /// Replaces the state with an encoded one. Empty bytes are the initial state. `installed` means that the state came
+    /// from a peer, and that this node does not have the entries that it covers.
     fn restore(&mut self, encoded: &[u8], installed: bool) -> Result<(), MachineError>;
-    /// The log's entries below `index` are gone: whatever is remembered of them alone may go too.
+    /// Drops any state that only describes the entries below `index`, which were purged.
     fn forget_below(&mut self, index: LogIndex);
 }
 

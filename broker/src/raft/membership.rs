@@ -1,8 +1,7 @@
-//! Who the members of a group are, and their change. Who they should be is for the service to say.
+//! Reads and changes the membership of a group. The layers above decide what the membership should be.
 //!
-//! Invariant: a leader changes members only after an entry of its own term is committed. Until then a former leader may come
-//! back with a change that nobody else has seen. From the joint voters `[old, new]` that one may have gone on to `new`, while this
-//! one turns back to `old`: two majorities without a node in common. openraft does not see to this (docs/decisions/0024).
+//! Invariant: a leader changes the membership only after an entry of its own term is committed. See
+//! [`workarounds::change_membership`] and docs/decisions/0024.
 
 use std::collections::BTreeSet;
 
@@ -12,27 +11,27 @@ use openraft::{ChangeMembers, async_runtime::watch::WatchReceiver as _, impls::E
 use super::{adapter::convert, handle::GroupHandle, types::GroupError, workarounds};
 
 impl GroupHandle {
-    /// Voters and learners as last agreed here.
+    /// The voters and the learners in the latest membership entry on this node.
     pub fn members(&self) -> (BTreeSet<NodeId>, BTreeSet<NodeId>) {
         self.control.core.members()
     }
 
-    /// The log index at which the members were last agreed on here.
+    /// The index of the latest membership entry on this node.
     pub fn members_at(&self) -> LogIndex {
         let metrics = self.raft.server_metrics();
         let at = metrics.borrow_watched().membership_config.log_id().as_ref().map_or(0, |id| id.index());
         LogIndex::new(at)
     }
 
-    /// The entry with which they were; `None` in a group that is not founded.
+    /// The position of the latest membership entry. `None` if the group is not initialized.
     pub fn members_entry(&self) -> Option<LogPosition> {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
         metrics.membership_config.log_id().as_ref().map(convert::log_position)
     }
 
-    /// Whether this node leads, and the members that it knows are final: their last change is committed, and so is an entry of
-    /// this term.
+    /// Whether this node is the leader and its membership is final: the last membership change and an entry of this
+    /// term are both committed.
     pub fn may_change_members(&self) -> bool {
         if workarounds::committed_in_own_term(&self.raft, self.leadership()).is_none() {
             return false;
@@ -42,8 +41,8 @@ impl GroupHandle {
         metrics.committed_membership_config.log_id() == metrics.membership_config.log_id()
     }
 
-    /// Whether a change of voters has stopped half-way, with its leader: until [`GroupHandle::set_voters`] ends it, both
-    /// a majority of the old ones and one of the new ones are needed.
+    /// Whether the group is in a joint configuration, as after a leader failed during a change of voters. It needs a
+    /// quorum of the old voters and one of the new voters until [`GroupHandle::set_voters`] completes the change.
     pub fn is_joint_consensus(&self) -> bool {
         let metrics = self.raft.server_metrics();
         let metrics = metrics.borrow_watched();
@@ -55,7 +54,8 @@ impl GroupHandle {
         self.change(ChangeMembers::AddNodes([(node.get(), EmptyNode {})].into())).await
     }
 
-    /// Makes exactly these the voters (each a member already); others leave. Fails unless [`GroupHandle::may_change_members`].
+    /// Replaces the voters with these nodes, which must be members already. Other voters leave the group. Fails unless
+    /// [`GroupHandle::may_change_members`].
     pub async fn set_voters(&self, voters: BTreeSet<NodeId>) -> Result<(), GroupError> {
         self.change(ChangeMembers::ReplaceAllVoters(voters.into_iter().map(NodeId::get).collect())).await
     }

@@ -12,16 +12,16 @@ use super::{adapter::convert, machine::Applied, types::TypeConfig};
 /// Why a proposal has no result.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ProposeError {
-    /// Certainly not stored: this node does not lead (in that term).
-    #[error("this node does not lead")]
+    /// Certainly not stored: this node is not the leader, or not in the requested term.
+    #[error("this node is not the leader")]
     NotLeader {
-        /// Who does, if known.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// Certainly not stored: it leads, but no majority has confirmed that lately.
-    #[error("the leader has not heard from a majority lately")]
+    /// Certainly not stored: this node is the leader, but no quorum has confirmed that recently.
+    #[error("the leader has no recent response from a quorum")]
     NoQuorum,
-    /// Leadership was lost on the way: it may or may not be stored.
+    /// Leadership was lost while the proposal was in flight. It may or may not be stored.
     #[error("leadership was lost before the outcome was known")]
     Unknown,
     /// The group has stopped.
@@ -33,7 +33,7 @@ pub enum ProposeError {
 pub struct Proposed(pub(super) oneshot::Receiver<ClientWriteResult<TypeConfig>>);
 
 impl Proposed {
-    /// Waits until it is applied here, or has failed. Cancel safe.
+    /// Waits until the proposal is applied on this node or has failed. Cancel safe.
     pub async fn outcome(&mut self) -> Result<(LogPosition, Applied), ProposeError> {
         match (&mut self.0).await {
             Ok(Ok(done)) => Ok((convert::log_position(&done.log_id), done.data)),
@@ -62,8 +62,8 @@ mod tests {
 
     use super::*;
 
-    /// OPENRAFT.md, chapter 5: a leader that has just been elected or woken refuses writes until a majority has answered.
-    /// That is no other leader's fault: the client stays and tries again.
+    /// In openraft, a leader that was just elected or woken refuses writes until a quorum has responded. There is no
+    /// other leader then, so the client must retry on the same node.
     #[test]
     fn a_leader_without_its_lease_is_still_the_leader() {
         let forward = |reason| {

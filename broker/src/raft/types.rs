@@ -1,4 +1,4 @@
-//! openraft's type configuration and the aliases that the adapter's files share.
+//! openraft's type configuration, and the types that the files of this module share.
 
 use std::{fmt, sync::Arc};
 
@@ -9,33 +9,33 @@ use openraft::{Config, SnapshotPolicy, alias, impls::EmptyNode};
 use super::machine::Applied;
 use crate::config;
 
-/// A group could not be started or changed; the text says what happened.
+/// A group could not be started or changed.
 #[derive(Debug, thiserror::Error)]
 #[error("raft group {group}: {message}")]
 pub struct GroupError {
     /// The group.
     pub group: GroupId,
-    /// What happened.
+    /// The cause.
     pub message: String,
 }
 
-/// One proposal: what becomes the payload of a normal raft entry.
+/// The payload of a normal Raft entry, as it is proposed.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// Offset after the entry's last record; what the log can be searched by. Monotone per group except for
-    /// entries that will be voided; the log store takes the maximum.
+    /// The offset after the entry's last record, which is the log's search key. It never decreases within a group,
+    /// except in entries that will be rejected. The log store takes the maximum.
     pub mark: u64,
     /// Largest record time stamp, milliseconds since the Unix epoch; [`Self::NO_TIME`] without records.
     pub time_ms: i64,
-    /// The first bytes of `payload` that make up the summary which apply sees.
+    /// The length of the summary at the start of `payload`. The state machine sees only the summary.
     pub head_len: u32,
     /// Summary, then body.
     pub payload: Bytes,
 }
 
 impl Proposal {
-    /// Of an entry without records. Any other would lead who looks for records of that time to it, and keep the records beside
-    /// it from going with their own age.
+    /// The time of an entry without records. With any other value, a search by time could stop at this entry, and
+    /// retention would keep the neighboring records beyond their own age.
     pub const NO_TIME: i64 = 0;
 }
 
@@ -51,8 +51,9 @@ impl fmt::Display for Proposal {
     }
 }
 
-/// openraft's types as Busbar uses them. Leader ids are of the standard kind: at most one leader a term, so a term alone
-/// names the leader and is what is stamped into batches as leader epoch. (The declaring macro can't set `Responder`.)
+/// openraft's types as Busbar uses them. Leader ids are the standard kind, with at most one leader per term. So the
+/// term alone identifies the leader, and is written into batches as the leader epoch. This is written by hand because
+/// `declare_raft_types!` can't set `Responder`.
 #[derive(Debug, Clone, Copy, Default, Eq, PartialEq, Ord, PartialOrd)]
 pub struct TypeConfig {}
 
@@ -86,23 +87,23 @@ pub(crate) type StoredMembership = alias::StoredMembershipOf<TypeConfig>;
 pub(crate) type SnapshotMeta = alias::SnapshotMetaOf<TypeConfig>;
 pub(crate) type Snapshot = alias::SnapshotOf<TypeConfig, Bytes>;
 
-/// How fast a group notices a lost leader, in milliseconds.
+/// The heartbeat and election timers of a group, in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct RaftTiming {
-    /// Between two heartbeats of an idle leader.
+    /// The interval between the heartbeats of an idle leader.
     pub heartbeat_ms: u64,
-    /// Least time without a leader before a follower stands.
+    /// The shortest time without a leader before a follower campaigns.
     pub election_min_ms: u64,
-    /// Greatest such time; also the leader's lease.
+    /// The longest such time. It is also the length of the leader's lease.
     pub election_max_ms: u64,
 }
 
-/// A group's own timers are this many times slower than the node's watch over its peers, which is what notices a lost
-/// leader: see [`super::failover::election`].
+/// A group's own timers are this many times slower than the node's failure detector, which normally detects a failed
+/// leader first. See [`super::failover::election`].
 const GROUP_TIMER_FACTOR: u64 = 8;
 
 impl RaftTiming {
-    /// Of the groups of a node that is configured so.
+    /// The timing of the groups on a node with this configuration.
     pub fn of_groups(config: &config::Raft) -> Self {
         Self {
             heartbeat_ms: config.heartbeat_ms.get() * GROUP_TIMER_FACTOR,
@@ -111,10 +112,12 @@ impl RaftTiming {
         }
     }
 
-    /// openraft's configuration for a group whose log is the message log: the application decides when to
-    /// checkpoint, and everything up to the checkpoint may go. `lazy`: appends are acknowledged from memory, so a
-    /// restarted follower may have lost what it had acknowledged and must be fed again; elsewhere that is a fault.
-    /// `may_campaign`: whether it may stand for election from the start.
+    /// openraft's configuration for a group whose Raft log is the message log. The application decides when to
+    /// checkpoint, and everything up to the checkpoint may be purged.
+    ///
+    /// * `lazy`: appends are acknowledged from memory, so a restarted follower may have lost acknowledged entries and
+    ///   must get them again. In other groups that is an error.
+    /// * `may_campaign`: whether the replica may campaign from the start.
     pub(crate) fn to_config(
         self,
         name: String,
@@ -124,7 +127,8 @@ impl RaftTiming {
         let config = Config {
             cluster_name: name,
             heartbeat_interval: self.heartbeat_ms,
-            // Whoever has answered to an entry lately needs none. Less than the interval, as one stands for no other.
+            // A follower that recently responded to an append needs no heartbeat. This is less than the interval, so
+            // that one heartbeat does not suppress the next.
             heartbeat_min_interval: Some(self.heartbeat_ms * 3 / 4),
             election_timeout_min: self.election_min_ms,
             election_timeout_max: self.election_max_ms,
@@ -138,9 +142,9 @@ impl RaftTiming {
             allow_log_reversion: Some(lazy),
             // A restarted leader must not resume its term before its applied state is rebuilt.
             enable_leader_restore: Some(false),
-            // It would hold back the first heartbeats of a leader that wakes: `RaftControl::pace_heartbeats` does the same better.
+            // It would suppress the first heartbeats of a leader that wakes. `HeartbeatSuppression` replaces it.
             quorum_loss_probe_interval: None,
-            // Times of an entry's way that nobody reads: 24 bytes each, six times.
+            // Nothing reads these per-entry stage timestamps, which take 24 bytes for each of six stages.
             log_stage_capacity: Some(1),
             ..Config::default()
         };

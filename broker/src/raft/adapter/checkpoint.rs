@@ -1,12 +1,13 @@
-//! Checkpoints: the state of a group's machine as of one log position, kept in the state store. They bound what a
-//! restart replays, and the one at the log start is what a new or lagging replica gets instead of trimmed entries.
+//! The stored form of checkpoints. A checkpoint is the state of a group's machine at one log position, kept as a row in
+//! the state store. Checkpoints limit what a restart replays. A new or lagging replica gets the one at the start of the
+//! log instead of the purged entries.
 //!
 //! Key: `"cp" group(8, big-endian) index(8, big-endian)`. Value: `crc32(4) version(1) installed(1)` and a
 //! `peer.Checkpoint` message.
 //!
-//! Invariant: a row that this replica made itself is written only after the log is durable up to its index, so only
-//! an *installed* row may lie beyond the log's end. That rule is what `for_each` checks (openraft would otherwise
-//! "clean the hole" by purging every retained message of the replica).
+//! Invariant: a replica writes its own checkpoint only after the log is durable up to its index, so only an *installed*
+//! row may lie beyond the end of the log. `for_each` enforces this. If openraft starts with an applied state beyond the
+//! end of the log, it purges the whole log, with every retained record.
 
 use std::ops::RangeInclusive;
 
@@ -89,7 +90,7 @@ fn key_range(group: GroupId) -> RangeInclusive<Vec<u8>> {
     key(group, 0)..=key(group, u64::MAX)
 }
 
-/// The last index up to which this replica's own checkpoints may be believed: what is durable, or was and is purged.
+/// The last index up to which this replica's own checkpoints are valid: the last durable or purged entry.
 pub(crate) fn durable_end(log: &GroupLog) -> Option<u64> {
     if planted(Bug::BelieveCheckpoint) {
         return Some(u64::MAX);
@@ -102,11 +103,11 @@ pub(crate) fn save(store: &dyn StateStore, group: GroupId, checkpoint: &Checkpoi
     store.put(&key(group, checkpoint.at.index()), &checkpoint.encode())
 }
 
-/// Shows every usable checkpoint of a group from entry `from` on, oldest first, until `visit` returns false; `durable_end` is the
-/// last index that its log holds durably. A row that fails its checksum is skipped with a warning: an older one or the log
-/// itself stands in for it.
+/// Visits every usable checkpoint of a group from index `from`, oldest first, until `visit` returns false.
+/// `durable_end` is the last durable index of the group's log. A row that fails its checksum is skipped with a warning,
+/// and an older row or the log replaces it.
 ///
-/// One at a time: a log that is never trimmed has dozens of them, and a machine may remember megabytes.
+/// Rows are decoded one at a time, because an untrimmed log has dozens and each can have megabytes.
 pub(crate) fn for_each(
     store: &dyn StateStore,
     group: GroupId,
@@ -126,7 +127,7 @@ pub(crate) fn for_each(
     })
 }
 
-/// The first of these.
+/// The oldest usable checkpoint at or after index `from`.
 pub(crate) fn first_from(
     store: &dyn StateStore,
     group: GroupId,
@@ -188,7 +189,8 @@ mod tests {
         Checkpoint { at, membership: StoredMembership::default(), state: Bytes::from_static(b"state"), installed }
     }
 
-    /// OPENRAFT.md hazard 4.1: a checkpoint past the durable log must not be loaded unless it was installed.
+    /// A checkpoint beyond the durable log must not be loaded unless it was installed: openraft would purge the whole
+    /// log.
     #[test]
     fn only_installed_rows_may_lie_beyond_the_durable_log() {
         let store = MemoryState::default();

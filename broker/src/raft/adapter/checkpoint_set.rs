@@ -23,11 +23,11 @@ use crate::{
     raft::types::LogId,
 };
 
-/// Checkpoints kept of one group. Beyond that the older half is thinned out: a log that is never trimmed must not
-/// gather them without end, and one that is trimmed late only lags a little more.
+/// The limit of checkpoints per group. Above it the older half is thinned out. A log that is never trimmed must not
+/// collect checkpoints without bound, and one that is trimmed later only lags a little more.
 const CHECKPOINTS_MAX: usize = 64;
 
-/// Where a group's checkpoints stand. Shared with the upkeep that asks for a purge.
+/// The checkpoints of one group. Shared by the state machine, the network client and retention.
 pub(crate) struct Checkpoints {
     group: GroupId,
     store: Arc<dyn StateStore>,
@@ -35,11 +35,12 @@ pub(crate) struct Checkpoints {
     tasks: Tasks,
     /// Stored rows, oldest first.
     rows: Mutex<Vec<LogId>>,
-    /// Newest index that may be checkpointed away; raised by the replicated log start.
+    /// The highest index that may be purged. The replicated log start raises it.
     purge_limit: AtomicU64,
-    /// Index of the last row that openraft was given as the log's start. It purges up to there once no follower reads there.
+    /// The index of the last row that openraft was given as the start of the log. openraft purges up to it once no
+    /// replication stream reads there.
     start_index: AtomicU64,
-    /// A replica needed the row at the log's start, and that is lost.
+    /// Set when a follower needed the row at the start of the log and that row was lost.
     missed: AtomicBool,
 }
 
@@ -69,7 +70,7 @@ impl Checkpoints {
         self.start_index.fetch_max(index, Ordering::AcqRel);
     }
 
-    /// Allows everything up to `index` to be covered by a checkpoint and purged; true if a stored row is there.
+    /// Allows entries up to `index` to be purged. Returns whether a stored row makes a purge possible.
     pub(crate) fn allow_purge_to(&self, index: u64) -> bool {
         self.raise_purge_limit(index);
         self.candidate(&self.rows.lock()).is_some()
@@ -81,16 +82,16 @@ impl Checkpoints {
         rows.iter().rev().find(|row| row.index() <= limit && row.index() > purged).copied()
     }
 
-    /// The row that the log begins with from now on.
+    /// Selects the row that the log starts with from now on.
     pub(super) fn advance_start(&self) -> Option<LogId> {
         let rows = self.rows.lock();
         let at = self.candidate(&rows)?;
-        // While no row can go.
+        // The lock is still held, so the row can't be thinned out.
         self.raise_start(at.index());
         Some(at)
     }
 
-    /// Where the log begins, or will when it is purged.
+    /// The index at which the log starts, or will start after the pending purge.
     fn start(&self) -> u64 {
         let purged = self.log.state().purged.map_or(0, |at| at.index);
         purged.max(self.start_index.load(Ordering::Acquire))
@@ -105,14 +106,15 @@ impl Checkpoints {
         Ok(self.first_from(at.index())?.filter(|row| row.at == *at))
     }
 
-    /// Found and read in one look: a row chosen before could be forgotten by now, and openraft ends a leader that has none to
-    /// send.
+    /// The row at the start of the log. It is found and read in one store operation: a row that was selected earlier
+    /// could be deleted by now, and openraft stops a leader that has no snapshot to send.
     pub(super) fn current(&self) -> io::Result<Option<Checkpoint>> {
         self.first_from(self.start())
     }
 
-    /// Whether a new replica can begin with the row at `index`: it would lack the records before that which are still kept here. A
-    /// row that came from a peer for one that was lost may lie so late, and so may the one behind a damaged one.
+    /// Whether a new replica can start from the row at `index`. It can't if it would lack earlier records that are
+    /// still retained here. The current row can be that new if it came from a peer to replace a lost one, or follows a
+    /// damaged one.
     pub(crate) fn can_seed_replica(&self, index: u64) -> bool {
         let has_records = self.log.state().last_mark.is_some_and(|mark| mark > 0);
         let is_too_new = has_records && index > self.start().max(self.purge_limit.load(Ordering::Acquire));
@@ -120,7 +122,7 @@ impl Checkpoints {
         !is_too_new
     }
 
-    /// Whether that was asked for in vain since this was called last.
+    /// Whether [`Checkpoints::can_seed_replica`] has returned false since the last call.
     pub(crate) fn take_checkpoint_miss(&self) -> bool {
         self.missed.swap(false, Ordering::AcqRel)
     }
@@ -131,18 +133,18 @@ impl Checkpoints {
         found.map_or(Ok(None), |at| self.read(&at))
     }
 
-    /// The newest stored row as of `index` or before.
+    /// The newest stored row at or before `index`.
     pub(crate) fn newest_to(&self, index: u64) -> io::Result<Option<Checkpoint>> {
         let found = self.rows.lock().iter().rev().find(|row| row.index() <= index).copied();
         found.map_or(Ok(None), |at| self.read(&at))
     }
 
-    /// Stores `row` once the log is durable up to it; in the background, off the apply path.
+    /// Stores `row` once the log is durable up to it. This runs in the background, off the apply path.
     pub(super) fn save_when_durable(self: &Arc<Self>, row: Checkpoint) {
         let this = self.clone();
         self.tasks.spawn("save checkpoint", async move {
             if !planted(Bug::BelieveCheckpoint) && this.log.wait_durable(row.at.index()).await.is_err() {
-                return; // the engine is poisoned: the process is on its way out
+                return; // the engine is poisoned, and the process is exiting
             }
             let saver = this.clone();
             let saved = this.tasks.spawn_blocking(move || saver.save(&row)).await;
@@ -185,8 +187,9 @@ impl Checkpoints {
     }
 }
 
-/// Takes every second row out of the older half when there are too many; never the first from `start` on: a new replica
-/// begins with it, and would lack what lies between it and the next.
+/// Removes every second row from the older half if there are too many, and returns the removed rows. Always keeps the
+/// first row at or after `start`: a new replica starts from it, and would otherwise lack the entries up to the next
+/// row.
 fn thin_out(rows: &mut Vec<LogId>, start: u64) -> Vec<LogId> {
     if rows.len() <= CHECKPOINTS_MAX {
         return Vec::new();
@@ -220,7 +223,8 @@ mod tests {
         assert!(newer.windows(2).all(|pair| pair[1] == pair[0] + 1), "the newer half is complete: {newer:?}");
     }
 
-    /// What a purge has made useless stays in the list until upkeep looks again, so the log's start may be anywhere in it.
+    /// Rows below a purge stay in the list until the next retention pass, so the start of the log can be anywhere in
+    /// it.
     #[test]
     fn the_checkpoint_at_the_log_start_is_never_thinned_out() {
         let indexes = 0..=CHECKPOINTS_MAX as u64;

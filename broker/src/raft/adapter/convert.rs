@@ -1,5 +1,5 @@
-//! Translations at the edges: openraft's types to and from the log engine's entries and the peers' messages.
-//! Whatever comes from disk or network is checked here; nothing beyond this file sees an unchecked value.
+//! Converts openraft's types to and from the log engine's entries and the peer protocol's messages. Values from disk or
+//! network are validated here, so other files see only valid ones.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -11,7 +11,7 @@ use prost::Message as _;
 
 use crate::raft::types::{LogId, Proposal, RaftEntry, RaftMembership, RaftVote, StoredMembership};
 
-/// Bytes that are not what they should be; the text names the part.
+/// Invalid bytes from disk or network. The text names the invalid part.
 #[derive(Debug, thiserror::Error)]
 #[error("malformed {0}")]
 pub struct Malformed(pub &'static str);
@@ -53,9 +53,9 @@ fn vote_from_parts(term: u64, node: u64, committed: bool) -> RaftVote {
     if committed { RaftVote::new_committed(term, node) } else { RaftVote::new(term, node) }
 }
 
-/// An entry as the log engine stores it. `mark_floor` is the mark of the entry before: entries without records
-/// inherit it, so that marks never fall. They have no time: what every replica stores is the same, to the bit, so that each
-/// can mend another's.
+/// Converts an entry to its stored form. `mark_floor` is the mark of the previous entry. Entries without records
+/// inherit it, so that marks never decrease. They have no time, so all replicas store identical bytes and can repair
+/// each other.
 pub(crate) fn entry_to_log(entry: RaftEntry, mark_floor: u64) -> log::Entry {
     let at = position(&entry.log_id());
     let (kind, mark, time_ms, head_len, payload) = match entry.payload {
@@ -72,7 +72,7 @@ pub(crate) fn entry_to_log(entry: RaftEntry, mark_floor: u64) -> log::Entry {
     log::Entry { term: at.term, index: at.index, kind, mark, time_ms, head_len, payload }
 }
 
-/// A group's first entry, as each of its founders writes it: the one that openraft writes when a group is initialized.
+/// The first entry of a group. It is identical to the one that openraft writes when it initializes the group.
 pub(crate) fn initial_entry(voters: &[NodeId]) -> log::Entry {
     let nodes: BTreeMap<u64, EmptyNode> = voters.iter().map(|voter| (voter.get(), EmptyNode {})).collect();
     let payload = EntryPayload::Membership(RaftMembership::from(nodes));
@@ -106,7 +106,7 @@ pub(crate) fn entry_from_wire(entry: wire::Entry) -> Result<RaftEntry, Malformed
     entry_from_log(stored_from_wire(entry)?)
 }
 
-/// An entry as it is stored, for a replica that has lost it.
+/// Converts a stored entry to its wire form without changing any field.
 pub(crate) fn stored_to_wire(entry: log::Entry) -> wire::Entry {
     let log::Entry { term, index, kind, mark, time_ms, head_len, payload } = entry;
     let kind = u32::from(kind);

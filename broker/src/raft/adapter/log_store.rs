@@ -1,13 +1,15 @@
-//! openraft's log storage over one group's log in the engine.
+//! Implements openraft's log storage on one group's log in the engine.
 //!
-//! Hazards handled here (numbers of the project's openraft notes):
-//! * `append` returns when readable, its callback fires after the fsync: replication runs in parallel to the disk.
-//! * Truncation goes through the same ordered queue as appends.
-//! * 4.2 the committed position read at start is at most the durable end of the log.
-//! * Reads for apply carry only an entry's summary, never its payload.
-//! * Reads for replication are capped in bytes and return at least one entry; none to those of a reign that is over,
-//!   whose entries the next leader may have had cut.
-//! * A failed read ends the group for good: one that meets damage waits until the entry is mended instead.
+//! * `append` returns once the entries are readable, and its callback fires after the fsync. So replication runs in
+//!   parallel with the disk write.
+//! * Truncations go through the same ordered queue as appends.
+//! * The committed position that is read at startup is at most the durable end of the log. openraft replays up to it,
+//!   and fails to start if entries are missing.
+//! * Reads for apply return only an entry's summary, never its records.
+//! * Reads for replication are limited in bytes and return at least one entry. The exception is the reader of a deposed
+//!   leader, which gets none if the next leader has had them truncated.
+//! * openraft stops the group permanently when a read fails. So a read that finds damage waits until the entry is
+//!   repaired.
 
 use std::{
     fmt::Debug,
@@ -32,9 +34,9 @@ use tokio::sync::oneshot;
 use super::{convert, read_retry::ReadRetry};
 use crate::raft::types::{LogId, RaftEntry, RaftVote, TypeConfig};
 
-/// Bytes of summaries that one read for apply returns at most.
+/// The limit of summary bytes in one read for apply.
 pub(crate) const APPLY_READ_BYTES: usize = 4 << 20;
-/// Bytes that one step of an unbounded read takes.
+/// The size of each step of an unbounded read.
 const READ_BYTES: usize = 8 << 20;
 
 /// One group's log as openraft sees it. Clones share the log.
@@ -46,7 +48,7 @@ pub struct LogStore {
     /// Acknowledge appends from memory (`durability = replicated`) instead of after the fsync.
     lazy: bool,
     read_retry: ReadRetry,
-    /// Term and candidate of the vote that counted when this reader was made.
+    /// The term and candidate of the vote that was current when this reader was created.
     reader_vote: Option<(u64, u64)>,
 }
 
@@ -71,7 +73,7 @@ impl LogStore {
         entries.into_iter().map(|entry| convert::entry_from_log(entry).map_err(io::Error::other)).collect()
     }
 
-    /// `[from, to)` cut to what the log holds.
+    /// Clamps `range` to the entries in the log, and returns it as `[from, to)`.
     fn clamp(&self, range: impl RangeBounds<u64>) -> (u64, u64) {
         let state = self.log.state();
         let end = state.last.map_or(0, |last| last.index + 1);
@@ -116,8 +118,8 @@ impl RaftLogReader<TypeConfig> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<RaftEntry>, io::Error> {
         let read = self.read(start, end, limits::APPEND_BYTES_TARGET, ReadMode::Full).await;
-        // Who replicates hears of the end of its reign a little later, and an error would end the whole group. openraft
-        // takes nothing for a pause, and then looks who leads.
+        // A replication task learns of a leader change a little late, and an error would stop the whole group. openraft
+        // treats an empty result as a reason to wait, and then checks who leads.
         let (from, to) = self.clamp(start..end);
         let is_removed = from != start || from >= to;
         if read.is_err() && is_removed && self.current_vote() != self.reader_vote { Ok(Vec::new()) } else { read }
@@ -147,7 +149,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         .flatten()
     }
 
-    /// The last entry of each term, found by headers alone: a group can be started whose payloads are damaged somewhere.
+    /// Finds the last entry of each term from entry headers alone, so that a group with damaged payloads can start.
     async fn get_key_log_ids(&mut self, range: RangeInclusive<LogId>) -> Result<Vec<LogId>, io::Error> {
         let (mut at, last) = (convert::position(range.start()), convert::position(range.end()));
         let mut ids = Vec::new();
@@ -199,7 +201,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         match committed.as_ref().filter(|_| self.lazy) {
-            // A majority can lose it: see [`crate::raft::recovery::divergence`].
+            // A quorum can lose this entry, see `recovery::divergence`.
             Some(at) => self.log.allow_retire_to(at.index()),
             None => self.log.save_committed(committed.as_ref().map(convert::position)),
         }
@@ -207,7 +209,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn read_committed(&mut self) -> Result<Option<LogId>, io::Error> {
-        // What is purged lies in a checkpoint: there is nothing of it left here to apply again.
+        // A checkpoint covers the purged entries, so none of them is left to apply again.
         let purged = self.log.state().purged.map(|at| at.index);
         let held = self.log.read_committed().filter(|at| Some(at.index) > purged);
         Ok(held.map(convert::from_position))
@@ -218,7 +220,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I: IntoIterator<Item = RaftEntry> + OptionalSend,
         I::IntoIter: OptionalSend,
     {
-        // A disk that is slow or full makes the group wait; an error here would end the group's core for good.
+        // Wait if the disk is slow or full. An error here would stop the group's core permanently.
         self.log.room().await;
         // Only openraft's core task appends: nothing races between this load and the store below.
         let mut mark = self.mark.load(Ordering::Acquire);
@@ -259,7 +261,8 @@ mod tests {
 
     use super::*;
 
-    /// openraft ends a group for good when a read fails, and what replicated for the old leader reads on for a moment.
+    /// openraft stops a group permanently when a read fails, and a deposed leader's replication tasks keep reading
+    /// briefly.
     #[tokio::test]
     async fn a_deposed_leader_reads_no_entries_where_its_log_was_truncated() {
         let options = LogOptions { file_bytes: 1 << 20, drive: Threading::Manual, ..LogOptions::default() };
@@ -272,16 +275,16 @@ mod tests {
         let mut store = LogStore::new(log.clone(), Arc::default(), false, ReadRetry::disabled());
         let mut reader = store.get_log_reader().await;
         assert_eq!(reader.limited_get_log_entries(5, 10).await.unwrap().len(), 5);
-        assert!(reader.limited_get_log_entries(10, 12).await.is_err(), "no leader's log is cut");
+        assert!(reader.limited_get_log_entries(10, 12).await.is_err(), "a current leader's log is never truncated");
 
         vote(2, 2);
         log.truncate_after(Some(6)).unwrap();
-        assert_eq!(reader.limited_get_log_entries(5, 10).await.unwrap().len(), 2, "what is left");
-        assert!(reader.limited_get_log_entries(7, 10).await.unwrap().is_empty(), "it is cut off");
+        assert_eq!(reader.limited_get_log_entries(5, 10).await.unwrap().len(), 2, "the remaining entries");
+        assert!(reader.limited_get_log_entries(7, 10).await.unwrap().is_empty(), "the entries were truncated");
         log.purge(Position { term: 2, index: 20 });
         assert!(reader.limited_get_log_entries(5, 10).await.unwrap().is_empty(), "a checkpoint has replaced it");
         let mut next = store.get_log_reader().await;
-        assert!(next.limited_get_log_entries(5, 10).await.is_err(), "of the new reign it would be a fault");
+        assert!(next.limited_get_log_entries(5, 10).await.is_err(), "for a reader of the new term this is an error");
         engine.close();
     }
 }

@@ -1,9 +1,9 @@
-//! Tokio as openraft's runtime, but for two things: a sleep that is shorter than tokio's timers can tell ends at once,
-//! and a channel takes no memory for messages that it might hold one day ([`crate::util::channel`]).
+//! Tokio as openraft's runtime, with two changes. A sleep below the resolution of tokio's timers returns at once, and a
+//! channel does not preallocate memory for its capacity ([`crate::util::channel`]).
 //!
-//! openraft gathers completed log writes for a microsecond before it tells its core. Tokio's timers count whole
-//! milliseconds, so each such sleep would add one or two to the acknowledgement of whatever completed right behind
-//! another write.
+//! openraft batches completed log writes for a microsecond before it notifies its core. Tokio's timers count whole
+//! milliseconds, so each such sleep would add one or two milliseconds to the acknowledgement of a write that completed
+//! right after another.
 
 use std::{
     fmt,
@@ -20,15 +20,15 @@ use openraft::{
 
 use crate::util::channel::{self, Closed, Nothing};
 
-/// Half of what tokio's timers can tell apart.
+/// Half the resolution of tokio's timers.
 const SLEEP_MIN: Duration = Duration::from_micros(500);
-/// How long openraft gathers completed writes. No other deadline may end early: the one of its ticks would be computed
-/// anew, and be the same, until its time has passed.
+/// How long openraft batches completed writes. No other deadline may return early: the tick loop would compute the same
+/// deadline again and spin until it has passed.
 const IO_BATCH_DELAY: Duration = Duration::from_micros(1);
 
 type Tokio<T> = <TokioRuntime as AsyncRuntime>::JoinHandle<T>;
 
-/// See the module.
+/// The [`AsyncRuntime`] on which openraft runs.
 pub struct Runtime(TokioRuntime);
 
 impl fmt::Debug for Runtime {
@@ -95,7 +95,7 @@ impl AsyncRuntime for Runtime {
     }
 }
 
-/// Channels as openraft knows them.
+/// Adapts [`crate::util::channel`] to openraft's channel traits.
 pub struct Channels;
 
 impl Mpsc for Channels {

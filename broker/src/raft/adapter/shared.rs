@@ -1,5 +1,5 @@
-//! The applied state machine as two sides see it: the apply task changes it through `Applier`, everyone else reads
-//! it through [`Shared`] and follows how far it is.
+//! Shared access to the applied state machine. The apply task changes it through `Applier`. All other tasks read it and
+//! watch its progress through [`Shared`].
 
 use busbar_proto::{LogIndex, LogPosition};
 use bytes::Bytes;
@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use crate::raft::machine::{Applied, Machine, MachineError};
 
-/// What has been applied; watched by readers and by proposers that wait for their term.
+/// The progress of the state machine. Readers watch it, as do proposers that wait for an entry of their term.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct AppliedState {
     /// Last applied entry.
@@ -17,7 +17,7 @@ pub struct AppliedState {
     pub mark: u64,
 }
 
-/// The applied machine, shared between the apply task (writes) and everyone else (reads).
+/// The applied machine. The apply task writes it, and all other tasks read it.
 pub struct Shared<M> {
     machine: RwLock<M>,
     applied: watch::Sender<AppliedState>,
@@ -29,23 +29,23 @@ impl<M: Machine> Shared<M> {
         Self { machine: RwLock::new(machine), applied: watch::Sender::new(AppliedState::default()) }
     }
 
-    /// The machine as applied now. Hold the guard shortly and never across an await: apply waits for it.
+    /// Locks the machine for reading. Hold the guard briefly and never across an await, because apply waits for it.
     pub fn read(&self) -> RwLockReadGuard<'_, M> {
         self.machine.read()
     }
 
-    /// Follows what is applied.
+    /// Returns a watch of the applied state.
     pub fn watch(&self) -> watch::Receiver<AppliedState> {
         self.applied.subscribe()
     }
 
-    /// What is applied now.
+    /// The current applied state.
     pub fn applied(&self) -> AppliedState {
         *self.applied.borrow()
     }
 }
 
-/// The apply task's side, whatever the machine.
+/// The apply task's access to a machine of any type.
 pub(crate) trait Applier: Send + Sync + 'static {
     fn apply(&self, at: LogPosition, head: &[u8]) -> Result<Applied, MachineError>;
     fn advance(&self, at: LogPosition);
@@ -54,7 +54,7 @@ pub(crate) trait Applier: Send + Sync + 'static {
     fn restore(&self, encoded: &[u8], installed: bool) -> Result<(), MachineError>;
     fn forget_below(&self, index: LogIndex);
     fn publish(&self, state: AppliedState);
-    /// Another one, with nothing applied.
+    /// A separate machine of the same type, in its initial state.
     fn new_empty(&self) -> Box<dyn Applier>;
 }
 

@@ -1,11 +1,8 @@
-//! Drives a pure machine under openraft: applies entries, answers proposers, takes and installs checkpoints.
+//! Runs a pure machine under openraft: applies entries, responds to proposers, and creates and installs checkpoints.
 //!
 //! Invariants:
 //! * `checkpoint <= durable end of the log` for checkpoints made here (see [`super::checkpoint`]).
-//! * The current snapshot is the oldest stored checkpoint at or above the log's start, as openraft knows it: purging may
-//!   follow much later. That row stays, and rows below it go only after the purge, so a sender never finds less than it
-//!   needs, and whoever gets it has all that is kept.
-//! * The machine is changed only by openraft's apply task; everyone else reads it through [`super::shared::Shared`].
+//! * Only openraft's apply task changes the machine. All other tasks read it through [`super::shared::Shared`].
 
 use std::{
     io,
@@ -42,25 +39,25 @@ use crate::{
 
 /// Entries between two checkpoints: bounds what a restart replays.
 const CHECKPOINT_ENTRIES: u64 = 20_000;
-/// Growth of the log, in bytes, between two checkpoints, at most; half a segment, if that is less. A segment can be
-/// unlinked once a checkpoint behind it is stored: this bounds how far retention lags behind its limit.
+/// The most that the log grows between two checkpoints, in bytes. Half a segment is used if that is less. A segment can
+/// be deleted only once a later checkpoint is stored, so this bounds how far retention lags behind its limit.
 const CHECKPOINT_LOG_BYTES: u64 = 64 << 20;
 
-/// The log's size is looked at after so many entries at the latest. That goes over all of its segments: for each entry it would
-/// take longer than to store it, where there is much history.
+/// The log's size is checked at least once in this many entries. A check visits all segments, so with a long history it
+/// takes longer than storing an entry.
 const SIZE_CHECK_ENTRIES_MAX: u64 = 64;
-/// The least that an entry is taken to add until then.
+/// The smallest entry size that is assumed when the next check is scheduled.
 const ENTRY_BYTES_ESTIMATE_MIN: u64 = 256 << 10;
 
-/// An installed checkpoint is stored at once, the cuts that go with it are only queued for the journal: a crash in between
-/// brings back the log that it replaced, which openraft takes for damaged, or for more than there is. That log ends before
-/// the checkpoint, or has another entry in its place.
+/// Drops a log that an installed checkpoint has replaced. The checkpoint is stored at once, but the truncation and
+/// purge that go with it are only queued for the journal. A crash in between restores the old log, which openraft would
+/// treat as corrupt or as valid entries. Such a log ends before the checkpoint, or has a different entry at its index.
 async fn drop_replaced_log(log: &GroupLog, row: &Checkpoint) -> io::Result<()> {
     let (at, state) = (convert::position(&row.at), log.state());
     let is_purged = state.purged.is_some_and(|purged| purged.index >= at.index);
     let Some(last) = state.last.filter(|_| row.installed && !is_purged) else { return Ok(()) };
     if last.index >= at.index {
-        // What can't be read lies in a segment, and so was committed: then it is the entry of the checkpoint.
+        // An unreadable entry is in a segment, so it was committed and is the checkpoint's entry.
         if log.term_of(at.index).await.map_or(true, |term| term == at.term) {
             return Ok(());
         }
@@ -71,18 +68,18 @@ async fn drop_replaced_log(log: &GroupLog, row: &Checkpoint) -> io::Result<()> {
     Ok(())
 }
 
-/// The last look at the log's size.
+/// The last check of the log's size.
 #[derive(Clone, Copy, Debug, Default)]
 struct SizeCheck {
     at: u64,
     bytes: u64,
-    /// The next one.
+    /// The index at which the next check is due.
     next_at: u64,
 }
 
 impl SizeCheck {
-    /// Another look, at so many bytes; `left` of them make a checkpoint due. Entries that come are taken for up to four times as
-    /// large as those since the last look.
+    /// Records a check that found `bytes` at index `at`. A checkpoint is due after `left` more bytes. Future entries
+    /// are assumed to be up to four times as large as those since the last check.
     fn next(self, at: u64, bytes: u64, left: u64) -> Self {
         let per_entry = bytes.saturating_sub(self.bytes) / at.saturating_sub(self.at).max(1);
         let entries = left / per_entry.saturating_mul(4).max(ENTRY_BYTES_ESTIMATE_MIN);
@@ -102,7 +99,7 @@ pub struct StateMachine {
     /// Growth of the log that makes a checkpoint due.
     checkpoint_bytes: u64,
     size_check: SizeCheck,
-    /// Cancelled when this is dropped: the sign that the group's core has ended, see [`crate::raft::recovery::fatal`].
+    /// Cancelled on drop, which signals that the group's core has exited. See `recovery::fatal`.
     exited: CancellationToken,
 }
 
@@ -132,14 +129,14 @@ impl StateMachine {
             true
         };
         checkpoint::for_each(&*store, group, 0, durable_end(&log), collect).map_err(io::Error::other)?;
-        // An older checkpoint would leave out what lies between it and the log's start, without a word.
+        // With an older checkpoint, the entries between it and the start of the log would be skipped silently.
         let covered = newest.as_ref().map(|row| row.at.index());
         if let Some(purged) = log.state().purged.filter(|purged| covered < Some(purged.index)) {
             return Err(io::Error::other(format!(
-                "the log begins behind entry {}, and the checkpoint for that is missing or damaged: the state folder \
-                 does not belong to this log, or was deleted, and no peer has answered with one that fits. Is a majority \
-                 of the nodes running? Else drain and remove this node from another one, then join again with an empty \
-                 data folder",
+                "the log starts after entry {}, and the checkpoint for that entry is missing or damaged: the state \
+                 directory was deleted or does not belong to this log, and no peer has sent a matching checkpoint. \
+                 Check that a quorum of the nodes is running. Otherwise drain and remove this node from another one, \
+                 then let it join again with an empty data directory",
                 purged.index
             )));
         }
@@ -169,12 +166,12 @@ impl StateMachine {
         })
     }
 
-    /// Where the checkpoints stand.
+    /// The group's checkpoints.
     pub(crate) fn checkpoints(&self) -> Arc<Checkpoints> {
         self.checkpoints.clone()
     }
 
-    /// Cancelled once openraft has dropped this.
+    /// A token that is cancelled once openraft has dropped the state machine.
     pub(crate) fn exited(&self) -> CancellationToken {
         self.exited.clone()
     }
@@ -201,7 +198,7 @@ impl StateMachine {
         self.size_check = self.size_check.next(at.index(), bytes, left);
     }
 
-    /// Takes a checkpoint of what is applied; for a clean shutdown.
+    /// Takes a checkpoint of the applied state, for a clean shutdown.
     pub(crate) fn checkpoint_applied(&self) {
         if let Some(at) = self.applied {
             self.checkpoints.save_when_durable(self.checkpoint_now(at, false));

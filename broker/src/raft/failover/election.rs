@@ -1,19 +1,18 @@
-//! What becomes of the groups of a node that is lost. Owns the watch over the peers; the elections themselves are
-//! openraft's.
+//! Starts elections for the groups whose leader has failed. openraft runs the elections themselves.
 //!
 //! ```text
-//!   every beat: is a peer silent?  ·  a peer's process is a new one
-//!                                                     │
-//!              each group that it led: its lease is over here, and this node stands, after a pause by its rank,
-//!              again and again until somebody leads
+//!   at each node heartbeat: a peer is suspected   or   a peer has restarted
+//!                                                  │
+//!          for each group that it led: revoke the lease here, wait for a delay that depends on
+//!          this node's rank, and campaign repeatedly until the group has a leader
 //! ```
-//! A leader may also name an heir, and take nothing from then on. When the heir does not take over, whoever was told of it
-//! does: openraft's leader never takes its word back. When nobody was told, or nobody else has all that it has, the leader
-//! itself steps down and stands again.
+//! A leader transfer can fail too. openraft's leader accepts no proposals once it has named a target, and never cancels
+//! the transfer. If the target does not take over, another voter that was notified of the transfer does. If no voter
+//! was notified, or none has the whole log, the leader steps down and campaigns again.
 //!
-//! A group's own timers are slow, as thousands of them must cost little, and are a net below this. Nobody is elected on one
-//! node's suspicion: standing begins with a pre-vote, which every voter refuses for as long as the leader's lease holds
-//! there, that is, as long as it does not suspect the leader itself.
+//! The groups' own timers are only a fallback. They are slow because thousands of groups must be cheap. One node's
+//! suspicion never elects a leader: a campaign starts with a pre-vote, and each voter refuses it while the leader's
+//! lease lasts there, that is, until it suspects the leader too.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map::Entry},
@@ -36,42 +35,43 @@ use crate::{
     },
 };
 
-/// Between two voters that stand for one group: the time of an undisturbed election.
+/// The delay between the campaigns of two voters of one group. It is the duration of an undisturbed election.
 const RANK_STEP: Duration = Duration::from_millis(60);
-/// Between two attempts of one voter, at first and at most.
+/// The first and the longest delay between two campaigns of one voter.
 const RETRY_DELAY_MIN: Duration = Duration::from_millis(100);
 const RETRY_DELAY_MAX: Duration = Duration::from_millis(1000);
-/// How often groups without a leader are looked for.
+/// The interval between scans for groups without a leader.
 const SCAN_INTERVAL: Duration = Duration::from_millis(250);
-/// Time for an heir that was named to take over. Its leader takes nothing meanwhile, and openraft has no way back.
+/// The time that a transfer target has to take over. The leader accepts no proposals meanwhile, and openraft can't
+/// cancel a transfer.
 const TRANSFER_TIMEOUT: Duration = Duration::from_millis(400);
-/// Groups that are stood for at one time: a node that led thousands of them is followed in some of them after the other,
-/// instead of in none for long.
+/// The limit of concurrent campaigns. When a node that led thousands of groups fails, they recover in batches. Without
+/// the limit, none would recover for a long time.
 const CAMPAIGNS_MAX: usize = 64;
-/// How long an election under way counts as one of those.
+/// How long a campaign in progress counts against [`CAMPAIGNS_MAX`].
 const CAMPAIGN_SLOT_TIME: Duration = Duration::from_millis(500);
-/// Between two looks for elections that are over, while more groups wait for theirs.
+/// The interval between checks for finished campaigns while other groups wait for a slot.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// News not looked at yet.
+/// The limit of events that wait to be handled.
 const EVENT_QUEUE_CAPACITY: usize = 16_384;
 
-/// What a [`Failover`] needs.
+/// The dependencies of [`Failover`].
 pub struct FailoverOptions {
     /// This node.
     pub node: NodeId,
-    /// The groups.
+    /// The groups on this node.
     pub registry: Arc<Registry>,
-    /// Who lives.
+    /// The failure detector.
     pub liveness: Arc<Liveness>,
-    /// The way to the peers.
+    /// The links to the peers.
     pub links: Arc<Links>,
-    /// Time.
+    /// The node's clock.
     pub clock: Arc<dyn Clock>,
-    /// How often to look.
+    /// The node heartbeat interval. Peers are checked this often.
     pub beat: Duration,
 }
 
-/// What a [`Failover`] is told.
+/// An event that the peer server reports to [`Failover`].
 #[derive(Debug)]
 enum Event {
     Restarted(NodeId),
@@ -79,37 +79,38 @@ enum Event {
     LeaderProbeNeeded(GroupId),
 }
 
-/// Tells a [`Failover`] what peers say. Cheap to clone. Should too much be queued, the groups' own timers do.
+/// Reports events to [`Failover`]. Cheap to clone. Events are dropped when the queue is full, and the groups' own
+/// timers then take over.
 #[derive(Clone, Debug)]
 pub struct FailoverEvents(mpsc::Sender<Event>);
 
 impl FailoverEvents {
-    /// The node's process is a new one.
+    /// Reports that `node` has restarted.
     pub(crate) fn restarted(&self, node: NodeId) {
         let _ = self.0.try_send(Event::Restarted(node));
     }
 
-    /// The leader of this vote has named another node as the group's heir.
+    /// Reports that the leader of `vote` has started a transfer to another node.
     pub(crate) fn transfer_started(&self, group: GroupId, vote: RaftVote) {
         let _ = self.0.try_send(Event::TransferStarted(group, vote));
     }
 
-    /// Somebody misses the leader of a group that slept, and its node lives.
+    /// Reports that a sleeping group got a vote request although its leader's node is alive.
     pub(crate) fn leader_probe_needed(&self, group: GroupId) {
         let _ = self.0.try_send(Event::LeaderProbeNeeded(group));
     }
 }
 
-/// Why nobody leads a group.
+/// Why a group needs an election.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Cause {
-    /// Its leader's node is silent.
+    /// The leader's node is suspected.
     Suspected(NodeId),
-    /// Its leader's process is a new one, which leads nothing.
+    /// The leader's process has restarted, and a new process leads no group.
     Restarted(NodeId),
-    /// Its leader has given it away.
+    /// The leader has started a transfer.
     TransferStarted,
-    /// Nobody is known to lead it.
+    /// No leader is known.
     Leaderless,
 }
 
@@ -122,19 +123,19 @@ impl Cause {
     }
 }
 
-/// A group whose leader is lost.
+/// An election that this node has scheduled for one group.
 struct PendingElection {
     cause: Cause,
-    /// The reign that is over.
+    /// This replica's vote when the election was scheduled. It identifies the lost leader and its term.
     vote: RaftVote,
     campaign_at: Instant,
     backoff: Backoff,
-    /// This node stands since then.
+    /// When this node last campaigned.
     campaigned_at: Option<Instant>,
 }
 
 impl PendingElection {
-    /// Whether nobody has followed, and the lost leader is not back.
+    /// Whether the group has no new leader and the old one has not returned.
     fn is_needed(&self, control: &RaftControl, liveness: &Liveness, now: Instant) -> bool {
         let no_new_leader = control.core.vote() == self.vote || control.core.last_known_leader().is_none();
         match self.cause {
@@ -146,14 +147,14 @@ impl PendingElection {
     }
 }
 
-/// When groups are looked at.
+/// Decides when the groups are scanned, and detects stalls of this node.
 struct ScanSchedule {
     at: Instant,
-    /// Later than this by itself no look is.
+    /// A scan that is later than this means that the node has stalled.
     stall_threshold: Duration,
-    /// Before that nobody's silence counts: this node has stood still, and what it would have heard was held up with it.
+    /// Missing responses are ignored until this time, because a stall of this node also delayed the messages to it.
     silence_counts_from: Instant,
-    /// How many there were.
+    /// The number of scans so far.
     count: u64,
 }
 
@@ -162,14 +163,14 @@ impl ScanSchedule {
         Self { at: now + SCAN_INTERVAL, stall_threshold: SCAN_INTERVAL.max(beat), silence_counts_from: now, count: 0 }
     }
 
-    /// Whether it is time; the next time is later.
+    /// Returns whether a scan is due, and if so schedules the next one.
     fn is_due(&mut self, now: Instant) -> bool {
         if now < self.at {
             return false;
         }
         let late = now.saturating_duration_since(self.at);
         if late > self.stall_threshold {
-            self.silence_counts_from = now + late; // as much time as was missed
+            self.silence_counts_from = now + late; // for as long as the stall lasted
         }
         self.at = now + SCAN_INTERVAL;
         self.count += 1;
@@ -177,7 +178,7 @@ impl ScanSchedule {
     }
 }
 
-/// See the module.
+/// The task that detects failed leaders and campaigns for their groups.
 pub struct Failover {
     options: FailoverOptions,
     events: mpsc::Receiver<Event>,
@@ -188,7 +189,7 @@ pub struct Failover {
 }
 
 impl Failover {
-    /// Ready to run.
+    /// Creates the task, without starting it, and the sender for its events.
     pub fn new(options: FailoverOptions) -> (Self, FailoverEvents) {
         let (sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
         let scans = ScanSchedule::new(options.clock.now(), options.beat);
@@ -196,7 +197,7 @@ impl Failover {
         (Self { options, events, suspects, elections, scans, leaderless }, FailoverEvents(sender))
     }
 
-    /// For as long as the node lives.
+    /// Runs until the node stops.
     pub async fn run(mut self) {
         let mut interval = tokio::time::interval(self.options.beat);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -217,10 +218,10 @@ impl Failover {
     fn on_event(&mut self, event: Event) {
         match event {
             Event::Restarted(node) => {
-                tracing::info!(%node, "a peer's process was started anew: its groups are led by others, or elect");
+                tracing::info!(%node, "a peer has restarted: electing leaders for any groups that it still led");
                 self.schedule_for_node(node, Cause::Restarted(node));
             }
-            // Only of the leader that is followed: an old word must not depose a new leader.
+            // Only for the current leader: a stale event must not depose a new leader.
             Event::TransferStarted(group, vote) => {
                 let control = self.options.registry.get(group);
                 if let Some(control) = control.filter(|control| control.core.vote() == vote) {
@@ -231,7 +232,7 @@ impl Failover {
         }
     }
 
-    /// Wakes the leader of a group that was woken here: it has to say that it leads before its lease is asked for.
+    /// Wakes the leader of a group that was woken here. It must renew its lease before the next vote request.
     fn probe_leader(&self, group: GroupId) {
         let Some(control) = self.options.registry.get(group) else { return };
         let Some(leader) = control.core.last_known_leader().filter(|leader| *leader != self.options.node) else {
@@ -241,14 +242,14 @@ impl Failover {
         self.options.links.get(leader, Lane::Control).notify(group, 0, Body::Vote(message));
     }
 
-    /// Looks for nodes that have fallen silent, and for groups that nobody leads.
+    /// Checks for newly suspected nodes. When a scan is due, also checks for groups without a leader.
     fn detect_failures(&mut self) {
         let now = self.options.clock.now();
         self.options.liveness.record_check(self.options.beat, now);
         let mut peers = self.options.links.peers();
         peers.extend(&self.suspects);
         let scans_groups = self.scans.is_due(now);
-        // Of thousands of groups not even the list is made for each beat.
+        // With thousands of groups, even building this list is too expensive for every heartbeat.
         let groups = if scans_groups { self.options.registry.due_in_scan(self.scans.count) } else { Vec::new() };
         if scans_groups {
             peers.extend(groups.iter().filter_map(|(_, control)| control.core.last_known_leader()));
@@ -258,7 +259,7 @@ impl Failover {
         let new_suspects: Vec<NodeId> = suspects.difference(&self.suspects).copied().collect();
         self.suspects = suspects;
         for node in new_suspects {
-            tracing::warn!(%node, "a peer is silent: its groups elect");
+            tracing::warn!(%node, "a peer is silent: electing leaders for the groups that it led");
             self.schedule_for_node(node, Cause::Suspected(node));
         }
         if scans_groups {
@@ -267,7 +268,7 @@ impl Failover {
                 control.heartbeats.update(&control.ticks, silence_counts);
                 control.vote_restriction.update_elections();
             }
-            // Twice in a row: an election that is under way is left alone.
+            // A group must be leaderless in two consecutive scans, so that an election in progress is not disturbed.
             for (group, control) in groups.iter().filter(|(_, control)| control.transfer.is_pending()) {
                 if !self.elections.contains_key(group) {
                     self.schedule(*group, control, Cause::TransferStarted);
@@ -275,7 +276,7 @@ impl Failover {
             }
             let leaderless: BTreeSet<GroupId> =
                 groups.iter().filter(|(_, control)| !control.core.has_leader()).map(|(group, _)| *group).collect();
-            // Or the next look would pass it by.
+            // Wake these groups, or the next scan would skip them.
             groups
                 .iter()
                 .filter(|(group, _)| leaderless.contains(group))
@@ -285,7 +286,7 @@ impl Failover {
                 self.schedule(*group, control, Cause::Leaderless);
             }
             self.leaderless = leaderless;
-            // Opened after their leader's node had fallen silent: nobody has told them.
+            // These groups were started after their leader's node became suspected, so they have no election yet.
             let suspected_leader = |group: &GroupId, control: &RaftControl| {
                 control
                     .core
@@ -302,7 +303,7 @@ impl Failover {
         }
     }
 
-    /// A node leads no more.
+    /// Schedules an election for each group that `node` led.
     fn schedule_for_node(&mut self, node: NodeId, cause: Cause) {
         for (group, control) in self.options.registry.all() {
             if control.core.last_known_leader() == Some(node) {
@@ -324,11 +325,11 @@ impl Failover {
             backoff: Backoff::new(RETRY_DELAY_MIN, RETRY_DELAY_MAX),
             campaigned_at: None,
         };
-        // Its leader may say so again and again, which must not put this off for ever.
+        // A leader may repeat its transfer, which must not postpone the election indefinitely.
         let is_repeated =
             |known: &PendingElection| cause == Cause::TransferStarted && known.cause == cause && known.vote == vote;
         match self.elections.entry(group) {
-            // Found leaderless again: it is stood for already.
+            // The group is still leaderless and already has an election scheduled.
             Entry::Occupied(_) if cause == Cause::Leaderless => {}
             Entry::Occupied(known) if is_repeated(known.get()) => {}
             Entry::Occupied(mut known) => drop(known.insert(election)),
@@ -336,7 +337,7 @@ impl Failover {
         }
     }
 
-    /// Elections of this node's that are under way; those that are over are forgotten.
+    /// Counts this node's campaigns in progress, and removes the finished ones.
     fn active_campaigns(&mut self, now: Instant) -> usize {
         let FailoverOptions { registry, liveness, .. } = &self.options;
         let mut active_campaigns = 0;
@@ -350,7 +351,7 @@ impl Failover {
         active_campaigns
     }
 
-    /// Stands for what is due, as far as there is room.
+    /// Starts the campaigns that are due, as far as slots are free.
     async fn run_due_campaigns(&mut self) {
         let now = self.options.clock.now();
         let due = |election: &PendingElection| election.campaign_at <= now;
@@ -374,11 +375,11 @@ impl Failover {
                 self.elections.remove(&group);
                 continue;
             };
-            // Then it has its own timers, too.
+            // This also restarts the group's own timers.
             control.ticks.resume();
-            // Who waits keeps its time, so whoever has waited longest is next. An heir waits for nobody: its leader has
-            // stopped for it.
-            // Who stands again leaves half of the room to those who have not stood yet: a group without a majority does so for ever.
+            // A waiting group keeps its due time, so the longest waiter is next. A transfer never waits, because its
+            // leader has stopped accepting proposals. Retries leave half of the slots to first attempts, because a
+            // group without a quorum retries forever.
             let lacks_slot = free_slots == 0 || (election.campaigned_at.is_some() && free_slots <= CAMPAIGNS_MAX / 2);
             if lacks_slot && !is_transfer {
                 continue;
@@ -387,9 +388,9 @@ impl Failover {
             election.campaigned_at = Some(now);
             let delay = election.backoff.next_delay();
             election.campaign_at = now + delay + jitter(delay);
-            tracing::debug!(%group, cause = ?election.cause, vote = %control.core.vote(), "standing for election");
+            tracing::debug!(%group, cause = ?election.cause, vote = %control.core.vote(), "campaigning for leadership");
             if is_transfer && control.transfer.is_pending() {
-                workarounds::step_down(&control.core).await; // found without a leader at the next looks
+                workarounds::step_down(&control.core).await; // the next scans find the group leaderless
                 continue;
             }
             if is_transfer {
@@ -397,7 +398,7 @@ impl Failover {
                 continue;
             }
             match election.cause {
-                // A node that only was not heard for a while, and leads on, is followed again with its next heartbeat.
+                // If the node was only silent for a while and still leads, its next heartbeat restores it.
                 Cause::Suspected(_) => control.lease.revoke_on_suspicion(election.vote).await,
                 Cause::Restarted(_) => control.lease.revoke(election.vote).await,
                 Cause::TransferStarted | Cause::Leaderless => {}
@@ -407,10 +408,11 @@ impl Failover {
     }
 }
 
-/// How many of a group's heirs stand before the one at `position`. Which one begins differs from group to group, or one node would get
-/// all that another has led.
+/// How many of a group's candidates campaign before the one at `position`. The first candidate differs between groups.
+/// Otherwise one node would get all groups of a failed node.
 fn rank(group: GroupId, position: usize, candidates: usize) -> u32 {
-    // The groups of one leader have ids at equal steps. Fibonacci hashing (Knuth, TAOCP 6.4) spreads those whatever the step.
+    // The ids of one leader's groups are evenly spaced. Fibonacci hashing (Knuth, TAOCP 6.4) spreads them for any
+    // spacing.
     let first = (group.get().wrapping_mul(0x9E37_79B9_7F4A_7C15) >> 48) as usize;
     u32::try_from((position + first) % candidates).unwrap_or_default()
 }
@@ -430,20 +432,25 @@ mod tests {
             let mut firsts = vec![0; candidates];
             for group in (1..).step_by(step).take(300 * candidates).map(GroupId::new) {
                 let ranks: Vec<u32> = (0..candidates).map(|position| rank(group, position, candidates)).collect();
-                assert_eq!(ranks.iter().collect::<BTreeSet<_>>().len(), candidates, "no two stand at once: {ranks:?}");
+                assert_eq!(
+                    ranks.iter().collect::<BTreeSet<_>>().len(),
+                    candidates,
+                    "ranks must be distinct: {ranks:?}"
+                );
                 firsts[ranks.iter().position(|rank| *rank == 0).unwrap()] += 1;
             }
             assert!(firsts.iter().all(|count| (250..350).contains(count)), "{firsts:?} at steps of {step}");
         }
     }
 
-    /// A leader that was taken for one without a majority would not call its followers for seconds, though all are there.
+    /// Otherwise a leader would conclude that it has no quorum, and suppress its heartbeats to live followers for
+    /// seconds.
     #[test]
     fn after_a_stall_silence_is_ignored_for_as_long_as_the_stall() {
         let (start, beat) = (SystemClock.now(), Duration::from_millis(100));
         let mut scans = ScanSchedule::new(start, beat);
         let mut counted = Vec::new();
-        // It stands still from the second second to the ninth.
+        // The node stalls from second 2 to second 9.
         for tick in (0..20).chain(90..180) {
             let now = start + beat * tick;
             if scans.is_due(now) {

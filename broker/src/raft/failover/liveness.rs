@@ -1,14 +1,16 @@
-//! Which peers are alive, judged once for the whole node instead of once in each raft group: every node sends every peer a
-//! *beat* on the control lane, and one that has been silent for longer than the patience is suspect. Pure: the time is
-//! given.
+//! The failure detector. It runs once per node instead of once per Raft group. Every node sends heartbeats to every
+//! peer on the control lane, and a peer that is silent for longer than the timeout is suspected. The caller supplies
+//! the time.
 //!
-//! A cluster that has more to do than it can is slow, not dead, and electing leaders for thousands of groups makes it slower.
-//! So the patience learns: whoever is heard again after it was suspected, as the same process, was suspected too early, and
-//! has twice the patience from then on, up to [`TIMEOUT_FACTOR_MAX`] times; that is forgotten as slowly as it was learned
-//! fast. And time in which this node itself did not get to run is nobody's silence ([`Liveness::last_check`]).
+//! An overloaded cluster is slow, not dead, and elections in thousands of groups make it slower. So the timeout adapts.
+//! If a suspected peer sends a message from the same process, the suspicion was false and that peer's timeout doubles,
+//! up to a factor of [`TIMEOUT_FACTOR_MAX`]. The timeout shrinks again slowly. Time during which this node itself was
+//! stalled does not count as silence.
 //!
-//! Invariants: a node is suspected only for silence, never for what it says; one that was never heard has the patience from
-//! this table's beginning on; a suspicion ends with the next word.
+//! Invariants:
+//! * A node is suspected only for silence, never for the content of a message.
+//! * The silence of a node that never sent a message starts when the detector is created.
+//! * The next message ends a suspicion.
 
 use std::{
     collections::BTreeMap,
@@ -18,45 +20,45 @@ use std::{
 use busbar_proto::NodeId;
 use parking_lot::Mutex;
 
-/// Tells two runs of one node apart; made anew by each process.
+/// A boot id. Each process draws a new one, which distinguishes the runs of one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Boot(u64);
 
 impl Boot {
-    /// Of this value.
+    /// Wraps a raw boot id.
     pub const fn new(raw: u64) -> Self {
         Self(raw)
     }
 
-    /// The value.
+    /// The raw boot id.
     pub const fn get(self) -> u64 {
         self.0
     }
 }
 
-/// What a hello says of the node that sent it.
+/// What a hello reveals about its sender.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum HelloKind {
-    /// Its first one here.
+    /// It is the first hello from that node.
     First,
-    /// The same run of the process connects again.
+    /// The same process has connected again.
     Reconnected,
-    /// The process was started anew: whatever it led it leads no more.
+    /// The node has restarted, so it has lost all its leaderships.
     Restarted,
 }
 
-/// The largest patience, in units of the smallest.
+/// The largest timeout, as a multiple of the configured one.
 pub const TIMEOUT_FACTOR_MAX: u32 = 8;
-/// A lesson is half forgotten after so long without another.
+/// A peer's timeout factor is halved after this long without a false suspicion.
 const FACTOR_HALF_LIFE: Duration = Duration::from_secs(30);
-/// Looks that are late by more than this much were held up.
+/// A check that is later than this means that this node has stalled.
 const STALL_THRESHOLD: Duration = Duration::from_millis(50);
 
 #[derive(Clone, Copy, Debug)]
 struct Peer {
     last_seen: Instant,
     boot: Option<Boot>,
-    /// How many times the patience it has, and since when.
+    /// The multiplier of this peer's timeout.
     factor: u32,
     factor_changed: Instant,
 }
@@ -66,7 +68,7 @@ impl Peer {
         Self { last_seen: now, boot: None, factor: 1, factor_changed: now }
     }
 
-    /// A word from it: was it suspected although it lived?
+    /// Records a message, and adapts the timeout to whether the peer was falsely suspected.
     fn record_message(&mut self, timeout: Duration, now: Instant) {
         if now.saturating_duration_since(self.last_seen) > timeout * self.factor {
             (self.factor, self.factor_changed) = ((self.factor * 2).min(TIMEOUT_FACTOR_MAX), now);
@@ -77,7 +79,7 @@ impl Peer {
     }
 }
 
-/// See the module.
+/// Tracks when each peer last sent a message, and decides which peers are suspected.
 #[derive(Debug)]
 pub struct Liveness {
     timeout: Duration,
@@ -87,18 +89,18 @@ pub struct Liveness {
 }
 
 impl Liveness {
-    /// Nobody heard yet. `timeout`: the longest silence of a node that lives.
+    /// Creates a detector that has seen no peer. `timeout` is the longest silence that is expected of a live node.
     pub fn new(timeout: Duration, now: Instant) -> Self {
         Self { timeout, since: now, peers: Mutex::default(), last_check: Mutex::new(now) }
     }
 
-    /// A word from a peer.
+    /// Records a message from a peer.
     pub fn record_message(&self, node: NodeId, now: Instant) {
         self.peers.lock().entry(node).or_insert_with(|| Peer::new(now)).record_message(self.timeout, now);
     }
 
-    /// This node looks for silent ones, as it does every `interval`. When it comes late it was held up, and so was what it
-    /// would have heard: that time does not count.
+    /// Records one of the checks for silent peers that run every `interval`. A late check means that this node has
+    /// stalled, which also delayed the messages to it. That time does not count as silence.
     pub fn record_check(&self, interval: Duration, now: Instant) {
         let before = std::mem::replace(&mut *self.last_check.lock(), now);
         let late = now.saturating_duration_since(before).saturating_sub(interval);
@@ -107,7 +109,7 @@ impl Liveness {
         }
     }
 
-    /// A peer has connected.
+    /// Records the hello of a peer that has connected.
     pub fn record_hello(&self, node: NodeId, boot: Boot, now: Instant) -> HelloKind {
         let mut peers = self.peers.lock();
         let peer = peers.entry(node).or_insert_with(|| Peer::new(now));
@@ -127,7 +129,7 @@ impl Liveness {
         }
     }
 
-    /// Whether a node has been silent for longer than the patience.
+    /// Whether a node has been silent for longer than its timeout.
     pub fn is_suspect(&self, node: NodeId, now: Instant) -> bool {
         let (last_seen, factor) =
             self.peers.lock().get(&node).map_or((self.since, 1), |peer| (peer.last_seen, peer.factor));
@@ -147,13 +149,13 @@ mod tests {
     fn silence_starts_a_suspicion_and_a_message_ends_it() {
         let start = SystemClock.now();
         let liveness = Liveness::new(TIMEOUT, start);
-        assert!(!liveness.is_suspect(NODE, start + TIMEOUT), "it may not have had the time yet");
+        assert!(!liveness.is_suspect(NODE, start + TIMEOUT), "the first timeout has not passed");
         assert!(liveness.is_suspect(NODE, start + TIMEOUT * 2));
         let later = start + TIMEOUT * 3;
         liveness.record_message(NODE, later);
         assert!(!liveness.is_suspect(NODE, later + TIMEOUT));
         assert!(liveness.is_suspect(NODE, later + TIMEOUT + Duration::from_millis(1)));
-        assert!(!liveness.is_suspect(NODE, start), "a clock that was read earlier");
+        assert!(!liveness.is_suspect(NODE, start), "a time before the last message");
     }
 
     #[test]
@@ -168,19 +170,22 @@ mod tests {
             assert!(liveness.is_suspect(NODE, now));
             liveness.record_message(NODE, now);
             silence *= 2;
-            assert!(!liveness.is_suspect(NODE, now + silence), "it has twice the patience now");
+            assert!(!liveness.is_suspect(NODE, now + silence), "the timeout has doubled");
         }
         now += silence * 2;
         liveness.record_message(NODE, now);
-        assert!(liveness.is_suspect(NODE, now + TIMEOUT * TIMEOUT_FACTOR_MAX + STALL_THRESHOLD), "there is a most");
+        assert!(
+            liveness.is_suspect(NODE, now + TIMEOUT * TIMEOUT_FACTOR_MAX + STALL_THRESHOLD),
+            "the timeout has a limit"
+        );
         for _ in 0..3 {
             for _ in 0..400 {
                 now += Duration::from_millis(100);
                 liveness.record_message(NODE, now);
             }
         }
-        assert!(liveness.is_suspect(NODE, now + TIMEOUT + STALL_THRESHOLD), "all is forgotten");
-        // One that was dead and comes back as a new process was no lesson.
+        assert!(liveness.is_suspect(NODE, now + TIMEOUT + STALL_THRESHOLD), "the timeout is back at its minimum");
+        // A node that returns as a new process was really dead, so its timeout does not grow.
         now += TIMEOUT * 3;
         assert_eq!(liveness.record_hello(NODE, Boot::new(8), now), HelloKind::Restarted);
         assert!(liveness.is_suspect(NODE, now + TIMEOUT + STALL_THRESHOLD));
@@ -199,12 +204,12 @@ mod tests {
         }
         now += TIMEOUT * 5;
         liveness.record_check(interval, now);
-        assert!(!liveness.is_suspect(NODE, now), "it was held up itself");
+        assert!(!liveness.is_suspect(NODE, now), "this node stalled");
         for _ in 0..4 {
             now += interval;
             liveness.record_check(interval, now);
         }
-        assert!(liveness.is_suspect(NODE, now), "what came before that counts on");
+        assert!(liveness.is_suspect(NODE, now), "silence before the stall still counts");
     }
 
     #[test]

@@ -1,8 +1,7 @@
-//! Whether a group sleeps: the state, and the ticks of its core, which follow it. Knows nothing else of the group.
+//! The state that decides whether a core ticks: asleep or awake, and in contact with its peers or not (see
+//! [`super::tick_suppression`]). It knows nothing else about the group.
 //!
-//! A core needs no ticks either while it is in contact with the others, see [`super::tick_suppression`].
-//!
-//! Invariant: a core ticks unless its group sleeps or it is in contact, also when somebody wakes it in the moment in which it falls
+//! Invariant: a core ticks unless it is asleep or in contact. This also holds if it is woken while it is falling
 //! asleep.
 
 use std::{
@@ -16,20 +15,21 @@ use tokio::time::Instant;
 use crate::env::clock::deadline_after;
 
 const AWAKE: u8 = 0;
-/// Awake, and if it leads: no majority has said so since it slept.
+/// Awake, but no quorum has confirmed the leader since the group slept.
 const UNCONFIRMED: u8 = 1;
 const ASLEEP: u8 = 2;
 
-/// See the module.
+/// Whether a replica is asleep or in contact. Each transition takes a `tick` callback that turns the core's ticks on or
+/// off.
 pub(crate) struct TickState {
     state: AtomicU8,
     is_in_contact: AtomicBool,
-    /// When it last woke. Held while it falls asleep, wakes or is in contact or not: state and ticks change together.
+    /// When the replica last woke. This lock is held during each transition, so that state and ticks change together.
     woken_at: Mutex<Option<Instant>>,
 }
 
 impl TickState {
-    /// Awake.
+    /// Starts awake.
     pub(crate) fn new() -> Self {
         Self { state: AtomicU8::new(AWAKE), is_in_contact: AtomicBool::new(false), woken_at: Mutex::default() }
     }
@@ -38,30 +38,30 @@ impl TickState {
         self.state.load(Ordering::Acquire) == ASLEEP
     }
 
-    /// Whether it has a majority's word, as far as it needs one, since it slept.
+    /// Whether the replica is awake and need not wait for a quorum to confirm it as the leader.
     pub(crate) fn is_confirmed(&self) -> bool {
         self.state.load(Ordering::Acquire) == AWAKE
     }
 
-    /// It has that word, or does without.
+    /// Records that a quorum has confirmed the leader, or that the wait for it is over.
     pub(crate) fn confirm(&self) {
-        // Asleep again, or confirmed by another: nothing to do.
+        // This fails if the replica is asleep again or already confirmed, which needs no action.
         let _ = self.state.compare_exchange(UNCONFIRMED, AWAKE, Ordering::AcqRel, Ordering::Acquire);
     }
 
-    /// When it last woke.
+    /// When the replica last woke.
     pub(crate) fn woken_at(&self) -> Option<Instant> {
         *self.woken_at.lock()
     }
 
-    /// It sleeps; `tick` turns the core's ticks on or off.
+    /// Puts the replica to sleep.
     pub(crate) fn fall_asleep(&self, tick: impl FnOnce(bool)) {
         let _guard = self.woken_at.lock();
         self.state.store(ASLEEP, Ordering::Release);
         tick(false);
     }
 
-    /// It is awake; whether it had slept.
+    /// Wakes the replica. Returns whether it was asleep.
     pub(crate) fn wake(&self, tick: impl FnOnce(bool)) -> bool {
         if !self.is_asleep() {
             return false;
@@ -70,7 +70,7 @@ impl TickState {
         if !self.is_asleep() {
             return false;
         }
-        // The time first: whoever finds it unconfirmed waits for words that came after it.
+        // Set the time first: a task that sees `UNCONFIRMED` waits for acknowledgements after this time.
         *woken_at = Some(deadline_after(Duration::ZERO));
         self.state.store(UNCONFIRMED, Ordering::Release);
         self.is_in_contact.store(false, Ordering::Release);
@@ -78,7 +78,7 @@ impl TickState {
         true
     }
 
-    /// Whether it has heard enough of the others to do without ticks.
+    /// Records whether the replica's contact with its peers is recent enough to do without ticks.
     pub(crate) fn set_in_contact(&self, is_in_contact: bool, tick: impl FnOnce(bool)) {
         if self.is_in_contact.load(Ordering::Acquire) == is_in_contact {
             return;
@@ -107,20 +107,20 @@ mod tests {
         let (shared_state, shared_ticks) = (state.clone(), ticks.clone());
         let wake = move || {
             shared_state.wake(|on| shared_ticks.store(on, Ordering::SeqCst));
-            done.send(()).expect("somebody listens");
+            done.send(()).expect("the test is waiting");
         };
         let mut waker = None;
         state.fall_asleep(|on| {
             waker = Some(thread::spawn(wake));
-            // It has to wait until this is over. One that did not would be done long before.
-            assert!(woke.recv_timeout(Duration::from_millis(200)).is_err(), "it woke half asleep");
+            // The waker must block until this callback returns. If it did not, it would finish well within the timeout.
+            assert!(woke.recv_timeout(Duration::from_millis(200)).is_err(), "the wake-up overtook falling asleep");
             ticks.store(on, Ordering::SeqCst);
         });
-        waker.expect("it was started").join().expect("it ends");
+        waker.expect("the waker was started").join().expect("the waker exits");
         assert!(!state.is_asleep() && ticks.load(Ordering::SeqCst));
         assert!(!state.is_confirmed() && state.woken_at().is_some());
         state.confirm();
-        assert!(state.is_confirmed() && !state.wake(|_| unreachable!("it is awake")));
+        assert!(state.is_confirmed() && !state.wake(|_| unreachable!("the replica is already awake")));
     }
 
     #[test]
@@ -130,15 +130,15 @@ mod tests {
         let ticks = || ticks.load(Ordering::SeqCst);
         state.set_in_contact(true, tick);
         assert!(!ticks() && !state.is_asleep());
-        state.set_in_contact(true, |_| unreachable!("it is known"));
+        state.set_in_contact(true, |_| unreachable!("the state is unchanged"));
         state.set_in_contact(false, tick);
         assert!(ticks());
 
         state.set_in_contact(true, tick);
         state.fall_asleep(tick);
-        state.set_in_contact(false, |_| unreachable!("it sleeps"));
-        state.set_in_contact(true, |_| unreachable!("it sleeps"));
-        assert!(state.wake(tick) && ticks(), "whoever wakes it wants ticks");
+        state.set_in_contact(false, |_| unreachable!("the replica is asleep"));
+        state.set_in_contact(true, |_| unreachable!("the replica is asleep"));
+        assert!(state.wake(tick) && ticks(), "waking turns the ticks on");
         state.set_in_contact(true, tick);
         assert!(!ticks());
     }

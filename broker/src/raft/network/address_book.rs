@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use busbar_proto::NodeId;
 use parking_lot::RwLock;
 
-/// Where peers listen. Filled from the configuration, then from the catalog.
+/// The addresses at which peers listen. Filled from the configuration, then from the catalog.
 #[derive(Debug, Default)]
 pub struct AddressBook(RwLock<BTreeMap<NodeId, String>>);
 
@@ -15,7 +15,7 @@ impl AddressBook {
         self.0.write().insert(node, peer_address);
     }
 
-    /// Every known peer but `node`.
+    /// The addresses of all known nodes except `node`.
     pub fn others(&self, node: NodeId) -> Vec<String> {
         self.0.read().iter().filter(|(known, _)| **known != node).map(|(_, address)| address.clone()).collect()
     }

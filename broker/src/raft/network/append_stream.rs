@@ -1,13 +1,14 @@
-//! Feeds the requests of one append stream to their group, and its answers, one a request and in order, to the peer.
+//! The receiving side of one append stream. Passes its requests to the group's core, and sends one response per request
+//! to the peer, in order.
 //!
 //! ```text
-//!   queue ──▶ given to the raft core at once ──▶ [ until its entries are durable ][ ... ] ──▶ answer
+//!   queue ──▶ passed to the Raft core at once ──▶ [ wait until the entries are durable ][ ... ] ──▶ response
 //! ```
-//! All in one task. openraft's own way needs one more for each stream, and each heartbeat is a stream.
+//! This uses one task. openraft's `stream_append` needs an extra task per stream, and every heartbeat is a stream.
 //!
-//! Invariant: the core gets the requests in their order; at most a window of them is unanswered.
+//! Invariants: the core gets the requests in order, and at most one window of them is in flight.
 
-use std::{collections::VecDeque, pin::Pin, sync::Arc};
+use std::{collections::VecDeque, sync::Arc};
 
 use busbar_proto::{
     GroupId,
@@ -30,7 +31,7 @@ use crate::{
 type Request = AppendEntriesRequest<TypeConfig>;
 type Outcome = Result<StreamAppendResult<TypeConfig>, RaftError<TypeConfig>>;
 
-/// A request that the core has.
+/// A request that was passed to the core.
 struct Call<'a> {
     sequence: u64,
     outcome: MaybeDone<BoxFuture<'a, Outcome>>,
@@ -43,16 +44,17 @@ impl<'a> Call<'a> {
             let last = request.entries.last().map(|entry| entry.log_id()).or(previous);
             raft.append_entries(request).await.map(|response| response.into_stream_result(previous, last))
         };
-        // A task that has had its share of the runtime would stop before the request is queued, and the next one pass it.
+        // A task that has used up tokio's cooperative budget would yield before the request is queued, and the next
+        // request could overtake it.
         let call: BoxFuture<'a, Outcome> = Box::pin(unconstrained(call));
         let mut outcome = maybe_done(call);
-        // The core's queue has room for far more than all windows: after the first poll it has the request.
+        // The core's queue is far larger than all windows together, so the first poll queues the request.
         let _ = futures::poll!(&mut outcome);
         Self { sequence, outcome }
     }
 }
 
-/// Resolves once the oldest call is answered. Cancel safe.
+/// Resolves once the oldest call has completed. Cancel safe.
 async fn oldest(calls: &mut VecDeque<Call<'_>>) {
     match calls.front_mut() {
         Some(call) => (&mut call.outcome).await,
@@ -60,7 +62,7 @@ async fn oldest(calls: &mut VecDeque<Call<'_>>) {
     }
 }
 
-/// Feeds a stream until it ends, its group stops, or the core refuses a request.
+/// Serves a stream until it closes, its group stops, or the core refuses a request.
 pub(crate) async fn append_stream(
     group: GroupId,
     control: Arc<RaftControl>,
@@ -108,13 +110,13 @@ pub(crate) async fn append_stream(
     }
 }
 
-/// Whether the group takes a request; wakes it for one.
+/// Returns whether the group accepts the request, and wakes the group if the request has entries.
 async fn admit(control: &RaftControl, request: &Request) -> bool {
     let is_consistent = control.divergence.check_append(request).await;
     if !is_consistent || control.core.stopping().is_cancelled() {
         return false;
     }
-    // A heartbeat alone wakes nobody: one that was under way when the group fell asleep comes too late.
+    // A heartbeat does not wake the group, because it may have been in flight when the group fell asleep.
     if !request.entries.is_empty() {
         control.ticks.wake();
     }
@@ -131,12 +133,12 @@ fn response(group: GroupId, control: &RaftControl, outcome: Outcome) -> Body {
         Ok(Err(StreamAppendError::HigherVote(vote))) => append_reply::Result::HigherVote(convert::vote_to_wire(&vote)),
         Err(fatal) => return failed(&fatal.to_string()),
     };
-    // Every node follows the catalog.
+    // Every node reads the catalog.
     let unread = group != GroupId::CATALOG && control.readers.is_zero();
     Body::AppendReply(wire::AppendReply { result: Some(result), unread })
 }
 
-/// Answers the first request of a stream for a group that is not here.
+/// Fails the first request of a stream whose group is not on this node.
 pub(super) async fn refuse_stream(group: GroupId, mut requests: Receiver<(u64, Request)>, output: Sender<Frame>) {
     if let Some((sequence, _)) = requests.recv().await {
         let body = Some(failed("no such group on this node"));

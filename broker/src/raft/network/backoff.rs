@@ -1,16 +1,16 @@
-//! How long a group's replication pauses after a failure. Owns only that.
+//! The backoff of a group's replication after a failure.
 //!
-//! When a peer is away, every group that has something for it fails again and again, and each attempt is a round of its raft core.
-//! So the more groups back off on one link, the longer each pauses.
+//! While a peer is unreachable, every group with entries for it fails repeatedly, and each attempt costs an iteration
+//! of its Raft core. So the delay grows with the number of groups that back off on the link.
 //!
-//! Invariant: no pause is longer than [`DELAY_MAX`], so that is how long a peer that is back may go without a group's entries.
+//! Invariant: no delay exceeds [`DELAY_MAX`], so a peer that returns waits at most that long for a group's entries.
 
 use std::{sync::Arc, time::Duration};
 
-/// The first pause, and the shortest.
+/// The first and shortest delay.
 const DELAY_MIN: Duration = Duration::from_millis(100);
 const DELAY_MAX: Duration = Duration::from_secs(2);
-/// Between the attempts of any two groups, on average, as far as that allows.
+/// The average time between two attempts of any groups on the link, as far as the limits of the delay allow.
 const SPACING: Duration = Duration::from_millis(1);
 
 /// The groups that back off on one link.
@@ -18,8 +18,9 @@ const SPACING: Duration = Duration::from_millis(1);
 pub(super) struct Backoffs(Arc<()>);
 
 impl Backoffs {
-    /// The pauses of one more group. It counts from the second one until they are dropped: after a single failure openraft may keep
-    /// them for as long as it has nothing to send.
+    /// The delays for one more group. The group counts from its second delay until the iterator is dropped. The first
+    /// does not count because, after a single failure, openraft may keep the iterator for as long as it has nothing to
+    /// send.
     pub(super) fn delays(&self) -> impl Iterator<Item = Duration> + use<> {
         let (all, mut counted) = (Arc::downgrade(&self.0), None);
         let later = std::iter::repeat_with(move || {
@@ -41,7 +42,11 @@ mod tests {
         let mut delays = backoffs.delays();
         let mut others: Vec<_> = (1..3_000).map(|_| backoffs.delays()).collect();
         assert!(others.iter_mut().all(|other| other.next() == Some(DELAY_MIN)));
-        assert_eq!((delays.next(), delays.next()), (Some(DELAY_MIN), Some(DELAY_MIN)), "one failure may be chance");
+        assert_eq!(
+            (delays.next(), delays.next()),
+            (Some(DELAY_MIN), Some(DELAY_MIN)),
+            "a single failure does not count"
+        );
         others.iter_mut().for_each(|other| _ = other.next());
         assert_eq!(delays.next(), Some(DELAY_MAX));
         others.truncate(499);

@@ -1,11 +1,11 @@
-//! openraft's network traits over a link: one client per group, peer and purpose.
+//! Implements openraft's network traits on a link, with one client per group, peer and purpose.
 //!
-//! Appends are pipelined: requests go out while earlier ones are unanswered, up to a window in bytes and requests;
-//! answers are yielded in request order. A stream whose oldest request is unanswered for the reply deadline fails:
-//! openraft then backs off, and retention on this leader is not held up by a peer that swallows everything.
+//! Appends are pipelined up to a window of bytes and requests, and responses are yielded in request order. A stream
+//! fails if its oldest request gets no response within the reply timeout. openraft then backs off, and a peer that
+//! never responds does not block retention on this leader.
 //!
-//! What is committed is told with the next entry, and by itself only when none follows for a while, or when somebody reads at
-//! that follower: a word of its own costs both ends as much as an entry.
+//! A new commit index travels with the next entry. It is sent alone only if no entry follows for a while or if the
+//! follower has readers, because a separate request costs both nodes as much as an entry.
 
 use std::{collections::VecDeque, future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -48,8 +48,8 @@ use crate::{
     },
 };
 
-/// A follower hears within this what is committed, though no entry follows.
-/// Whoever comes to read there waits for longer than that, as it is not known here that he has come.
+/// The longest delay before a new commit index is sent without an entry. A new reader at the follower must wait longer
+/// than this, because the leader does not know about that reader yet.
 const COMMIT_UPDATE_DELAY_MAX: Duration = Duration::from_secs(1);
 
 type Request = AppendEntriesRequest<TypeConfig>;
@@ -64,7 +64,7 @@ fn failure(error: &LinkError) -> Failure {
 }
 
 fn unexpected() -> Failure {
-    RPCError::Network(NetworkError::from_string("the peer answered with another kind of frame"))
+    RPCError::Network(NetworkError::from_string("the peer responded with an unexpected kind of frame"))
 }
 
 fn malformed(error: &Malformed) -> Failure {
@@ -75,7 +75,7 @@ fn malformed(error: &Malformed) -> Failure {
 pub(crate) struct NetworkFactory {
     pub(crate) group: GroupId,
     pub(crate) links: Arc<Links>,
-    /// What replicas get that begin here. `None`: any.
+    /// Decides which checkpoints may be sent to new replicas. `None` allows all.
     pub(crate) checkpoints: Option<Arc<Checkpoints>>,
 }
 
@@ -99,11 +99,11 @@ impl RaftNetworkFactory<TypeConfig> for NetworkFactory {
     }
 }
 
-/// One group's way to one peer.
+/// One group's client for one peer.
 pub(crate) struct Network {
     group: GroupId,
     link: Link,
-    /// openraft asks for votes with the client that it has for log entries: they must not wait behind those.
+    /// openraft requests votes through its replication client, but they must not queue behind log entries.
     control: Link,
     checkpoints: Option<Arc<Checkpoints>>,
 }
@@ -163,7 +163,7 @@ impl NetTransferLeader<TypeConfig> for Network {
             to: *request.to_node_id(),
             last: request.last_log_id().map(convert::id_to_wire),
         };
-        // Behind the log entries that the heir needs.
+        // Use the bulk link, so that the request follows the entries that the target needs.
         let response = self.link.call(self.group, Body::TransferLeader(message), option.hard_ttl()).await;
         match response.map_err(|error| failure(&error))? {
             Body::Done(_) => Ok(Ok(())),
@@ -187,7 +187,7 @@ impl NetSnapshot<TypeConfig> for Network {
         };
         if self.checkpoints.as_ref().is_some_and(|own| !own.can_seed_replica(at.index())) {
             let reason =
-                "the checkpoint for the log's start is lost: another replica has to lead until retention is past it";
+                "the checkpoint at the start of the log is lost: another replica must lead until retention passes it";
             return Err(StreamingError::Unreachable(Unreachable::from_string(reason)));
         }
         let row =
@@ -211,7 +211,7 @@ impl NetSnapshot<TypeConfig> for Network {
     }
 }
 
-/// A request on its way to the follower.
+/// A request that awaits the follower's response.
 struct InFlight {
     reply: Reply,
     bytes: usize,
@@ -219,7 +219,7 @@ struct InFlight {
     deadline: Instant,
 }
 
-/// A request that tells what is committed and nothing else, and when it goes at the latest.
+/// A deferred request that carries only a new commit index, and the time by which it must be sent.
 struct CommitUpdate {
     request: Request,
     due: Instant,
@@ -233,14 +233,14 @@ struct AppendStream<S> {
     input: S,
     input_ended: bool,
     in_flight: VecDeque<InFlight>,
-    /// The last entry that went out here.
+    /// The last entry that was sent on this stream.
     sent: Option<LogId>,
-    /// Waits for an entry to go with. None once the input has ended.
+    /// Held back until an entry replaces it or it is due. Always `None` once the input has ended.
     commit_update: Option<CommitUpdate>,
-    /// Somebody may read at the follower: it hears news at once.
+    /// Whether the follower may have readers. If so, commit updates are sent at once.
     has_readers: bool,
-    /// Rings at the latest when something is due, and is set anew only then: for each request it would cost more than the rest of
-    /// what is done for it here.
+    /// Fires no later than the next deadline, and is reset only when necessary. A reset for each request would cost
+    /// more than all other work on that request here.
     timer: Pin<Box<Sleep>>,
     bytes: usize,
     failed: bool,
@@ -252,7 +252,7 @@ impl<S> Drop for AppendStream<S> {
     }
 }
 
-/// The answer to the oldest request. Cancel safe.
+/// Waits for the response to the oldest request. Cancel safe.
 async fn oldest(in_flight: &mut VecDeque<InFlight>) -> Result<Body, LinkError> {
     match in_flight.front_mut() {
         Some(oldest) => oldest.reply.receive().await,
@@ -261,7 +261,8 @@ async fn oldest(in_flight: &mut VecDeque<InFlight>) -> Result<Body, LinkError> {
 }
 
 impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
-    /// The next answer, sending requests meanwhile; `None` when the input has ended and all is answered.
+    /// Sends requests until the next response arrives. Returns `None` when the input has ended and nothing is in
+    /// flight.
     async fn next(&mut self) -> Option<Result<AppendResult, Failure>> {
         if self.failed {
             return None;
@@ -292,7 +293,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
         }
     }
 
-    /// Makes sure that the alarm rings in time; false when nothing will be due.
+    /// Makes sure that the timer fires by the next deadline. Returns false if there is no deadline.
     fn arm_timer(&mut self) -> bool {
         let response = self.in_flight.front().map(|oldest| oldest.deadline);
         let commit_update = self.commit_update.as_ref().map(|commit_update| commit_update.due);
@@ -303,7 +304,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
         true
     }
 
-    /// The alarm has rung, perhaps for what is done by now.
+    /// Handles the timer. The deadline that it was set for may be obsolete.
     async fn on_timer(&mut self) -> Result<(), LinkError> {
         let now = deadline_after(Duration::ZERO);
         if self.in_flight.front().is_some_and(|oldest| oldest.deadline <= now) {
@@ -315,9 +316,9 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
         }
     }
 
-    /// Sends the next request, unless it can wait for the one after it.
+    /// Sends the next request, unless it is a commit update that can be deferred.
     async fn on_request(&mut self, request: Option<Request>) -> Result<(), LinkError> {
-        // Whatever comes later tells at least as much.
+        // Any later request carries a commit index that is at least as high.
         let before = self.commit_update.take();
         let Some(request) = request else {
             self.input_ended = true;
@@ -326,7 +327,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
                 None => Ok(()),
             };
         };
-        // Any other request without entries asks whether the follower has what the leader thinks.
+        // Any other request without entries probes whether the follower's log matches the leader's.
         let is_commit_update = request.entries.is_empty() && self.sent.is_some() && request.prev_log_id == self.sent;
         if !is_commit_update || self.has_readers {
             return self.send(request).await;
@@ -355,7 +356,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
         Ok(())
     }
 
-    /// Whether somebody reads at the follower.
+    /// Records whether the follower has readers.
     fn set_has_readers(&mut self, has_readers: bool) {
         self.has_readers = has_readers;
         if let Some(commit_update) = self.commit_update.as_mut().filter(|_| has_readers) {
@@ -375,7 +376,8 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
         match reply.result {
             Some(append_reply::Result::Matched(matched)) => {
                 let matched = matched.log_id.map(convert::id_from_wire);
-                // A peer that claims more than it was sent is broken: believing it would count as a commit.
+                // A peer that acknowledges more than it was sent is faulty. Trusting it could commit entries that it
+                // lacks.
                 if matched > request.last { Err(unexpected()) } else { Ok(Ok(matched)) }
             }
             Some(append_reply::Result::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(convert::id_from_wire(at)))),

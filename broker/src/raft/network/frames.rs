@@ -1,17 +1,17 @@
-//! Frames on a byte stream between two nodes: how they are written and read. Knows nothing of what they say.
+//! Writes and reads the frames on a connection between two nodes, without interpreting them.
 //!
 //! ```text
-//!   preamble, once, from whoever connected: BUSBAR/2
-//!   then frames, both ways:
+//!   preamble, once, from the connecting node: BUSBAR/2
+//!   then frames, in both directions:
 //!  0               4                8                              8 + header bytes
-//!  | header bytes  | payload bytes  | header: a protobuf `Frame`  | payloads of its entries, one after the other |
-//!  | u32, big end. | u32, big end.  | whose entries are hollow    |                                              |
+//!  | header bytes  | payload bytes  | header: a protobuf `Frame`  | the payloads of its entries, in order |
+//!  | u32, big end. | u32, big end.  | without entry payloads      |                                       |
 //! ```
-//! Payloads stand outside of the message so that they are copied by nobody but the kernel: the sender hands the stored
-//! bytes to the socket as they are, the receiver reads them into the allocation that the log will keep.
+//! Payloads are outside the protobuf message so that only the kernel copies them. The sender passes the stored bytes to
+//! the socket, and the receiver reads them into the allocation that the log will keep.
 //!
-//! Invariants: nothing is allocated for a declared length that was not checked; a frame whose lengths and entries do not
-//! agree is an error, and nothing behind it is read.
+//! Invariants: a declared length is checked before anything is allocated for it. A frame whose lengths do not match its
+//! entries is an error, and nothing after it is read.
 
 use std::{collections::VecDeque, io, io::IoSlice};
 
@@ -25,28 +25,28 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 
 use crate::util::{channel::Receiver, coalesce::WriteCoalescer};
 
-/// What a connection for frames begins with; anything else on a peer port is gRPC.
+/// The first bytes of a connection that carries frames. Any other connection on the peer port is gRPC.
 pub(crate) const PREAMBLE: &[u8; 8] = b"BUSBAR/2";
-/// A frame of a stranger: all it may say is hello.
+/// The frame size limit before the handshake, when only a hello is allowed.
 pub(crate) const HELLO_BYTES_MAX: usize = 4 << 10;
-/// Header, and payloads, of a frame of a peer that has said hello.
+/// The limit of the header, and of the payloads, of a frame after the handshake.
 pub(crate) const FRAME_BYTES_MAX: usize = limits::MESSAGE_BYTES_MAX;
 
 const LENGTHS: usize = 8;
-/// What is read at once where no payload is expected.
+/// The read size when no payload is expected.
 const READ_BYTES: usize = 16 << 10;
-/// Shorter payloads are copied behind their header: an entry of its own in the list of pieces costs more.
+/// Payloads up to this size are copied after their header, which is cheaper than a separate chunk.
 const INLINE_BYTES: usize = 2 << 10;
-/// Frames that wait are gathered up to so many bytes before they are written.
+/// Queued frames are batched up to this many bytes per write.
 const GATHER_BYTES: usize = 256 << 10;
 
 const _: () = assert!(limits::ENTRY_BYTES_MAX <= FRAME_BYTES_MAX && HELLO_BYTES_MAX < FRAME_BYTES_MAX);
 
-/// Frames on their way into a socket: headers gathered in few buffers, long payloads by reference.
+/// Frames that wait to be written. Headers share a few buffers, and long payloads are held by reference.
 #[derive(Debug, Default)]
 pub(crate) struct Outgoing {
     chunks: VecDeque<Bytes>,
-    /// The last piece, still growing.
+    /// The last chunk, which can still grow.
     open: BytesMut,
     bytes: usize,
 }
@@ -61,7 +61,7 @@ impl Outgoing {
         self.open.reserve(LENGTHS + header_bytes);
         self.open.put_u32(u32::try_from(header_bytes).unwrap_or(u32::MAX));
         self.open.put_u32(u32::try_from(payload_bytes).unwrap_or(u32::MAX));
-        frame.encode(&mut self.open).expect("a buffer that grows has room");
+        frame.encode(&mut self.open).expect("a growable buffer has space");
         self.bytes += LENGTHS + header_bytes + payload_bytes;
         for payload in payloads {
             if payload.len() <= INLINE_BYTES {
@@ -79,14 +79,15 @@ impl Outgoing {
         }
     }
 
-    /// Writes all of it.
+    /// Writes all frames.
     async fn write_to(&mut self, socket: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         self.close();
         socket.write_all_buf(self).await
     }
 }
 
-/// What is left to write. Only closed pieces count: see [`Outgoing::write_to`].
+/// The bytes that remain to be written. Only closed chunks are exposed, so [`Outgoing::write_to`] closes the last one
+/// first.
 impl Buf for Outgoing {
     fn remaining(&self) -> usize {
         self.bytes
@@ -124,13 +125,13 @@ fn take_payloads(frame: &mut Frame) -> Vec<Bytes> {
     append.entries.iter_mut().map(take).collect()
 }
 
-/// Gives a frame's entries their payloads back.
+/// Puts the payloads back into a frame's entries.
 fn restore_payloads(frame: &mut Frame, mut payloads: Bytes) -> io::Result<()> {
     if let Some(Body::Append(append)) = &mut frame.body {
         for entry in &mut append.entries {
             let bytes = entry.payload_bytes as usize;
             if bytes > payloads.len() || !entry.payload.is_empty() {
-                return Err(invalid_data("an entry's payload is not where it should be"));
+                return Err(invalid_data("an entry's payload does not match the frame's lengths"));
             }
             entry.payload = payloads.split_to(bytes);
         }
@@ -149,8 +150,8 @@ pub async fn write_frame(socket: &mut (impl AsyncWrite + Unpin), frame: Frame) -
     outgoing.write_to(socket).await
 }
 
-/// Writes what is queued until the queue ends; whatever waits together goes together. Not cancel safe: a frame may have
-/// been written in part.
+/// Writes queued frames until the queue closes, and batches the frames that are queued together. Not cancel safe: a
+/// frame may be partly written.
 pub(crate) async fn write_queued(
     queue: &mut Receiver<Frame>,
     socket: &mut (impl AsyncWrite + Unpin),
@@ -177,39 +178,40 @@ pub struct Incoming<R> {
 }
 
 impl<R: AsyncRead + Unpin> Incoming<R> {
-    /// From a socket whose other end has not said who it is.
+    /// Reads from a socket whose peer has not completed the handshake.
     pub fn untrusted(socket: R) -> Self {
         Self { socket, buffer: BytesMut::new(), frame_bytes_max: HELLO_BYTES_MAX }
     }
 
-    /// It has: whatever a node may send is taken from now on.
+    /// Raises the frame size limit after the handshake.
     pub fn trust(&mut self) {
         self.frame_bytes_max = FRAME_BYTES_MAX;
     }
 
-    /// The next frame; `None` when the other end has closed after a whole one. Not cancel safe.
+    /// Reads the next frame. Returns `None` if the peer closed the connection at a frame boundary. Not cancel safe.
     ///
     /// # Errors
-    /// The socket's, and `InvalidData` for bytes that are no frame.
+    /// The socket's errors, and `InvalidData` for bytes that are not a valid frame.
     pub async fn next(&mut self) -> io::Result<Option<Frame>> {
         if !self.buffered(LENGTHS).await? {
             return if self.buffer.is_empty() { Ok(None) } else { Err(io::ErrorKind::UnexpectedEof.into()) };
         }
         let (header_bytes, payload_bytes) = (self.buffer.get_u32() as usize, self.buffer.get_u32() as usize);
         if header_bytes > self.frame_bytes_max || payload_bytes > self.frame_bytes_max {
-            return Err(invalid_data("a frame longer than any node sends"));
+            return Err(invalid_data("a frame exceeds the size limit"));
         }
         if !self.buffered(header_bytes).await? {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        let mut frame = Frame::decode(&self.buffer[..header_bytes]).map_err(|_| invalid_data("no frame"))?;
+        let mut frame = Frame::decode(&self.buffer[..header_bytes])
+            .map_err(|_| invalid_data("a frame's header can't be decoded"))?;
         self.buffer.advance(header_bytes);
         let payloads = self.payload(payload_bytes).await?;
         restore_payloads(&mut frame, payloads)?;
         Ok(Some(frame))
     }
 
-    /// Reads until so much is in the buffer; false when the other end has closed before.
+    /// Reads until the buffer holds `bytes`. Returns false if the peer closes the connection first.
     async fn buffered(&mut self, bytes: usize) -> io::Result<bool> {
         while self.buffer.len() < bytes {
             let missing = bytes - self.buffer.len();
@@ -221,7 +223,8 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
         Ok(true)
     }
 
-    /// The next bytes in an allocation of their own: the log may keep them for long, and nothing else with them.
+    /// Reads `bytes` into a separate allocation. The log may keep it for a long time, and must not keep other data
+    /// alive with it.
     async fn payload(&mut self, bytes: usize) -> io::Result<Bytes> {
         if bytes == 0 {
             return Ok(Bytes::new());
@@ -262,13 +265,13 @@ mod tests {
         Frame { sequence, body: Some(Body::Beat(Beat {})), ..Frame::default() }
     }
 
-    /// What is read from these bytes, through a pipe of so many at a time.
+    /// Reads frames from `bytes` through a pipe that holds `pipe` bytes at a time.
     fn read(bytes: Vec<u8>, pipe: usize) -> Vec<Result<Frame, io::ErrorKind>> {
         let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
         runtime.block_on(async {
             let (mut near, far) = tokio::io::duplex(pipe);
             let write = async move {
-                // Fails when the reader has seen enough.
+                // This fails if the reader stops early.
                 let _ = near.write_all(&bytes).await;
             };
             let read = async {
@@ -300,11 +303,11 @@ mod tests {
         runtime.block_on(async {
             let (sender, mut queue) = channel(frames.len().max(1));
             for frame in frames {
-                sender.send(frame).await.expect("a place");
+                sender.send(frame).await.expect("the queue has space");
             }
             drop(sender);
             let mut bytes = Vec::new();
-            write_queued(&mut queue, &mut bytes).await.expect("memory takes all");
+            write_queued(&mut queue, &mut bytes).await.expect("a write to memory succeeds");
             bytes
         })
     }
@@ -341,7 +344,7 @@ mod tests {
         let too_long = FRAME_BYTES_MAX as u32 + 1;
         assert_eq!(read(lengths(too_long, 0), 64), invalid);
         assert_eq!(read(lengths(0, too_long), 64), invalid);
-        // A payload that belongs to nobody, and an entry whose payload is missing.
+        // A payload without an entry, and an entry whose payload is missing.
         assert_eq!(read([lengths(0, 3), vec![1, 2, 3]].concat(), 64), invalid);
         let mut stripped = append(&[vec![1; 10]]);
         take_payloads(&mut stripped);

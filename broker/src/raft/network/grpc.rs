@@ -1,4 +1,4 @@
-//! The few calls between nodes that go by gRPC, handed to whoever handles them.
+//! The gRPC service for the infrequent calls between nodes. It checks the caller and delegates to [`PeerHooks`].
 
 use std::sync::Arc;
 
@@ -22,7 +22,7 @@ pub struct PeerService<H> {
 }
 
 impl<H: PeerHooks> PeerService<H> {
-    /// As a tonic service with its message limits set.
+    /// Creates the tonic service with its message size limits.
     pub fn new(server: PeerServer<H>) -> GrpcServer<Self> {
         let hooks = server.hooks().clone();
         GrpcServer::new(Self { server, hooks })
@@ -30,9 +30,9 @@ impl<H: PeerHooks> PeerService<H> {
             .max_encoding_message_size(limits::MESSAGE_BYTES_MAX)
     }
 
-    /// Whoever asks must be a node of this cluster.
+    /// Checks that the caller is a node of this cluster.
     fn check(&self, hello: Option<&Hello>) -> Result<(), Status> {
-        let hello = hello.ok_or_else(|| Status::invalid_argument("who asks?"))?;
+        let hello = hello.ok_or_else(|| Status::invalid_argument("the request has no hello"))?;
         self.server.check_hello(hello).map(drop).map_err(|failed| Status::permission_denied(failed.message))
     }
 }

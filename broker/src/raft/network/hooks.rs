@@ -10,24 +10,24 @@ use busbar_proto::{
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
-/// What peers ask of the node beyond raft.
+/// Handles the peer messages that are not part of Raft.
 pub trait PeerHooks: Send + Sync + 'static {
     /// A node reports which groups it leads.
     fn leaders(&self, node: NodeId, report: Leaders);
-    /// A node tells what its replica of a compacted partition still holds.
+    /// A node reports the compaction progress of its replica of a partition.
     fn cleaned(&self, node: NodeId, group: GroupId, report: Cleaned);
     /// A node forwards a catalog command.
     fn forward(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>>;
-    /// Whether a node was removed from the cluster for good, as far as is known here.
+    /// Whether this node knows that `node` was permanently removed from the cluster.
     fn is_removed(&self, node: NodeId) -> bool;
-    /// Whether the disk has room for records that other replicas have taken.
+    /// Whether the disk has free space for records that a leader replicates to this node.
     fn has_room(&self) -> bool;
     /// A new node wants to join.
     fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinResponse, Refusal>>;
-    /// A group's state as of an entry, or a later one.
+    /// Returns a group's state at the given entry or a later one.
     fn checkpoint(&self, group: GroupId, at: LogIndex) -> BoxFuture<'static, Result<Option<Checkpoint>, Refusal>>;
-    /// Copies of log entries that are damaged on the peer; it belongs to this cluster.
+    /// Returns copies of log entries that are damaged on a peer. The peer is known to belong to this cluster.
     fn entries(&self, request: FetchEntriesRequest) -> BoxFuture<'static, FetchEntriesResponse>;
-    /// A leader of this cluster has this node drop its replica of an earlier membership.
+    /// Drops this node's replica of an earlier membership, at the request of a leader in this cluster.
     fn drop_stale_replica(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>>;
 }

@@ -10,27 +10,27 @@ use tokio::sync::watch;
 use super::protocol::{DATA_LOST, NODE_REMOVED, PROTOCOL};
 use crate::raft::failover::liveness::Boot;
 
-/// Who we are to the peers.
+/// The identity that this node presents to its peers.
 #[derive(Debug)]
 pub struct Identity {
     /// The cluster's name.
     pub cluster: String,
-    /// Told apart from other clusters of the same name; empty while unknown.
+    /// Distinguishes clusters of the same name. Empty while unknown.
     pub incarnation: RwLock<String>,
     /// This node; 0 until it has joined.
     pub node: NodeId,
-    /// This run of the process.
+    /// The boot id of this process.
     pub boot: Boot,
-    /// What a peer said when it refused us for good: this node was removed, or has lost its data.
+    /// The message of a peer that refused this node permanently, because it was removed or has lost its data.
     pub(super) removal_reason: watch::Sender<Option<String>>,
     /// The nodes that the catalog knows.
     registered: RwLock<BTreeSet<NodeId>>,
-    /// Whether the incarnation is written into the data folder.
+    /// Whether the incarnation is stored in the data directory.
     persisted: watch::Sender<bool>,
 }
 
 impl Identity {
-    /// A member as far as it knows.
+    /// Creates an identity with a new boot id.
     pub fn new(cluster: String, incarnation: String, node: NodeId) -> Self {
         let persisted = watch::Sender::new(!incarnation.is_empty());
         let incarnation = RwLock::new(incarnation);
@@ -51,27 +51,27 @@ impl Identity {
         wire::Hello { cluster, incarnation, node: self.node.get(), protocol: PROTOCOL, boot: self.boot.get() }
     }
 
-    /// Notes the nodes that the catalog knows.
+    /// Records the nodes that the catalog knows.
     pub fn set_registered(&self, nodes: BTreeSet<NodeId>) {
         *self.registered.write() = nodes;
     }
 
-    /// The data folder holds the incarnation from now on.
+    /// Records that the incarnation is stored in the data directory.
     pub fn set_persisted(&self, incarnation: String) {
         *self.incarnation.write() = incarnation;
         self.persisted.send_replace(true);
     }
 
-    /// Waits until the data folder holds the incarnation. A node may be registered only then: one that
-    /// is, and does not know its cluster any more, has lost its data.
+    /// Waits until the incarnation is stored in the data directory. A node may register only after that, because a
+    /// registered node without an incarnation counts as having lost its data.
     pub async fn remembered(&self) {
-        // The sender lives as long as we do: this can't fail.
+        // This can't fail, because `self` owns the sender.
         let _ = self.persisted.subscribe().wait_for(|done| *done).await;
     }
 
-    /// Whether a node that says hello has lost its data folder. It was registered, which it is only after its folder
-    /// has learned the cluster's incarnation, and now it does not know that. What it had voted for and acknowledged
-    /// is forgotten: it must not take part under its old id.
+    /// Refuses the hello of a node that has lost its data directory: it is registered but does not know the cluster's
+    /// incarnation, which it stored before it registered. It has forgotten its votes and acknowledgements, so it must
+    /// not take part under its old id.
     pub(crate) fn check_data_loss(&self, hello: &wire::Hello) -> Result<(), wire::Failed> {
         let node = NodeId::new(hello.node);
         let is_known = !self.incarnation.read().is_empty() && self.registered.read().contains(&node);
@@ -79,15 +79,16 @@ impl Identity {
             return Ok(());
         }
         let message = format!(
-            "node {node} is known to this cluster, but its data folder is a new one: what it had acknowledged is lost. \
-             Drain and remove node {node}, then let it join as a new node (cluster.join) with an empty data folder"
+            "node {node} is known to this cluster, but its data folder is a new one: the entries that it acknowledged are lost. \
+             Drain and remove node {node}, then let it join as a new node (cluster.join) with an empty data directory"
         );
         Err(wire::Failed { reason: DATA_LOST.to_owned(), message })
     }
 
-    /// Whether a peer's refusal is for good: this node was removed, or has lost its data. A node that is new says hello
-    /// before it knows its cluster, and is registered as soon as it does: a peer that is slow to read that hello takes it for
-    /// one that has forgotten. It will not say so again.
+    /// Whether a peer's refusal is permanent, because this node was removed or has lost its data.
+    ///
+    /// A new node sends its hello before it knows the incarnation, and registers as soon as it does. A peer that reads
+    /// that hello late reports lost data. This refusal is not permanent, because the next hello has the incarnation.
     pub(crate) fn is_permanent_refusal(&self, refusal: &wire::Failed) -> bool {
         match refusal.reason.as_str() {
             NODE_REMOVED => true,
@@ -96,7 +97,7 @@ impl Identity {
         }
     }
 
-    /// Follows whether a peer has refused this node for good; the text is for the operator.
+    /// Watches for a permanent refusal by a peer. The message is meant for the operator.
     pub fn removal_reason(&self) -> watch::Receiver<Option<String>> {
         self.removal_reason.subscribe()
     }

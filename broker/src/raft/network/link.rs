@@ -1,11 +1,12 @@
-//! One outgoing link: a task that keeps a connection to one peer and pairs replies with requests.
+//! One outgoing link: a task that maintains a connection to one peer and matches replies to requests.
 //!
-//! A connection on which nothing is heard is asked for a word, and given up when none comes: a peer can be gone without
-//! its end ever being closed.
+//! An idle connection is pinged, and closed if no reply arrives, because a peer can disappear without closing its
+//! socket.
 //!
-//! Invariants: a link is up only to the peer itself, whoever else answers at its address; every accepted request is
-//! answered exactly once: by its reply, or by an error when the link breaks, its deadline passes or the node stops. A
-//! broken link fails all of its pending requests at once; openraft retries.
+//! Invariants:
+//! * A link is up only if the node at the peer's address is that peer.
+//! * Every accepted request completes exactly once: with its reply, or with an error when the link breaks, the request
+//!   times out or the node stops. A broken link fails all pending requests at once, and openraft retries.
 
 use std::{
     collections::HashMap,
@@ -44,9 +45,9 @@ const QUEUE_FRAMES: usize = 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(1000);
-/// A peer that was silent for so long is asked for a word.
+/// A peer that is silent for this long is pinged.
 const PING_AFTER: Duration = Duration::from_secs(1);
-/// One that was silent for so long is gone.
+/// The connection is closed when the peer is silent for this long.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(4);
 
 /// Which of the two connections to a peer.
@@ -61,14 +62,14 @@ pub(crate) enum Lane {
 /// Why a request got no reply.
 #[derive(Clone, Debug, thiserror::Error)]
 pub(crate) enum LinkError {
-    /// No connection now; back off.
+    /// The link is not connected. The caller should back off.
     #[error("node {peer} can't be reached")]
     Down { peer: NodeId },
-    /// The connection broke while the request was under way.
+    /// The connection broke while the request was in flight.
     #[error("the link to node {peer} broke")]
     Broken { peer: NodeId },
-    /// No answer in time.
-    #[error("node {peer} did not answer within {after:?}")]
+    /// No reply arrived in time.
+    #[error("node {peer} did not respond within {after:?}")]
     TimedOut { peer: NodeId, after: Duration },
     /// The peer refused.
     #[error("node {peer} refused: {message}")]
@@ -92,16 +93,16 @@ struct Inner {
     pending: Pending,
     sequence: AtomicU64,
     up: AtomicBool,
-    /// Ends the pause between two attempts to connect.
+    /// Interrupts the backoff between two connection attempts.
     redial: Notify,
-    /// Which other node has answered at the peer's address; 0 = none.
+    /// The id of the other node that was last found at the peer's address, or 0.
     unexpected_node: AtomicU64,
-    /// Append streams that are over, and the peer has not been told: at most those that were opened on this connection.
+    /// Closed append streams that the peer has not been notified of. Bounded by the streams opened on this connection.
     closed_streams: Mutex<Vec<(GroupId, u64)>>,
     backoffs: Backoffs,
 }
 
-/// An open connection, the peer's hello taken.
+/// A connection on which the handshake is complete.
 struct Connection {
     replies: Incoming<ReadHalf<Stream>>,
     requests: WriteHalf<Stream>,
@@ -117,7 +118,7 @@ impl fmt::Debug for Link {
     }
 }
 
-/// A request on its way; dropping it forgets the reply.
+/// The pending reply to a request. Dropping it discards the reply.
 pub(crate) struct Reply {
     link: Link,
     sequence: u64,
@@ -147,7 +148,7 @@ impl Link {
         self.0.up.load(Ordering::Acquire)
     }
 
-    /// The pause that it is in, or else the next one, is left out.
+    /// Skips the current backoff delay, or the next one if the link is not waiting.
     pub(super) fn redial(&self) {
         self.0.redial.notify_one();
     }
@@ -204,8 +205,8 @@ impl Link {
         }
     }
 
-    /// Tells the peer that an append stream is over: at once, or when there is a place for that. Until then the peer keeps
-    /// all that belongs to the stream.
+    /// Notifies the peer that an append stream is closed, now or once the queue has space. Until then the peer keeps
+    /// the stream's resources.
     pub(crate) fn close_stream(&self, group: GroupId, stream: u64) {
         if self.is_up() {
             self.0.closed_streams.lock().push((group, stream));
@@ -213,7 +214,7 @@ impl Link {
         }
     }
 
-    /// Tells the peer of the append streams that are over, as far as there are places.
+    /// Queues the close frames of closed append streams, as far as the queue has space.
     pub(crate) fn flush_closed_streams(&self) {
         let mut closed_streams = self.0.closed_streams.lock();
         while let Some((group, stream)) = closed_streams.pop() {
@@ -250,7 +251,7 @@ impl Link {
                     tracing::debug!(peer = %self.peer(), lane = ?self.0.options.lane, %reason, "peer link can't connect");
                 }
             }
-            // Whatever was queued for the broken stream is stale: its requests fail, openraft sends anew.
+            // Frames queued for the broken connection are stale. Their requests fail, and openraft sends them again.
             while frames.try_recv().is_ok() {}
             self.0.pending.lock().clear();
             self.0.closed_streams.lock().clear();
@@ -265,14 +266,14 @@ impl Link {
         let address = addresses.get(*peer).ok_or_else(|| format!("no address of node {peer} is known"))?;
         let outcome = tokio::time::timeout(CONNECT_TIMEOUT, handshake(&**net, identity, &address)).await;
         let (connection, response) =
-            outcome.map_err(|_| "no answer to hello".to_owned())?.map_err(|error| error.to_string())?;
+            outcome.map_err(|_| "no response to the hello".to_owned())?.map_err(|error| error.to_string())?;
         match response {
-            // A lost node's address may be a new one's by now. What that one has must not count for both of them.
+            // A new node may have taken a failed node's address. Its acknowledgements must not count for both.
             Some(Frame { body: Some(Body::Hello(theirs)), .. }) if theirs.node != peer.get() => {
                 if self.0.unexpected_node.swap(theirs.node, Ordering::Relaxed) != theirs.node {
-                    tracing::warn!(%peer, %address, found = theirs.node, "another node answers at a peer's address");
+                    tracing::warn!(%peer, %address, found = theirs.node, "another node listens at a peer's address");
                 }
-                Err(format!("node {} answers at {address}", theirs.node))
+                Err(format!("node {} listens at {address}", theirs.node))
             }
             Some(Frame { body: Some(Body::Hello(theirs)), .. }) => match identity.check_data_loss(&theirs) {
                 Ok(()) => Ok(connection),
@@ -288,11 +289,11 @@ impl Link {
                 }
                 Err(failed.message)
             }
-            _ => Err("the peer did not say hello".to_owned()),
+            _ => Err("the peer did not send a hello".to_owned()),
         }
     }
 
-    /// Moves frames both ways until the connection breaks; says why it did.
+    /// Sends and receives frames until the connection breaks, and returns the reason.
     async fn exchange_frames(&self, frames: &mut Receiver<Frame>, connection: Connection) -> String {
         let Connection { mut replies, mut requests } = connection;
         let received = AtomicBool::new(true);
@@ -312,7 +313,7 @@ impl Link {
                         }
                     }
                     Ok(Some(_)) => return "an empty frame".to_owned(),
-                    Ok(None) => return "the peer closed it".to_owned(),
+                    Ok(None) => return "the peer closed the connection".to_owned(),
                     Err(error) => return error.to_string(),
                 }
             }
@@ -320,11 +321,11 @@ impl Link {
         tokio::select! {
             reason = send => reason,
             reason = receive => reason,
-            () = self.keep_alive(&received) => format!("nothing was heard for {IDLE_TIMEOUT:?}"),
+            () = self.keep_alive(&received) => format!("nothing was received for {IDLE_TIMEOUT:?}"),
         }
     }
 
-    /// Ends once the peer has been silent for too long, though it was asked.
+    /// Pings a silent peer, and returns once it has been silent for too long.
     async fn keep_alive(&self, received: &AtomicBool) {
         let mut idle = Duration::ZERO;
         while idle < IDLE_TIMEOUT {
@@ -335,13 +336,13 @@ impl Link {
             }
             idle += PING_AFTER;
             let sequence = self.next_number();
-            // No place means that much else is on its way.
+            // A full queue needs no ping, because many other frames are in flight.
             drop(self.0.queue.try_send(Frame { sequence, body: Some(Body::Beat(Beat {})), ..Frame::default() }));
         }
     }
 }
 
-/// Connects and says hello; the answer is not looked at.
+/// Connects, sends this node's hello, and returns the peer's first frame unchecked.
 async fn handshake(net: &dyn Net, identity: &Identity, address: &str) -> io::Result<(Connection, Option<Frame>)> {
     let (read, mut requests) = tokio::io::split(net.dial(address).await?);
     let hello = identity.hello();

@@ -30,7 +30,7 @@ pub struct Links {
 }
 
 impl Links {
-    /// No link yet. `reply_timeout` bounds how long a request may stay unanswered.
+    /// Creates an empty set. `reply_timeout` limits how long a request waits for its reply.
     pub fn new(
         identity: Arc<Identity>,
         addresses: Arc<AddressBook>,
@@ -55,7 +55,7 @@ impl Links {
         open.entry((peer, lane)).or_insert_with(|| Link::start(options(), &self.tasks)).clone()
     }
 
-    /// Tells all peers that this node lives, for as long as it does. A task of its own: nothing else may hold it up.
+    /// Sends node heartbeats to all peers until the node stops. Runs as a separate task, so that nothing delays it.
     pub async fn send_heartbeats(self: Arc<Self>, interval: Duration) {
         let mut ticker = tokio::time::interval(interval);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
@@ -74,13 +74,13 @@ impl Links {
         }
     }
 
-    /// A new process of `peer` has said hello. Links to it connect at once: their pauses have grown longer than it waits for a
-    /// beat, so it would take this node for lost, and could not be asked for its vote.
+    /// Reconnects at once to a new process of `peer`. The links' backoff may have grown beyond the peer's heartbeat
+    /// timeout. The peer would then suspect this node, and this node could not request its vote.
     pub(crate) fn redial(&self, peer: NodeId) {
         self.open.lock().values().filter(|link| link.peer() == peer).for_each(Link::redial);
     }
 
-    /// Those to whom there are links.
+    /// The peers to which this node has links.
     pub(crate) fn peers(&self) -> BTreeSet<NodeId> {
         self.open.lock().keys().map(|(node, _)| *node).collect()
     }

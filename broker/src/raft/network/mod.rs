@@ -1,10 +1,11 @@
-//! Peer links: how raft groups talk. Per peer two long-lived connections, the *bulk* lane for log entries and checkpoints
-//! and the *control* lane for votes and heartbeats, so that a full pipe never delays an election. All groups are
-//! multiplexed on them. What is rare (joining, forwarding, a lost checkpoint) goes by gRPC, on the same port.
+//! The transport between the replicas of Raft groups. A node has two long-lived connections to each peer: the *bulk*
+//! lane for log entries and checkpoints, and the *control* lane for votes and heartbeats. So a full connection never
+//! delays an election. All groups are multiplexed on these links. Infrequent calls (joining, forwarding, fetching a
+//! lost checkpoint) use gRPC on the same port.
 //!
-//! Hazards handled here: openraft puts no deadline on an append stream, and one black-holed follower would block the
-//! leader's retention for ever: [`client`] fails a stream whose oldest request stays unanswered too long. Its default
-//! pre-vote grants everything: ours asks the peer.
+//! [`client`] works around two properties of openraft. It sets no deadline on an append stream, so one black-holed
+//! follower would block the leader's retention forever: the client fails a stream whose oldest request times out. And
+//! its default pre-vote is always granted: the client asks the peer.
 
 mod address_book;
 pub(crate) mod append_stream;

@@ -1,5 +1,5 @@
-//! Unary calls between nodes, few and rare: forwarding a catalog command to its leader, joining, gathering replica
-//! states for `describe`. Each has a deadline; connections are made on demand and kept by the channel cache.
+//! The client for the infrequent unary calls between nodes, such as forwarding a catalog command, joining, and
+//! collecting replica states for `describe`. Each call has a deadline. Connections are opened on demand and cached.
 
 use std::{
     collections::BTreeMap,
@@ -40,15 +40,15 @@ const CALL_TIMEOUT: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 pub struct RpcClient {
     net: Arc<dyn Net>,
-    /// Who this node is; it joins before it knows.
+    /// This node's identity. It is not known yet when the node joins.
     identity: OnceLock<Arc<Identity>>,
     channels: Mutex<BTreeMap<String, Channel>>,
 }
 
 fn refusal(address: &str, status: &Status) -> Refusal {
     Refusal::from_status(status).unwrap_or_else(|| {
-        let message = format!("the node at {address} did not answer: {}", status.message());
-        // One that was reached may have done it: then only the answer is lost.
+        let message = format!("the node at {address} did not respond: {}", status.message());
+        // A node that was reached may have executed the request, with only the response lost.
         let reason = if was_reached(status) { Reason::OutcomeUnknown } else { Reason::NoLeader };
         Refusal::new(reason, message).retry_after(Duration::from_millis(100))
     })
@@ -78,14 +78,14 @@ pub(crate) fn connector(
 }
 
 impl RpcClient {
-    /// No connection yet.
+    /// Creates a client without connections.
     pub fn new(net: Arc<dyn Net>) -> Self {
         Self { net, identity: OnceLock::new(), channels: Mutex::default() }
     }
 
-    /// From now on peers are told who asks.
+    /// Sets the identity that later calls send to the peers.
     pub fn introduce(&self, identity: Arc<Identity>) {
-        // Set once, by the node's start.
+        // It is set once, when the node starts.
         drop(self.identity.set(identity));
     }
 
@@ -98,7 +98,9 @@ impl RpcClient {
             return Ok(channel.clone());
         }
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
-            .map_err(|error| Refusal::new(Reason::InvalidArgument, format!("{address:?} is no host:port: {error}")))?
+            .map_err(|error| {
+                Refusal::new(Reason::InvalidArgument, format!("{address:?} is not a host:port address: {error}"))
+            })?
             .connect_timeout(CONNECT_TIMEOUT)
             .timeout(CALL_TIMEOUT);
         let channel = endpoint.connect_with_connector_lazy(connector(&self.net, address));
@@ -106,20 +108,22 @@ impl RpcClient {
         Ok(channel)
     }
 
-    /// Hands a catalog command to the node at `peer_address`, which must lead the catalog; its encoded outcome.
+    /// Forwards a catalog command to the node at `peer_address`, which must lead the catalog. Returns the encoded
+    /// outcome.
     pub async fn forward(&self, peer_address: &str, command: Bytes) -> Result<Bytes, Refusal> {
         let mut client = PeerClient::new(self.channel(peer_address)?);
         let response = client.forward_command(ForwardCommandRequest { command, hello: self.hello() }).await;
         response.map(|done| done.into_inner().outcome).map_err(|status| refusal(peer_address, &status))
     }
 
-    /// Asks the node at `peer_address` to take this node into the cluster.
+    /// Asks the node at `peer_address` to add this node to the cluster.
     pub async fn join(&self, peer_address: &str, request: JoinRequest) -> Result<JoinResponse, Refusal> {
         let mut client = PeerClient::new(self.channel(peer_address)?);
         client.join(request).await.map(tonic::Response::into_inner).map_err(|status| refusal(peer_address, &status))
     }
 
-    /// What the node at `peer_address` has of the state of a group, as of entry `from` or the first one after it that it can tell.
+    /// Fetches a group's state from the node at `peer_address`, at entry `from` or the earliest later entry that it can
+    /// provide.
     pub async fn fetch_checkpoint(
         &self,
         peer_address: &str,
@@ -133,7 +137,7 @@ impl RpcClient {
         response.map(|done| done.into_inner().checkpoint).map_err(|status| refusal(peer_address, &status))
     }
 
-    /// What the node at `peer_address` has of log entries that are damaged here.
+    /// Fetches copies of log entries that are damaged here from the node at `peer_address`.
     pub async fn fetch_entries(
         &self,
         peer_address: &str,
@@ -145,13 +149,13 @@ impl RpcClient {
         response.map(tonic::Response::into_inner).map_err(|status| refusal(peer_address, &status))
     }
 
-    /// Has the node at `peer_address` drop its replica of an earlier membership.
+    /// Asks the node at `peer_address` to drop its replica of an earlier membership.
     pub async fn drop_stale_replica(&self, peer_address: &str, request: DropFormerRequest) -> Result<(), Refusal> {
         let mut client = PeerClient::new(self.channel(peer_address)?);
         client.drop_former(request).await.map(drop).map_err(|status| refusal(peer_address, &status))
     }
 
-    /// The replicas on the node whose client address this is.
+    /// Describes the replicas on the node at this client address.
     pub async fn describe_replicas(
         &self,
         address: &str,
@@ -166,7 +170,7 @@ impl RpcClient {
         match response {
             Ok(Ok(response)) => Ok(response.into_inner()),
             Ok(Err(status)) => Err(refusal(address, &status)),
-            Err(_) => Err(Refusal::new(Reason::NoLeader, format!("the node at {address} did not answer in time"))),
+            Err(_) => Err(Refusal::new(Reason::NoLeader, format!("the node at {address} did not respond in time"))),
         }
     }
 
@@ -177,18 +181,18 @@ impl RpcClient {
             .max_encoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX))
     }
 
-    /// The consumer groups of the shards that the node at this client address leads.
+    /// Lists the consumer groups of the shards that the node at this client address leads.
     pub async fn list_groups(&self, address: &str, limit: Duration) -> Result<ListGroupsResponse, Refusal> {
         let mut request = tonic::Request::new(ListGroupsRequest { direct: true });
         request.set_timeout(limit);
         let mut client = self.groups(address)?;
         match tokio::time::timeout(limit, client.list_groups(request)).await {
             Ok(response) => response.map(tonic::Response::into_inner).map_err(|status| refusal(address, &status)),
-            Err(_) => Err(Refusal::new(Reason::NoLeader, format!("the node at {address} did not answer in time"))),
+            Err(_) => Err(Refusal::new(Reason::NoLeader, format!("the node at {address} did not respond in time"))),
         }
     }
 
-    /// A consumer group, from the node at this client address, which must lead its shard.
+    /// Describes a consumer group. The node at this client address must lead its shard.
     pub async fn describe_group(&self, address: &str, group: String) -> Result<DescribeGroupResponse, Refusal> {
         let response = self.groups(address)?.describe_group(DescribeGroupRequest { group, direct: true }).await;
         response.map(tonic::Response::into_inner).map_err(|status| refusal(address, &status))
@@ -211,8 +215,8 @@ impl RpcClient {
 mod tests {
     use super::*;
 
-    /// A command of the catalog that was carried out, by a leader that was killed before it could say so, would be told as
-    /// certainly undone.
+    /// Otherwise a catalog command would be reported as certainly not applied, although the leader applied it and was
+    /// killed before it responded.
     #[test]
     fn the_outcome_is_unknown_if_the_node_was_reached() {
         let interrupted = Status::from_error("connection reset".into());

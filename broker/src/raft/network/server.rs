@@ -1,9 +1,9 @@
-//! The receiving end of peer links: hands frames to the groups and their answers back.
+//! The receiving end of peer links. Dispatches frames to the groups and sends their responses back.
 //!
-//! Frames of one append stream are handled in order by one task; streams, groups and lanes do not wait for each
-//! other. The reader never blocks on a group: a stream's queue holds as many requests as the sender's window, and a
-//! peer that overruns it is cut off. So is one that says nothing any more: a machine that loses power closes no connection,
-//! and all that belongs to its streams would be kept for good.
+//! One task handles the frames of an append stream in order. Streams, groups and lanes do not wait for each other. The
+//! reader never blocks on a group: a stream's queue holds the sender's whole window, and a peer that overruns it is
+//! disconnected. So is an idle peer, because a machine that loses power closes no connection, and the resources of its
+//! streams would never be freed.
 
 use std::{
     collections::HashMap,
@@ -51,14 +51,14 @@ use crate::{
 
 /// Append streams that one link may have open.
 const STREAMS_MAX: usize = 100_000;
-/// Answers queued towards one peer; a peer that does not read them stops its own requests only.
+/// The limit of responses queued for one peer. A peer that does not read them blocks only its own requests.
 const RESPONSE_QUEUE_CAPACITY: usize = 1024;
-/// A peer's end of a link says something every other second: the links themselves see to that.
+/// An idle connection is closed after this time. A live link sends a frame at least every two seconds.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long a new connection has to say who it is.
+/// How long a new connection has to send its hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long a peer waits before it hears that its records have no room here.
+/// The delay before an append is refused because the disk is full.
 const FULL_DISK_DELAY: Duration = Duration::from_secs(1);
 
 type Request = AppendEntriesRequest<TypeConfig>;
@@ -70,25 +70,25 @@ pub struct PeerServer<H> {
     watch: PeerWatch,
     tasks: Tasks,
     hooks: Arc<H>,
-    /// Anybody can say hello as often as he likes.
+    /// Limits the log lines about refused hellos, which any client can send at any rate.
     refusal_log: Arc<LogRateLimiter>,
 }
 
-/// Who is told of what peers say by being there.
+/// The components that the peer server notifies of peer activity.
 #[derive(Clone)]
 pub struct PeerWatch {
-    /// Of every word.
+    /// Notified of every message.
     pub liveness: Arc<Liveness>,
-    /// Of new processes, and of groups that are given away.
+    /// Notified of restarts, leader transfers and leaders that need a probe.
     pub news: FailoverEvents,
-    /// Of new processes, which can be reached now.
+    /// Notified of new processes, which can be dialed at once.
     pub links: Arc<Links>,
-    /// Time.
+    /// The node's clock.
     pub clock: Arc<dyn Clock>,
 }
 
 impl PeerWatch {
-    /// Whether the leader of a group is not there any more, as far as this node can tell.
+    /// Whether this node suspects that a group's leader has failed.
     fn is_suspected(&self, control: &RaftControl, leader: NodeId) -> bool {
         !control.core.is_node(leader) && self.liveness.is_suspect(leader, self.clock.now())
     }
@@ -120,12 +120,13 @@ impl<H: PeerHooks> PeerServer<H> {
         Self { identity, registry, watch, tasks, hooks, refusal_log: Arc::default() }
     }
 
-    /// What peers ask of the node beyond raft.
+    /// The handlers of the peer messages that are not part of Raft.
     pub fn hooks(&self) -> &Arc<H> {
         &self.hooks
     }
 
-    /// Checks a peer's hello; the refusal names a reason, and says what is wrong and what to do.
+    /// Checks a peer's hello and returns this node's. A refusal has a reason code, and its message says what is wrong
+    /// and what to do.
     pub fn check_hello(&self, hello: &wire::Hello) -> Result<wire::Hello, wire::Failed> {
         let ours = &self.identity;
         let incarnation = ours.incarnation.read().clone();
@@ -153,11 +154,12 @@ impl<H: PeerHooks> PeerServer<H> {
             return refused("WRONG_CLUSTER", message);
         }
         ours.check_data_loss(hello)?;
-        // Only a node that surely is of this cluster: a new one that was pointed at a stranger's must not end for that.
+        // Only for a node that certainly belongs to this cluster. A new node that was pointed at the wrong cluster must
+        // not exit because of this.
         if both_known && self.hooks.is_removed(NodeId::new(hello.node)) {
             let message = format!(
                 "node {} was removed from the cluster, and its id is not used again: let it join with an empty data \
-                 folder, as a new node",
+                 directory, as a new node",
                 hello.node
             );
             return refused(NODE_REMOVED, message);
@@ -166,13 +168,13 @@ impl<H: PeerHooks> PeerServer<H> {
         Ok(wire::Hello { cluster: ours.cluster.clone(), incarnation, node, protocol: PROTOCOL, boot })
     }
 
-    /// Serves one connection that began with the preamble, until it ends; `on_handshake` once it is known to be a peer's.
+    /// Serves one connection after its preamble, until it closes. Calls `on_handshake` once the hello is accepted.
     pub async fn serve(self, socket: impl AsyncRead + AsyncWrite + Send, on_handshake: impl FnOnce() + Send) {
         let (read, mut write) = tokio::io::split(socket);
         let mut input = Incoming::untrusted(read);
         let hello = match tokio::time::timeout(HELLO_TIMEOUT, input.next()).await {
             Ok(Ok(Some(Frame { body: Some(Body::Hello(hello)), .. }))) => hello,
-            _ => return tracing::debug!("closing a peer connection that did not begin with hello"),
+            _ => return tracing::debug!("closing a peer connection that did not start with a hello"),
         };
         let checked = self.check_hello(&hello);
         if let Err(failed) = &checked
@@ -192,14 +194,14 @@ impl<H: PeerHooks> PeerServer<H> {
         let received = AtomicBool::new(true);
         tokio::select! {
             () = self.dispatch_frames(&hello, input, output, &received) => {}
-            () = wait_idle(&received, IDLE_TIMEOUT) => tracing::debug!(peer = hello.node, "a peer's end of a link is gone"),
+            () = wait_idle(&received, IDLE_TIMEOUT) => tracing::debug!(peer = hello.node, "closing an idle peer connection"),
             written = write_queued(&mut responses, &mut write) => if let Err(error) = written {
-                tracing::debug!(peer = hello.node, %error, "a peer takes no more answers");
+                tracing::debug!(peer = hello.node, %error, "could not send responses to a peer");
             },
         }
     }
 
-    /// Hands a peer's frames on until it ends, or is cut off.
+    /// Dispatches a peer's frames until the connection closes or the peer must be disconnected.
     async fn dispatch_frames(
         &self,
         hello: &wire::Hello,
@@ -220,29 +222,29 @@ impl<H: PeerHooks> PeerServer<H> {
                     let request = match append_from_wire(append) {
                         Ok(request) => request,
                         Err(error) => {
-                            tracing::error!(peer = hello.node, %group, %error, "cutting off a peer");
+                            tracing::error!(peer = hello.node, %group, %error, "disconnecting a peer that sent a malformed append");
                             return;
                         }
                     };
                     if streams.len() >= STREAMS_MAX {
-                        tracing::error!(peer = hello.node, "cutting off a peer with too many append streams");
+                        tracing::error!(peer = hello.node, "disconnecting a peer with too many append streams");
                         return;
                     }
                     if !has_space {
-                        // What was sent behind it on this stream meets its end.
+                        // Close the stream, so that the requests after this one fail too.
                         streams.insert(stream, channel(1).0);
                         self.refuse_later(Frame { group: frame.group, sequence, stream, body: None }, &output);
                         continue;
                     }
                     let queue = streams.entry(stream).or_insert_with(|| self.open_stream(group, &output));
                     if let Err(Unsent::Full(_)) = queue.try_send((sequence, request)) {
-                        tracing::error!(peer = hello.node, %group, "cutting off a peer that overran its append window");
+                        tracing::error!(peer = hello.node, %group, "disconnecting a peer that overran its append window");
                         return;
                     }
                     if queue.is_closed() {
                         let failed = Body::Failed(wire::Failed {
                             reason: "STREAM_ENDED".to_owned(),
-                            message: "this append stream has ended".to_owned(),
+                            message: "this append stream is closed".to_owned(),
                         });
                         drop(output.try_send(Frame { group: frame.group, sequence, stream, body: Some(failed) }));
                     }
@@ -250,7 +252,7 @@ impl<H: PeerHooks> PeerServer<H> {
                 Some(Body::Beat(_)) if frame.sequence == 0 => {}
                 Some(Body::Beat(_)) => drop(output.try_send(frame)),
                 Some(Body::CloseStream(_)) => drop(streams.remove(&frame.stream)),
-                // It went on after it was removed: its next hello will tell it.
+                // The peer still runs although it was removed. Disconnect it, so that its next hello is refused.
                 Some(Body::Leaders(_)) if self.hooks.is_removed(NodeId::new(hello.node)) => return,
                 Some(Body::Leaders(report)) => self.hooks.leaders(NodeId::new(hello.node), report),
                 Some(Body::Cleaned(report)) => {
@@ -262,8 +264,8 @@ impl<H: PeerHooks> PeerServer<H> {
         }
     }
 
-    /// A peer has connected. One whose process is new leads nothing any more, and has heard of no leader yet: those here
-    /// tell it.
+    /// Handles the hello of a peer. A new process leads no group and knows no leader, so the leaders on this node send
+    /// it heartbeats.
     fn on_hello(&self, hello: &wire::Hello) {
         let PeerWatch { liveness, news, links, clock } = &self.watch;
         let node = NodeId::new(hello.node);
@@ -281,9 +283,9 @@ impl<H: PeerHooks> PeerServer<H> {
         });
     }
 
-    /// Starts the task that feeds one append stream to its group; returns the stream's queue.
+    /// Starts the task that serves one append stream, and returns the stream's queue.
     fn open_stream(&self, group: GroupId, output: &Sender<Frame>) -> Sender<(u64, Request)> {
-        // Twice the window: requests that are answered here may not have been counted as such by the sender yet.
+        // Twice the window, because the sender may not have counted the requests that were already completed here.
         let (queue, requests) = channel::<(u64, Request)>(WINDOW_REQUESTS * 2);
         let output = output.clone();
         match self.registry.get(group) {
@@ -293,7 +295,8 @@ impl<H: PeerHooks> PeerServer<H> {
         queue
     }
 
-    /// Refuses records for want of room. Not at once: the peer sends them again then.
+    /// Refuses an append because the disk is full. The refusal is delayed, because the peer retries as soon as it
+    /// arrives.
     fn refuse_later(&self, frame: Frame, output: &Sender<Frame>) {
         let output = output.clone();
         self.tasks.spawn("refuse records", async move {
@@ -303,7 +306,7 @@ impl<H: PeerHooks> PeerServer<H> {
         });
     }
 
-    /// Answers one request that stands alone.
+    /// Handles a request that is not part of an append stream, in a new task.
     fn spawn_request(&self, group: u64, sequence: u64, body: Body, output: Sender<Frame>) {
         let control = self.registry.get(GroupId::new(group));
         let watch = self.watch.clone();
@@ -311,7 +314,7 @@ impl<H: PeerHooks> PeerServer<H> {
             let body = match control {
                 Some(control) => tokio::select! {
                     biased;
-                    // What a core leaves unanswered when it is stopped, openraft takes for an error that a person must look at.
+                    // openraft reports a request that a stopping core drops as an error that needs an operator.
                     () = control.core.stopping().cancelled() => failed("the group is stopping on this node"),
                     response = handle_request(GroupId::new(group), &control, &watch, body) => {
                         response.unwrap_or_else(|message| failed(&message))
@@ -324,14 +327,14 @@ impl<H: PeerHooks> PeerServer<H> {
     }
 }
 
-/// Resolves once nothing was heard for so long, and for twice as long at most.
+/// Resolves once nothing was received for at least `timeout`, and at most twice that long.
 pub(super) async fn wait_idle(received: &AtomicBool, timeout: Duration) {
     while received.swap(false, Ordering::Relaxed) {
         tokio::time::sleep(timeout).await;
     }
 }
 
-/// Whether an entry has more than the head that says what it is.
+/// Whether any entry has records after its summary.
 fn has_records(append: &wire::Append) -> bool {
     append.entries.iter().any(|entry| entry.payload.len() > entry.head_bytes as usize)
 }
@@ -339,7 +342,7 @@ fn has_records(append: &wire::Append) -> bool {
 pub(super) fn append_from_wire(append: wire::Append) -> Result<Request, Malformed> {
     let vote = convert::vote_from_wire(append.vote)?;
     if !vote.is_committed() {
-        return Err(Malformed("append: only who was elected sends entries"));
+        return Err(Malformed("append: the sender is not an elected leader"));
     }
     let entries = append.entries.into_iter().map(convert::entry_from_wire).collect::<Result<Vec<_>, _>>()?;
     let first = entries.first().map(|entry| entry.log_id.index());
@@ -347,7 +350,7 @@ pub(super) fn append_from_wire(append: wire::Append) -> Result<Request, Malforme
     let expected = expected.ok_or(Malformed("append: position"))?;
     let contiguous = entries.iter().zip(first.unwrap_or(0)..).all(|(entry, index)| entry.log_id.index() == index);
     if !contiguous || first.is_some_and(|first| first != expected) {
-        return Err(Malformed("append: entries do not follow each other"));
+        return Err(Malformed("append: the entries are not consecutive"));
     }
     Ok(Request {
         vote,
@@ -365,13 +368,13 @@ async fn handle_request(group: GroupId, control: &RaftControl, watch: &PeerWatch
             let vote = convert::vote_from_wire(message.vote).map_err(|error| error.to_string())?;
             let last = message.last.map(convert::id_from_wire).ok_or("a position is missing")?;
             let sleeps = control.ticks.sleep_as_follower(&vote, &last);
-            if sleeps { Ok(Body::Done(wire::Done {})) } else { Err("not now".to_owned()) }
+            if sleeps { Ok(Body::Done(wire::Done {})) } else { Err("this replica is not ready to sleep".to_owned()) }
         }
         Body::Checkpoint(message) => {
             let vote = convert::vote_from_wire(message.vote).map_err(|error| error.to_string())?;
             let row = Checkpoint::from_wire(message, true).map_err(|error| error.to_string())?;
             if !vote.is_committed() {
-                return Err("only who was elected sends checkpoints".to_owned());
+                return Err("the sender of the checkpoint is not an elected leader".to_owned());
             }
             let vote = control.install_checkpoint(vote, row).await?;
             Ok(Body::CheckpointReply(wire::CheckpointReply { vote: Some(convert::vote_to_wire(&vote)) }))
@@ -383,7 +386,7 @@ async fn handle_request(group: GroupId, control: &RaftControl, watch: &PeerWatch
             let last = message.last.map(convert::id_from_wire);
             let request = TransferLeaderRequest::new(from, message.to, last);
             match control.core.is_node(NodeId::new(message.to)) {
-                // openraft's heir does not wait: it would let the chance pass.
+                // This node is the transfer target.
                 true => workarounds::catch_up_for_transfer(&control.core, last.as_ref()).await,
                 false => watch.news.transfer_started(group, from),
             }
@@ -408,10 +411,10 @@ pub(crate) async fn vote(
         let vote = Some(convert::vote_to_wire(&control.core.vote()));
         return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last }));
     }
-    // The lease of a group that slept is long over, though nobody has missed its leader. That is called, and has a moment to answer.
-    // Should it be gone all the same, a later request finds the group awake.
+    // In a group that slept, the lease has long expired although the leader may be alive. So the leader is probed and
+    // gets a moment to respond. If it has failed after all, a later request finds the group awake.
     let was_asleep = control.ticks.wake_and_heartbeat().await;
-    // A leader that asks for votes itself leads no more.
+    // A leader that requests votes has lost its leadership.
     let leader =
         control.core.last_known_leader().filter(|leader| message.vote.is_none_or(|vote| vote.node != leader.get()));
     let leader_is_alive = leader.is_some_and(|leader| !watch.is_suspected(control, leader));

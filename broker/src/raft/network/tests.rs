@@ -1,4 +1,5 @@
-//! The peer links against a scripted peer on a loopback port: what raft relies on and what it must be protected from.
+//! Tests the peer links against a scripted peer on a loopback port: the properties that Raft relies on, and the faults
+//! that must not reach it.
 
 use std::{
     sync::{
@@ -42,10 +43,10 @@ use crate::{
     util::channel::channel,
 };
 
-/// How the scripted peer answers a request; `None` = not at all.
+/// The scripted peer's response to a request. `None` sends no response.
 type Script = fn(&Body) -> Option<Body>;
 
-/// Answers one connection by the script, until it ends.
+/// Serves one connection with the script until it closes.
 async fn run_script(script: Script, mut socket: TcpStream) -> std::io::Result<()> {
     let mut preamble = [0; PREAMBLE.len()];
     socket.read_exact(&mut preamble).await?;
@@ -70,12 +71,12 @@ async fn run_script(script: Script, mut socket: TcpStream) -> std::io::Result<()
 
 const PEER: NodeId = NodeId::new(2);
 
-/// Links to a scripted peer, up.
+/// Returns connected links to a scripted peer.
 async fn links(script: Script, reply_timeout: Duration) -> Arc<Links> {
     links_on(&[Lane::Bulk, Lane::Control], script, reply_timeout).await
 }
 
-/// The same with these lanes only.
+/// Like `links`, but connects only these lanes.
 async fn links_on(lanes: &[Lane], script: Script, reply_timeout: Duration) -> Arc<Links> {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
@@ -98,7 +99,7 @@ async fn links_on(lanes: &[Lane], script: Script, reply_timeout: Duration) -> Ar
     links
 }
 
-/// As when a lost node's address was given to a new one. What that one acknowledges would count for both of them.
+/// A new node may get a failed node's address. Its acknowledgements would count for both.
 #[tokio::test]
 async fn a_link_rejects_another_node_at_the_peers_address() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
@@ -115,11 +116,11 @@ async fn a_link_rejects_another_node_at_the_peers_address() {
             tokio::spawn(run_script(alive, socket));
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), again).await.expect("it gives up the first connection");
+    tokio::time::timeout(Duration::from_secs(20), again).await.expect("the link drops the first connection");
     assert!(!link.is_up());
 }
 
-/// Refuses every connection, and tells of each attempt.
+/// Refuses every connection and signals each attempt.
 #[derive(Debug, Default)]
 struct RefusingNet(tokio::sync::Notify);
 
@@ -147,7 +148,7 @@ async fn a_redial_skips_the_backoff() {
             links.redial(PEER);
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), dialled).await.expect("with its pauses that takes 25 s");
+    tokio::time::timeout(Duration::from_secs(10), dialled).await.expect("with backoff this takes 25 s");
 }
 
 fn append(previous: Option<u64>) -> AppendEntriesRequest<TypeConfig> {
@@ -181,7 +182,7 @@ async fn responses(
     tokio::time::timeout(Duration::from_secs(20), until_failed.collect::<Vec<_>>()).await.unwrap()
 }
 
-/// A peer that swallows every append must not hold up this leader's retention: openraft sets no deadline itself.
+/// A peer that drops every append must not block this leader's retention. openraft sets no deadline itself.
 #[tokio::test]
 async fn an_append_stream_to_a_black_hole_fails_within_the_deadline() {
     let links = links(|_| None, Duration::from_millis(200)).await;
@@ -211,7 +212,7 @@ async fn responses_arrive_in_order_until_one_is_missing() {
     assert_eq!(indexes, [Some(3), Some(4), None]);
 }
 
-/// Else every entry would cost a follower two requests as long as few come.
+/// Otherwise each entry would cost a follower two requests at low rates.
 #[tokio::test]
 async fn the_commit_index_is_sent_with_the_next_entry_or_after_a_delay() {
     static EMPTY_APPENDS: AtomicUsize = AtomicUsize::new(0);
@@ -238,7 +239,7 @@ async fn the_commit_index_is_sent_with_the_next_entry_or_after_a_delay() {
     assert_eq!((next_matched().await, EMPTY_APPENDS.load(Ordering::Relaxed)), (Some(6), 0));
     requests.send(append(Some(6))).await.unwrap();
     let later = tokio::time::timeout(Duration::from_secs(20), next_matched()).await;
-    assert_eq!((later.unwrap(), EMPTY_APPENDS.load(Ordering::Relaxed)), (Some(6), 1), "nothing follows it");
+    assert_eq!((later.unwrap(), EMPTY_APPENDS.load(Ordering::Relaxed)), (Some(6), 1), "no entry follows");
 }
 
 /// openraft's default grants every pre-vote without asking.
@@ -259,7 +260,7 @@ async fn a_pre_vote_is_sent_to_the_peer() {
     assert!(network.vote(request, option()).await.unwrap().vote_granted);
 }
 
-/// A pipe that is full of log entries would delay elections by seconds.
+/// A connection that is full of log entries would delay elections by seconds.
 #[tokio::test]
 async fn votes_do_not_need_the_bulk_lane() {
     let grant = |body: &Body| match body {
@@ -269,12 +270,12 @@ async fn votes_do_not_need_the_bulk_lane() {
     let links = links_on(&[Lane::Control], grant, Duration::from_secs(5)).await;
     let mut factory = NetworkFactory { group: GroupId::new(7), links: links.clone(), checkpoints: None };
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
-    assert!(!links.get(PEER, Lane::Bulk).is_up(), "it was only just asked for");
+    assert!(!links.get(PEER, Lane::Bulk).is_up(), "the bulk link was only just created");
     let request = VoteRequest::<TypeConfig>::new(RaftVote::new(2, 1), None);
     assert!(network.vote(request, RPCOption::new(Duration::from_secs(5))).await.unwrap().vote_granted);
 }
 
-/// Each heartbeat is a stream of its own, and what a peer keeps of one until it hears of its end adds up.
+/// Each heartbeat is a separate stream, and the peer keeps a stream's resources until it is closed.
 #[tokio::test]
 async fn a_stream_close_is_sent_once_the_queue_has_space() {
     static CLOSED: AtomicUsize = AtomicUsize::new(0);
@@ -284,7 +285,7 @@ async fn a_stream_close_is_sent_once_the_queue_has_space() {
     };
     let links = links(count, Duration::from_secs(5)).await;
     let link = links.get(PEER, Lane::Control);
-    // Nothing else runs meanwhile: there is no place left then.
+    // No other task runs during this loop, so the queue fills up.
     for _ in 0..2_000 {
         link.notify(GroupId::CATALOG, 0, Body::Beat(wire::Beat {}));
     }
@@ -296,7 +297,7 @@ async fn a_stream_close_is_sent_once_the_queue_has_space() {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), delivered).await.expect("the peer hears of both");
+    tokio::time::timeout(Duration::from_secs(20), delivered).await.expect("the peer receives both close frames");
 }
 
 #[test]
@@ -304,12 +305,12 @@ fn an_invalid_append_does_not_reach_a_group() {
     let vote = |committed| Some(wire::RaftVote { term: 1, node: 2, committed });
     let heartbeat = || wire::Append { vote: vote(true), ..wire::Append::default() };
     assert!(append_from_wire(heartbeat()).is_ok());
-    assert!(append_from_wire(wire::Append { vote: vote(false), ..heartbeat() }).is_err(), "a candidate's");
+    assert!(append_from_wire(wire::Append { vote: vote(false), ..heartbeat() }).is_err(), "the vote is a candidate's");
     let previous = Some(wire::LogId { term: 1, index: u64::MAX });
-    assert!(append_from_wire(wire::Append { previous, ..heartbeat() }).is_err(), "nothing can follow that");
+    assert!(append_from_wire(wire::Append { previous, ..heartbeat() }).is_err(), "no index follows this one");
 }
 
-/// A node of a new cluster could end at its very first start, when its peers were short of time.
+/// Otherwise a node of a new cluster could exit at its first start if its peers are slow.
 #[test]
 fn a_data_lost_refusal_is_not_permanent_once_the_incarnation_is_known() {
     let refusal = |reason: &str| wire::Failed { reason: reason.to_owned(), message: String::new() };
@@ -318,7 +319,7 @@ fn a_data_lost_refusal_is_not_permanent_once_the_incarnation_is_known() {
         identity.is_permanent_refusal(&refusal(DATA_LOST)) && identity.is_permanent_refusal(&refusal(NODE_REMOVED))
     );
     identity.set_persisted("since the hello".into());
-    assert!(!identity.is_permanent_refusal(&refusal(DATA_LOST)), "its hello was older than that");
+    assert!(!identity.is_permanent_refusal(&refusal(DATA_LOST)), "the refused hello predates the incarnation");
     assert!(identity.is_permanent_refusal(&refusal(NODE_REMOVED)));
     assert!(!identity.is_permanent_refusal(&refusal("WRONG_CLUSTER")));
 }
@@ -346,7 +347,7 @@ async fn an_idle_incoming_connection_times_out() {
     tokio::select! {
         biased;
         () = sends => {}
-        () = wait_idle(&received, timeout) => panic!("it has just said something"),
+        () = wait_idle(&received, timeout) => panic!("the peer has just sent a frame"),
     }
-    tokio::time::timeout(Duration::from_secs(20), wait_idle(&received, timeout)).await.expect("it is gone");
+    tokio::time::timeout(Duration::from_secs(20), wait_idle(&received, timeout)).await.expect("the idle timeout fires");
 }

@@ -1,4 +1,4 @@
-//! Brings back a replica whose log, checkpoint or Raft core has failed.
+//! Recovers a replica whose log, checkpoint or Raft core has failed.
 
 pub(crate) mod divergence;
 pub(crate) mod fatal;

@@ -1,16 +1,17 @@
-//! What a group lacks before it can be started, and gets from its peers: the checkpoint at its log's start, and log entries
-//! that are damaged. And its first entry, when who was to send it is lost.
+//! Supplies what a group needs before it can start. The checkpoint at the start of its log and copies of damaged
+//! entries come from peers. The first entry is written here if the node that should have sent it has failed.
 //!
-//! A checkpoint is gone when the state store was deleted or damaged after the log's start had moved. Votes and entries are
-//! the log's and are safe; only the machine's state at the log's start is gone, and every peer has computed the same one.
+//! A checkpoint is missing if the state store was deleted or damaged after the log was purged. Votes and entries are
+//! safe, because they are in the log. Only the machine's state at the start of the log is lost, and every peer has
+//! computed the same state.
 //!
-//! A replica with a damaged entry that it has to apply is held back: it takes no part until it has an intact copy, and so
-//! can't help anybody to be elected who lacks what it had acknowledged. All others on the node go on.
+//! A replica with a damaged entry that it must apply does not start until it has an intact copy. So it can't help to
+//! elect a candidate that lacks entries which it has acknowledged. The other groups on the node are not affected.
 //!
-//! Invariant: a peer's checkpoint is taken only where this log proves that it fits: it covers the log's start, it lies
-//! within what is durable here, and the entry there (or the start itself) has its term. So nothing of the log is
-//! dropped, and nothing that was not committed becomes so. The exception is a log that can't be opened for damage in what its peers
-//! have removed: it begins where theirs do.
+//! Invariant: a peer's checkpoint is adopted only if the local log proves that it matches. It must cover the start of
+//! the log and lie within the durable part, and the entry at its index (or the last purged entry) must have its term.
+//! So no entry is dropped, and no uncommitted entry becomes committed. The exception is a log that can't be opened
+//! because of damage in entries that its peers have purged: it is restarted where their logs start.
 
 use std::sync::Arc;
 
@@ -28,13 +29,13 @@ use crate::{
     },
 };
 
-/// A group's log and the place of its checkpoints, before the group is started.
+/// A group's log and checkpoint store, before the group is started.
 pub struct StoredGroup {
     /// The group.
     pub id: GroupId,
-    /// Its log.
+    /// The group's log.
     pub log: GroupLog,
-    /// Where its checkpoints are.
+    /// The store for the group's checkpoints.
     pub store: Arc<dyn StateStore>,
 }
 
@@ -43,11 +44,12 @@ impl StoredGroup {
         GroupError { group: self.id, message: error.to_string() }
     }
 
-    /// Founds a new group where this replica has voted for another founder, and has got nothing from it: openraft founds none that
-    /// has a vote, and that founder may be lost. All of them write the same first entry. Does nothing anywhere else.
+    /// Writes the first entry of a new group if this replica has voted for another initial node but has received
+    /// nothing from it. Otherwise does nothing. openraft does not initialize a group that has a vote, and the other
+    /// node may have failed. All initial nodes write the same first entry.
     ///
     /// # Errors
-    /// The log takes nothing.
+    /// The log refuses the append.
     pub fn found(&self, voters: &[NodeId]) -> Result<(), GroupError> {
         let has_voted = self.log.state().last.is_none() && self.log.read_vote().is_some();
         if !has_voted || self.log.replica_tombstone().is_some() {
@@ -68,26 +70,26 @@ impl StoredGroup {
         Ok(covers.is_none().then(|| LogIndex::new(purged.index)))
     }
 
-    /// Makes damaged entries whole with the peers' copies.
+    /// Repairs damaged entries with copies from the peers.
     ///
     /// # Errors
-    /// Some that the group needs to start stay damaged; the text is for the operator.
+    /// Entries that the group needs to start remain damaged. The message is meant for the operator.
     pub async fn repair(&self) -> Result<(), GroupError> {
         let (mut missing, mut repaired_entries, mut repaired_to) = (Vec::new(), 0, 0);
         for damaged in self.log.damaged() {
             let index = damaged.at.index;
             if index < repaired_to {
-                continue; // came with one before it
+                continue; // repaired together with an earlier entry
             }
             match self.log.repair(index).await {
                 Ok(repaired) if repaired.missing.is_empty() => {
                     repaired_entries += repaired.entries;
                     repaired_to = index + repaired.entries;
                 }
-                // Not while something before it is lost: then the last entry's term might not be known.
+                // Not if an earlier entry is lost, because the term of the new last entry might be unknown.
                 Ok(RepairReport { entries, replaced: Some(from), .. }) if missing.is_empty() => {
                     repaired_entries += entries;
-                    tracing::warn!(group = %self.id, from, "entries were never committed, a damaged one among them: dropping them");
+                    tracing::warn!(group = %self.id, from, "dropping uncommitted entries that include a damaged one");
                     self.log.truncate_after(from.checked_sub(1)).map_err(|error| self.failed(&error))?;
                     break;
                 }
@@ -95,7 +97,7 @@ impl StoredGroup {
             }
         }
         if repaired_entries > 0 {
-            tracing::warn!(group = %self.id, entries = repaired_entries, "damaged entries are whole again, with other replicas' copies");
+            tracing::warn!(group = %self.id, entries = repaired_entries, "repaired damaged entries with copies from other replicas");
         }
         if missing.is_empty() {
             return Ok(());
@@ -106,7 +108,7 @@ impl StoredGroup {
         let (Some(first), Some(last)) = (missing.first(), missing.last()) else { return Ok(()) };
         let message = format!(
             "{} of the log's entries {} to {} can't be read from this disk (offsets {} to {}), and no other replica that \
-             answers has them intact: this replica takes no part until one does",
+             responds has an intact copy: this replica stays offline until one does",
             missing.len(),
             first.at.index,
             last.at.index,
@@ -116,7 +118,7 @@ impl StoredGroup {
         Err(self.failed(&message))
     }
 
-    /// Stores a peer's checkpoint if this log proves that it fits; false if it does not.
+    /// Stores a peer's checkpoint if the local log proves that it matches. Returns false if it does not.
     ///
     /// # Errors
     /// The message is malformed, or the log or the state store can't be read or written.
@@ -138,12 +140,12 @@ impl StoredGroup {
         Ok(fits)
     }
 
-    /// Whether a peer's checkpoint shows that the group has gone on without this replica: it lies behind all of this log, or the log
-    /// has another entry there. What is committed there was so by a majority of others, and each of them has all that is committed
-    /// before it: nobody needs what is here.
+    /// Whether a peer's checkpoint shows that the group has continued without this replica: it lies beyond the end of
+    /// this log, or the log has a different entry at its index. A quorum of other replicas then committed that entry
+    /// and has all committed entries before it, so this log is not needed.
     ///
     /// # Errors
-    /// The log can't be read there.
+    /// The log can't be read at the checkpoint's index.
     pub async fn is_behind(&self, offered: &wire::Checkpoint) -> Result<bool, GroupError> {
         let (state, at) = (self.log.state(), offered.last.unwrap_or_default());
         if state.purged.is_none_or(|purged| at.index <= purged.index) {
@@ -156,24 +158,26 @@ impl StoredGroup {
         Ok(here != at.term)
     }
 
-    /// Begins the log behind a checkpoint that has passed it, without what lies before: where nobody needs more than the state. Whether
-    /// it does.
+    /// Discards the log and restarts it after a checkpoint that is ahead of it. Only for groups that need the state but
+    /// not the old entries. Returns whether the log was restarted.
     ///
     /// # Errors
-    /// As [`StoredGroup::start_after`], or the log takes nothing.
+    /// As [`StoredGroup::start_after`], or the log refuses the truncation.
     pub async fn skip_to(&self, offered: wire::Checkpoint) -> Result<bool, GroupError> {
         let at = offered.last.unwrap_or_default().index;
         if self.log.state().last.is_some_and(|last| last.index >= at) {
-            // Others have another entry there, which is committed: from there on nothing here ever was.
+            // The peers have committed a different entry at this index, so no local entry from there on was ever
+            // committed.
             self.log.truncate_after(at.checked_sub(1)).map_err(|error| self.failed(&error))?;
         }
         self.start_after(LogIndex::new(at), offered).await
     }
 
-    /// Begins the log where a peer's does, behind entry `removed` and with the checkpoint for that; false if it can't. What lies
-    /// before is to go on every replica: nobody needs what can't be read of it here, or has a copy.
+    /// Moves the start of the log to where a peer's log starts: after entry `removed`, with the checkpoint for that
+    /// entry. Returns false if that is not possible. Every replica purges the earlier entries, so the damaged ones
+    /// among them are not needed and have no copy.
     ///
-    /// Not for logs that are acknowledged from memory: there a majority can lose what a peer has applied.
+    /// Not for logs that are acknowledged from memory, where a quorum can lose entries that a peer has applied.
     ///
     /// # Errors
     /// The message is malformed, or the state store can't be written.
@@ -184,8 +188,8 @@ impl StoredGroup {
         if state.purged.is_some_and(|purged| purged.index >= at.index) {
             return Ok(false);
         }
-        // One that ends before it has nothing that the checkpoint does not cover, as when its leader sends that. Else the entry
-        // there must be the same; one that can't be read lies in a segment, was committed, and so is.
+        // A log that ends before the checkpoint is fully covered by it, as when a leader sends one. Otherwise the entry
+        // at that index must match. An unreadable entry is in a segment, so it was committed and does match.
         if last.index >= at.index && self.log.term_of(at.index).await.is_ok_and(|term| term != at.term) {
             return Ok(false);
         }
@@ -223,7 +227,7 @@ mod tests {
         let entries = (0..=9).map(|index| entry(1, index)).chain((10..=12).map(|index| entry(3, index))).collect();
         log.append(entries, Box::new(|_| {})).unwrap();
         log.wait_durable(12).await.unwrap();
-        assert_eq!(stored.missing().unwrap(), None, "a whole log needs none");
+        assert_eq!(stored.missing().unwrap(), None, "an unpurged log needs no checkpoint");
         log.save_committed(Some(Position { term: 3, index: 12 }));
         log.purge(Position { term: 1, index: 5 });
         assert_eq!(stored.missing().unwrap(), Some(LogIndex::new(5)));
@@ -235,7 +239,7 @@ mod tests {
         ] {
             assert!(!stored.adopt(offer(term, index)).await.unwrap(), "{term}/{index}: {why}");
         }
-        assert_eq!(stored.missing().unwrap(), Some(LogIndex::new(5)), "nothing of that was stored");
+        assert_eq!(stored.missing().unwrap(), Some(LogIndex::new(5)), "no rejected checkpoint was stored");
         for (term, index, is_behind) in [(1, 5, false), (1, 7, false), (3, 12, false), (2, 10, true), (3, 13, true)] {
             assert_eq!(stored.is_behind(&offer(term, index)).await.unwrap(), is_behind, "{term}/{index}");
         }
@@ -249,7 +253,7 @@ mod tests {
         engine.close();
     }
 
-    /// The others have removed entries that can't be read here: no copy of them will ever come.
+    /// The peers have purged the entries that are unreadable here, so no copy will ever arrive.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_log_can_start_where_the_logs_of_its_peers_start() {
         let dir = tempfile::tempdir().unwrap();
@@ -257,10 +261,7 @@ mod tests {
         let (engine, _) = LogEngine::open(Arc::new(RealVfs::default()), dir.path(), options).unwrap();
         let log = engine.group(busbar_storage::GroupId(7)).unwrap();
         let stored = StoredGroup { id: GroupId::new(7), log: log.clone(), store: Arc::new(MemoryState::default()) };
-        assert!(
-            !stored.start_after(LogIndex::new(5), offer(1, 5)).await.unwrap(),
-            "a new log is for its leader to fill"
-        );
+        assert!(!stored.start_after(LogIndex::new(5), offer(1, 5)).await.unwrap(), "the leader fills a new log");
         log.append((0..=9).map(|index| entry(1, index)).collect(), Box::new(|_| {})).unwrap();
         for (removed, term, index, why) in [
             (4, 1, 5, "the peer has removed less than the checkpoint covers"),
@@ -274,7 +275,7 @@ mod tests {
             assert_eq!((state.purged, state.last), (Some(Position { term, index }), Some(last)));
             assert_eq!(stored.missing().unwrap(), None, "the checkpoint is there");
         }
-        assert!(!stored.start_after(LogIndex::new(5), offer(1, 5)).await.unwrap(), "it begins later already");
+        assert!(!stored.start_after(LogIndex::new(5), offer(1, 5)).await.unwrap(), "the log already starts later");
         engine.close();
     }
 }

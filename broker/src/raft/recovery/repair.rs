@@ -1,9 +1,8 @@
-//! Damaged log entries and the other replicas: asking them for intact copies, answering when they ask, and what a group
-//! does while there is none.
+//! Fetches intact copies of damaged log entries from the other replicas, and serves their requests for copies.
 //!
-//! Everyone answers as soon as the log is open, whether the group runs or not: when all replicas are damaged, each at
-//! another place, none of them may have to wait for the others. Why a copy can be trusted is told in the log engine, where
-//! it is checked.
+//! A node serves copies as soon as its log is open, even if the group is not running. When all replicas are damaged at
+//! different entries, none must wait for another to start. The log engine verifies the copies, and explains why they
+//! can be trusted.
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
@@ -19,22 +18,23 @@ use crate::raft::{
     network::{AddressBook, Identity, rpc_client::RpcClient},
 };
 
-/// Payload bytes of one answer, but for its first entry.
+/// The limit of payload bytes in one response. The first entry may exceed it.
 const RESPONSE_BYTES: usize = 4 * limits::APPEND_BYTES_TARGET;
-/// How long the others are given to answer.
+/// How long to wait for the peers' responses.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(4);
-/// And once somebody has a copy. Another one may be closer to what was lost: not compacted yet.
+/// How long to wait for more responses once one peer has sent a copy. Another copy may be closer to the lost entry,
+/// because it is not compacted yet.
 const EXTRA_RESPONSE_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// The other replicas' copies.
+/// Fetches copies of damaged entries from the peers.
 pub struct PeerRepairSource {
     /// This node.
     pub identity: Arc<Identity>,
-    /// Who to ask.
+    /// The peers to ask.
     pub addresses: Arc<AddressBook>,
-    /// And who else, while the catalog has not told of the others yet.
+    /// The addresses to ask instead while the catalog has not supplied any peer.
     pub joined: Vec<String>,
-    /// How.
+    /// The client that makes the calls.
     pub calls: Arc<RpcClient>,
 }
 
@@ -64,8 +64,8 @@ impl RepairSource for PeerRepairSource {
                         timeout = if offer.entries.is_empty() { timeout } else { EXTRA_RESPONSE_TIMEOUT };
                         copies.push(offer);
                     }
-                    Ok(Err(error)) => tracing::error!(%error, "a peer's copies of log entries make no sense"),
-                    Err((peer, refusal)) => tracing::debug!(peer, %refusal, "a peer was not asked for copies"),
+                    Ok(Err(error)) => tracing::error!(%error, "a peer sent invalid copies of log entries"),
+                    Err((peer, refusal)) => tracing::debug!(peer, %refusal, "could not fetch copies from a peer"),
                 }
             }
             copies
@@ -78,13 +78,13 @@ fn repair_data_from_wire(response: FetchEntriesResponse) -> Result<RepairData, M
     let is_intact = response.entries.len() == response.payload_crcs.len()
         && response.entries.iter().zip(crcs).all(|(entry, crc)| crc32fast::hash(&entry.payload) == *crc);
     if !is_intact {
-        return Err(Malformed("copies: a checksum does not fit"));
+        return Err(Malformed("entry copies: checksum mismatch"));
     }
     let entries = response.entries.into_iter().map(convert::stored_from_wire).collect::<Result<_, _>>()?;
     Ok(RepairData { entries, committed: response.committed_index })
 }
 
-/// What this node's log has of the entries that another one asks for.
+/// Responds to a peer's request for entries with the copies that this node's log has.
 pub async fn answer(engine: &LogEngine, request: FetchEntriesRequest) -> FetchEntriesResponse {
     let group = busbar_storage::GroupId(request.group);
     let Some(log) = engine.find(group) else { return FetchEntriesResponse::default() };
@@ -92,7 +92,7 @@ pub async fn answer(engine: &LogEngine, request: FetchEntriesRequest) -> FetchEn
     let RepairData { entries, committed } = log.offer(&wanted, RESPONSE_BYTES).await;
     let first_index = log.state().purged.map_or(0, |purged| purged.index + 1);
     let (group, count) = (GroupId::new(group.0), entries.len());
-    tracing::debug!(%group, wanted = ?wanted.indexes, first_index, count, "a peer asks for copies of damaged entries");
+    tracing::debug!(%group, wanted = ?wanted.indexes, first_index, count, "a peer requests copies of damaged entries");
     let entries: Vec<wire::Entry> = entries.into_iter().map(convert::stored_to_wire).collect();
     let payload_crcs = entries.iter().map(|entry| crc32fast::hash(&entry.payload)).collect();
     FetchEntriesResponse { entries, payload_crcs, committed_index: committed, first_index }

@@ -1,21 +1,22 @@
-//! What a replica stands for whose log was removed here: the last entry that it had, and its vote.
+//! The tombstone of a removed replica: its last log id and its vote.
 //!
-//! A partition may come back to a node that it was moved away from, and its replica begins there without a log. So it would
-//! vote for anybody, and twice in one term. But a voter that was away all the while still takes this node for one of the voters,
-//! and lacks what was agreed on with this node's word since. The two of them would elect a leader beside the one that there is,
-//! and acknowledge records that are lost as soon as the others hear of it.
+//! A partition can move away from a node and later return, and the new replica starts without a log. It would vote for
+//! any candidate, and twice in one term. But a voter that was offline all that time still counts this node as a voter,
+//! and lacks the entries that were committed with this node's acknowledgement. The two would elect a second leader, and
+//! acknowledge records that are lost as soon as the other nodes learn of it.
 //!
-//! That leader may as well be this node: what it is fed begins with the members of long ago. Until it has come to its own removal
-//! they make it a voter, perhaps the only one.
+//! That second leader can also be this node. The entries that it receives start with old memberships, which make it a
+//! voter, perhaps the only one, until it reaches the entry that removed it.
 //!
 //! ```text
-//!   log removed ──▶ pledge: its last entry ──▶ opened anew, without a log ──▶ fed by its leader up to there: redeemed
-//!                           and its vote         votes for nobody who has less, and does not stand for election
+//!   log removed ──▶ tombstone ──▶ new replica without a log ──▶ log reaches the tombstone: restriction ends
+//!                                 (refuses candidates behind the tombstone, does not campaign)
 //! ```
-//! Invariant: until its own log is as long again, a replica votes as if it still had the one that was removed, and leads nobody.
+//! Invariant: until its log reaches the tombstone, a replica votes as if it still had the removed log, and does not
+//! lead.
 //!
-//! The log engine keeps pledges where it keeps votes ([`busbar_storage::LogEngine::leave_group`]), and begins the next log with the
-//! vote. Nothing of this is in the state store, which may be lost at any time.
+//! The log engine stores tombstones with the votes ([`busbar_storage::LogEngine::leave_group`]), and starts the next
+//! log with the tombstone's vote. None of this is in the state store, which may be lost at any time.
 
 use std::{io, sync::Arc};
 
@@ -67,13 +68,13 @@ impl VoteRestriction {
     }
 }
 
-/// The log of a replica that is about to be started.
+/// Opens the log of a replica that is about to start.
 ///
-/// Checkpoints go after the log, and may stay when the node is killed in between. A new log would take the last one for what its
-/// leader had sent, and be without all records before that: so they go before it begins.
+/// Checkpoints are deleted after their log, so they can remain if the node is killed in between. A new log would treat
+/// the last one as sent by its leader, and lack all records before it. So they are deleted before the new log starts.
 ///
 /// # Errors
-/// The log can't be had now, or the state store can't be written.
+/// The log can't be opened now, or the state store can't be written.
 pub(crate) fn open_log(engine: &LogEngine, store: &dyn StateStore, group: GroupId) -> io::Result<GroupLog> {
     let id = busbar_storage::GroupId(group.get());
     if engine.replica_tombstone_of(id).is_some() {
@@ -102,11 +103,11 @@ mod tests {
         LogEngine::open(Arc::new(vfs.clone()), Path::new("/log"), options).unwrap().0
     }
 
-    /// A node with a log up to 2/9 that has voted in term 4, and then is removed.
+    /// An engine whose replica had a log up to 2/9, voted in term 4, and was then removed.
     fn engine_with_tombstone(vfs: &SimVfs) -> LogEngine {
         let engine = open(vfs);
         let log = open_log(&engine, &MemoryState::default(), GROUP).unwrap();
-        assert_eq!(log.replica_tombstone(), None, "it was never here");
+        assert_eq!(log.replica_tombstone(), None, "the group was never on this node");
         let entry = |index| Entry { term: 2, index, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload: Bytes::new() };
         log.append((0..=9).map(entry).collect(), Box::new(drop)).unwrap();
         log.save_vote(Vote { term: 4, node: 3, committed: true }, Box::new(drop)).unwrap();
@@ -115,7 +116,7 @@ mod tests {
         engine
     }
 
-    /// It would vote a second time in a term in which it has voted, and elect whoever lacks what it had acknowledged.
+    /// Otherwise the node could vote twice in one term, and elect a candidate that lacks entries it had acknowledged.
     #[test]
     fn the_tombstone_survives_the_loss_of_the_state_store() {
         let vfs = SimVfs::new();
@@ -127,7 +128,7 @@ mod tests {
         engine.close();
     }
 
-    /// Else it would lack all records up to the checkpoint.
+    /// Otherwise the replica would lack all records up to the checkpoint.
     #[test]
     fn a_new_log_starts_without_the_checkpoints_of_the_removed_log() {
         let vfs = SimVfs::new();
@@ -145,8 +146,12 @@ mod tests {
         engine.close();
         let engine = open(&vfs);
         let log = open_log(&engine, &store, GROUP).unwrap();
-        assert!(is_installed(), "its leader has sent another one since");
-        assert_eq!(log.replica_tombstone(), Some(Position { term: 2, index: 9 }), "and it is not as long again");
+        assert!(is_installed(), "a checkpoint of the new log is kept");
+        assert_eq!(
+            log.replica_tombstone(),
+            Some(Position { term: 2, index: 9 }),
+            "the log is still behind the tombstone"
+        );
         engine.close();
     }
 }

@@ -87,7 +87,7 @@ pub(crate) fn proposal() -> Proposal {
     Proposal { mark: 0, time_ms: 0, head_len: payload.len() as u32, payload }
 }
 
-/// What the group has of a leader's entries once it was sent these; `None` when it does not take them.
+/// Sends an append through an append stream. Returns the matched position, or `None` if the group refuses it.
 pub(crate) async fn send_append(
     group: &Group<PartitionMachine>,
     request: AppendEntriesRequest<TypeConfig>,
@@ -113,7 +113,7 @@ pub(crate) fn blank(term: u64, index: u64) -> RaftEntry {
     RaftEntry::new(convert::log_id(term, index), EntryPayload::Blank)
 }
 
-/// The group has entries 0 to 5 of its first leader, and has applied them.
+/// Sends entries 0 to 5 as the first leader, and waits until the group has applied them.
 pub(crate) async fn follow(group: &Group<PartitionMachine>) {
     let nodes: BTreeMap<u64, EmptyNode> = [1, 2, 3].map(|id| (id, EmptyNode {})).into();
     let membership = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();

@@ -1,5 +1,5 @@
-//! Leaders that gave their group away or were doubted, with a group's real core: openraft lets a leader that has named an
-//! heir neither write nor stand, and does not give back a lease that was dropped.
+//! Tests leader transfers, suspected leaders and replica tombstones on a real core. In openraft, a leader that has
+//! named a transfer target can neither write nor campaign, and a revoked lease is never renewed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -34,7 +34,7 @@ use crate::{
     },
 };
 
-/// The leader where this node is none. There is only what the tests say in its name.
+/// The leader when this node is a follower. It exists only as the messages that the tests send in its name.
 const LEADER: NodeId = NodeId::new(2);
 const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(20);
 const LOG: busbar_storage::GroupId = busbar_storage::GroupId(7);
@@ -64,7 +64,7 @@ impl Fixture {
         Self::with(|_| ()).await
     }
 
-    /// Its log was removed before, with this entry at its end, and this vote.
+    /// A node whose earlier log was removed, with this last entry and this vote.
     async fn with_tombstone(last: Position, vote: Option<Vote>) -> Self {
         let leave = |engine: &LogEngine| {
             let log = engine.group(LOG).unwrap();
@@ -107,7 +107,7 @@ impl Fixture {
             store: Arc::new(MemoryState::default()),
             links: links.clone(),
             registry,
-            // Its own timers are out of the game.
+            // The group's own timers never fire during a test.
             timing: RaftTiming { heartbeat_ms: 10_000, election_min_ms: 60_000, election_max_ms: 90_000 },
             tasks: tasks.child(),
             lazy: false,
@@ -116,7 +116,7 @@ impl Fixture {
         (Self { _dir: dir, engine, tasks, watch: PeerWatch { liveness, news, links, clock }, group }, failover)
     }
 
-    /// The leader sends entries, or a heartbeat; whether this node takes them.
+    /// Delivers entries or a heartbeat from the leader. Returns whether this node accepts them.
     async fn receive_append(&self, entries: Vec<RaftEntry>) -> bool {
         self.record_leader_message();
         let prev_log_id = entries.is_empty().then(|| convert::log_id(1, 0));
@@ -129,7 +129,7 @@ impl Fixture {
         self.watch.liveness.record_message(LEADER, self.watch.clock.now());
     }
 
-    /// From now on the leader leads here, in a group of three.
+    /// Makes this node a follower of `LEADER` in a group of three.
     async fn follow(&self) {
         let mut leadership = self.group.watch_leadership();
         self.receive_append(vec![membership_entry([1, 2, 3])]).await;
@@ -138,13 +138,13 @@ impl Fixture {
         }
     }
 
-    /// Whether this node would help the third one, which asks it, to be elected.
+    /// Whether this node grants a pre-vote to the third node.
     async fn grants_pre_vote(&self) -> bool {
         self.record_leader_message();
         self.grants_pre_vote_for(wire::LogId { term: 1, index: 0 }).await
     }
 
-    /// The same, if that one's log ends there.
+    /// Whether this node grants a pre-vote to the third node if that node's log ends at `last`.
     async fn grants_pre_vote_for(&self, last: wire::LogId) -> bool {
         let wanted = Some(wire::RaftVote { term: 9, node: 3, committed: false });
         let message = wire::Vote { vote: wanted, last: Some(last), pre_vote: true, transfer: false };
@@ -164,7 +164,7 @@ impl Fixture {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_is_reelected_if_its_transfer_target_never_takes_over() {
     let (fixture, failover) = Fixture::new().await;
-    fixture.tasks.spawn("succession", failover.run());
+    fixture.tasks.spawn("failover", failover.run());
     let group = &fixture.group;
     group.initialize([NODE]).await.unwrap();
     let mut leadership = group.watch_leadership();
@@ -175,22 +175,22 @@ async fn a_leader_is_reelected_if_its_transfer_target_never_takes_over() {
     let before = leadership.current().term;
 
     group.transfer_leader(NodeId::new(2)).await.unwrap();
-    assert!(group.propose(proposal()).await.is_err(), "it has given its group away");
+    assert!(group.propose(proposal()).await.is_err(), "the leader has started a transfer");
     let again = async {
         while !leadership.current().is_self || leadership.current().term == before {
             assert!(leadership.changed().await);
         }
     };
-    tokio::time::timeout(Duration::from_secs(10), again).await.expect("it leads again");
-    group.propose(proposal()).await.expect("and takes what is written");
+    tokio::time::timeout(Duration::from_secs(10), again).await.expect("the node is elected again");
+    group.propose(proposal()).await.expect("the node accepts proposals again");
     fixture.shut_down().await;
 }
 
-/// As one does that hands leadership back: it tries every 300 ms, and nothing can be written meanwhile.
+/// A leader that returns leadership to the preferred node retries every 300 ms, and nothing can be written meanwhile.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn repeated_transfers_do_not_delay_the_other_candidates() {
     let (fixture, failover) = Fixture::new().await;
-    fixture.tasks.spawn("succession", failover.run());
+    fixture.tasks.spawn("failover", failover.run());
     fixture.follow().await;
     let mut leadership = fixture.group.watch_leadership();
     let campaigns = async {
@@ -207,46 +207,46 @@ async fn repeated_transfers_do_not_delay_the_other_candidates() {
     };
     tokio::select! {
         () = campaigns => {}
-        () = repeats_transfer => panic!("nobody stands"),
+        () = repeats_transfer => panic!("the node did not campaign"),
     }
     fixture.shut_down().await;
 }
 
-/// Else every node that was slow once would leave its groups with voters that elect whoever asks.
+/// Otherwise, after a node was slow once, the voters of its groups would elect any candidate.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_suspected_leader_that_returns_is_not_deposed_by_one_voter() {
     let (fixture, _) = Fixture::new().await;
     fixture.follow().await;
-    assert!(!fixture.grants_pre_vote().await, "its leader lives");
+    assert!(!fixture.grants_pre_vote().await, "the leader is alive");
     fixture.group.control.lease.revoke_on_suspicion(leader_vote()).await;
-    assert!(fixture.grants_pre_vote().await, "its leader was silent");
+    assert!(fixture.grants_pre_vote().await, "the leader is suspected");
     fixture.receive_append(Vec::new()).await;
-    assert!(!fixture.grants_pre_vote().await, "its leader is back");
-    // Unless it says itself that it leads no more.
+    assert!(!fixture.grants_pre_vote().await, "the leader has returned");
+    // This does not hold once the leader itself has given up leadership.
     fixture.group.control.lease.make_revocation_final();
     assert!(fixture.grants_pre_vote().await);
     fixture.shut_down().await;
 }
 
-/// A partition that was moved away and comes back. One that was away all the while, and lacks what was agreed on since, still
-/// takes both for voters: it would lead with this one's vote, beside the leader that there is.
+/// A partition moves away and returns. A voter that was offline all that time lacks the later commits, and still counts
+/// both nodes as voters. With this node's vote it would become a second leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_refuses_candidates_behind_its_tombstone() {
     for has_voted in [false, true] {
-        // For another one than asks, in the term in which it asks.
+        // With `has_voted`, the vote is for another candidate in the term of the request.
         let vote = Vote { term: if has_voted { 9 } else { 3 }, node: 2, committed: false };
         let fixture = Fixture::with_tombstone(Position { term: 2, index: 8 }, Some(vote)).await;
         assert!(fixture.group.has_replica_tombstone());
         for (term, index, has_all) in [(1, 20, false), (2, 7, false), (2, 8, true), (3, 1, true)] {
             let elects = fixture.grants_pre_vote_for(wire::LogId { term, index }).await;
-            assert_eq!(elects, has_all && !has_voted, "one with a log up to {term}/{index}, after {vote:?}");
+            assert_eq!(elects, has_all && !has_voted, "a candidate with a log up to {term}/{index}, after {vote:?}");
         }
         fixture.shut_down().await;
     }
 }
 
-/// What its leader feeds it begins with the members of long ago: this node alone. It would lead by itself, take records, and lose
-/// them to the leader that there is.
+/// The entries from the leader start with an old membership in which this node is the only voter. It would elect
+/// itself, accept records, and lose them to the real leader.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_does_not_lead_before_its_log_reaches_its_tombstone() {
     let fixture = Fixture::with_tombstone(Position { term: 1, index: 2 }, None).await;
@@ -257,7 +257,7 @@ async fn a_replica_does_not_lead_before_its_log_reaches_its_tombstone() {
         fixture.group.control.campaign().await;
         fixture.group.control.take_over_transfer(leader_vote()).await;
         fixture.group.control.vote_restriction.update_elections();
-        assert!(fixture.receive_append(entries).await, "it stands for election");
+        assert!(fixture.receive_append(entries).await, "the replica must not have campaigned");
     }
     let leadership = fixture.group.watch_leadership();
     let elected = async {
@@ -267,12 +267,12 @@ async fn a_replica_does_not_lead_before_its_log_reaches_its_tombstone() {
             tokio::time::sleep(HEARTBEAT_INTERVAL).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), elected).await.expect("it has all that it had");
+    tokio::time::timeout(Duration::from_secs(20), elected).await.expect("the log has reached the tombstone");
     fixture.shut_down().await;
 }
 
-/// Its lease was over, as nobody says anything in a group that sleeps: whoever was cut off from the leader alone was elected with
-/// its second request.
+/// A sleeping group sends no heartbeats, so the lease has expired. Without the probe, a node that is cut off only from
+/// the leader would be elected with its second request.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_of_a_sleeping_group_is_probed_before_another_is_elected() {
     let (fixture, _) = Fixture::new().await;
@@ -283,8 +283,8 @@ async fn the_leader_of_a_sleeping_group_is_probed_before_another_is_elected() {
     for request in 0..3 {
         assert!(!fixture.grants_pre_vote().await, "request {request}");
     }
-    // It says nothing.
+    // The leader does not respond.
     let elects = async { while !fixture.grants_pre_vote().await {} };
-    tokio::time::timeout(Duration::from_secs(10), elects).await.expect("it is gone");
+    tokio::time::timeout(Duration::from_secs(10), elects).await.expect("the probe times out");
     fixture.shut_down().await;
 }

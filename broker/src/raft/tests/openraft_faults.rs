@@ -1,5 +1,5 @@
-//! What openraft's core gets wrong when it is asked at the wrong moment, and is not asked then: docs/decisions/0024. The
-//! disk is driven by hand, so each moment lasts as long as a test wants.
+//! Tests the workarounds for calls that openraft's core mishandles at certain moments (docs/decisions/0024). The tests
+//! drive the disk manually, so they control how long each moment lasts.
 
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 
@@ -21,12 +21,12 @@ use crate::raft::{
 
 const LIMIT: Duration = Duration::from_secs(20);
 
-/// With a disk that works meanwhile.
+/// Awaits `future` while driving the disk.
 async fn driven<T>(fixture: &Fixture, future: impl Future<Output = T>) -> T {
     let mut future = pin!(timeout(LIMIT, future));
     loop {
         if let Some(done) = future.as_mut().now_or_never() {
-            return done.expect("it ends in time");
+            return done.expect("the future completes in time");
         }
         fixture.engine.drive();
         yield_now().await;
@@ -47,7 +47,8 @@ fn checkpoint(at: LogId) -> Checkpoint {
     Checkpoint { at, membership: StoredMembership::default(), state: PartitionMachine::new().encode(), installed: true }
 }
 
-/// It has entries up to 10 of the leader of that vote, and knows of those up to 5 that they are committed.
+/// A follower that has entries up to 10 from the leader of the returned vote, and knows that those up to 5 are
+/// committed.
 async fn follower() -> (Fixture, Group<PartitionMachine>, RaftVote) {
     let (fixture, vote) = (Fixture::new(Threading::Manual), RaftVote::new_committed(1, 2));
     let group = fixture.start().await;
@@ -65,7 +66,7 @@ async fn a_leader_changes_no_members_before_an_entry_of_its_term_is_committed() 
     driven(&fixture, group.initialize([NODE])).await.unwrap();
     driven(&fixture, until(|| group.may_change_members())).await;
     let (before, members) = (fixture.log().state().last, group.members_entry());
-    // Elected once more, and the first entry of that term is not on the disk.
+    // The node is elected again, and the first entry of the new term is not on the disk yet.
     driven(&fixture, workarounds::step_down(&group.control.core)).await;
     driven(&fixture, until(|| fixture.log().state().last > before)).await;
     wait_for_leadership(&group).await;
@@ -86,7 +87,7 @@ async fn a_leader_changes_no_members_before_an_entry_of_its_term_is_committed() 
     fixture.shut_down(group).await;
 }
 
-/// Else its log would be opened again while the old core still writes to it.
+/// Otherwise the log would be reopened while the old core still writes to it.
 #[tokio::test]
 async fn a_cancelled_and_retried_stop_waits_for_the_core() {
     let (fixture, group, _) = follower().await;
@@ -96,7 +97,7 @@ async fn a_cancelled_and_retried_stop_waits_for_the_core() {
         assert!(timeout(limit, group.stop()).await.is_err(), "the core waits for its vote to be stored");
     }
     driven(&fixture, group.stop()).await;
-    assert!(group.raft.is_initialized().await.is_err(), "and no panic");
+    assert!(group.raft.is_initialized().await.is_err(), "a later call fails without a panic");
     fixture.shut_down(group).await;
 }
 

@@ -1,5 +1,5 @@
-//! A group whose core has ended, and the same group started again in the same process: what was written before is still there,
-//! and the log engine has gone on.
+//! Tests groups that are restarted in the same process, after a failure of the core or a divergence. The log engine
+//! keeps running, and earlier writes must survive.
 
 use std::time::Duration;
 
@@ -33,31 +33,31 @@ async fn a_failed_core_is_no_leader_and_its_group_continues_after_a_restart() {
     }
     let leadership = group.leadership();
     assert!(!leadership.is_self && leadership.leader.is_none(), "{leadership:?}");
-    assert!(group.control.ticks.idle_state().is_none(), "it would put its followers to sleep");
+    assert!(group.control.ticks.idle_state().is_none(), "a failed leader must not put its followers to sleep");
     assert!(matches!(group.propose(proposal()).await, Err(ProposeError::Stopped(_))));
     group.stop().await;
-    assert!(group.failure().is_some(), "that it was stopped afterwards is not why");
+    assert!(group.failure().is_some(), "a later stop keeps the failure");
 
     let group = fixture.start().await;
     wait_for_leadership(&group).await;
     assert!(group.progress().last >= last, "nothing is lost");
     group.propose(proposal()).await.unwrap();
     group.stop().await;
-    assert_eq!(group.failure(), None, "it was stopped");
+    assert_eq!(group.failure(), None, "a regular stop is not a failure");
     fixture.shut_down(group).await;
 }
 
-/// Another founder has got its vote, and was lost before it could send the group's first entry.
+/// The replica has voted for another initial node, which failed before it sent the group's first entry.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_that_voted_for_a_failed_initializer_initializes_the_group() {
     let fixture = Fixture::new(Threading::Threads);
     let stored = StoredGroup { id: GroupId::new(7), log: fixture.log(), store: fixture.store.clone() };
     stored.found(&[NODE]).unwrap();
-    assert_eq!(fixture.log().state().last, None, "without a vote openraft does it");
+    assert_eq!(fixture.log().state().last, None, "without a vote, openraft initializes the group");
     fixture.log().save_vote(Vote { term: 1, node: 2, committed: false }, Box::new(drop)).unwrap();
     let group = fixture.start().await;
     group.initialize([NODE]).await.unwrap();
-    assert_eq!(group.members_entry(), None, "with one it does not");
+    assert_eq!(group.members_entry(), None, "with a vote, openraft does not initialize the group");
     group.stop().await;
     for _ in 0..2 {
         stored.found(&[NODE]).unwrap();
@@ -68,7 +68,7 @@ async fn a_replica_that_voted_for_a_failed_initializer_initializes_the_group() {
     fixture.shut_down(group).await;
 }
 
-/// openraft would tell the leader that this replica has it.
+/// Otherwise openraft would acknowledge entries that are not durable.
 #[tokio::test]
 async fn a_group_starts_only_when_all_of_its_log_is_durable() {
     let fixture = Fixture::new(Threading::Manual);
@@ -87,7 +87,7 @@ async fn a_group_starts_only_when_all_of_its_log_is_durable() {
     fixture.shut_down(group).await;
 }
 
-/// The two others have lost entries 3 to 5, and elected one of them. So far they have agreed up to there.
+/// An append from a new leader, which the two other replicas elected after they lost entries 3 to 5.
 fn append_from_new_leader(leader_commit: LogId) -> AppendEntriesRequest<TypeConfig> {
     AppendEntriesRequest {
         vote: RaftVote::new_committed(2, 3),
@@ -97,16 +97,16 @@ fn append_from_new_leader(leader_commit: LogId) -> AppendEntriesRequest<TypeConf
     }
 }
 
-/// Segments are never cut: however often it is opened, it has the old entries.
+/// Segments are never truncated, so the replica has the old entries after every restart.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_replica_with_divergent_segments_is_rebuilt_once_the_leader_has_committed() {
     let fixture = Fixture::lazy();
     let group = fixture.start().await;
     follow(&group).await;
-    // As what has moved into a segment.
+    // This is the state after the entries have moved into a segment.
     fixture.log().save_committed(Some(Position { term: 1, index: 5 }));
     assert_eq!(send_append(&group, append_from_new_leader(convert::log_id(1, 2))).await, None);
-    assert!(group.failure().is_some() && !group.needs_rebuild(), "it may be the only one with the rest");
+    assert!(group.failure().is_some() && !group.needs_rebuild(), "it may be the only replica with the later entries");
     group.stop().await;
 
     let group = fixture.start().await;
@@ -115,8 +115,8 @@ async fn a_replica_with_divergent_segments_is_rebuilt_once_the_leader_has_commit
     fixture.shut_down(group).await;
 }
 
-/// openraft takes what is committed for the same everywhere: it would keep the old entries, and acknowledge the new ones that
-/// it does not have.
+/// openraft assumes that committed entries are the same on all replicas. It would keep the old entries and acknowledge
+/// new ones that it does not have.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_surviving_replica_discards_entries_that_a_quorum_has_lost() {
     let fixture = Fixture::lazy();
@@ -129,7 +129,7 @@ async fn a_surviving_replica_discards_entries_that_a_quorum_has_lost() {
 
     let new = || append_from_new_leader(convert::log_id(1, 2));
     assert_eq!(send_append(&group, new()).await, None);
-    assert!(group.failure().is_some(), "it is to be opened again");
+    assert!(group.failure().is_some(), "the group must be restarted");
     group.stop().await;
 
     let group = fixture.start().await;
@@ -137,7 +137,7 @@ async fn a_surviving_replica_discards_entries_that_a_quorum_has_lost() {
     assert_eq!(fixture.log().state().last, Some(Position { term: 2, index: 4 }));
     assert_eq!(fixture.log().term_of(3).await.unwrap(), 2);
 
-    // One that led before them, and was cut off since, has others there, too: but it is the one that is wrong.
+    // An earlier leader that was cut off also has different entries there, but its log is the wrong one.
     let commit = AppendEntriesRequest::<TypeConfig> {
         vote: RaftVote::new_committed(2, 3),
         prev_log_id: Some(convert::log_id(2, 4)),

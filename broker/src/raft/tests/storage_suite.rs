@@ -1,4 +1,5 @@
-//! openraft's own storage suite on our log store and state machine, over the real log engine in a temporary folder.
+//! Runs openraft's storage suite on the log store and the state machine, with the real log engine in a temporary
+//! directory.
 
 use std::sync::{Arc, atomic::AtomicU64};
 
@@ -26,7 +27,7 @@ use crate::{
 
 struct Builder;
 
-/// Keeps the engine and its folder alive while a test runs.
+/// Keeps the engine and its directory alive while a test runs.
 struct EngineGuard {
     _dir: TempDir,
     engine: LogEngine,

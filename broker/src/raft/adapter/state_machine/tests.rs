@@ -1,4 +1,4 @@
-//! The state machine under openraft, without openraft: what its checkpoints say, and how many there are.
+//! Tests of the state machine's checkpoints, without an openraft core.
 
 use std::collections::BTreeSet;
 
@@ -13,7 +13,7 @@ use crate::{
     raft::{adapter::shared::Shared, types::RaftEntry},
 };
 
-/// A look takes the longer, the more history there is.
+/// The cost of a check grows with the length of the history.
 #[test]
 fn the_log_size_is_checked_rarely_but_in_time() {
     const MIB: u64 = 1 << 20;
@@ -28,7 +28,7 @@ fn the_log_size_is_checked_rarely_but_in_time() {
             }
             last = index;
         }
-        assert!(checks <= checks_max, "{checks} looks for entries of {entry_bytes} bytes");
+        assert!(checks <= checks_max, "{checks} checks for entries of {entry_bytes} bytes");
         assert!((size_check.next_at - last) * entry_bytes <= MIB.max(8 * entry_bytes), "{size_check:?} after {last}");
     }
 }
@@ -62,12 +62,12 @@ impl Fixture {
         self.engine.group(busbar_storage::GroupId(1)).unwrap()
     }
 
-    /// Entries 0 to 9, durable.
+    /// Appends entries 0 to 9 and waits until they are durable.
     async fn fill_log(&self) {
         self.fill_log_of([1; 10]).await;
     }
 
-    /// The same, of these terms.
+    /// Like `fill_log`, with these terms.
     async fn fill_log_of(&self, terms: [u64; 10]) {
         let entry =
             |(index, term)| Entry { term, index, kind: 0, mark: 0, time_ms: 0, head_len: 0, payload: Bytes::new() };
@@ -96,7 +96,7 @@ fn voters(meta: &SnapshotMeta) -> Vec<u64> {
     meta.last_membership.voter_ids().collect()
 }
 
-/// OPENRAFT.md hazard 4.5: what a checkpoint tells of the membership is what held there, not what holds now.
+/// openraft requires a snapshot to carry the membership at the snapshot's position, not the current one.
 #[tokio::test]
 async fn a_checkpoint_carries_the_membership_of_its_own_position() {
     let fixture = Fixture::new();
@@ -115,7 +115,7 @@ async fn a_checkpoint_carries_the_membership_of_its_own_position() {
     assert_eq!((meta.last_log_id, voters(&meta)), (Some(convert::log_id(1, 1)), vec![1, 2]));
     let current = machine.get_current_snapshot().await.unwrap().unwrap().meta;
     assert_eq!((current.last_log_id, voters(&current)), (Some(convert::log_id(1, 1)), vec![1, 2]));
-    // And so after a restart, which goes on from there.
+    // The same holds after a restart, which resumes from that checkpoint.
     let (applied, membership) = fixture.open().await.unwrap().applied_state().await.unwrap();
     assert_eq!(applied, Some(convert::log_id(1, 1)));
     assert_eq!(membership.voter_ids().collect::<Vec<_>>(), [1, 2]);
@@ -127,7 +127,7 @@ async fn a_log_without_its_checkpoint_is_refused_with_advice() {
     fixture.fill_log().await;
     fixture.log().purge(Position { term: 1, index: 4 });
     let error = fixture.open().await.map(drop).unwrap_err().to_string();
-    assert!(error.contains("behind entry 4") && error.contains("empty data folder"), "{error}");
+    assert!(error.contains("after entry 4") && error.contains("empty data directory"), "{error}");
 }
 
 fn save_row(fixture: &Fixture, term: u64, index: u64, installed: bool) {
@@ -144,22 +144,22 @@ async fn a_checkpoint_before_the_log_start_does_not_replace_the_missing_one() {
     save_row(&fixture, 1, 2, false);
     fixture.log().purge(Position { term: 1, index: 4 });
     let error = fixture.open().await.map(drop).unwrap_err().to_string();
-    assert!(error.contains("behind entry 4"), "{error}");
+    assert!(error.contains("after entry 4"), "{error}");
     save_row(&fixture, 1, 4, false);
     assert!(fixture.open().await.is_ok());
 }
 
-/// A crash right after an installed checkpoint was stored, and before the cuts of the log that go with it were.
+/// Simulates a crash after an installed checkpoint was stored and before its truncation and purge were.
 #[tokio::test]
 async fn a_log_that_an_installed_checkpoint_had_replaced_does_not_come_back() {
     let (old, mixed, newer) = ([1; 10], [1, 1, 1, 1, 1, 2, 2, 4, 4, 4], [1, 1, 1, 1, 1, 1, 1, 1, 1, 4]);
     for (terms, term, index, is_replaced, why) in [
-        (old, 3, 5, true, "all of it is older"),
-        (mixed, 3, 5, true, "there is another entry, though newer ones follow"),
-        (mixed, 3, 9, true, "there is a newer one"),
-        (newer, 3, 12, true, "it ends before, with a newer one"),
-        (mixed, 2, 5, false, "it is that very entry, and what follows may be good"),
-        (mixed, 4, 9, false, "it ends with that very entry"),
+        (old, 3, 5, true, "the whole log is older"),
+        (mixed, 3, 5, true, "the entry differs, although newer terms follow"),
+        (mixed, 3, 9, true, "the entry has a newer term"),
+        (newer, 3, 12, true, "the log ends earlier, with a newer term"),
+        (mixed, 2, 5, false, "the entry matches, and later ones may be valid"),
+        (mixed, 4, 9, false, "the log ends with the matching entry"),
     ] {
         let fixture = Fixture::new();
         fixture.fill_log_of(terms).await;
@@ -179,8 +179,8 @@ async fn current(machine: &mut StateMachine) -> Option<LogId> {
     machine.get_current_snapshot().await.unwrap().and_then(|snapshot| snapshot.meta.last_log_id)
 }
 
-/// openraft purges later while a follower reads there, and has only the new start to offer already: with an older checkpoint
-/// a new replica would need another one, and get the same again.
+/// openraft delays a purge while a follower reads there, but already offers only the new log start. A new replica that
+/// got an older checkpoint would need another one, and would get the same one again.
 #[tokio::test]
 async fn a_new_replica_gets_the_checkpoint_of_a_pending_purge() {
     let fixture = Fixture::new();
@@ -195,7 +195,7 @@ async fn a_new_replica_gets_the_checkpoint_of_a_pending_purge() {
     assert_eq!(current(&mut machine).await, Some(convert::log_id(1, 5)));
 }
 
-/// openraft ends a leader that has no checkpoint for a follower that needs one.
+/// openraft stops a leader that has no checkpoint for a follower that needs one.
 #[tokio::test]
 async fn the_next_checkpoint_is_used_if_the_current_one_was_just_deleted() {
     let fixture = Fixture::new();
@@ -207,7 +207,8 @@ async fn the_next_checkpoint_is_used_if_the_current_one_was_just_deleted() {
     assert_eq!(current(&mut machine).await, Some(convert::log_id(1, 5)));
 }
 
-/// A peer's checkpoint may stand in for a lost one here, but a new replica that began with it lacked all records before it.
+/// A peer's checkpoint can replace a lost one here, but a new replica that started from it would lack all earlier
+/// records.
 #[tokio::test]
 async fn no_replica_is_seeded_with_a_checkpoint_that_skips_retained_records() {
     let fixture = Fixture::new();
@@ -228,8 +229,8 @@ async fn no_replica_is_seeded_with_a_checkpoint_that_skips_retained_records() {
     assert!(
         !checkpoints.take_checkpoint_miss() && checkpoints.can_seed_replica(2) && !checkpoints.take_checkpoint_miss()
     );
-    assert!(!checkpoints.can_seed_replica(5), "entries 3 to 5 are wanted");
+    assert!(!checkpoints.can_seed_replica(5), "entries 3 to 5 are retained");
     assert!(checkpoints.take_checkpoint_miss() && !checkpoints.take_checkpoint_miss());
     checkpoints.allow_purge_to(5);
-    assert!(checkpoints.can_seed_replica(5), "retention has let them go");
+    assert!(checkpoints.can_seed_replica(5), "retention has released them");
 }
