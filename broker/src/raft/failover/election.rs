@@ -248,10 +248,10 @@ impl Failover {
         self.options.liveness.record_check(self.options.beat, now);
         let mut peers = self.options.links.peers();
         peers.extend(&self.suspects);
-        let scans_groups = self.scans.is_due(now);
+        let is_scan_due = self.scans.is_due(now);
         // With thousands of groups, even building this list is too expensive for every heartbeat.
-        let groups = if scans_groups { self.options.registry.due_in_scan(self.scans.count) } else { Vec::new() };
-        if scans_groups {
+        let groups = if is_scan_due { self.options.registry.due_in_scan(self.scans.count) } else { Vec::new() };
+        if is_scan_due {
             peers.extend(groups.iter().filter_map(|(_, control)| control.core.last_known_leader()));
         }
         let silent = |node: &NodeId| *node != self.options.node && self.options.liveness.is_suspect(*node, now);
@@ -262,44 +262,46 @@ impl Failover {
             tracing::warn!(%node, "a peer is silent: electing leaders for the groups that it led");
             self.schedule_for_node(node, Cause::Suspected(node));
         }
-        if scans_groups {
-            let silence_counts = now >= self.scans.silence_counts_from;
-            for (_, control) in &groups {
-                control.heartbeats.update(&control.ticks, silence_counts);
-                control.vote_restriction.update_elections();
+        if is_scan_due {
+            self.scan_groups(&groups, now);
+        }
+    }
+
+    /// Updates the groups' heartbeat and election switches, and schedules the elections that no event has announced.
+    fn scan_groups(&mut self, groups: &[(GroupId, Arc<RaftControl>)], now: Instant) {
+        let silence_counts = now >= self.scans.silence_counts_from;
+        for (_, control) in groups {
+            control.heartbeats.update(&control.ticks, silence_counts);
+            control.vote_restriction.update_elections();
+        }
+        for (group, control) in groups.iter().filter(|(_, control)| control.transfer.is_pending()) {
+            if !self.elections.contains_key(group) {
+                self.schedule(*group, control, Cause::TransferStarted);
             }
-            // A group must be leaderless in two consecutive scans, so that an election in progress is not disturbed.
-            for (group, control) in groups.iter().filter(|(_, control)| control.transfer.is_pending()) {
-                if !self.elections.contains_key(group) {
-                    self.schedule(*group, control, Cause::TransferStarted);
-                }
-            }
-            let leaderless: BTreeSet<GroupId> =
-                groups.iter().filter(|(_, control)| !control.core.has_leader()).map(|(group, _)| *group).collect();
-            // Wake these groups, or the next scan would skip them.
-            groups
-                .iter()
-                .filter(|(group, _)| leaderless.contains(group))
-                .for_each(|(_, control)| _ = control.ticks.wake());
-            let still_leaderless: BTreeSet<GroupId> = &leaderless & &self.leaderless;
-            for (group, control) in groups.iter().filter(|(group, _)| still_leaderless.contains(group)) {
-                self.schedule(*group, control, Cause::Leaderless);
-            }
-            self.leaderless = leaderless;
-            // These groups were started after their leader's node became suspected, so they have no election yet.
-            let suspected_leader = |group: &GroupId, control: &RaftControl| {
-                control
-                    .core
-                    .last_known_leader()
-                    .filter(|leader| self.suspects.contains(leader) && !self.elections.contains_key(group))
-            };
-            let unscheduled: Vec<_> = groups
-                .iter()
-                .filter_map(|(group, control)| Some((group, control, suspected_leader(group, control)?)))
-                .collect();
-            for (group, control, leader) in unscheduled {
-                self.schedule(*group, control, Cause::Suspected(leader));
-            }
+        }
+        let leaderless: BTreeSet<GroupId> =
+            groups.iter().filter(|(_, control)| !control.core.has_leader()).map(|(group, _)| *group).collect();
+        // Wake these groups, or the next scan would skip them.
+        for (_, control) in groups.iter().filter(|(group, _)| leaderless.contains(group)) {
+            control.ticks.wake();
+        }
+        // A group must be leaderless in two consecutive scans, so that an election in progress is not disturbed.
+        let still_leaderless: BTreeSet<GroupId> = &leaderless & &self.leaderless;
+        for (group, control) in groups.iter().filter(|(group, _)| still_leaderless.contains(group)) {
+            self.schedule(*group, control, Cause::Leaderless);
+        }
+        self.leaderless = leaderless;
+        // These groups were started after their leader's node became suspected, so they have no election yet.
+        let suspected_leader = |group: &GroupId, control: &RaftControl| {
+            let leader = control.core.last_known_leader();
+            leader.filter(|leader| self.suspects.contains(leader) && !self.elections.contains_key(group))
+        };
+        let unscheduled: Vec<_> = groups
+            .iter()
+            .filter_map(|(group, control)| Some((group, control, suspected_leader(group, control)?)))
+            .collect();
+        for (group, control, leader) in unscheduled {
+            self.schedule(*group, control, Cause::Suspected(leader));
         }
     }
 
@@ -340,15 +342,14 @@ impl Failover {
     /// Counts this node's campaigns in progress, and removes the finished ones.
     fn active_campaigns(&mut self, now: Instant) -> usize {
         let FailoverOptions { registry, liveness, .. } = &self.options;
-        let mut active_campaigns = 0;
+        let mut active = 0;
         self.elections.retain(|group, election| {
             let Some(campaigned_at) = election.campaigned_at else { return true };
             let is_needed = registry.get(*group).is_some_and(|control| election.is_needed(&control, liveness, now));
-            active_campaigns +=
-                usize::from(is_needed && now.saturating_duration_since(campaigned_at) < CAMPAIGN_SLOT_TIME);
+            active += usize::from(is_needed && now.saturating_duration_since(campaigned_at) < CAMPAIGN_SLOT_TIME);
             is_needed
         });
-        active_campaigns
+        active
     }
 
     /// Starts the campaigns that are due, as far as slots are free.

@@ -10,7 +10,8 @@
 //! Invariant: a leader sleeps only when every member has its whole log, has applied it, and sleeps.
 //!
 //! A needless wake-up is harmless: the replica's vote requests fail, and they wake its leader. A follower that sleeps
-//! while its leader is awake is harmless too: it still accepts entries and heartbeats, and the leader's node is watched.
+//! while its leader is awake is harmless too: it still accepts entries and heartbeats, and the leader's node is
+//! watched.
 
 use std::{
     sync::{

@@ -296,7 +296,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
     /// Makes sure that the timer fires by the next deadline. Returns false if there is no deadline.
     fn arm_timer(&mut self) -> bool {
         let response = self.in_flight.front().map(|oldest| oldest.deadline);
-        let commit_update = self.commit_update.as_ref().map(|commit_update| commit_update.due);
+        let commit_update = self.commit_update.as_ref().map(|update| update.due);
         let Some(due) = response.into_iter().chain(commit_update).min() else { return false };
         if self.timer.is_elapsed() || due < self.timer.deadline() {
             self.timer.as_mut().reset(due);
@@ -310,8 +310,8 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
         if self.in_flight.front().is_some_and(|oldest| oldest.deadline <= now) {
             return Err(LinkError::TimedOut { peer: self.link.peer(), after: self.link.reply_timeout() });
         }
-        match self.commit_update.take_if(|commit_update| commit_update.due <= now) {
-            Some(commit_update) => self.send(commit_update.request).await,
+        match self.commit_update.take_if(|update| update.due <= now) {
+            Some(update) => self.send(update.request).await,
             None => Ok(()),
         }
     }
@@ -323,7 +323,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
         let Some(request) = request else {
             self.input_ended = true;
             return match before {
-                Some(commit_update) => self.send(commit_update.request).await,
+                Some(update) => self.send(update.request).await,
                 None => Ok(()),
             };
         };
@@ -332,7 +332,7 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
         if !is_commit_update || self.has_readers {
             return self.send(request).await;
         }
-        let due = before.map_or_else(|| deadline_after(COMMIT_UPDATE_DELAY_MAX), |commit_update| commit_update.due);
+        let due = before.map_or_else(|| deadline_after(COMMIT_UPDATE_DELAY_MAX), |update| update.due);
         self.commit_update = Some(CommitUpdate { request, due });
         Ok(())
     }

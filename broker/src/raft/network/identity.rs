@@ -79,8 +79,9 @@ impl Identity {
             return Ok(());
         }
         let message = format!(
-            "node {node} is known to this cluster, but its data folder is a new one: the entries that it acknowledged are lost. \
-             Drain and remove node {node}, then let it join as a new node (cluster.join) with an empty data directory"
+            "node {node} is known to this cluster, but its data folder is a new one: the entries that it acknowledged \
+             are lost. Drain and remove node {node}, then let it join as a new node (cluster.join) with an empty data \
+             directory"
         );
         Err(wire::Failed { reason: DATA_LOST.to_owned(), message })
     }
