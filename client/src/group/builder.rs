@@ -1,14 +1,17 @@
-//! Options of a group consumer, and its making.
+//! The builder of a group consumer.
 
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{GroupName, limits};
 
 use super::{
-    GroupConsumer,
-    dead_letter::{DeadLetterPolicy, Graves},
+    committer::Committer,
+    consumer::GroupConsumer,
+    dead_letter::{DeadLetterPolicy, DlqProducers},
     dedup::{Dedup, IDS_MAX},
+    dlq_task::DlqTask,
     member::{Member, Options},
+    session::Session,
     window::{BackoffPolicy, Expired, Policy},
 };
 use crate::{
@@ -22,7 +25,7 @@ const RECORDS_MAX: usize = 10_000;
 const LEASE_MIN: Duration = Duration::from_millis(10);
 const COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Options of a [`GroupConsumer`]; `build` makes it.
+/// Configures and creates a [`GroupConsumer`].
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -69,7 +72,7 @@ impl GroupBuilder {
         Self { cluster, options, dead_letter: DeadLetterPolicy::default(), filter: None }
     }
 
-    /// The topics to read; at least one. All members together decide what the group reads.
+    /// Sets the topics to read; at least one is required. The group reads the union of its members' topics.
     pub fn topics(mut self, topics: impl IntoIterator<Item = impl Into<String>>) -> Self {
         self.options.topics = topics.into_iter().map(Into::into).collect();
         self.options.topics.sort();
@@ -77,66 +80,68 @@ impl GroupBuilder {
         self
     }
 
-    /// A name that is the same after a restart: the member then gets back what it had, without the others noticing, and
-    /// an instance that still runs under that name is fenced. Default: none.
+    /// Sets a static member name that survives restarts. A restarted member gets its partitions back without a
+    /// rebalance, and an instance that still runs under the name is fenced. Default: none.
     pub fn member_name(mut self, name: impl Into<String>) -> Self {
         self.options.member_name = name.into();
         self
     }
 
-    /// Only records whose headers match: see [`ConsumerBuilder::filter`](crate::ConsumerBuilder::filter). What does not
-    /// match counts as done; all members of a group should have the same filter. Default: all records.
+    /// Delivers only records whose headers match; see [`ConsumerBuilder::filter`](crate::ConsumerBuilder::filter).
+    /// Other records count as done, so all members of a group should use the same filter. Default: all records.
     pub fn filter(mut self, filter: impl Into<String>) -> Self {
         self.filter = Some(filter.into());
         self
     }
 
-    /// Which replica of a partition is read. Default: its leader.
+    /// Sets which replica of a partition is read. Default: the leader.
     pub fn read_from(mut self, read_from: ReadFrom) -> Self {
         self.options.selection.read_from = read_from;
         self
     }
 
-    /// Where to begin in partitions that the group has committed nothing of. Default: earliest.
+    /// Sets where to start in partitions for which the group has no committed offset. Default: earliest.
     pub fn from(mut self, from: StartAt) -> Self {
         self.options.from = from;
         self
     }
 
-    /// How long a record may be in the application's hands before it is delivered again. Default 30 s;
-    /// [`Received::extend`](super::Received::extend) renews it.
+    /// Sets how long the application may hold a record before it is redelivered.
+    /// [`Received::extend`](super::Received::extend) renews the lease. Default 30 s.
     pub fn lease(mut self, lease: Duration) -> Self {
         self.options.policy.lease = lease;
         self
     }
 
-    /// Deliveries of a record until it becomes a dead letter; 0 = any number. Default 5.
+    /// Sets how often a record is delivered before it becomes a dead letter; 0 means no limit. Default 5.
     pub fn max_deliveries(mut self, deliveries: u32) -> Self {
         self.options.policy.deliveries_max = if deliveries == 0 { u32::MAX } else { deliveries };
         self
     }
 
-    /// Pause before another delivery: doubled by each from `base` up to `cap`, and spread by chance over the upper half
-    /// of that. Default 200 ms to 60 s.
+    /// Sets the delay before a redelivery. Its ceiling doubles with each delivery from `base` up to `cap`, and the
+    /// delay is a random value in the upper half of the ceiling. Default 200 ms to 60 s.
     pub fn backoff(mut self, base: Duration, cap: Duration) -> Self {
         self.options.policy.backoff = BackoffPolicy { base, cap };
         self
     }
 
-    /// What becomes of records that are rejected, or not acknowledged after the last delivery. Default: the topic
-    /// `<topic>.dlq`, created if it is missing.
+    /// Sets what happens to records that are rejected, or not acknowledged after their last delivery. Default: they go
+    /// to the topic `<topic>.dlq`, which is created if it is missing.
     pub fn dead_letter(mut self, dead_letter: DeadLetterPolicy) -> Self {
         self.dead_letter = dead_letter;
         self
     }
 
-    /// Drops records that the application has acknowledged already: the last of each partition are remembered with the
-    /// committed offset, so also after a crash, and when another member has the partition. What was dropped is counted
-    /// ([`GroupStats::duplicates`](crate::GroupStats::duplicates)). A record whose like is not done yet waits: it is dropped once that one is
-    /// acknowledged, and delivered if that one is given up. All members of a group should choose the same.
+    /// Drops duplicates of records that the application has already acknowledged, and counts them in
+    /// [`GroupStats::duplicates`](crate::GroupStats::duplicates).
     ///
-    /// Default: off, as only the application knows what makes two records the same, and each record that is remembered
-    /// costs 8 bytes in every commit of its partition.
+    /// The identities of each partition's most recently acknowledged records are committed with the offset, so they
+    /// survive crashes and rebalances. A duplicate of a record that is not done yet waits: it is dropped if that record
+    /// is acknowledged, and delivered if that record is given up. All members of a group should use the same setting.
+    ///
+    /// Default: off, because only the application knows what makes two records the same, and each remembered identity
+    /// adds 8 bytes to every commit of its partition.
     ///
     /// ```no_run
     /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -151,50 +156,53 @@ impl GroupBuilder {
         self
     }
 
-    /// What becomes of records that have expired ([`Record::ttl`](crate::Record::ttl)) before they were acknowledged.
-    /// Default: they are done, and counted ([`GroupStats::expired_records`](crate::GroupStats::expired_records)).
+    /// Sets what happens to records that expire ([`Record::ttl`](crate::Record::ttl)) before they are acknowledged.
+    /// Default: they count as done, and in [`GroupStats::expired_records`](crate::GroupStats::expired_records).
     pub fn expired(mut self, expired: Expired) -> Self {
         self.options.policy.expired = expired;
         self
     }
 
-    /// Records of one partition that are read and not done; then nothing more of it is handed out, also where
-    /// what was read waits for its time ([`Record::deliver_after`](crate::Record::deliver_after)). Default 1000.
+    /// Limits the records of one partition that have been read and are not done. At the limit the partition delivers no
+    /// new records, even if those in the window are only delayed
+    /// ([`Record::deliver_after`](crate::Record::deliver_after)). Default 1000.
     pub fn window_records(mut self, records: usize) -> Self {
         self.options.policy.records_max = records;
         self
     }
 
-    /// Bytes received and not done, all partitions together; each gets an equal part, but at least one batch of its
-    /// topic's largest size. Records that wait for another delivery may take as much again. Default 8 MiB.
+    /// Limits the bytes that have been received and are not done, over all partitions. Each partition gets an equal
+    /// share, but at least its topic's maximum batch size. Records that wait for redelivery may use as much again.
+    /// Default 8 MiB.
     pub fn credit_bytes(mut self, credit_bytes: usize) -> Self {
         self.options.credit_bytes = credit_bytes;
         self
     }
 
-    /// How long after an acknowledgement it is committed, at most, while the coordinator answers. Default 100 ms.
+    /// Sets the longest delay between an acknowledgement and its commit while the coordinator responds. Default 100 ms.
     pub fn commit_interval(mut self, interval: Duration) -> Self {
         self.options.commit_interval = interval;
         self
     }
 
-    /// How long the member may be unheard of before its partitions go to others. Default: the broker's.
+    /// Sets how long the coordinator waits for a heartbeat before it reassigns the member's partitions. Default: the
+    /// broker's setting.
     pub fn session_timeout(mut self, timeout: Duration) -> Self {
         self.options.session_timeout = Some(timeout);
         self
     }
 
-    /// How long a partition that is to be given up waits for the records in the application's hands. Default 10 s.
+    /// Sets how long a revoked partition waits for the application to settle its records. Default 10 s.
     pub fn revoke_timeout(mut self, timeout: Duration) -> Self {
         self.options.revoke_timeout = timeout;
         self
     }
 
-    /// Joins the group. Returns once the coordinator has let the member in; partitions are assigned after that.
+    /// Joins the group. Returns once the coordinator has accepted the member; partitions are assigned afterwards.
     ///
     /// # Errors
-    /// An option out of range; a filter that does not parse; no such topic (the broker names the closest), or no topic for the dead letters; the
-    /// group refuses the member; nobody answers.
+    /// An option is out of range, the filter does not parse, a topic does not exist (the broker suggests the closest
+    /// name), the dead-letter topic does not exist, the group refuses the member, or no broker responds.
     pub async fn build(self) -> Result<GroupConsumer, ClientError> {
         self.check()?;
         let Self { cluster, mut options, dead_letter, filter } = self;
@@ -202,24 +210,24 @@ impl GroupBuilder {
             *time = (*time).min(FAR);
         }
         options.selection = Selection::new(filter.as_deref(), options.selection.read_from)?;
-        // Held until the member reads: what was looked up for one need not be looked up again.
+        // Held until the member has joined, so that the topics' metadata is not looked up again.
         let mut watches = Vec::new();
         for topic in &options.topics {
             watches.push(TopicWatch::open(&cluster, topic).await?);
         }
-        let graves = Graves::dig(&cluster, &options.group, &options.topics, &dead_letter).await?;
+        let dlq = DlqProducers::open(&cluster, &options.group, &options.topics, &dead_letter).await?;
         let timeout = cluster.request_timeout;
-        let member = Member::new(cluster, options, graves);
+        let member = Member::new(cluster, options, dlq);
         let consumer = GroupConsumer::new(member.clone());
-        member.tasks.spawn(Kind::GroupSession, member.clone().attend());
-        member.tasks.spawn(Kind::GroupUpkeep, member.clone().keep_up());
-        member.tasks.spawn(Kind::Undertaker, member.clone().undertake());
-        let joined = consumer.until(|| member.seat.lock().member_id > 0);
+        member.tasks.spawn(Kind::GroupSession, Session::new(member.clone()).run());
+        member.tasks.spawn(Kind::GroupUpkeep, Committer::new(member.clone()).run());
+        member.tasks.spawn(Kind::Undertaker, DlqTask::new(member.clone()).run());
+        let joined = consumer.wait_until(|| member.membership.lock().member_id > 0);
         match tokio::time::timeout(timeout, joined).await {
             Ok(joined) => joined?,
             Err(_) => {
                 let what = format!("join group {:?}", member.options.group);
-                let last = member.last_word.lock().clone();
+                let last = member.last_error.lock().clone();
                 return Err(ClientError::Timeout { what, waited: timeout, last });
             }
         }
@@ -230,36 +238,36 @@ impl GroupBuilder {
     fn check(&self) -> Result<(), ClientError> {
         let Self { options, .. } = self;
         let name_rule = "1 to 249 of a-z A-Z 0-9 . _ -, and neither . nor ..";
-        let must = |ok: bool, option, found: String, rule| match ok {
+        let require = |ok: bool, option, found: String, rule| match ok {
             true => Ok(()),
             false => Err(ClientError::InvalidOption { option, found, rule }),
         };
         let is_name = |name: &str| name.parse::<GroupName>().is_ok();
-        must(is_name(&options.group), "group", format!("{:?}", options.group), name_rule)?;
+        require(is_name(&options.group), "group", format!("{:?}", options.group), name_rule)?;
         let name = &options.member_name;
-        must(name.is_empty() || is_name(name), "member_name", format!("{name:?}"), name_rule)?;
+        require(name.is_empty() || is_name(name), "member_name", format!("{name:?}"), name_rule)?;
         let topics = options.topics.len();
-        must((1..=limits::MEMBER_TOPICS_MAX).contains(&topics), "topics", topics.to_string(), "1 to 100 topics")?;
+        require((1..=limits::MEMBER_TOPICS_MAX).contains(&topics), "topics", topics.to_string(), "1 to 100 topics")?;
         if let Some(timeout) = options.session_timeout {
             let range = u128::from(limits::SESSION_TIMEOUT_MS_MIN)..=u128::from(limits::SESSION_TIMEOUT_MS_MAX);
             let in_range = range.contains(&timeout.as_millis());
-            must(in_range, "session_timeout", format!("{timeout:?}"), "0.5 s to 1 h")?;
+            require(in_range, "session_timeout", format!("{timeout:?}"), "0.5 s to 1 h")?;
         }
         let Policy { lease, backoff, records_max, .. } = options.policy;
-        must(lease >= LEASE_MIN, "lease", format!("{lease:?}"), "at least 10 ms")?;
-        must(
+        require(lease >= LEASE_MIN, "lease", format!("{lease:?}"), "at least 10 ms")?;
+        require(
             !backoff.base.is_zero() && backoff.base <= backoff.cap,
             "backoff",
             format!("{backoff:?}"),
             "0 < base <= cap",
         )?;
         let in_range = (1..=RECORDS_MAX).contains(&records_max);
-        must(in_range, "window_records", records_max.to_string(), "1 to 10000")?;
+        require(in_range, "window_records", records_max.to_string(), "1 to 10000")?;
         if options.dedup.is_some() {
             let ids = options.policy.ids_max;
-            must((1..=IDS_MAX).contains(&ids), "dedup", format!("{ids} ids"), "1 to 4096 ids")?;
+            require((1..=IDS_MAX).contains(&ids), "dedup", format!("{ids} ids"), "1 to 4096 ids")?;
         }
         let interval = options.commit_interval;
-        must(interval >= COMMIT_INTERVAL_MIN, "commit_interval", format!("{interval:?}"), "at least 1 ms")
+        require(interval >= COMMIT_INTERVAL_MIN, "commit_interval", format!("{interval:?}"), "at least 1 ms")
     }
 }

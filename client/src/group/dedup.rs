@@ -1,24 +1,23 @@
-//! What makes two records the same. Pure.
+//! Record identities for deduplication. Pure.
 //!
-//! Invariant: the identity of a record depends on nothing but the record and the choice, on every machine and for ever:
-//! it is kept beside the committed offset, and whoever gets the partition next compares with it.
+//! Invariant: a record's identity depends only on the record and the `Dedup` setting, on every machine and in every
+//! version. Identities are stored with the committed offset, and the partition's next owner compares against them.
 
 use std::hash::Hasher;
 
 use busbar_proto::batch::{BatchHeader, RecordView};
 use twox_hash::XxHash64;
 
-/// Bounds of the number of identities that are remembered of a partition.
+/// The limit on identities remembered per partition.
 pub(super) const IDS_MAX: usize = 4096;
 const IDS_DEFAULT: usize = 1024;
 
-/// Drops records that the application has acknowledged already, under another offset: see
-/// [`GroupBuilder::dedup`](super::GroupBuilder::dedup).
+/// Defines which records are duplicates of each other; see [`GroupBuilder::dedup`](super::GroupBuilder::dedup).
 ///
-/// The identity of a record is kept as a 64-bit hash (XXH64 with a fixed seed). A record whose identity is new is
-/// dropped by mistake with a probability of `ids / 2^64`: 6 in 10^17 for the default of 1024, which at 20,000 records a
-/// second is one mistake in 28,000 years. The hash is not keyed: whoever may publish can make records whose hashes are equal, but
-/// could as well publish the same identity twice; of what others publish it can only hit what it can foresee.
+/// A record's identity is stored as a 64-bit hash (XXH64 with a fixed seed). A record with a new identity is dropped by
+/// mistake with a probability of `ids / 2^64`. For the default of 1024 that is 6 in 10^17, or one mistake in 28,000
+/// years at 20,000 records a second. The hash is not keyed, so a publisher can construct collisions. It could as well
+/// publish the same identity twice, and it can only collide with other publishers' identities that it can predict.
 ///
 /// ```
 /// use busbar_client::Dedup;
@@ -41,41 +40,42 @@ enum By {
 }
 
 impl Dedup {
-    /// By CloudEvents' `source` and `id`: the headers `ce_source` and `ce_id` of the binary mode. Records that lack one
-    /// of them are never dropped.
+    /// Identifies records by the CloudEvents `source` and `id`: the binary-mode headers `ce_source` and `ce_id`.
+    /// Records that lack either are never dropped.
     pub fn by_event() -> Self {
         Self { by: By::Event, ids: IDS_DEFAULT }
     }
 
-    /// By the producer's id, epoch and sequence, which tell one record of one producer, also where it was stored twice.
-    /// Records of producers without an id are never dropped. An application that publishes something again does so under another
-    /// sequence: only [`Self::by_event`] or [`Self::by_header`] finds that.
+    /// Identifies records by producer id, epoch and sequence, which detects a record that was stored twice. Records
+    /// without a producer id are never dropped. A record that the application publishes again gets a new sequence, so
+    /// only [`Self::by_event`] or [`Self::by_header`] detects it.
     pub fn by_producer() -> Self {
         Self { by: By::Producer, ids: IDS_DEFAULT }
     }
 
-    /// By the value of this header; the last one counts. Records without it are never dropped.
+    /// Identifies records by the last header with this name. Records without the header are never dropped.
     pub fn by_header(name: impl Into<String>) -> Self {
         Self { by: By::Header(name.into()), ids: IDS_DEFAULT }
     }
 
-    /// How many acknowledged records are remembered of each partition, 1 to 4096: one that comes again later than that
-    /// is delivered. Default 1024. Each takes 8 bytes of every commit of the partition.
+    /// Sets how many acknowledged records are remembered per partition, from 1 to 4096. A duplicate that arrives after
+    /// its original was forgotten is delivered. Each identity adds 8 bytes to every commit of the partition. Default
+    /// 1024.
     #[must_use]
     pub fn ids(mut self, ids: usize) -> Self {
         self.ids = ids;
         self
     }
 
-    /// As it was set.
+    /// The configured number of identities, not yet validated.
     pub(super) fn ids_max(&self) -> usize {
         self.ids
     }
 
-    /// The identity of a record; `None` where it has none.
+    /// Returns the record's identity, if it has one.
     pub(super) fn identity(&self, header: &BatchHeader, record: &RecordView) -> Option<u64> {
         let value = |name: &str| record.header(name).map(AsRef::as_ref);
-        // The first part keeps the kinds apart.
+        // The first part separates the kinds of identity.
         match &self.by {
             By::Event => Some(hash(&[b"event", value("ce_source")?, value("ce_id")?])),
             By::Header(name) => Some(hash(&[b"header", name.as_bytes(), value(name)?])),
@@ -90,7 +90,7 @@ impl Dedup {
     }
 }
 
-/// Of parts with their lengths, so that no two lists of parts are the same bytes.
+/// Hashes each part with its length, so that different lists of parts never give the same input bytes.
 fn hash(parts: &[&[u8]]) -> u64 {
     const SEED: u64 = 0;
     let mut hasher = XxHash64::with_seed(SEED);
@@ -111,22 +111,22 @@ mod tests {
 
     use super::*;
 
-    /// The identities of two records with these headers.
+    /// Returns the identities of two records with these headers.
     fn identities(dedup: &Dedup, producer: ProducerState, headers: &[(&str, &str)]) -> Vec<Option<u64>> {
         let mut builder = BatchBuilder::new(BatchOptions::default());
         let headers: Vec<_> = headers.iter().map(|(name, value)| (*name, value.as_bytes())).collect();
         for _ in 0..2 {
-            builder.push(1, None, None, &headers).expect("room");
+            builder.push(1, None, None, &headers).expect("the record fits");
         }
         let mut batch = BytesMut::from(&builder.build(producer)[..]);
         stamp(&mut batch, Offset::new(70), 1);
         let records = records(batch.freeze()).expect("a built batch");
         let header = *records.header();
-        records.map(|record| dedup.identity(&header, &record.expect("sound"))).collect()
+        records.map(|record| dedup.identity(&header, &record.expect("a valid record"))).collect()
     }
 
     #[test]
-    fn the_hashes_are_these_for_ever() {
+    fn identity_hashes_never_change() {
         let event = [("ce_source", "/shop"), ("ce_id", "1")];
         let (id, epoch, sequence) = (ProducerId::new(7), ProducerEpoch::new(2), Sequence::new(i32::MAX));
         let producer = ProducerState { id, epoch, sequence };
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_identity_is_never_the_same() {
+    fn records_without_the_identifying_fields_have_no_identity() {
         for (dedup, headers) in [
             (Dedup::by_event(), &[("ce_id", "1")][..]),
             (Dedup::by_event(), &[("ce_source", "/shop")]),

@@ -1,4 +1,4 @@
-//! What can go wrong for a group's member, one enum per operation.
+//! The errors of a group consumer, one enum per operation.
 
 use std::time::Duration;
 
@@ -6,15 +6,15 @@ use busbar_proto::{Reason, Refusal};
 
 use crate::error::{ClientError, ConsumeError};
 
-/// A group consumer can't go on as it is.
+/// An error of a [`GroupConsumer`](crate::GroupConsumer).
 ///
 /// ```no_run
 /// # async fn example(mut consumer: busbar_client::GroupConsumer) {
 /// use busbar_client::GroupError;
 ///
 /// match consumer.next().await {
-///     Err(GroupError::Fenced { member_name, .. }) => println!("another {member_name} has begun"),
-///     Err(error) if error.is_retryable() => println!("calling again may help: {error}"),
+///     Err(GroupError::Fenced { member_name, .. }) => println!("another {member_name} has started"),
+///     Err(error) if error.is_retryable() => println!("a retry may succeed: {error}"),
 ///     other => println!("{other:?}"),
 /// }
 /// # }
@@ -22,41 +22,41 @@ use crate::error::{ClientError, ConsumeError};
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum GroupError {
-    /// Another instance took over under the member's name: this one gets nothing any more.
+    /// Another instance joined with the same member name. This instance receives no more records.
     #[error(
-        "group {group:?}: another instance took over as member {member_name:?}; stop this one, or give each a name of its own"
+        "group {group:?}: another instance took over as member {member_name:?}; stop this one, or give each instance its own name"
     )]
     Fenced {
         /// The group.
         group: String,
-        /// The name.
+        /// The member name.
         member_name: String,
     },
-    /// The coordinator refuses the member for good.
+    /// The coordinator refused the member permanently.
     #[error("group {group:?}: {}: {}", .refusal.reason.as_str(), .refusal.message)]
     Refused {
         /// The group.
         group: String,
-        /// Why.
+        /// The coordinator's error.
         refusal: Refusal,
     },
-    /// A partition can't be read without somebody doing something; the others are read on.
+    /// A partition cannot be read without intervention. The other partitions are still read.
     #[error(transparent)]
     Consume(#[from] ConsumeError),
-    /// What was acknowledged last could not be committed in time: it will be delivered again.
-    #[error("group {group:?}: the last acknowledgements were not committed within {waited:?}; last: {last}")]
+    /// The last acknowledgements could not be committed in time. Those records will be redelivered.
+    #[error("group {group:?}: the last acknowledgements were not committed within {waited:?}; last error: {last}")]
     Uncommitted {
         /// The group.
         group: String,
         /// The time allowed.
         waited: Duration,
-        /// What the last attempt met.
+        /// The error of the last attempt.
         last: String,
     },
 }
 
 impl GroupError {
-    /// Whether going on may help without anyone doing something.
+    /// Whether a retry may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Fenced { .. } => false,
@@ -66,12 +66,12 @@ impl GroupError {
         }
     }
 
-    /// Whether it is certain that nothing was changed. Commits may have been recorded unseen.
+    /// Whether it is certain that nothing was changed. A commit that timed out may still have been applied.
     pub fn has_no_side_effects(&self) -> bool {
         !matches!(self, Self::Uncommitted { .. })
     }
 
-    /// The broker's reason, where a broker refused.
+    /// The broker's error code, if a broker refused.
     pub fn reason(&self) -> Option<Reason> {
         match self {
             Self::Fenced { .. } => Some(Reason::FencedMember),
@@ -82,7 +82,7 @@ impl GroupError {
     }
 }
 
-/// As the failure of a call that was to make the member.
+/// Converts an error that occurred while the member was joining.
 impl From<GroupError> for ClientError {
     fn from(error: GroupError) -> Self {
         match error {
@@ -92,20 +92,20 @@ impl From<GroupError> for ClientError {
     }
 }
 
-/// A word on a record that does not count any more: nothing was committed for it.
+/// A record was settled too late. Nothing was committed for it.
 ///
 /// ```no_run
 /// # fn example(record: busbar_client::Received) {
 /// if let Err(late) = record.ack() {
-///     println!("somebody gets it again: {late}");
+///     println!("the record will be redelivered: {late}");
 /// }
 /// # }
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum SettleError {
-    /// The partition is not this member's any more; its new holder gets the record.
-    #[error("offset {offset} of partition {partition} of {topic:?}: the partition was taken from this consumer")]
+    /// The partition no longer belongs to this member. Its new owner gets the record.
+    #[error("offset {offset} of partition {partition} of {topic:?}: the partition was revoked from this consumer")]
     Revoked {
         /// The topic.
         topic: String,
@@ -114,9 +114,9 @@ pub enum SettleError {
         /// The record's offset.
         offset: u64,
     },
-    /// The lease had run out, and the record was handed out again or given up.
+    /// The lease expired, and the record was redelivered or given up.
     #[error(
-        "offset {offset} of partition {partition} of {topic:?}: delivery {delivery} is over, its lease ran out; call extend() in time or allow a longer lease"
+        "offset {offset} of partition {partition} of {topic:?}: the lease of delivery {delivery} expired; call extend() in time or set a longer lease"
     )]
     Expired {
         /// The topic.
@@ -125,18 +125,18 @@ pub enum SettleError {
         partition: u32,
         /// The record's offset.
         offset: u64,
-        /// Which delivery it was, from 1.
+        /// The delivery's number, from 1.
         delivery: u32,
     },
 }
 
 impl SettleError {
-    /// Never: the record is delivered again, to whoever is meant to have it.
+    /// Always false: the record is redelivered to the partition's owner instead.
     pub fn is_retryable(&self) -> bool {
         false
     }
 
-    /// Always: nothing was committed.
+    /// Always true: nothing was committed.
     pub fn has_no_side_effects(&self) -> bool {
         true
     }

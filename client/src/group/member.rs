@@ -1,17 +1,16 @@
-//! What the parts of a group's member share: the partitions in its hands, its seat with the coordinator, its counters;
-//! and who must hear of what.
+//! The state that a group member's tasks share: assigned partitions, membership, counters and wakeups.
 //!
 //! ```text
-//!  session: member stream -- assignment --> holdings -- opening --> fetching cores --> inbox
-//!  consumer: inbox --> holding --> application -- settle --> holding
-//!  upkeep: holdings -- commit --> coordinator; ended holdings -- released --> session
-//!  undertaker: doomed records --> dead-letter producers --> holding
+//!  Session:       member stream -- assignment --> partitions -- PartitionOpener --> fetching cores --> inbox
+//!  GroupConsumer: inbox --> partition --> application -- settle --> partition
+//!  Committer:     partitions -- commit --> coordinator; closed partitions -- released --> Session
+//!  DlqTask:       failed records --> dead-letter producers --> partition
 //! ```
-//! Invariants: a lock of the member is not held while a holding is locked; only the upkeep commits, one request at a
-//! time, so that what is on record never goes back.
+//! Invariants: no lock of the member is held while a partition is locked. Only the committer commits, one request at a
+//! time, so the committed state never goes back.
 
 use std::{
-    collections::{BTreeMap, BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet},
     sync::{
         Arc,
         atomic::{AtomicBool, AtomicU64, Ordering},
@@ -25,25 +24,24 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
-    dead_letter::Graves,
+    assigned_partition::{AssignedPartition, IsolationSlot, PartitionEvents},
+    assignment_diff::{Assigned, Changes, Claim, compare},
+    dead_letter::DlqProducers,
     dedup::Dedup,
     error::{GroupError, SettleError},
-    holding::{Holding, News, Trials},
-    reading::Kept,
-    roster::{Assigned, Changes, Claim, compare},
+    membership::Membership,
+    opener::PartitionOpener,
+    partition_reader::BufferedRecord,
     stats::Counters,
-    window::{Clock, Handout, Policy, Stale, Window},
+    window::{Clock, DeliveryId, Policy, Stale, Window},
 };
 use crate::{
-    cluster::{Cluster, address::Address},
+    cluster::Cluster,
     consumer::{Core, Inbox, StartAt, opening::AssignmentEpoch, selection::Selection},
     runtime::task::{Kind, Tasks},
 };
 
-/// Releases that are told again after a reconnection: the coordinator may have missed them.
-const RELEASED_MAX: usize = 1024;
-
-/// How a member works.
+/// A member's configuration.
 #[derive(Clone, Debug)]
 pub(super) struct Options {
     pub(super) group: String,
@@ -59,43 +57,7 @@ pub(super) struct Options {
     pub(super) selection: Selection,
 }
 
-/// The member as the coordinator sees it.
-#[derive(Debug, Default)]
-pub(super) struct Seat {
-    /// 0 = none yet.
-    pub(super) member_id: u64,
-    pub(super) coordinator: Option<Address>,
-    pub(super) session_timeout: Duration,
-    /// Without a word from the coordinator it is taken for gone then.
-    pub(super) lapses_at: Option<Instant>,
-    /// What it last let go of.
-    pub(super) released: VecDeque<Claim>,
-    /// Told in full on the stream that is open.
-    pub(super) told: usize,
-}
-
-impl Seat {
-    /// To be told to the coordinator, on this stream and on the next.
-    fn note_released(&mut self, claim: Claim) {
-        if self.released.len() == RELEASED_MAX {
-            self.released.pop_front();
-            self.told = self.told.saturating_sub(1);
-        }
-        self.released.push_back(claim);
-    }
-
-    /// Has `put` tell what was let go of and not told on this stream yet; whether there was nothing, or it did. Nothing is noted
-    /// meanwhile: it would be taken for told.
-    pub(super) fn tell_released(&mut self, put: impl FnOnce(Vec<Claim>) -> bool) -> bool {
-        let claims: Vec<Claim> = self.released.iter().skip(self.told).copied().collect();
-        let is_told = claims.is_empty() || put(claims);
-        if is_told {
-            self.told = self.released.len();
-        }
-        is_told
-    }
-}
-
+/// The state shared by a group consumer and its background tasks.
 #[derive(Debug)]
 pub(crate) struct Member {
     pub(super) cluster: Arc<Cluster>,
@@ -104,39 +66,37 @@ pub(crate) struct Member {
     pub(super) options: Options,
     pub(super) instance: Bytes,
     pub(super) counters: Counters,
-    pub(super) trials: Trials,
-    pub(super) graves: Graves,
-    pub(super) seat: Mutex<Seat>,
-    /// Something about the seat, the holdings or the fault is new, for whoever waits.
+    pub(super) isolation: IsolationSlot,
+    pub(super) dlq: DlqProducers,
+    pub(super) membership: Mutex<Membership>,
+    /// Notified when the membership, the partitions or the fatal error change.
     pub(super) changed: Notify,
-    holdings: Mutex<BTreeMap<AssignmentEpoch, Arc<Holding>>>,
-    /// Counts changes of the holdings.
-    pub(super) edition: AtomicU64,
-    next_tenure: AtomicU64,
-    /// Commits asked for so far: by their numbers the coordinator knows one that comes late.
-    pub(super) commits: AtomicU64,
+    partitions: Mutex<BTreeMap<AssignmentEpoch, Arc<AssignedPartition>>>,
+    /// Counts changes to `partitions`.
+    pub(super) partitions_version: AtomicU64,
+    next_epoch: AtomicU64,
     pub(super) cores: tokio::sync::Mutex<BTreeMap<TopicId, Arc<Core>>>,
-    /// The upkeep has something to do, perhaps at once.
+    /// There is something to commit; `urgent` says that it must not wait for the commit interval.
     pub(super) dirty: AtomicBool,
     pub(super) urgent: AtomicBool,
-    pub(super) upkeep: Notify,
-    /// The session has something to tell.
-    pub(super) tell: Notify,
-    pub(super) undertaker: Notify,
+    pub(super) wake_committer: Notify,
+    /// Notified when the session has something to send.
+    pub(super) wake_session: Notify,
+    pub(super) wake_dlq_task: Notify,
     pub(super) closing: AtomicBool,
-    /// The farewell is said.
+    /// The member has sent `Leave`.
     pub(super) has_left: AtomicBool,
-    /// The coordinator knew no member of this id, when it was told to commit.
-    pub(super) expelled: AtomicU64,
+    /// The member id that the coordinator last rejected as unknown in a commit.
+    pub(super) unknown_member_id: AtomicU64,
     pub(super) by_key: AtomicBool,
-    /// Why there is no stream to the coordinator now.
-    pub(super) last_word: Mutex<String>,
-    fault: Mutex<Option<GroupError>>,
-    pub(super) is_faulty: AtomicBool,
+    /// Why the last stream to the coordinator failed.
+    pub(super) last_error: Mutex<String>,
+    fatal_error: Mutex<Option<GroupError>>,
+    pub(super) has_failed: AtomicBool,
 }
 
 impl Member {
-    pub(super) fn new(cluster: Arc<Cluster>, options: Options, graves: Graves) -> Arc<Self> {
+    pub(super) fn new(cluster: Arc<Cluster>, options: Options, dlq: DlqProducers) -> Arc<Self> {
         let instance = [cluster.env.random(), cluster.env.random()].map(u64::to_be_bytes).concat();
         Arc::new(Self {
             tasks: cluster.tasks.child(),
@@ -145,27 +105,26 @@ impl Member {
             options,
             instance: instance.into(),
             counters: Counters::default(),
-            trials: Trials::default(),
-            graves,
-            seat: Mutex::default(),
+            isolation: IsolationSlot::default(),
+            dlq,
+            membership: Mutex::default(),
             changed: Notify::new(),
-            holdings: Mutex::default(),
-            edition: AtomicU64::new(0),
-            next_tenure: AtomicU64::new(1),
-            commits: AtomicU64::new(0),
+            partitions: Mutex::default(),
+            partitions_version: AtomicU64::new(0),
+            next_epoch: AtomicU64::new(1),
             cores: tokio::sync::Mutex::default(),
             dirty: AtomicBool::new(false),
             urgent: AtomicBool::new(false),
-            upkeep: Notify::new(),
-            tell: Notify::new(),
-            undertaker: Notify::new(),
+            wake_committer: Notify::new(),
+            wake_session: Notify::new(),
+            wake_dlq_task: Notify::new(),
             closing: AtomicBool::new(false),
             has_left: AtomicBool::new(false),
-            expelled: AtomicU64::new(0),
+            unknown_member_id: AtomicU64::new(0),
             by_key: AtomicBool::new(false),
-            last_word: Mutex::default(),
-            fault: Mutex::default(),
-            is_faulty: AtomicBool::new(false),
+            last_error: Mutex::default(),
+            fatal_error: Mutex::default(),
+            has_failed: AtomicBool::new(false),
         })
     }
 
@@ -176,131 +135,130 @@ impl Member {
         Clock { now, unix_ms, shared_ms, random: env.random() }
     }
 
-    /// The partitions in its hands.
-    pub(super) fn holdings(&self) -> Vec<Arc<Holding>> {
-        self.holdings.lock().values().cloned().collect()
+    /// Returns the partitions that the member owns.
+    pub(super) fn partitions(&self) -> Vec<Arc<AssignedPartition>> {
+        self.partitions.lock().values().cloned().collect()
     }
 
-    pub(super) fn holding(&self, assignment_epoch: AssignmentEpoch) -> Option<Arc<Holding>> {
-        self.holdings.lock().get(&assignment_epoch).cloned()
+    pub(super) fn partition(&self, assignment_epoch: AssignmentEpoch) -> Option<Arc<AssignedPartition>> {
+        self.partitions.lock().get(&assignment_epoch).cloned()
     }
 
-    pub(super) fn is_empty_handed(&self) -> bool {
-        self.holdings.lock().is_empty()
+    pub(super) fn owns_nothing(&self) -> bool {
+        self.partitions.lock().is_empty()
     }
 
-    fn holdings_changed(&self) {
-        self.edition.fetch_add(1, Ordering::AcqRel);
+    fn partitions_changed(&self) {
+        self.partitions_version.fetch_add(1, Ordering::AcqRel);
         self.changed.notify_waiters();
         self.inbox.wake();
     }
 
-    /// The coordinator says what it should hold.
-    pub(super) fn assigned(self: &Arc<Self>, assigned: Vec<Assigned>) {
+    /// Applies a new assignment from the coordinator.
+    pub(super) fn apply_assignment(self: &Arc<Self>, assigned: Vec<Assigned>) {
         if self.closing.load(Ordering::Acquire) {
             return;
         }
-        let held: Vec<_> = self.holdings().iter().map(|holding| (holding.assignment_epoch, holding.claim)).collect();
-        // After what is held: what is let go of this very moment is found in one of the two.
+        let current: Vec<_> = self.partitions().iter().map(|owned| (owned.assignment_epoch, owned.claim)).collect();
+        // Read after the owned partitions, so that a partition released right now is in one of the two sets.
         let assigned = self.without_released(assigned);
         let share = (self.options.credit_bytes / assigned.len().max(1)) as u64;
-        let Changes { begin, keep, give_up, drop } = compare(&held, assigned);
+        let Changes { begin, keep, revoke, drop } = compare(&current, assigned);
         drop.into_iter().for_each(|assignment_epoch| self.lose(assignment_epoch));
-        keep.into_iter()
-            .filter_map(|assignment_epoch| self.holding(assignment_epoch))
-            .for_each(|holding| holding.keep());
+        keep.into_iter().filter_map(|assignment_epoch| self.partition(assignment_epoch)).for_each(|owned| owned.keep());
         let now = self.cluster.env.now();
-        for holding in give_up.into_iter().filter_map(|assignment_epoch| self.holding(assignment_epoch)) {
-            holding.give_up(now, now + self.options.revoke_timeout);
+        for owned in revoke.into_iter().filter_map(|assignment_epoch| self.partition(assignment_epoch)) {
+            owned.revoke(now, now + self.options.revoke_timeout);
         }
-        let begun: Vec<_> = begin.into_iter().map(|assigned| self.begin(assigned)).collect();
-        self.counters.assigned.add(begun.len() as u64);
-        let member = self.clone();
-        self.tasks.spawn(Kind::GroupOpening, async move { member.open(begun, share).await });
-        self.holdings_changed();
-        self.upkeep.notify_one();
+        let added: Vec<_> = begin.into_iter().map(|assigned| self.add_partition(assigned)).collect();
+        self.counters.assigned.add(added.len() as u64);
+        self.tasks.spawn(Kind::GroupOpening, PartitionOpener::new(self.clone(), share).run(added));
+        self.partitions_changed();
+        self.wake_committer.notify_one();
         if self.closing.load(Ordering::Acquire) {
-            // Closed meanwhile: what was begun or kept just now goes with the rest.
-            self.give_up_all();
+            // The consumer was closed meanwhile, so the partitions just added or kept are revoked too.
+            self.revoke_all();
         }
     }
 
-    /// Without what was let go of under the very same claim: the coordinator has not heard of that, and what it tells as
-    /// committed may be older than the last commit. Once it has heard, it gives the partition under another claim.
+    /// Removes claims that the member has already released. The coordinator has not seen those releases yet, and the
+    /// committed offset that it sent may be older than the last commit. Once it sees a release, it assigns the
+    /// partition under a new claim.
     fn without_released(&self, mut assigned: Vec<Assigned>) -> Vec<Assigned> {
-        let released: BTreeSet<Claim> = self.seat.lock().released.iter().copied().collect();
+        let released: BTreeSet<Claim> = self.membership.lock().released.iter().copied().collect();
         assigned.retain(|assigned| !released.contains(&assigned.claim));
         assigned
     }
 
-    /// Hands out nothing more; what is in the application's hands may be settled for the revoke timeout.
-    pub(super) fn give_up_all(&self) {
+    /// Revokes all partitions. The application may settle the records that it holds for the revoke timeout.
+    pub(super) fn revoke_all(&self) {
         let now = self.cluster.env.now();
-        for holding in self.holdings() {
-            holding.give_up(now, now + self.options.revoke_timeout);
+        for owned in self.partitions() {
+            owned.revoke(now, now + self.options.revoke_timeout);
         }
-        self.upkeep.notify_one();
+        self.wake_committer.notify_one();
     }
 
-    /// The coordinator waits for these. What is held of them is being given up; what is not, because it was given and
-    /// taken back before the member heard of it, is free at once.
-    pub(super) fn disown(&self, claims: Vec<Claim>) {
+    /// Handles the claims that the coordinator wants released. Owned ones are already being revoked. The others were
+    /// assigned and withdrawn before the member learned of them, and are released at once.
+    pub(super) fn release_unowned(&self, claims: Vec<Claim>) {
         if self.closing.load(Ordering::Acquire) {
             return;
         }
-        let held: Vec<Claim> = self.holdings().iter().map(|holding| holding.claim).collect();
-        let mut seat = self.seat.lock();
-        let unknown = claims.into_iter().filter(|claim| !held.contains(claim));
-        let unknown: Vec<Claim> = unknown.filter(|claim| !seat.released.contains(claim)).collect();
+        let current: Vec<Claim> = self.partitions().iter().map(|owned| owned.claim).collect();
+        let mut membership = self.membership.lock();
+        let unknown = claims.into_iter().filter(|claim| !current.contains(claim));
+        let unknown: Vec<Claim> = unknown.filter(|claim| !membership.released.contains(claim)).collect();
         if unknown.is_empty() {
             return;
         }
-        unknown.into_iter().for_each(|claim| seat.note_released(claim));
-        drop(seat);
-        self.tell.notify_one();
+        unknown.into_iter().for_each(|claim| membership.add_released(claim));
+        drop(membership);
+        self.wake_session.notify_one();
     }
 
-    fn begin(&self, assigned: Assigned) -> (Arc<Holding>, Assigned) {
-        let assignment_epoch = AssignmentEpoch::new(self.next_tenure.fetch_add(1, Ordering::Relaxed));
-        let holding = Arc::new(Holding::new(assignment_epoch, assigned.claim, assigned.topic.as_str().into()));
-        self.holdings.lock().insert(assignment_epoch, holding.clone());
-        (holding, assigned)
+    fn add_partition(&self, assigned: Assigned) -> (Arc<AssignedPartition>, Assigned) {
+        let assignment_epoch = AssignmentEpoch::new(self.next_epoch.fetch_add(1, Ordering::Relaxed));
+        let owned = Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, assigned.topic.as_str().into()));
+        self.partitions.lock().insert(assignment_epoch, owned.clone());
+        (owned, assigned)
     }
 
-    /// A partition is somebody else's by now.
+    /// Drops a partition that already belongs to another member.
     pub(super) fn lose(&self, assignment_epoch: AssignmentEpoch) {
-        let Some(holding) = self.holding(assignment_epoch) else { return };
-        if holding.end(&self.trials) {
+        let Some(owned) = self.partition(assignment_epoch) else { return };
+        if owned.close(&self.isolation) {
             self.counters.revoked.add(1);
             self.counters.lost.add(1);
-            tracing::debug!(topic = %holding.topic, partition = %holding.claim.partition, "partition lost");
+            tracing::debug!(topic = %owned.topic, partition = %owned.claim.partition, "partition lost");
         }
-        // Ended before it is gone: who does not find it any more may begin with the partition anew, and nothing reads it.
-        self.holdings.lock().remove(&assignment_epoch);
-        self.holdings_changed();
+        // Close before removing: once the entry is gone the partition may be opened again, and the old subscription
+        // must be gone by then.
+        self.partitions.lock().remove(&assignment_epoch);
+        self.partitions_changed();
     }
 
     pub(super) fn lose_all(&self) {
-        self.holdings().iter().for_each(|holding| self.lose(holding.assignment_epoch));
+        self.partitions().iter().for_each(|owned| self.lose(owned.assignment_epoch));
     }
 
-    /// A partition is finished with, if it is still being given up: others may have it.
-    pub(super) fn release(&self, holding: &Holding) {
-        let Some(since) = holding.end_sealed(&self.trials) else { return };
-        // Noted before it is gone: an assignment that comes now may still name it.
+    /// Releases a partition after its last commit, if it is still being revoked.
+    pub(super) fn release(&self, owned: &AssignedPartition) {
+        let Some(since) = owned.close_sealed(&self.isolation) else { return };
+        // Record the release before removing: an assignment that arrives now may still contain the claim.
         if !self.closing.load(Ordering::Acquire) {
-            self.seat.lock().note_released(holding.claim);
+            self.membership.lock().add_released(owned.claim);
         }
-        self.holdings.lock().remove(&holding.assignment_epoch);
+        self.partitions.lock().remove(&owned.assignment_epoch);
         self.counters.revoked.add(1);
         self.counters.paused(self.cluster.env.now().saturating_duration_since(since));
-        self.tell.notify_one();
-        self.holdings_changed();
+        self.wake_session.notify_one();
+        self.partitions_changed();
     }
 
-    /// Makes those hear of it who must.
-    pub(super) fn heed(&self, news: News) {
-        let News { dirty, urgent, doomed, leases, filtered, malformed, duplicates, expired } = news;
+    /// Updates the counters and wakes the tasks that the events concern.
+    pub(super) fn handle_events(&self, events: PartitionEvents) {
+        let PartitionEvents { dirty, urgent, pending_dlq, leases, filtered, malformed, duplicates, expired } = events;
         let counters = &self.counters;
         for (counter, count) in [
             (&counters.expired, leases),
@@ -313,53 +271,54 @@ impl Member {
                 counter.add(count);
             }
         }
-        let news_for_upkeep =
+        let wake_committer =
             (dirty && !self.dirty.swap(true, Ordering::AcqRel)) | (urgent && !self.urgent.swap(true, Ordering::AcqRel));
-        if news_for_upkeep {
-            self.upkeep.notify_one();
+        if wake_committer {
+            self.wake_committer.notify_one();
         }
-        if doomed {
-            self.undertaker.notify_one();
+        if pending_dlq {
+            self.wake_dlq_task.notify_one();
         }
     }
 
-    /// Says something about a delivery, and makes everybody look at what comes of it.
+    /// Settles a delivery and wakes the tasks that depend on the outcome.
     pub(super) fn settle<T>(
         &self,
-        holding: &Holding,
-        handout: Handout,
-        say: impl FnOnce(&mut Window<Kept>, &Clock) -> Result<T, Stale>,
+        owned: &AssignedPartition,
+        delivery_id: DeliveryId,
+        apply: impl FnOnce(&mut Window<BufferedRecord>, &Clock) -> Result<T, Stale>,
     ) -> Result<T, SettleError> {
         let clock = self.clock();
-        let (said, news) = holding.settle(handout, &clock, &self.trials, |window| say(window, &clock));
-        if said.is_err() {
+        let (result, events) = owned.settle(delivery_id, &clock, &self.isolation, |window| apply(window, &clock));
+        if result.is_err() {
             self.counters.stale.add(1);
         }
-        self.heed(news);
-        if holding.is_ending() {
-            self.upkeep.notify_one();
+        self.handle_events(events);
+        if owned.is_revoking() {
+            self.wake_committer.notify_one();
         }
         self.inbox.wake();
-        said
+        result
     }
 
-    /// Whether the coordinator may have given its partitions to others by now.
-    pub(super) fn has_lapsed(&self, now: Instant) -> bool {
-        self.seat.lock().lapses_at.is_some_and(|at| at <= now)
+    /// Whether the session may have timed out, so that the coordinator may have reassigned the partitions.
+    pub(super) fn session_expired(&self, now: Instant) -> bool {
+        self.membership.lock().expires_at.is_some_and(|at| at <= now)
     }
 
-    /// It can't go on, ever. It leaves its group, so that others need not wait until the application drops it.
+    /// Stops the member permanently. It leaves the group now, so that other members need not wait until the application
+    /// drops the consumer.
     pub(super) fn fail(&self, error: GroupError) {
-        tracing::warn!(%error, "the group consumer ends");
-        self.fault.lock().get_or_insert(error);
-        self.is_faulty.store(true, Ordering::Release);
+        tracing::warn!(%error, "the group consumer failed");
+        self.fatal_error.lock().get_or_insert(error);
+        self.has_failed.store(true, Ordering::Release);
         self.closing.store(true, Ordering::Release);
         self.lose_all();
-        self.tell.notify_one();
-        self.holdings_changed();
+        self.wake_session.notify_one();
+        self.partitions_changed();
     }
 
-    pub(super) fn fault(&self) -> Option<GroupError> {
-        if self.is_faulty.load(Ordering::Acquire) { self.fault.lock().clone() } else { None }
+    pub(super) fn fatal_error(&self) -> Option<GroupError> {
+        if self.has_failed.load(Ordering::Acquire) { self.fatal_error.lock().clone() } else { None }
     }
 }

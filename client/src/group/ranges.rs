@@ -1,6 +1,9 @@
-//! A set of offsets as ranges: what is done beyond the first record that is not. Pure.
+//! A set of offsets stored as ranges, such as the records that are done beyond the committed offset. Pure.
 //!
-//! Invariant: ranges are not empty, do not touch one another and are kept in order, so equal sets are equal values.
+//! `rangemap::RangeSet` would cost more on the per-record path. Every acknowledgement calls `absorb`, which pops the
+//! first range through one map entry; `RangeSet` has no such operation, and its `remove` searches the tree three times.
+//!
+//! Invariant: ranges are non-empty, sorted and never adjacent, so equal sets compare equal.
 
 use std::collections::BTreeMap;
 
@@ -11,18 +14,19 @@ use busbar_proto::Offset;
 pub(crate) struct Ranges(BTreeMap<Offset, Offset>);
 
 impl Ranges {
-    /// Adds everything from `start` up to, but not including, `end`.
+    /// Adds the offsets `start..end`.
     pub(crate) fn insert(&mut self, start: Offset, end: Offset) {
         if start >= end {
             return;
         }
         let (mut start, mut end) = (start, end);
-        if let Some((&before, &reach)) = self.0.range(..=start).next_back().filter(|(_, reach)| **reach >= start) {
-            (start, end) = (before, end.max(reach));
+        if let Some((&before, &stop_at)) = self.0.range(..=start).next_back().filter(|(_, stop_at)| **stop_at >= start)
+        {
+            (start, end) = (before, end.max(stop_at));
         }
-        while let Some((&next, &reach)) = self.0.range(start..=end).next() {
+        while let Some((&next, &stop_at)) = self.0.range(start..=end).next() {
             self.0.remove(&next);
-            end = end.max(reach);
+            end = end.max(stop_at);
         }
         self.0.insert(start, end);
     }
@@ -31,7 +35,7 @@ impl Ranges {
         self.0.range(..=offset).next_back().is_some_and(|(_, &end)| offset < end)
     }
 
-    /// Takes out what lies below `from` or begins there, and returns the first offset from `from` on that is not in
+    /// Removes the ranges that start at or below `from`. Returns the first offset at or above `from` that was not in
     /// the set.
     pub(crate) fn absorb(&mut self, from: Offset) -> Offset {
         let mut from = from;
@@ -41,7 +45,7 @@ impl Ranges {
         from
     }
 
-    /// What of it is not in `other`.
+    /// Returns the offsets that are not in `other`.
     pub(crate) fn without(&self, other: &Ranges) -> Ranges {
         let mut left = Ranges::default();
         for (mut from, end) in self.iter() {
@@ -55,7 +59,7 @@ impl Ranges {
         left
     }
 
-    /// How many ranges.
+    /// The number of ranges.
     pub(crate) fn count(&self) -> usize {
         self.0.len()
     }
@@ -74,8 +78,10 @@ mod tests {
     use super::*;
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
-        fn behaves_as_a_set(inserts in prop::collection::vec((0_u64..60, 0_u64..8), 0..40), from in 0_u64..60) {
+        fn ranges_behave_like_a_set(inserts in prop::collection::vec((0_u64..60, 0_u64..8), 0..40), from in 0_u64..60) {
             let (mut ranges, mut set) = (Ranges::default(), BTreeSet::new());
             for (start, length) in inserts {
                 ranges.insert(Offset::new(start), Offset::new(start + length));

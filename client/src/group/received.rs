@@ -1,22 +1,23 @@
-//! A record in the application's hands: itself, and the right to say what became of it.
+//! A delivered record, with the methods that settle it.
 //!
-//! Invariant: one word on each delivery. One that is dropped without a word is given back.
+//! Invariant: each delivery is settled once. A record that is dropped unsettled is nacked.
 
 use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
 use super::{
+    assigned_partition::AssignedPartition,
     error::SettleError,
-    holding::Holding,
     member::Member,
-    window::{Handout, Verdict},
+    window::{DeliveryId, FailureOutcome},
 };
 use crate::{consumer::ConsumedRecord, context::spans};
 
-/// A record of a group consumer, to be settled: acknowledged, given back or rejected.
+/// A record delivered by a group consumer. Settle it with [`ack`](Self::ack), [`nack`](Self::nack) or
+/// [`reject`](Self::reject).
 ///
-/// Settling is local and takes no time; it is committed in the background. While it is held, its lease runs: 30 s
-/// unless set otherwise, renewed by [`Received::extend`]. A record that is dropped unsettled is given back as by
-/// [`Received::nack`], so that an early return or a panic leads to another delivery at once.
+/// Settling is local and does not block; the result is committed in the background. The record's lease runs while the
+/// application holds it: 30 s by default, renewed by [`Received::extend`]. Dropping an unsettled record acts like
+/// [`Received::nack`], so after an early return or a panic the record is redelivered without waiting for its lease.
 ///
 /// ```no_run
 /// # async fn charge(_: &busbar_client::ConsumedRecord) -> Result<(), std::io::Error> { Ok(()) }
@@ -34,8 +35,8 @@ use crate::{consumer::ConsumedRecord, context::spans};
 pub struct Received {
     record: Arc<ConsumedRecord>,
     member: Arc<Member>,
-    holding: Arc<Holding>,
-    handout: Handout,
+    owned: Arc<AssignedPartition>,
+    delivery_id: DeliveryId,
     settled: bool,
 }
 
@@ -43,25 +44,27 @@ impl Received {
     pub(super) fn new(
         record: Arc<ConsumedRecord>,
         member: Arc<Member>,
-        holding: Arc<Holding>,
-        handout: Handout,
+        owned: Arc<AssignedPartition>,
+        delivery_id: DeliveryId,
     ) -> Self {
-        Self { record, member, holding, handout, settled: false }
+        Self { record, member, owned, delivery_id, settled: false }
     }
 
-    /// Which delivery of the record this is, from 1, as far as is known: earlier holders' deliveries count where they
-    /// failed, and where they ended their consumer.
+    /// The number of this delivery, from 1, as far as it is known. Deliveries by earlier owners of the partition count
+    /// if they failed or crashed their consumer.
     pub fn attempt(&self) -> u32 {
-        self.handout.delivery
+        self.delivery_id.delivery
     }
 
-    /// The claim under which its partition is held: a number that grows each time the partition changes hands within the
-    /// group. Kept beside what a record leads to, it lets a store refuse a former holder that does not know yet.
+    /// The claim under which the member owns the record's partition. The number grows each time the partition changes
+    /// owner within the group. Store it with the record's effects as a fencing token, so that the store can refuse a
+    /// former owner.
     pub fn claim(&self) -> u64 {
-        self.holding.claim.number
+        self.owned.claim.number
     }
 
-    /// It is done, and will not be delivered again once that is committed. A second word on it does not compile:
+    /// Acknowledges the record. Once that is committed, the record is not delivered again. Settling twice does not
+    /// compile:
     ///
     /// ```compile_fail,E0382
     /// fn twice(record: busbar_client::Received) -> Result<(), busbar_client::SettleError> {
@@ -71,19 +74,19 @@ impl Received {
     /// ```
     ///
     /// # Errors
-    /// [`SettleError`]: the word comes too late and changes nothing; the record is delivered again.
+    /// [`SettleError`]: the acknowledgement came too late and has no effect. The record is redelivered.
     pub fn ack(mut self) -> Result<(), SettleError> {
         self.settled = true;
-        let Handout { offset, delivery, .. } = self.handout;
+        let DeliveryId { offset, delivery, .. } = self.delivery_id;
         self.settling("ack", || {
-            self.member.settle(&self.holding, self.handout, |window, _| window.ack(offset, delivery))
+            self.member.settle(&self.owned, self.delivery_id, |window, _| window.ack(offset, delivery))
         })?;
         self.member.counters.acked.add(1);
         Ok(())
     }
 
-    /// It could not be done now: delivered again after so long, or after a backoff that grows with each delivery. After
-    /// the last delivery allowed it becomes a dead letter instead.
+    /// Reports that processing failed. The record is redelivered after `after`, or with `None` after a backoff that
+    /// grows with each delivery. After the last allowed delivery it becomes a dead letter instead.
     ///
     /// # Errors
     /// As [`Self::ack`].
@@ -91,7 +94,7 @@ impl Received {
         self.nack_because(after, "not acknowledged")
     }
 
-    /// As [`Self::nack`], and why: told in the dead letter, should it come to that.
+    /// Like [`Self::nack`], with a reason that is stored in the dead letter if the record becomes one.
     ///
     /// # Errors
     /// As [`Self::ack`].
@@ -101,34 +104,34 @@ impl Received {
         reason: impl Into<Arc<str>>,
     ) -> Result<(), SettleError> {
         self.settled = true;
-        self.give_back(after.into(), reason.into()).map(drop)
+        self.nack_inner(after.into(), reason.into()).map(drop)
     }
 
-    /// It can never be done: it becomes a dead letter now.
+    /// Reports that the record can never be processed. It becomes a dead letter now.
     ///
     /// # Errors
     /// As [`Self::ack`].
     pub fn reject(mut self, reason: impl Into<Arc<str>>) -> Result<(), SettleError> {
         self.settled = true;
-        let Handout { offset, delivery, .. } = self.handout;
+        let DeliveryId { offset, delivery, .. } = self.delivery_id;
         let reason = reason.into();
-        let say = |window: &mut super::window::Window<_>, clock: &_| window.reject(offset, delivery, reason, clock);
-        self.settling("reject", || self.member.settle(&self.holding, self.handout, say))?;
+        let apply = |window: &mut super::window::Window<_>, clock: &_| window.reject(offset, delivery, reason, clock);
+        self.settling("reject", || self.member.settle(&self.owned, self.delivery_id, apply))?;
         self.member.counters.rejected.add(1);
         Ok(())
     }
 
-    /// The lease lasts for at least so long from now.
+    /// Extends the lease to at least `by` from now.
     ///
     /// # Errors
-    /// As [`Self::ack`]: better to stop working on it.
+    /// As [`Self::ack`]. The application should then stop working on the record.
     pub fn extend(&self, by: Duration) -> Result<(), SettleError> {
-        let (said, news) = self.holding.extend(self.handout, by, &self.member.clock());
-        self.member.heed(news);
-        said
+        let (result, events) = self.owned.extend(self.delivery_id, by, &self.member.clock());
+        self.member.handle_events(events);
+        result
     }
 
-    /// The record itself, to be kept beyond its settling.
+    /// The underlying record. Clone the `Arc` to keep it after settling.
     pub fn record(&self) -> &Arc<ConsumedRecord> {
         &self.record
     }
@@ -141,13 +144,13 @@ impl Received {
         spans::settling(&self.record, &self.member.options.group, operation, settle)
     }
 
-    fn give_back(&self, after: Option<Duration>, reason: Arc<str>) -> Result<Verdict, SettleError> {
-        let Handout { offset, delivery, .. } = self.handout;
-        let say =
+    fn nack_inner(&self, after: Option<Duration>, reason: Arc<str>) -> Result<FailureOutcome, SettleError> {
+        let DeliveryId { offset, delivery, .. } = self.delivery_id;
+        let apply =
             |window: &mut super::window::Window<_>, clock: &_| window.nack(offset, delivery, after, reason, clock);
-        let verdict = self.settling("nack", || self.member.settle(&self.holding, self.handout, say))?;
+        let outcome = self.settling("nack", || self.member.settle(&self.owned, self.delivery_id, apply))?;
         self.member.counters.nacked.add(1);
-        Ok(verdict)
+        Ok(outcome)
     }
 }
 
@@ -162,8 +165,8 @@ impl Deref for Received {
 impl Drop for Received {
     fn drop(&mut self) {
         if !self.settled {
-            // Too late is as good: it is delivered again anyway.
-            let _ = self.give_back(None, "dropped without being settled".into());
+            // An error can be ignored: the record is redelivered either way.
+            let _ = self.nack_inner(None, "dropped without being settled".into());
         }
     }
 }

@@ -1,8 +1,9 @@
-//! A member's stream to its coordinator: found, opened, opened anew when it breaks, until the member leaves, is fenced
-//! or refused. It runs on the news connection, whose pings tell a frozen node within a second.
+//! The member's stream to its coordinator. The session finds the coordinator, joins, sends heartbeats and reconnects,
+//! until the member leaves, is fenced or is refused. The stream uses the control connection, whose pings detect a
+//! frozen node within a second.
 //!
-//! Invariants: one stream at a time; each begins with Join, under the member id of the one before; a member that the
-//! coordinator does not know any more drops everything before it joins anew.
+//! Invariants: there is one stream at a time. Each starts with `Join` and the previous stream's member id. A member
+//! that the coordinator no longer knows drops all its partitions before it rejoins.
 
 use std::{
     collections::VecDeque,
@@ -24,9 +25,9 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Status, Streaming};
 
 use super::{
+    assignment_diff::{Assigned, Claim},
     error::GroupError,
     member::Member,
-    roster::{Assigned, Claim},
 };
 use crate::{
     cluster::{
@@ -37,352 +38,378 @@ use crate::{
     error::{ClientError, TransportError},
 };
 
-/// Requests that wait for the stream: a join, releases, heartbeats.
-const REQUESTS: usize = 64;
-/// Time for the answer to a join, which the shard must replicate first.
+/// The capacity of the stream's request queue, which holds the join, releases and heartbeats.
+const REQUEST_QUEUE_CAPACITY: usize = 64;
+/// The timeout for the response to a join, which the shard must replicate first.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(5);
 const FIND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time for the coordinator to take note of a farewell.
+/// The timeout for the coordinator to confirm a `Leave`.
 pub(super) const LEAVE_TIMEOUT: Duration = Duration::from_secs(2);
 const HEARTBEAT_MIN: Duration = Duration::from_millis(50);
-/// Heartbeats without an answer until the stream is given up.
-const HEARTBEATS_UNANSWERED: u32 = 3;
-/// Refusals in a row that only patience may heal.
-const STRIKES_MAX: u32 = 20;
+/// The stream is abandoned after this many heartbeat intervals without a response.
+const MISSED_HEARTBEATS_MAX: u32 = 3;
+/// The limit on consecutive `UnknownTopic` refusals. They are retried because a node may lag behind a new topic.
+const UNKNOWN_TOPIC_ERRORS_MAX: u32 = 20;
 
-/// Why a stream is over.
-enum Ended {
-    /// It broke, or the coordinator is not ready.
-    Lost { why: String, wait: Option<Duration>, strike: bool },
+/// Why a stream ended.
+enum StreamEnd {
+    /// The stream broke, or the coordinator is not ready.
+    Lost { cause: String, retry_after: Option<Duration>, unknown_topic: bool },
     /// Another node coordinates the group.
     Moved(Option<NodeId>),
-    /// The coordinator knows the member no more.
+    /// The coordinator no longer knows the member.
     Unknown,
-    /// There is no way to go on.
-    Over(GroupError),
+    /// The member cannot continue.
+    Fatal(GroupError),
     /// The member has left.
     Left,
 }
 
 /// An open stream.
 struct Stream {
-    /// `None` once there is nothing more to say.
+    /// `None` after `Leave` was sent.
     requests: Option<mpsc::Sender<v1::MemberRequest>>,
     events: Streaming<v1::MemberResponse>,
-    beat_every: Duration,
-    heard_at: Instant,
-    /// When the join and the heartbeats were sent that have no answer yet, each of which gets one.
-    asked: VecDeque<Instant>,
+    heartbeat_interval: Duration,
+    received_at: Instant,
+    /// The send times of the join and the heartbeats that have no response yet. Each gets one response.
+    in_flight: VecDeque<Instant>,
     joined: bool,
-    _place: Place,
+    _stream_slot: Place,
 }
 
-impl Member {
-    /// Keeps the member in its group until it ends.
-    pub(super) async fn attend(self: Arc<Self>) {
+/// Maintains a member's stream to its coordinator.
+pub(super) struct Session {
+    member: Arc<Member>,
+}
+
+impl Session {
+    pub(super) fn new(member: Arc<Member>) -> Self {
+        Self { member }
+    }
+
+    /// Keeps the member in its group until it leaves or fails.
+    pub(super) async fn run(self) {
         let mut backoff = Backoff::new(Duration::from_millis(20), Duration::from_secs(1));
-        let (mut hint, mut strikes) = (None, 0);
+        let (mut hint, mut unknown_topic_errors) = (None, 0);
         loop {
-            let (ended, joined) = match self.find(hint.take()).await {
+            let (end_reason, joined) = match self.find_coordinator(hint.take()).await {
                 Ok(address) => self.stream(&address).await,
-                Err(ClientError::Refused(refusal)) => (self.word(refusal), false),
-                Err(error) => (Ended::of_error(error), false),
+                Err(ClientError::Refused(refusal)) => (self.classify(refusal), false),
+                Err(error) => (StreamEnd::of_error(error), false),
             };
-            self.unseat();
+            self.clear_coordinator();
             if joined {
                 backoff.reset();
-                strikes = 0;
+                unknown_topic_errors = 0;
             }
-            let wait = match ended {
-                Ended::Left => {
-                    self.has_left.store(true, Ordering::Release);
-                    self.changed.notify_waiters();
+            let retry_after = match end_reason {
+                StreamEnd::Left => {
+                    self.member.has_left.store(true, Ordering::Release);
+                    self.member.changed.notify_waiters();
                     return;
                 }
-                Ended::Over(error) => return self.fail(error),
-                Ended::Unknown => {
-                    tracing::debug!(group = self.options.group, "the member is not known any more: joining anew");
-                    // One with a name asks under its old id first: so it is told if another instance has its name by now,
-                    // and does not take it back.
-                    self.forget_seat(joined && !self.options.member_name.is_empty());
+                StreamEnd::Fatal(error) => return self.member.fail(error),
+                StreamEnd::Unknown => {
+                    tracing::debug!(
+                        group = self.member.options.group,
+                        "the coordinator does not know the member; rejoining"
+                    );
+                    // A named member tries its old id first. If another instance has taken the name, the member is then
+                    // fenced instead of taking the name back.
+                    self.reset_membership(joined && !self.member.options.member_name.is_empty());
                     None
                 }
-                Ended::Moved(leader) => {
+                StreamEnd::Moved(leader) => {
                     hint = leader.filter(|_| backoff.failures() < 3);
                     None
                 }
-                Ended::Lost { why, wait, strike } => {
-                    tracing::debug!(group = self.options.group, why, "member stream ended");
-                    self.last_word.lock().clone_from(&why);
-                    strikes += u32::from(strike);
-                    if strikes > STRIKES_MAX {
-                        let refusal = Refusal::new(Reason::UnknownTopic, why);
-                        return self.fail(GroupError::Refused { group: self.options.group.clone(), refusal });
+                StreamEnd::Lost { cause, retry_after, unknown_topic } => {
+                    tracing::debug!(group = self.member.options.group, cause, "member stream ended");
+                    self.member.last_error.lock().clone_from(&cause);
+                    unknown_topic_errors += u32::from(unknown_topic);
+                    if unknown_topic_errors > UNKNOWN_TOPIC_ERRORS_MAX {
+                        let refusal = Refusal::new(Reason::UnknownTopic, cause);
+                        let group = self.member.options.group.clone();
+                        return self.member.fail(GroupError::Refused { group, refusal });
                     }
-                    wait
+                    retry_after
                 }
             };
-            let pause = backoff.next_jittered(self.cluster.env.random(), wait);
+            let delay = backoff.next_jittered(self.member.cluster.env.random(), retry_after);
             if hint.is_none() {
-                tokio::time::sleep(pause).await;
+                tokio::time::sleep(delay).await;
             }
         }
     }
 
-    /// Where the coordinator is.
-    async fn find(&self, hint: Option<NodeId>) -> Result<Address, ClientError> {
-        if let Some(address) = hint.and_then(|node| self.cluster.address_of(node)) {
+    /// Finds the coordinator's address.
+    async fn find_coordinator(&self, hint: Option<NodeId>) -> Result<Address, ClientError> {
+        if let Some(address) = hint.and_then(|node| self.member.cluster.address_of(node)) {
             return Ok(address);
         }
         let call = Call { what: "find the group's coordinator", repeat: Repeat::Safe, timeout: FIND_TIMEOUT };
-        let request = || v1::FindGroupRequest { group: self.options.group.clone() };
-        let ask = |channel| {
+        let request = || v1::FindGroupRequest { group: self.member.options.group.clone() };
+        let send = |channel| {
             let request = request();
             async move { pool::groups(channel).find_group(request).await }
         };
-        let found = self.cluster.call(call, ask).await?;
+        let found = self.member.cluster.call(call, send).await?;
         let unknown = || Refusal::new(Reason::NoLeader, "the group's shard has no leader now");
         let leader = Some(NodeId::new(found.leader)).filter(|leader| leader.get() > 0).ok_or_else(unknown)?;
-        match self.cluster.address_of(leader) {
+        match self.member.cluster.address_of(leader) {
             Some(address) => Ok(address),
             None => {
                 let call = Call { what: "read metadata", repeat: Repeat::Safe, timeout: FIND_TIMEOUT };
-                let topics = self.options.topics.clone();
-                let ask = |channel| {
+                let topics = self.member.options.topics.clone();
+                let send = |channel| {
                     let request = v1::MetadataRequest { topics: topics.clone() };
                     async move { pool::broker(channel).metadata(request).await }
                 };
-                self.cluster.learn(&self.cluster.call(call, ask).await?.nodes);
+                self.member.cluster.learn(&self.member.cluster.call(call, send).await?.nodes);
                 let text = format!("the address of node {leader}, which coordinates the group, is not known");
-                self.cluster.address_of(leader).ok_or_else(|| Refusal::new(Reason::NoLeader, text).into())
+                self.member.cluster.address_of(leader).ok_or_else(|| Refusal::new(Reason::NoLeader, text).into())
             }
         }
     }
 
-    /// One stream, until it ends; and whether the member was let in.
-    async fn stream(self: &Arc<Self>, address: &Address) -> (Ended, bool) {
+    /// Runs one stream until it ends. Also returns whether the member joined.
+    async fn stream(&self, address: &Address) -> (StreamEnd, bool) {
         let opened = tokio::time::timeout(JOIN_TIMEOUT, self.open_stream(address)).await;
         let mut stream = match opened {
             Ok(Ok(stream)) => stream,
-            Ok(Err(ended)) => return (ended, false),
-            Err(_) => return (Ended::lost(format!("{address} did not answer within {JOIN_TIMEOUT:?}")), false),
+            Ok(Err(end_reason)) => return (end_reason, false),
+            Err(_) => return (StreamEnd::lost(format!("{address} did not respond within {JOIN_TIMEOUT:?}")), false),
         };
-        let ended = self.serve(&mut stream, address).await;
-        (ended, stream.joined)
+        let end_reason = self.serve(&mut stream, address).await;
+        (end_reason, stream.joined)
     }
 
-    async fn open_stream(&self, address: &Address) -> Result<Stream, Ended> {
-        let (channel, place) = self.cluster.pool.news_stream(address).map_err(Ended::of_error)?;
-        let asked = VecDeque::from([self.cluster.env.now()]);
-        let (requests, queue) = mpsc::channel(REQUESTS);
-        let stuck = |_| Ended::lost("the request queue of a new stream is full".to_owned());
+    async fn open_stream(&self, address: &Address) -> Result<Stream, StreamEnd> {
+        let (channel, stream_slot) = self.member.cluster.pool.news_stream(address).map_err(StreamEnd::of_error)?;
+        let in_flight = VecDeque::from([self.member.cluster.env.now()]);
+        let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
+        let stuck = |_| StreamEnd::lost("the request queue of a new stream is full".to_owned());
         requests.try_send(request(Action::Join(self.join()))).map_err(stuck)?;
-        let answer = pool::groups(channel).member(ReceiverStream::new(queue)).await;
-        let events = answer.map_err(|status| self.refused(&status))?.into_inner();
-        let heard_at = self.cluster.env.now();
-        let (requests, beat_every) = (Some(requests), JOIN_TIMEOUT);
-        Ok(Stream { requests, events, beat_every, heard_at, asked, joined: false, _place: place })
+        let response = pool::groups(channel).member(ReceiverStream::new(queue)).await;
+        let events = response.map_err(|status| self.refused(&status))?.into_inner();
+        let received_at = self.member.cluster.env.now();
+        let (requests, heartbeat_interval) = (Some(requests), JOIN_TIMEOUT);
+        Ok(Stream {
+            requests,
+            events,
+            heartbeat_interval,
+            received_at,
+            in_flight,
+            joined: false,
+            _stream_slot: stream_slot,
+        })
     }
 
     fn join(&self) -> Join {
-        let options = &self.options;
+        let options = &self.member.options;
         Join {
             group: options.group.clone(),
             topics: options.topics.clone(),
             member_name: options.member_name.clone(),
             session_timeout_ms: options.session_timeout.map_or(0, |timeout| timeout.as_millis() as u64),
-            member_id: self.seat.lock().member_id,
-            instance: self.instance.clone(),
+            member_id: self.member.membership.lock().member_id,
+            instance: self.member.instance.clone(),
         }
     }
 
-    async fn serve(self: &Arc<Self>, stream: &mut Stream, address: &Address) -> Ended {
-        let mut beat_at = stream.heard_at + stream.beat_every;
+    async fn serve(&self, stream: &mut Stream, address: &Address) -> StreamEnd {
+        let mut heartbeat_at = stream.received_at + stream.heartbeat_interval;
         loop {
-            let patience = match stream.joined {
-                true => stream.beat_every * HEARTBEATS_UNANSWERED,
+            let timeout = match stream.joined {
+                true => stream.heartbeat_interval * MISSED_HEARTBEATS_MAX,
                 false => JOIN_TIMEOUT,
             };
             tokio::select! {
                 event = stream.events.message() => {
                     let event = match event {
                         Ok(Some(event)) => event.event,
-                        Ok(None) => return Ended::lost("the coordinator closed the stream".to_owned()),
+                        Ok(None) => return StreamEnd::lost("the coordinator closed the stream".to_owned()),
                         Err(status) => return self.refused(&status),
                     };
                     let was_joined = stream.joined;
-                    if let Some(ended) = event.and_then(|event| self.heard(stream, address, event)) {
-                        return ended;
+                    if let Some(end_reason) = event.and_then(|event| self.handle_event(stream, address, event)) {
+                        return end_reason;
                     }
                     if stream.joined && !was_joined {
-                        beat_at = stream.heard_at + stream.beat_every;
-                        self.tell.notify_one();
+                        heartbeat_at = stream.received_at + stream.heartbeat_interval;
+                        self.member.wake_session.notify_one();
                     }
                 }
-                () = tokio::time::sleep_until(beat_at) => {
-                    let now = self.cluster.env.now();
-                    if now.saturating_duration_since(stream.heard_at) >= patience {
-                        return Ended::lost(format!("{address} has not answered for {patience:?}"));
+                () = tokio::time::sleep_until(heartbeat_at) => {
+                    let now = self.member.cluster.env.now();
+                    if now.saturating_duration_since(stream.received_at) >= timeout {
+                        return StreamEnd::lost(format!("{address} has not responded for {timeout:?}"));
                     }
-                    if stream.joined && stream.put(Action::Heartbeat(Heartbeat {})) {
-                        stream.asked.push_back(now);
+                    if stream.joined && stream.send(Action::Heartbeat(Heartbeat {})) {
+                        stream.in_flight.push_back(now);
                     }
-                    beat_at = now + stream.beat_every;
+                    heartbeat_at = now + stream.heartbeat_interval;
                 }
-                () = self.tell.notified(), if stream.joined => {
-                    if self.expelled.load(Ordering::Acquire) == self.seat.lock().member_id {
-                        return Ended::Unknown;
+                () = self.member.wake_session.notified(), if stream.joined => {
+                    let rejected_id = self.member.unknown_member_id.load(Ordering::Acquire);
+                    if rejected_id == self.member.membership.lock().member_id {
+                        return StreamEnd::Unknown;
                     }
-                    if self.closing.load(Ordering::Acquire) && self.is_empty_handed() {
+                    if self.member.closing.load(Ordering::Acquire) && self.member.owns_nothing() {
                         return self.leave(stream).await;
                     }
-                    self.tell_released(stream);
+                    self.send_released(stream);
                 }
             }
         }
     }
 
-    /// The coordinator says something.
-    fn heard(self: &Arc<Self>, stream: &mut Stream, address: &Address, event: Event) -> Option<Ended> {
-        stream.heard_at = self.cluster.env.now();
+    /// Handles an event from the coordinator.
+    fn handle_event(&self, stream: &mut Stream, address: &Address, event: Event) -> Option<StreamEnd> {
+        stream.received_at = self.member.cluster.env.now();
         match event {
             Event::Joined(joined) => {
-                let asked_at = self.told(stream, joined.time_ms);
-                self.seated(stream, address, &joined);
-                self.extend(asked_at);
+                let sent_at = self.record_response(stream, joined.time_ms);
+                self.on_joined(stream, address, &joined);
+                self.renew(sent_at);
             }
             Event::Alive(alive) => {
-                let asked_at = self.told(stream, alive.time_ms);
-                self.extend(asked_at);
+                let sent_at = self.record_response(stream, alive.time_ms);
+                self.renew(sent_at);
             }
             Event::Assignment(assignment) => {
                 let to_release = assignment.to_release.iter().filter_map(Claim::from_wire).collect();
-                self.assigned(Assigned::from_wire(assignment));
-                self.disown(to_release);
+                self.member.apply_assignment(Assigned::from_wire(assignment));
+                self.member.release_unowned(to_release);
             }
-            Event::Ended(error) => return Some(self.word(Refusal::from_wire(error))),
+            Event::Ended(error) => return Some(self.classify(Refusal::from_wire(error))),
         }
         None
     }
 
-    /// The coordinator tells what time it is there; one of an older version does not. Returns when it was asked.
-    fn told(&self, stream: &mut Stream, time_ms: i64) -> Instant {
-        let asked_at = stream.asked.pop_front().unwrap_or(stream.heard_at);
+    /// Records the coordinator's clock time, which older brokers do not send. Returns when the matching request was
+    /// sent.
+    fn record_response(&self, stream: &mut Stream, time_ms: i64) -> Instant {
+        let sent_at = stream.in_flight.pop_front().unwrap_or(stream.received_at);
         if time_ms > 0 {
-            self.cluster.told_time(time_ms, stream.heard_at.saturating_duration_since(asked_at));
-            self.inbox.wake();
+            self.member.cluster.told_time(time_ms, stream.received_at.saturating_duration_since(sent_at));
+            self.member.inbox.wake();
         }
-        asked_at
+        sent_at
     }
 
-    /// The coordinator has heard what was said at `asked_at`. It counts from when that came, which was not before; an
-    /// answer may have lain here for long, as after a process was stopped.
-    fn extend(&self, asked_at: Instant) {
-        let mut seat = self.seat.lock();
-        if seat.session_timeout.is_zero() {
+    /// Renews the session after the coordinator responded to a request sent at `sent_at`. The coordinator's timeout
+    /// started no earlier than that. The response's arrival time is unsafe, because the response may have been buffered
+    /// for long, for example while the process was stopped.
+    fn renew(&self, sent_at: Instant) {
+        let mut membership = self.member.membership.lock();
+        if membership.session_timeout.is_zero() {
             return;
         }
-        let until = asked_at + seat.session_timeout;
-        if seat.lapses_at.replace(until).is_some_and(|at| at <= self.cluster.env.now()) {
-            self.inbox.wake();
+        let until = sent_at + membership.session_timeout;
+        if membership.expires_at.replace(until).is_some_and(|at| at <= self.member.cluster.env.now()) {
+            self.member.inbox.wake();
         }
     }
 
-    fn seated(&self, stream: &mut Stream, address: &Address, joined: &Joined) {
+    fn on_joined(&self, stream: &mut Stream, address: &Address, joined: &Joined) {
         let session_timeout = Duration::from_millis(joined.session_timeout_ms);
-        let beat_every = match joined.heartbeat_interval_ms {
+        let heartbeat_interval = match joined.heartbeat_interval_ms {
             0 => session_timeout / 3,
             ms => Duration::from_millis(ms),
         };
         stream.joined = true;
-        stream.beat_every = beat_every.max(HEARTBEAT_MIN);
+        stream.heartbeat_interval = heartbeat_interval.max(HEARTBEAT_MIN);
         let former = {
-            let mut seat = self.seat.lock();
-            seat.coordinator = Some(address.clone());
-            seat.session_timeout = session_timeout;
-            seat.told = 0;
-            std::mem::replace(&mut seat.member_id, joined.member_id)
+            let mut membership = self.member.membership.lock();
+            membership.coordinator = Some(address.clone());
+            membership.session_timeout = session_timeout;
+            membership.sent = 0;
+            std::mem::replace(&mut membership.member_id, joined.member_id)
         };
         if former != joined.member_id {
-            // Another member as far as the coordinator is concerned: nothing of the former one counts.
-            self.seat.lock().released.clear();
-            self.lose_all();
+            // The coordinator sees a new member, so the former member's claims are invalid.
+            self.member.membership.lock().released.clear();
+            self.member.lose_all();
         }
-        self.counters.joins.add(1);
-        self.inbox.wake();
-        self.changed.notify_waiters();
-        self.upkeep.notify_one();
+        self.member.counters.joins.add(1);
+        self.member.inbox.wake();
+        self.member.changed.notify_waiters();
+        self.member.wake_committer.notify_one();
     }
 
-    /// Tells what was let go of, as far as it was not told on this stream.
-    fn tell_released(&self, stream: &Stream) {
-        let put = |claims: Vec<Claim>| {
+    /// Sends the released claims that were not yet sent on this stream.
+    fn send_released(&self, stream: &Stream) {
+        let send = |claims: Vec<Claim>| {
             let claims = claims.into_iter().map(Claim::to_wire).collect();
-            stream.put(Action::Released(Released { claims }))
+            stream.send(Action::Released(Released { claims }))
         };
-        if !self.seat.lock().tell_released(put) {
-            // The queue is full: the stream is stuck, and found so by its heartbeats; the next one is told.
-            tracing::debug!(group = self.options.group, "the member stream is stuck");
+        if !self.member.membership.lock().send_released(send) {
+            // The queue is full. The heartbeats will detect the stuck stream, and the next stream sends the claims.
+            tracing::debug!(group = self.member.options.group, "the member stream is stuck");
         }
     }
 
-    /// Says farewell, and waits until the coordinator has taken note: it ends the stream.
-    async fn leave(&self, stream: &mut Stream) -> Ended {
-        if stream.put(Action::Leave(Leave {})) {
+    /// Sends `Leave` and waits for the coordinator to confirm by closing the stream.
+    async fn leave(&self, stream: &mut Stream) -> StreamEnd {
+        if stream.send(Action::Leave(Leave {})) {
             stream.requests = None;
             let end = async { while let Ok(Some(_)) = stream.events.message().await {} };
             let _ = tokio::time::timeout(LEAVE_TIMEOUT, end).await;
         }
-        Ended::Left
+        StreamEnd::Left
     }
 
-    fn unseat(&self) {
-        self.seat.lock().coordinator = None;
-        self.changed.notify_waiters();
+    fn clear_coordinator(&self) {
+        self.member.membership.lock().coordinator = None;
+        self.member.changed.notify_waiters();
     }
 
-    /// The member is not known any more: what it held is other members' by now.
-    fn forget_seat(&self, keeps_id: bool) {
+    /// Resets the membership after the coordinator forgot the member. Its partitions belong to other members by now.
+    fn reset_membership(&self, keeps_id: bool) {
         {
-            let mut seat = self.seat.lock();
+            let mut membership = self.member.membership.lock();
             if !keeps_id {
-                seat.member_id = 0;
+                membership.member_id = 0;
             }
-            seat.lapses_at = None;
-            seat.released.clear();
+            membership.expires_at = None;
+            membership.released.clear();
         }
-        self.lose_all();
+        self.member.lose_all();
     }
 
-    fn refused(&self, status: &Status) -> Ended {
+    fn refused(&self, status: &Status) -> StreamEnd {
         match Refusal::from_status(status) {
-            Some(refusal) => self.word(refusal),
-            None => Ended::lost(TransportError::of(status).to_string()),
+            Some(refusal) => self.classify(refusal),
+            None => StreamEnd::lost(TransportError::of(status).to_string()),
         }
     }
 
-    /// What a refusal means for the member.
-    fn word(&self, refusal: Refusal) -> Ended {
-        let group = self.options.group.clone();
+    /// Maps a refusal to the reason why the stream ended.
+    fn classify(&self, refusal: Refusal) -> StreamEnd {
+        let group = self.member.options.group.clone();
         match refusal.reason {
-            Reason::NotLeader => Ended::Moved(refusal.leader),
-            Reason::UnknownMember => Ended::Unknown,
+            Reason::NotLeader => StreamEnd::Moved(refusal.leader),
+            Reason::UnknownMember => StreamEnd::Unknown,
             Reason::FencedMember => {
-                Ended::Over(GroupError::Fenced { group, member_name: self.options.member_name.clone() })
+                StreamEnd::Fatal(GroupError::Fenced { group, member_name: self.member.options.member_name.clone() })
             }
-            // A node may not have heard yet of a topic that is new.
-            Reason::UnknownTopic => Ended::Lost { why: refusal.message, wait: refusal.retry_after, strike: true },
-            // The latter when a join of ours that was given up for its slowness was let in after this one.
+            // A node may not know a new topic yet.
+            Reason::UnknownTopic => {
+                StreamEnd::Lost { cause: refusal.message, retry_after: refusal.retry_after, unknown_topic: true }
+            }
+            // `FailedPrecondition` means that an earlier join that timed out was accepted after this one.
             reason if reason.is_retryable() || reason == Reason::FailedPrecondition => {
-                Ended::Lost { why: refusal.message, wait: refusal.retry_after, strike: false }
+                StreamEnd::Lost { cause: refusal.message, retry_after: refusal.retry_after, unknown_topic: false }
             }
-            _ => Ended::Over(GroupError::Refused { group, refusal }),
+            _ => StreamEnd::Fatal(GroupError::Refused { group, refusal }),
         }
     }
 }
 
 impl Stream {
-    fn put(&self, action: Action) -> bool {
+    fn send(&self, action: Action) -> bool {
         self.requests.as_ref().is_some_and(|requests| requests.try_send(request(action)).is_ok())
     }
 }
@@ -391,12 +418,12 @@ fn request(action: Action) -> v1::MemberRequest {
     v1::MemberRequest { action: Some(action) }
 }
 
-impl Ended {
-    fn lost(why: String) -> Self {
-        Self::Lost { why, wait: None, strike: false }
+impl StreamEnd {
+    fn lost(cause: String) -> Self {
+        Self::Lost { cause, retry_after: None, unknown_topic: false }
     }
 
-    /// Of a call that failed before there was a stream. Whoever can't be reached now may be later.
+    /// Maps the error of a call that failed before a stream was open. Such errors are always retried.
     fn of_error(error: ClientError) -> Self {
         Self::lost(error.to_string())
     }

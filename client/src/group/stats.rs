@@ -1,11 +1,11 @@
-//! A group consumer's counters. They only grow.
+//! A group consumer's counters. They only increase.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
-/// What a group consumer has done so far.
+/// The counters of a group consumer.
 ///
 /// ```no_run
 /// # fn example(consumer: busbar_client::GroupConsumer) {
@@ -16,55 +16,54 @@ use std::{
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct GroupStats {
-    /// Records handed out, each time counted.
+    /// Deliveries to the application, including redeliveries.
     pub delivered: u64,
-    /// Of those: not for the first time.
+    /// Deliveries other than a record's first.
     pub redelivered: u64,
-    /// Of those: one by one after an earlier holder vanished, each put on record first.
+    /// Isolated deliveries: after the previous owner crashed, records are delivered one at a time, and each delivery is
+    /// committed first.
     pub tried: u64,
     /// Records acknowledged.
     pub acked: u64,
-    /// Deliveries given back by `nack`, or by dropping the record.
+    /// Deliveries that were nacked or dropped unsettled.
     pub nacked: u64,
     /// Records rejected.
     pub rejected: u64,
-    /// Deliveries whose lease ran out.
+    /// Deliveries whose lease expired.
     pub expired: u64,
     /// Records stored as dead letters.
     pub dead_lettered: u64,
-    /// Records given up without a dead letter, as the policy says.
+    /// Records dropped without a dead letter, because dead letters are off.
     pub dropped: u64,
-    /// Records received and left out because the filter does not match them.
+    /// Records received and skipped because the filter did not match.
     pub filtered: u64,
-    /// Records left out because the application had acknowledged the same before: see
-    /// [`GroupBuilder::dedup`](crate::GroupBuilder::dedup).
+    /// Records dropped as duplicates of acknowledged records; see [`GroupBuilder::dedup`](crate::GroupBuilder::dedup).
     pub duplicates: u64,
-    /// Records not delivered (any more) because they have expired: see [`Record::ttl`](crate::Record::ttl).
+    /// Records not delivered or redelivered because they expired; see [`Record::ttl`](crate::Record::ttl).
     pub expired_records: u64,
-    /// Times in `busbar-deliver-at` and `busbar-expires-at` headers that can't be read: taken as not there.
+    /// `busbar-deliver-at` and `busbar-expires-at` headers that could not be parsed and were ignored.
     pub malformed: u64,
-    /// Records that retention removed before they could be read, counted from where the group had come to.
+    /// Records that retention removed before they were read, counted from the group's position.
     pub skipped: u64,
-    /// Words on records that did not count any more.
+    /// Settlements that came too late and had no effect.
     pub stale: u64,
-    /// Partitions gained.
+    /// Partitions assigned to this member.
     pub assigned: u64,
-    /// Partitions given up or lost.
+    /// Partitions released or lost.
     pub revoked: u64,
-    /// Of those: lost without being asked.
+    /// Partitions lost without an orderly revocation. They also count in `revoked`.
     pub lost: u64,
-    /// Commit requests that were answered.
+    /// Commit requests that got a response.
     pub commits: u64,
-    /// Commits of a partition that were refused although it is ours, as the coordinator has no room for what is
-    /// remembered. They are tried later and later, up to half a minute apart; while that lasts, nothing new is on
-    /// record, and what is handed out ends soon.
+    /// Partition commits refused although the member owns the partition, because the coordinator has no space for the
+    /// state. They are retried with a backoff of up to 30 s. Meanwhile nothing new is committed, and deliveries soon
+    /// stop.
     pub commits_refused: u64,
-    /// Times that the member joined.
+    /// How often the member joined.
     pub joins: u64,
-    /// Time from being asked to give up a partition, when nothing more was handed out, until it was free for others:
-    /// all of them together, and the longest.
+    /// The total time that partitions delivered nothing between their revocation and their release.
     pub paused: Duration,
-    /// The longest of them.
+    /// The longest time between a partition's revocation and its release.
     pub paused_max: Duration,
 }
 
@@ -78,7 +77,7 @@ macro_rules! counters {
         }
 
         impl Counters {
-            /// `skipped` is counted elsewhere.
+            /// The inbox counts `skipped`.
             pub(super) fn read(&self, skipped: u64) -> GroupStats {
                 GroupStats {
                     skipped,

@@ -1,6 +1,6 @@
-//! What of a window goes on record, and what of it is there.
+//! Snapshots of a window for commits, and tracking of what is already committed.
 //!
-//! Invariant: what is on record never goes back, apart from the mark of a partition that is given up.
+//! Invariant: the committed state never goes back, except for `delivered_up_to` when the partition is released.
 
 use std::collections::BTreeMap;
 
@@ -8,20 +8,20 @@ use busbar_proto::Offset;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{LEAD_MAX, LEAD_MIN, Past, Phase, State, Window, entry::Entry};
+use super::{LOOKAHEAD_MAX, LOOKAHEAD_MIN, Past, Phase, State, Window, entry::Entry};
 
-/// Counts changes of what is committed.
+/// Counts the changes that need a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Version(u64);
 
-/// What is to be committed.
+/// The content of one commit.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Snapshot {
     pub(crate) offset: Offset,
     pub(crate) state: Bytes,
     pub(crate) record_time_ms: i64,
     version: Version,
-    mark: Offset,
+    delivered_up_to: Offset,
 }
 
 impl<R> Window<R> {
@@ -30,12 +30,12 @@ impl<R> Window<R> {
         self.version
     }
 
-    /// Nothing was ever committed here: where it begins is to be on record, too.
+    /// Marks the window dirty, so that a partition without a committed offset commits its start offset.
     pub(crate) fn begin(&mut self) {
         self.change();
     }
 
-    /// What has changed so far; on record once [`Self::is_durable`] says so.
+    /// The version of all changes so far. [`Self::is_durable`] says when they are committed.
     pub(crate) fn version(&self) -> Version {
         self.version
     }
@@ -46,66 +46,69 @@ impl<R> Window<R> {
 
     /// Whether there is something to commit.
     pub(crate) fn is_dirty(&self) -> bool {
-        self.version > self.durable || self.mark_is_low()
+        self.version > self.durable || self.needs_more_lookahead()
     }
 
-    /// Whether the next record waits for that, or soon will.
+    /// Whether the next delivery waits for a commit, or soon will.
     pub(crate) fn is_urgent(&self) -> bool {
-        let announced = self.trial.and_then(|offset| self.entries.get(&offset)).map(|entry| entry.phase);
-        self.mark_is_low() || matches!(announced, Some(Phase::Announced { at }) if at > self.durable)
+        let announced = self.isolated_offset.and_then(|offset| self.entries.get(&offset)).map(|entry| entry.phase);
+        self.needs_more_lookahead() || matches!(announced, Some(Phase::Announced { at }) if at > self.durable)
     }
 
-    fn mark_is_low(&self) -> bool {
-        self.handed_end.advance(self.lead / 2) > self.mark || self.next_up() >= Some(self.mark)
+    fn needs_more_lookahead(&self) -> bool {
+        self.last_delivered_end.advance(self.lookahead / 2) > self.delivered_up_to
+            || self.next_queued() >= Some(self.delivered_up_to)
     }
 
-    /// The furthest record whose turn it is, but for what must be on record first.
-    fn next_up(&self) -> Option<Offset> {
-        self.ready.first().max(self.again.first().map(|(_, offset)| offset)).copied()
+    /// The higher of the offsets at the front of the two delivery queues. It may still wait for a commit.
+    fn next_queued(&self) -> Option<Offset> {
+        self.ready.first().max(self.redeliveries.first().map(|(_, offset)| offset)).copied()
     }
 
-    /// What is to be committed now.
+    /// Takes a snapshot to commit now.
     pub(crate) fn snapshot(&mut self, now: Instant) -> Snapshot {
-        self.lead = (self.handed_lately * 4).clamp(LEAD_MIN, LEAD_MAX);
-        self.handed_lately = 0;
-        let next = self.next_up().map_or(self.handed_end, |offset| self.handed_end.max(offset));
-        let mark = next.advance(self.lead).max(self.suspect_end).max(self.mark);
-        self.snapshot_with(mark, now)
+        self.lookahead = (self.recent_deliveries * 4).clamp(LOOKAHEAD_MIN, LOOKAHEAD_MAX);
+        self.recent_deliveries = 0;
+        let next = self.next_queued().map_or(self.last_delivered_end, |offset| self.last_delivered_end.max(offset));
+        let up_to = next.advance(self.lookahead).max(self.candidates_end).max(self.delivered_up_to);
+        self.snapshot_with(up_to, now)
     }
 
-    /// What is to be committed when the partition is given up: nothing more is handed out after this.
+    /// Takes the snapshot for releasing the partition. No record is delivered after it.
     pub(crate) fn last_snapshot(&mut self, now: Instant) -> Snapshot {
-        if let Some(offset) = self.trial.take() {
-            // Announced, and never handed out.
+        if let Some(offset) = self.isolated_offset.take() {
+            // An announced delivery that never happened does not count.
             if let Some(entry) = self.entries.get_mut(&offset).filter(|e| matches!(e.phase, Phase::Announced { .. })) {
                 entry.deliveries -= 1;
                 entry.phase = Phase::Queued;
                 self.queue(offset);
             }
         }
-        let in_doubt = |entry: &Entry<R>| entry.suspect || matches!(entry.phase, Phase::Out { .. });
-        let last = self.entries.iter().rev().find(|(_, entry)| in_doubt(entry)).map(|(offset, _)| offset.advance(1));
-        let not_taken = (self.suspect_end > self.reach).then_some(self.suspect_end);
-        // Should it be kept after all, the mark is low, and goes on record anew first.
-        self.mark = last.max(not_taken).unwrap_or(self.prefix).max(self.prefix);
+        let may_be_delivered = |entry: &Entry<R>| entry.poison_candidate || matches!(entry.phase, Phase::Leased { .. });
+        let last =
+            self.entries.iter().rev().find(|(_, entry)| may_be_delivered(entry)).map(|(offset, _)| offset.advance(1));
+        let unread_candidates = (self.candidates_end > self.next_offset).then_some(self.candidates_end);
+        // If the revocation is cancelled, this low value forces another commit before the next delivery.
+        self.delivered_up_to = last.max(unread_candidates).unwrap_or(self.done_up_to).max(self.done_up_to);
         self.change();
-        self.snapshot_with(self.mark, now)
+        self.snapshot_with(self.delivered_up_to, now)
     }
 
-    fn snapshot_with(&self, mark: Offset, now: Instant) -> Snapshot {
-        // What ended an earlier holder does not end this one as long as it is not taken.
+    fn snapshot_with(&self, up_to: Offset, now: Instant) -> Snapshot {
+        // Clear `out` for records not read yet: they may have crashed an earlier owner, but cannot crash this one.
         let settled = |(&offset, past): (&Offset, &Past)| (offset, Past { out: false, ..*past });
         let mut past: BTreeMap<_, _> = self.inherited.iter().map(settled).collect();
         past.extend(self.entries.iter().filter_map(|(&offset, entry)| Some((offset, entry.past(now)?))));
-        let mark = mark.max(self.prefix);
-        let state = State { done: self.done.clone(), mark, past, seen: self.seen.to_vec() }.encode(self.prefix);
-        let (offset, record_time_ms) = (self.prefix, self.newest_ms);
-        Snapshot { offset, state, record_time_ms, version: self.version, mark }
+        let up_to = up_to.max(self.done_up_to);
+        let state =
+            State { done: self.done.clone(), mark: up_to, past, seen: self.seen.to_vec() }.encode(self.done_up_to);
+        let (offset, record_time_ms) = (self.done_up_to, self.newest_ms);
+        Snapshot { offset, state, record_time_ms, version: self.version, delivered_up_to: up_to }
     }
 
-    /// A snapshot is on record.
+    /// Records that a snapshot is committed.
     pub(crate) fn committed(&mut self, snapshot: &Snapshot) {
         self.durable = self.durable.max(snapshot.version);
-        self.mark = self.mark.max(snapshot.mark);
+        self.delivered_up_to = self.delivered_up_to.max(snapshot.delivered_up_to);
     }
 }

@@ -1,4 +1,4 @@
-//! One record of a window that is not done: where it stands, and what is known of its deliveries.
+//! A record in a window that is not done: its phase and its delivery history.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,23 +8,23 @@ use super::{Clock, Past, Times, Version, WAIT_MAX};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// Waits for the end of another record of its identity.
-    Copy,
-    /// Waits for the time that it names.
+    /// Waits until an earlier record with the same identity is done.
+    Duplicate,
+    /// Waits for its delivery time.
     Delayed,
-    /// Waits for its turn.
+    /// Waits to be delivered.
     Queued,
-    /// Its delivery is being put on record, from this version on.
+    /// Its isolated delivery waits until version `at` is committed.
     Announced {
         at: Version,
     },
-    Out {
+    Leased {
         until: Instant,
     },
     Parked {
         until: Instant,
     },
-    Doomed,
+    PendingDlq,
 }
 
 #[derive(Debug)]
@@ -39,15 +39,15 @@ pub(super) struct Entry<R> {
     pub(super) first_ms: i64,
     /// Why the last delivery failed, and when.
     pub(super) failure: Option<(Arc<str>, i64)>,
-    /// The failure is on record from this version on.
+    /// The version whose commit includes the last failure.
     pub(super) since: Version,
-    /// An earlier holder of the partition may have handed it out when it vanished. Until its trial is over.
-    pub(super) suspect: bool,
+    /// An earlier owner may have delivered the record and then crashed. Cleared when its isolated delivery ends.
+    pub(super) poison_candidate: bool,
     pub(super) phase: Phase,
 }
 
 impl<R> Entry<R> {
-    /// One more delivery.
+    /// Counts a delivery.
     pub(super) fn count(&mut self, clock: &Clock) {
         self.deliveries += 1;
         if self.first_ms == 0 {
@@ -55,29 +55,29 @@ impl<R> Entry<R> {
         }
     }
 
-    /// What must be remembered of it. A delivery that is out and not on trial is covered by the mark: it counts once it
-    /// has failed, as nobody could tell whether it was this record that ended the consumer.
+    /// Returns the delivery history to commit. A leased delivery that is not isolated is covered by `delivered_up_to`
+    /// and counts only once it fails, because a crash could not be attributed to this record.
     pub(super) fn past(&self, now: Instant) -> Option<Past> {
-        let Self { deliveries, first_ms, phase, suspect, .. } = *self;
+        let Self { deliveries, first_ms, phase, poison_candidate, .. } = *self;
         let (is_out, until) = match phase {
             Phase::Announced { .. } => (true, now),
-            Phase::Out { .. } => (suspect, now),
+            Phase::Leased { .. } => (poison_candidate, now),
             Phase::Parked { until } => (false, until),
-            Phase::Copy | Phase::Delayed | Phase::Queued | Phase::Doomed => (false, now),
+            Phase::Duplicate | Phase::Delayed | Phase::Queued | Phase::PendingDlq => (false, now),
         };
-        let unproven = matches!(phase, Phase::Out { .. }) && !suspect;
-        let deliveries = deliveries - u32::from(unproven);
+        let uncounted = matches!(phase, Phase::Leased { .. }) && !poison_candidate;
+        let deliveries = deliveries - u32::from(uncounted);
         let wait = until.saturating_duration_since(now).min(WAIT_MAX);
         (deliveries > 0).then_some(Past { deliveries, out: is_out, first_ms, wait })
     }
 }
 
 impl Past {
-    /// Nothing.
+    /// The history of a record that was never delivered.
     pub(super) const NONE: Self = Self { deliveries: 0, out: false, first_ms: 0, wait: Duration::ZERO };
 
-    /// Why there is no other delivery.
-    pub(super) fn why_spent(out: bool) -> &'static str {
+    /// The dead-letter reason for a record whose inherited deliveries have reached the limit.
+    pub(super) fn exhausted_reason(out: bool) -> &'static str {
         match out {
             true => "its last delivery was never settled: the consumer vanished",
             false => "its deliveries were used up",

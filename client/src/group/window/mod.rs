@@ -1,47 +1,42 @@
-//! One partition as a group member works on it: which records are in the application's hands, which wait for another
-//! delivery, which are done, and what of that must be on record before the next one is handed out. Pure: time and
-//! randomness are given, records are whatever the caller puts in.
+//! The delivery state of one partition in a group member: which records are leased to the application, which wait for
+//! redelivery, which are done, and what must be committed before the next delivery. Pure: the caller supplies time and
+//! randomness, and the record type is generic.
 //!
 //! ```text
-//!  offsets:  ######  .. ## . ### ..      ......      (not read yet)
-//!            done  ^ prefix      ^ handed_end  ^ mark
+//!  offsets:  ######  .. ## . ### ..      ......                (not read yet)
+//!            done  ^ done_up_to  ^ last_delivered_end  ^ delivered_up_to
 //!
-//!  take --> [ queued ] --hand_out--> [ out ] --ack--> done
-//!     |         ^                      | nack, lease over
-//!     |         '---- [ parked ] <-----+---- reject, too often ----> [ doomed ] --buried--> done
-//!     '-> [ copy of one not done ] -> [ delayed ] -> queued
+//!  insert --> [ queued ] --deliver--> [ leased ] --ack--> done
+//!     |          ^                       | nack, lease expired
+//!     |          '---- [ parked ] <------+--- reject, delivery limit ---> [ pending DLQ ] --dead_lettered--> done
+//!     '-> [ duplicate of a record not done ] -> [ delayed ] -> queued
 //! ```
-//! A record below the mark *may* have been handed out: that much is on record before it is. Whoever gets the partition
-//! after a crash finds suspects there: those below the mark that are not done. It hands them out one at a time, and
-//! each only once that delivery is on record, so that a record that ends its consumer is counted, and nobody else.
-//! A record that is due far in the future was not handed out, and is no suspect.
+//! A record below `delivered_up_to` *may* have been delivered; that bound is committed before the delivery. After a
+//! crash, the next owner treats the records below the bound that are not done as poison candidates. It delivers them in
+//! isolation: one at a time, and each only after its delivery is committed. A crash is thus counted against the record
+//! that caused it and no other. A record that is due far in the future cannot have been delivered and is no candidate.
 //!
-//! Records may have an identity. Of those with the same one, the first is handed out and the others wait: they are
-//! dropped once it is acknowledged, and have their turn once it is given up. What was acknowledged last is remembered,
-//! also on record, and dropped when it comes again.
+//! Records may have an identity. Of the records with the same identity, the first is delivered and the others wait.
+//! They are dropped if it is acknowledged; the next one is delivered if it is given up. The most recently acknowledged
+//! identities are remembered and committed, and later records with those identities are dropped.
 //!
 //! Invariants:
-//! - everything below `prefix` is done; every record from there up to `reach` is either done or an entry;
-//! - an entry without a failed delivery is handed out only below the mark that is on record, another only once its
-//!   last failure is; a suspect only on trial, of which there is one at a time;
-//! - of the records of one identity one at a time is out, and none once it is among the last acknowledged;
-//! - a record is handed out neither before it is due nor once it has expired, by the brokers' clock;
-//! - entries, their bytes and the encoded state stay within the policy and [`STATE_BYTES_MAX`].
+//! - every record below `done_up_to` is done, and every record from there to `next_offset` is done or has an entry;
+//! - a first delivery happens only below the committed `delivered_up_to`, and a redelivery only after the last failure
+//!   is committed;
+//! - a poison candidate is delivered only in isolation, and one isolated delivery is in progress at a time;
+//! - at most one record per identity is leased, and none while the identity is remembered as acknowledged;
+//! - no record is delivered before it is due or after it has expired, by the brokers' clock;
+//! - the entries, their bytes and the encoded state stay within the policy and [`STATE_BYTES_MAX`].
 
 mod commit;
-#[cfg(test)]
-mod dedup_model_tests;
+mod delivery;
 mod entry;
-mod lanes;
-#[cfg(test)]
-mod model_tests;
+mod keyed_queues;
 mod seen;
-mod settle;
+mod settlement;
 #[cfg(test)]
 mod tests;
-#[cfg(test)]
-mod time_tests;
-mod turn;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -53,11 +48,11 @@ use tokio::time::Instant;
 
 pub(crate) use self::{
     commit::{Snapshot, Version},
-    settle::{Burial, Stale, Verdict},
+    settlement::{DlqEntry, FailureOutcome, Stale},
 };
 use self::{
     entry::{Entry, Phase},
-    lanes::Lanes,
+    keyed_queues::KeyedQueues,
     seen::Seen,
 };
 use super::{
@@ -66,22 +61,22 @@ use super::{
 };
 use crate::schedule::Times;
 
-/// Records that the mark runs ahead of what was handed out; adapts to the rate between these.
-const LEAD_MIN: u64 = 64;
-const LEAD_MAX: u64 = 4096;
-/// Further than this no two clocks of a cluster that is looked after are apart, in milliseconds: what is due later than
-/// that was handed out by nobody.
-const CLOCKS_APART_MS: i64 = 60_000;
+/// Bounds on how many records `delivered_up_to` runs ahead of the deliveries. The distance adapts to the rate.
+const LOOKAHEAD_MIN: u64 = 64;
+const LOOKAHEAD_MAX: u64 = 4096;
+/// The largest clock skew assumed in a maintained cluster. No earlier owner can have delivered a record that is due
+/// further in the future than this.
+const CLOCK_SKEW_MAX_MS: i64 = 60_000;
 /// Later than any timeout.
 const FAR: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
-/// What becomes of records that have expired before they were acknowledged.
+/// What happens to records that expire before they are acknowledged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Expired {
-    /// They are done, and counted.
+    /// They are dropped and counted.
     #[default]
     Drop,
-    /// They go to the dead letters.
+    /// They become dead letters.
     DeadLetter,
 }
 
@@ -92,206 +87,206 @@ pub(crate) struct BackoffPolicy {
     pub(crate) cap: Duration,
 }
 
-/// How records are handed out, and again.
+/// The rules for delivery and redelivery.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Policy {
     pub(crate) lease: Duration,
     pub(crate) backoff: BackoffPolicy,
     pub(crate) deliveries_max: u32,
-    /// Records that are neither done nor still with the broker.
+    /// The limit on records that have been read and are not done.
     pub(crate) records_max: usize,
     pub(crate) bytes_max: usize,
-    /// A record waits until the one of its key before it is done.
+    /// A record waits until the previous record with its key is done.
     pub(crate) by_key: bool,
-    /// Identities of acknowledged records that are remembered.
+    /// How many identities of acknowledged records are remembered.
     pub(crate) ids_max: usize,
     pub(crate) expired: Expired,
 }
 
-/// The time, and a random number.
+/// The current time and a random number.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     pub(crate) now: Instant,
-    /// By this machine's clock.
+    /// The time by this machine's clock.
     pub(crate) unix_ms: i64,
-    /// By the brokers' clock: what records are due and expire by.
+    /// The time by the brokers' clock, which decides when records are due and expire.
     pub(crate) shared_ms: i64,
     pub(crate) random: u64,
 }
 
 impl Clock {
-    /// When the brokers' clock will show this.
+    /// Converts a time on the brokers' clock to a local instant.
     fn at_shared_ms(&self, shared_ms: i64) -> Instant {
         let left = u64::try_from(shared_ms.saturating_sub(self.shared_ms)).unwrap_or(0);
         self.now.checked_add(Duration::from_millis(left)).unwrap_or(self.now + FAR)
     }
 }
 
-/// A record as it is put in.
+/// A record to insert into the window.
 #[derive(Debug)]
-pub(crate) struct Taken<R> {
+pub(crate) struct NewRecord<R> {
     pub(crate) offset: Offset,
     pub(crate) timestamp_ms: i64,
     pub(crate) bytes: usize,
     /// A hash of the record's key.
     pub(crate) key: Option<u64>,
-    /// The record's identity: two with the same one are the same.
+    /// The record's identity. Records with equal identities are duplicates.
     pub(crate) id: Option<u64>,
     pub(crate) times: Times,
     pub(crate) record: R,
 }
 
-/// Records that were not handed out, since the last time that somebody asked.
+/// Counts of records that were dropped instead of delivered.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Spared {
-    /// They had been acknowledged under another offset.
+pub(crate) struct DropCounts {
+    /// Records already acknowledged under another offset.
     pub(crate) duplicates: u64,
     pub(crate) expired: u64,
 }
 
-/// A record as it is handed out.
+/// Identifies one delivery of a record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Handout {
+pub(crate) struct DeliveryId {
     pub(crate) offset: Offset,
-    /// Which delivery this is, from 1; tells it from earlier and later ones.
+    /// The delivery's number, from 1.
     pub(crate) delivery: u32,
-    pub(crate) on_trial: bool,
+    pub(crate) isolated: bool,
 }
 
 #[derive(Debug)]
 pub(crate) struct Window<R> {
     policy: Policy,
-    /// Everything below is done.
-    prefix: Offset,
-    /// Done beyond it.
+    /// Every record below this offset is done.
+    done_up_to: Offset,
+    /// The records that are done beyond `done_up_to`.
     done: Ranges,
-    /// The next offset to take.
-    reach: Offset,
+    /// The next offset to insert.
+    next_offset: Offset,
     entries: BTreeMap<Offset, Entry<R>>,
     bytes: usize,
-    /// Queued, never handed out here, and nothing but the mark in the way.
+    /// Records queued for their first delivery. They wait only for `delivered_up_to`.
     ready: BTreeSet<Offset>,
-    /// Queued for another delivery, once their failure is on record.
-    again: BTreeSet<(Version, Offset)>,
-    /// Queued for their trial.
-    suspects: BTreeSet<Offset>,
-    trial: Option<Offset>,
-    /// Ends of leases and of pauses.
+    /// Records queued for redelivery, by the version that must be committed first.
+    redeliveries: BTreeSet<(Version, Offset)>,
+    /// Records queued for an isolated delivery.
+    poison_candidates: BTreeSet<Offset>,
+    isolated_offset: Option<Offset>,
+    /// When leases and redelivery delays end.
     timers: BTreeSet<(Instant, Offset)>,
-    /// Records that are not due yet, by their time in milliseconds since the Unix epoch.
+    /// Records that are not due yet, by due time in milliseconds since the Unix epoch.
     delayed: BTreeSet<(i64, Offset)>,
-    /// With [`Policy::by_key`]: by key, those that are due and not done; only the first may be handed out.
-    keys: Lanes,
-    /// By identity, those that are not done; only the first goes on.
-    copies: Lanes,
+    /// With [`Policy::by_key`], the records of each key that are due and not done. Only the first may be delivered.
+    key_queues: KeyedQueues,
+    /// The records of each identity that are not done. Only the first is admitted.
+    id_queues: KeyedQueues,
     seen: Seen,
-    spared: Spared,
-    /// Doomed, and nobody has asked for them yet.
-    doomed: Vec<Offset>,
-    /// What earlier holders left on record about records not taken yet.
+    drop_counts: DropCounts,
+    /// Records to dead-letter that the DLQ task has not taken yet.
+    pending_dlq: Vec<Offset>,
+    /// The delivery history that earlier owners committed for records not read yet.
     inherited: BTreeMap<Offset, Past>,
-    /// Below this, what was inherited is suspect.
-    suspect_end: Offset,
-    /// After the last record handed out.
-    handed_end: Offset,
-    handed_lately: u64,
-    lead: u64,
-    /// Time stamp of the newest record that is done.
+    /// The inherited `delivered_up_to`. Records below it are poison candidates.
+    candidates_end: Offset,
+    /// The offset after the highest record delivered.
+    last_delivered_end: Offset,
+    recent_deliveries: u64,
+    lookahead: u64,
+    /// The timestamp of the newest record that is done.
     newest_ms: i64,
     version: Version,
     durable: Version,
-    /// The mark that is on record.
-    mark: Offset,
+    /// The committed bound below which records may have been delivered.
+    delivered_up_to: Offset,
 }
 
 impl<R> Window<R> {
-    /// Goes on from what was committed.
+    /// Resumes from a commit.
     pub(crate) fn new(policy: Policy, offset: Offset, state: State, record_time_ms: i64) -> Self {
-        let State { mut done, mark, past, seen } = state;
-        let prefix = done.absorb(offset);
+        let State { mut done, mark: inherited_up_to, past, seen } = state;
+        let done_up_to = done.absorb(offset);
         Self {
             policy,
-            prefix,
+            done_up_to,
             done,
-            reach: prefix,
+            next_offset: done_up_to,
             entries: BTreeMap::new(),
             bytes: 0,
             ready: BTreeSet::new(),
-            again: BTreeSet::new(),
-            suspects: BTreeSet::new(),
-            trial: None,
+            redeliveries: BTreeSet::new(),
+            poison_candidates: BTreeSet::new(),
+            isolated_offset: None,
             timers: BTreeSet::new(),
             delayed: BTreeSet::new(),
-            keys: Lanes::default(),
-            copies: Lanes::default(),
+            key_queues: KeyedQueues::default(),
+            id_queues: KeyedQueues::default(),
             seen: Seen::new(policy.ids_max, &seen),
-            spared: Spared::default(),
-            doomed: Vec::new(),
+            drop_counts: DropCounts::default(),
+            pending_dlq: Vec::new(),
             inherited: past,
-            suspect_end: mark,
-            handed_end: prefix,
-            handed_lately: 0,
-            lead: LEAD_MIN,
+            candidates_end: inherited_up_to,
+            last_delivered_end: done_up_to,
+            recent_deliveries: 0,
+            lookahead: LOOKAHEAD_MIN,
             newest_ms: record_time_ms,
             version: Version::default(),
             durable: Version::default(),
-            mark,
+            delivered_up_to: inherited_up_to,
         }
     }
 
-    /// Where to read on.
-    pub(crate) fn reach(&self) -> Offset {
-        self.reach
+    /// The next offset to read.
+    pub(crate) fn next_offset(&self) -> Offset {
+        self.next_offset
     }
 
-    /// Everything below is done.
+    /// Every record below this offset is done.
     #[cfg(test)]
-    pub(crate) fn prefix(&self) -> Offset {
-        self.prefix
+    pub(crate) fn done_up_to(&self) -> Offset {
+        self.done_up_to
     }
 
-    /// Whether one more record may be taken. Without entries always: nothing else could make room.
-    pub(crate) fn has_room(&self) -> bool {
+    /// Whether another record may be inserted. Always true for an empty window, which could not free any space.
+    pub(crate) fn has_capacity(&self) -> bool {
         if self.entries.is_empty() {
             return true;
         }
         let pasts = self.entries.len() + self.inherited.len() + 1;
-        let span = self.span() + LEAD_MAX + 1;
+        let span = self.span() + LOOKAHEAD_MAX + 1;
         let state_bytes = State::bytes_max(self.done.count() + 1, pasts, span, self.policy.ids_max);
         self.entries.len() < self.policy.records_max
             && self.bytes < self.policy.bytes_max
             && state_bytes <= STATE_BYTES_MAX
     }
 
-    /// Offsets that the state reaches over.
+    /// The number of offsets that the committed state spans.
     fn span(&self) -> u64 {
-        self.reach.max(self.suspect_end).max(self.mark).distance_from(self.prefix)
+        self.next_offset.max(self.candidates_end).max(self.delivered_up_to).distance_from(self.done_up_to)
     }
 
-    /// Takes the next record; `false` when it is done already, or was taken before. Offsets left out are counted as
-    /// done: there is nothing there any more.
-    pub(crate) fn take(&mut self, taken: Taken<R>, clock: &Clock) -> bool {
-        let Taken { offset, timestamp_ms, bytes, key, id, times, record } = taken;
-        if offset < self.reach {
+    /// Inserts the next record. Returns false if it is already done, is a duplicate, or was inserted before. Offsets
+    /// that were skipped count as done, because they hold no record.
+    pub(crate) fn insert(&mut self, new_record: NewRecord<R>, clock: &Clock) -> bool {
+        let NewRecord { offset, timestamp_ms, bytes, key, id, times, record } = new_record;
+        if offset < self.next_offset {
             return false;
         }
         self.skip_to(offset);
-        self.reach = offset.advance(1);
+        self.next_offset = offset.advance(1);
         let past = self.inherited.remove(&offset);
-        if offset < self.prefix || self.done.contains(offset) {
+        if offset < self.done_up_to || self.done.contains(offset) {
             return false;
         }
         let id = id.filter(|_| self.policy.ids_max > 0);
         if id.is_some_and(|id| self.seen.contains(id)) {
-            self.spared.duplicates += 1;
+            self.drop_counts.duplicates += 1;
             self.newest_ms = self.newest_ms.max(timestamp_ms);
             self.finish_range(offset, offset.advance(1));
             return false;
         }
         let Past { deliveries, out, first_ms, wait } = past.unwrap_or(Past::NONE);
-        let in_time = !times.is_early(clock.shared_ms.saturating_add(CLOCKS_APART_MS));
+        let may_be_due = !times.is_early(clock.shared_ms.saturating_add(CLOCK_SKEW_MAX_MS));
         let key = key.filter(|_| self.policy.by_key);
-        let spent = deliveries >= self.policy.deliveries_max;
+        let exhausted = deliveries >= self.policy.deliveries_max;
         let entry = Entry {
             record,
             timestamp_ms,
@@ -301,19 +296,19 @@ impl<R> Window<R> {
             times,
             deliveries,
             first_ms,
-            failure: spent.then(|| (Past::why_spent(out).into(), 0)),
+            failure: exhausted.then(|| (Past::exhausted_reason(out).into(), 0)),
             since: Version::default(),
-            suspect: offset < self.suspect_end && in_time,
-            phase: if spent { Phase::Doomed } else { Phase::Copy },
+            poison_candidate: offset < self.candidates_end && may_be_due,
+            phase: if exhausted { Phase::PendingDlq } else { Phase::Duplicate },
         };
         self.bytes += bytes;
         self.entries.insert(offset, entry);
-        let first_copy = id.is_none_or(|id| self.copies.enter(id, offset));
-        if spent {
-            self.doomed.push(offset);
-            // Those of its key wait until it is buried.
+        let first_copy = id.is_none_or(|id| self.id_queues.push(id, offset));
+        if exhausted {
+            self.pending_dlq.push(offset);
+            // Later records with its key wait until its dead letter is stored.
             if let Some(key) = key {
-                self.keys.enter(key, offset);
+                self.key_queues.push(key, offset);
             }
         } else if first_copy {
             self.admit(offset, wait, clock);
@@ -321,28 +316,28 @@ impl<R> Window<R> {
         true
     }
 
-    /// There is nothing below `offset` any more that was not taken.
+    /// Marks the unread offsets below `offset` as done.
     pub(crate) fn skip_to(&mut self, offset: Offset) {
-        if offset <= self.reach {
+        if offset <= self.next_offset {
             return;
         }
         self.inherited = self.inherited.split_off(&offset);
-        self.finish_range(self.reach, offset);
-        self.reach = offset;
+        self.finish_range(self.next_offset, offset);
+        self.next_offset = offset;
     }
 
     fn finish_range(&mut self, start: Offset, end: Offset) {
-        if start <= self.prefix {
-            self.prefix = self.prefix.max(end);
+        if start <= self.done_up_to {
+            self.done_up_to = self.done_up_to.max(end);
         } else {
             self.done.insert(start, end);
         }
-        self.prefix = self.done.absorb(self.prefix);
+        self.done_up_to = self.done.absorb(self.done_up_to);
         self.change();
     }
 
-    /// What was not handed out since the last time.
-    pub(crate) fn take_spared(&mut self) -> Spared {
-        std::mem::take(&mut self.spared)
+    /// Returns the counts of dropped records since the last call.
+    pub(crate) fn take_drop_counts(&mut self) -> DropCounts {
+        std::mem::take(&mut self.drop_counts)
     }
 }

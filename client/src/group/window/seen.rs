@@ -1,6 +1,6 @@
-//! What was acknowledged last, by identity: so many of them, the oldest forgotten first. Pure.
+//! A bounded set of recently acknowledged identities. The oldest is evicted first. Pure.
 //!
-//! Invariant: an identity is in it once; never more than the bound.
+//! Invariant: the set has no duplicates and never exceeds its bound.
 
 use std::collections::{HashSet, VecDeque};
 
@@ -14,10 +14,10 @@ pub(super) struct Seen {
 }
 
 impl Seen {
-    /// The newest `ids_max` of what an earlier holder remembered, oldest first.
+    /// Keeps the newest `ids_max` of the identities that an earlier owner committed, which are ordered oldest first.
     pub(super) fn new(ids_max: usize, remembered: &[u64]) -> Self {
         let mut seen = Self { ids_max, ..Self::default() };
-        remembered.iter().for_each(|&id| seen.note(id));
+        remembered.iter().for_each(|&id| seen.insert(id));
         seen
     }
 
@@ -25,7 +25,7 @@ impl Seen {
         self.ids.contains(&id)
     }
 
-    pub(super) fn note(&mut self, id: u64) {
+    pub(super) fn insert(&mut self, id: u64) {
         if self.ids_max == 0 || !self.ids.insert(id) {
             return;
         }
@@ -48,15 +48,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_oldest_is_forgotten_first() {
+    fn the_oldest_identity_is_evicted_first() {
         let mut seen = Seen::new(3, &[1, 2, 2, 3, 4]);
         assert_eq!(seen.to_vec(), [2, 3, 4]);
-        seen.note(3);
-        seen.note(5);
+        seen.insert(3);
+        seen.insert(5);
         assert_eq!(seen.to_vec(), [3, 4, 5]);
         assert!(seen.contains(5) && !seen.contains(2));
         let mut off = Seen::new(0, &[1]);
-        off.note(2);
+        off.insert(2);
         assert!(!off.contains(1) && !off.contains(2) && off.to_vec().is_empty());
     }
 }

@@ -1,15 +1,15 @@
-//! What can go wrong with dead letters.
+//! The errors of reading and replaying dead letters.
 
 use crate::error::{ClientError, ConsumeError, DeliveryError, SendError};
 
-/// Dead letters can't be read or replayed. A replay that failed is taken up where it was by the next one.
+/// Dead letters could not be read or replayed. The next replay resumes where a failed one stopped.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::DeadLetterError> {
-/// use busbar_client::{DeadLetterError, LetterSelection};
+/// use busbar_client::{DeadLetterError, DeadLetterFilter};
 ///
-/// match client.dead_letters("orders.dlq").replay(LetterSelection::waiting(), None).await {
-///     Err(DeadLetterError::Fenced { topic }) => eprintln!("somebody else replays {topic} now"),
+/// match client.dead_letters("orders.dlq").replay(DeadLetterFilter::pending(), None).await {
+///     Err(DeadLetterError::Fenced { topic }) => eprintln!("another replay of {topic} has started"),
 ///     other => println!("{} replayed", other?.replayed()),
 /// }
 /// # Ok(()) }
@@ -20,49 +20,49 @@ pub enum DeadLetterError {
     /// A call to the cluster failed.
     #[error(transparent)]
     Client(#[from] ClientError),
-    /// A topic can't be read.
+    /// A topic cannot be read.
     #[error(transparent)]
     Consume(#[from] ConsumeError),
-    /// Somebody else has begun to replay this topic: this replay has ended.
+    /// Another replay of this topic has started and fenced this one.
     #[error("another replay of {topic:?} has taken over")]
     Fenced {
-        /// The topic of dead letters.
+        /// The dead-letter topic.
         topic: String,
     },
-    /// A letter was not taken: nothing of it is stored.
-    #[error("letter {letter} can't be replayed to {to:?}: {source}")]
+    /// The producer did not accept a dead letter, so it was not stored.
+    #[error("dead letter {letter} cannot be replayed to {to:?}: {source}")]
     Refused {
-        /// Its place: `TOPIC/PARTITION/OFFSET`.
+        /// The dead letter's location: `TOPIC/PARTITION/OFFSET`.
         letter: String,
-        /// Where it was to go.
+        /// The target topic.
         to: String,
-        /// Why it was not taken.
+        /// The producer's error.
         source: SendError,
     },
-    /// A letter was not acknowledged. Whether it is stored is found out by the next replay.
-    #[error("letter {letter} was not replayed to {to:?}: {source}; replay again to go on from there")]
+    /// A replayed record was not acknowledged. The next replay finds out whether it was stored.
+    #[error("dead letter {letter} was not replayed to {to:?}: {source}; replay again to resume")]
     Undelivered {
-        /// Its place: `TOPIC/PARTITION/OFFSET`.
+        /// The dead letter's location: `TOPIC/PARTITION/OFFSET`.
         letter: String,
-        /// Where it was to go.
+        /// The target topic.
         to: String,
-        /// What became of it.
+        /// The delivery error.
         source: Box<DeliveryError>,
     },
-    /// The journal of replays has something in it that no replay has written.
-    #[error("offset {offset} of {journal:?}: {fault}; what was replayed before can't be told")]
+    /// The replay journal contains a record that no replay wrote.
+    #[error("offset {offset} of {journal:?}: {fault}; cannot determine which dead letters were already replayed")]
     Journal {
         /// The journal: `<topic>.replays`.
         journal: String,
-        /// Where in it.
+        /// The record's offset.
         offset: u64,
-        /// What is wrong.
+        /// What is wrong with the record.
         fault: String,
     },
 }
 
 impl DeadLetterError {
-    /// Whether the same may work later without anyone doing something.
+    /// Whether a retry may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Client(error) => error.is_retryable(),

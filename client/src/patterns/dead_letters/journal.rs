@@ -1,16 +1,21 @@
-//! What was replayed of a topic of dead letters is written down in a topic beside it, `<topic>.replays`, by one writer at a
-//! time: **before** the records of an entry are published. The next entry is written only when all of them are stored, so
-//! only the last one may be unfinished, and an `end` says that it is not. A `gone` says that its letters wait again: it was
-//! unfinished when the topic that they go to was deleted, with whatever had been stored there. A `left` names those that
-//! the topic does not take any more, as its limits have changed since they were written down: they wait again, too.
+//! The replay journal: a topic `<topic>.replays` that records which dead letters of `<topic>` were replayed.
+//!
+//! It has one writer at a time. An entry is written **before** its records are published, and the next entry only after
+//! all of them are stored. So only the last entry can be unfinished. Three markers close an entry:
+//!
+//! - `end`: all its records are stored.
+//! - `gone`: its target topic was deleted while the entry was unfinished, with whatever had been stored there. Its dead
+//!   letters are pending again.
+//! - `left`: the listed dead letters are pending again, because the target topic's limits changed after the entry was
+//!   written and it no longer accepts them.
 //!
 //! ```text
-//!  5f0c..e1 3 17-25,30 orders      letters 17 to 25 and 30 of partition 3 are published to "orders" now
-//!  5f0c..e1 3 31-40 orders         .. they were; these now
-//!  end                             .. and these were; `left 31,35-36`: but for these
+//!  5f0c..e1 3 17-25,30 orders      dead letters 17 to 25 and 30 of partition 3 are being published to "orders"
+//!  5f0c..e1 3 31-40 orders         those are stored; these are being published
+//!  end                             these are stored too; `left 31,35-36` would mean: except for these
 //! ```
-//! The first word is the id of the topic of dead letters: what was replayed of a topic that was deleted says nothing of
-//! another one of its name.
+//! The first field is the id of the dead-letter topic, so entries for a deleted topic do not apply to a new one with
+//! the same name.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -18,7 +23,7 @@ use busbar_proto::{Offset, TopicId};
 
 use crate::group::Ranges;
 
-/// What is appended to the name of the topic of dead letters.
+/// The suffix that turns the dead-letter topic's name into the journal's.
 const SUFFIX: &str = ".replays";
 
 /// The journal's name.
@@ -29,43 +34,43 @@ pub(super) fn name_of(topic: &str) -> String {
 /// One record of the journal.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Entry {
-    /// These letters are about to be published.
+    /// These dead letters are about to be published.
     Replay(Batch),
-    /// Those of the entry before are stored.
+    /// The previous entry's records are stored.
     End,
-    /// The same, but for these, which are not going to be.
+    /// Like `End`, except for these offsets, which will not be stored.
     Left(Ranges),
-    /// The topic that the letters of the entry before go to is gone, and it may not have had them.
+    /// The previous entry's target topic was deleted, and may not have received its records.
     Gone,
 }
 
-/// How an [`Entry::Left`] begins.
+/// The prefix of an [`Entry::Left`].
 const LEFT: &str = "left ";
 
-/// Letters of one partition that are published to one topic together.
+/// Dead letters of one partition that are published to one topic together.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Batch {
-    /// The id of the letters' topic.
+    /// The id of the dead-letter topic.
     pub(super) of: TopicId,
-    /// The letters' partition.
+    /// The partition of the dead-letter topic.
     pub(super) partition: u32,
     pub(super) letters: Ranges,
     pub(super) to: String,
 }
 
-/// A record of the journal that nobody of us has written.
+/// A journal record that is not a valid entry.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0:?} is no entry of a journal of replays")]
-pub(super) struct NoEntry(String);
+#[error("{0:?} is not a valid replay journal entry")]
+pub(super) struct InvalidEntry(String);
 
-/// As `17-25,30`.
+/// Formats offsets as `17-25,30`.
 struct Offsets<'a>(&'a Ranges);
 
 impl fmt::Display for Offsets<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (place, (start, end)) in self.0.iter().enumerate() {
+        for (index, (start, end)) in self.0.iter().enumerate() {
             let (first, last) = (start.get(), end.get() - 1);
-            f.write_str(if place == 0 { "" } else { "," })?;
+            f.write_str(if index == 0 { "" } else { "," })?;
             match first == last {
                 true => write!(f, "{first}")?,
                 false => write!(f, "{first}-{last}")?,
@@ -75,7 +80,7 @@ impl fmt::Display for Offsets<'_> {
     }
 }
 
-/// Reads what [`Offsets`] writes.
+/// Parses the format of [`Offsets`].
 fn offsets(text: &str) -> Option<Ranges> {
     let number = |text: &str| text.parse::<u64>().ok().filter(|&offset| offset < u64::MAX);
     let mut offsets = Ranges::default();
@@ -101,42 +106,42 @@ impl fmt::Display for Entry {
 }
 
 impl FromStr for Entry {
-    type Err = NoEntry;
+    type Err = InvalidEntry;
 
-    fn from_str(text: &str) -> Result<Self, NoEntry> {
-        let no_entry = || NoEntry(text.chars().take(100).collect());
+    fn from_str(text: &str) -> Result<Self, InvalidEntry> {
+        let invalid = || InvalidEntry(text.chars().take(100).collect());
         match text {
             "end" => return Ok(Self::End),
             "gone" => return Ok(Self::Gone),
             _ => {}
         }
         if let Some(left) = text.strip_prefix(LEFT) {
-            return offsets(left).map(Self::Left).ok_or_else(no_entry);
+            return offsets(left).map(Self::Left).ok_or_else(invalid);
         }
-        let mut words = text.split(' ');
-        let mut word = || words.next().ok_or_else(no_entry);
-        let (of, partition, letters, to) = (word()?, word()?, word()?, word()?);
-        if words.next().is_some() {
-            return Err(no_entry());
+        let mut fields = text.split(' ');
+        let mut field = || fields.next().ok_or_else(invalid);
+        let (of, partition, letters, to) = (field()?, field()?, field()?, field()?);
+        if fields.next().is_some() {
+            return Err(invalid());
         }
-        let of = of.parse().map_err(|_| no_entry())?;
-        let letters = offsets(letters).ok_or_else(no_entry)?;
-        let partition = partition.parse().map_err(|_| no_entry())?;
+        let of = of.parse().map_err(|_| invalid())?;
+        let letters = offsets(letters).ok_or_else(invalid)?;
+        let partition = partition.parse().map_err(|_| invalid())?;
         Ok(Self::Replay(Batch { of, partition, letters, to: to.to_owned() }))
     }
 }
 
-/// What a journal says, read from its beginning. Pure.
+/// The state that results from reading a journal from its start. Pure.
 #[derive(Clone, Debug, Default)]
 pub(super) struct History {
-    /// Without the letters of `open`.
+    /// The replayed offsets by partition, without those of `open`.
     replayed: BTreeMap<u32, Ranges>,
-    /// The entry that may not be finished, and its offset in the journal.
+    /// The entry that may be unfinished, and its offset in the journal.
     open: Option<(u64, Batch)>,
 }
 
 impl History {
-    /// Takes over the entry at `offset`, which comes after all others; `topic` is the one of dead letters as it is now.
+    /// Applies the next entry, which is at `offset`. `topic` is the current id of the dead-letter topic.
     pub(super) fn add(&mut self, topic: TopicId, offset: u64, entry: Entry) {
         let before = self.open.take().filter(|_| entry != Entry::Gone);
         if let Some((_, Batch { partition, letters, .. })) = before {
@@ -150,14 +155,14 @@ impl History {
         };
     }
 
-    /// Whether a replay of the letter was begun.
+    /// Whether a replay of this dead letter has started.
     pub(super) fn contains(&self, partition: u32, offset: u64) -> bool {
         let open = self.open.as_ref().filter(|(_, batch)| batch.partition == partition);
-        let mut begun = open.map(|(_, batch)| &batch.letters).into_iter().chain(self.replayed.get(&partition));
-        begun.any(|letters| letters.contains(Offset::new(offset)))
+        let mut started = open.map(|(_, batch)| &batch.letters).into_iter().chain(self.replayed.get(&partition));
+        started.any(|letters| letters.contains(Offset::new(offset)))
     }
 
-    /// The entry whose records may be stored only in part.
+    /// The entry whose records may be only partly stored.
     pub(super) fn unfinished(&self) -> Option<&(u64, Batch)> {
         self.open.as_ref()
     }
@@ -172,8 +177,10 @@ mod tests {
     const NOW: TopicId = TopicId::from_bytes([0xab; 16]);
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
-        fn entries_are_read_as_they_were_written(
+        fn entries_round_trip(
             partition in any::<u32>(),
             offsets in prop::collection::vec((0..u64::MAX - 100, 1_u64..50), 1..50),
             to in "[a-zA-Z0-9._-]{1,249}",
@@ -188,7 +195,7 @@ mod tests {
         }
 
         #[test]
-        fn nonsense_is_refused_not_believed(text in "([0-9a-f]{32} )?[0-9a-z ,-]{0,40}") {
+        fn any_text_that_parses_round_trips(text in "([0-9a-f]{32} )?[0-9a-z ,-]{0,40}") {
             if let Ok(entry) = text.parse::<Entry>() {
                 prop_assert_eq!(entry.to_string().parse(), Ok(entry));
             }
@@ -208,24 +215,24 @@ mod tests {
         assert_eq!(history.unfinished().map(|(offset, batch)| (*offset, batch.partition)), Some((1, 0)));
         history.add(NOW, 2, Entry::End);
         assert!(history.unfinished().is_none() && history.contains(0, 4));
-        // Of an entry whose topic is gone the letters wait again, but for those that were replayed before it.
+        // After `gone`, the entry's dead letters are pending again, unless an earlier entry replayed them.
         history.add(NOW, 3, entry("3 30-40 orders"));
         assert!(history.contains(3, 31));
         history.add(NOW, 4, "gone".parse().expect("an entry"));
         assert!(history.unfinished().is_none() && history.contains(3, 30) && !history.contains(3, 31));
-        // Neither are those replayed that the topic does not take any more.
+        // The offsets listed by `left` are pending again too.
         history.add(NOW, 5, entry("3 50-60 orders"));
         history.add(NOW, 6, "left 50,55-57".parse().expect("an entry"));
         let waiting: Vec<u64> = (50..=60).filter(|offset| !history.contains(3, *offset)).collect();
         assert!(history.unfinished().is_none() && waiting == [50, 55, 56, 57], "{waiting:?}");
-        // Another topic has the name by now.
+        // The name now belongs to another topic.
         let mut later = History::default();
         later.add(TopicId::from_bytes([1; 16]), 0, entry("3 17-25,30 orders"));
         assert!(later.unfinished().is_none() && !later.contains(3, 17));
     }
 
     #[test]
-    fn what_no_replay_has_written_is_refused() {
+    fn malformed_entries_are_refused() {
         for wrong in ["", "3", "3 17", "3 25-17 t", "3 1,, t", "x 1 t", "3 1 t t", "3 18446744073709551615 t"] {
             assert!(format!("{NOW} {wrong}").parse::<Entry>().is_err(), "{wrong}");
         }

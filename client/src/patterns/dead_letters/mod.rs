@@ -1,41 +1,41 @@
-//! Dead letters after the fact: reading what groups have given up, with its story, and replaying it to where it came from.
+//! Reading the dead letters that consumer groups produced, and replaying them to their original topics.
 //!
-//! | file | owns |
+//! | module | job |
 //! |---|---|
-//! | `letter` | one letter and its story |
-//! | `reading` | letters of a topic, as many as there are now |
-//! | `journal` | what was replayed (pure) |
-//! | `replay` | publishing again, each letter once |
-//! | `error` | what can go wrong |
+//! | `record` | one dead letter and its metadata |
+//! | `reader` | reads the dead letters that a topic holds now |
+//! | `journal` | the record of past replays (pure) |
+//! | `replay` | republishes each dead letter once |
+//! | `error` | the error type |
 
 mod error;
 mod journal;
-mod letter;
-mod reading;
+mod reader;
+mod record;
 mod replay;
 
 use std::sync::Arc;
 
 pub use self::{
     error::DeadLetterError,
-    letter::{DeadLetterMetadata, DeadLetterRecord},
-    reading::{DeadLetterFilter, DeadLetterReader},
+    reader::{DeadLetterFilter, DeadLetterReader},
+    record::{DeadLetterMetadata, DeadLetterRecord},
     replay::ReplayReport,
 };
 use crate::cluster::Cluster;
 
-/// A topic of dead letters, such as `orders.dlq`.
+/// A handle to a dead-letter topic, such as `orders.dlq`.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use busbar_client::LetterSelection;
+/// use busbar_client::DeadLetterFilter;
 ///
 /// let dead = client.dead_letters("orders.dlq");
-/// let mut letters = dead.read(LetterSelection::all().of_group("billing")).await?;
+/// let mut letters = dead.read(DeadLetterFilter::all().of_group("billing")).await?;
 /// while let Some(letter) = letters.next().await? {
-///     println!("{}: {}", letter.place(), letter.story());
+///     println!("{}: {}", letter.location(), letter.metadata());
 /// }
-/// let report = dead.replay(LetterSelection::waiting().of_group("billing"), None).await?;
+/// let report = dead.replay(DeadLetterFilter::pending().of_group("billing"), None).await?;
 /// println!("{} letters are back at their origin", report.replayed());
 /// # Ok(()) }
 /// ```
@@ -50,7 +50,7 @@ impl DeadLetters {
         Self { cluster, topic }
     }
 
-    /// The topic.
+    /// The dead-letter topic's name.
     pub fn topic(&self) -> &str {
         &self.topic
     }

@@ -1,8 +1,8 @@
-//! Publishing dead letters again, each once. What is to be published is written down in the journal first, and the courier
-//! tells after a crash how much of the last entry had arrived; see `journal` and the crate's `courier`.
+//! Republishes dead letters, each once. A journal entry is written before its records are published. After a crash, the
+//! [`ResumableProducer`] finds out how much of the last entry was stored. See `journal` for the format.
 //!
-//! Invariants: one replay of a topic at a time, a newer one fences the older; a record is published under an entry that
-//! names its letter; the next entry is written when all records of the one before are stored.
+//! Invariants: a topic has one replay at a time, and a newer one fences the older. Every record is published under an
+//! entry that names its dead letter. The next entry is written only when all records of the previous one are stored.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,27 +17,27 @@ use super::{
     DeadLetters,
     error::DeadLetterError,
     journal::{self, Batch, Entry, History},
-    letter::{self, DeadLetterRecord},
-    reading::{self, DeadLetterFilter, DeadLetterReader, Scan, Span},
+    reader::{self, DeadLetterFilter, DeadLetterReader, Scan, Span},
+    record::{DeadLetterRecord, ENTRY_HEADER, REPLAYED_HEADER, parse_location},
 };
 use crate::{
     admin::{Admin, Durability, TopicOptions},
     cluster::Cluster,
     error::ClientError,
     group::Ranges,
-    patterns::RETRY_BACKOFF,
-    patterns::resumable::{Freight, Left, ResumableProducer, Undelivered},
+    patterns::resumable::{BatchSet, ResumableProducer, ResumePoint, Undelivered},
     record::Record,
+    resilience::RETRY_BACKOFF,
 };
 
-/// Letters of one entry of the journal.
-const LETTERS_MAX: usize = 1000;
-/// Topics that are written to without taking their names anew.
-const COURIERS_MAX: usize = 64;
-/// A letter is tried for so long.
-const PATIENCE: Duration = Duration::from_secs(30);
+/// The limit on dead letters in one journal entry.
+const ENTRY_RECORDS_MAX: usize = 1000;
+/// The limit on producers for target topics that are kept open.
+const PRODUCERS_MAX: usize = 64;
+/// How long the delivery of a record is retried.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a replay has done.
+/// The result of a replay.
 ///
 /// ```no_run
 /// # fn example(report: busbar_client::ReplayReport) {
@@ -50,131 +50,129 @@ const PATIENCE: Duration = Duration::from_secs(30);
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplayReport {
-    /// Letters replayed, by where they went.
+    /// The number of replayed dead letters, by target topic.
     pub to: BTreeMap<String, u64>,
-    /// Of these, letters that an earlier replay had begun with and not finished.
+    /// How many of the replayed dead letters came from an earlier, unfinished replay.
     pub taken_up: u64,
-    /// Letters that can't be replayed: a part of them had to be left out when they died, or the topic does not take them,
-    /// as they are too large with what a replay adds, or have no key.
+    /// Dead letters that cannot be replayed: their value was omitted when they were stored, or the target topic does
+    /// not accept them because they lack a key or are too large with the replay headers.
     pub left_out: u64,
-    /// Letters whose topic of origin is gone. They go on waiting, and can be replayed to another.
+    /// Dead letters whose original topic no longer exists. They stay pending and can be replayed to another topic.
     pub homeless: u64,
-    /// Records that are no dead letters.
+    /// Records that are not dead letters.
     pub others: u64,
 }
 
 impl ReplayReport {
-    /// Letters replayed.
+    /// The total number of replayed dead letters.
     pub fn replayed(&self) -> u64 {
         self.to.values().sum()
     }
 }
 
 impl DeadLetters {
-    /// Publishes letters again: to the topic and partition that they came from, or to the topic `to`, by their keys. Each
-    /// is as it was at its origin, with one more header, `busbar-dlq-replayed`, that tells the letter's place; the letters
-    /// themselves stay. They are noted as replayed in the topic `<topic>.replays`, made when it is missing.
+    /// Republishes dead letters to their original topic and partition, or by key to the topic `to`.
     ///
-    /// A replay that was cut short, at whatever point, is taken up by the next one: what it had begun with is finished
-    /// first, whatever the selection, and no letter is published twice by that. (As long as the record it published last is
-    /// there and not older than a week; else up to 1000 letters may be.) Only letters are replayed that are there when it
-    /// begins, so letters that die again come with the next replay.
+    /// Each record is published as it was originally, with an added header `busbar-dlq-replayed` that holds the dead
+    /// letter's location. The dead letters stay in their topic. The replay is recorded in the topic `<topic>.replays`,
+    /// which is created if it is missing.
+    ///
+    /// If a replay is interrupted at any point, the next one first finishes its work, whatever the filter, and
+    /// publishes no dead letter twice. That holds as long as the last published record still exists and is at most a
+    /// week old; otherwise up to 1000 dead letters may be published again. Only dead letters that exist when the replay
+    /// starts are replayed, so records that fail again wait for the next replay.
     ///
     /// # Errors
-    /// [`DeadLetterError`]; replaying again goes on from there.
-    pub async fn replay(
-        &self,
-        selection: DeadLetterFilter,
-        to: Option<String>,
-    ) -> Result<ReplayReport, DeadLetterError> {
+    /// [`DeadLetterError`]. Replay again to resume.
+    pub async fn replay(&self, filter: DeadLetterFilter, to: Option<String>) -> Result<ReplayReport, DeadLetterError> {
         let mut replay = Replay::open(self).await?;
-        replay.take_up().await?;
-        // Not as any node tells it: it may not have heard of the journal yet.
-        let mut letters = self.read_with(replay.history.clone(), selection).await?;
+        replay.resume_unfinished().await?;
+        // Use the history already read: another node may not know a new journal topic yet.
+        let mut letters = self.read_with(replay.history.clone(), filter).await?;
         replay.run(&mut letters, to.as_deref()).await?;
-        replay.report.others = letters.others();
+        replay.report.others = letters.non_dead_letters();
         Ok(replay.report)
     }
 }
 
-/// The name of who publishes letters of one topic to another. Both may have dots: no two pairs have one name, nor the name of
-/// who writes a journal.
-fn publisher(dead: &str, to: &str) -> String {
+/// The producer name for replaying one topic to another. Topic names may contain dots, so the length keeps the names of
+/// different pairs distinct. The prefix differs from the journal writer's.
+fn producer_name(dead: &str, to: &str) -> String {
     format!("dlq-letters.{}.{dead}.{to}", dead.len())
 }
 
-/// A replay under way.
+/// A replay in progress.
 struct Replay<'a> {
     dead: &'a DeadLetters,
     id: TopicId,
     journal: ResumableProducer,
     history: History,
-    couriers: BTreeMap<String, ResumableProducer>,
+    producers: BTreeMap<String, ResumableProducer>,
     report: ReplayReport,
 }
 
 impl<'a> Replay<'a> {
-    /// Makes the journal when it is missing, takes it over and reads it.
+    /// Creates the journal if it is missing, fences its previous writer and reads it.
     async fn open(dead: &'a DeadLetters) -> Result<Self, DeadLetterError> {
         let name = journal::name_of(&dead.topic);
         let cluster = &dead.cluster;
         let writer = format!("dlq-replay.{}", dead.topic);
-        let mut hearsay = Hearsay::new(cluster);
-        let mut is_there = false;
+        let mut grace = UnknownTopicGrace::new(cluster);
+        let mut topic_exists = false;
         let journal = loop {
-            match ResumableProducer::open(cluster, &name, writer.clone(), PATIENCE).await {
+            match ResumableProducer::open(cluster, &name, writer.clone(), DELIVERY_TIMEOUT).await {
                 Ok(journal) => break journal,
-                Err(error) if is_there => hearsay.bear(error).await?,
+                Err(error) if topic_exists => grace.back_off(error).await?,
                 Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
                     create(cluster, &dead.topic, &name).await?;
-                    is_there = true;
+                    topic_exists = true;
                 }
                 Err(error) => return Err(error.into()),
             }
         };
-        // From here on no older replay writes there.
-        let last = journal.last(0).await.map_err(|error| fenced_or(error, &dead.topic))?;
+        // After this call no older replay can write to the journal.
+        let last = journal.resume_point(0).await.map_err(|error| fenced_or(error, &dead.topic))?;
         let last = match last {
-            Left::Nothing => 0,
-            Left::Record(record) => record.offset() + 1,
-            Left::Removed { offset } => offset + 1,
+            ResumePoint::Start => 0,
+            ResumePoint::Record(record) => record.offset() + 1,
+            ResumePoint::Removed { offset } => offset + 1,
         };
         let mut spans = loop {
-            match reading::bounds(cluster, &name).await {
+            match reader::bounds(cluster, &name).await {
                 Ok((spans, _)) => break spans,
-                Err(error) => hearsay.bear(error).await?,
+                Err(error) => grace.back_off(error).await?,
             }
         };
         spans.iter_mut().for_each(|span| span.to = span.to.max(last));
-        let (_, described) = reading::bounds(cluster, &dead.topic).await?;
-        let id = reading::id_of(&described)?;
-        let history = reading::history(cluster, &name, spans, id).await?;
-        Ok(Self { dead, id, journal, history, couriers: BTreeMap::new(), report: ReplayReport::default() })
+        let (_, described) = reader::bounds(cluster, &dead.topic).await?;
+        let id = reader::id_of(&described)?;
+        let history = reader::history(cluster, &name, spans, id).await?;
+        Ok(Self { dead, id, journal, history, producers: BTreeMap::new(), report: ReplayReport::default() })
     }
 
-    /// Finishes what an earlier replay has begun.
-    async fn take_up(&mut self) -> Result<(), DeadLetterError> {
+    /// Finishes the last entry of an interrupted replay.
+    async fn resume_unfinished(&mut self) -> Result<(), DeadLetterError> {
         let Some((entry, batch)) = self.history.unfinished().cloned() else { return Ok(()) };
-        let Some(courier) = self.courier_if_there(&batch.to).await? else {
-            // What was stored of it went with the topic.
+        let Some(producer) = self.producer_if_exists(&batch.to).await? else {
+            // The records already stored were deleted with the topic.
             let offset = self.write(&Entry::Gone).await?;
             self.history.add(self.id, offset, Entry::Gone);
             return Ok(());
         };
-        self.couriers.insert(batch.to.clone(), courier);
+        self.producers.insert(batch.to.clone(), producer);
         let letters = self.letters_of(&batch).await?;
         let missing = self.missing(entry, &batch.to, letters).await?;
-        let courier = &self.couriers[&batch.to];
-        let fits = |letter: &DeadLetterRecord| courier.fits(&stamped(letter, courier, u64::MAX));
+        let producer = &self.producers[&batch.to];
+        let fits = |letter: &DeadLetterRecord| producer.fits(&replay_record(letter, producer, u64::MAX));
         let (missing, refused): (Vec<_>, Vec<_>) = missing.into_iter().partition(fits);
         self.report.taken_up += missing.len() as u64;
         if refused.is_empty() {
             self.deliver(entry, &batch.to, &missing).await?;
             return self.end().await;
         }
-        // Before any of the others is published: once the last one is stored, all before it count as stored. These wait again, and
-        // are told as left out where they are selected.
-        let left = Entry::Left(places(refused.iter().chain(&missing)));
+        // Write this before publishing the others: once the last record is stored, all earlier ones count as stored.
+        // The refused dead letters are pending again, and count as left out if the filter selects them.
+        let left = Entry::Left(offsets_of(refused.iter().chain(&missing)));
         let offset = self.write(&left).await?;
         self.history.add(self.id, offset, left);
         self.publish(&batch.to, &missing).await?;
@@ -193,67 +191,69 @@ impl<'a> Replay<'a> {
         Ok(found)
     }
 
-    /// Those of an entry's letters that are not stored. Those before the last one stored, in the same partition, are.
+    /// Returns an entry's dead letters that are not stored yet. In each partition, all up to the last stored one are
+    /// stored.
     async fn missing(
         &self,
         entry: u64,
         to: &str,
         letters: Vec<DeadLetterRecord>,
     ) -> Result<Vec<DeadLetterRecord>, DeadLetterError> {
-        let courier = &self.couriers[to];
-        let partitions: BTreeSet<u32> = letters.iter().map(|letter| partition_of(courier, letter)).collect();
+        let producer = &self.producers[to];
+        let partitions: BTreeSet<u32> = letters.iter().map(|letter| partition_of(producer, letter)).collect();
         let mut stored = BTreeMap::new();
         for partition in partitions {
-            let left = courier.last(partition).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
-            let Left::Record(record) = left else { continue };
-            let own = record.header(letter::ENTRY).is_some_and(|text| **text == *entry.to_string().as_bytes());
-            let place = record.header(letter::REPLAYED).filter(|_| own);
-            if let Some((_, offset)) = place.and_then(|place| letter::place_of(&self.dead.topic, place)) {
+            let resume_point =
+                producer.resume_point(partition).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
+            let ResumePoint::Record(record) = resume_point else { continue };
+            let own = record.header(ENTRY_HEADER).is_some_and(|text| **text == *entry.to_string().as_bytes());
+            let location = record.header(REPLAYED_HEADER).filter(|_| own);
+            if let Some((_, offset)) = location.and_then(|location| parse_location(&self.dead.topic, location)) {
                 stored.insert(partition, offset);
             }
         }
         let is_missing = |letter: &DeadLetterRecord| {
-            stored.get(&partition_of(courier, letter)).is_none_or(|&stored| stored < letter.offset())
+            stored.get(&partition_of(producer, letter)).is_none_or(|&stored| stored < letter.offset())
         };
         Ok(letters.into_iter().filter(is_missing).collect())
     }
 
-    /// Replays letters, as many together as one entry holds.
+    /// Replays dead letters, grouped into journal entries.
     async fn run(&mut self, letters: &mut DeadLetterReader, to: Option<&str>) -> Result<(), DeadLetterError> {
         let mut waiting: Vec<DeadLetterRecord> = Vec::new();
-        let (mut freight, mut target) = (Freight::default(), String::new());
+        let (mut batch_set, mut target) = (BatchSet::default(), String::new());
         let (mut wrote, mut gone) = (false, BTreeSet::new());
         while let Some(letter) = letters.next().await? {
-            if letter.story().left_out_bytes.is_some() {
+            if letter.metadata().left_out_bytes.is_some() {
                 self.report.left_out += 1;
                 continue;
             }
-            let goes_to = to.unwrap_or(&letter.story().topic).to_owned();
-            // Those behind it are not to wait for a topic that is gone for good.
-            if to.is_none() && (gone.contains(&goes_to) || !self.is_there(&goes_to).await?) {
+            let destination = to.unwrap_or(&letter.metadata().topic).to_owned();
+            // A deleted topic must not block the dead letters that follow.
+            if to.is_none() && (gone.contains(&destination) || !self.topic_exists(&destination).await?) {
                 self.report.homeless += 1;
-                gone.insert(goes_to);
+                gone.insert(destination);
                 continue;
             }
-            let courier = self.courier(&goes_to).await?;
-            let record = stamped(&letter, courier, u64::MAX);
-            if !courier.fits(&record) {
+            let producer = self.producer(&destination).await?;
+            let record = replay_record(&letter, producer, u64::MAX);
+            if !producer.fits(&record) {
                 self.report.left_out += 1;
                 continue;
             }
-            let (topic, partition): (Arc<str>, u32) = (goes_to.as_str().into(), partition_of(courier, &letter));
-            let batch_bytes = courier.batch_bytes();
+            let (topic, partition): (Arc<str>, u32) = (destination.as_str().into(), partition_of(producer, &letter));
+            let batch_bytes = producer.batch_bytes();
             let together = waiting.first().is_none_or(|first| first.partition() == letter.partition())
-                && (waiting.is_empty() || target == goes_to)
-                && waiting.len() < LETTERS_MAX;
-            if !together || !freight.takes(&topic, partition, &record, batch_bytes) {
+                && (waiting.is_empty() || target == destination)
+                && waiting.len() < ENTRY_RECORDS_MAX;
+            if !together || !batch_set.try_add(&topic, partition, &record, batch_bytes) {
                 self.publish(&target, &waiting).await?;
                 wrote = true;
                 waiting.clear();
-                freight = Freight::default();
-                freight.takes(&topic, partition, &record, batch_bytes);
+                batch_set = BatchSet::default();
+                batch_set.try_add(&topic, partition, &record, batch_bytes);
             }
-            target = goes_to;
+            target = destination;
             waiting.push(letter);
         }
         if !waiting.is_empty() {
@@ -263,15 +263,17 @@ impl<'a> Replay<'a> {
         if wrote { self.end().await } else { Ok(()) }
     }
 
-    /// One entry: written down, then published.
+    /// Writes one journal entry, then publishes its records.
     async fn publish(&mut self, to: &str, letters: &[DeadLetterRecord]) -> Result<(), DeadLetterError> {
         let Some(first) = letters.first() else { return Ok(()) };
-        // Before the entry is there to be taken up: whoever does takes the name after us, and we don't take it back.
-        self.courier(to).await?;
-        let batch = Batch { of: self.id, partition: first.partition(), letters: places(letters), to: to.to_owned() };
-        let begun = Entry::Replay(batch);
-        let entry = self.write(&begun).await?;
-        self.history.add(self.id, entry, begun);
+        // Take the producer name before the entry exists. A replay that resumes the entry then takes the name after
+        // this one, and this one does not take it back.
+        self.producer(to).await?;
+        let batch =
+            Batch { of: self.id, partition: first.partition(), letters: offsets_of(letters), to: to.to_owned() };
+        let started = Entry::Replay(batch);
+        let entry = self.write(&started).await?;
+        self.history.add(self.id, entry, started);
         self.deliver(entry, to, letters).await
     }
 
@@ -279,13 +281,13 @@ impl<'a> Replay<'a> {
         if letters.is_empty() {
             return Ok(());
         }
-        let courier = self.courier(to).await?;
-        let records: Vec<Record> = letters.iter().map(|letter| stamped(letter, courier, entry)).collect();
-        if let Err((place, error)) = courier.deliver(&records).await {
+        let producer = self.producer(to).await?;
+        let records: Vec<Record> = letters.iter().map(|letter| replay_record(letter, producer, entry)).collect();
+        if let Err((index, error)) = producer.deliver(&records).await {
             if error.is_fenced() {
                 return Err(DeadLetterError::Fenced { topic: self.dead.topic.clone() });
             }
-            let (letter, to) = (letters[place].place(), to.to_owned());
+            let (letter, to) = (letters[index].location(), to.to_owned());
             return Err(match error {
                 Undelivered::Refused(source) => DeadLetterError::Refused { letter, to, source },
                 Undelivered::Failed(source) => DeadLetterError::Undelivered { letter, to, source },
@@ -299,7 +301,7 @@ impl<'a> Replay<'a> {
         self.write(&Entry::End).await.map(drop)
     }
 
-    /// Writes an entry; its offset.
+    /// Writes an entry and returns its offset.
     async fn write(&self, entry: &Entry) -> Result<u64, DeadLetterError> {
         let record = Record::new(entry.to_string()).partition(0);
         let (journal, to) = (&self.journal, self.journal.topic().to_owned());
@@ -316,55 +318,55 @@ impl<'a> Replay<'a> {
         }
     }
 
-    /// `None` when the topic is gone, and all that was published there.
-    async fn courier_if_there(&self, to: &str) -> Result<Option<ResumableProducer>, ClientError> {
-        let mut hearsay = Hearsay::new(&self.dead.cluster);
+    /// Opens the producer for `to`. Returns `None` if the topic was deleted, with everything published to it.
+    async fn producer_if_exists(&self, to: &str) -> Result<Option<ResumableProducer>, ClientError> {
+        let mut grace = UnknownTopicGrace::new(&self.dead.cluster);
         loop {
-            let error = match self.open_courier(to).await {
-                Ok(courier) => return Ok(Some(courier)),
+            let error = match self.open_producer(to).await {
+                Ok(producer) => return Ok(Some(producer)),
                 Err(error) => error,
             };
-            match hearsay.bear(error).await {
+            match grace.back_off(error).await {
                 Err(error) if error.reason() == Some(Reason::UnknownTopic) => return Ok(None),
                 waited => waited?,
             }
         }
     }
 
-    /// Whether there is a topic to publish to.
-    async fn is_there(&mut self, to: &str) -> Result<bool, DeadLetterError> {
-        match self.courier(to).await {
+    /// Whether the target topic exists.
+    async fn topic_exists(&mut self, to: &str) -> Result<bool, DeadLetterError> {
+        match self.producer(to).await {
             Ok(_) => Ok(true),
             Err(DeadLetterError::Client(error)) if error.reason() == Some(Reason::UnknownTopic) => Ok(false),
             Err(error) => Err(error),
         }
     }
 
-    async fn open_courier(&self, to: &str) -> Result<ResumableProducer, ClientError> {
-        ResumableProducer::open(&self.dead.cluster, to, publisher(&self.dead.topic, to), PATIENCE).await
+    async fn open_producer(&self, to: &str) -> Result<ResumableProducer, ClientError> {
+        ResumableProducer::open(&self.dead.cluster, to, producer_name(&self.dead.topic, to), DELIVERY_TIMEOUT).await
     }
 
-    /// Who publishes to a topic.
-    async fn courier(&mut self, to: &str) -> Result<&ResumableProducer, DeadLetterError> {
-        if !self.couriers.contains_key(to) {
-            // Nothing is under way between two entries: whoever is needed again takes the name anew.
-            if self.couriers.len() >= COURIERS_MAX {
-                self.couriers.clear();
+    /// Returns the producer for a target topic, and opens it if needed.
+    async fn producer(&mut self, to: &str) -> Result<&ResumableProducer, DeadLetterError> {
+        if !self.producers.contains_key(to) {
+            // Nothing is in flight between entries, so producers can be dropped and reopened.
+            if self.producers.len() >= PRODUCERS_MAX {
+                self.producers.clear();
             }
-            let courier = self.open_courier(to).await?;
-            self.couriers.insert(to.to_owned(), courier);
+            let producer = self.open_producer(to).await?;
+            self.producers.insert(to.to_owned(), producer);
         }
-        Ok(&self.couriers[to])
+        Ok(&self.producers[to])
     }
 }
 
-/// Where letters of one partition lie.
-fn places<'a>(letters: impl IntoIterator<Item = &'a DeadLetterRecord>) -> Ranges {
-    let mut places = Ranges::default();
+/// Returns the offsets of dead letters from one partition.
+fn offsets_of<'a>(letters: impl IntoIterator<Item = &'a DeadLetterRecord>) -> Ranges {
+    let mut offsets = Ranges::default();
     letters
         .into_iter()
-        .for_each(|letter| places.insert(Offset::new(letter.offset()), Offset::new(letter.offset() + 1)));
-    places
+        .for_each(|letter| offsets.insert(Offset::new(letter.offset()), Offset::new(letter.offset() + 1)));
+    offsets
 }
 
 fn fenced_or(error: ClientError, topic: &str) -> DeadLetterError {
@@ -374,24 +376,24 @@ fn fenced_or(error: ClientError, topic: &str) -> DeadLetterError {
     }
 }
 
-/// Where a letter goes: home, or, in another topic, by its key. The same whenever it is asked.
-fn partition_of(courier: &ResumableProducer, letter: &DeadLetterRecord) -> u32 {
-    let story = letter.story();
-    let is_home = story.topic == courier.topic() && story.partition < courier.partitions();
-    match is_home {
-        true => story.partition,
-        false => courier.partition_of(letter.own_key(), story.partition.into()),
+/// Chooses the target partition: the original one, or by key in another topic. The choice is deterministic.
+fn partition_of(producer: &ResumableProducer, letter: &DeadLetterRecord) -> u32 {
+    let metadata = letter.metadata();
+    let is_origin = metadata.topic == producer.topic() && metadata.partition < producer.partitions();
+    match is_origin {
+        true => metadata.partition,
+        false => producer.partition_of(letter.original_key(), metadata.partition.into()),
     }
 }
 
-/// The record that a letter becomes in an entry.
-fn stamped(letter: &DeadLetterRecord, courier: &ResumableProducer, entry: u64) -> Record {
-    letter.replay().header(letter::ENTRY, entry.to_string()).partition(partition_of(courier, letter))
+/// Builds the record that replays a dead letter under a journal entry.
+fn replay_record(letter: &DeadLetterRecord, producer: &ResumableProducer, entry: u64) -> Record {
+    letter.replay().header(ENTRY_HEADER, entry.to_string()).partition(partition_of(producer, letter))
 }
 
-/// Makes the journal: as safe as the dead letters are, and kept for ever.
+/// Creates the journal with the dead-letter topic's replica count and durability, and unlimited retention.
 async fn create(cluster: &Arc<Cluster>, topic: &str, journal: &str) -> Result<(), ClientError> {
-    let (_, described) = reading::bounds(cluster, topic).await?;
+    let (_, described) = reader::bounds(cluster, topic).await?;
     let config = described.config.unwrap_or_default();
     let options = TopicOptions {
         partitions: 1,
@@ -400,27 +402,27 @@ async fn create(cluster: &Arc<Cluster>, topic: &str, journal: &str) -> Result<()
         ..TopicOptions::default()
     };
     match Admin::new(cluster.clone()).create_topic(journal, options).await {
-        // Somebody else was faster.
+        // `TopicExists` means that another replay created it first.
         Err(error) if error.reason() != Some(Reason::TopicExists) => Err(error),
         _ => Ok(()),
     }
 }
 
-/// Nodes hear of a new topic one after the other: one that does not know it is not believed at once.
-struct Hearsay<'a> {
+/// Retries `UnknownTopic` for a while, because nodes learn of a new topic at different times.
+struct UnknownTopicGrace<'a> {
     cluster: &'a Cluster,
     deadline: Instant,
     backoff: Backoff,
 }
 
-impl<'a> Hearsay<'a> {
+impl<'a> UnknownTopicGrace<'a> {
     fn new(cluster: &'a Cluster) -> Self {
         let deadline = cluster.env.now() + cluster.request_timeout;
         Self { cluster, deadline, backoff: RETRY_BACKOFF }
     }
 
-    /// Waits after such an answer; any other failure, and one too many, is given back.
-    async fn bear(&mut self, error: ClientError) -> Result<(), ClientError> {
+    /// Backs off after `UnknownTopic`. Returns the error if it has another reason or the grace period is over.
+    async fn back_off(&mut self, error: ClientError) -> Result<(), ClientError> {
         if error.reason() != Some(Reason::UnknownTopic) || self.cluster.env.now() >= self.deadline {
             return Err(error);
         }

@@ -1,4 +1,4 @@
-//! Options of a relay, and its making.
+//! The builder of an outbox relay.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,7 +11,7 @@ use crate::{cluster::Cluster, error::ClientError, runtime::env::FAR};
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(1);
 const ROWS_MAX: usize = 100_000;
 
-/// Options of a [`Relay`]; `build` makes it.
+/// Configures and creates a [`Relay`].
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -42,8 +42,8 @@ impl<S: OutboxStore> RelayBuilder<S> {
         Self { cluster, store, options }
     }
 
-    /// How long after the outbox was found empty it is looked at again, unless [`RelayHandle::notify`] is called before:
-    /// what finds the rows that other processes commit. Default 1 s.
+    /// Sets how long the relay waits before it polls an empty outbox again, unless [`RelayHandle::notify`] is called
+    /// first. Polling finds the rows that other processes commit. Default 1 s.
     ///
     /// [`RelayHandle::notify`]: super::RelayHandle::notify
     pub fn poll_interval(mut self, interval: Duration) -> Self {
@@ -51,39 +51,38 @@ impl<S: OutboxStore> RelayBuilder<S> {
         self
     }
 
-    /// Rows that are fetched at a time: all that the relay keeps in memory. Default 1000.
+    /// Sets how many rows are fetched at a time, which is all that the relay keeps in memory. Default 1000.
     pub fn rows(mut self, rows: usize) -> Self {
         self.options.rows_max = rows;
         self
     }
 
-    /// How long a relay that is told to stop waits for what is under way. Default 10 s.
+    /// Sets how long a stopping relay waits for rows in flight. Default 10 s.
     pub fn stop_timeout(mut self, timeout: Duration) -> Self {
         self.options.stop_timeout = timeout;
         self
     }
 
-    /// How long failures of the store are tried again, with a growing pause, until the relay gives up; zero = at once.
-    /// Default 60 s.
+    /// Sets how long store errors are retried with backoff before the relay fails; zero means no retries. Default 60 s.
     pub fn store_timeout(mut self, timeout: Duration) -> Self {
         self.options.store_timeout = timeout.min(FAR);
         self
     }
 
-    /// Makes the relay, which does nothing until [`Relay::run`].
+    /// Creates the relay. It does nothing until [`Relay::run`] is called.
     ///
     /// # Errors
-    /// An option out of range.
+    /// An option is out of range.
     pub fn build(self) -> Result<Relay<S>, ClientError> {
         let Options { name, poll_interval, rows_max, .. } = &self.options;
-        let must = |ok: bool, option, found: String, rule| match ok {
+        let require = |ok: bool, option, found: String, rule| match ok {
             true => Ok(()),
             false => Err(ClientError::InvalidOption { option, found, rule }),
         };
-        // "a" for topic "b.c" and "a.b" for topic "c" would be one producer.
-        must(!name.contains('.'), "name", name.clone(), "a relay's name without dots")?;
-        must(*poll_interval >= POLL_INTERVAL_MIN, "poll_interval", format!("{poll_interval:?}"), "at least 1 ms")?;
-        must((1..=ROWS_MAX).contains(rows_max), "rows", rows_max.to_string(), "1 to 100000")?;
+        // Relay "a" with topic "b.c" and relay "a.b" with topic "c" would share one producer name.
+        require(!name.contains('.'), "name", name.clone(), "a relay's name without dots")?;
+        require(*poll_interval >= POLL_INTERVAL_MIN, "poll_interval", format!("{poll_interval:?}"), "at least 1 ms")?;
+        require((1..=ROWS_MAX).contains(rows_max), "rows", rows_max.to_string(), "1 to 100000")?;
         Ok(Relay::new(self.cluster, self.store, self.options))
     }
 }

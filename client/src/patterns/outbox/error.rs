@@ -1,105 +1,105 @@
-//! What ends a relay.
+//! The errors that stop a relay.
 
 use std::{error::Error, sync::Arc};
 
 use crate::error::ClientError;
 
-/// A relay can't go on. No row is lost, whatever it was: those that are not done are relayed by the next one, each once.
+/// An error that stopped a relay. No row is lost: the next relay delivers each row that is not done exactly once.
 ///
 /// ```
 /// use busbar_client::RelayError;
 ///
-/// /// Whether to start another relay, rather than to call somebody.
-/// fn is_worth_another(error: &RelayError) -> bool {
+/// /// Whether to start another relay instead of alerting an operator.
+/// fn should_restart(error: &RelayError) -> bool {
 ///     error.is_retryable()
 /// }
 ///
-/// assert!(!is_worth_another(&RelayError::Fenced { relay: "shop".into(), topic: "orders".into() }));
+/// assert!(!should_restart(&RelayError::Fenced { relay: "shop".into(), topic: "orders".into() }));
 /// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RelayError {
-    /// Another relay of this name took over, as one that is started does: stop this one, or give each outbox a name.
+    /// Another relay with this name started and took over. Stop this one, or give each outbox its own name.
     #[error(
-        "relay {relay:?} of topic {topic:?}: another relay of that name took over; one outbox has one relay at a time"
+        "relay {relay:?} of topic {topic:?}: another relay with that name took over; an outbox has one relay at a time"
     )]
     Fenced {
         /// The relay's name.
         relay: String,
-        /// Where it found out.
+        /// The topic on which the relay was fenced.
         topic: String,
     },
-    /// The database failed, and went on failing.
+    /// The database kept failing for the store timeout.
     #[error("the outbox can't {what}: {source}")]
     Store {
-        /// What was asked of it.
+        /// The operation that failed.
         what: &'static str,
-        /// What it said last.
+        /// The store's last error.
         source: Arc<dyn Error + Send + Sync>,
     },
-    /// The store broke its rule: rows come in the order of their sequence, each once.
-    #[error("the outbox gave row {found} after row {after}: rows must come in the order of their sequence, each once")]
+    /// The store violated its contract: rows must come in ascending sequence order, each once.
+    #[error("the outbox returned row {found} after row {after}: rows must come in sequence order, each once")]
     Disorder {
-        /// The sequence before.
+        /// The previous sequence.
         after: u64,
-        /// The one that came.
+        /// The sequence that followed it.
         found: u64,
     },
-    /// A row's topic can't be written to.
+    /// A row's topic cannot be written to.
     #[error("row {sequence} for topic {topic:?}: {source}")]
     Topic {
-        /// The row.
+        /// The row's sequence.
         sequence: u64,
-        /// Its topic.
+        /// The row's topic.
         topic: String,
-        /// Why not.
+        /// The cause.
         source: ClientError,
     },
-    /// A row can't be delivered: it is too large, names a partition that does not exist, or was refused for good. The rows
-    /// after it wait, as their order is promised: change the row, or delete it.
+    /// A row cannot be delivered: it is too large, names a partition that does not exist, or was refused permanently.
+    /// Later rows are blocked to keep their order. Change or delete the row.
     #[error(
-        "row {sequence} for topic {topic:?} can't be delivered: {source}; change or delete it, the rows after it wait"
+        "row {sequence} for topic {topic:?} can't be delivered: {source}; later rows are blocked until it is changed or deleted"
     )]
     Row {
-        /// The row.
+        /// The row's sequence.
         sequence: u64,
-        /// Its topic.
+        /// The row's topic.
         topic: String,
-        /// Why not.
+        /// The cause.
         source: Arc<dyn Error + Send + Sync>,
     },
-    /// What is stored under the relay's name is of another outbox: of another database, or of one that was made anew or
-    /// restored, and began to count again. Going on would pass over rows that were never stored. Give each outbox a name of
-    /// its own, and a new one when its sequences begin anew.
+    /// The records stored under the relay's name come from another outbox: another database, or one that was recreated
+    /// or restored and restarted its sequence. Continuing would skip rows that were never stored. Give each outbox its
+    /// own name, and a new name when its sequence restarts.
     #[error(
-        "relay {relay:?}: offset {offset} of {topic}/{partition} is row {sequence} of another outbox of that name; give this one another name"
+        "relay {relay:?}: offset {offset} of {topic}/{partition} is row {sequence} of another outbox with that name; give this outbox another name"
     )]
     AnotherOutbox {
         /// The relay's name.
         relay: String,
-        /// Where the other's row is stored.
+        /// The topic that holds the other outbox's row.
         topic: String,
         /// The partition.
         partition: u32,
         /// The offset.
         offset: u64,
-        /// The sequence that it has.
+        /// The sequence of the other outbox's row.
         sequence: u64,
     },
-    /// Rows for more topics than one relay writes to.
-    #[error("row {sequence} is for topic {topic:?}, one more than the {limit} that a relay writes to")]
+    /// The rows name more topics than one relay can write to.
+    #[error("row {sequence} is for topic {topic:?}, but a relay writes to at most {limit} topics")]
     TooManyTopics {
-        /// The row.
+        /// The row's sequence.
         sequence: u64,
-        /// Its topic.
+        /// The row's topic.
         topic: String,
-        /// How many there may be.
+        /// The maximum number of topics.
         limit: usize,
     },
 }
 
 impl RelayError {
-    /// Whether another relay may get on without anyone doing something.
+    /// Whether a new relay may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Store { .. } => true,

@@ -1,4 +1,4 @@
-//! An outbox in memory, for tests and for trying things out: it ends with the process, which an outbox is there to survive.
+//! An in-memory outbox for tests and experiments. Unlike a real outbox, it does not survive the process.
 
 use std::{collections::VecDeque, convert::Infallible, sync::Arc};
 
@@ -7,15 +7,15 @@ use parking_lot::Mutex;
 use super::store::{OutboxRow, OutboxStore};
 use crate::record::Record;
 
-/// Rows that it holds unless told otherwise.
+/// The default capacity in rows.
 const ROWS_MAX: usize = 100_000;
 
-/// An outbox in memory. Clones share it, so that one can be kept by the application (or a test) and outlive relays.
+/// An in-memory outbox. Clones share the rows, so the application or a test can keep one across relays.
 ///
 /// ```
 /// use busbar_client::MemoryOutbox;
 ///
-/// let outbox = MemoryOutbox::with_room_for(2);
+/// let outbox = MemoryOutbox::with_capacity(2);
 /// assert_eq!(outbox.push("orders", "one").ok(), Some(1));
 /// assert_eq!(outbox.push("orders", "two").ok(), Some(2));
 /// assert!(outbox.push("orders", "three").is_err(), "it is full");
@@ -33,45 +33,50 @@ struct Rows {
     last: u64,
 }
 
-/// The outbox holds as many rows as it may; here is the record back.
+/// The outbox is at its capacity. The error returns the record.
 ///
 /// ```
 /// use busbar_client::{MemoryOutbox, OutboxFull, Record};
 ///
-/// let outbox = MemoryOutbox::with_room_for(0);
-/// let OutboxFull { record, rows_max } = outbox.push("orders", "paid").expect_err("no room");
+/// let outbox = MemoryOutbox::with_capacity(0);
+/// let OutboxFull { record, rows_max } = outbox.push("orders", "paid").expect_err("the outbox is full");
 /// assert_eq!((*record, rows_max), (Record::new("paid"), 0));
 /// ```
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the outbox is full: {rows_max} rows wait to be relayed")]
 pub struct OutboxFull {
-    /// What was to be added.
+    /// The record that was not added.
     pub record: Box<Record>,
-    /// Rows that it holds at most.
+    /// The outbox's capacity in rows.
     pub rows_max: usize,
 }
 
 impl Default for MemoryOutbox {
     fn default() -> Self {
-        Self::with_room_for(ROWS_MAX)
+        Self::with_capacity(ROWS_MAX)
     }
 }
 
 impl MemoryOutbox {
-    /// An empty one with room for 100,000 rows.
+    /// Creates an empty outbox with a capacity of 100,000 rows.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// An empty one with room for so many rows.
-    pub fn with_room_for(rows_max: usize) -> Self {
+    /// Creates an empty outbox that holds at most `rows_max` rows.
+    pub fn with_capacity(rows_max: usize) -> Self {
         Self { rows: Arc::new(Mutex::new(Rows { waiting: VecDeque::new(), rows_max, last: 0 })) }
     }
 
-    /// Adds a row; returns its sequence. Tell the relay's [`RelayHandle::notify`](super::RelayHandle::notify) then.
+    /// An alias of [`Self::with_capacity`].
+    pub fn with_room_for(rows_max: usize) -> Self {
+        Self::with_capacity(rows_max)
+    }
+
+    /// Adds a row and returns its sequence. Call [`RelayHandle::notify`](super::RelayHandle::notify) afterwards.
     ///
     /// # Errors
-    /// It is full.
+    /// The outbox is full.
     pub fn push(&self, topic: impl Into<String>, record: impl Into<Record>) -> Result<u64, OutboxFull> {
         let mut rows = self.rows.lock();
         let record = record.into();
@@ -84,7 +89,7 @@ impl MemoryOutbox {
         Ok(sequence)
     }
 
-    /// Rows that are not done.
+    /// The number of rows that are not done.
     pub fn len(&self) -> usize {
         self.rows.lock().waiting.len()
     }

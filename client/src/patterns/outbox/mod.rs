@@ -1,25 +1,26 @@
-//! The outbox: records handed over inside the application's own transaction, and relayed from there. "Database committed,
-//! event lost" can't happen, nor "event sent, database rolled back"; and each row is stored once, in order.
+//! The transactional outbox. The application writes records to a table inside its own transaction, and a relay
+//! publishes them from there. A record is published if and only if its transaction commits, and each row is stored once
+//! and in order.
 //!
 //! ```text
 //!  the application's transaction          the relay
-//!    UPDATE orders ..                      pending(after) ──▶ courier ──▶ one batch a partition ──▶ all acknowledged
-//!    INSERT INTO outbox ..                                                                          │
-//!    COMMIT ── notify ──────────────────▶  done(up_to)  ◀────────────────────────────────────────────┘
+//!    UPDATE orders ..                      pending(after) ──▶ producer ──▶ one batch per partition ──▶ all acknowledged
+//!    INSERT INTO outbox ..                                                                             │
+//!    COMMIT ── notify ──────────────────▶  done(up_to)  ◀──────────────────────────────────────────────┘
 //! ```
-//! Each record carries its row's sequence in the header `busbar-outbox-seq`. A relay that begins asks each partition, before
-//! it first writes there, for the last record stored under the relay's name: all rows up to that one which go to that
-//! partition are stored, none after it is. That answer also fences whoever had the name.
+//! Each record carries its row's sequence in the header `busbar-outbox-seq`. Before a relay first writes to a
+//! partition, it asks for the last record stored there under the relay's name. All of the partition's rows up to that
+//! one are stored, and no later one is. The request also fences the previous relay of that name.
 //!
-//! | file | owns |
+//! | module | job |
 //! |---|---|
-//! | `store`, `memory` | what the application's database must do; one in memory |
-//! | `relay` | fetching, waiting, stopping |
-//! | `desk` | the couriers of all topics, and what is stored where |
-//! | `builder`, `error` | options, what ends a relay |
+//! | `store`, `memory` | the trait that the application's database implements; an in-memory store |
+//! | `relay` | the loop that fetches rows, waits and stops |
+//! | `dispatcher` | the producers of all topics, and the last row stored in each partition |
+//! | `builder`, `error` | options and errors |
 
 mod builder;
-mod desk;
+mod dispatcher;
 mod error;
 mod memory;
 mod relay;
@@ -33,5 +34,5 @@ pub use self::{
     store::{OutboxRow, OutboxStore},
 };
 
-/// The header that tells a row's sequence, in decimal.
+/// The header that holds a row's sequence, in decimal.
 pub const OUTBOX_SEQUENCE_HEADER: &str = "busbar-outbox-seq";

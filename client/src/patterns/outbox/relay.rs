@@ -1,6 +1,6 @@
-//! The relay itself: fetches rows, hands them to the desk, marks them done, waits for more.
+//! The relay's loop: fetch rows, dispatch them, mark them done, and wait for more.
 //!
-//! Invariant: a row is marked done only when it and all before it are stored.
+//! Invariant: a row is marked done only when it and all earlier rows are stored.
 
 use std::{
     error::Error,
@@ -19,13 +19,13 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    desk::{Desk, Doubt, Relayed},
+    dispatcher::{Dispatcher, Relayed, ResumeCheck},
     error::RelayError,
     store::{OutboxRow, OutboxStore},
 };
 use crate::cluster::Cluster;
 
-/// How a relay works.
+/// A relay's configuration.
 #[derive(Clone, Debug)]
 pub(super) struct Options {
     pub(super) name: String,
@@ -35,12 +35,12 @@ pub(super) struct Options {
     pub(super) store_timeout: Duration,
 }
 
-/// Relays the rows of an outbox: each is stored once, and those of one key (and so of one partition) in their order,
-/// whatever crashes in between. One relay of a name works at a time: a newer one fences the older, which ends with
-/// [`RelayError::Fenced`] at its next row.
+/// Publishes the rows of an outbox. Each row is stored once, and rows with the same key (and so the same partition) are
+/// stored in order, despite crashes. One relay per name is active at a time: a newer one fences the older, which fails
+/// with [`RelayError::Fenced`] at its next row.
 ///
-/// It works inside [`Relay::run`] and keeps no task of its own. Backpressure is the outbox itself: no more than one fetch
-/// of rows is in memory, and what the brokers can't take yet waits in the database.
+/// The relay runs inside [`Relay::run`] and has no task of its own. The outbox provides the backpressure: at most one
+/// fetch of rows is in memory, and the rest waits in the database.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -65,17 +65,17 @@ pub struct Relay<S> {
     shared: Arc<Shared>,
 }
 
-/// What a relay and its handles share.
+/// The state that a relay shares with its handles.
 #[derive(Debug, Default)]
 struct Shared {
-    news: Notify,
+    new_rows: Notify,
     stop: CancellationToken,
     sent: AtomicU64,
     stored_before: AtomicU64,
     done_up_to: AtomicU64,
 }
 
-/// Tells a relay of new rows, or to stop. Cheap to clone, and works from anywhere.
+/// Notifies a relay of new rows, or stops it. Cheap to clone, and usable from any thread.
 ///
 /// ```no_run
 /// # fn example<S: busbar_client::OutboxStore>(relay: &busbar_client::Relay<S>) {
@@ -90,7 +90,7 @@ pub struct RelayHandle {
     shared: Arc<Shared>,
 }
 
-/// What a relay has done so far.
+/// The counters of a relay.
 ///
 /// ```no_run
 /// # fn example(handle: busbar_client::RelayHandle) {
@@ -103,24 +103,24 @@ pub struct RelayHandle {
 pub struct RelayStats {
     /// Rows sent and acknowledged.
     pub sent: u64,
-    /// Rows that an earlier relay had stored without coming to mark them done: they were not sent again.
+    /// Rows that an earlier relay stored but did not mark done. They were not sent again.
     pub stored_before: u64,
     /// Every row up to this sequence is marked done.
     pub done_up_to: u64,
 }
 
 impl RelayHandle {
-    /// There are new rows: the relay need not wait for its poll interval. Rows must be committed before.
+    /// Wakes the relay before its poll interval ends. Call it after the new rows are committed.
     pub fn notify(&self) {
-        self.shared.news.notify_one();
+        self.shared.new_rows.notify_one();
     }
 
-    /// The relay finishes what is under way and ends, for good: [`Relay::run`] returns `Ok`.
+    /// Stops the relay permanently. It finishes the rows in flight, then [`Relay::run`] returns `Ok`.
     pub fn stop(&self) {
         self.shared.stop.cancel();
     }
 
-    /// What the relay has done so far.
+    /// Returns the relay's counters.
     pub fn stats(&self) -> RelayStats {
         let Shared { sent, stored_before, done_up_to, .. } = &*self.shared;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -139,37 +139,37 @@ impl<S: OutboxStore> Relay<S> {
         Self { cluster, store, options, shared: Arc::default() }
     }
 
-    /// For telling it of rows, and to stop.
+    /// Returns a handle that notifies or stops the relay.
     pub fn handle(&self) -> RelayHandle {
         RelayHandle { shared: self.shared.clone() }
     }
 
-    /// Relays rows until [`RelayHandle::stop`]. Brokers that are away are waited for; failures of the store are tried
-    /// again for the store timeout.
+    /// Relays rows until [`RelayHandle::stop`] is called. The relay waits for unavailable brokers, and retries store
+    /// errors for the store timeout.
     ///
-    /// Dropping the future is as a crash: what was under way may be stored, and the next `run`, of this relay or another,
+    /// Dropping the future acts like a crash: rows in flight may be stored, and the next `run` of this relay or another
     /// finds out.
     ///
     /// # Errors
-    /// [`RelayError`]; every row that is not done is there for the next relay.
+    /// [`RelayError`]. Every row that is not done remains for the next relay.
     pub fn run(&mut self) -> impl Future<Output = Result<(), RelayError>> + Send {
-        let (stop, patience) = (self.shared.stop.clone(), self.options.stop_timeout);
+        let (stop, stop_timeout) = (self.shared.stop.clone(), self.options.stop_timeout);
         async move {
-            let out_of_patience = async {
+            let stop_deadline = async {
                 stop.cancelled().await;
-                tokio::time::sleep(patience).await;
+                tokio::time::sleep(stop_timeout).await;
             };
             tokio::select! {
                 biased;
                 ended = self.work() => ended,
-                // What is under way is left to the next relay.
-                () = out_of_patience => Ok(()),
+                // The next relay resolves the rows in flight.
+                () = stop_deadline => Ok(()),
             }
         }
     }
 
     async fn work(&mut self) -> Result<(), RelayError> {
-        let mut desk = Desk::new(self.cluster.clone(), self.options.name.clone());
+        let mut dispatcher = Dispatcher::new(self.cluster.clone(), self.options.name.clone());
         let mut position = 0;
         while !self.shared.stop.is_cancelled() {
             let rows = self.fetch(position, self.options.rows_max).await?;
@@ -180,52 +180,53 @@ impl<S: OutboxStore> Relay<S> {
             check_order(position, &rows)?;
             let mut rest = &rows[..];
             while !rest.is_empty() && !self.shared.stop.is_cancelled() {
-                let load = desk.load(&mut rest).await?;
-                for doubt in desk.doubts(&load) {
-                    self.settle(doubt).await?;
+                let batch = dispatcher.next_batch(&mut rest).await?;
+                for check in dispatcher.resume_checks(&batch) {
+                    self.verify(check).await?;
                 }
-                let relayed = desk.deliver(load).await?;
-                self.mark(relayed).await?;
+                let relayed = dispatcher.deliver(batch).await?;
+                self.mark_done(relayed).await?;
                 position = relayed.up_to;
             }
         }
         Ok(())
     }
 
-    /// Makes sure that what is stored is a row of this outbox.
-    async fn settle(&mut self, doubt: Doubt) -> Result<(), RelayError> {
-        if doubt.is_settled_by(self.row(doubt.sequence).await?.as_ref()) {
+    /// Checks that a partition's last record is a row of this outbox.
+    async fn verify(&mut self, check: ResumeCheck) -> Result<(), RelayError> {
+        if check.matches(self.row(check.sequence).await?.as_ref()) {
             return Ok(());
         }
-        // A relay that was replaced a moment ago may have marked them done, but then all of them, as it marks up to a row.
-        match self.row(doubt.sequence).await?.is_none() && self.row(doubt.first).await?.is_none() {
+        // A relay that was just replaced may have marked the rows done. Then all of them are gone, because it marks a
+        // whole prefix.
+        match self.row(check.sequence).await?.is_none() && self.row(check.first).await?.is_none() {
             true => Ok(()),
-            false => Err(doubt.error(&self.options.name)),
+            false => Err(check.error(&self.options.name)),
         }
     }
 
-    /// The row of this sequence, while it is not done.
+    /// Fetches the row with this sequence, unless it is done.
     async fn row(&mut self, sequence: u64) -> Result<Option<OutboxRow>, RelayError> {
         let rows = self.fetch(sequence.saturating_sub(1), 1).await?;
         Ok(rows.into_iter().next().filter(|row| row.sequence == sequence))
     }
 
     async fn fetch(&mut self, after: u64, limit: usize) -> Result<Vec<OutboxRow>, RelayError> {
-        let mut patience = Patience::new(&self.cluster, self.options.store_timeout);
+        let mut retry = StoreRetry::new(&self.cluster, self.options.store_timeout);
         loop {
             match erased(self.store.pending(after, limit)).await {
                 Ok(rows) => return Ok(rows),
-                Err(error) => patience.after("be read", error.into()).await?,
+                Err(error) => retry.back_off("be read", error.into()).await?,
             }
         }
     }
 
-    async fn mark(&mut self, relayed: Relayed) -> Result<(), RelayError> {
-        let mut patience = Patience::new(&self.cluster, self.options.store_timeout);
+    async fn mark_done(&mut self, relayed: Relayed) -> Result<(), RelayError> {
+        let mut retry = StoreRetry::new(&self.cluster, self.options.store_timeout);
         loop {
             match erased(self.store.done(relayed.up_to)).await {
                 Ok(()) => break,
-                Err(error) => patience.after("be marked as relayed", error.into()).await?,
+                Err(error) => retry.back_off("be marked as relayed", error.into()).await?,
             }
         }
         let Shared { sent, stored_before, done_up_to, .. } = &*self.shared;
@@ -236,54 +237,53 @@ impl<S: OutboxStore> Relay<S> {
     }
 }
 
-/// A call of the store as a plain object: whatever is inside, the compiler need not look to know that it may be sent to
-/// another thread.
+/// Boxes a store call, so that the compiler need not look inside the future to prove that it is `Send`.
 fn erased<'a, T>(call: impl Future<Output = T> + Send + 'a) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {
     Box::pin(call)
 }
 
-/// Until there may be new rows. Not a method: a store need not be shared between threads.
+/// Waits until there may be new rows. Not a method, because a store need not be `Sync`.
 async fn wait(shared: &Shared, poll_interval: Duration) {
     tokio::select! {
-        () = shared.news.notified() => {}
+        () = shared.new_rows.notified() => {}
         () = shared.stop.cancelled() => {}
         () = tokio::time::sleep(poll_interval) => {}
     }
 }
 
-/// How long failures of the store are borne.
-struct Patience<'a> {
+/// Retries store errors with backoff until a deadline.
+struct StoreRetry<'a> {
     cluster: &'a Cluster,
     until: tokio::time::Instant,
     backoff: Backoff,
 }
 
-impl<'a> Patience<'a> {
+impl<'a> StoreRetry<'a> {
     fn new(cluster: &'a Arc<Cluster>, timeout: Duration) -> Self {
         let backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
         Self { cluster, until: cluster.env.now() + timeout, backoff }
     }
 
-    /// Waits after a failure, or gives up.
-    fn after(
+    /// Backs off after an error, or returns it if the deadline would pass.
+    fn back_off(
         &mut self,
         what: &'static str,
         error: Box<dyn Error + Send + Sync>,
     ) -> impl Future<Output = Result<(), RelayError>> {
-        let pause = self.backoff.next_jittered(self.cluster.env.random(), None);
-        let is_over = self.cluster.env.now() + pause >= self.until;
+        let delay = self.backoff.next_jittered(self.cluster.env.random(), None);
+        let timed_out = self.cluster.env.now() + delay >= self.until;
         async move {
-            if is_over {
+            if timed_out {
                 return Err(RelayError::Store { what, source: error.into() });
             }
-            tracing::warn!(%error, what, "the outbox fails");
-            tokio::time::sleep(pause).await;
+            tracing::warn!(%error, what, "the outbox store failed; retrying");
+            tokio::time::sleep(delay).await;
             Ok(())
         }
     }
 }
 
-/// Rows are the application's: their order is checked, not assumed.
+/// Checks the order of the rows, because they come from application code.
 fn check_order(after: u64, rows: &[OutboxRow]) -> Result<(), RelayError> {
     let mut after = after;
     for row in rows {

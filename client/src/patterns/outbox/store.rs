@@ -1,10 +1,10 @@
-//! What an application's database must do for its outbox.
+//! The interface that an application's database implements for its outbox.
 
 use std::{error::Error, future::Future};
 
 use crate::record::Record;
 
-/// One row of an outbox: a record that the application has handed over.
+/// One row of an outbox: a record that the application wants published.
 ///
 /// ```
 /// use busbar_client::{OutboxRow, Record};
@@ -15,28 +15,29 @@ use crate::record::Record;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct OutboxRow {
-    /// Its place in the outbox, from 1: the same for ever, and never another row's.
+    /// The row's position in the outbox, from 1. It never changes and is never reused.
     pub sequence: u64,
-    /// Where it goes.
+    /// The target topic.
     pub topic: String,
-    /// What goes there. A deadline of its own ([`Record::send_before`]) is passed over: what is committed is delivered.
+    /// The record. Its send deadline ([`Record::send_before`]) is ignored, because every committed row is delivered.
     pub record: Record,
 }
 
 impl OutboxRow {
-    /// A row of this sequence.
+    /// Creates a row with this sequence.
     pub fn new(sequence: u64, topic: impl Into<String>, record: impl Into<Record>) -> Self {
         Self { sequence, topic: topic.into(), record: record.into() }
     }
 }
 
-/// The outbox as its [`Relay`](super::Relay) sees it: a table of the application's database. The application writes rows
-/// in the transactions that they belong to; only the relay calls this.
+/// The outbox table of the application's database, as a [`Relay`](super::Relay) uses it. The application inserts rows
+/// in its own transactions; only the relay calls these methods.
 ///
-/// **The one rule**: once a row was seen, no row with a smaller sequence may appear. Where transactions commit in another
-/// order than that in which they drew their numbers (PostgreSQL's sequences, most databases), number the rows when they are
-/// read, not when they are written; where one transaction writes at a time (SQLite), the number of the row will do, if it
-/// is never used again (`AUTOINCREMENT`). The examples `outbox_sqlite.rs` and `outbox_postgres.rs` show both.
+/// **The contract**: once a row has been returned, no row with a smaller sequence may appear. If transactions can
+/// commit in a different order than they drew their numbers (PostgreSQL's sequences, most databases), number the rows
+/// when they are read, not when they are written. If one transaction writes at a time (SQLite), the row id is enough,
+/// provided that it is never reused (`AUTOINCREMENT`). The examples `outbox_sqlite.rs` and `outbox_postgres.rs` show
+/// both.
 ///
 /// ```
 /// use busbar_client::{OutboxRow, OutboxStore};
@@ -58,13 +59,14 @@ impl OutboxRow {
 /// }
 /// ```
 pub trait OutboxStore: Send {
-    /// What can go wrong in the database.
+    /// The database's error type.
     type Error: Into<Box<dyn Error + Send + Sync>> + Send;
 
-    /// The first `limit` committed rows with a sequence above `after` that are not done, in the order of their sequence.
+    /// Returns the first `limit` committed rows that have a sequence above `after` and are not done, in sequence order.
     fn pending(&mut self, after: u64, limit: usize)
     -> impl Future<Output = Result<Vec<OutboxRow>, Self::Error>> + Send;
 
-    /// Every row up to this sequence is stored for good: it may be deleted, or marked. May be called again for the same.
+    /// Reports that every row up to this sequence is durably stored and may be deleted or marked. It may be called
+    /// again with the same sequence.
     fn done(&mut self, up_to: u64) -> impl Future<Output = Result<(), Self::Error>> + Send;
 }

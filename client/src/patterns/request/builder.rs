@@ -1,13 +1,12 @@
-//! Options of a [`Requester`] and of a [`Responder`].
+//! The builders of [`Requester`] and [`Responder`].
 
 use std::sync::Arc;
 
 use busbar_proto::limits;
 
 use super::{
-    reading,
     replier::Replier,
-    reply_topic,
+    reply_reader, reply_topic,
     requester::{Core, Parts, Requester},
     responder::{Responder, Source},
 };
@@ -21,10 +20,10 @@ use crate::{
     runtime::task::Kind,
 };
 
-/// Requests that may wait for a reply unless told otherwise.
+/// The default limit on requests that wait for a reply.
 const IN_FLIGHT_DEFAULT: usize = 1 << 16;
 
-/// Options of a [`Requester`]; `build` makes it.
+/// Configures and creates a [`Requester`].
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -54,39 +53,39 @@ impl RequesterBuilder {
         }
     }
 
-    /// A topic for the replies, which must be there. Requesters may share one: each reads one partition of it, that
-    /// chance chooses. Default: `<topic>.replies`, made at [`Self::build`] when it is missing.
+    /// Sets the reply topic, which must exist. Requesters may share one: each reads one randomly chosen partition.
+    /// Default: `<topic>.replies`, which [`Self::build`] creates if it is missing.
     pub fn reply_topic(mut self, name: impl Into<String>) -> Self {
         self.reply_topic = Some(name.into());
         self
     }
 
-    /// How `<topic>.replies` is made when it is missing. Default: up to 8 partitions, replicas as the topic of the
-    /// requests, durability `replicated`, kept for an hour.
+    /// Sets the options for creating a missing `<topic>.replies`. Default: up to 8 partitions, as many replicas as the
+    /// request topic, durability `replicated`, and one hour of retention.
     pub fn reply_topic_options(mut self, options: TopicOptions) -> Self {
         self.reply_topic_options = Some(options);
         self
     }
 
-    /// Sends through this producer of the same topic, which stays open when the requester ends. Default: one of its
-    /// own, with default options.
+    /// Sends requests through this producer, which must be for the same topic and stays open when the requester closes.
+    /// Default: a producer of its own with default options.
     pub fn producer(mut self, producer: Producer) -> Self {
         self.producer = Some(producer);
         self
     }
 
-    /// Requests that may wait for a reply at a time; more wait for one of these to end. Default 65,536; at most
+    /// Limits the requests that wait for a reply; further calls wait for one of them to finish. Default 65,536, at most
     /// 1,048,576.
     pub fn in_flight(mut self, requests: usize) -> Self {
         self.in_flight = requests;
         self
     }
 
-    /// Looks both topics up, makes the one of replies if it may, and begins to read replies at its end: none is
-    /// missed.
+    /// Looks up both topics, creates the default reply topic if it is missing, and starts reading at its end, so that
+    /// no reply is missed.
     ///
     /// # Errors
-    /// An option out of range; no such topic; nobody answers; the partition of the replies has no leader.
+    /// An option is out of range, a topic does not exist, no broker responds, or the reply partition has no leader.
     pub async fn build(self) -> Result<Requester, ClientError> {
         self.check()?;
         let Self { cluster, topic, reply_topic, reply_topic_options, producer, in_flight } = self;
@@ -102,17 +101,17 @@ impl RequesterBuilder {
             }
             None => {
                 let name = reply_topic::name_for(&topic);
-                let partitions = reply_topic::find_or_make(&cluster, &name, &topic, reply_topic_options).await?;
+                let partitions = reply_topic::find_or_create(&cluster, &name, &topic, reply_topic_options).await?;
                 (name, partitions)
             }
         };
         let reply_partition = (cluster.env.random() % u64::from(partitions.max(1))) as u32;
         let replies = ConsumerBuilder::new(cluster.clone(), reply_topic.clone()).partitions([reply_partition]);
         let replies = replies.from(StartAt::Latest).build().await?;
-        let places = in_flight;
-        let parts = Parts { cluster, producer, owned, reply_topic: reply_topic.into(), reply_partition, places };
+        let permits = in_flight;
+        let parts = Parts { cluster, producer, owned, reply_topic: reply_topic.into(), reply_partition, permits };
         let core = Core::new(&parts);
-        core.tasks.spawn(Kind::Replies, reading::run(core.clone(), replies));
+        core.tasks.spawn(Kind::Replies, reply_reader::run(core.clone(), replies));
         Ok(Requester::new(core, parts))
     }
 
@@ -131,7 +130,7 @@ impl RequesterBuilder {
     }
 }
 
-/// Options of a [`Responder`]; `build` makes it.
+/// Configures and creates a [`Responder`].
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -154,10 +153,11 @@ impl ResponderBuilder {
         Self { cluster, topic, from: StartAt::Latest, partitions: None, credit_bytes: None, group: None }
     }
 
-    /// Shares the requests with the other responders of this group: each is answered by one of them, acknowledged once
-    /// its reply is stored, and delivered again, perhaps to another, if that does not come to pass. One that is not
-    /// answered in 5 deliveries is given up and counted ([`GroupStats::dropped`](crate::GroupStats::dropped)), as nobody
-    /// waits any more; see [`Self::group_with`] for other rules. Default: none, each responder answers every request.
+    /// Shares the requests among the responders of this consumer group. Each request goes to one responder and is
+    /// acknowledged once its reply is stored; otherwise it is redelivered, possibly to another responder. After 5
+    /// deliveries it is dropped and counted ([`GroupStats::dropped`](crate::GroupStats::dropped)), because its
+    /// requester has stopped waiting. [`Self::group_with`] changes these rules. Default: no group, so every responder
+    /// replies to every request.
     ///
     /// ```no_run
     /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -171,7 +171,8 @@ impl ResponderBuilder {
         self.group_with(group, |options| options)
     }
 
-    /// As [`Self::group`], with options of the group's consumer: lease, deliveries, dead letters, the member's name.
+    /// Like [`Self::group`], with options for the group consumer, such as lease, deliveries, dead letters and member
+    /// name.
     ///
     /// ```no_run
     /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -187,29 +188,31 @@ impl ResponderBuilder {
         self
     }
 
-    /// Where to begin in every partition; with a group, in those that it has not begun with. Default: latest, as nobody
-    /// waits for replies to what is old.
+    /// Sets where to start in each partition; with a group, only in partitions without a committed offset. Default:
+    /// latest, because old requests have no waiting requester.
     pub fn from(mut self, from: StartAt) -> Self {
         self.from = from;
         self
     }
 
-    /// The partitions to read; not with a group, which shares them itself. Default: all.
+    /// Sets the partitions to read. Not allowed with a group, which assigns partitions itself. Default: all.
     pub fn partitions(mut self, partitions: impl Into<Vec<u32>>) -> Self {
         self.partitions = Some(partitions.into());
         self
     }
 
-    /// Bytes of requests received and not read yet (with a group: not replied to). Default 8 MiB.
+    /// Limits the bytes of requests that are received and not yet read (with a group: not yet replied to). Default 8
+    /// MiB.
     pub fn credit_bytes(mut self, credit_bytes: usize) -> Self {
         self.credit_bytes = Some(credit_bytes);
         self
     }
 
-    /// Looks the topic up and begins to read: what is published after that is answered.
+    /// Looks up the topic and starts reading. The responder receives every request published after this returns.
     ///
     /// # Errors
-    /// As [`ConsumerBuilder::build`], or as [`GroupBuilder::build`] with a group; partitions and a group.
+    /// As [`ConsumerBuilder::build`], or with a group as [`GroupBuilder::build`]. Setting both partitions and a group
+    /// is an error too.
     pub async fn build(self) -> Result<Responder, ClientError> {
         let Self { cluster, topic, from, partitions, credit_bytes, group } = self;
         let replier = Replier::new(cluster.clone());
@@ -224,7 +227,7 @@ impl ResponderBuilder {
             return Ok(Responder::new(Source::All(Box::new(consumer.build().await?)), replier));
         };
         if let Some(partitions) = partitions {
-            let (found, rule) = (format!("{partitions:?}"), "none with a group, which shares the partitions itself");
+            let (found, rule) = (format!("{partitions:?}"), "none with a group, which assigns the partitions itself");
             return Err(ClientError::InvalidOption { option: "partitions", found, rule });
         }
         group = group.from(from);
@@ -232,7 +235,7 @@ impl ResponderBuilder {
             group = group.credit_bytes(credit_bytes);
         }
         let consumer = group.build().await?;
-        consumer.begun().await?;
+        consumer.wait_until_open().await?;
         Ok(Responder::new(Source::Group(Box::new(consumer)), replier))
     }
 }

@@ -1,5 +1,5 @@
-//! What can go wrong with a request or a reply. Each answers two questions: may the same be tried again, and is it
-//! certain that nothing was stored?
+//! The errors of requests and replies. Each says whether a retry may succeed, and whether it is certain that nothing
+//! was stored.
 
 use busbar_proto::Reason;
 
@@ -10,7 +10,7 @@ use crate::{
     patterns::request::report::RequestReport,
 };
 
-/// A request got no proper reply.
+/// A request did not get a successful reply.
 ///
 /// ```no_run
 /// # async fn example(prices: busbar_client::Requester) {
@@ -19,7 +19,7 @@ use crate::{
 ///
 /// match prices.request("ACME", Duration::from_secs(2)).await {
 ///     Ok(reply) => println!("{:?}", reply.value()),
-///     Err(RequestError::Failed { message, .. }) => println!("it says: {message}"),
+///     Err(RequestError::Failed { message, .. }) => println!("the responder failed: {message}"),
 ///     Err(error) => println!("may have been seen: {}", !error.has_no_side_effects()),
 /// }
 /// # }
@@ -27,25 +27,25 @@ use crate::{
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum RequestError {
-    /// The record was not taken.
+    /// The producer did not accept the record.
     #[error(transparent)]
     Send(#[from] SendError),
-    /// It is certain that the request is not stored and never will be, before its deadline.
+    /// The request failed before its deadline. It is certainly not stored and never will be.
     #[error("{0}")]
     Undelivered(Box<RequestReport>),
-    /// No reply before the deadline; or it is certain, earlier, that the request was not sent in time.
+    /// No reply arrived before the deadline, or it became certain earlier that the request was not sent in time.
     #[error("no reply in time: {0}")]
     Deadline(Box<RequestReport>),
-    /// The responder says that it can't reply properly, and why.
+    /// The responder sent a failure reply.
     #[error("the responder failed: {message}")]
     Failed {
-        /// Its words, cut at 1 KiB.
+        /// The responder's message, truncated to 1 KiB.
         message: String,
         /// The whole reply.
         reply: Box<ConsumedRecord>,
     },
-    /// Replies can't be read any more; build another requester.
-    #[error("replies can't be read any more: {0}")]
+    /// The reply topic can no longer be read. Build a new requester.
+    #[error("the reply topic can no longer be read: {0}")]
     RepliesLost(ConsumeError),
     /// The requester was closed.
     #[error("the requester is closed")]
@@ -53,11 +53,11 @@ pub enum RequestError {
 }
 
 impl RequestError {
-    /// Whether asking again makes sense. The responder may then see the request twice, unless
-    /// [`Self::has_no_side_effects`].
+    /// Whether a retry may succeed. The responder may then see the request twice, unless [`Self::has_no_side_effects`]
+    /// is true.
     pub fn is_retryable(&self) -> bool {
         match self {
-            Self::Undelivered(report) | Self::Deadline(report) => match report.fate() {
+            Self::Undelivered(report) | Self::Deadline(report) => match report.status() {
                 super::RequestStatus::Failed(error) => error.is_retryable(),
                 _ => true,
             },
@@ -74,7 +74,7 @@ impl RequestError {
         }
     }
 
-    /// How far the request came, where it matters.
+    /// How far the request got, for the `Undelivered` and `Deadline` errors.
     pub fn report(&self) -> Option<&RequestReport> {
         match self {
             Self::Undelivered(report) | Self::Deadline(report) => Some(report),
@@ -83,14 +83,14 @@ impl RequestError {
     }
 }
 
-/// Requests can't be read as things are.
+/// A responder could not read requests.
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ResponderError {
-    /// A partition can't be read without somebody doing something; the others are read on.
+    /// A partition cannot be read without intervention. The other partitions are still read.
     #[error(transparent)]
     Consume(#[from] ConsumeError),
-    /// The responder is not in its group any more.
+    /// The responder has left its group.
     #[error(transparent)]
     Group(GroupError),
 }
@@ -105,7 +105,7 @@ impl From<GroupError> for ResponderError {
 }
 
 impl ResponderError {
-    /// Whether going on may help without anyone doing something.
+    /// Whether a retry may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Consume(error) => error.is_retryable(),
@@ -121,7 +121,7 @@ impl ResponderError {
         }
     }
 
-    /// The broker's reason, where a broker refused.
+    /// The broker's error code, if a broker refused.
     pub fn reason(&self) -> Option<Reason> {
         match self {
             Self::Consume(ConsumeError::Refused { refusal, .. }) => Some(refusal.reason),
@@ -130,43 +130,44 @@ impl ResponderError {
         }
     }
 
-    /// Whether no other call will do better.
+    /// Whether every later call will fail too.
     pub(super) fn is_final(&self) -> bool {
         matches!(self, Self::Group(_)) || self.reason() == Some(Reason::UnknownTopic)
     }
 }
 
-/// A reply was not taken.
+/// A reply could not be sent.
 ///
 /// ```no_run
-/// # async fn example(replier: busbar_client::Replier, record: busbar_client::ConsumedRecord) -> Result<(), busbar_client::ReplyError> {
+/// # use busbar_client::{ConsumedRecord, Replier};
+/// # async fn example(replier: Replier, record: ConsumedRecord) -> Result<(), busbar_client::ReplyError> {
 /// use busbar_client::ReplyError;
 ///
 /// match replier.reply(&record, "12.50").await {
-///     Err(ReplyError::NotAsked) => println!("nobody waits for a reply"),
-///     taken => drop(taken?),
+///     Err(ReplyError::NotAsked) => println!("the record is not a request"),
+///     sent => drop(sent?),
 /// }
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReplyError {
-    /// The record asks for no reply.
-    #[error("the record asks for no reply: it has no header busbar-reply-to")]
+    /// The record does not ask for a reply.
+    #[error("the record does not ask for a reply: it has no busbar-reply-to header")]
     NotAsked,
-    /// The record's headers name no possible place for the reply.
-    #[error("the reply has nowhere to go: {0}")]
+    /// The record's headers name an invalid reply topic or partition.
+    #[error("the reply address is invalid: {0}")]
     Address(String),
-    /// The topic of the reply can't be published to.
-    #[error("the reply's topic {topic:?}: {source}")]
+    /// The reply topic cannot be published to.
+    #[error("cannot publish to reply topic {topic:?}: {source}")]
     Topic {
         /// The topic, as the request names it.
         topic: String,
-        /// Why.
+        /// The cause.
         source: Box<ClientError>,
     },
-    /// The producer of replies did not take it.
-    #[error("the reply was not taken: {0}")]
+    /// The producer did not accept the reply.
+    #[error("the producer did not accept the reply: {0}")]
     Send(#[from] SendError),
     /// The replier is closed.
     #[error("the replier is closed")]
@@ -174,7 +175,7 @@ pub enum ReplyError {
 }
 
 impl ReplyError {
-    /// Whether the same reply may be taken later.
+    /// Whether a retry may succeed.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Topic { source, .. } => source.is_retryable(),
@@ -182,13 +183,13 @@ impl ReplyError {
         }
     }
 
-    /// Whether there is no place where the reply could ever go.
-    pub(super) fn is_hopeless(&self) -> bool {
+    /// Whether no reply to this request can ever be delivered.
+    pub(super) fn is_permanent(&self) -> bool {
         matches!(self, Self::NotAsked | Self::Address(_))
             || (matches!(self, Self::Topic { .. }) && !self.is_retryable())
     }
 
-    /// Always: a reply that was not taken is not stored.
+    /// Always true: a reply that was not accepted is not stored.
     pub fn has_no_side_effects(&self) -> bool {
         true
     }

@@ -1,14 +1,14 @@
-//! What a request and its reply carry as record headers. Pure: parsing and writing, nothing else.
+//! Parses and writes the record headers of requests and replies. Pure.
 //!
 //! | header | in | value |
 //! |---|---|---|
-//! | `busbar-correlation-id` | both | names the request; a responder gives it back as it was |
-//! | `busbar-reply-to` | request | the topic of the reply |
-//! | `busbar-reply-partition` | request | the partition of the reply, decimal; without it any |
-//! | `busbar-deadline` | request | milliseconds since the Unix epoch after which nobody waits any more, decimal; as any record's ([`Record::deadline`]) |
-//! | `busbar-reply-error` | reply | why there is no proper reply; text |
+//! | `busbar-correlation-id` | both | identifies the request; the responder copies it unchanged |
+//! | `busbar-reply-to` | request | the reply topic |
+//! | `busbar-reply-partition` | request | the reply partition, decimal; any partition if absent |
+//! | `busbar-deadline` | request | when the requester gives up, in decimal Unix milliseconds ([`Record::deadline`]) |
+//! | `busbar-reply-error` | reply | why the request failed, as text |
 //!
-//! Invariant: of several headers of one name the last counts, so what is appended here overrules what a record had.
+//! Invariant: the last header of a name counts, so the headers appended here override those that the record had.
 
 use std::{fmt, str};
 
@@ -22,7 +22,7 @@ const REPLY_TO: &str = "busbar-reply-to";
 const REPLY_PARTITION: &str = "busbar-reply-partition";
 const REPLY_ERROR: &str = "busbar-reply-error";
 
-/// Names a request: the requester by a number that chance drew, and the requester's own count.
+/// Identifies a request by the requester's random id and a per-requester counter.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Correlation {
     pub(crate) requester: u64,
@@ -33,7 +33,7 @@ impl Correlation {
     const HALF: usize = 16;
     const BYTES: usize = 2 * Self::HALF + 1;
 
-    /// The name in a record's header; `None` for what no requester of ours wrote.
+    /// Parses a header value. Returns `None` if this library's requester did not write it.
     pub(crate) fn parse(bytes: &[u8]) -> Option<Self> {
         if bytes.len() != Self::BYTES || bytes.get(Self::HALF) != Some(&b'-') {
             return None;
@@ -49,7 +49,7 @@ impl fmt::Display for Correlation {
     }
 }
 
-/// Lower-case digits only: there is one way to write a name.
+/// Parses lower-case hex digits only, so that each id has one spelling.
 fn hex(digits: &[u8]) -> Option<u64> {
     digits.iter().try_fold(0_u64, |value, digit| {
         let digit = match digit {
@@ -61,8 +61,14 @@ fn hex(digits: &[u8]) -> Option<u64> {
     })
 }
 
-/// Makes a request of a record.
-pub(crate) fn ask(record: &mut Record, correlation: Correlation, reply_to: &str, partition: u32, deadline_ms: i64) {
+/// Adds the request headers to a record.
+pub(crate) fn add_request_headers(
+    record: &mut Record,
+    correlation: Correlation,
+    reply_to: &str,
+    partition: u32,
+    deadline_ms: i64,
+) {
     let mut put = |name: &str, value: String| record.headers.push((name.to_owned(), Bytes::from(value)));
     put(CORRELATION, correlation.to_string());
     put(REPLY_TO, reply_to.to_owned());
@@ -75,65 +81,63 @@ pub(crate) fn ask(record: &mut Record, correlation: Correlation, reply_to: &str,
 pub(crate) struct ReplyAddress {
     pub(crate) topic: TopicName,
     pub(crate) partition: Option<u32>,
-    /// Given back as it came.
+    /// Copied to the reply unchanged.
     pub(crate) correlation: Option<Bytes>,
 }
 
-/// Why a record can't be replied to.
+/// Why a record cannot be replied to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum NoAddress {
-    /// It asks for none.
+    /// It does not ask for a reply.
     NotAsked,
-    /// It names no possible topic or partition.
+    /// It names an invalid topic or partition.
     Malformed(String),
 }
 
 impl ReplyAddress {
-    /// Of a record that was read.
+    /// Reads the address from a request's headers.
     pub(crate) fn of(record: &ConsumedRecord) -> Result<Self, NoAddress> {
         Self::read(|name| record.header(name))
     }
 
     fn read<'a>(header: impl Fn(&str) -> Option<&'a Bytes>) -> Result<Self, NoAddress> {
-        let malformed = |name: &str, fault: &str| NoAddress::Malformed(format!("{name}: {fault}"));
+        let malformed = |name: &str, error: &str| NoAddress::Malformed(format!("{name}: {error}"));
         let topic = header(REPLY_TO).ok_or(NoAddress::NotAsked)?;
-        let topic = str::from_utf8(topic).map_err(|_| malformed(REPLY_TO, "no UTF-8"))?;
-        let topic = topic.parse::<TopicName>().map_err(|fault| malformed(REPLY_TO, &fault.to_string()))?;
+        let topic = str::from_utf8(topic).map_err(|_| malformed(REPLY_TO, "not valid UTF-8"))?;
+        let topic = topic.parse::<TopicName>().map_err(|error| malformed(REPLY_TO, &error.to_string()))?;
         let partition = match header(REPLY_PARTITION) {
-            Some(number) => {
-                Some(decimal(number).ok_or_else(|| malformed(REPLY_PARTITION, "no number of a partition"))?)
-            }
+            Some(number) => Some(decimal(number).ok_or_else(|| malformed(REPLY_PARTITION, "not a partition number"))?),
             None => None,
         };
         Ok(Self { topic, partition, correlation: header(CORRELATION).cloned() })
     }
 
-    /// Makes a record a reply.
-    pub(crate) fn put_on(self, record: &mut Record) {
+    /// Sets the reply's partition and correlation id.
+    pub(crate) fn apply_to(self, record: &mut Record) {
         record.partition = self.partition;
         let correlation = self.correlation.map(|correlation| (CORRELATION.to_owned(), correlation));
         record.headers.extend(correlation);
     }
 }
 
-/// Which request a record replies to.
+/// Returns the id of the request that a reply belongs to.
 pub(crate) fn correlation(reply: &ConsumedRecord) -> Option<Correlation> {
     Correlation::parse(reply.header(CORRELATION)?)
 }
 
-/// Makes a record say that there is no proper reply.
+/// Marks a record as a failure reply.
 pub(crate) fn fail(record: &mut Record, message: &str) {
-    record.headers.push((REPLY_ERROR.to_owned(), Bytes::copy_from_slice(cut(message).as_bytes())));
+    record.headers.push((REPLY_ERROR.to_owned(), Bytes::copy_from_slice(truncate(message).as_bytes())));
 }
 
-/// What a reply of failure says; whoever wrote it may have written anything.
+/// Returns the message of a failure reply. The header is untrusted, so it is truncated and decoded lossily.
 pub(crate) fn failure(reply: &ConsumedRecord) -> Option<String> {
     let text = reply.header(REPLY_ERROR)?;
-    Some(cut(&String::from_utf8_lossy(&text[..text.len().min(limits::REPLY_ERROR_BYTES_MAX)])).to_owned())
+    Some(truncate(&String::from_utf8_lossy(&text[..text.len().min(limits::REPLY_ERROR_BYTES_MAX)])).to_owned())
 }
 
-/// As much of a text as a reply of failure carries.
-fn cut(text: &str) -> &str {
+/// Truncates a failure message to its size limit.
+fn truncate(text: &str) -> &str {
     &text[..text.floor_char_boundary(limits::REPLY_ERROR_BYTES_MAX)]
 }
 
@@ -155,22 +159,22 @@ mod tests {
     }
 
     #[test]
-    fn what_is_asked_is_read_and_overrules_what_the_record_had() {
+    fn request_headers_round_trip_and_override_existing_ones() {
         let mut record = Record::new("x").header(REPLY_TO, "elsewhere").header(CORRELATION, "older");
         let correlation = Correlation { requester: 0xfe, number: 3 };
-        ask(&mut record, correlation, "replies", 7, 99);
+        add_request_headers(&mut record, correlation, "replies", 7, 99);
         let address = read(&record.headers).expect("an address");
         assert_eq!((address.topic.as_str(), address.partition), ("replies", Some(7)));
         assert_eq!(address.correlation.as_deref(), Some(&b"00000000000000fe-0000000000000003"[..]));
         let mut reply = Record::new("y").partition(1);
-        address.put_on(&mut reply);
+        address.apply_to(&mut reply);
         assert_eq!(reply.partition, Some(7));
         let carried = Correlation::parse(&reply.headers[0].1);
         assert_eq!(carried, Some(correlation));
     }
 
     #[test]
-    fn an_address_that_names_nothing_possible_is_told_from_none() {
+    fn a_malformed_address_differs_from_a_missing_one() {
         let header = |name: &str, value: &'static [u8]| (name.to_owned(), Bytes::from_static(value));
         assert_eq!(read(&[header(CORRELATION, b"x")]), Err(NoAddress::NotAsked));
         for headers in [
@@ -189,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn a_failure_is_cut_at_a_whole_character() {
+    fn a_failure_message_is_truncated_at_a_character_boundary() {
         let mut record = Record::new("");
         fail(&mut record, &"ä".repeat(limits::REPLY_ERROR_BYTES_MAX));
         let text = str::from_utf8(&record.headers[0].1).expect("whole characters");
@@ -197,14 +201,16 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(crate::test_support::cases(256))]
+
         #[test]
-        fn a_correlation_survives_the_trip(requester: u64, number: u64) {
+        fn a_correlation_id_round_trips(requester: u64, number: u64) {
             let correlation = Correlation { requester, number };
             prop_assert_eq!(Correlation::parse(correlation.to_string().as_bytes()), Some(correlation));
         }
 
         #[test]
-        fn other_bytes_are_no_correlation(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
+        fn a_correlation_id_has_one_encoding(bytes in prop::collection::vec(any::<u8>(), 0..40)) {
             if let Some(read) = Correlation::parse(&bytes) {
                 prop_assert_eq!(read.to_string().into_bytes(), bytes);
             }

@@ -1,29 +1,29 @@
-//! Request and reply over topics: a [`Requester`] publishes records that ask for a reply and hands each caller its
-//! own; a [`Responder`] reads them and answers; a [`Replier`] answers what any other consumer has read.
+//! Request/reply over topics. A [`Requester`] publishes requests and routes each reply to its caller. A [`Responder`]
+//! reads requests and replies to them. A [`Replier`] replies to requests that any other consumer has read.
 //!
 //! ```text
 //!  Requester --request: correlation, reply-to, reply-partition, deadline--> topic --> Responder
 //!      ^                                                                                  |
 //!      '--- reads one partition, from its end <-- <topic>.replies <-- reply: correlation -'
 //! ```
-//! | file | owns |
+//! | module | job |
 //! |---|---|
-//! | `headers` | the words on the wire: who asks, where the reply goes, until when (pure) |
-//! | `pending` | which requests wait for a reply, and whose a reply is (pure) |
-//! | `requester`, `reading` | sending, waiting, deadlines; the task that reads replies |
-//! | `builder`, `reply_topic` | options of requesters and responders; finding or making the topic of replies |
-//! | `report`, `error` | what became of a request |
-//! | `replier` | producers of replies, one a reply topic |
-//! | `responder` | consumer and replier in one |
+//! | `headers` | the headers for correlation id, reply address and deadline (pure) |
+//! | `pending` | matches replies to waiting requests (pure) |
+//! | `requester`, `reply_reader` | sending, waiting and deadlines; the task that reads replies |
+//! | `builder`, `reply_topic` | options of requesters and responders; finds or creates the reply topic |
+//! | `report`, `error` | the outcome of a failed request |
+//! | `replier` | one producer per reply topic |
+//! | `responder` | a consumer combined with a replier |
 //!
-//! Never here: a reply handed to anybody but the caller of its request.
+//! Invariant: a reply is delivered only to the caller that sent its request.
 
 mod builder;
 mod error;
 mod headers;
 mod pending;
-mod reading;
 mod replier;
+mod reply_reader;
 mod reply_topic;
 mod report;
 mod requester;

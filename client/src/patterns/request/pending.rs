@@ -1,13 +1,13 @@
-//! Which requests wait for a reply, and whose a reply is. Pure: no clock, no channel.
+//! The table of requests that wait for a reply. Pure: it has no clock and no channel.
 //!
-//! Invariants: a waiter is handed out at most once, and only to the reply that names its request; there are never
-//! more than `max` waiters; a number is never used twice.
+//! Invariants: a waiter is returned at most once, and only for the reply with its correlation id. There are at most
+//! `max` waiters. A request number is never reused.
 
 use std::collections::HashMap;
 
 use super::headers::Correlation;
 
-/// The requests of one requester that wait.
+/// One requester's waiting requests.
 #[derive(Debug)]
 pub(crate) struct Pending<W> {
     requester: u64,
@@ -16,14 +16,14 @@ pub(crate) struct Pending<W> {
     waiting: HashMap<u64, W>,
 }
 
-/// Whose a reply is.
+/// The request that a reply belongs to.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Owner<W> {
-    /// A request that waits for it.
+    /// A request that is waiting.
     Waiting(W),
-    /// A request of ours that waits no more: its deadline has passed, it was answered before, or it was dropped.
+    /// A request of this requester that no longer waits: it timed out, already got a reply, or was dropped.
     Late,
-    /// No request of ours.
+    /// Not a request of this requester.
     Foreign,
 }
 
@@ -36,7 +36,7 @@ impl<W> Pending<W> {
         self.waiting.len()
     }
 
-    /// A request begins to wait; `None` when there are too many.
+    /// Registers a waiting request. Returns `None` if the table is full.
     pub(crate) fn begin(&mut self, waiter: W) -> Option<Correlation> {
         if self.waiting.len() >= self.max {
             return None;
@@ -47,8 +47,8 @@ impl<W> Pending<W> {
         Some(Correlation { requester: self.requester, number })
     }
 
-    /// A reply arrived.
-    pub(crate) fn answer(&mut self, correlation: Option<Correlation>) -> Owner<W> {
+    /// Finds and removes the request that a reply belongs to.
+    pub(crate) fn resolve(&mut self, correlation: Option<Correlation>) -> Owner<W> {
         let ours = correlation.filter(|found| found.requester == self.requester && found.number < self.next);
         match ours {
             None => Owner::Foreign,
@@ -56,16 +56,16 @@ impl<W> Pending<W> {
         }
     }
 
-    /// A request waits no more.
-    pub(crate) fn forget(&mut self, correlation: Correlation) {
+    /// Removes a request that no longer waits.
+    pub(crate) fn remove(&mut self, correlation: Correlation) {
         self.waiting.remove(&correlation.number);
-        // After a burst, its memory is given back.
+        // Release memory after a burst.
         if self.waiting.capacity() > 1024 && self.waiting.len() < self.waiting.capacity() / 8 {
             self.waiting.shrink_to(self.waiting.capacity() / 2);
         }
     }
 
-    /// None waits any more.
+    /// Removes all requests.
     pub(crate) fn clear(&mut self) {
         self.waiting = HashMap::new();
     }
@@ -85,50 +85,52 @@ mod tests {
     enum Step {
         Begin,
         /// A reply to request number n of requester r.
-        Answer(u64, u64),
+        Reply(u64, u64),
         Malformed,
-        Forget(u64),
+        Remove(u64),
         Clear,
     }
 
     fn step() -> impl Strategy<Value = Step> {
         prop_oneof![
             5 => Just(Step::Begin),
-            5 => (6_u64..9, 0_u64..12).prop_map(|(requester, number)| Step::Answer(requester, number)),
+            5 => (6_u64..9, 0_u64..12).prop_map(|(requester, number)| Step::Reply(requester, number)),
             1 => Just(Step::Malformed),
-            2 => (0_u64..12).prop_map(Step::Forget),
+            2 => (0_u64..12).prop_map(Step::Remove),
             1 => Just(Step::Clear),
         ]
     }
 
     proptest! {
-        /// Against the plainest model: the set of numbers that wait. A waiter is its own number.
+        #![proptest_config(crate::test_support::cases(256))]
+
+        /// The model is the set of waiting request numbers. Each waiter is its own number.
         #[test]
         fn every_reply_goes_to_its_own_request_once(steps in prop::collection::vec(step(), 0..200)) {
             let mut pending = Pending::new(7, MAX);
-            let (mut begun, mut waiting) = (0, BTreeSet::new());
+            let (mut started, mut waiting) = (0, BTreeSet::new());
             for step in steps {
                 match step {
                     Step::Begin => {
-                        let given = pending.begin(begun);
+                        let given = pending.begin(started);
                         prop_assert_eq!(given.is_some(), waiting.len() < MAX);
                         if let Some(given) = given {
-                            prop_assert_eq!(given, Correlation { requester: 7, number: begun });
-                            waiting.insert(begun);
-                            begun += 1;
+                            prop_assert_eq!(given, Correlation { requester: 7, number: started });
+                            waiting.insert(started);
+                            started += 1;
                         }
                     }
-                    Step::Answer(requester, number) => {
-                        let want = match requester == 7 && number < begun {
+                    Step::Reply(requester, number) => {
+                        let want = match requester == 7 && number < started {
                             false => Owner::Foreign,
                             true if waiting.remove(&number) => Owner::Waiting(number),
                             true => Owner::Late,
                         };
-                        prop_assert_eq!(pending.answer(Some(Correlation { requester, number })), want);
+                        prop_assert_eq!(pending.resolve(Some(Correlation { requester, number })), want);
                     }
-                    Step::Malformed => prop_assert_eq!(pending.answer(None), Owner::Foreign),
-                    Step::Forget(number) => {
-                        pending.forget(Correlation { requester: 7, number });
+                    Step::Malformed => prop_assert_eq!(pending.resolve(None), Owner::Foreign),
+                    Step::Remove(number) => {
+                        pending.remove(Correlation { requester: 7, number });
                         waiting.remove(&number);
                     }
                     Step::Clear => {
@@ -142,11 +144,11 @@ mod tests {
     }
 
     #[test]
-    fn memory_is_given_back_after_a_burst() {
+    fn memory_is_released_after_a_burst() {
         let mut pending = Pending::new(1, 1 << 20);
-        let begun: Vec<_> = (0..100_000).filter_map(|_| pending.begin(())).collect();
-        assert_eq!(begun.len(), 100_000);
-        begun.into_iter().for_each(|correlation| pending.forget(correlation));
+        let started: Vec<_> = (0..100_000).filter_map(|_| pending.begin(())).collect();
+        assert_eq!(started.len(), 100_000);
+        started.into_iter().for_each(|correlation| pending.remove(correlation));
         assert!(pending.waiting.capacity() <= 2048, "{}", pending.waiting.capacity());
     }
 }

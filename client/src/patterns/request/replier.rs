@@ -1,8 +1,8 @@
-//! Replying: [`Replier`] publishes replies where their requests ask for them, through one producer a reply topic.
+//! [`Replier`] publishes replies to the address in their requests, with one producer per reply topic.
 //!
-//! Invariants: a reply carries its request's correlation as it came; there are at most
-//! [`limits::REPLY_TOPICS_MAX`] producers, as requests may name any topic. One that has to make room first delivers
-//! what it holds.
+//! Invariants: a reply carries its request's correlation id unchanged. There are at most [`limits::REPLY_TOPICS_MAX`]
+//! cached producers, because requests may name any topic. An evicted producer still delivers the replies that it has
+//! accepted.
 
 use std::{
     collections::HashMap,
@@ -31,7 +31,7 @@ use crate::{
     runtime::task::{Kind, Tasks},
 };
 
-/// Replies to records that ask for it, whichever consumer has read them. Cheap to clone; clones share producers.
+/// Replies to requests that any consumer has read. Cheap to clone; clones share their producers.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -49,7 +49,7 @@ pub struct Replier {
     core: Arc<Core>,
 }
 
-/// What a replier has done so far.
+/// The counters of a replier.
 ///
 /// ```no_run
 /// # fn example(replier: busbar_client::Replier) {
@@ -60,13 +60,13 @@ pub struct Replier {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct ReplierStats {
-    /// Replies taken, those of failure included.
+    /// Replies accepted for sending, including failure replies.
     pub replies: u64,
-    /// Of those: replies of failure.
+    /// Failure replies accepted for sending.
     pub failures: u64,
-    /// Replies that were not taken: nowhere to go, or no such topic.
+    /// Replies not accepted, for example because the address is invalid or the topic does not exist.
     pub refused: u64,
-    /// Topics that it has a producer for now.
+    /// The number of topics that currently have a producer.
     pub topics: u64,
 }
 
@@ -75,7 +75,7 @@ struct Core {
     cluster: Arc<Cluster>,
     tasks: Tasks,
     producers: Mutex<Producers>,
-    leaving: Arc<Leaving>,
+    draining: Arc<Draining>,
     replies: AtomicU64,
     failures: AtomicU64,
     refused: AtomicU64,
@@ -87,38 +87,38 @@ impl Drop for Core {
     }
 }
 
-/// A producer that is being built, or is there.
+/// A producer that is built on first use.
 type Slot = Arc<OnceCell<Producer>>;
 
 #[derive(Debug, Default)]
 struct Producers {
-    by_topic: HashMap<TopicName, Used>,
-    /// Counts uses.
+    by_topic: HashMap<TopicName, CachedProducer>,
+    /// Counts uses, for least-recently-used eviction.
     clock: u64,
     closed: bool,
 }
 
-/// Producers that had to make room and have replies to deliver, each under a number.
+/// Evicted producers that still have replies to deliver, each under a unique number.
 #[derive(Debug, Default)]
-struct Leaving {
+struct Draining {
     producers: Mutex<HashMap<u64, Producer>>,
     count: AtomicU64,
 }
 
-impl Leaving {
+impl Draining {
     fn one(&self) -> Option<(u64, Producer)> {
         self.producers.lock().iter().next().map(|(number, producer)| (*number, producer.clone()))
     }
 }
 
 #[derive(Debug)]
-struct Used {
+struct CachedProducer {
     slot: Slot,
     last: u64,
 }
 
 impl Producers {
-    /// The topic's slot, and the one that had to go for it.
+    /// Returns the topic's slot, and the slot that was evicted for it, if any.
     fn slot(&mut self, topic: &TopicName) -> Option<(Slot, Option<Slot>)> {
         if self.closed {
             return None;
@@ -129,14 +129,14 @@ impl Producers {
             used.last = last;
             return Some((used.slot.clone(), None));
         }
-        let mut gone = None;
+        let mut evicted = None;
         if self.by_topic.len() >= limits::REPLY_TOPICS_MAX {
             let oldest = self.by_topic.iter().min_by_key(|(_, used)| used.last).map(|(topic, _)| topic.clone());
-            gone = oldest.and_then(|oldest| self.by_topic.remove(&oldest)).map(|used| used.slot);
+            evicted = oldest.and_then(|oldest| self.by_topic.remove(&oldest)).map(|used| used.slot);
         }
         let slot = Slot::default();
-        self.by_topic.insert(topic.clone(), Used { slot: slot.clone(), last });
-        Some((slot, gone))
+        self.by_topic.insert(topic.clone(), CachedProducer { slot: slot.clone(), last });
+        Some((slot, evicted))
     }
 
     /// Whether this is still the topic's slot.
@@ -144,7 +144,7 @@ impl Producers {
         self.by_topic.get(topic).is_some_and(|used| Arc::ptr_eq(&used.slot, slot))
     }
 
-    /// The slot is of no more use.
+    /// Removes the slot if it is still the topic's.
     fn drop_slot(&mut self, topic: &TopicName, slot: &Slot) {
         if self.holds(topic, slot) {
             self.by_topic.remove(topic);
@@ -156,8 +156,8 @@ impl Replier {
     pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
         let tasks = cluster.tasks.child();
         let (replies, failures, refused) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
-        let (producers, leaving) = Default::default();
-        Self { core: Arc::new(Core { cluster, tasks, producers, leaving, replies, failures, refused }) }
+        let (producers, draining) = Default::default();
+        Self { core: Arc::new(Core { cluster, tasks, producers, draining, replies, failures, refused }) }
     }
 
     pub(super) fn cluster(&self) -> &Cluster {
@@ -168,23 +168,28 @@ impl Replier {
     pub(super) fn settle(&self, settling: impl Future<Output = Result<(), SettleError>> + Send + 'static) {
         self.core.tasks.spawn(Kind::SettleRequest, async move {
             if let Err(late) = settling.await {
-                tracing::debug!(%late, "a request was replied to, and is delivered again");
+                tracing::debug!(%late, "a request was replied to but settled too late; it will be redelivered");
             }
         });
     }
 
     /// Whether a record asks for a reply.
-    pub fn is_asked(record: &ConsumedRecord) -> bool {
+    pub fn expects_reply(record: &ConsumedRecord) -> bool {
         ReplyAddress::of(record) != Err(NoAddress::NotAsked)
     }
 
-    /// Replies to a record. The partition of the reply is the requester's choice. The receipt resolves when the
-    /// reply's fate is known.
+    /// An alias of [`Self::expects_reply`].
+    pub fn is_asked(record: &ConsumedRecord) -> bool {
+        Self::expects_reply(record)
+    }
+
+    /// Sends a reply to the topic and partition that the request names. The returned [`Delivery`] resolves when the
+    /// reply is stored or has failed.
     ///
-    /// Cancel safe: a reply whose call was dropped is not sent.
+    /// Cancel safe: if the future is dropped, the reply is not sent.
     ///
     /// # Errors
-    /// [`ReplyError`]: the record asks for no reply, or for one where none can go.
+    /// [`ReplyError`]: the record does not ask for a reply, or the reply cannot be sent to its address.
     pub async fn reply(&self, to: &ConsumedRecord, reply: impl Into<Record>) -> Result<Delivery, ReplyError> {
         let sent = self.send(to, reply.into()).await;
         let counter = if sent.is_ok() { &self.core.replies } else { &self.core.refused };
@@ -192,8 +197,8 @@ impl Replier {
         sent
     }
 
-    /// Replies that there is no proper reply, and why: the requester gets
-    /// [`RequestError::Failed`](super::RequestError::Failed). The text is cut at 1 KiB.
+    /// Sends a failure reply, which the requester gets as [`RequestError::Failed`](super::RequestError::Failed). The
+    /// message is truncated to 1 KiB.
     ///
     /// # Errors
     /// As [`Self::reply`].
@@ -205,7 +210,7 @@ impl Replier {
         sent
     }
 
-    /// What it has done so far.
+    /// Returns the replier's counters.
     pub fn stats(&self) -> ReplierStats {
         let core = &self.core;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -217,10 +222,10 @@ impl Replier {
         }
     }
 
-    /// Takes no more replies, for all clones, and delivers those it has taken.
+    /// Closes the replier and all its clones, and delivers the replies that it has accepted.
     ///
     /// # Errors
-    /// The first reply that could not be delivered.
+    /// The error of the first reply that could not be delivered.
     pub async fn close(&self) -> Result<(), DeliveryError> {
         let left = {
             let mut producers = self.core.producers.lock();
@@ -232,56 +237,57 @@ impl Replier {
             let ended = producer.close().await;
             closed = closed.and(ended);
         }
-        // Replies that were under way meanwhile may add to them.
-        while let Some((number, producer)) = self.core.leaving.one() {
+        // Concurrent replies may add more draining producers.
+        while let Some((number, producer)) = self.core.draining.one() {
             let ended = producer.close().await;
             closed = closed.and(ended);
-            self.core.leaving.producers.lock().remove(&number);
+            self.core.draining.producers.lock().remove(&number);
         }
         closed
     }
 
     async fn send(&self, to: &ConsumedRecord, mut reply: Record) -> Result<Delivery, ReplyError> {
-        let address = ReplyAddress::of(to).map_err(|fault| match fault {
+        let address = ReplyAddress::of(to).map_err(|error| match error {
             NoAddress::NotAsked => ReplyError::NotAsked,
-            NoAddress::Malformed(fault) => ReplyError::Address(fault),
+            NoAddress::Malformed(error) => ReplyError::Address(error),
         })?;
         let topic = address.topic.clone();
-        address.put_on(&mut reply);
+        address.apply_to(&mut reply);
         let (slot, producer) = self.producer(&topic).await?;
         let sent = producer.send(reply).await;
-        // Nothing is awaited from here on: the reply is taken.
+        // The reply is accepted, so cancel safety forbids awaiting from here on.
         let mut producers = self.core.producers.lock();
         match sent {
-            // The next reply looks for a topic of that name anew.
+            // The next reply looks up the topic name again.
             Err(SendError::TopicGone { .. }) => producers.drop_slot(&topic, &slot),
-            // It had to make room meanwhile, or all were closed: nobody else keeps it until this reply is delivered.
-            Ok(_) if !producers.holds(&topic, &slot) => self.deliver_rest(producer),
+            // The producer was evicted or closed meanwhile, so nothing else keeps it alive until this reply is
+            // delivered.
+            Ok(_) if !producers.holds(&topic, &slot) => self.drain(producer),
             _ => {}
         }
         Ok(sent?)
     }
 
-    /// Keeps a producer that had to make room until what it has taken is delivered. Whoever has it still may send.
-    fn deliver_rest(&self, producer: Producer) {
-        let leaving = self.core.leaving.clone();
-        let number = leaving.count.fetch_add(1, Ordering::Relaxed);
-        leaving.producers.lock().insert(number, producer.clone());
+    /// Keeps an evicted producer alive until its replies are delivered. Callers that still hold it may keep sending.
+    fn drain(&self, producer: Producer) {
+        let draining = self.core.draining.clone();
+        let number = draining.count.fetch_add(1, Ordering::Relaxed);
+        draining.producers.lock().insert(number, producer.clone());
         self.core.tasks.spawn(Kind::ReplyProducerEnd, async move {
             if let Err(error) = producer.flush().await {
                 tracing::warn!(topic = producer.topic(), %error, "a reply was not delivered");
             }
-            leaving.producers.lock().remove(&number);
+            draining.producers.lock().remove(&number);
         });
     }
 
     async fn producer(&self, topic: &TopicName) -> Result<(Slot, Producer), ReplyError> {
         let slot = {
-            // One that has to make room is always among those that a close waits for.
+            // Evict under the lock, so that `close` always finds the evicted producer.
             let mut producers = self.core.producers.lock();
-            let (slot, gone) = producers.slot(topic).ok_or(ReplyError::Closed)?;
-            if let Some(producer) = gone.and_then(|gone| gone.get().cloned()) {
-                self.deliver_rest(producer);
+            let (slot, evicted) = producers.slot(topic).ok_or(ReplyError::Closed)?;
+            if let Some(producer) = evicted.and_then(|evicted| evicted.get().cloned()) {
+                self.drain(producer);
             }
             slot
         };
@@ -306,16 +312,16 @@ mod tests {
     }
 
     #[test]
-    fn the_one_longest_unused_makes_room() {
+    fn the_least_recently_used_producer_is_evicted() {
         let mut producers = Producers::default();
         for number in 0..limits::REPLY_TOPICS_MAX {
-            assert!(producers.slot(&topic(number)).is_some_and(|(_, gone)| gone.is_none()));
+            assert!(producers.slot(&topic(number)).is_some_and(|(_, evicted)| evicted.is_none()));
         }
-        let (first, gone) = producers.slot(&topic(0)).expect("open");
-        assert!(gone.is_none());
+        let (first, evicted) = producers.slot(&topic(0)).expect("open");
+        assert!(evicted.is_none());
         let second = producers.by_topic[&topic(1)].slot.clone();
-        let (_, gone) = producers.slot(&topic(limits::REPLY_TOPICS_MAX)).expect("open");
-        assert!(gone.is_some_and(|gone| Arc::ptr_eq(&gone, &second)), "the first was used since");
+        let (_, evicted) = producers.slot(&topic(limits::REPLY_TOPICS_MAX)).expect("open");
+        assert!(evicted.is_some_and(|evicted| Arc::ptr_eq(&evicted, &second)), "the first was used since");
         assert_eq!(producers.by_topic.len(), limits::REPLY_TOPICS_MAX);
         producers.drop_slot(&topic(0), &second);
         assert!(producers.by_topic.contains_key(&topic(0)), "not its slot");

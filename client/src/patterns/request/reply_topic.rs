@@ -1,4 +1,4 @@
-//! The topic that replies come to: found, or made when it is the default one and missing.
+//! Finds the reply topic, and creates the default one if it is missing.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,23 +8,23 @@ use crate::{
     admin::{Admin, Durability, TopicOptions},
     cluster::{Call, Cluster, Repeat, pool, watch::TopicWatch},
     error::ClientError,
-    patterns::RETRY_BACKOFF,
+    resilience::RETRY_BACKOFF,
 };
 
-/// What is appended to the request topic's name.
+/// The suffix that turns the request topic's name into the default reply topic's.
 const SUFFIX: &str = ".replies";
-/// Partitions of a topic made here. Requesters spread over them; each reads one.
+/// The limit on partitions of a created reply topic. Each requester reads one of them.
 const PARTITIONS_MAX: u32 = 8;
-/// How long a topic made here keeps replies: nobody reads one twice.
+/// The retention of a created reply topic. It is short because replies are read only once.
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// The default name.
+/// Returns the default reply topic's name.
 pub(super) fn name_for(topic: &str) -> String {
     format!("{topic}{SUFFIX}")
 }
 
-/// Finds the topic or makes it; returns the number of its partitions.
-pub(super) async fn find_or_make(
+/// Finds or creates the topic, and returns its partition count.
+pub(super) async fn find_or_create(
     cluster: &Arc<Cluster>,
     name: &str,
     request_topic: &str,
@@ -36,14 +36,14 @@ pub(super) async fn find_or_make(
     }
     let options = match options {
         Some(options) => options,
-        None => like(&described(cluster, request_topic).await?),
+        None => options_like(&topic_metadata(cluster, request_topic).await?),
     };
     match Admin::new(cluster.clone()).create_topic(name, options).await {
-        // Another requester was faster.
+        // `TopicExists` means that another requester created it first.
         Err(error) if error.reason() != Some(Reason::TopicExists) => return Err(error),
         _ => {}
     }
-    // Nodes hear of it one after the other.
+    // Nodes learn of the new topic at different times.
     let deadline = cluster.env.now() + cluster.request_timeout;
     let mut backoff = RETRY_BACKOFF;
     loop {
@@ -56,18 +56,19 @@ pub(super) async fn find_or_make(
     }
 }
 
-/// How many partitions a topic has.
+/// Returns a topic's partition count.
 ///
 /// # Errors
-/// No such topic; nobody answers.
+/// The topic does not exist, or no broker responds.
 pub(super) async fn partitions(cluster: &Arc<Cluster>, name: &str) -> Result<u32, ClientError> {
     let topic = TopicWatch::open(cluster, name).await?;
     let partitions = topic.view().partitions();
     Ok(partitions)
 }
 
-/// As many replicas as the requests have; in memory of a majority is enough for what is of use for seconds.
-fn like(topic: &v1::Topic) -> TopicOptions {
+/// Derives a reply topic's options from the request topic. Replies matter for seconds only, so replication to a
+/// quorum's memory is durable enough.
+fn options_like(topic: &v1::Topic) -> TopicOptions {
     let partitions = u32::try_from(topic.partitions.len()).unwrap_or(PARTITIONS_MAX);
     let replicas = topic.partitions.iter().map(|partition| partition.replicas.len()).max().unwrap_or(1);
     TopicOptions {
@@ -80,13 +81,13 @@ fn like(topic: &v1::Topic) -> TopicOptions {
     }
 }
 
-async fn described(cluster: &Arc<Cluster>, name: &str) -> Result<v1::Topic, ClientError> {
+async fn topic_metadata(cluster: &Arc<Cluster>, name: &str) -> Result<v1::Topic, ClientError> {
     let call = Call { what: "read the topic's metadata", repeat: Repeat::Safe, timeout: cluster.request_timeout };
     let request = || v1::MetadataRequest { topics: vec![name.to_owned()] };
-    let ask = |channel| async move { pool::broker(channel).metadata(request()).await };
-    let answer = cluster.call(call, ask).await?;
-    let missing = || ClientError::Protocol(format!("the metadata of topic {name:?} lacks it"));
-    answer.topics.into_iter().find(|topic| topic.name == name).ok_or_else(missing)
+    let send = |channel| async move { pool::broker(channel).metadata(request()).await };
+    let response = cluster.call(call, send).await?;
+    let missing = || ClientError::Protocol(format!("the metadata response does not contain topic {name:?}"));
+    response.topics.into_iter().find(|topic| topic.name == name).ok_or_else(missing)
 }
 
 #[cfg(test)]
@@ -94,15 +95,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reply_topic_is_like_its_requests_but_short_lived() {
+    fn a_reply_topic_mirrors_the_request_topic_with_short_retention() {
         let partition = |replicas: usize| v1::Partition { replicas: vec![1; replicas], ..Default::default() };
         let config = v1::TopicConfig { max_batch_bytes: 1 << 22, ..Default::default() };
         let topic =
             |partitions: Vec<v1::Partition>| v1::Topic { partitions, config: Some(config), ..Default::default() };
-        let made = like(&topic(vec![partition(3); 40]));
+        let made = options_like(&topic(vec![partition(3); 40]));
         assert_eq!((made.partitions, made.replicas, made.max_batch_bytes), (8, 3, Some(1 << 22)));
         assert_eq!((made.durability, made.retention_ms), (Durability::Replicated, Some(3_600_000)));
-        let least = like(&topic(vec![]));
+        let least = options_like(&topic(vec![]));
         assert_eq!((least.partitions, least.replicas), (1, 1));
     }
 }

@@ -1,11 +1,11 @@
-//! What a requester tells about a request that got no proper reply: how far it came.
+//! The report on a request that got no reply.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::headers::Correlation;
 use crate::{error::DeliveryError, producer::Delivered};
 
-/// How far a request came.
+/// How far a request got before it failed.
 ///
 /// ```no_run
 /// # fn example(error: busbar_client::RequestError) {
@@ -19,17 +19,20 @@ pub struct RequestReport {
     pub(super) topic: Arc<str>,
     pub(super) correlation: Option<Correlation>,
     pub(super) took: Duration,
-    pub(super) fate: RequestStatus,
+    pub(super) status: RequestStatus,
 }
 
-/// What is known of a request's delivery to its topic.
+/// What is known about a request's delivery to its topic.
+///
+/// [`Self::TooManyPending`], [`Self::BufferFull`] and [`Self::InFlight`] are constants that equal three of the
+/// variants. To use them as patterns, match on the value and not on a reference: `match *report.status()`.
 ///
 /// ```no_run
 /// # fn example(report: &busbar_client::RequestReport) {
-/// use busbar_client::RequestFate;
+/// use busbar_client::RequestStatus;
 ///
-/// match report.fate() {
-///     RequestFate::Stored(delivered) => println!("a responder may have seen offset {}", delivered.offset),
+/// match report.status() {
+///     RequestStatus::Stored(delivered) => println!("a responder may have seen offset {}", delivered.offset),
 ///     other => println!("{other:?}"),
 /// }
 /// # }
@@ -37,42 +40,58 @@ pub struct RequestReport {
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum RequestStatus {
-    /// It was not sent: too many requests wait for a reply.
+    /// Not sent: too many requests were waiting for a reply. Also named [`Self::TooManyPending`].
     NoPlace,
-    /// It was not sent: the producer's buffer is full.
+    /// Not sent: the producer's buffer was full. Also named [`Self::BufferFull`].
     NoBuffer,
-    /// It was handed to the producer, and its fate was not known yet: it may be stored, or not.
+    /// The producer accepted the request, which may or may not be stored. Also named [`Self::InFlight`].
     UnderWay,
-    /// It is stored: the responder may have seen it.
+    /// The request is stored, so the responder may have seen it.
     Stored(Delivered),
-    /// It is not stored, or nobody knows whether it is.
+    /// The request is not stored, or its outcome is unknown.
     Failed(DeliveryError),
 }
 
+// Variants cannot be renamed without breaking users, so constants supply the plain names.
+#[expect(non_upper_case_globals, reason = "these constants stand for variants")]
+impl RequestStatus {
+    /// Not sent: too many requests were waiting for a reply. Equal to [`Self::NoPlace`].
+    pub const TooManyPending: Self = Self::NoPlace;
+    /// Not sent: the producer's buffer was full. Equal to [`Self::NoBuffer`].
+    pub const BufferFull: Self = Self::NoBuffer;
+    /// The producer accepted the request, which may or may not be stored. Equal to [`Self::UnderWay`].
+    pub const InFlight: Self = Self::UnderWay;
+}
+
 impl RequestReport {
-    /// The topic of the request.
+    /// The request's topic.
     pub fn topic(&self) -> &str {
         &self.topic
     }
 
-    /// The value of its header `busbar-correlation-id`, once it had one.
+    /// The request's `busbar-correlation-id` header, if one was assigned.
     pub fn correlation_id(&self) -> Option<String> {
         self.correlation.map(|correlation| correlation.to_string())
     }
 
-    /// Time from the call until it was given up.
+    /// The time from the call until it failed.
     pub fn took(&self) -> Duration {
         self.took
     }
 
-    /// What is known of its delivery, with the report of every attempt.
+    /// What is known about the request's delivery, including the report of every attempt.
+    pub fn status(&self) -> &RequestStatus {
+        &self.status
+    }
+
+    /// An alias of [`Self::status`].
     pub fn fate(&self) -> &RequestStatus {
-        &self.fate
+        self.status()
     }
 
     /// Whether it is certain that the request is not stored and never will be.
     pub fn has_no_side_effects(&self) -> bool {
-        match &self.fate {
+        match &self.status {
             RequestStatus::NoPlace | RequestStatus::NoBuffer => true,
             RequestStatus::UnderWay | RequestStatus::Stored(_) => false,
             RequestStatus::Failed(error) => error.has_no_side_effects(),
@@ -82,16 +101,16 @@ impl RequestReport {
 
 impl fmt::Display for RequestReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { topic, correlation, took, fate } = self;
+        let Self { topic, correlation, took, status } = self;
         write!(f, "request ")?;
         if let Some(correlation) = correlation {
             write!(f, "{correlation} ")?;
         }
         write!(f, "to {topic:?}, given up after {took:.1?}: ")?;
-        match fate {
-            RequestStatus::NoPlace => f.write_str("not sent, too many others wait for a reply"),
+        match status {
+            RequestStatus::NoPlace => f.write_str("not sent, too many other requests are waiting for a reply"),
             RequestStatus::NoBuffer => f.write_str("not sent, the producer's buffer is full"),
-            RequestStatus::UnderWay => f.write_str("may or may not be stored, the broker has not answered yet"),
+            RequestStatus::UnderWay => f.write_str("may or may not be stored, the broker has not responded yet"),
             RequestStatus::Stored(Delivered { partition, offset, report, .. }) => {
                 write!(f, "stored in partition {partition} at offset {offset}, no reply\n{report}")
             }

@@ -1,13 +1,13 @@
-//! Asking: [`Requester`] publishes requests and hands each caller the reply to its own.
+//! [`Requester`] publishes requests and routes each reply to its caller.
 //!
 //! ```text
-//!  request(): place --> pending --> producer --> wait: reply | certain failure | deadline
-//!  reading:   reply topic --> correlation --> pending --> the one who waits
+//!  request():    permit --> pending --> producer --> wait: reply | certain failure | deadline
+//!  reply_reader: reply topic --> correlation id --> pending --> the waiting caller
 //! ```
 //! Invariants:
-//! - a request is sent only once the reply topic is read, from its end: no reply can be missed;
-//! - every call ends by its deadline, with a reply or an error that says how far the request came;
-//! - what waits is bounded: a call that is dropped takes its place back, and no more wait than there are places.
+//! - a request is sent only after the reply topic is being read from its end, so no reply is missed;
+//! - every call ends by its deadline, with a reply or with an error that says how far the request got;
+//! - each waiting request holds a permit, and a dropped call returns it.
 
 use std::{
     future::pending,
@@ -40,16 +40,17 @@ use crate::{
     runtime::task::Tasks,
 };
 
-/// Nobody waits longer for a reply.
+/// The longest wait for a reply.
 const WAIT_MAX: Duration = Duration::from_secs(24 * 3600);
-/// A request that has not left by so long before its deadline does not leave any more: its report is known in time.
-const LAST_MOMENT: Duration = Duration::from_millis(10);
+/// A request is not sent within this margin before its deadline, so that its outcome is known in time for the report.
+const SEND_MARGIN: Duration = Duration::from_millis(10);
 
-/// Publishes requests to one topic and receives their replies. Cheap to clone; clones share streams and places.
+/// Publishes requests to one topic and receives their replies. Cheap to clone; clones share streams and the in-flight
+/// limit.
 ///
-/// A request is a record with headers that say where its reply goes; whoever reads the topic may reply, most easily a
-/// [`Responder`](super::Responder). Many may be under way at a time. A reply that comes after its deadline, twice,
-/// or for somebody else is counted ([`Requester::stats`]) and handed to nobody.
+/// A request is a record with headers that say where its reply goes. Any reader of the topic may reply, most easily
+/// with a [`Responder`](super::Responder). Many requests may be in flight at a time. A reply that is late, repeated or
+/// meant for another requester is counted ([`Requester::stats`]) and dropped.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -70,12 +71,12 @@ pub struct Requester {
     handle: Arc<Handle>,
 }
 
-/// Ends the requester with its last clone. Apart from [`Core`], which its task holds too.
+/// Stops the requester when its last clone is dropped. Separate from [`Core`], which the reader task also holds.
 #[derive(Debug)]
 struct Handle {
     core: Arc<Core>,
     producer: Producer,
-    /// Whether the producer ends with the requester.
+    /// Whether the producer is closed with the requester.
     owned: bool,
 }
 
@@ -85,7 +86,7 @@ impl Drop for Handle {
     }
 }
 
-/// What a requester's calls and its task share.
+/// The state that a requester's calls share with its reader task.
 #[derive(Debug)]
 pub(super) struct Core {
     pub(super) cluster: Arc<Cluster>,
@@ -93,20 +94,20 @@ pub(super) struct Core {
     topic: Arc<str>,
     reply_topic: Arc<str>,
     reply_partition: u32,
-    /// Who waits. The places bound it.
+    /// The waiting requests, bounded by `permits`.
     pub(super) pending: Mutex<Pending<oneshot::Sender<ConsumedRecord>>>,
-    places: Semaphore,
+    permits: Semaphore,
     pub(super) counters: Counters,
-    /// Why replies can't be read any more.
+    /// Why the reply topic can no longer be read.
     pub(super) lost: OnceLock<ConsumeError>,
 }
 
-/// What a requester has done so far.
+/// The counters of a requester.
 ///
 /// ```no_run
 /// # fn example(prices: busbar_client::Requester) {
 /// let stats = prices.stats();
-/// println!("{} of {} answered, {} too late", stats.replies, stats.requests, stats.late);
+/// println!("{} of {} got a reply, {} replies were late", stats.replies, stats.requests, stats.late);
 /// # }
 /// ```
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -114,23 +115,23 @@ pub(super) struct Core {
 pub struct RequesterStats {
     /// Calls of [`Requester::request`].
     pub requests: u64,
-    /// Replies handed to their callers, those of failure included.
+    /// Replies returned to their callers, including failure replies.
     pub replies: u64,
-    /// Of those: replies of failure.
+    /// Failure replies returned to their callers.
     pub failures: u64,
     /// Requests without a reply before their deadline.
     pub deadlines: u64,
-    /// Replies to requests of ours that nobody waits for any more: too late, or repeated.
+    /// Replies to this requester's requests that were late or repeated.
     pub late: u64,
-    /// Records on the reply topic that are no reply to a request of ours.
+    /// Records on the reply topic that are not replies to this requester.
     pub foreign: u64,
-    /// Times that the reply topic could not be read for a while.
+    /// Temporary failures to read the reply topic.
     pub read_errors: u64,
-    /// Requests that wait for a reply now.
+    /// Requests that are waiting for a reply now.
     pub waiting: u64,
 }
 
-/// Counters that only grow.
+/// Counters that only increase.
 #[derive(Debug, Default)]
 pub(super) struct Counters {
     requests: AtomicU64,
@@ -142,92 +143,92 @@ pub(super) struct Counters {
     pub(super) read_errors: AtomicU64,
 }
 
-/// What a requester is made of.
+/// The inputs for constructing a requester.
 pub(super) struct Parts {
     pub(super) cluster: Arc<Cluster>,
     pub(super) producer: Producer,
     pub(super) owned: bool,
     pub(super) reply_topic: Arc<str>,
     pub(super) reply_partition: u32,
-    pub(super) places: usize,
+    pub(super) permits: usize,
 }
 
-/// A request's entry among those that wait; leaves with it.
+/// A request's entry in the pending table. Dropping it removes the entry.
 struct Waiting<'a> {
     core: &'a Core,
     correlation: Correlation,
     reply: oneshot::Receiver<ConsumedRecord>,
-    _place: SemaphorePermit<'a>,
+    _permit: SemaphorePermit<'a>,
 }
 
 impl Drop for Waiting<'_> {
     fn drop(&mut self) {
-        self.core.pending.lock().forget(self.correlation);
+        self.core.pending.lock().remove(self.correlation);
     }
 }
 
 impl Core {
     pub(super) fn new(parts: &Parts) -> Arc<Self> {
-        let Parts { cluster, producer, reply_topic, reply_partition, places, .. } = parts;
+        let Parts { cluster, producer, reply_topic, reply_partition, permits, .. } = parts;
         Arc::new(Self {
             tasks: cluster.tasks.child(),
             topic: producer.topic().into(),
             reply_topic: reply_topic.clone(),
             reply_partition: *reply_partition,
-            pending: Mutex::new(Pending::new(cluster.env.random(), *places)),
-            places: Semaphore::new(*places),
+            pending: Mutex::new(Pending::new(cluster.env.random(), *permits)),
+            permits: Semaphore::new(*permits),
             counters: Counters::default(),
             lost: OnceLock::new(),
             cluster: cluster.clone(),
         })
     }
 
-    /// Nobody waits any more; whoever does is told so.
+    /// Stops the reader task and fails all waiting calls.
     pub(super) fn end(&self) {
-        self.places.close();
+        self.permits.close();
         self.tasks.stop();
         self.pending.lock().clear();
     }
 
-    /// Why it has ended.
+    /// The error for calls on a stopped requester.
     fn ended(&self) -> RequestError {
         self.lost.get().map_or(RequestError::Closed, |error| RequestError::RepliesLost(error.clone()))
     }
 
-    fn begin<'a>(&'a self, place: SemaphorePermit<'a>) -> Result<Waiting<'a>, RequestError> {
-        let (answer, reply) = oneshot::channel();
-        let begun = {
+    fn begin<'a>(&'a self, permit: SemaphorePermit<'a>) -> Result<Waiting<'a>, RequestError> {
+        let (sender, reply) = oneshot::channel();
+        let started = {
             let mut pending = self.pending.lock();
-            // Under its lock: an end that comes now clears what begins here.
-            if self.places.is_closed() { None } else { pending.begin(answer) }
+            // Checked under the lock, so that a concurrent stop clears the entry added here.
+            if self.permits.is_closed() { None } else { pending.begin(sender) }
         };
-        // There are as many entries as places: none is left over only at the end.
-        let correlation = begun.ok_or_else(|| self.ended())?;
-        Ok(Waiting { core: self, correlation, reply, _place: place })
+        // The table has one entry per permit, so this fails only after a stop.
+        let correlation = started.ok_or_else(|| self.ended())?;
+        Ok(Waiting { core: self, correlation, reply, _permit: permit })
     }
 
-    fn report(&self, correlation: Option<Correlation>, begun: Instant, fate: RequestStatus) -> Box<RequestReport> {
-        let took = self.cluster.env.now() - begun;
-        Box::new(RequestReport { topic: self.topic.clone(), correlation, took, fate })
+    fn report(&self, correlation: Option<Correlation>, started: Instant, status: RequestStatus) -> Box<RequestReport> {
+        let took = self.cluster.env.now() - started;
+        Box::new(RequestReport { topic: self.topic.clone(), correlation, took, status })
     }
 
-    fn late(&self, correlation: Option<Correlation>, begun: Instant, fate: RequestStatus) -> RequestError {
+    fn late(&self, correlation: Option<Correlation>, started: Instant, status: RequestStatus) -> RequestError {
         self.counters.deadlines.fetch_add(1, Ordering::Relaxed);
-        RequestError::Deadline(self.report(correlation, begun, fate))
+        RequestError::Deadline(self.report(correlation, started, status))
     }
 
-    /// It is certain that nobody will reply.
-    fn undelivered(&self, correlation: Correlation, begun: Instant, error: DeliveryError) -> RequestError {
+    /// The error for a request that is certainly not stored, so that no reply can come.
+    fn undelivered(&self, correlation: Correlation, started: Instant, error: DeliveryError) -> RequestError {
         let too_late =
             matches!(&error, DeliveryError::Rejected { refusal, .. } if refusal.reason == Reason::DeadlineExceeded);
-        let fate = RequestStatus::Failed(error);
+        let status = RequestStatus::Failed(error);
         match too_late {
-            true => self.late(Some(correlation), begun, fate),
-            false => RequestError::Undelivered(self.report(Some(correlation), begun, fate)),
+            true => self.late(Some(correlation), started, status),
+            false => RequestError::Undelivered(self.report(Some(correlation), started, status)),
         }
     }
 
-    fn hand_out(&self, reply: ConsumedRecord) -> Result<ConsumedRecord, RequestError> {
+    fn deliver_reply(&self, reply: ConsumedRecord) -> Result<ConsumedRecord, RequestError> {
         self.counters.replies.fetch_add(1, Ordering::Relaxed);
         match headers::failure(&reply) {
             None => Ok(reply),
@@ -245,51 +246,56 @@ impl Requester {
         Self { handle: Arc::new(Handle { core, producer, owned }) }
     }
 
-    /// Publishes a request and waits for its reply, at most `within` (a day at most) and not beyond the record's own
-    /// deadline ([`Record::deadline`], as inherited from what caused it); then the error says how far the request came.
-    /// While too many requests wait, or the producer's buffer is full, it waits for room first; that
-    /// counts.
+    /// Publishes a request and waits for its reply.
     ///
-    /// Cancel safe in this sense: a call that is dropped hands nothing out later. Its request may be stored all the
-    /// same, and a reply to it counts as late.
+    /// The call waits at most `within` (capped at one day), and not beyond the record's own deadline
+    /// ([`Record::deadline`], which may be inherited from the record that caused it). The error then says how far the
+    /// request got. Time spent waiting for the in-flight limit or for buffer space counts too.
+    ///
+    /// If the future is dropped, its reply is never returned to another call. The request may still be stored, and its
+    /// reply counts as late.
     ///
     /// # Errors
-    /// [`RequestError`]: a reply of failure, the deadline, a request that is certainly not stored.
+    /// [`RequestError`]: the responder sent a failure reply, the deadline passed, or the request is certainly not
+    /// stored.
     pub async fn request(&self, record: impl Into<Record>, within: Duration) -> Result<ConsumedRecord, RequestError> {
         let core = &*self.handle.core;
-        let begun = core.cluster.env.now();
+        let started = core.cluster.env.now();
         let mut record = record.into();
         let env = &core.cluster.env;
-        let own = record.deadline_ms().map(|deadline_ms| env.at_unix_ms(deadline_ms).saturating_duration_since(begun));
+        let own =
+            record.deadline_ms().map(|deadline_ms| env.at_unix_ms(deadline_ms).saturating_duration_since(started));
         let within = own.map_or(within, |own| own.min(within)).min(WAIT_MAX);
-        let deadline = begun + within;
+        let deadline = started + within;
         core.counters.requests.fetch_add(1, Ordering::Relaxed);
-        let place = match timeout_at(deadline, core.places.acquire()).await {
-            Ok(Ok(place)) => place,
+        let permit = match timeout_at(deadline, core.permits.acquire()).await {
+            Ok(Ok(permit)) => permit,
             Ok(Err(_closed)) => return Err(core.ended()),
-            Err(_) => return Err(core.late(None, begun, RequestStatus::NoPlace)),
+            Err(_) => return Err(core.late(None, started, RequestStatus::TooManyPending)),
         };
-        let waiting = core.begin(place)?;
+        let waiting = core.begin(permit)?;
         self.address(&mut record, waiting.correlation, deadline, within);
         let delivery = match timeout_at(deadline, self.handle.producer.send_in_time(record)).await {
             Ok(Ok(Some(delivery))) => delivery,
             Ok(Err(SendError::Closed)) => return Err(core.ended()),
             Ok(Err(refused)) => return Err(refused.into()),
-            Ok(Ok(None)) | Err(_) => return Err(core.late(Some(waiting.correlation), begun, RequestStatus::NoBuffer)),
+            Ok(Ok(None)) | Err(_) => {
+                return Err(core.late(Some(waiting.correlation), started, RequestStatus::BufferFull));
+            }
         };
-        wait(waiting, delivery, begun, deadline).await
+        wait(waiting, delivery, started, deadline).await
     }
 
     fn address(&self, record: &mut Record, correlation: Correlation, deadline: Instant, within: Duration) {
         let core = &*self.handle.core;
         let unix_ms = |at: Instant| i64::try_from(core.cluster.env.unix_ms_at(at)).unwrap_or(i64::MAX);
-        let last_moment = unix_ms(deadline - LAST_MOMENT.min(within / 10));
-        record.send_before_ms = Some(record.send_before_ms.map_or(last_moment, |own| own.min(last_moment)));
-        // The earlier of both counts for sending.
-        headers::ask(record, correlation, &core.reply_topic, core.reply_partition, unix_ms(deadline));
+        let send_before = unix_ms(deadline - SEND_MARGIN.min(within / 10));
+        record.send_before_ms = Some(record.send_before_ms.map_or(send_before, |own| own.min(send_before)));
+        // The earlier of the two deadlines limits sending.
+        headers::add_request_headers(record, correlation, &core.reply_topic, core.reply_partition, unix_ms(deadline));
     }
 
-    /// What it has done so far.
+    /// Returns the requester's counters.
     pub fn stats(&self) -> RequesterStats {
         let core = &*self.handle.core;
         let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
@@ -306,26 +312,31 @@ impl Requester {
         }
     }
 
-    /// What the producer of its requests has done.
+    /// Returns the counters of the producer that sends the requests.
     pub fn producer_stats(&self) -> ProducerStats {
         self.handle.producer.stats()
     }
 
-    /// The topic of its requests.
+    /// The request topic.
     pub fn topic(&self) -> &str {
         &self.handle.core.topic
     }
 
-    /// The topic and partition of its replies.
-    pub fn replies_come_to(&self) -> (&str, u32) {
+    /// The topic and partition that this requester reads its replies from.
+    pub fn reply_address(&self) -> (&str, u32) {
         (&self.handle.core.reply_topic, self.handle.core.reply_partition)
     }
 
-    /// Ends it, for all clones: whoever waits is told [`RequestError::Closed`], and requests that were taken are
-    /// delivered (nobody will read the replies). A producer that was handed in at building stays open.
+    /// An alias of [`Self::reply_address`].
+    pub fn replies_come_to(&self) -> (&str, u32) {
+        self.reply_address()
+    }
+
+    /// Closes the requester and all its clones. Waiting calls fail with [`RequestError::Closed`]. Accepted requests are
+    /// still delivered, but their replies are not read. A producer that was passed to the builder stays open.
     ///
     /// # Errors
-    /// The first request that could not be delivered.
+    /// The error of the first request that could not be delivered.
     pub async fn close(&self) -> Result<(), DeliveryError> {
         self.handle.core.end();
         self.handle.core.tasks.ended().await;
@@ -336,11 +347,11 @@ impl Requester {
     }
 }
 
-/// Waits for what comes first: the reply, the certainty that there will be none, the deadline.
+/// Waits for the reply, a certain delivery failure or the deadline, whichever comes first.
 async fn wait(
     mut waiting: Waiting<'_>,
     mut delivery: Delivery,
-    begun: Instant,
+    started: Instant,
     deadline: Instant,
 ) -> Result<ConsumedRecord, RequestError> {
     let (core, correlation) = (waiting.core, waiting.correlation);
@@ -356,22 +367,22 @@ async fn wait(
             tokio::select! {
                 biased;
                 reply = &mut waiting.reply => {
-                    return reply.map_err(|_| core.ended()).and_then(|reply| core.hand_out(reply));
+                    return reply.map_err(|_| core.ended()).and_then(|reply| core.deliver_reply(reply));
                 }
-                told = delivered => match told {
-                    Err(error) if error.has_no_side_effects() => return Err(core.undelivered(correlation, begun, error)),
-                    // It may be stored: the reply may come still.
-                    told => outcome = Some(told),
+                result = delivered => match result {
+                    Err(error) if error.has_no_side_effects() => return Err(core.undelivered(correlation, started, error)),
+                    // The request may be stored, so a reply may still come.
+                    result => outcome = Some(result),
                 },
             }
         }
     })
     .await;
     let Err(_elapsed) = waited else { return waited.unwrap_or_else(|_| Err(core.ended())) };
-    let fate = match outcome.or_else(|| delivery.outcome()) {
-        None => RequestStatus::UnderWay,
+    let status = match outcome.or_else(|| delivery.outcome()) {
+        None => RequestStatus::InFlight,
         Some(Ok(delivered)) => RequestStatus::Stored(delivered),
         Some(Err(error)) => RequestStatus::Failed(error),
     };
-    Err(core.late(Some(correlation), begun, fate))
+    Err(core.late(Some(correlation), started, status))
 }

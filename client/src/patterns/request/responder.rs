@@ -1,7 +1,7 @@
-//! Answering: [`Responder`] reads requests and replies to them.
+//! [`Responder`] reads requests and replies to them.
 //!
-//! Invariants: a request that is handed out is replied to only by whoever has it; dropping it replies nothing. One of a
-//! group is acknowledged once its reply is stored, and not before; dropped without a reply, it is delivered again.
+//! Invariants: only the holder of a [`Request`] replies to it, and dropping it sends no reply. With a group, a request
+//! is acknowledged only once its reply is stored, and is redelivered if it is dropped without a reply.
 
 use std::{fmt::Display, future::Future, ops::Deref, sync::Arc, time::SystemTime};
 
@@ -16,13 +16,14 @@ use crate::{
     consumer::{ConsumedRecord, Consumer},
     error::DeliveryError,
     group::{GroupConsumer, Received},
-    patterns::RETRY_BACKOFF,
     producer::Delivery,
     record::Record,
+    resilience::RETRY_BACKOFF,
 };
 
-/// Reads the requests of a topic and replies to them. Without a group, each responder gets every request; those of one
-/// group ([`ResponderBuilder::group`](super::ResponderBuilder::group)) share them, and each request is answered by one.
+/// Reads the requests of a topic and replies to them. Without a group, every responder gets every request. Responders
+/// in one group ([`ResponderBuilder::group`](super::ResponderBuilder::group)) share the requests, and each request goes
+/// to one of them.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -41,8 +42,8 @@ use crate::{
 pub struct Responder {
     source: Source,
     replier: Replier,
-    /// Records read that ask for no reply.
-    not_asked: u64,
+    /// Records read that did not ask for a reply.
+    non_requests: u64,
 }
 
 /// Where requests come from.
@@ -54,7 +55,7 @@ pub(super) enum Source {
     Group(Box<GroupConsumer>),
 }
 
-/// A record that asks for a reply. Reads as a [`ConsumedRecord`].
+/// A record that asks for a reply. It dereferences to a [`ConsumedRecord`].
 ///
 /// ```no_run
 /// # async fn example(request: busbar_client::Request) -> Result<(), Box<dyn std::error::Error>> {
@@ -68,7 +69,7 @@ pub(super) enum Source {
 pub struct Request {
     record: Arc<ConsumedRecord>,
     replier: Replier,
-    /// Of a group, until its reply settles it.
+    /// With a group, the delivery that the reply will settle.
     unsettled: Option<Arc<Mutex<Option<Received>>>>,
 }
 
@@ -81,24 +82,25 @@ impl Deref for Request {
 }
 
 impl Request {
-    fn of_group(received: Received, replier: Replier) -> Self {
+    fn from_group(received: Received, replier: Replier) -> Self {
         let record = received.record().clone();
         Self { record, replier, unsettled: Some(Arc::new(Mutex::new(Some(received)))) }
     }
 
-    /// Replies; as [`Replier::reply`]. A second reply would count as late. A request of a group is acknowledged once its
-    /// reply is stored, also when nobody awaits the receipt, and delivered again if it can't be.
+    /// Sends a reply, like [`Replier::reply`]. The requester counts a second reply as late. With a group, the request
+    /// is acknowledged once the reply is stored, even if the [`Delivery`] is not awaited, and is redelivered if the
+    /// reply fails.
     ///
     /// # Errors
-    /// The request names a topic where no reply can go; of a group, it is rejected then.
+    /// The reply cannot be sent to the topic that the request names. With a group, the request is then rejected.
     pub async fn reply(&self, reply: impl Into<Record>) -> Result<Delivery, ReplyError> {
         let sent = self.replier.reply(&self.record, reply).await;
         self.settle(&sent);
         sent
     }
 
-    /// Replies that there is no proper reply, and why; as [`Replier::fail`]. That is an answer, too: a request of a group
-    /// is acknowledged once it is stored.
+    /// Sends a failure reply, like [`Replier::fail`]. With a group, the request is acknowledged once that reply is
+    /// stored.
     ///
     /// # Errors
     /// As [`Self::reply`].
@@ -108,13 +110,13 @@ impl Request {
         sent
     }
 
-    /// Which delivery of the request this is, from 1: more for a request of a group that was not answered before.
+    /// The number of this delivery, from 1. It is higher if a group redelivered the request.
     pub fn attempt(&self) -> u32 {
         let unsettled = self.unsettled.as_ref().map(|unsettled| unsettled.lock());
         unsettled.and_then(|unsettled| unsettled.as_ref().map(Received::attempt)).unwrap_or(1)
     }
 
-    /// Settles a request of a group as its reply turns out.
+    /// Settles a group's request according to the outcome of its reply.
     fn settle(&self, sent: &Result<Delivery, ReplyError>) {
         let Some(unsettled) = &self.unsettled else { return };
         let settled = match sent {
@@ -128,20 +130,20 @@ impl Request {
                     }
                 });
             }
-            Err(error) if error.is_hopeless() => {
+            Err(error) if error.is_permanent() => {
                 let Some(received) = unsettled.lock().take() else { return };
                 received.reject(error.to_string())
             }
-            // It may be replied to again; dropped, it is delivered again.
+            // The caller may retry the reply. If it drops the request instead, the request is redelivered.
             Err(_) => return,
         };
         if let Err(late) = settled {
-            tracing::debug!(%late, "a request that can't be replied to");
+            tracing::debug!(%late, "could not reject a request that cannot be replied to");
         }
     }
 
-    /// After that nobody waits for the reply, by the requester's clock: its deadline, which goes on to what is published
-    /// because of it with [`Record::context_of`]. To be trusted as far as the clocks agree.
+    /// When the requester stops waiting, by the requester's clock, so it is only as accurate as the clocks agree.
+    /// [`Record::context_of`] passes this deadline on to records published because of the request.
     pub fn reply_before(&self) -> Option<SystemTime> {
         self.record.deadline()
     }
@@ -149,13 +151,13 @@ impl Request {
 
 impl Responder {
     pub(super) fn new(source: Source, replier: Replier) -> Self {
-        Self { source, replier, not_asked: 0 }
+        Self { source, replier, non_requests: 0 }
     }
 
-    /// The next request; waits for one. Records that ask for no reply are passed over and counted (of a group, also
-    /// acknowledged). `None` after [`Self::close`].
+    /// Waits for the next request. Records that do not ask for a reply are skipped and counted, and with a group also
+    /// acknowledged. Returns `None` after [`Self::close`].
     ///
-    /// Cancel safe: a call that was dropped while it waited loses no request.
+    /// Cancel safe: dropping the future loses no request.
     ///
     /// # Errors
     /// As [`Consumer::next`] or [`GroupConsumer::next`].
@@ -164,19 +166,19 @@ impl Responder {
             let replier = &self.replier;
             let request = match &mut self.source {
                 Source::All(consumer) => match consumer.next().await? {
-                    Some(record) if Replier::is_asked(&record) => {
+                    Some(record) if Replier::expects_reply(&record) => {
                         Some(Request { record: Arc::new(record), replier: replier.clone(), unsettled: None })
                     }
                     Some(_) => None,
                     None => return Ok(None),
                 },
                 Source::Group(consumer) => match consumer.next().await? {
-                    Some(received) if Replier::is_asked(&received) => {
-                        Some(Request::of_group(received, replier.clone()))
+                    Some(received) if Replier::expects_reply(&received) => {
+                        Some(Request::from_group(received, replier.clone()))
                     }
                     Some(received) => {
                         if let Err(late) = received.ack() {
-                            tracing::debug!(%late, "a record that asks for no reply");
+                            tracing::debug!(%late, "could not acknowledge a record that is not a request");
                         }
                         None
                     }
@@ -185,16 +187,16 @@ impl Responder {
             };
             match request {
                 Some(request) => return Ok(Some(request)),
-                None => self.not_asked += 1,
+                None => self.non_requests += 1,
             }
         }
     }
 
-    /// Replies to every request with what `handler` makes of it, up to `concurrency` of them at a time, until the
-    /// topic can't be read any more. An error is replied as a failure. Replies leave in the order in which they are
-    /// ready. Each is handled as by [`ConsumedRecord::process`].
+    /// Replies to every request with the result of `handler`, up to `concurrency` at a time, until the topic can no
+    /// longer be read. An error becomes a failure reply. Replies are sent in the order in which they are ready. Each
+    /// request is handled as by [`ConsumedRecord::process`].
     ///
-    /// Not cancel safe: requests that were being handled get no reply.
+    /// Not cancel safe: requests that are being handled get no reply.
     ///
     /// ```no_run
     /// # async fn example(mut responder: busbar_client::Responder) -> Result<(), busbar_client::ResponderError> {
@@ -206,7 +208,7 @@ impl Responder {
     /// ```
     ///
     /// # Errors
-    /// The topic is gone, or the responder is not in its group any more.
+    /// The topic was deleted, or the responder has left its group.
     pub async fn serve<E, F>(
         &mut self,
         concurrency: usize,
@@ -228,35 +230,40 @@ impl Responder {
                 Ok(Some(request)) => {
                     backoff.reset();
                     let handling = handler(request.clone());
-                    handled.push(answer(request, handling));
+                    handled.push(handle_and_reply(request, handling));
                 }
                 Ok(None) => break Ok(()),
                 Err(error) if error.is_final() => break Err(error),
                 Err(error) => {
-                    tracing::warn!(%error, "requests can't be read now");
+                    tracing::warn!(%error, "cannot read requests; retrying");
                     let env = &self.replier.cluster().env;
-                    let pause = tokio::time::sleep(backoff.next_jittered(env.random(), None));
-                    tokio::pin!(pause);
-                    while tokio::select! { () = &mut pause => false, Some(()) = handled.next() => true } {}
+                    let delay = tokio::time::sleep(backoff.next_jittered(env.random(), None));
+                    tokio::pin!(delay);
+                    while tokio::select! { () = &mut delay => false, Some(()) = handled.next() => true } {}
                 }
             }
         };
-        // Their requesters wait for them, however it has ended.
+        // Finish the running handlers in any case, because their requesters are waiting.
         while handled.next().await.is_some() {}
         ended
     }
 
-    /// What was replied so far.
+    /// Returns the counters of the replies.
     pub fn stats(&self) -> ReplierStats {
         self.replier.stats()
     }
 
-    /// Records passed over because they ask for no reply.
-    pub fn not_asked(&self) -> u64 {
-        self.not_asked
+    /// The number of records skipped because they did not ask for a reply.
+    pub fn non_requests(&self) -> u64 {
+        self.non_requests
     }
 
-    /// The consumer of the requests; `None` with a group.
+    /// An alias of [`Self::non_requests`].
+    pub fn not_asked(&self) -> u64 {
+        self.non_requests()
+    }
+
+    /// The consumer that reads the requests; `None` with a group.
     pub fn consumer(&self) -> Option<&Consumer> {
         match &self.source {
             Source::All(consumer) => Some(consumer),
@@ -264,7 +271,7 @@ impl Responder {
         }
     }
 
-    /// The group's consumer of the requests; `None` without a group.
+    /// The group consumer that reads the requests; `None` without a group.
     pub fn group(&self) -> Option<&GroupConsumer> {
         match &self.source {
             Source::All(_) => None,
@@ -272,18 +279,18 @@ impl Responder {
         }
     }
 
-    /// Reads no more and delivers the replies that were taken. With a group, it then commits and leaves, so that the
-    /// others go on at once.
+    /// Stops reading and delivers the accepted replies. With a group, it then commits and leaves, so that the other
+    /// responders take over at once.
     ///
     /// # Errors
-    /// The first reply that could not be delivered.
+    /// The error of the first reply that could not be delivered.
     pub async fn close(&mut self) -> Result<(), DeliveryError> {
         match &mut self.source {
             Source::All(consumer) => {
                 consumer.close().await;
                 self.replier.close().await
             }
-            // What its replies settle belongs to the last commit.
+            // Close the replier first, so that the last commit includes the requests that its replies settle.
             Source::Group(consumer) => {
                 let delivered = self.replier.close().await;
                 if let Err(error) = consumer.close().await {
@@ -295,8 +302,8 @@ impl Responder {
     }
 }
 
-/// Handles a request and replies, both as its processing; then waits for the fate of the reply.
-async fn answer<E: Display>(request: Request, handling: impl Future<Output = Result<Record, E>>) {
+/// Handles a request and replies within its processing span, then waits for the reply's outcome.
+async fn handle_and_reply<E: Display>(request: Request, handling: impl Future<Output = Result<Record, E>>) {
     let mut sent = None;
     let processing = async {
         let handled = handling.await;
@@ -306,7 +313,7 @@ async fn answer<E: Display>(request: Request, handling: impl Future<Output = Res
         });
         handled.map(drop)
     };
-    // A failure is told to the requester, and to whoever traces.
+    // An error is reported both to the requester and in the trace.
     let _ = request.process(processing).await;
     let (topic, partition, offset) = (request.topic(), request.partition(), request.offset());
     let delivered = match sent {

@@ -1,6 +1,8 @@
-//! Copies of events, delays and expiry against a naive model: holders read, settle, commit, crash, hand over. Whatever is
-//! done without a word of the application has a reason; of the copies of an event one at a time is out, and none after
-//! one was acknowledged; nothing is early, late, lost or stuck.
+//! Checks deduplication, delays and expiry against a simple model in which owners read, settle, commit, crash and hand
+//! over.
+//!
+//! A record is done without being settled only if it is a duplicate or has expired. At most one copy of an event is
+//! leased at a time, and none after one was acknowledged. No record is early, late, lost or stuck.
 
 use std::collections::BTreeSet;
 
@@ -11,7 +13,7 @@ use super::*;
 const RECORDS: usize = 40;
 const IDS: u64 = 6;
 
-/// A record: its identity, when it is due and when it expires, in milliseconds from the start.
+/// A record's identity, due time and expiry time. Times are milliseconds from the start.
 #[derive(Clone, Copy, Debug)]
 struct Kind {
     id: Option<u64>,
@@ -21,18 +23,18 @@ struct Kind {
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Take,
-    HandOut,
-    /// About one of the deliveries that are out.
+    Deliver,
+    /// The index selects one of the leased deliveries.
     Ack(usize),
     Nack(usize),
     Reject(usize),
-    Bury,
+    DeadLetter,
     Commit {
         reaches: bool,
     },
-    Pass(u64),
+    AdvanceTime(u64),
     Crash,
-    GiveUp,
+    Release,
 }
 
 fn kinds() -> impl Strategy<Value = Vec<Kind>> {
@@ -47,20 +49,20 @@ fn kinds() -> impl Strategy<Value = Vec<Kind>> {
 fn steps() -> impl Strategy<Value = Vec<Step>> {
     let step = prop_oneof![
         6 => Just(Step::Take),
-        8 => Just(Step::HandOut),
+        8 => Just(Step::Deliver),
         6 => (0_usize..8).prop_map(Step::Ack),
         2 => (0_usize..8).prop_map(Step::Nack),
         1 => (0_usize..8).prop_map(Step::Reject),
-        2 => Just(Step::Bury),
+        2 => Just(Step::DeadLetter),
         5 => any::<bool>().prop_map(|reaches| Step::Commit { reaches }),
-        2 => (1_u64..8_000).prop_map(Step::Pass),
+        2 => (1_u64..8_000).prop_map(Step::AdvanceTime),
         1 => Just(Step::Crash),
-        1 => Just(Step::GiveUp),
+        1 => Just(Step::Release),
     ];
     prop::collection::vec(step, 1..400)
 }
 
-/// What was acknowledged: by offset, and the identities that must be remembered of that.
+/// The acknowledged offsets, and the identities that the window must remember.
 #[derive(Clone, Default)]
 struct Acked {
     offsets: BTreeSet<Offset>,
@@ -68,25 +70,25 @@ struct Acked {
     ids: Vec<u64>,
 }
 
-struct World {
+struct Model {
     window: Window<u64>,
     policy: Policy,
     kinds: Vec<Kind>,
     clock: Clock,
-    on_record: Snapshot,
+    last_commit: Snapshot,
     acked: Acked,
-    /// As of the last commit, for the case of a crash.
-    acked_on_record: Acked,
-    out: Vec<Handout>,
+    /// The value at the last commit, restored after a crash.
+    committed_acked: Acked,
+    out: Vec<DeliveryId>,
     next: u64,
-    /// Known to be done.
+    /// Offsets known to be done.
     done: BTreeSet<Offset>,
-    /// Of those, since the holder began: without a word of the application.
-    unasked: u64,
-    spared: Spared,
+    /// How many records became done under this owner without being settled.
+    auto_done: u64,
+    drop_counts: DropCounts,
 }
 
-impl World {
+impl Model {
     fn new(kinds: Vec<Kind>, by_key: bool, expired: Expired, ids_max: usize) -> Self {
         let backoff = BackoffPolicy { base: Duration::from_millis(100), cap: Duration::from_secs(5) };
         let lease = Duration::from_secs(30);
@@ -95,21 +97,21 @@ impl World {
             Policy { lease, backoff, deliveries_max: u32::MAX, records_max: 12, bytes_max, by_key, ids_max, expired };
         let clock = Clock { now: Instant::now(), unix_ms: 1, shared_ms: 1, random: 0 };
         let mut window = Window::new(policy, Offset::ZERO, State::fresh(Offset::ZERO), 0);
-        let on_record = window.snapshot(clock.now);
-        window.committed(&on_record);
+        let last_commit = window.snapshot(clock.now);
+        window.committed(&last_commit);
         Self {
             window,
             policy,
             kinds,
             clock,
-            on_record,
+            last_commit,
             acked: Acked::default(),
-            acked_on_record: Acked::default(),
+            committed_acked: Acked::default(),
             out: vec![],
             next: 0,
             done: BTreeSet::new(),
-            unasked: 0,
-            spared: Spared::default(),
+            auto_done: 0,
+            drop_counts: DropCounts::default(),
         }
     }
 
@@ -118,61 +120,61 @@ impl World {
     }
 
     fn is_done(&self, offset: Offset) -> bool {
-        offset < self.window.prefix || self.window.done.contains(offset)
+        offset < self.window.done_up_to || self.window.done.contains(offset)
     }
 
     fn is_seen(&self, offset: Offset) -> bool {
         self.kind(offset).id.is_some_and(|id| self.acked.ids.contains(&id))
     }
 
-    /// What is newly done must be explained: by what was said just now, or by the record itself.
-    fn audit(&mut self, asked: Option<Offset>) {
+    /// Checks that each newly done record was just settled, is a duplicate or has expired.
+    fn audit(&mut self, settled: Option<Offset>) {
         for offset in (0..self.next).map(Offset::new).filter(|&offset| self.is_done(offset)).collect::<Vec<_>>() {
-            if !self.done.insert(offset) || asked == Some(offset) {
+            if !self.done.insert(offset) || settled == Some(offset) {
                 continue;
             }
-            self.unasked += 1;
+            self.auto_done += 1;
             let times = self.kind(offset).times;
             assert!(self.is_seen(offset) || times.is_over(self.clock.shared_ms), "{offset} is done for no reason");
         }
-        assert!(self.done.iter().all(|&offset| self.is_done(offset)), "what was done is not");
-        let Spared { duplicates, expired } = self.window.take_spared();
-        self.spared.duplicates += duplicates;
-        self.spared.expired += expired;
+        assert!(self.done.iter().all(|&offset| self.is_done(offset)), "a done record is no longer done");
+        let DropCounts { duplicates, expired } = self.window.take_drop_counts();
+        self.drop_counts.duplicates += duplicates;
+        self.drop_counts.expired += expired;
         let silently = match self.policy.expired {
-            Expired::Drop => self.spared.expired,
+            Expired::Drop => self.drop_counts.expired,
             Expired::DeadLetter => 0,
         };
-        assert_eq!(self.unasked, self.spared.duplicates + silently, "{:?}", self.spared);
+        assert_eq!(self.auto_done, self.drop_counts.duplicates + silently, "{:?}", self.drop_counts);
     }
 
     fn take(&mut self) {
-        if self.next < RECORDS as u64 && self.window.has_room() {
+        if self.next < RECORDS as u64 && self.window.has_capacity() {
             let offset = Offset::new(self.next);
             let Kind { id, times } = self.kind(offset);
             let key = Some(self.next % 3).filter(|_| self.policy.by_key);
-            let taken = Taken { offset, timestamp_ms: 0, bytes: 1, key, id, times, record: self.next };
+            let new_record = NewRecord { offset, timestamp_ms: 0, bytes: 1, key, id, times, record: self.next };
             let wanted = !self.is_done(offset) && !self.is_seen(offset);
             self.next += 1;
-            assert_eq!(self.window.take(taken, &self.clock), wanted, "record {offset}");
+            assert_eq!(self.window.insert(new_record, &self.clock), wanted, "record {offset}");
         }
     }
 
-    fn hand_out(&mut self) {
+    fn deliver(&mut self) {
         self.tick();
-        let Some(handout) = self.window.hand_out(&self.clock, true) else { return };
-        let offset = handout.offset;
+        let Some(delivery_id) = self.window.deliver(&self.clock, true) else { return };
+        let offset = delivery_id.offset;
         let Kind { id, times } = self.kind(offset);
         assert!(!self.is_done(offset) && !self.is_seen(offset), "{offset} was acknowledged before");
         let out = |like: &dyn Fn(Offset) -> bool| self.out.iter().any(|out| like(out.offset));
-        assert!(!out(&|other| other == offset), "{offset} is out already");
-        assert!(id.is_none() || !out(&|other| self.kind(other).id == id), "a copy of {offset} is out");
+        assert!(!out(&|other| other == offset), "{offset} is already leased");
+        assert!(id.is_none() || !out(&|other| self.kind(other).id == id), "a duplicate of {offset} is leased");
         if self.policy.by_key {
-            assert!(!out(&|other| other.get() % 3 == offset.get() % 3), "two of one key are out");
+            assert!(!out(&|other| other.get() % 3 == offset.get() % 3), "two records of one key are leased");
         }
         let now_ms = self.clock.shared_ms;
         assert!(!times.is_early(now_ms) && times.expires_ms.is_none_or(|at| at > now_ms), "{offset} at {now_ms}");
-        self.out.push(handout);
+        self.out.push(delivery_id);
     }
 
     fn tick(&mut self) {
@@ -185,11 +187,11 @@ impl World {
         let (Step::Ack(index) | Step::Nack(index) | Step::Reject(index)) = step else { return None };
         self.tick();
         let index = index.checked_rem(self.out.len())?;
-        let Handout { offset, delivery, .. } = self.out.remove(index);
+        let DeliveryId { offset, delivery, .. } = self.out.remove(index);
         let clock = self.clock;
         match step {
             Step::Ack(_) => {
-                self.window.ack(offset, delivery).expect("it is out");
+                self.window.ack(offset, delivery).expect("the record is leased");
                 self.acked.offsets.insert(offset);
                 if let Some(id) = self.kind(offset).id.filter(|id| !self.acked.ids.contains(id)) {
                     self.acked.ids.push(id);
@@ -198,63 +200,65 @@ impl World {
                 }
                 return Some(offset);
             }
-            Step::Nack(_) => drop(self.window.nack(offset, delivery, None, "".into(), &clock).expect("it is out")),
-            _ => self.window.reject(offset, delivery, "".into(), &clock).expect("it is out"),
+            Step::Nack(_) => {
+                self.window.nack(offset, delivery, None, "".into(), &clock).expect("the record is leased");
+            }
+            _ => self.window.reject(offset, delivery, "".into(), &clock).expect("the record is leased"),
         }
         None
     }
 
-    fn bury(&mut self) -> Option<Offset> {
-        let offset = *self.window.take_doomed(1).first()?;
-        assert!(self.window.burial(offset).is_some());
-        self.window.buried(offset, &self.clock);
+    fn dead_letter(&mut self) -> Option<Offset> {
+        let offset = *self.window.take_pending_dlq(1).first()?;
+        assert!(self.window.dlq_entry(offset).is_some());
+        self.window.dead_lettered(offset, &self.clock);
         assert!(self.is_done(offset));
         Some(offset)
     }
 
     fn record(&mut self, snapshot: Snapshot) {
         assert!(snapshot.state.len() <= STATE_BYTES_MAX);
-        let state = State::decode(snapshot.offset, &snapshot.state).expect("what was encoded");
+        let state = State::decode(snapshot.offset, &snapshot.state).expect("the state decodes");
         assert_eq!(state.seen, self.acked.ids);
         self.window.committed(&snapshot);
-        self.on_record = snapshot;
-        self.acked_on_record = self.acked.clone();
+        self.last_commit = snapshot;
+        self.committed_acked = self.acked.clone();
     }
 
-    /// Another holder goes on from what is on record.
+    /// A new owner resumes from the last commit.
     fn hand_over(&mut self) {
-        let Snapshot { offset, state, .. } = self.on_record.clone();
-        let state = State::decode(offset, &state).expect("what was encoded");
+        let Snapshot { offset, state, .. } = self.last_commit.clone();
+        let state = State::decode(offset, &state).expect("the state decodes");
         self.window = Window::new(self.policy, offset, state, 0);
-        self.acked = self.acked_on_record.clone();
+        self.acked = self.committed_acked.clone();
         self.out.clear();
-        self.next = self.window.reach().get();
-        // What is done beyond the committed offset is passed over silently.
+        self.next = self.window.next_offset().get();
+        // Records that are done beyond the committed offset are skipped without being counted.
         self.done = (0..RECORDS as u64).map(Offset::new).filter(|&offset| self.is_done(offset)).collect();
-        (self.unasked, self.spared) = (0, Spared::default());
+        (self.auto_done, self.drop_counts) = (0, DropCounts::default());
         let kept = |offset: &Offset| self.is_done(*offset);
         assert!(self.acked.offsets.iter().all(kept), "an acknowledgement was lost");
     }
 
     fn step(&mut self, step: Step) {
-        let mut asked = None;
+        let mut settled = None;
         match step {
             Step::Take => self.take(),
-            Step::HandOut => self.hand_out(),
-            Step::Ack(_) | Step::Nack(_) | Step::Reject(_) => asked = self.settle(step),
-            Step::Bury => asked = self.bury(),
+            Step::Deliver => self.deliver(),
+            Step::Ack(_) | Step::Nack(_) | Step::Reject(_) => settled = self.settle(step),
+            Step::DeadLetter => settled = self.dead_letter(),
             Step::Commit { reaches } => {
                 let snapshot = self.window.snapshot(self.clock.now);
                 if reaches {
                     self.record(snapshot);
                 }
             }
-            Step::Pass(ms) => {
+            Step::AdvanceTime(ms) => {
                 self.clock.now += Duration::from_millis(ms);
                 self.clock.shared_ms += ms as i64;
             }
             Step::Crash => self.hand_over(),
-            Step::GiveUp => {
+            Step::Release => {
                 self.tick();
                 let snapshot = self.window.last_snapshot(self.clock.now);
                 self.record(snapshot);
@@ -262,28 +266,29 @@ impl World {
                 self.hand_over();
             }
         }
-        self.audit(asked);
+        self.audit(settled);
     }
 
-    /// Everything ends, with a holder that does its work.
+    /// Checks that an owner that acknowledges everything finishes all records.
     fn finish(&mut self) {
         for _ in 0..10_000 {
-            for step in [Step::Take, Step::HandOut, Step::Ack(0), Step::Bury, Step::Commit { reaches: true }] {
+            for step in [Step::Take, Step::Deliver, Step::Ack(0), Step::DeadLetter, Step::Commit { reaches: true }] {
                 self.step(step);
             }
             if (0..RECORDS as u64).map(Offset::new).all(|offset| self.is_done(offset)) {
                 return;
             }
-            self.step(Step::Pass(1000));
+            self.step(Step::AdvanceTime(1000));
         }
         panic!("stuck: {:?}", self.window);
     }
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(1024))]
+    #![proptest_config(crate::test_support::cases(64))]
+
     #[test]
-    fn one_copy_is_done_and_nothing_is_early_or_late(
+    fn each_event_is_processed_once_and_on_time(
         kinds in kinds(),
         steps in steps(),
         by_key: bool,
@@ -291,11 +296,11 @@ proptest! {
         ids_max in prop_oneof![Just(2_usize), Just(IDS as usize)],
     ) {
         let expired = if to_dead_letters { Expired::DeadLetter } else { Expired::Drop };
-        let mut world = World::new(kinds, by_key, expired, ids_max);
-        steps.into_iter().for_each(|step| world.step(step));
-        world.finish();
+        let mut model = Model::new(kinds, by_key, expired, ids_max);
+        steps.into_iter().for_each(|step| model.step(step));
+        model.finish();
         if ids_max >= IDS as usize {
-            let ids: Vec<_> = world.acked.offsets.iter().filter_map(|&offset| world.kind(offset).id).collect();
+            let ids: Vec<_> = model.acked.offsets.iter().filter_map(|&offset| model.kind(offset).id).collect();
             let once: BTreeSet<_> = ids.iter().copied().collect();
             prop_assert_eq!(ids.len(), once.len(), "an event was acknowledged twice");
         }

@@ -1,5 +1,5 @@
-//! Reading a topic's dead letters: those that are there when reading begins, partition by partition, so that it comes to an
-//! end however many more arrive meanwhile.
+//! Reads a dead-letter topic partition by partition. It reads only the records that exist when it starts, so it
+//! finishes even while more arrive.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -9,7 +9,7 @@ use super::{
     DeadLetters,
     error::DeadLetterError,
     journal::{self, Entry, History},
-    letter::DeadLetterRecord,
+    record::DeadLetterRecord,
 };
 use crate::{
     admin::Admin,
@@ -18,13 +18,13 @@ use crate::{
     error::ClientError,
 };
 
-/// Which dead letters are meant.
+/// Selects dead letters for reading or replay.
 ///
 /// ```
-/// use busbar_client::LetterSelection;
+/// use busbar_client::DeadLetterFilter;
 ///
-/// let selection = LetterSelection::waiting().of_group("billing").in_partition(3);
-/// assert_ne!(selection, LetterSelection::all());
+/// let filter = DeadLetterFilter::pending().of_group("billing").in_partition(3);
+/// assert_ne!(filter, DeadLetterFilter::all());
 /// ```
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DeadLetterFilter {
@@ -32,61 +32,66 @@ pub struct DeadLetterFilter {
     partition: Option<u32>,
     offset: Option<u64>,
     newest: Option<u64>,
-    only_waiting: bool,
+    only_pending: bool,
 }
 
 impl DeadLetterFilter {
-    /// All letters, whether or not they were replayed.
+    /// Selects all dead letters, replayed or not.
     pub fn all() -> Self {
         Self::default()
     }
 
-    /// Those that were not replayed.
-    pub fn waiting() -> Self {
-        Self { only_waiting: true, ..Self::default() }
+    /// Selects the dead letters that have not been replayed.
+    pub fn pending() -> Self {
+        Self { only_pending: true, ..Self::default() }
     }
 
-    /// Only what this group has given up.
+    /// An alias of [`Self::pending`].
+    pub fn waiting() -> Self {
+        Self::pending()
+    }
+
+    /// Keeps only the dead letters of this group.
     #[must_use]
     pub fn of_group(mut self, group: impl Into<String>) -> Self {
         self.group = Some(group.into());
         self
     }
 
-    /// Only letters of this partition (of the topic of dead letters).
+    /// Keeps only this partition of the dead-letter topic.
     #[must_use]
     pub fn in_partition(mut self, partition: u32) -> Self {
         self.partition = Some(partition);
         self
     }
 
-    /// Only the letter at this offset; of every partition, unless one is chosen.
+    /// Keeps only the dead letter at this offset, in every partition unless one is selected.
     #[must_use]
     pub fn at_offset(mut self, offset: u64) -> Self {
         self.offset = Some(offset);
         self
     }
 
-    /// Only the last `records` records of each partition are looked at: a bound for topics with very many of them.
+    /// Reads only the last `records` records of each partition. Use it to bound the work on a large topic.
     #[must_use]
     pub fn newest(mut self, records: u64) -> Self {
         self.newest = Some(records);
         self
     }
 
-    /// Records of a partition that [`Self::newest`] leaves out.
+    /// The number of a partition's records that [`Self::newest`] excludes.
     fn left_unread(&self, span: &Span) -> u64 {
         let held = span.to.saturating_sub(span.from);
-        let is_meant = self.partition.is_none_or(|only| only == span.partition);
-        self.newest.filter(|_| is_meant).map_or(0, |records| held.saturating_sub(records))
+        let is_selected = self.partition.is_none_or(|only| only == span.partition);
+        self.newest.filter(|_| is_selected).map_or(0, |records| held.saturating_sub(records))
     }
 
-    fn wants(&self, letter: &DeadLetterRecord) -> bool {
-        let by_group = self.group.as_ref().is_none_or(|group| *group == letter.story().group);
-        by_group && !(self.only_waiting && letter.was_replayed())
+    fn matches(&self, letter: &DeadLetterRecord) -> bool {
+        let by_group = self.group.as_ref().is_none_or(|group| *group == letter.metadata().group);
+        by_group && !(self.only_pending && letter.was_replayed())
     }
 
-    /// What is read of a partition that holds `from` to `to`.
+    /// Returns the part of a partition's span that must be read.
     fn narrowed(&self, span: Span) -> Option<Span> {
         let Span { partition, mut from, mut to } = span;
         if self.partition.is_some_and(|only| only != partition) {
@@ -102,7 +107,7 @@ impl DeadLetterFilter {
     }
 }
 
-/// Offsets of a partition: `to` is the first that is not meant.
+/// The offsets `from..to` of a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Span {
     pub(super) partition: u32,
@@ -110,42 +115,42 @@ pub(super) struct Span {
     pub(super) to: u64,
 }
 
-/// The letters of a topic, as many as there were when reading began.
+/// Reads the dead letters that a topic held when reading started.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// use busbar_client::LetterSelection;
+/// use busbar_client::DeadLetterFilter;
 ///
-/// let mut letters = client.dead_letters("orders.dlq").read(LetterSelection::waiting()).await?;
+/// let mut letters = client.dead_letters("orders.dlq").read(DeadLetterFilter::pending()).await?;
 /// while let Some(letter) = letters.next().await? {
-///     println!("{:?}: {}", letter.key(), letter.story());
+///     println!("{:?}: {}", letter.key(), letter.metadata());
 /// }
-/// println!("{} records are no dead letters", letters.others());
+/// println!("{} records are not dead letters", letters.non_dead_letters());
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]
 pub struct DeadLetterReader {
     scan: Scan,
     history: History,
-    selection: DeadLetterFilter,
+    filter: DeadLetterFilter,
     others: u64,
     unread: u64,
 }
 
 impl DeadLetterReader {
-    pub(super) fn new(scan: Scan, history: History, selection: DeadLetterFilter) -> Self {
-        Self { scan, history, selection, others: 0, unread: 0 }
+    pub(super) fn new(scan: Scan, history: History, filter: DeadLetterFilter) -> Self {
+        Self { scan, history, filter, others: 0, unread: 0 }
     }
 
-    /// The next letter, in the order of partitions and offsets; `None` after the last one. Cancel safe.
+    /// Returns the next dead letter in partition and offset order, or `None` after the last one. Cancel safe.
     ///
     /// # Errors
-    /// The topic can't be read.
+    /// The topic cannot be read.
     pub async fn next(&mut self) -> Result<Option<DeadLetterRecord>, DeadLetterError> {
         while let Some(record) = self.scan.next().await? {
             let replayed = self.history.contains(record.partition(), record.offset());
             match DeadLetterRecord::new(record, replayed) {
-                Some(letter) if self.selection.wants(&letter) => return Ok(Some(letter)),
+                Some(letter) if self.filter.matches(&letter) => return Ok(Some(letter)),
                 Some(_) => {}
                 None => self.others += 1,
             }
@@ -153,41 +158,47 @@ impl DeadLetterReader {
         Ok(None)
     }
 
-    /// Records read so far that are no dead letters.
-    pub fn others(&self) -> u64 {
+    /// The number of records read so far that are not dead letters.
+    pub fn non_dead_letters(&self) -> u64 {
         self.others
     }
 
-    /// Older records that are not looked at, because of [`DeadLetterFilter::newest`].
+    /// An alias of [`Self::non_dead_letters`].
+    pub fn others(&self) -> u64 {
+        self.non_dead_letters()
+    }
+
+    /// The number of older records that [`DeadLetterFilter::newest`] excludes.
     pub fn unread(&self) -> u64 {
         self.unread
     }
 }
 
 impl DeadLetters {
-    /// Reads the letters that are there now.
+    /// Reads the dead letters that the topic holds now.
     ///
     /// # Errors
-    /// No such topic (the broker names the closest); a partition without a leader; nobody answers.
-    pub async fn read(&self, selection: DeadLetterFilter) -> Result<DeadLetterReader, DeadLetterError> {
+    /// The topic does not exist (the broker suggests the closest name), a partition has no leader, or no broker
+    /// responds.
+    pub async fn read(&self, filter: DeadLetterFilter) -> Result<DeadLetterReader, DeadLetterError> {
         let history = self.history().await?;
-        self.read_with(history, selection).await
+        self.read_with(history, filter).await
     }
 
-    /// The same, to somebody who knows what was replayed.
+    /// Like [`Self::read`], with a replay history that the caller has already read.
     pub(super) async fn read_with(
         &self,
         history: History,
-        selection: DeadLetterFilter,
+        filter: DeadLetterFilter,
     ) -> Result<DeadLetterReader, DeadLetterError> {
         let (spans, _) = bounds(&self.cluster, &self.topic).await?;
-        let unread = spans.iter().map(|span| selection.left_unread(span)).sum();
-        let spans = spans.into_iter().filter_map(|span| selection.narrowed(span));
-        let letters = DeadLetterReader::new(Scan::new(&self.cluster, &self.topic, spans), history, selection);
+        let unread = spans.iter().map(|span| filter.left_unread(span)).sum();
+        let spans = spans.into_iter().filter_map(|span| filter.narrowed(span));
+        let letters = DeadLetterReader::new(Scan::new(&self.cluster, &self.topic, spans), history, filter);
         Ok(DeadLetterReader { unread, ..letters })
     }
 
-    /// What was replayed so far.
+    /// Reads the replay history.
     async fn history(&self) -> Result<History, DeadLetterError> {
         let journal = journal::name_of(&self.topic);
         match bounds(&self.cluster, &journal).await {
@@ -207,7 +218,7 @@ pub(super) fn id_of(topic: &v1::DescribeTopicResponse) -> Result<TopicId, Client
     TopicId::from_slice(&topic.id).ok_or_else(no_id)
 }
 
-/// Reads a journal; `topic` is the id of the one of dead letters.
+/// Reads a replay journal. `topic` is the id of the dead-letter topic.
 pub(super) async fn history(
     cluster: &Arc<Cluster>,
     journal: &str,
@@ -225,7 +236,7 @@ pub(super) async fn history(
     Ok(history)
 }
 
-/// What every partition of a topic holds, as its leader says, and the topic.
+/// Returns each partition's offsets as its leader reports them, and the topic's description.
 pub(super) async fn bounds(
     cluster: &Arc<Cluster>,
     topic: &str,
@@ -234,7 +245,7 @@ pub(super) async fn bounds(
     let mut backoff = Backoff::new(cluster.request_timeout / 100, Duration::from_secs(1));
     loop {
         let described = Admin::new(cluster.clone()).describe_topic(topic).await?;
-        let Some(led_by_none) = described.partitions.iter().find(|state| state.leader == 0) else {
+        let Some(leaderless) = described.partitions.iter().find(|state| state.leader == 0) else {
             let span = |state: &v1::PartitionState| Span {
                 partition: state.partition,
                 from: state.log_start,
@@ -243,7 +254,7 @@ pub(super) async fn bounds(
             return Ok((described.partitions.iter().map(span).collect(), described));
         };
         if cluster.env.now() >= deadline {
-            let what = format!("find the end of partition {} of {topic:?}", led_by_none.partition);
+            let what = format!("find the end of partition {} of {topic:?}", leaderless.partition);
             let last = "it has no leader; `busbar cluster status` shows leaders".to_owned();
             return Err(ClientError::Timeout { what, waited: cluster.request_timeout, last });
         }
@@ -266,7 +277,7 @@ impl Scan {
         Self { cluster: cluster.clone(), topic: topic.to_owned(), spans, consumer: None }
     }
 
-    /// The next record; `None` after the last one. Cancel safe.
+    /// Returns the next record, or `None` after the last one. Cancel safe.
     pub(super) async fn next(&mut self) -> Result<Option<ConsumedRecord>, DeadLetterError> {
         while let Some(span) = self.spans.front_mut() {
             let consumer = match &mut self.consumer {
@@ -280,7 +291,7 @@ impl Scan {
             let waited = self.cluster.request_timeout;
             let record = match tokio::time::timeout(waited, consumer.next()).await {
                 Ok(next) => next?.ok_or(ClientError::Closed)?,
-                // Retention may have taken the rest.
+                // Retention may have removed the rest.
                 Err(_) if consumer.positions().get(&span.partition).is_some_and(|&next| next >= span.to) => {
                     self.end_span();
                     continue;
@@ -291,12 +302,12 @@ impl Scan {
                     return Err(ClientError::Timeout { what, waited, last }.into());
                 }
             };
-            let is_meant = record.offset() < span.to;
+            let is_selected = record.offset() < span.to;
             span.from = record.offset() + 1;
             if span.from >= span.to {
                 self.end_span();
             }
-            if is_meant {
+            if is_selected {
                 return Ok(Some(record));
             }
         }
@@ -314,10 +325,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_selection_narrows_what_is_read() {
+    fn a_filter_narrows_the_span_to_read() {
         let span = |from, to| Some(Span { partition: 3, from, to });
         let whole = Span { partition: 3, from: 10, to: 20 };
-        for (selection, want) in [
+        for (filter, want) in [
             (DeadLetterFilter::all(), span(10, 20)),
             (DeadLetterFilter::all().in_partition(3), span(10, 20)),
             (DeadLetterFilter::all().in_partition(2), None),
@@ -329,7 +340,7 @@ mod tests {
             (DeadLetterFilter::all().at_offset(20), None),
             (DeadLetterFilter::all().at_offset(u64::MAX), None),
         ] {
-            assert_eq!(selection.narrowed(whole), want, "{selection:?}");
+            assert_eq!(filter.narrowed(whole), want, "{filter:?}");
         }
         assert_eq!(DeadLetterFilter::all().newest(4).left_unread(&whole), 6);
         assert_eq!(DeadLetterFilter::all().newest(4).in_partition(2).left_unread(&whole), 0);

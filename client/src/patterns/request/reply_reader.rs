@@ -1,7 +1,7 @@
-//! The task of a requester that reads its replies and hands each to the one who waits for it.
+//! The requester's task that reads replies and passes each to its waiting caller.
 //!
-//! Invariant: while replies can be read again one day, it goes on; once they can't (their topic is gone), everybody
-//! who waits is told, and whoever asks later.
+//! Invariant: the task retries as long as the reply topic may become readable again. Once the topic is deleted, all
+//! waiting and later calls fail.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -11,7 +11,7 @@ use super::{headers, pending::Owner, requester::Core};
 use crate::{
     consumer::{ConsumedRecord, Consumer},
     error::ConsumeError,
-    patterns::RETRY_BACKOFF,
+    resilience::RETRY_BACKOFF,
 };
 
 pub(super) async fn run(core: Arc<Core>, mut consumer: Consumer) {
@@ -20,27 +20,27 @@ pub(super) async fn run(core: Arc<Core>, mut consumer: Consumer) {
         match consumer.next().await {
             Ok(Some(reply)) => {
                 backoff.reset();
-                hand_out(&core, reply);
+                deliver_reply(&core, reply);
             }
             Ok(None) => return,
             Err(error) if is_final(&error) => {
-                tracing::warn!(%error, "replies can't be read any more");
+                tracing::warn!(%error, "the reply topic can no longer be read");
                 core.lost.get_or_init(|| error);
                 return core.end();
             }
             Err(error) => {
                 core.counters.read_errors.fetch_add(1, Ordering::Relaxed);
-                tracing::warn!(%error, "replies can't be read now");
+                tracing::warn!(%error, "cannot read replies; retrying");
                 tokio::time::sleep(backoff.next_jittered(core.cluster.env.random(), None)).await;
             }
         }
     }
 }
 
-fn hand_out(core: &Core, reply: ConsumedRecord) {
-    let owner = core.pending.lock().answer(headers::correlation(&reply));
+fn deliver_reply(core: &Core, reply: ConsumedRecord) {
+    let owner = core.pending.lock().resolve(headers::correlation(&reply));
     let counter = match owner {
-        // Its call may have ended this very moment.
+        // The call may have ended just now.
         Owner::Waiting(waiter) => match waiter.send(reply) {
             Ok(()) => return,
             Err(_) => &core.counters.late,
@@ -51,7 +51,7 @@ fn hand_out(core: &Core, reply: ConsumedRecord) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// The topic of the replies is gone, and another of its name is another.
+/// Whether the reply topic was deleted. A new topic with the same name does not replace it.
 fn is_final(error: &ConsumeError) -> bool {
     matches!(error, ConsumeError::Refused { refusal, .. } if refusal.reason == Reason::UnknownTopic)
 }

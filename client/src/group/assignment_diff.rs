@@ -1,11 +1,11 @@
-//! What an assignment means for what a member holds. Pure.
+//! Compares a new assignment with the partitions that a member owns. Pure.
 //!
-//! | held | assigned | what is done |
+//! | owned | assigned | action |
 //! |---|---|---|
-//! | no | yes | begun with |
-//! | yes | the same claim | kept; kept again where it was being given up |
-//! | yes | another claim | the old one is void already: dropped, and begun with anew |
-//! | yes | no | given up in order: finished, committed, released |
+//! | no | yes | open |
+//! | yes | same claim | keep, and cancel a revocation in progress |
+//! | yes | another claim | the old claim is already invalid: drop it and open the partition again |
+//! | yes | no | revoke: wait for settlements, commit, release |
 
 use std::collections::BTreeMap;
 
@@ -14,12 +14,12 @@ use bytes::Bytes;
 
 use crate::consumer::opening::AssignmentEpoch;
 
-/// A partition in a member's hands, as the coordinator names it.
+/// A member's ownership of a partition, as the coordinator identifies it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Claim {
     pub(super) topic: TopicId,
     pub(super) partition: PartitionId,
-    /// New whenever the partition changes hands.
+    /// Changes whenever the partition changes owner.
     pub(super) number: u64,
 }
 
@@ -34,12 +34,12 @@ impl Claim {
         v1::Claim { topic_id, partition: self.partition.get(), claim: self.number }
     }
 
-    fn place(&self) -> (TopicId, PartitionId) {
+    fn topic_partition(&self) -> (TopicId, PartitionId) {
         (self.topic, self.partition)
     }
 }
 
-/// A partition that the member should hold.
+/// A partition that is assigned to the member.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Assigned {
     pub(super) claim: Claim,
@@ -48,7 +48,7 @@ pub(super) struct Assigned {
 }
 
 impl Assigned {
-    /// What makes no sense is left out: a broker of another version sent it.
+    /// Skips malformed entries, which only a broker of another version would send.
     pub(super) fn from_wire(assignment: v1::member_response::Assignment) -> Vec<Self> {
         let one = |assigned: v1::member_response::Assigned| {
             let v1::member_response::Assigned { claim, topic, committed } = assigned;
@@ -58,27 +58,28 @@ impl Assigned {
     }
 }
 
-/// What is to be done.
+/// The actions that a new assignment requires.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Changes {
     pub(super) begin: Vec<Assigned>,
     pub(super) keep: Vec<AssignmentEpoch>,
-    pub(super) give_up: Vec<AssignmentEpoch>,
+    pub(super) revoke: Vec<AssignmentEpoch>,
     pub(super) drop: Vec<AssignmentEpoch>,
 }
 
-/// Compares what is held with what is assigned.
-pub(super) fn compare(held: &[(AssignmentEpoch, Claim)], assigned: Vec<Assigned>) -> Changes {
+/// Compares the owned partitions with the assigned ones.
+pub(super) fn compare(owned: &[(AssignmentEpoch, Claim)], assigned: Vec<Assigned>) -> Changes {
     let mut changes = Changes::default();
-    let mut wanted: BTreeMap<_, _> = assigned.into_iter().map(|assigned| (assigned.claim.place(), assigned)).collect();
-    for &(assignment_epoch, claim) in held {
-        match wanted.get(&claim.place()).map(|assigned| assigned.claim.number) {
+    let mut wanted: BTreeMap<_, _> =
+        assigned.into_iter().map(|assigned| (assigned.claim.topic_partition(), assigned)).collect();
+    for &(assignment_epoch, claim) in owned {
+        match wanted.get(&claim.topic_partition()).map(|assigned| assigned.claim.number) {
             Some(number) if number == claim.number => {
-                wanted.remove(&claim.place());
+                wanted.remove(&claim.topic_partition());
                 changes.keep.push(assignment_epoch);
             }
             Some(_) => changes.drop.push(assignment_epoch),
-            None => changes.give_up.push(assignment_epoch),
+            None => changes.revoke.push(assignment_epoch),
         }
     }
     changes.begin = wanted.into_values().collect();
@@ -98,24 +99,24 @@ mod tests {
     }
 
     #[test]
-    fn each_case_of_the_table() {
-        let tenures: Vec<_> = (1..=4).map(AssignmentEpoch::new).collect();
-        let held = [claim(1, 0, 5), claim(1, 1, 6), claim(1, 2, 7), claim(2, 0, 8)];
-        let held: Vec<_> = tenures.iter().copied().zip(held).collect();
+    fn each_case_gets_its_action() {
+        let epochs: Vec<_> = (1..=4).map(AssignmentEpoch::new).collect();
+        let owned = [claim(1, 0, 5), claim(1, 1, 6), claim(1, 2, 7), claim(2, 0, 8)];
+        let owned: Vec<_> = epochs.iter().copied().zip(owned).collect();
         let wanted = vec![claim(1, 0, 5), claim(1, 1, 9), claim(2, 0, 8), claim(2, 1, 10)];
-        let changes = compare(&held, wanted.into_iter().map(assigned).collect());
+        let changes = compare(&owned, wanted.into_iter().map(assigned).collect());
         let want = Changes {
             begin: vec![assigned(claim(1, 1, 9)), assigned(claim(2, 1, 10))],
-            keep: vec![tenures[0], tenures[3]],
-            give_up: vec![tenures[2]],
-            drop: vec![tenures[1]],
+            keep: vec![epochs[0], epochs[3]],
+            revoke: vec![epochs[2]],
+            drop: vec![epochs[1]],
         };
         assert_eq!(changes, want);
         assert_eq!(compare(&[], vec![]), Changes::default());
     }
 
     #[test]
-    fn claims_survive_the_wire() {
+    fn claims_round_trip_through_the_wire_format() {
         let wire = claim(3, 4, 5).to_wire();
         assert_eq!(Claim::from_wire(&wire), Some(claim(3, 4, 5)));
         assert_eq!(Claim::from_wire(&v1::Claim { topic_id: vec![1; 3].into(), ..wire }), None);

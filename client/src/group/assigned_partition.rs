@@ -1,0 +1,381 @@
+//! One partition assigned to this member: its reader, its window and its lifecycle stage.
+//!
+//! ```text
+//!  [ opening ] --open--> [ active ] --revoke--> [ revoking ] --seal--> [ sealed ] --close--> [ closed ]
+//!                            ^----- keep -------------'--------------------'
+//! ```
+//! Invariants: records are delivered only while the partition is active. They can be settled until it is sealed, so the
+//! last commit covers every settlement. Refused commits are retried with backoff.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+use busbar_proto::{Offset, backoff::Backoff};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{
+    assignment_diff::Claim,
+    dedup::Dedup,
+    error::SettleError,
+    partition_reader::{BufferedRecord, PartitionReader},
+    window::{Clock, DeliveryId, Snapshot, Stale, Window},
+};
+use crate::{
+    consumer::{ConsumedRecord, Core, FetchedBatch, opening::AssignmentEpoch},
+    error::ConsumeError,
+};
+
+/// The backoff between commits that are refused with a non-retryable error.
+const REFUSED_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::from_secs(30));
+/// The minimum delay after a refused commit.
+const REFUSED_DELAY_MIN: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stage {
+    Active,
+    Revoking { since: Instant, deadline: Instant, sealed: bool },
+    Closed,
+}
+
+impl Stage {
+    /// When the committer must check the partition without being woken: the partition is being revoked, or it has a
+    /// refused commit to retry. `unsettled` says whether the application still holds records.
+    fn check_at(self, now: Instant, unsettled: bool, dirty: bool, retry_at: Option<Instant>) -> Option<Instant> {
+        match self {
+            Self::Revoking { deadline, sealed, .. } => {
+                Some(if sealed || !unsettled { now } else { deadline }).max(retry_at)
+            }
+            Self::Active => retry_at.filter(|_| dirty),
+            Self::Closed => None,
+        }
+    }
+}
+
+#[derive(Debug)]
+struct Inner {
+    stage: Stage,
+    reader: Option<PartitionReader>,
+    /// Counts consecutive refused commits. `retry_at` is the earliest time for the next attempt.
+    refused: Backoff,
+    retry_at: Option<Instant>,
+}
+
+/// A partition, from its assignment until it is released or lost.
+#[derive(Debug)]
+pub(crate) struct AssignedPartition {
+    pub(super) assignment_epoch: AssignmentEpoch,
+    pub(super) claim: Claim,
+    pub(super) topic: Arc<str>,
+    inner: Mutex<Inner>,
+}
+
+/// The result of asking a partition for a record.
+#[derive(Debug)]
+pub(super) enum Next {
+    Record(DeliveryId, Arc<ConsumedRecord>),
+    Error(ConsumeError),
+    /// No record is available until the next wakeup, or until this time.
+    Nothing(Option<Instant>),
+}
+
+/// Changes in a partition that the member's tasks and counters must learn of.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct PartitionEvents {
+    /// There is something to commit.
+    pub(super) dirty: bool,
+    /// A delivery is waiting for that commit.
+    pub(super) urgent: bool,
+    /// Records are waiting to be dead-lettered.
+    pub(super) pending_dlq: bool,
+    /// Leases that expired.
+    pub(super) leases: u64,
+    /// Records that the filter does not match.
+    pub(super) filtered: u64,
+    /// Time headers that could not be parsed.
+    pub(super) malformed: u64,
+    /// Records dropped as duplicates.
+    pub(super) duplicates: u64,
+    /// Records dropped because they expired.
+    pub(super) expired: u64,
+}
+
+/// A commit that is due for a partition.
+#[derive(Debug)]
+pub(super) struct DueCommit {
+    /// `None` if the partition was never opened.
+    pub(super) snapshot: Option<Snapshot>,
+    /// The partition is released after this commit.
+    pub(super) last: bool,
+}
+
+/// Allows one isolated delivery at a time across all partitions of a member. With two, a crash caused by one record
+/// would also count against the other.
+#[derive(Debug, Default)]
+pub(super) struct IsolationSlot(AtomicU64);
+
+impl IsolationSlot {
+    const NONE: u64 = 0;
+
+    pub(super) fn acquire(&self, assignment_epoch: AssignmentEpoch) -> bool {
+        let acquired = self.0.compare_exchange(Self::NONE, assignment_epoch.get(), Ordering::AcqRel, Ordering::Acquire);
+        acquired.is_ok() || acquired == Err(assignment_epoch.get())
+    }
+
+    pub(super) fn release(&self, assignment_epoch: AssignmentEpoch) {
+        let _ = self.0.compare_exchange(assignment_epoch.get(), Self::NONE, Ordering::AcqRel, Ordering::Acquire);
+    }
+}
+
+impl AssignedPartition {
+    pub(super) fn new(assignment_epoch: AssignmentEpoch, claim: Claim, topic: Arc<str>) -> Self {
+        assert_ne!(assignment_epoch.get(), IsolationSlot::NONE, "assignment epochs start at 1");
+        let inner = Inner { stage: Stage::Active, reader: None, refused: REFUSED_BACKOFF, retry_at: None };
+        Self { assignment_epoch, claim, topic, inner: Mutex::new(inner) }
+    }
+
+    /// Installs the window and calls `begin` to start fetching at its offset. Returns false if the partition is already
+    /// closed.
+    pub(super) fn open(
+        &self,
+        core: Arc<Core>,
+        window: Window<BufferedRecord>,
+        dedup: Option<Dedup>,
+        begin: impl FnOnce(&Core, Offset),
+    ) -> bool {
+        let mut inner = self.inner.lock();
+        if inner.stage == Stage::Closed {
+            return false;
+        }
+        // Under the lock, so that a concurrent close finds the subscription that it must remove.
+        begin(&core, window.next_offset());
+        inner.reader = Some(PartitionReader::new(core, window, dedup));
+        true
+    }
+
+    /// Queues a fetched batch.
+    pub(super) fn put(&self, fetched: FetchedBatch) {
+        if let Some(reader) = &mut self.inner.lock().reader {
+            reader.put(fetched);
+        }
+    }
+
+    /// Resumes fetching after an error that is reported to the application. Returns false if the partition is not open
+    /// or its topic was deleted; the coordinator revokes the partitions of a deleted topic.
+    pub(super) fn resume(&self) -> bool {
+        let inner = self.inner.lock();
+        let Some(reader) = inner.reader.as_ref().filter(|reader| !reader.core.topic.view().gone) else { return false };
+        reader.core.resume(self.claim.partition);
+        true
+    }
+
+    /// Returns the next record for the application.
+    pub(super) fn next(&self, clock: &Clock, isolation: &IsolationSlot) -> (Next, PartitionEvents) {
+        let mut inner = self.inner.lock();
+        let active = inner.stage == Stage::Active;
+        let Some(reader) = &mut inner.reader else { return (Next::Nothing(None), PartitionEvents::default()) };
+        let expired = reader.tick(clock);
+        if !active {
+            return (Next::Nothing(reader.window.wake_at(clock)), reader.take_events(expired));
+        }
+        let next = reader.next(self, clock, isolation);
+        (next, reader.take_events(expired))
+    }
+
+    /// Settles a delivery by applying `apply` to the window.
+    pub(super) fn settle<T>(
+        &self,
+        delivery_id: DeliveryId,
+        clock: &Clock,
+        isolation: &IsolationSlot,
+        apply: impl FnOnce(&mut Window<BufferedRecord>) -> Result<T, Stale>,
+    ) -> (Result<T, SettleError>, PartitionEvents) {
+        let mut inner = self.inner.lock();
+        let sealed = matches!(inner.stage, Stage::Closed | Stage::Revoking { sealed: true, .. });
+        let Some(reader) = inner.reader.as_mut().filter(|_| !sealed) else {
+            return (Err(self.revoked(delivery_id)), PartitionEvents::default());
+        };
+        let expired = reader.tick(clock);
+        let result = apply(&mut reader.window).map_err(|Stale| self.expired(delivery_id));
+        reader.window.replace(delivery_id.offset, BufferedRecord::detach);
+        if !reader.window.has_isolated() {
+            isolation.release(self.assignment_epoch);
+        }
+        (result, reader.take_events(expired))
+    }
+
+    /// Renews a lease.
+    pub(super) fn extend(
+        &self,
+        delivery_id: DeliveryId,
+        by: Duration,
+        clock: &Clock,
+    ) -> (Result<(), SettleError>, PartitionEvents) {
+        let mut inner = self.inner.lock();
+        let Some(reader) = inner.reader.as_mut() else {
+            return (Err(self.revoked(delivery_id)), PartitionEvents::default());
+        };
+        let expired = reader.tick(clock);
+        let result = reader.window.extend(delivery_id.offset, delivery_id.delivery, by, clock.now);
+        (result.map_err(|Stale| self.expired(delivery_id)), reader.take_events(expired))
+    }
+
+    fn revoked(&self, delivery_id: DeliveryId) -> SettleError {
+        let (topic, partition) = (self.topic.to_string(), self.claim.partition.get());
+        SettleError::Revoked { topic, partition, offset: delivery_id.offset.get() }
+    }
+
+    fn expired(&self, delivery_id: DeliveryId) -> SettleError {
+        let (topic, partition) = (self.topic.to_string(), self.claim.partition.get());
+        SettleError::Expired { topic, partition, offset: delivery_id.offset.get(), delivery: delivery_id.delivery }
+    }
+
+    /// Runs `access` on the window, if the partition is open.
+    pub(super) fn with_window<T>(&self, access: impl FnOnce(&mut Window<BufferedRecord>) -> T) -> Option<T> {
+        self.inner.lock().reader.as_mut().map(|reader| access(&mut reader.window))
+    }
+
+    /// Marks a record as done after its dead letter was stored or dropped by policy.
+    pub(super) fn dead_lettered(&self, offset: Offset, clock: &Clock) -> PartitionEvents {
+        let mut inner = self.inner.lock();
+        let Some(reader) = &mut inner.reader else { return PartitionEvents::default() };
+        reader.window.dead_lettered(offset, clock);
+        reader.take_events(0)
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.inner.lock().stage == Stage::Closed
+    }
+
+    /// Stops deliveries. The application may settle the records that it holds until `deadline`.
+    pub(super) fn revoke(&self, now: Instant, deadline: Instant) -> bool {
+        let mut inner = self.inner.lock();
+        let was_active = inner.stage == Stage::Active;
+        if was_active {
+            inner.stage = Stage::Revoking { since: now, deadline, sealed: false };
+            // Other members are waiting, so the last commit skips the backoff of earlier refused commits.
+            inner.retry_at = None;
+        }
+        was_active
+    }
+
+    /// Cancels a revocation because the partition is assigned to this member again.
+    pub(super) fn keep(&self) {
+        let mut inner = self.inner.lock();
+        if matches!(inner.stage, Stage::Revoking { .. }) {
+            inner.stage = Stage::Active;
+        }
+    }
+
+    /// Returns the commit that is due now, if any.
+    pub(super) fn due(&self, now: Instant) -> Option<DueCommit> {
+        let mut inner = self.inner.lock();
+        let Inner { stage, reader, retry_at, .. } = &mut *inner;
+        if retry_at.is_some_and(|at| at > now) {
+            return None;
+        }
+        match stage {
+            Stage::Closed => return None,
+            Stage::Active => {}
+            Stage::Revoking { deadline, sealed, .. } => {
+                let Some(reader) = reader else { return Some(DueCommit { snapshot: None, last: true }) };
+                if *sealed || *deadline <= now || reader.window.unsettled() == 0 {
+                    *sealed = true;
+                    return Some(DueCommit { snapshot: Some(reader.window.last_snapshot(now)), last: true });
+                }
+            }
+        }
+        let window = &mut reader.as_mut()?.window;
+        window.is_dirty().then(|| DueCommit { snapshot: Some(window.snapshot(now)), last: false })
+    }
+
+    /// When the committer must check this partition without being woken.
+    pub(super) fn check_at(&self, now: Instant) -> Option<Instant> {
+        let inner = self.inner.lock();
+        let window = inner.reader.as_ref().map(|reader| &reader.window);
+        let unsettled = inner.stage != Stage::Active && window.is_some_and(|window| window.unsettled() > 0);
+        let dirty = window.is_some_and(Window::is_dirty);
+        inner.stage.check_at(now, unsettled, dirty, inner.retry_at)
+    }
+
+    /// Whether the partition is being revoked.
+    pub(super) fn is_revoking(&self) -> bool {
+        matches!(self.inner.lock().stage, Stage::Revoking { .. })
+    }
+
+    /// Delays the next commit after one was refused although the member owns the partition. Returns the number of
+    /// consecutive refusals.
+    pub(super) fn commit_refused(&self, now: Instant, random: u64, retry_after: Option<Duration>) -> u32 {
+        let mut inner = self.inner.lock();
+        let delay = inner.refused.next_jittered(random, Some(retry_after.unwrap_or_default().max(REFUSED_DELAY_MIN)));
+        inner.retry_at = Some(now + delay);
+        inner.refused.failures()
+    }
+
+    /// Records that a snapshot is committed. Also returns whether earlier commits had been refused.
+    pub(super) fn committed(&self, snapshot: &Snapshot) -> (PartitionEvents, bool) {
+        let mut inner = self.inner.lock();
+        let was_refused = inner.refused.failures() > 0;
+        inner.refused.reset();
+        inner.retry_at = None;
+        let Some(reader) = &mut inner.reader else { return (PartitionEvents::default(), was_refused) };
+        reader.window.committed(snapshot);
+        (reader.take_events(0), was_refused)
+    }
+
+    /// Closes the partition after its last commit, if it is still being revoked. Returns when the revocation started.
+    pub(super) fn close_sealed(&self, isolation: &IsolationSlot) -> Option<Instant> {
+        let mut inner = self.inner.lock();
+        let Stage::Revoking { since, sealed, .. } = inner.stage else { return None };
+        (sealed || inner.reader.is_none()).then(|| {
+            self.clear(&mut inner, isolation);
+            since
+        })
+    }
+
+    /// Closes the partition and drops its state. Returns false if it was already closed.
+    pub(super) fn close(&self, isolation: &IsolationSlot) -> bool {
+        let mut inner = self.inner.lock();
+        let was_closed = inner.stage == Stage::Closed;
+        self.clear(&mut inner, isolation);
+        !was_closed
+    }
+
+    fn clear(&self, inner: &mut Inner, isolation: &IsolationSlot) {
+        inner.stage = Stage::Closed;
+        isolation.release(self.assignment_epoch);
+        if let Some(reader) = inner.reader.take() {
+            reader.core.remove(self.claim.partition, self.assignment_epoch);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refused_commits_are_retried_only_while_there_is_something_to_commit() {
+        let now = Instant::now();
+        let (soon, later) = (now + Duration::from_secs(1), now + Duration::from_secs(2));
+        let ending = |sealed| Stage::Revoking { since: now, deadline: soon, sealed };
+        for (stage, unsettled, dirty, retry_at, want) in [
+            (Stage::Active, true, true, None, None),
+            (Stage::Active, true, true, Some(now), Some(now)),
+            // Otherwise the committer would find nothing to do and spin.
+            (Stage::Active, true, false, Some(now), None),
+            (ending(false), true, false, None, Some(soon)),
+            (ending(false), false, false, None, Some(now)),
+            (ending(true), true, false, None, Some(now)),
+            (ending(true), true, true, Some(later), Some(later)),
+            (Stage::Closed, false, true, Some(now), None),
+        ] {
+            assert_eq!(stage.check_at(now, unsettled, dirty, retry_at), want, "{stage:?}, {unsettled}, {dirty}");
+        }
+    }
+}

@@ -1,0 +1,277 @@
+//! The committer task. It commits changes after the commit interval, or at once if a delivery or a caller waits for
+//! them, and releases revoked partitions.
+//!
+//! Invariants: one commit is in flight at a time, and each has a higher number than the previous one. A partition is
+//! released only after its last commit succeeded.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use busbar_proto::{
+    Reason, Refusal,
+    backoff::Backoff,
+    limits,
+    v1::{self, commit_request::Entry},
+};
+use tokio::time::Instant;
+
+use super::{
+    assigned_partition::{AssignedPartition, DueCommit},
+    error::GroupError,
+    member::Member,
+    window::Snapshot,
+};
+use crate::{
+    cluster::{address::Address, pool},
+    error::TransportError,
+};
+
+/// The timeout for a commit, after which it is retried on the current coordinator.
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// The target size of the state in one request. A single larger state is still sent.
+const REQUEST_BYTES_TARGET: usize = 1 << 20;
+const ENTRY_OVERHEAD_BYTES: usize = 100;
+
+const _: () = assert!(REQUEST_BYTES_TARGET + limits::COMMIT_STATE_BYTES_MAX < limits::COMMIT_BYTES_MAX);
+
+/// One partition's part of a commit.
+struct PlannedCommit {
+    owned: Arc<AssignedPartition>,
+    snapshot: Snapshot,
+    last: bool,
+}
+
+/// A commit failed and must be retried.
+struct CommitFailure {
+    cause: String,
+    retry_after: Option<Duration>,
+}
+
+/// Commits a member's progress and releases its revoked partitions.
+pub(super) struct Committer {
+    member: Arc<Member>,
+    /// The number of the last commit request. The coordinator uses it to recognize a commit that arrives late.
+    last_number: u64,
+}
+
+impl Committer {
+    pub(super) fn new(member: Arc<Member>) -> Self {
+        Self { member, last_number: 0 }
+    }
+
+    /// Runs until the member stops.
+    pub(super) async fn run(mut self) {
+        let mut committed_at = self.member.cluster.env.now();
+        let mut backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
+        loop {
+            self.wait_for_work(committed_at).await;
+            self.member.urgent.store(false, Ordering::Release);
+            self.member.dirty.store(false, Ordering::Release);
+            committed_at = self.member.cluster.env.now();
+            match self.commit_all(committed_at).await {
+                Ok(()) => backoff.reset(),
+                Err(CommitFailure { cause, retry_after }) => {
+                    tracing::debug!(group = self.member.options.group, cause, "a commit failed; retrying");
+                    self.member.dirty.store(true, Ordering::Release);
+                    self.member.urgent.store(true, Ordering::Release);
+                    tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), retry_after)).await;
+                }
+            }
+        }
+    }
+
+    /// Waits until a commit is due or a partition must be released.
+    async fn wait_for_work(&self, committed_at: Instant) {
+        loop {
+            if self.member.urgent.load(Ordering::Acquire) {
+                return;
+            }
+            let now = self.member.cluster.env.now();
+            let commit_at =
+                self.member.dirty.load(Ordering::Acquire).then(|| committed_at + self.member.options.commit_interval);
+            let partitions = self.member.partitions();
+            let wake_at = partitions.iter().filter_map(|owned| owned.check_at(now)).chain(commit_at).min();
+            match wake_at {
+                Some(at) if at <= now => return,
+                Some(at) => {
+                    tokio::select! { () = self.member.wake_committer.notified() => {}, () = tokio::time::sleep_until(at) => {} }
+                }
+                None => self.member.wake_committer.notified().await,
+            }
+        }
+    }
+
+    /// Sends all commits that are due, and releases the partitions whose revocation is complete.
+    async fn commit_all(&mut self, now: Instant) -> Result<(), CommitFailure> {
+        let (mut planned, mut bytes) = (Vec::new(), 0);
+        for owned in self.member.partitions() {
+            match owned.due(now) {
+                None => {}
+                Some(DueCommit { snapshot: None, .. }) => self.member.release(&owned),
+                Some(DueCommit { snapshot: Some(snapshot), last }) => {
+                    bytes += snapshot.state.len() + ENTRY_OVERHEAD_BYTES;
+                    planned.push(PlannedCommit { owned, snapshot, last });
+                }
+            }
+            if bytes >= REQUEST_BYTES_TARGET {
+                self.commit(std::mem::take(&mut planned)).await?;
+                bytes = 0;
+            }
+        }
+        match planned.is_empty() {
+            true => Ok(()),
+            false => self.commit(planned).await,
+        }
+    }
+
+    async fn commit(&mut self, planned: Vec<PlannedCommit>) -> Result<(), CommitFailure> {
+        let entry = |planned: &PlannedCommit| Entry {
+            claim: Some(planned.owned.claim.to_wire()),
+            committed: Some(v1::Committed {
+                offset: planned.snapshot.offset.get(),
+                state: planned.snapshot.state.clone(),
+                record_time_ms: planned.snapshot.record_time_ms,
+            }),
+        };
+        let (address, member_id) = self.coordinator().await;
+        let entries = planned.iter().map(entry).collect();
+        self.last_number += 1;
+        let number = self.last_number;
+        let request = v1::CommitRequest { group: self.member.options.group.clone(), member_id, entries, number };
+        let results = match self.send_commit(&address, request).await {
+            Ok(response) => response.results,
+            Err(Ok(refusal)) if refusal.reason == Reason::LimitReached => {
+                planned.iter().for_each(|planned| self.back_off(&planned.owned, &refusal));
+                return Ok(());
+            }
+            Err(Ok(refusal)) => {
+                self.commit_refused(member_id, &refusal);
+                return Err(CommitFailure { cause: refusal.to_string(), retry_after: refusal.retry_after });
+            }
+            Err(Err(cause)) => return Err(CommitFailure { cause, retry_after: None }),
+        };
+        self.member.counters.commits.add(1);
+        if results.len() != planned.len() {
+            let cause = format!("the coordinator returned {} results for {} commits", results.len(), planned.len());
+            return Err(CommitFailure { cause, retry_after: None });
+        }
+        let mut outcome = Ok(());
+        for (planned, result) in planned.into_iter().zip(results) {
+            match result.error.map(Refusal::from_wire) {
+                None => self.commit_succeeded(&planned),
+                Some(refusal) => outcome = self.entry_refused(&planned, member_id, refusal).and(outcome),
+            }
+        }
+        self.member.inbox.wake();
+        outcome
+    }
+
+    /// Waits until the member has joined, and returns the coordinator's address and the member id.
+    async fn coordinator(&self) -> (Address, u64) {
+        loop {
+            let changed = self.member.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            {
+                let membership = self.member.membership.lock();
+                if let Some(address) = membership.coordinator.clone() {
+                    return (address, membership.member_id);
+                }
+            }
+            changed.await;
+        }
+    }
+
+    /// Returns the response. The error is the coordinator's refusal, or the text of a transport failure.
+    async fn send_commit(
+        &self,
+        address: &Address,
+        request: v1::CommitRequest,
+    ) -> Result<v1::CommitResponse, Result<Refusal, String>> {
+        let channel = self.member.cluster.pool.news_channel(address).map_err(|error| Err(error.to_string()))?;
+        let mut groups = pool::groups(channel);
+        match tokio::time::timeout(COMMIT_TIMEOUT, groups.commit(request)).await {
+            Ok(Ok(response)) => Ok(response.into_inner()),
+            Ok(Err(status)) => {
+                Err(Refusal::from_status(&status).ok_or_else(|| TransportError::of(&status).to_string()))
+            }
+            Err(_) => Err(Err(format!("{address} did not respond within {COMMIT_TIMEOUT:?}"))),
+        }
+    }
+
+    fn commit_succeeded(&self, planned: &PlannedCommit) {
+        let (events, was_refused) = planned.owned.committed(&planned.snapshot);
+        if was_refused {
+            let (topic, partition) = (&planned.owned.topic, planned.owned.claim.partition);
+            tracing::info!(%topic, %partition, "the coordinator accepts commits again");
+        }
+        self.member.handle_events(events);
+        if planned.last {
+            self.member.release(&planned.owned);
+        }
+        self.member.changed.notify_waiters();
+    }
+
+    /// Handles the refusal of a whole commit. For other reasons than these, the session finds out by itself.
+    fn commit_refused(&self, member_id: u64, refusal: &Refusal) {
+        match refusal.reason {
+            Reason::UnknownMember => self.request_rejoin(member_id),
+            Reason::FencedMember => self.fenced(),
+            _ => {}
+        }
+    }
+
+    /// Makes the session rejoin, because the coordinator no longer knows the member.
+    fn request_rejoin(&self, member_id: u64) {
+        self.member.unknown_member_id.store(member_id, Ordering::Release);
+        self.member.wake_session.notify_one();
+    }
+
+    fn fenced(&self) {
+        let group = self.member.options.group.clone();
+        self.member.fail(GroupError::Fenced { group, member_name: self.member.options.member_name.clone() });
+    }
+
+    /// Handles the refusal of one partition's commit.
+    fn entry_refused(&self, planned: &PlannedCommit, member_id: u64, refusal: Refusal) -> Result<(), CommitFailure> {
+        let PlannedCommit { owned, .. } = planned;
+        match refusal.reason {
+            // The session will receive the new assignment.
+            Reason::StaleClaim | Reason::UnknownTopic | Reason::UnknownPartition => {
+                self.member.lose(owned.assignment_epoch);
+                Ok(())
+            }
+            Reason::UnknownMember => {
+                self.request_rejoin(member_id);
+                Ok(())
+            }
+            Reason::FencedMember => {
+                self.fenced();
+                Ok(())
+            }
+            reason if reason.is_retryable() => {
+                Err(CommitFailure { cause: refusal.to_string(), retry_after: refusal.retry_after })
+            }
+            _ => {
+                // The member still owns the partition, and the cause (a limit or a bug) needs intervention.
+                self.back_off(owned, &refusal);
+                Ok(())
+            }
+        }
+    }
+
+    /// Handles a refusal that persists until an operator intervenes: warns once and retries with backoff.
+    fn back_off(&self, owned: &AssignedPartition, refusal: &Refusal) {
+        self.member.counters.commits_refused.add(1);
+        let (now, random) = (self.member.cluster.env.now(), self.member.cluster.env.random());
+        let times = owned.commit_refused(now, random, refusal.retry_after);
+        let (topic, partition) = (&owned.topic, owned.claim.partition);
+        if times == 1 {
+            tracing::warn!(%topic, %partition, %refusal, "the coordinator refused a commit; retrying with backoff");
+        } else {
+            tracing::debug!(%topic, %partition, %refusal, times, "the coordinator refused a commit");
+        }
+    }
+}

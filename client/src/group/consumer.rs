@@ -1,0 +1,383 @@
+//! The application's handle to a group member: receiving records, committing and closing.
+
+use std::{
+    collections::VecDeque,
+    future::{Future, poll_fn},
+    pin::Pin,
+    sync::{Arc, atomic::Ordering},
+    task::Poll,
+};
+
+use futures::{StreamExt, stream::FuturesUnordered};
+use tokio::time::{Instant, Sleep};
+
+use super::{
+    assigned_partition::{AssignedPartition, Next},
+    error::GroupError,
+    member::Member,
+    partition_reader::BufferedRecord,
+    received::Received,
+    session,
+    stats::GroupStats,
+};
+use crate::{consumer::Item, context, error::ClientError};
+
+/// How many records one partition delivers before the next partition is polled.
+const RECORDS_PER_ROUND: u32 = 64;
+
+/// Reads topics as a member of a consumer group. Each partition is read by one member at a time, and each record is
+/// settled individually ([`Received`]). Acknowledgements are committed in the background. Unacknowledged records are
+/// redelivered, to this member or another.
+///
+/// [`GroupConsumer::close`] shuts the consumer down gracefully. If it is dropped instead, the group notices only after
+/// the session timeout, and records acknowledged within the last commit interval are redelivered.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut consumer = client.group("billing").topics(["orders"]).build().await?;
+/// while let Some(record) = consumer.next().await? {
+///     println!("{}/{}: {:?}", record.partition(), record.offset(), record.value());
+///     record.ack()?;
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Debug)]
+pub struct GroupConsumer {
+    member: Arc<Member>,
+    items: VecDeque<Item>,
+    /// A copy of the member's partitions as of `partitions_version`.
+    partitions: Vec<Arc<AssignedPartition>>,
+    partitions_version: u64,
+    /// The index of the partition being polled, and how many more records it may deliver.
+    current: usize,
+    quota: u32,
+    timer: Pin<Box<Sleep>>,
+}
+
+/// The result of one attempt to find a record.
+enum Polled {
+    Found(Result<Option<Received>, GroupError>),
+    /// No record is available until the next wakeup, or until this time.
+    Nothing(Option<Instant>),
+}
+
+impl Drop for GroupConsumer {
+    fn drop(&mut self) {
+        self.member.tasks.stop();
+        self.member.lose_all();
+    }
+}
+
+impl GroupConsumer {
+    pub(super) fn new(member: Arc<Member>) -> Self {
+        let timer = Box::pin(tokio::time::sleep_until(member.cluster.env.now()));
+        let (items, partitions) = (VecDeque::new(), Vec::new());
+        Self { member, items, partitions, partitions_version: 0, current: 0, quota: RECORDS_PER_ROUND, timer }
+    }
+
+    /// Waits for the next record. Returns `None` after [`Self::close`].
+    ///
+    /// Cancel safe: dropping the future loses no record.
+    ///
+    /// # Errors
+    /// [`GroupError::Consume`] if a partition cannot be read without intervention. The other partitions are still read,
+    /// and the next call retries. All other errors are permanent: the member has left its group.
+    pub async fn next(&mut self) -> Result<Option<Received>, GroupError> {
+        tokio::task::coop::consume_budget().await; // as Consumer::next does
+        poll_fn(|cx| {
+            loop {
+                if let Polled::Found(found) = self.poll_partitions() {
+                    return Poll::Ready(found);
+                }
+                // Check again after registering, or a wakeup between the two steps would be missed.
+                self.member.inbox.register(cx);
+                let wake_at = match self.poll_partitions() {
+                    Polled::Found(found) => return Poll::Ready(found),
+                    Polled::Nothing(wake_at) => wake_at,
+                };
+                let Some(wake_at) = wake_at else { return Poll::Pending };
+                self.timer.as_mut().reset(wake_at);
+                if self.timer.as_mut().poll(cx).is_pending() {
+                    return Poll::Pending;
+                }
+            }
+        })
+        .await
+    }
+
+    /// Returns the next record if one is available now.
+    ///
+    /// # Errors
+    /// As [`Self::next`].
+    pub fn try_next(&mut self) -> Result<Option<Received>, GroupError> {
+        match self.poll_partitions() {
+            Polled::Found(found) => found,
+            Polled::Nothing(_) => Ok(None),
+        }
+    }
+
+    /// Runs `handle` on up to `limit` records concurrently, until the consumer is closed or fails.
+    ///
+    /// Records with the same key in the same partition are handled in order: the next one is delivered once the
+    /// previous one is done. Records with other keys or no key continue meanwhile, so a key that keeps failing blocks
+    /// only itself. A delayed record joins its key's queue when it is due. `handle` settles its record; a record that
+    /// it drops is redelivered.
+    ///
+    /// All handlers run on the caller's task; spawn in `handle` to use more than one core. Dropping the future nacks
+    /// the unsettled records.
+    ///
+    /// ```no_run
+    /// # async fn charge(_: &busbar_client::ConsumedRecord) -> Result<(), std::io::Error> { Ok(()) }
+    /// # async fn example(mut consumer: busbar_client::GroupConsumer) -> Result<(), Box<dyn std::error::Error>> {
+    /// consumer
+    ///     .for_each_concurrent(32, |record| async move {
+    ///         let settled = match charge(&record).await {
+    ///             Ok(()) => record.ack(),
+    ///             Err(error) => record.nack_because(None, error.to_string()),
+    ///         };
+    ///         if let Err(late) = settled {
+    ///             eprintln!("{late}");
+    ///         }
+    ///     })
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
+    ///
+    /// # Errors
+    /// As [`Self::next`], after the running handlers have finished. Calling it again resumes.
+    pub async fn for_each_concurrent<F, Fut>(&mut self, limit: usize, handle: F) -> Result<(), GroupError>
+    where
+        F: Fn(Received) -> Fut,
+        Fut: Future<Output = ()>,
+    {
+        self.enable_key_order();
+        let limit = limit.max(1);
+        let mut running = FuturesUnordered::new();
+        let ended = loop {
+            let next = tokio::select! {
+                biased;
+                Some(()) = running.next() => continue,
+                next = self.next(), if running.len() < limit => next,
+            };
+            match next {
+                Ok(Some(record)) => running.push(handle(record)),
+                Ok(None) => break Ok(()),
+                Err(error) => break Err(error),
+            }
+        };
+        while running.next().await.is_some() {}
+        ended
+    }
+
+    /// Turns on per-key ordering for all current and future partitions.
+    fn enable_key_order(&self) {
+        self.member.by_key.store(true, Ordering::Release);
+        for owned in self.member.partitions() {
+            owned.with_window(|window| window.enable_key_order(BufferedRecord::key));
+        }
+    }
+
+    /// Waits until all earlier acknowledgements are committed, or their partitions have left the member. Cancel safe.
+    ///
+    /// # Errors
+    /// The member has left its group.
+    pub async fn commit(&self) -> Result<(), GroupError> {
+        let options = &self.member.options;
+        context::spans::committing(&options.topics, &options.group, self.commit_now()).await
+    }
+
+    async fn commit_now(&self) -> Result<(), GroupError> {
+        let wanted: Vec<_> = self
+            .member
+            .partitions()
+            .iter()
+            .filter_map(|owned| Some((owned.clone(), owned.with_window(|window| window.version())?)))
+            .collect();
+        self.member.urgent.store(true, Ordering::Release);
+        self.member.wake_committer.notify_one();
+        for (owned, version) in wanted {
+            self.wait_until(|| owned.with_window(|window| window.is_durable(version)) != Some(false)).await?;
+        }
+        Ok(())
+    }
+
+    /// Returns the consumer's counters.
+    pub fn stats(&self) -> GroupStats {
+        self.member.counters.read(self.member.inbox.missed())
+    }
+
+    /// How far this machine's clock is ahead of the brokers' clock, in milliseconds; 0 while they differ by less than
+    /// half a second. Delays and expiry follow the brokers' clock when the two differ.
+    pub fn clock_ahead_ms(&self) -> i64 {
+        self.member.cluster.clock_ahead_ms()
+    }
+
+    /// The group's name.
+    pub fn group(&self) -> &str {
+        &self.member.options.group
+    }
+
+    /// The currently assigned partitions, as topic and partition number.
+    pub fn assignment(&self) -> Vec<(String, u32)> {
+        let describe = |owned: &Arc<AssignedPartition>| (owned.topic.to_string(), owned.claim.partition.get());
+        let mut partitions: Vec<_> = self.member.partitions().iter().map(describe).collect();
+        partitions.sort();
+        partitions
+    }
+
+    /// The claim under which the member currently owns a partition; see [`Received::claim`].
+    pub fn claim_of(&self, topic: &str, partition: u32) -> Option<u64> {
+        let matches =
+            |owned: &&Arc<AssignedPartition>| &*owned.topic == topic && owned.claim.partition.get() == partition;
+        self.member.partitions().iter().find(matches).map(|owned| owned.claim.number)
+    }
+
+    /// Shuts the consumer down gracefully. It stops delivering, waits up to the revoke timeout for the application to
+    /// settle its records, commits, and leaves the group, so that other members take over at once. A member with a name
+    /// keeps its partitions until its session timeout, because it may come back. Settling a record afterwards returns
+    /// an error.
+    ///
+    /// # Errors
+    /// The last acknowledgements could not be committed in time, or the member had already left its group.
+    pub async fn close(&mut self) -> Result<(), GroupError> {
+        let member = self.member.clone();
+        let earlier_error = member.fatal_error();
+        member.closing.store(true, Ordering::Release);
+        member.revoke_all();
+        let timeout = member.options.revoke_timeout + member.cluster.request_timeout;
+        let finished = tokio::time::timeout(timeout, self.wait_until(|| member.owns_nothing())).await;
+        let finished = finished.unwrap_or_else(|_| {
+            let last = "the coordinator did not respond".to_owned();
+            Err(GroupError::Uncommitted { group: member.options.group.clone(), waited: timeout, last })
+        });
+        if finished.is_ok() {
+            member.wake_session.notify_one();
+            let has_left = self.wait_until(|| member.has_left.load(Ordering::Acquire));
+            let _ = tokio::time::timeout(session::LEAVE_TIMEOUT, has_left).await;
+        }
+        member.dlq.close().await;
+        member.tasks.stop();
+        member.tasks.ended().await;
+        member.lose_all();
+        match earlier_error {
+            Some(error) => Err(error),
+            None => finished,
+        }
+    }
+
+    /// Waits until all partitions of the first assignment are open and their start offsets are committed. Records
+    /// published after that are read by this member, or by its successor after a crash. Cancel safe.
+    ///
+    /// # Errors
+    /// The member has left its group, or a partition's leader did not report the start offset in time.
+    pub(crate) async fn wait_until_open(&self) -> Result<(), ClientError> {
+        let member = &self.member;
+        let timeout = member.cluster.request_timeout;
+        let all_open = || {
+            let is_open = |owned: &Arc<AssignedPartition>| owned.with_window(|_| ()).is_some();
+            member.partitions_version.load(Ordering::Acquire) > 0 && member.partitions().iter().all(is_open)
+        };
+        let committed = async {
+            self.wait_until(all_open).await?;
+            self.commit_now().await
+        };
+        match tokio::time::timeout(timeout, committed).await {
+            Ok(started) => Ok(started?),
+            Err(_) => {
+                let what = format!("start reading the partitions of group {:?}", member.options.group);
+                let last =
+                    "a leader or the coordinator did not respond; `busbar cluster status` shows leaders".to_owned();
+                Err(ClientError::Timeout { what, waited: timeout, last })
+            }
+        }
+    }
+
+    /// Waits until `done` returns true or the member fails.
+    pub(super) async fn wait_until(&self, done: impl Fn() -> bool) -> Result<(), GroupError> {
+        loop {
+            let changed = self.member.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            if let Some(error) = self.member.fatal_error() {
+                return Err(error);
+            }
+            if done() {
+                return Ok(());
+            }
+            changed.await;
+        }
+    }
+
+    /// Polls the partitions round-robin for a record.
+    fn poll_partitions(&mut self) -> Polled {
+        if let Some(error) = self.member.fatal_error() {
+            return Polled::Found(Err(error));
+        }
+        if self.member.tasks.is_stopped() {
+            return Polled::Found(Ok(None));
+        }
+        if let Err(error) = self.distribute_batches() {
+            return Polled::Found(Err(error));
+        }
+        let clock = self.member.clock();
+        if self.member.session_expired(clock.now) {
+            return Polled::Nothing(None);
+        }
+        let mut wake_at: Option<Instant> = None;
+        for _ in 0..=self.partitions.len() {
+            if self.current >= self.partitions.len() || self.quota == 0 {
+                self.current = (self.current + 1) % self.partitions.len().max(1);
+                self.quota = RECORDS_PER_ROUND;
+            }
+            let Some(owned) = self.partitions.get(self.current) else { break };
+            let (next, events) = owned.next(&clock, &self.member.isolation);
+            self.member.handle_events(events);
+            match next {
+                Next::Record(delivery_id, record) => {
+                    self.quota -= 1;
+                    let counters = &self.member.counters;
+                    counters.delivered.add(1);
+                    counters.redelivered.add(u64::from(delivery_id.delivery > 1));
+                    counters.tried.add(u64::from(delivery_id.isolated));
+                    let received = Received::new(record, self.member.clone(), owned.clone(), delivery_id);
+                    return Polled::Found(Ok(Some(received)));
+                }
+                Next::Error(error) => return Polled::Found(Err(error.into())),
+                Next::Nothing(at) => {
+                    wake_at = [wake_at, at].into_iter().flatten().min();
+                    self.quota = 0;
+                }
+            }
+        }
+        Polled::Nothing(wake_at)
+    }
+
+    /// Moves fetched batches from the inbox to their partitions.
+    fn distribute_batches(&mut self) -> Result<(), GroupError> {
+        let partitions_version = self.member.partitions_version.load(Ordering::Acquire);
+        if partitions_version != self.partitions_version {
+            self.partitions_version = partitions_version;
+            self.partitions = self.member.partitions();
+        }
+        if self.items.is_empty() {
+            self.member.inbox.take(&mut self.items);
+        }
+        while let Some(item) = self.items.pop_front() {
+            match item {
+                Item::Batch(fetched) => {
+                    if let Some(owned) = self.member.partition(fetched.assignment_epoch) {
+                        context::received(&owned.topic, Some(&self.member.options.group), &fetched);
+                        owned.put(fetched);
+                    }
+                }
+                Item::Fault(_, assignment_epoch, error) => {
+                    match self.member.partition(assignment_epoch).is_some_and(|owned| owned.resume()) {
+                        true => return Err(error.into()),
+                        false => tracing::debug!(%error, "ignoring an error of a partition that is being removed"),
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+}

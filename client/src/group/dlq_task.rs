@@ -1,0 +1,102 @@
+//! The task that takes failed records from all of a member's windows and publishes them as dead letters.
+//!
+//! A record is done at its origin only once its dead letter is acknowledged. If the consumer stops in between, the
+//! record gets a second dead letter.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff};
+use futures::{StreamExt, stream::FuturesUnordered};
+
+use super::{
+    assigned_partition::AssignedPartition, dead_letter::OMIT_ORDER, error::GroupError, member::Member,
+    partition_reader::BufferedRecord, window::DlqEntry,
+};
+use crate::error::SendError;
+
+/// The limit on dead letters in flight per member.
+const IN_FLIGHT_MAX: usize = 256;
+
+/// Publishes a member's dead letters.
+pub(super) struct DlqTask {
+    member: Arc<Member>,
+}
+
+impl DlqTask {
+    pub(super) fn new(member: Arc<Member>) -> Self {
+        Self { member }
+    }
+
+    /// Publishes dead letters until the member stops.
+    pub(super) async fn run(self) {
+        let mut in_flight = FuturesUnordered::new();
+        loop {
+            for owned in self.member.partitions() {
+                let capacity = IN_FLIGHT_MAX - in_flight.len();
+                let pending_dlq = owned.with_window(|window| window.take_pending_dlq(capacity)).unwrap_or_default();
+                in_flight.extend(pending_dlq.into_iter().map(|offset| self.dead_letter(owned.clone(), offset)));
+            }
+            tokio::select! {
+                Some(()) = in_flight.next() => {}
+                () = self.member.wake_dlq_task.notified() => {}
+            }
+        }
+    }
+
+    /// Publishes one dead letter. Retries until it is stored or the member loses the partition.
+    async fn dead_letter(&self, owned: Arc<AssignedPartition>, offset: Offset) {
+        let letter = |entry: DlqEntry<'_, BufferedRecord>| self.member.dlq.letter(&entry);
+        let Some(Some(mut letter)) = owned.with_window(|window| window.dlq_entry(offset).map(letter)) else { return };
+        let Some(producer) = self.member.dlq.producer(&owned.topic) else {
+            self.member.counters.dropped.add(1);
+            return self.dead_lettered(&owned, offset);
+        };
+        let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
+        let mut parts = OMIT_ORDER.into_iter();
+        while !owned.is_closed() {
+            let error = match producer.send(letter.clone()).await {
+                Ok(delivery) => match delivery.await {
+                    Ok(_) => {
+                        self.member.counters.dead_lettered.add(1);
+                        return self.dead_lettered(&owned, offset);
+                    }
+                    Err(error) => error.to_string(),
+                },
+                Err(error @ SendError::TooLarge { .. }) => match parts.next() {
+                    Some(part) => {
+                        let topic = &owned.topic;
+                        tracing::warn!(%topic, %offset, %error, ?part, "omitting a part of an oversized dead letter");
+                        part.omit(&mut letter);
+                        continue;
+                    }
+                    None => error.to_string(),
+                },
+                Err(SendError::KeyRequired { .. }) => {
+                    // A unique key keeps compaction from replacing another dead letter.
+                    let location = format!("{}/{}/{offset}", owned.topic, owned.claim.partition);
+                    letter.key = Some(location.into());
+                    letter.headers.push(("busbar-dlq-keyless".to_owned(), "true".into()));
+                    continue;
+                }
+                Err(error @ SendError::TopicGone { .. }) => return self.member.fail(self.topic_gone_error(&error)),
+                Err(error) => error.to_string(),
+            };
+            tracing::warn!(topic = %owned.topic, %offset, error, "dead letter not stored yet");
+            tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+        }
+    }
+
+    fn dead_lettered(&self, owned: &AssignedPartition, offset: Offset) {
+        self.member.handle_events(owned.dead_lettered(offset, &self.member.clock()));
+        self.member.inbox.wake();
+        self.member.wake_committer.notify_one();
+    }
+
+    fn topic_gone_error(&self, error: &SendError) -> GroupError {
+        let text = format!("the dead-letter topic was deleted: {error}");
+        GroupError::Refused {
+            group: self.member.options.group.clone(),
+            refusal: Refusal::new(Reason::UnknownTopic, text),
+        }
+    }
+}

@@ -1,0 +1,181 @@
+//! Opens newly assigned partitions: finds the topic's fetching core and the start offset. Retries until it succeeds or
+//! the member loses the partition.
+
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
+
+use busbar_proto::{Offset, PartitionId, Reason, Refusal, backoff::Backoff, v1};
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use tokio::sync::Semaphore;
+
+use super::{
+    assigned_partition::{AssignedPartition, PartitionEvents},
+    assignment_diff::{Assigned, Claim},
+    member::Member,
+    partition_reader::BufferedRecord,
+    state::State,
+    window::{Policy, Window},
+};
+use crate::{
+    cluster::{Call, Repeat, pool, watch::TopicWatch},
+    consumer::{Core, OnLoss, StartAt, subscription::Subscription},
+    error::ClientError,
+    resilience::RETRY_BACKOFF,
+    runtime::task::Kind,
+};
+
+/// The limit on partitions that are opened concurrently.
+const CONCURRENT_OPENS_MAX: usize = 16;
+/// The timeout for the first request to a partition's leader. It doubles with each attempt.
+const FIRST_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Opens the partitions that one assignment added.
+pub(super) struct PartitionOpener {
+    member: Arc<Member>,
+    /// Each partition's share of the member's credit, in bytes.
+    share: u64,
+    /// Taken for each attempt, so that partitions without a leader do not block the others.
+    permits: Semaphore,
+}
+
+impl PartitionOpener {
+    pub(super) fn new(member: Arc<Member>, share: u64) -> Self {
+        Self { member, share, permits: Semaphore::new(CONCURRENT_OPENS_MAX) }
+    }
+
+    /// Opens the new partitions, and resizes the credit of the existing ones to the new share.
+    pub(super) async fn run(self, added: Vec<(Arc<AssignedPartition>, Assigned)>) {
+        for core in self.member.cores.lock().await.values() {
+            // A separate statement, or the view would stay locked while each subscription is locked. Subscriptions take
+            // the two locks in the opposite order.
+            let batch_bytes_max = core.topic.view().batch_bytes_max as u64;
+            core.resize(self.share.max(batch_bytes_max));
+        }
+        let open = |(owned, assigned)| self.open_one(owned, assigned);
+        stream::iter(added).for_each_concurrent(None, open).await;
+    }
+
+    async fn open_one(&self, owned: Arc<AssignedPartition>, assigned: Assigned) {
+        let mut backoff = RETRY_BACKOFF;
+        let mut timeouts = Backoff::new(FIRST_TIMEOUT, self.member.cluster.request_timeout);
+        while !owned.is_closed() {
+            let permit = self.permits.acquire().await;
+            let opened = self.try_open(&owned, &assigned, timeouts.next_delay()).await;
+            drop(permit);
+            match opened {
+                Ok(()) => return,
+                Err(error) => {
+                    let (topic, partition) = (&owned.topic, owned.claim.partition);
+                    tracing::debug!(%topic, %partition, %error, "cannot open the partition yet");
+                }
+            }
+            tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+        }
+    }
+
+    async fn try_open(
+        &self,
+        owned: &Arc<AssignedPartition>,
+        assigned: &Assigned,
+        timeout: Duration,
+    ) -> Result<(), ClientError> {
+        let Claim { partition, .. } = owned.claim;
+        let core = self.topic_core(assigned).await?;
+        let (offset, state, record_time_ms) = match &assigned.committed {
+            Some(committed) => decode_commit(owned, committed),
+            None => {
+                let offset = self.start_offset(&core, partition, timeout).await?;
+                (offset, State::fresh(offset), 0)
+            }
+        };
+        let bytes_max = self.share.max(core.topic.view().batch_bytes_max as u64);
+        let by_key = self.member.by_key.load(Ordering::Acquire);
+        let policy = Policy { bytes_max: bytes_max as usize, by_key, ..self.member.options.policy };
+        let mut window = Window::new(policy, offset, state, record_time_ms);
+        if assigned.committed.is_none() {
+            window.begin();
+        }
+        let begin = |core: &Core, from: Offset| {
+            let from = StartAt::Offset(from.get());
+            core.add(Subscription::new(partition, from, OnLoss::Earliest, bytes_max), owned.assignment_epoch);
+        };
+        if owned.open(core, window, self.member.options.dedup.clone(), begin) {
+            if self.member.by_key.load(Ordering::Acquire) {
+                // Per-key ordering may have been turned on after the window was created and before it was installed.
+                owned.with_window(|window| window.enable_key_order(BufferedRecord::key));
+            }
+            let events = owned.with_window(|window| (window.is_dirty(), window.is_urgent()));
+            let (dirty, urgent) = events.unwrap_or_default();
+            self.member.handle_events(PartitionEvents { dirty, urgent, ..Default::default() });
+            self.member.inbox.wake();
+            self.member.changed.notify_waiters();
+        }
+        Ok(())
+    }
+
+    /// Returns the topic's fetching core, which all its partitions in this member share.
+    async fn topic_core(&self, assigned: &Assigned) -> Result<Arc<Core>, ClientError> {
+        let mut cores = self.member.cores.lock().await;
+        cores.retain(|_, core| !core.topic.view().gone || Arc::strong_count(core) > 2);
+        if let Some(core) = cores.get(&assigned.claim.topic) {
+            return Ok(core.clone());
+        }
+        let topic = TopicWatch::open(&self.member.cluster, &assigned.topic).await?;
+        if topic.view().id != assigned.claim.topic {
+            let text = format!(
+                "the name {:?} now belongs to another topic, or the responding node lags behind",
+                assigned.topic
+            );
+            return Err(ClientError::Refused(Refusal::new(Reason::UnknownTopic, text)));
+        }
+        let (tasks, inbox) = (self.member.tasks.clone(), self.member.inbox.clone());
+        let core =
+            Core::new(self.member.cluster.clone(), topic, tasks, inbox, self.member.options.selection.clone(), []);
+        self.member.tasks.spawn(Kind::ConsumerUpkeep, core.clone().upkeep());
+        cores.insert(assigned.claim.topic, core.clone());
+        Ok(core)
+    }
+
+    /// Finds the start offset of a partition that has no committed offset.
+    async fn start_offset(
+        &self,
+        core: &Core,
+        partition: PartitionId,
+        timeout: Duration,
+    ) -> Result<Offset, ClientError> {
+        if let StartAt::Offset(offset) = self.member.options.from {
+            return Ok(Offset::new(offset));
+        }
+        let call = Call { what: "read the bounds of a partition", repeat: Repeat::Safe, timeout };
+        let topic_id = Bytes::copy_from_slice(core.topic.view().id.as_bytes());
+        let at_time_ms = match self.member.options.from {
+            StartAt::Time(time_ms) => Some(time_ms),
+            StartAt::Earliest | StartAt::Latest | StartAt::Offset(_) => None,
+        };
+        let request = v1::OffsetsRequest { topic_id, partition: partition.get(), at_time_ms };
+        let send = |channel| {
+            let request = request.clone();
+            async move { pool::broker(channel).offsets(request).await }
+        };
+        let bounds = self.member.cluster.call(call, send).await?;
+        Ok(Offset::new(match self.member.options.from {
+            StartAt::Latest => bounds.high_watermark,
+            StartAt::Time(_) => bounds.offset_at_time.unwrap_or(bounds.high_watermark),
+            StartAt::Earliest | StartAt::Offset(_) => bounds.log_start,
+        }))
+    }
+}
+
+/// Decodes a commit. Undecodable state is ignored, because it is safe to resume from the offset alone.
+fn decode_commit(owned: &AssignedPartition, committed: &v1::Committed) -> (Offset, State, i64) {
+    let offset = Offset::new(committed.offset);
+    let state = State::decode(offset, &committed.state).unwrap_or_else(|error| {
+        let (topic, partition) = (&owned.topic, owned.claim.partition);
+        tracing::warn!(%topic, %partition, %error, "cannot decode the committed state; resuming from the offset alone");
+        State::fresh(offset)
+    });
+    (offset, state, committed.record_time_ms)
+}

@@ -1,0 +1,213 @@
+//! Delivery order: the stages that a record waits in, and the choice of the next record.
+//!
+//! ```text
+//!  insert --> [ duplicate ] --> [ delayed ] --> [ parked ] --> key queue --> ready | redeliveries | poison_candidates
+//! ```
+//! Invariant: a record passes these stages in order and holds no position in a queue while it waits in an earlier one,
+//! so two records never wait for each other.
+
+use std::time::Duration;
+
+use busbar_proto::Offset;
+use tokio::time::Instant;
+
+use super::{Clock, DeliveryId, Phase, Window};
+
+impl<R> Window<R> {
+    /// Admits a record that has no earlier duplicate. It then waits for its due time, for `wait` after a failure, or
+    /// for its delivery.
+    pub(super) fn admit(&mut self, offset: Offset, wait: Duration, clock: &Clock) {
+        let mut next = Some((offset, wait));
+        while let Some((offset, wait)) = next.take() {
+            let Some(entry) = self.entries.get_mut(&offset) else { return };
+            if entry.times.is_over(clock.shared_ms) {
+                next = self.expire(offset, clock).map(|copy| (copy, Duration::ZERO));
+                continue;
+            }
+            if let Some(due_ms) = entry.times.due_ms.filter(|due_ms| *due_ms > clock.shared_ms) {
+                entry.phase = Phase::Delayed;
+                self.delayed.insert((due_ms, offset));
+                return;
+            }
+            entry.phase = Phase::Queued;
+            if wait > Duration::ZERO {
+                let until = clock.now + wait;
+                entry.phase = Phase::Parked { until };
+                self.timers.insert((until, offset));
+            }
+            if let Some(key) = entry.key {
+                self.key_queues.push(key, offset);
+            }
+            self.queue(offset);
+        }
+    }
+
+    /// Adds a queued entry to its delivery queue, unless an earlier record with its key blocks it.
+    pub(super) fn queue(&mut self, offset: Offset) {
+        let Some(entry) = self.entries.get(&offset).filter(|entry| entry.phase == Phase::Queued) else { return };
+        if !entry.key.is_none_or(|key| self.key_queues.is_first(key, offset)) {
+            return;
+        }
+        if entry.poison_candidate {
+            self.poison_candidates.insert(offset);
+        } else if entry.deliveries > 0 {
+            self.redeliveries.insert((entry.since, offset));
+        } else {
+            self.ready.insert(offset);
+        }
+    }
+
+    /// Fires the timers that are due. Returns the records whose lease expired.
+    pub(crate) fn tick(&mut self, clock: &Clock) -> Vec<Offset> {
+        let mut expired = Vec::new();
+        while let Some(&(at, offset)) = self.timers.first().filter(|(at, _)| *at <= clock.now) {
+            self.timers.remove(&(at, offset));
+            let Some(entry) = self.entries.get_mut(&offset) else { continue };
+            match entry.phase {
+                Phase::Leased { .. } => {
+                    expired.push(offset);
+                    self.fail(offset, None, "its lease ran out".into(), clock);
+                }
+                Phase::Parked { .. } => {
+                    entry.phase = Phase::Queued;
+                    self.queue(offset);
+                }
+                Phase::Duplicate | Phase::Delayed | Phase::Queued | Phase::Announced { .. } | Phase::PendingDlq => {}
+            }
+        }
+        while let Some(&(due_ms, offset)) = self.delayed.first().filter(|(due_ms, _)| *due_ms <= clock.shared_ms) {
+            self.delayed.remove(&(due_ms, offset));
+            self.admit(offset, Duration::ZERO, clock);
+        }
+        expired
+    }
+
+    /// Leases the next deliverable record. `may_isolate` says that no other partition of the member has an isolated
+    /// delivery.
+    pub(crate) fn deliver(&mut self, clock: &Clock, may_isolate: bool) -> Option<DeliveryId> {
+        loop {
+            let isolated = self.next_isolated(clock, may_isolate);
+            let offset = isolated.or_else(|| self.next_regular())?;
+            if self.is_expired(offset, clock) {
+                self.discard_expired(offset, clock);
+                continue;
+            }
+            let until = clock.now + self.policy.lease;
+            let entry = self.entries.get_mut(&offset)?;
+            if isolated.is_none() {
+                entry.count(clock);
+            }
+            entry.phase = Phase::Leased { until };
+            let delivery = entry.deliveries;
+            self.timers.insert((until, offset));
+            self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
+            self.recent_deliveries += 1;
+            return Some(DeliveryId { offset, delivery, isolated: isolated.is_some() });
+        }
+    }
+
+    fn is_expired(&self, offset: Offset, clock: &Clock) -> bool {
+        self.entries.get(&offset).is_some_and(|entry| entry.times.is_over(clock.shared_ms))
+    }
+
+    /// Expires a record and admits its next duplicate.
+    fn discard_expired(&mut self, offset: Offset, clock: &Clock) {
+        if let Some(copy) = self.expire(offset, clock) {
+            self.admit(copy, Duration::ZERO, clock);
+        }
+    }
+
+    fn next_isolated(&mut self, clock: &Clock, may_isolate: bool) -> Option<Offset> {
+        if let Some(offset) = self.isolated_offset {
+            let phase = self.entries.get(&offset)?.phase;
+            return matches!(phase, Phase::Announced { at } if at <= self.durable).then_some(offset);
+        }
+        let offset = loop {
+            let offset = if may_isolate { self.poison_candidates.pop_first()? } else { return None };
+            match self.is_expired(offset, clock) {
+                true => self.discard_expired(offset, clock),
+                false => break offset,
+            }
+        };
+        let at = self.change();
+        let entry = self.entries.get_mut(&offset)?;
+        entry.count(clock);
+        entry.phase = Phase::Announced { at };
+        self.isolated_offset = Some(offset);
+        None
+    }
+
+    fn next_regular(&mut self) -> Option<Offset> {
+        // A new owner starts with the inherited `delivered_up_to`, which may be below a record that failed earlier.
+        if self
+            .redeliveries
+            .first()
+            .is_some_and(|(since, offset)| *since <= self.durable && *offset < self.delivered_up_to)
+        {
+            return self.redeliveries.pop_first().map(|(_, offset)| offset);
+        }
+        let isolating = self.isolated_offset.is_some() || !self.poison_candidates.is_empty();
+        let is_covered = self.ready.first().is_some_and(|offset| *offset < self.delivered_up_to);
+        if is_covered && !isolating { self.ready.pop_first() } else { None }
+    }
+
+    /// Turns on [`super::Policy::by_key`], also for records already in the window. `key_of` hashes a record's key.
+    pub(crate) fn enable_key_order(&mut self, key_of: impl Fn(&R) -> Option<u64>) {
+        if std::mem::replace(&mut self.policy.by_key, true) {
+            return;
+        }
+        for (&offset, entry) in &mut self.entries {
+            entry.key = key_of(&entry.record);
+            let Some(key) = entry.key else { continue };
+            // These join their key's queue when they are admitted.
+            if matches!(entry.phase, Phase::Duplicate | Phase::Delayed) {
+                continue;
+            }
+            if !self.key_queues.push(key, offset) && entry.phase == Phase::Queued {
+                self.ready.remove(&offset);
+                self.redeliveries.remove(&(entry.since, offset));
+                self.poison_candidates.remove(&offset);
+            }
+        }
+    }
+
+    /// Whether a poison candidate waits only for the member's isolation slot.
+    pub(crate) fn wants_isolation(&self) -> bool {
+        self.isolated_offset.is_none() && !self.poison_candidates.is_empty()
+    }
+
+    /// Whether records in the window wait for a commit or an isolated delivery, so that reading more would not help.
+    pub(crate) fn is_blocked(&self) -> bool {
+        self.isolated_offset.is_some() || !self.poison_candidates.is_empty() || !self.ready.is_empty()
+    }
+
+    /// Whether [`Self::take_pending_dlq`] would return records.
+    pub(crate) fn has_pending_dlq(&self) -> bool {
+        !self.pending_dlq.is_empty()
+    }
+
+    /// Whether an isolated delivery is in progress.
+    pub(crate) fn has_isolated(&self) -> bool {
+        self.isolated_offset.is_some()
+    }
+
+    /// Whether the record will not be delivered soon: it is a duplicate, delayed, parked or waiting to be
+    /// dead-lettered.
+    pub(crate) fn is_deferred(&self, offset: Offset) -> bool {
+        let deferred =
+            |phase| matches!(phase, Phase::Duplicate | Phase::Delayed | Phase::Parked { .. } | Phase::PendingDlq);
+        self.entries.get(&offset).is_some_and(|entry| deferred(entry.phase))
+    }
+
+    /// The time of the next timer or due record.
+    pub(crate) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
+        let due = self.delayed.first().map(|&(due_ms, _)| clock.at_shared_ms(due_ms));
+        self.timers.first().map(|&(at, _)| at).into_iter().chain(due).min()
+    }
+
+    /// The number of records that are leased or waiting to be dead-lettered.
+    pub(crate) fn unsettled(&self) -> usize {
+        let unsettled = |phase| matches!(phase, Phase::Leased { .. } | Phase::PendingDlq);
+        self.entries.values().filter(|entry| unsettled(entry.phase)).count()
+    }
+}

@@ -1,0 +1,59 @@
+//! FIFO queues of records that must wait for each other because they share a key or an identity. Pure.
+//!
+//! Invariants: a record is in a queue at most once. Empty queues are removed.
+
+use std::collections::{HashMap, VecDeque};
+
+use busbar_proto::Offset;
+
+/// Queues of offsets, by the hash that their records share.
+#[derive(Debug, Default)]
+pub(super) struct KeyedQueues(HashMap<u64, VecDeque<Offset>>);
+
+impl KeyedQueues {
+    /// Appends a record to its queue. Returns whether it is the first.
+    pub(super) fn push(&mut self, key: u64, offset: Offset) -> bool {
+        let queue = self.0.entry(key).or_default();
+        queue.push_back(offset);
+        queue.len() == 1
+    }
+
+    pub(super) fn is_first(&self, key: u64, offset: Offset) -> bool {
+        self.0.get(&key).and_then(VecDeque::front) == Some(&offset)
+    }
+
+    /// Removes a record from any position. Returns the first of the remaining records.
+    pub(super) fn remove(&mut self, key: u64, offset: Offset) -> Option<Offset> {
+        let records = self.0.get_mut(&key)?;
+        match records.front() == Some(&offset) {
+            true => drop(records.pop_front()),
+            false => records.retain(|other| *other != offset),
+        }
+        let first = records.front().copied();
+        if first.is_none() {
+            self.0.remove(&key);
+        }
+        first
+    }
+
+    /// Returns the offsets in a queue, in order.
+    pub(super) fn offsets(&self, key: u64) -> Vec<Offset> {
+        self.0.get(&key).map(|records| records.iter().copied().collect()).unwrap_or_default()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn removing_the_first_record_promotes_the_next() {
+        let [a, b, c] = [1, 2, 3].map(Offset::new);
+        let mut queues = KeyedQueues::default();
+        assert_eq!([a, b, c].map(|offset| queues.push(7, offset)), [true, false, false]);
+        assert!(queues.push(8, Offset::new(9)) && queues.is_first(7, a) && !queues.is_first(7, b));
+        assert_eq!((queues.remove(7, b), queues.offsets(7)), (Some(a), vec![a, c]));
+        assert_eq!((queues.remove(7, a), queues.remove(7, a), queues.remove(7, c)), (Some(c), Some(c), None));
+        assert_eq!((queues.remove(7, c), queues.offsets(7), queues.0.len()), (None, vec![], 1));
+    }
+}

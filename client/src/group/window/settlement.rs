@@ -1,0 +1,251 @@
+//! Settlement of deliveries: ack, nack, reject, expiry and dead-lettering.
+//!
+//! Invariant: a delivery is settled once. Only a record's latest delivery counts; settling an earlier one is stale and
+//! changes nothing.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{Offset, backoff::Backoff};
+use tokio::time::Instant;
+
+use super::{BackoffPolicy, Clock, Entry, Expired, Phase, WAIT_MAX, Window};
+
+/// The delivery has ended: its lease expired, and the record was redelivered or given up.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Stale;
+
+/// The outcome of a failed delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FailureOutcome {
+    /// The record will be redelivered.
+    Redeliver { until: Instant },
+    /// That was the last delivery, so the record becomes a dead letter.
+    PendingDlq,
+}
+
+/// A record to dead-letter, with its delivery history.
+#[derive(Debug)]
+pub(crate) struct DlqEntry<'a, R> {
+    pub(crate) record: &'a R,
+    pub(crate) deliveries: u32,
+    pub(crate) reason: Arc<str>,
+    /// The time of the first delivery in milliseconds since the Unix epoch; 0 if unknown.
+    pub(crate) first_ms: i64,
+    /// When the last delivery failed.
+    pub(crate) last_ms: i64,
+}
+
+/// How a record became done.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Completion {
+    Acked,
+    Discarded,
+}
+
+impl<R> Window<R> {
+    /// Marks the record as done. This also works after the lease expired, until the record is redelivered.
+    pub(crate) fn ack(&mut self, offset: Offset, delivery: u32) -> Result<(), Stale> {
+        self.latest(offset, delivery)?;
+        self.finish(offset, Completion::Acked);
+        Ok(())
+    }
+
+    /// Fails the delivery. The record is redelivered after `after`, or after a backoff.
+    pub(crate) fn nack(
+        &mut self,
+        offset: Offset,
+        delivery: u32,
+        after: Option<Duration>,
+        reason: Arc<str>,
+        clock: &Clock,
+    ) -> Result<FailureOutcome, Stale> {
+        let Phase::Leased { .. } = self.latest(offset, delivery)? else { return Err(Stale) };
+        Ok(self.fail(offset, after, reason, clock))
+    }
+
+    /// Makes the record a dead letter without another delivery.
+    pub(crate) fn reject(
+        &mut self,
+        offset: Offset,
+        delivery: u32,
+        reason: Arc<str>,
+        clock: &Clock,
+    ) -> Result<(), Stale> {
+        self.latest(offset, delivery)?;
+        self.unschedule(offset);
+        self.route_to_dlq(offset, reason, clock);
+        Ok(())
+    }
+
+    /// Extends the lease to at least `by` from now.
+    pub(crate) fn extend(&mut self, offset: Offset, delivery: u32, by: Duration, now: Instant) -> Result<(), Stale> {
+        let Phase::Leased { until } = self.latest(offset, delivery)? else { return Err(Stale) };
+        let longer = until.max(now + by.min(WAIT_MAX));
+        self.timers.remove(&(until, offset));
+        self.timers.insert((longer, offset));
+        if let Some(entry) = self.entries.get_mut(&offset) {
+            entry.phase = Phase::Leased { until: longer };
+        }
+        Ok(())
+    }
+
+    /// Returns the record's phase if `delivery` is its latest delivery.
+    fn latest(&self, offset: Offset, delivery: u32) -> Result<Phase, Stale> {
+        let entry = self.entries.get(&offset).filter(|entry| entry.deliveries == delivery).ok_or(Stale)?;
+        match entry.phase {
+            Phase::PendingDlq | Phase::Announced { .. } => Err(Stale),
+            phase => Ok(phase),
+        }
+    }
+
+    pub(super) fn fail(
+        &mut self,
+        offset: Offset,
+        after: Option<Duration>,
+        reason: Arc<str>,
+        clock: &Clock,
+    ) -> FailureOutcome {
+        self.unschedule(offset);
+        let exhausted = self.entries.get(&offset).is_some_and(|entry| entry.deliveries >= self.policy.deliveries_max);
+        if exhausted {
+            self.route_to_dlq(offset, reason, clock);
+            return FailureOutcome::PendingDlq;
+        }
+        let since = self.change();
+        let deliveries = self.entries.get(&offset).map_or(1, |entry| entry.deliveries);
+        let wait = after.unwrap_or_else(|| self.redelivery_delay(deliveries, clock.random)).min(WAIT_MAX);
+        let until = clock.now + wait;
+        if let Some(entry) = self.entries.get_mut(&offset) {
+            entry.poison_candidate = false;
+            entry.since = since;
+            entry.failure = Some((reason, clock.unix_ms));
+            entry.phase = Phase::Parked { until };
+            self.timers.insert((until, offset));
+        }
+        FailureOutcome::Redeliver { until }
+    }
+
+    /// Returns a random delay in the upper half of a ceiling that doubles with each delivery.
+    fn redelivery_delay(&self, deliveries: u32, random: u64) -> Duration {
+        let BackoffPolicy { base, cap } = self.policy.backoff;
+        let half = Backoff::new(base, cap).after(deliveries.saturating_sub(1)).delay() / 2;
+        half + half.mul_f64(random as f64 / u64::MAX as f64)
+    }
+
+    fn route_to_dlq(&mut self, offset: Offset, reason: Arc<str>, clock: &Clock) {
+        self.change();
+        if let Some(entry) = self.entries.get_mut(&offset) {
+            entry.poison_candidate = false;
+            entry.failure = Some((reason, clock.unix_ms));
+            entry.phase = Phase::PendingDlq;
+            self.pending_dlq.push(offset);
+        }
+    }
+
+    /// Removes the record from the timer or delivery queue that it waits in.
+    fn unschedule(&mut self, offset: Offset) {
+        self.isolated_offset.take_if(|isolated| *isolated == offset);
+        let Some(entry) = self.entries.get(&offset) else { return };
+        match entry.phase {
+            Phase::Leased { until } | Phase::Parked { until } => {
+                self.timers.remove(&(until, offset));
+            }
+            Phase::Delayed => {
+                self.delayed.remove(&(entry.times.due_ms.unwrap_or_default(), offset));
+            }
+            Phase::Queued => {
+                self.ready.remove(&offset);
+                self.redeliveries.remove(&(entry.since, offset));
+                self.poison_candidates.remove(&offset);
+            }
+            Phase::Duplicate | Phase::Announced { .. } | Phase::PendingDlq => {}
+        }
+    }
+
+    /// Drops or dead-letters an expired record. Returns the duplicate that must be admitted in its place.
+    pub(super) fn expire(&mut self, offset: Offset, clock: &Clock) -> Option<Offset> {
+        self.drop_counts.expired += 1;
+        self.unschedule(offset);
+        if self.policy.expired == Expired::Drop {
+            return self.finish(offset, Completion::Discarded);
+        }
+        let entry = self.entries.get_mut(&offset)?;
+        // An announced delivery that never happened does not count.
+        entry.deliveries -= u32::from(matches!(entry.phase, Phase::Announced { .. }));
+        let reason = match &entry.failure {
+            Some((last, _)) => format!("it has expired; its last delivery failed: {last}").into(),
+            None => "it has expired".into(),
+        };
+        self.route_to_dlq(offset, reason, clock);
+        None
+    }
+
+    /// Marks the record as done. Returns the duplicate that must be admitted in its place.
+    fn finish(&mut self, offset: Offset, end: Completion) -> Option<Offset> {
+        let id = self.remove(offset)?.id?;
+        let next = self.id_queues.remove(id, offset);
+        let is_copy = |window: &Self, offset| window.entries.get(&offset).is_some_and(|e| e.phase == Phase::Duplicate);
+        if end == Completion::Discarded {
+            return next.filter(|&next| is_copy(self, next));
+        }
+        self.seen.insert(id);
+        for copy in self.id_queues.offsets(id).into_iter().filter(|&copy| is_copy(self, copy)).collect::<Vec<_>>() {
+            self.drop_counts.duplicates += 1;
+            self.remove(copy);
+            self.id_queues.remove(id, copy);
+        }
+        None
+    }
+
+    /// Removes an entry and marks its offset as done.
+    fn remove(&mut self, offset: Offset) -> Option<Entry<R>> {
+        self.unschedule(offset);
+        let entry = self.entries.remove(&offset)?;
+        self.bytes -= entry.bytes;
+        self.newest_ms = self.newest_ms.max(entry.timestamp_ms);
+        self.finish_range(offset, offset.advance(1));
+        if let Some(next) = entry.key.and_then(|key| self.key_queues.remove(key, offset)) {
+            self.queue(next);
+        }
+        Some(entry)
+    }
+
+    /// Takes up to `limit` records that must be dead-lettered. Each is returned once.
+    pub(crate) fn take_pending_dlq(&mut self, limit: usize) -> Vec<Offset> {
+        self.pending_dlq.drain(..limit.min(self.pending_dlq.len())).collect()
+    }
+
+    /// Returns the data for a record's dead letter.
+    pub(crate) fn dlq_entry(&self, offset: Offset) -> Option<DlqEntry<'_, R>> {
+        let entry = self.entries.get(&offset).filter(|entry| entry.phase == Phase::PendingDlq)?;
+        let (reason, last_ms) = entry.failure.clone()?;
+        Some(DlqEntry {
+            record: &entry.record,
+            deliveries: entry.deliveries,
+            reason,
+            first_ms: entry.first_ms,
+            last_ms,
+        })
+    }
+
+    /// Marks a record as done after its dead letter was stored or dropped by policy.
+    pub(crate) fn dead_lettered(&mut self, offset: Offset, clock: &Clock) {
+        if self.entries.get(&offset).is_some_and(|entry| entry.phase == Phase::PendingDlq)
+            && let Some(copy) = self.finish(offset, Completion::Discarded)
+        {
+            self.admit(copy, Duration::ZERO, clock);
+        }
+    }
+
+    /// Modifies a stored record in place.
+    pub(crate) fn replace(&mut self, offset: Offset, change: impl FnOnce(&mut R)) {
+        if let Some(entry) = self.entries.get_mut(&offset) {
+            change(&mut entry.record);
+        }
+    }
+
+    /// Returns a stored record.
+    pub(crate) fn record(&self, offset: Offset) -> Option<&R> {
+        self.entries.get(&offset).map(|entry| &entry.record)
+    }
+}

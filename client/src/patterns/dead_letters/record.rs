@@ -1,0 +1,224 @@
+//! One dead letter: the original record and the metadata from its `busbar-dlq-*` headers.
+//!
+//! Invariant: a replay publishes the original record plus the dead letter's location, and none of the failure metadata.
+
+use std::{fmt, ops::Deref};
+
+use bytes::Bytes;
+
+use crate::{consumer::ConsumedRecord, record::Record};
+
+/// The prefix of every metadata header.
+const HEADER_PREFIX: &str = "busbar-dlq-";
+/// The header of a replayed record that holds the dead letter's `TOPIC/PARTITION/OFFSET`. Each replay adds one, so a
+/// record that fails repeatedly shows its history.
+pub(super) const REPLAYED_HEADER: &str = "busbar-dlq-replayed";
+/// The header of a replayed record that holds the offset of its journal entry.
+pub(super) const ENTRY_HEADER: &str = "busbar-dlq-replay-entry";
+
+/// A record that a consumer group gave up, read from a dead-letter topic. It dereferences to a [`ConsumedRecord`] whose
+/// topic, partition and offset are those of the dead letter, not of the original.
+///
+/// ```no_run
+/// # fn example(letter: &busbar_client::DeadLetterRecord) {
+/// println!("{}: {}", letter.location(), letter.metadata().reason);
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct DeadLetterRecord {
+    record: ConsumedRecord,
+    metadata: DeadLetterMetadata,
+    replayed: bool,
+}
+
+/// The origin and failure history of a dead letter. Times are milliseconds since the Unix epoch.
+///
+/// ```no_run
+/// # fn example(letter: &busbar_client::DeadLetterRecord) {
+/// let busbar_client::DeadLetterMetadata { group, topic, partition, offset, .. } = letter.metadata();
+/// println!("{group} gave up offset {offset} of {topic}/{partition}");
+/// # }
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeadLetterMetadata {
+    /// The group that gave up the record.
+    pub group: String,
+    /// The original record's topic.
+    pub topic: String,
+    /// The original record's partition.
+    pub partition: u32,
+    /// The original record's offset.
+    pub offset: u64,
+    /// The original record's timestamp.
+    pub timestamp_ms: Option<i64>,
+    /// How often the record was delivered.
+    pub attempts: Option<u32>,
+    /// Why the last delivery failed, or why the record was rejected.
+    pub reason: String,
+    /// When the record was first delivered, if known.
+    pub first_ms: Option<i64>,
+    /// When the last delivery failed, if known.
+    pub last_ms: Option<i64>,
+    /// The size of the value, if it was omitted to make the dead letter fit. Such a dead letter cannot be replayed.
+    pub left_out_bytes: Option<u64>,
+}
+
+impl Deref for DeadLetterRecord {
+    type Target = ConsumedRecord;
+
+    fn deref(&self) -> &ConsumedRecord {
+        &self.record
+    }
+}
+
+impl DeadLetterMetadata {
+    /// Parses the metadata headers. Returns `None` if they name no origin, which means that the record is not a dead
+    /// letter.
+    pub(super) fn of<'a>(header: impl Fn(&str) -> Option<&'a Bytes>) -> Option<Self> {
+        let text = |name: &str| {
+            let value = header(&format!("{HEADER_PREFIX}{name}"))?;
+            Some(String::from_utf8_lossy(value).into_owned())
+        };
+        Some(Self {
+            group: text("group")?,
+            topic: text("topic")?,
+            partition: text("partition")?.parse().ok()?,
+            offset: text("offset")?.parse().ok()?,
+            timestamp_ms: text("timestamp").and_then(|text| text.parse().ok()),
+            attempts: text("attempts").and_then(|text| text.parse().ok()),
+            reason: text("reason").unwrap_or_default(),
+            first_ms: text("first").and_then(|text| text.parse().ok()),
+            last_ms: text("last").and_then(|text| text.parse().ok()),
+            left_out_bytes: text("value-bytes").and_then(|text| text.parse().ok()),
+        })
+    }
+}
+
+impl DeadLetterRecord {
+    /// Returns `None` if the record is not a dead letter.
+    pub(super) fn new(record: ConsumedRecord, replayed: bool) -> Option<Self> {
+        let metadata = DeadLetterMetadata::of(|name| record.header(name))?;
+        Some(Self { record, metadata, replayed })
+    }
+
+    /// The record's origin and failure history.
+    pub fn metadata(&self) -> &DeadLetterMetadata {
+        &self.metadata
+    }
+
+    /// An alias of [`Self::metadata`].
+    pub fn story(&self) -> &DeadLetterMetadata {
+        self.metadata()
+    }
+
+    /// Whether the dead letter was replayed, or its replay has started.
+    pub fn was_replayed(&self) -> bool {
+        self.replayed
+    }
+
+    /// The headers of the original record.
+    pub fn original_headers(&self) -> impl Iterator<Item = (&str, &Bytes)> {
+        self.record.headers().filter(|(name, _)| is_original(name))
+    }
+
+    /// An alias of [`Self::original_headers`].
+    pub fn own_headers(&self) -> impl Iterator<Item = (&str, &Bytes)> {
+        self.original_headers()
+    }
+
+    /// The key of the original record. In a compacted dead-letter topic, a keyless record is stored under a generated
+    /// key.
+    pub(super) fn original_key(&self) -> Option<&Bytes> {
+        self.key().filter(|_| self.header("busbar-dlq-keyless").is_none())
+    }
+
+    /// The dead letter's own location, as `TOPIC/PARTITION/OFFSET`.
+    pub fn location(&self) -> String {
+        format!("{}/{}/{}", self.topic(), self.partition(), self.offset())
+    }
+
+    /// An alias of [`Self::location`].
+    pub fn place(&self) -> String {
+        self.location()
+    }
+
+    /// Builds the record that a replay publishes.
+    pub(super) fn replay(&self) -> Record {
+        let mut record = Record::new(self.value().clone());
+        record.key = self.original_key().cloned();
+        record.tombstone = self.is_null();
+        record.headers = self.original_headers().map(|(name, value)| (name.to_owned(), value.clone())).collect();
+        record.header(REPLAYED_HEADER, self.location())
+    }
+}
+
+impl fmt::Display for DeadLetterMetadata {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { group, topic, partition, offset, attempts, reason, .. } = self;
+        write!(f, "offset {offset} of {topic}/{partition}, given up by group {group}")?;
+        if let Some(attempts) = attempts {
+            write!(f, " after {attempts} {}", if *attempts == 1 { "delivery" } else { "deliveries" })?;
+        }
+        write!(f, ": {reason}")
+    }
+}
+
+fn is_original(name: &str) -> bool {
+    name == REPLAYED_HEADER || !name.starts_with(HEADER_PREFIX)
+}
+
+/// Parses the partition and offset from a [`REPLAYED_HEADER`] header that refers to `topic`.
+pub(super) fn parse_location(topic: &str, header: &[u8]) -> Option<(u32, u64)> {
+    let location = std::str::from_utf8(header).ok()?.strip_prefix(topic)?.strip_prefix('/')?;
+    let (partition, offset) = location.split_once('/')?;
+    Some((partition.parse().ok()?, offset.parse().ok()?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metadata_is_parsed_from_headers_and_needs_an_origin() {
+        let headers: Vec<(&str, Bytes)> = [
+            ("busbar-dlq-group", "billing"),
+            ("busbar-dlq-topic", "orders"),
+            ("busbar-dlq-partition", "3"),
+            ("busbar-dlq-offset", "4711"),
+            ("busbar-dlq-attempts", "5"),
+            ("busbar-dlq-reason", "not an amount"),
+            ("busbar-dlq-first", "soon"),
+        ]
+        .map(|(name, value)| (name, Bytes::from_static(value.as_bytes())))
+        .into();
+        let find = |name: &str| headers.iter().find(|(known, _)| *known == name).map(|(_, value)| value);
+        let metadata = DeadLetterMetadata::of(find).expect("a letter");
+        assert_eq!(
+            (&*metadata.group, &*metadata.topic, metadata.partition, metadata.offset),
+            ("billing", "orders", 3, 4711)
+        );
+        assert_eq!((metadata.attempts, metadata.first_ms, metadata.left_out_bytes), (Some(5), None, None));
+        assert_eq!(
+            metadata.to_string(),
+            "offset 4711 of orders/3, given up by group billing after 5 deliveries: not an amount"
+        );
+        for missing in ["busbar-dlq-group", "busbar-dlq-topic", "busbar-dlq-partition", "busbar-dlq-offset"] {
+            assert_eq!(
+                DeadLetterMetadata::of(|name| find(name).filter(|_| name != missing)),
+                None,
+                "without {missing}"
+            );
+        }
+    }
+
+    #[test]
+    fn a_replay_drops_the_metadata_and_keeps_the_location() {
+        assert!(is_original("traceparent") && is_original(REPLAYED_HEADER));
+        assert!(!is_original("busbar-dlq-reason") && !is_original(ENTRY_HEADER));
+        assert_eq!(parse_location("orders.dlq", b"orders.dlq/3/17"), Some((3, 17)));
+        for wrong in ["orders/3/17", "orders.dlq/3", "orders.dlq/x/17", "orders.dlq/3/17/1", ""] {
+            assert_eq!(parse_location("orders.dlq", wrong.as_bytes()), None, "{wrong}");
+        }
+    }
+}
