@@ -1,6 +1,7 @@
-//! What the client costs an application, in CPU time of the thread that it runs on: `cargo bench -p busbar-client`.
-//! Everything of the client runs on that thread (batching, checksum, streams, sockets); the fake cluster on others.
-//! Prints, asserts nothing.
+//! Measures the CPU time that the client uses on the application's thread: `cargo bench -p busbar-client`.
+//!
+//! All of the client (batching, checksums, streams, sockets) runs on that thread, and the fake cluster on others. The
+//! benchmark prints figures and asserts nothing.
 
 use std::{
     hint::black_box,
@@ -13,16 +14,16 @@ use criterion::{Criterion, Throughput};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::runtime::{Builder, Runtime};
 
-// The cluster of the fault tests; not all of it is used here.
+// The tests' fake cluster, of which only a part is used here.
 #[allow(dead_code, unreachable_pub)]
-#[path = "../tests/faults/fake/mod.rs"]
+#[path = "../tests/client/fake/mod.rs"]
 mod fake;
 
 const RECORD_BYTES: usize = 100;
-/// Records that a consumer has in memory before they are handed out.
+/// The records that a consumer has buffered before the measurement starts.
 const HELD: u64 = 400_000;
 
-/// A client on this thread and a cluster on others.
+/// A client on this thread and a cluster on other threads.
 struct Stage {
     cluster: fake::Cluster,
     client: Client,
@@ -39,7 +40,7 @@ impl Stage {
             cluster.create("t", 1);
             cluster
         });
-        let client = here.block_on(Client::connect(cluster.servers())).expect("it answers");
+        let client = here.block_on(Client::connect(cluster.servers())).expect("the cluster responds");
         Self { cluster, client, here, _there: there }
     }
 
@@ -57,11 +58,11 @@ impl Stage {
         });
     }
 
-    /// A consumer that has received everything and handed out nothing.
+    /// Returns a consumer that has received all records and returned none.
     fn consumer(&self) -> Consumer {
         let builder = self.client.consumer("t").from(StartAt::Earliest).credit_bytes(1 << 30);
         let consumer = self.here.block_on(builder.build()).expect("a consumer");
-        // What has been sent when nothing comes any more has been received, too.
+        // Once the cluster stops sending, the consumer has received everything.
         let mut sent = 0;
         self.here.block_on(async {
             loop {
@@ -77,15 +78,15 @@ impl Stage {
     }
 }
 
-/// CPU time of this thread while it does something.
+/// Returns the CPU time that this thread spends in `work`.
 fn cpu(work: impl FnOnce()) -> Duration {
     let now = || {
         let time = clock_gettime(ClockId::ThreadCPUTime);
         Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec as u32)
     };
-    let begun = now();
+    let started = now();
     work();
-    now() - begun
+    now() - started
 }
 
 fn send(criterion: &mut Criterion) {
@@ -94,7 +95,7 @@ fn send(criterion: &mut Criterion) {
     group.bench_function("100 B, keyless, acknowledged", |bencher| {
         let stage = Stage::new();
         bencher.iter_custom(|records| {
-            // The cluster keeps everything; what is measured does not depend on it.
+            // Clear the log, which would grow without bound. That does not affect the measurement.
             stage.cluster.edit(0, |partition| partition.log = fake::Log::default());
             let fresh = stage.producer();
             stage.publish(&fresh, 1);
@@ -115,12 +116,12 @@ fn hand_out(criterion: &mut Criterion) {
             while left > 0 {
                 let mut consumer = stage.consumer();
                 let part = left.min(HELD);
-                let begun = Instant::now();
+                let started = Instant::now();
                 for _ in 0..part {
-                    let record = consumer.try_next().expect("no fault");
+                    let record = consumer.try_next().expect("no error");
                     black_box(record.expect("it was received"));
                 }
-                took += begun.elapsed();
+                took += started.elapsed();
                 left -= part;
             }
             took

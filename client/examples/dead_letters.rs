@@ -1,5 +1,6 @@
-//! Dead letters after the fact: what did the group `billing` give up, and why? What failed because something was down is
-//! replayed to where it came from; each letter once, however often this is run or cut short.
+//! Lists the records that the group `billing` gave up, with the reasons, and replays them to their original topic. That
+//! helps with records that failed during an outage. Each dead letter is replayed once, however often this program is
+//! run or interrupted.
 //!
 //! ```text
 //! busbar dev up &
@@ -21,14 +22,14 @@ async fn main() -> anyhow::Result<()> {
     let dead = client.dead_letters("orders.dlq");
 
     let mut reasons: BTreeMap<String, u64> = BTreeMap::new();
-    let mut letters = dead.read(DeadLetterFilter::waiting().of_group("billing")).await?;
+    let mut letters = dead.read(DeadLetterFilter::pending().of_group("billing")).await?;
     while let Some(letter) = letters.next().await? {
-        println!("{}: {}", letter.place(), letter.story());
-        *reasons.entry(letter.story().reason.clone()).or_default() += 1;
+        println!("{}: {}", letter.location(), letter.metadata());
+        *reasons.entry(letter.metadata().reason.clone()).or_default() += 1;
     }
-    println!("why: {reasons:?}");
+    println!("reasons: {reasons:?}");
 
-    let report = dead.replay(DeadLetterFilter::waiting().of_group("billing"), None).await?;
-    println!("{} letters replayed to {:?}", report.replayed(), report.to.keys());
+    let report = dead.replay(DeadLetterFilter::pending().of_group("billing"), None).await?;
+    println!("{} dead letters replayed to {:?}", report.replayed(), report.to.keys());
     Ok(())
 }

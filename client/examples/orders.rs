@@ -1,5 +1,5 @@
-//! Order processing: members of the group `billing` share the topic `orders`. Each order is charged once as far as the
-//! payment service allows; what fails is tried again after a while, what can't be read goes to the dead letters.
+//! Order processing: members of the group `billing` share the topic `orders`. Each order is charged once, provided that
+//! the payment service is idempotent. Failed orders are retried with backoff, and malformed ones become dead letters.
 //!
 //! ```text
 //! busbar dev up &
@@ -8,7 +8,7 @@
 //! cargo run --release -p busbar-client --example orders
 //! busbar sub orders.dlq -o json -n 1
 //! ```
-//! Start it twice to see partitions move; end it with Ctrl-C.
+//! Start it twice to see partitions move. Stop it with Ctrl-C.
 
 use std::time::Duration;
 
@@ -35,7 +35,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Orders of one customer (the key) come one after the other, those of others meanwhile.
+/// Orders of one customer (the key) are handled in order, and different customers concurrently.
 async fn charge(order: Received) {
     let settled = match std::str::from_utf8(order.value()).ok().and_then(|text| text.parse::<f64>().ok()) {
         None => reject(order),
@@ -45,17 +45,17 @@ async fn charge(order: Received) {
         },
     };
     if let Err(late) = settled {
-        // Somebody else has it by now; the payment service knows the order by its place and pays once.
+        // The order is redelivered. The payment service recognizes its partition and offset, and pays once.
         eprintln!("{late}");
     }
 }
 
 fn reject(order: Received) -> Result<(), SettleError> {
-    eprintln!("{}/{} is no amount", order.partition(), order.offset());
+    eprintln!("{}/{} is not an amount", order.partition(), order.offset());
     order.reject("not an amount")
 }
 
-/// Stands for a call to a service that knows by (partition, offset) what it has done already.
+/// Stands for a call to a service that uses (partition, offset) as an idempotency key.
 async fn pay(order: &Received, amount: f64) -> Result<(), std::io::Error> {
     tokio::time::sleep(Duration::from_millis(20)).await;
     let customer = order.key().map_or("nobody".into(), |key| String::from_utf8_lossy(key));

@@ -1,6 +1,6 @@
-//! The outbox with PostgreSQL, where transactions commit in another order than that in which they drew their numbers: the
-//! relay numbers the rows when it first sees them, under a lock, so that no row turns up behind one that is relayed.
-//! Writers need no lock.
+//! The outbox with PostgreSQL, where transactions can commit in a different order than they drew their ids. The relay
+//! numbers rows under a lock when it first sees them, so no row appears behind one that is already relayed. Writers
+//! need no lock.
 //!
 //! ```text
 //! busbar dev up &
@@ -27,7 +27,7 @@ const SCHEMA: &str = "
         value bytea NOT NULL
     );
     CREATE INDEX IF NOT EXISTS outbox_without_number ON outbox (id) WHERE seq IS NULL;";
-/// Two relays at once, as when one takes over, number one after the other. Any number that nobody else locks.
+/// Serializes the numbering when two relays overlap during a takeover. The lock id can be any unused number.
 const LOCK: &str = "SELECT pg_advisory_xact_lock(7400)";
 const NUMBER: &str = "
     UPDATE outbox SET seq = numbered.seq
@@ -64,8 +64,8 @@ fn outbox_row(row: &Row) -> Result<OutboxRow, tokio_postgres::Error> {
     Ok(OutboxRow::new(sequence as u64, topic, record))
 }
 
-/// What the application does: one transaction for the order and its event. The relay hears of it once it is committed;
-/// relays of other processes look again within their poll interval.
+/// The application's side: one transaction writes the order and its event, and the relay is notified after the commit.
+/// Relays in other processes find the row within their poll interval.
 async fn place_order(
     database: &mut tokio_postgres::Client,
     relay: &RelayHandle,

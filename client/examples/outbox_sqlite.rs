@@ -1,5 +1,5 @@
-//! The outbox with SQLite: an order and its event are written in one transaction, so there is never one without the other,
-//! and a relay publishes each event once, in order, whatever crashes when.
+//! The outbox with SQLite. An order and its event are written in one transaction, so neither exists without the other.
+//! A relay publishes each event once and in order, despite crashes.
 //!
 //! ```text
 //! busbar dev up &
@@ -13,8 +13,8 @@ use std::path::Path;
 use busbar_client::{Client, OutboxRow, OutboxStore, Record, RelayHandle};
 use rusqlite::{Connection, TransactionBehavior, params};
 
-/// `AUTOINCREMENT`: a number is never used again. SQLite lets one transaction write at a time, so numbers are in the order
-/// of commits, which is what the relay relies on.
+/// `AUTOINCREMENT` never reuses a number. SQLite has one writer at a time, so the numbers follow the commit order,
+/// which the relay relies on.
 const SCHEMA: &str = "
     PRAGMA journal_mode = WAL;
     CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, customer TEXT NOT NULL, amount TEXT NOT NULL);
@@ -32,7 +32,7 @@ impl OutboxStore for SqliteOutbox {
     type Error = rusqlite::Error;
 
     async fn pending(&mut self, after: u64, limit: usize) -> Result<Vec<OutboxRow>, rusqlite::Error> {
-        // SQLite's calls block: the other tasks of this thread move to another one meanwhile.
+        // SQLite's calls block, so move this thread's other tasks to another thread meanwhile.
         tokio::task::block_in_place(|| {
             let sql = "SELECT seq, topic, key, value FROM outbox WHERE seq > ?1 ORDER BY seq LIMIT ?2";
             let mut select = self.0.prepare(sql)?;
@@ -51,7 +51,7 @@ impl OutboxStore for SqliteOutbox {
     }
 }
 
-/// What the application does: one transaction for the order and its event. The relay hears of it once it is committed.
+/// The application's side: one transaction writes the order and its event, and the relay is notified after the commit.
 fn place_order(database: &mut Connection, relay: &RelayHandle, customer: &str, amount: &str) -> rusqlite::Result<i64> {
     let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate)?;
     transaction.execute("INSERT INTO orders (customer, amount) VALUES (?1, ?2)", [customer, amount])?;

@@ -1,8 +1,7 @@
-//! Publishes lines from standard input, as fast as they come, and says what became of them:
+//! Publishes the lines of standard input as fast as they come, and reports the outcome:
 //! `seq 100000 | cargo run --release -p busbar-client --example publish -- orders [SERVERS]`.
 //!
-//! `send` waits only while the buffer is full; the receipts are awaited behind it, so that many batches are under
-//! way at once.
+//! `send` waits only while the buffer is full. The deliveries are awaited later, so many batches are in flight at once.
 
 use std::time::Duration;
 
@@ -32,7 +31,7 @@ async fn main() -> anyhow::Result<()> {
         while let Some(receipt) = outstanding.recv().await {
             let receipt: busbar_client::Delivery = receipt;
             if let Err(error) = receipt.await {
-                let certain = if error.has_no_side_effects() { "send it again" } else { "look before sending again" };
+                let certain = if error.has_no_side_effects() { "send it again" } else { "check before sending again" };
                 eprintln!("{error} ({certain})");
             }
         }

@@ -1,4 +1,4 @@
-//! A service that answers, and one that asks it. Start a cluster with `busbar dev up`, then
+//! A service that replies to requests, and a client that calls it. Start a cluster with `busbar dev up`, then run
 //! `cargo run --release -p busbar-client --example request_reply [SERVERS] [REQUESTS]`.
 
 use std::time::{Duration, Instant};
@@ -16,17 +16,17 @@ async fn main() -> anyhow::Result<()> {
         _ => {} // it is there: made now, or by an earlier run
     }
 
-    // The service: up to 64 requests at a time. What it returns is the reply, an error is a reply of failure.
+    // The service handles up to 64 requests at a time. Its result is the reply; an error becomes a failure reply.
     let mut responder = client.responder("squares").build().await?;
     let serving = tokio::spawn(async move { responder.serve(64, square).await });
 
-    // Whoever asks: builds a requester once, and asks from any number of tasks.
+    // The client builds one requester and can use it from any number of tasks.
     let squares = client.requester("squares").build().await?;
     let mut took = Vec::new();
     for number in 1..=requests {
-        let begun = Instant::now();
+        let started = Instant::now();
         let reply = squares.request(number.to_string(), Duration::from_secs(2)).await?;
-        took.push(begun.elapsed());
+        took.push(started.elapsed());
         if number <= 3 {
             println!("{number} squared is {}", String::from_utf8_lossy(reply.value()));
         }
@@ -39,7 +39,7 @@ async fn main() -> anyhow::Result<()> {
         Err(RequestError::Failed { message, .. }) => println!("asked for seven: {message}"),
         other => println!("{other:?}"),
     }
-    // Nobody answers: the error tells how far the request came.
+    // Without a responder, the error says how far the request got.
     serving.abort();
     if let Err(error) = squares.request("8", Duration::from_millis(200)).await {
         println!("{error}");

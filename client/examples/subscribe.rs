@@ -1,4 +1,4 @@
-//! Prints what is published from now on, until Ctrl-C, then says where to go on and what was left:
+//! Prints new records until Ctrl-C, then prints the positions to resume from and the remaining lag:
 //! `cargo run --release -p busbar-client --example subscribe -- orders [SERVERS]`.
 
 use busbar_client::{Client, StartAt};
@@ -25,6 +25,6 @@ async fn main() -> anyhow::Result<()> {
             println!("    {name}: {}", String::from_utf8_lossy(value));
         }
     }
-    println!("go on at {:?}; not read: {:?}", consumer.positions(), consumer.lag());
+    println!("resume at {:?}; lag: {:?}", consumer.positions(), consumer.lag());
     Ok(())
 }

@@ -1,5 +1,5 @@
-//! Producers with a name: one instance at a time, in both ways in which brokers fence the older one; renewals that do not
-//! fence ourselves; what the next instance learns.
+//! Tests of named producers: both ways in which brokers fence an older instance, epoch bumps that must not fence the
+//! producer itself, and what the next instance can find out.
 
 use std::time::Duration;
 
@@ -17,14 +17,14 @@ async fn named(client: &Client) -> Producer {
 }
 
 async fn stored(producer: &Producer, number: usize, partition: u32) {
-    let delivery = producer.send(record(number).partition(partition)).await.expect("taken");
+    let delivery = producer.send(record(number).partition(partition)).await.expect("accepted");
     soon("delivery", delivery).await.expect("stored");
 }
 
-async fn assert_over(producer: &Producer) {
-    let refused = producer.send(record(0)).await.expect_err("it is over");
+async fn assert_fenced(producer: &Producer) {
+    let refused = producer.send(record(0)).await.expect_err("the producer is fenced");
     assert!(matches!(&refused, SendError::Fenced { refusal } if refusal.reason == Reason::ProducerFenced), "{refused}");
-    let refused = producer.try_send(record(0)).expect_err("it is over");
+    let refused = producer.try_send(record(0)).expect_err("the producer is fenced");
     assert!(matches!(refused, TrySendError::Refused(SendError::Fenced { .. })), "{refused}");
     soon("close", producer.close()).await.expect("nothing is left");
 }
@@ -37,7 +37,7 @@ async fn the_older_instance_is_fenced_also_where_the_newer_has_not_written() {
     stored(&older, 1, 1).await;
     let newer = named(&client).await;
     stored(&newer, 2, 0).await;
-    // Partition 1 has nothing of the newer one. Some of these are under way, some wait behind them.
+    // The newer instance has not written to partition 1. Some of these records are in flight and some are queued.
     let mut deliveries = Vec::new();
     for number in 0..50 {
         match older.send(record(100 + number).partition(1)).await {
@@ -47,72 +47,72 @@ async fn the_older_instance_is_fenced_also_where_the_newer_has_not_written() {
     }
     assert!(!deliveries.is_empty());
     for delivery in deliveries {
-        let error = soon("the verdict", delivery).await.expect_err("another instance has the name");
+        let error = soon("the outcome", delivery).await.expect_err("another instance has the name");
         assert!(matches!(error, DeliveryError::Fenced { .. }), "{error}");
         assert!(error.has_no_side_effects() && !error.is_retryable());
         assert!(error.to_string().contains("this producer is fenced"), "{error}");
     }
-    assert_over(&older).await;
+    assert_fenced(&older).await;
     stored(&newer, 3, 1).await;
     assert_eq!((cluster.values(0), cluster.values(1)), (vec!["0".into(), "2".into()], vec!["1".into(), "3".into()]));
     assert_eq!((newer.name(), older.stats().acknowledged), (Some(NAME), 2));
 }
 
 #[tokio::test]
-async fn a_partition_that_has_not_heard_of_the_claim_is_fenced_by_what_it_was_told() {
+async fn a_partition_unaware_of_the_claim_fences_after_a_state_query() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let older = named(&client).await;
     stored(&older, 0, 0).await;
     stored(&older, 1, 1).await;
-    cluster.edit_all(|state| state.claims_unheard = true);
+    cluster.edit_all(|state| state.claims_unknown = true);
     let newer = named(&client).await;
     stored(&older, 2, 1).await; // The leader does not know better: before the newer one asks, that is no harm.
-    let last = newer.last_stored(1).await.expect("an answer").expect("it wrote there");
+    let last = newer.last_stored(1).await.expect("a response").expect("a last record");
     assert_eq!((last.offset, last.epoch, last.sequence), (1, 0, 1));
-    let late = older.send(record(3).partition(1)).await.expect("it does not know yet");
-    let error = soon("the verdict", late).await.expect_err("fenced by the partition");
+    let late = older.send(record(3).partition(1)).await.expect("the producer is not fenced yet");
+    let error = soon("the outcome", late).await.expect_err("fenced by the partition");
     assert!(matches!(error, DeliveryError::Fenced { .. }), "{error}");
-    assert_over(&older).await;
+    assert_fenced(&older).await;
     stored(&newer, 4, 1).await;
-    let last = newer.last_stored(1).await.expect("an answer").expect("it wrote there");
+    let last = newer.last_stored(1).await.expect("a response").expect("a last record");
     assert_eq!((last.offset, last.epoch, last.sequence), (2, 1, 0));
     assert_eq!(cluster.values(1), ["1", "2", "4"]);
 }
 
 #[tokio::test]
-async fn what_was_left_unanswered_is_unknown_when_the_fence_comes() {
+async fn a_record_without_a_response_is_unknown_when_the_producer_is_fenced() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let older = named(&client).await;
     stored(&older, 0, 0).await;
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Hang { stored: true }));
-    let hanging = older.send(record(1)).await.expect("taken");
-    let behind = older.send(record(2)).await.expect("taken");
+    let hanging = older.send(record(1)).await.expect("accepted");
+    let behind = older.send(record(2)).await.expect("accepted");
     soon("it is stored", cluster.shared.until(|state| (state.publishes > 1).then_some(()))).await;
     let newer = named(&client).await;
     stored(&newer, 3, 0).await;
     cluster.lead(0, 2);
-    let error = soon("the verdict", hanging).await.expect_err("fenced");
+    let error = soon("the outcome", hanging).await.expect_err("fenced");
     assert!(matches!(&error, DeliveryError::Unknown { last, .. } if last.reason == Reason::ProducerFenced), "{error}");
-    let error = soon("the verdict", behind).await.expect_err("fenced");
+    let error = soon("the outcome", behind).await.expect_err("fenced");
     assert!(matches!(&error, DeliveryError::Fenced { .. } | DeliveryError::Unknown { .. }), "{error}");
-    assert_over(&older).await;
+    assert_fenced(&older).await;
     assert_eq!(cluster.values(0), ["0", "1", "3"]);
 }
 
 #[tokio::test]
-async fn another_epoch_after_a_hole_does_not_fence_ourselves() {
+async fn an_epoch_bump_after_a_gap_does_not_fence_the_producer_itself() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let builder = client.producer("t").name(NAME).batch_bytes(1024).delivery_timeout(Duration::from_secs(5));
     let producer = builder.build().await.expect("a producer");
     stored(&producer, 0, 0).await;
     stored(&producer, 0, 1).await;
     for partition in [0, 1] {
-        // A batch in the middle is refused for good: those behind it can't keep their sequences.
+        // A batch in the middle is refused permanently, so the later ones cannot keep their sequences.
         let faults = [PublishFault::None, PublishFault::Refuse(Reason::CorruptBatch)];
         cluster.edit(partition, |partition| partition.publish_faults.extend(faults));
         let mut deliveries = Vec::new();
         for number in 1..300 {
-            deliveries.push(producer.send(record(number).partition(partition)).await.expect("taken"));
+            deliveries.push(producer.send(record(number).partition(partition)).await.expect("accepted"));
         }
         let mut kept = vec!["0".to_owned()];
         for (number, delivery) in (1..).zip(deliveries) {
@@ -124,40 +124,40 @@ async fn another_epoch_after_a_hole_does_not_fence_ourselves() {
         assert!(kept.len() < 300, "one was refused");
         assert_eq!(cluster.values(partition), kept);
     }
-    // The second took what the first was given: it had not used it.
+    // The second partition reuses the epoch that the first was given, because it had not used it yet.
     for partition in [0, 1] {
         stored(&producer, 300, partition).await;
-        let last = producer.last_stored(partition).await.expect("an answer").expect("it wrote there");
+        let last = producer.last_stored(partition).await.expect("a response").expect("a last record");
         assert_eq!(last.epoch, 1);
     }
-    // And the next instance fences all of them.
+    // The next instance fences all of these epochs.
     let newer = named(&client).await;
     for partition in [0, 1] {
         stored(&newer, 301, partition).await;
     }
-    let late = producer.send(record(302).partition(0)).await.expect("it does not know yet");
-    assert!(matches!(soon("the verdict", late).await, Err(DeliveryError::Fenced { .. })));
+    let late = producer.send(record(302).partition(0)).await.expect("the producer is not fenced yet");
+    assert!(matches!(soon("the outcome", late).await, Err(DeliveryError::Fenced { .. })));
 }
 
 #[tokio::test]
-async fn a_node_that_has_not_heard_of_the_topic_is_not_taken_at_its_word() {
+async fn unknown_topic_from_a_lagging_node_is_retried() {
     let cluster = Cluster::start(3).await;
     cluster.create("t", 2);
     cluster.edit_all(|state| state.lagging = Some(3));
     for _ in 0..40 {
-        // It is the first to be asked for the topic, and one of two for what is stored.
-        let client = Client::connect(cluster.address(3)).await.expect("it answers");
+        // This node is asked first for the topic, and is one of the two that are asked for the last stored record.
+        let client = Client::connect(cluster.address(3)).await.expect("the broker responds");
         let producer = named(&client).await;
         stored(&producer, 0, 1).await;
-        assert!(producer.last_stored(1).await.expect("an answer").is_some());
+        assert!(producer.last_stored(1).await.expect("a response").is_some());
     }
     let client = cluster.client().await;
-    let error = client.producer("u").build().await.expect_err("nobody knows it");
+    let error = client.producer("u").build().await.expect_err("no node knows the topic");
     assert_eq!(error.reason(), Some(Reason::UnknownTopic), "{error}");
 }
 
 #[tokio::test]
-async fn names_are_checked_and_a_producer_without_one_has_no_past() {
+async fn names_are_validated_and_an_unnamed_producer_has_no_last_record() {
     let (cluster, client) = Cluster::with_topic(1).await;
     for name in ["", "a b", "."] {
         let error = client.producer("t").name(name).build().await.expect_err("no name");
@@ -168,7 +168,7 @@ async fn names_are_checked_and_a_producer_without_one_has_no_past() {
     let error = plain.last_stored(0).await.expect_err("it has no name");
     assert!(matches!(error, ClientError::InvalidOption { .. }), "{error}");
     let named = named(&client).await;
-    assert_eq!(named.last_stored(0).await.expect("an answer"), None);
+    assert_eq!(named.last_stored(0).await.expect("a response"), None);
     assert!(named.last_stored(1).await.is_err(), "there is no such partition");
     for number in 0..20 {
         stored(&named, number, 0).await;

@@ -1,4 +1,5 @@
-//! Responders of one group: each request is answered by one of them, and acknowledged once its reply is stored.
+//! Tests of responders in a group. Each request is handled by one of them, and is acknowledged once its reply is
+//! stored.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -42,7 +43,7 @@ fn group_stats(responder: &Responder) -> busbar_client::GroupStats {
 }
 
 #[tokio::test]
-async fn each_request_is_answered_by_one_of_them() {
+async fn each_request_is_handled_by_one_responder_of_the_group() {
     let (_cluster, client) = Cluster::with_topic(2).await;
     let (mut first, mut second) = (responder(&client).await, responder(&client).await);
     until("both have a partition", || {
@@ -68,24 +69,24 @@ async fn each_request_is_answered_by_one_of_them() {
     for member in [&mut first, &mut second] {
         soon("close", member.close()).await.expect("delivered");
     }
-    // Everything was acknowledged: whoever comes next finds nothing, until something new is asked.
+    // Every request was acknowledged, so the next responder receives only new ones.
     let mut third = responder(&client).await;
     let (reply, request) = tokio::join!(requester.request("new", LONG), async {
         let request = next(&mut third).await;
-        request.reply("yes").await.expect("taken").await.expect("stored");
+        request.reply("yes").await.expect("accepted").await.expect("stored");
         request
     });
     assert_eq!((&reply.expect("a reply").value()[..], &request.value()[..]), (&b"yes"[..], &b"new"[..]));
 }
 
 #[tokio::test]
-async fn what_is_being_handled_is_answered_though_its_topic_is_gone() {
+async fn a_request_in_progress_gets_its_reply_although_its_topic_is_deleted() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = client.responder("t").build().await.expect("a responder");
     let (requester, producer) = (requester(&client).await, client.producer("t").build().await.expect("a producer"));
-    let (begun, may_end) = (Notify::new(), Notify::new());
+    let (started, may_end) = (Notify::new(), Notify::new());
     let handler = |request: Request| {
-        begun.notify_one();
+        started.notify_one();
         let may_end = &may_end;
         async move {
             may_end.notified().await;
@@ -93,10 +94,10 @@ async fn what_is_being_handled_is_answered_though_its_topic_is_gone() {
         }
     };
     let deleted = async {
-        begun.notified().await;
+        started.notified().await;
         cluster.delete();
         while producer.send(Record::new("y")).await.is_ok() {}
-        // By now the responder knows, too.
+        // By now the responder has seen the deletion too.
         tokio::task::yield_now().await;
         may_end.notify_one();
     };
@@ -113,12 +114,12 @@ async fn a_request_without_a_stored_reply_is_delivered_again() {
     let requester = requester(&client).await;
     let asked = requester.request("x", LONG);
     let answered = async {
-        // Dropped: nobody else could answer it.
+        // The request is dropped without a reply.
         let dropped = next(&mut responder).await;
         assert_eq!(dropped.attempt(), 1);
         drop(dropped.clone());
         drop(dropped);
-        // Answered, but the reply is refused.
+        // The reply is sent, but the broker refuses it.
         let again = next(&mut responder).await;
         assert_eq!(again.attempt(), 2);
         cluster.edit_all(|state| {
@@ -127,13 +128,13 @@ async fn a_request_without_a_stored_reply_is_delivered_again() {
                 partition.publish_faults.push_back(PublishFault::Refuse(Reason::InvalidArgument));
             }
         });
-        let lost = again.reply("lost").await.expect("taken").await;
+        let lost = again.reply("lost").await.expect("accepted").await;
         assert!(lost.is_err(), "{lost:?}");
         drop(again);
         let third = next(&mut responder).await;
         assert_eq!(third.attempt(), 3);
-        // Nobody awaits the receipt; it is acknowledged all the same.
-        drop(third.reply("here").await.expect("taken"));
+        // The request is acknowledged although its reply's delivery is not awaited.
+        drop(third.reply("here").await.expect("accepted"));
         third
     };
     let (reply, third) = soon("a reply", async { tokio::join!(asked, answered) }).await;
@@ -143,16 +144,16 @@ async fn a_request_without_a_stored_reply_is_delivered_again() {
     assert_eq!((stats.delivered, stats.nacked), (3, 2), "{stats:?}");
     drop(third);
     soon("close", responder.close()).await.expect("delivered");
-    assert_eq!(group_stats(&responder).nacked, 2, "what is settled is settled");
+    assert_eq!(group_stats(&responder).nacked, 2, "a settled request stays settled");
 }
 
 #[tokio::test]
-async fn what_can_never_be_answered_is_not_asked_again() {
+async fn a_request_that_cannot_be_replied_to_is_not_redelivered() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     let mut responder = responder(&client).await;
     let producer = client.producer("t").build().await.expect("a producer");
     for record in [Record::new("no request"), Record::new("x").header("busbar-reply-to", "a b")] {
-        producer.send(record).await.expect("taken").await.expect("stored");
+        producer.send(record).await.expect("accepted").await.expect("stored");
     }
     let request = next(&mut responder).await;
     assert!(matches!(request.reply("y").await, Err(ReplyError::Address(_))));
@@ -164,25 +165,25 @@ async fn what_can_never_be_answered_is_not_asked_again() {
 }
 
 #[tokio::test]
-async fn a_group_goes_on_where_it_was_and_begins_at_the_end() {
+async fn a_responder_group_starts_at_the_end_and_resumes_from_its_commit() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     let requester = requester(&client).await;
     let short = Duration::from_millis(100);
-    requester.request("before the group began", short).await.expect_err("nobody replies");
+    requester.request("before the group began", short).await.expect_err("no responder replies");
     let mut first = responder(&client).await;
     let (_, request) = tokio::join!(requester.request("first", short), next(&mut first));
     assert_eq!(&request.value()[..], b"first");
     drop(request);
     soon("close", first.close()).await.expect("delivered");
-    requester.request("meanwhile", short).await.expect_err("nobody replies");
+    requester.request("meanwhile", short).await.expect_err("no responder replies");
     let mut second = responder(&client).await;
     let mut seen = Vec::new();
     for _ in 0..2 {
         let request = next(&mut second).await;
         seen.push(String::from_utf8(request.value().to_vec()).expect("text"));
-        drop(request.reply("late").await.expect("taken"));
+        drop(request.reply("late").await.expect("accepted"));
     }
-    // What comes again after a pause may come later than what is new.
+    // A redelivery after a backoff may arrive later than a new request.
     seen.sort();
     assert_eq!(seen, ["first", "meanwhile"]);
     let earliest = client.responder("t").group("another").from(StartAt::Earliest).build().await;
@@ -190,15 +191,15 @@ async fn a_group_goes_on_where_it_was_and_begins_at_the_end() {
     assert_eq!(&request.value()[..], b"before the group began");
 }
 
-/// The next member after a crash would have begun at a later end, and nobody would have seen the first requests.
+/// Otherwise the next member after a crash would start at a later offset and miss the first requests.
 #[tokio::test]
-async fn a_responder_is_there_once_the_beginning_of_its_group_is_on_record() {
+async fn building_a_responder_waits_until_its_start_offsets_are_committed() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    cluster.edit_all(|state| state.coordinator.sick = Some(Reason::NoLeader));
+    cluster.edit_all(|state| state.coordinator.refuse_with = Some(Reason::NoLeader));
     let mut building = std::pin::pin!(responder(&client));
     let early = tokio::time::timeout(Duration::from_millis(300), building.as_mut()).await;
     assert!(early.is_err(), "nothing can be committed yet");
-    cluster.edit_all(|state| state.coordinator.sick = None);
+    cluster.edit_all(|state| state.coordinator.refuse_with = None);
     let _responder = building.await;
     assert_eq!(cluster.edit_all(|state| state.group("answering").committed.len()), 1);
 }

@@ -1,11 +1,6 @@
-//! What OpenTelemetry sees of the client: spans of sending and processing that belong together, and metrics. One test,
-//! as providers are the whole process'.
+//! Tests of the client's OpenTelemetry spans and metrics. There is one test, because the providers are process-wide.
 
-#[allow(dead_code, unused_imports)]
-#[path = "faults/fake/mod.rs"]
-mod fake;
-
-use std::{future::Future, time::Duration};
+use std::{env, process::Command, time::Duration};
 
 use busbar_client::{Client, Consumer, DeadLetterPolicy, Producer, Reason, Record, TrySendError};
 use opentelemetry::{
@@ -24,14 +19,10 @@ use opentelemetry_sdk::{
 use tracing::Instrument;
 use tracing_subscriber::layer::SubscriberExt;
 
-use crate::fake::{Cluster, PublishFault};
-
-async fn soon<T>(what: &str, doing: impl Future<Output = T>) -> T {
-    match tokio::time::timeout(Duration::from_secs(20), doing).await {
-        Ok(done) => done,
-        Err(_) => panic!("{what}: not done within 20 s"),
-    }
-}
+use crate::{
+    fake::{Cluster, PublishFault},
+    soon,
+};
 
 struct Telemetry {
     spans: InMemorySpanExporter,
@@ -64,14 +55,14 @@ impl Telemetry {
         found.remove(0)
     }
 
-    /// The only one of that name since the last such question.
+    /// Returns the only span with this name since the last call.
     fn span(&self, name: &str) -> SpanData {
         let found = self.find(name);
         self.spans.reset();
         found
     }
 
-    /// Sum or count of a metric with this label.
+    /// Returns the sum or count of a metric with this label.
     fn total(&self, name: &str, label: (&str, &str)) -> u64 {
         self.meter.force_flush().expect("flushed");
         let wanted = KeyValue::new(label.0.to_owned(), label.1.to_owned());
@@ -105,9 +96,9 @@ fn text(span: &SpanData, name: &str) -> String {
     attribute(span, name).map(|value| value.as_str().into_owned()).unwrap_or_default()
 }
 
-/// Sent within a request, read and processed elsewhere.
+/// A record is sent within one span, and read and processed outside it.
 async fn sending_and_processing(telemetry: &Telemetry, producer: &Producer, consumer: &mut Consumer) {
-    let send = async { producer.send(Record::new("paid").header("own", "1")).await.expect("taken").await };
+    let send = async { producer.send(Record::new("paid").header("own", "1")).await.expect("accepted").await };
     soon("stored", send.instrument(tracing::info_span!("request"))).await.expect("stored");
     let record = soon("next", consumer.next()).await.expect("readable").expect("not closed");
     let names: Vec<_> = record.headers().map(|(name, _)| name).collect();
@@ -137,7 +128,7 @@ async fn sending_and_processing(telemetry: &Telemetry, producer: &Producer, cons
     assert_eq!(parent.parent_id(), sent.span_context.span_id().to_bytes());
     let sent = sent.span_context.span_id();
 
-    // Without a current span: a child of the sending, and linked to it.
+    // Without a current span, processing is a child of the send span and linked to it.
     record.process(async { Ok::<_, String>(()) }).await.expect("processed");
     let processed = telemetry.span("process t");
     assert_eq!((processed.span_kind.clone(), processed.parent_span_id), (SpanKind::Consumer, sent));
@@ -145,7 +136,7 @@ async fn sending_and_processing(telemetry: &Telemetry, producer: &Producer, cons
     assert_eq!(text(&processed, "messaging.operation.type"), "process");
     assert_eq!(text(&processed, "messaging.busbar.offset"), "0");
 
-    // Within a span: its child, and only linked to the sending. It fails.
+    // Within a span, processing is that span's child and only linked to the send span. This one fails.
     let work = tracing::info_span!("work");
     let failing = record.process(async { Err::<(), _>("no money".to_owned()) }).instrument(work.clone());
     failing.await.expect_err("it fails");
@@ -156,18 +147,18 @@ async fn sending_and_processing(telemetry: &Telemetry, producer: &Producer, cons
     assert!(text(&failed, "error.type").ends_with("String"), "{:?}", failed.attributes);
 }
 
-/// A context of the application's own is kept, and linked.
+/// A trace context that the application set is kept and linked.
 async fn own_context(telemetry: &Telemetry, producer: &Producer, consumer: &mut Consumer) {
     let created = "00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01";
     let own = Record::new("x").trace_context(created, "");
-    soon("stored", producer.send(own).await.expect("taken")).await.expect("stored");
+    soon("stored", producer.send(own).await.expect("accepted")).await.expect("stored");
     let record = soon("next", consumer.next()).await.expect("readable").expect("not closed");
     assert_eq!(record.traceparent().map(|parent| parent.to_string()).as_deref(), Some(created));
     let linked = telemetry.span("send t");
     assert_eq!(linked.links.links[0].span_context.span_id().to_string(), "00f067aa0ba902b7");
     assert_eq!(linked.span_kind, SpanKind::Client, "it is not the creation");
 
-    // Created long before it is sent.
+    // The record is created long before it is sent.
     let kept = Record::new("x").created_for("t");
     assert_eq!(kept.clone().created_for("t"), kept, "once");
     let created = telemetry.span("create t");
@@ -175,7 +166,7 @@ async fn own_context(telemetry: &Telemetry, producer: &Producer, consumer: &mut 
         (created.span_kind.clone(), text(&created, "messaging.operation.type")),
         (SpanKind::Producer, "create".into())
     );
-    soon("stored", producer.send(kept).await.expect("taken")).await.expect("stored");
+    soon("stored", producer.send(kept).await.expect("accepted")).await.expect("stored");
     let record = soon("next", consumer.next()).await.expect("readable").expect("not closed");
     let parent = record.traceparent().expect("a context").parent_id();
     assert_eq!(parent, created.span_context.span_id().to_bytes());
@@ -186,17 +177,17 @@ async fn own_context(telemetry: &Telemetry, producer: &Producer, consumer: &mut 
     );
 }
 
-/// A failure ends the span with its reason; a full buffer gives the record back as it was.
+/// A failure ends the span with its reason. A full buffer returns the record unchanged.
 async fn failures(telemetry: &Telemetry, cluster: &Cluster, client: &Client, producer: &Producer) {
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Refuse(Reason::InvalidArgument)));
-    soon("told", producer.send("bad").await.expect("taken")).await.expect_err("refused");
+    soon("the outcome", producer.send("bad").await.expect("accepted")).await.expect_err("refused");
     let refused = telemetry.span("send t");
     assert_eq!(text(&refused, "error.type"), "INVALID_ARGUMENT");
     assert!(matches!(refused.status, Status::Error { .. }), "{:?}", refused.status);
     cluster.edit_all(|state| state.held = true);
     let small = client.producer("t").buffer_bytes(64 << 10).build().await.expect("a producer");
     let _waits = small.try_send(vec![0; 60 << 10]).expect("room");
-    let back = small.try_send(Record::new(vec![0; 10 << 10])).expect_err("no room");
+    let back = small.try_send(Record::new(vec![0; 10 << 10])).expect_err("the buffer is full");
     let TrySendError::Full(back) = back else { panic!("{back:?}") };
     assert!(back.headers.is_empty(), "{:?}", back.headers);
     assert_eq!(text(&telemetry.span("send t"), "error.type"), "full");
@@ -205,14 +196,14 @@ async fn failures(telemetry: &Telemetry, cluster: &Cluster, client: &Client, pro
     telemetry.span("send t");
 }
 
-/// A word on a record of a group is a span of its own, linked to the sending.
+/// Settling a group's record has its own span, which is linked to the send span.
 async fn settling(telemetry: &Telemetry, cluster: &Cluster, client: &Client) {
     cluster.create("g", 1);
     let producer = client.producer("g").build().await.expect("a producer");
     let builder = client.group("billing").topics(["g"]).dead_letter(DeadLetterPolicy::Off);
     let mut consumer = soon("joined", builder.build()).await.expect("a member");
     for operation in ["ack", "nack", "reject"] {
-        soon("stored", producer.send("x").await.expect("taken")).await.expect("stored");
+        soon("stored", producer.send("x").await.expect("accepted")).await.expect("stored");
         let received = soon("next", consumer.next()).await.expect("readable").expect("not closed");
         match operation {
             "ack" => received.ack(),
@@ -258,8 +249,25 @@ async fn request_and_reply(telemetry: &Telemetry, client: &Client) {
     assert_eq!(reply.traceparent().map(|parent| parent.trace_id()), Some(asked.span_context.trace_id().to_bytes()));
 }
 
+/// Runs a test in a child process and returns true, unless this process already runs only that test.
+///
+/// nextest gives each test its own process. Under `cargo test`, the global providers would see the other tests too.
+fn ran_in_child_process(test: &str) -> bool {
+    if env::args().any(|argument| argument == "--exact") {
+        return false;
+    }
+    let program = env::current_exe().expect("the test program's path");
+    let output = Command::new(program).args(["--exact", test]).output().expect("the test program runs");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(output.status.success() && stdout.contains("1 passed"), "{stdout}");
+    true
+}
+
 #[tokio::test]
-async fn spans_belong_together_and_metrics_count() {
+async fn spans_are_linked_and_metrics_are_counted() {
+    if ran_in_child_process("telemetry::spans_are_linked_and_metrics_are_counted") {
+        return;
+    }
     let telemetry = Telemetry::install();
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");

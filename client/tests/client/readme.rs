@@ -1,7 +1,8 @@
-//! README.md shows `examples/quickstart.rs`, which every build of the tests compiles: so what a reader pastes compiles.
+//! Checks that README.md shows `examples/quickstart.rs`. Every test build compiles that example, so the README's code
+//! compiles.
 
-const README: &str = include_str!("../../README.md");
-const EXAMPLE: &str = include_str!("../examples/quickstart.rs");
+const README: &str = include_str!("../../../README.md");
+const EXAMPLE: &str = include_str!("../../examples/quickstart.rs");
 
 #[test]
 fn the_readme_shows_the_quickstart_example() {

@@ -1,8 +1,9 @@
-//! The client against a fake cluster over loopback, one fault at a time and many at once: nothing acknowledged
-//! is lost, nothing is stored or read twice, nothing is reordered, and every failure is told truthfully.
+//! Tests of the client against a fake cluster over loopback, with single faults and with many at once. No acknowledged
+//! record is lost, duplicated or reordered, and every failure is reported accurately.
 
+mod broker_outage;
 mod chaos;
-mod client;
+mod connecting;
 mod consumer;
 mod dead_letters;
 mod deadlines;
@@ -12,19 +13,21 @@ mod group_chaos;
 mod group_records;
 mod group_times;
 mod groups;
-mod guards;
-mod named;
+mod named_producers;
 mod outbox;
 mod parked;
 mod producer;
+mod readme;
 mod requests;
+mod resilience;
 mod responders;
-mod sick;
-mod wide;
+mod send_slots;
+#[cfg(feature = "opentelemetry")]
+mod telemetry;
 
 use std::{future::Future, time::Duration};
 
-/// A test that hangs fails, with what it was doing.
+/// Awaits a future, and panics with `what` if it hangs.
 async fn soon<T>(what: &str, doing: impl Future<Output = T>) -> T {
     match tokio::time::timeout(Duration::from_secs(20), doing).await {
         Ok(done) => done,

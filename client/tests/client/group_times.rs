@@ -1,4 +1,4 @@
-//! Records that are due later, and records that expire, for members whose clocks are right or an hour off.
+//! Tests of delayed and expiring records, with member clocks that are correct or an hour off.
 
 use std::{
     sync::Arc,
@@ -41,7 +41,7 @@ async fn client_ahead(cluster: &Cluster, ms: i64) -> Client {
 async fn publish(client: &Client, records: impl IntoIterator<Item = Record>) {
     let producer = client.producer("t").build().await.expect("a producer");
     for record in records {
-        drop(producer.send(record).await.expect("taken"));
+        drop(producer.send(record).await.expect("accepted"));
     }
     soon("close", producer.close()).await.expect("stored");
 }
@@ -53,12 +53,12 @@ fn plain(value: &'static str) -> Record {
 async fn value(consumer: &mut busbar_client::GroupConsumer) -> String {
     let record = next(consumer).await;
     let value = String::from_utf8_lossy(record.value()).into_owned();
-    record.ack().expect("it is ours");
+    record.ack().expect("the delivery is current");
     value
 }
 
 #[tokio::test]
-async fn a_delayed_record_waits_without_holding_up_others_also_across_a_restart() {
+async fn a_delayed_record_blocks_no_others_and_survives_a_restart() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let sent = StdInstant::now();
     let late = SHORT * 2;
@@ -67,7 +67,7 @@ async fn a_delayed_record_waits_without_holding_up_others_also_across_a_restart(
         .await;
     let mut first = joined(member(&client)).await;
     assert_eq!([value(&mut first).await, value(&mut first).await, value(&mut first).await], ["b", "c", "d"]);
-    assert!(sent.elapsed() < late, "too slow to tell");
+    assert!(sent.elapsed() < late, "the machine is too slow for this check");
     assert_eq!(first.stats().malformed, 2);
     soon("close", first.close()).await.expect("committed");
     assert_eq!(committed(&cluster, 0), Some(0));
@@ -81,7 +81,7 @@ async fn a_delayed_record_waits_without_holding_up_others_also_across_a_restart(
 }
 
 #[tokio::test]
-async fn more_delayed_records_than_the_window_hold_up_the_rest_until_the_first_is_due() {
+async fn a_window_full_of_delayed_records_blocks_until_the_first_is_due() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     let sent = StdInstant::now();
     publish(&client, (0..5).map(|_| plain("late").deliver_after(SHORT)).chain([plain("plain")])).await;
@@ -94,13 +94,13 @@ async fn more_delayed_records_than_the_window_hold_up_the_rest_until_the_first_i
 }
 
 #[tokio::test]
-async fn an_expired_record_is_not_delivered_neither_first_nor_again() {
+async fn an_expired_record_is_neither_delivered_nor_redelivered() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [plain("a").ttl(Duration::ZERO), plain("b").ttl(SHORT), plain("c")]).await;
     let mut consumer = joined(member(&client)).await;
     let record = next(&mut consumer).await;
     assert_eq!(record.value().as_ref(), b"b");
-    record.nack(SHORT).expect("it is ours");
+    record.nack(SHORT).expect("the delivery is current");
     assert_eq!(value(&mut consumer).await, "c");
     let all_done = async {
         while committed(&cluster, 0) != Some(3) {
@@ -110,15 +110,15 @@ async fn an_expired_record_is_not_delivered_neither_first_nor_again() {
     soon("expiry", all_done).await;
     let stats = consumer.stats();
     assert_eq!((stats.delivered, stats.expired_records, stats.expired), (2, 2, 0), "{stats:?}");
-    // Without a group everything comes as it is stored.
+    // Without a group, records are delivered as soon as they are stored.
     let mut plain = client.consumer("t").build().await.expect("a consumer");
-    let first = soon("next", plain.next()).await.expect("no fault").expect("not closed");
+    let first = soon("next", plain.next()).await.expect("no error").expect("not closed");
     assert_eq!((first.value().as_ref(), first.deliver_at_ms()), (&b"a"[..], None));
     assert!(first.expires_at_ms().is_some_and(|at| at <= first.timestamp_ms() + 1), "{first:?}");
 }
 
 #[tokio::test]
-async fn an_expired_record_becomes_a_dead_letter_if_asked_and_that_does_not_expire() {
+async fn an_expired_record_can_become_a_dead_letter_that_does_not_expire() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [plain("a").ttl(Duration::ZERO), plain("b")]).await;
     let builder = member(&client).expired(Expired::DeadLetter).dead_letter(DeadLetterPolicy::Default);
@@ -127,7 +127,7 @@ async fn an_expired_record_becomes_a_dead_letter_if_asked_and_that_does_not_expi
     until("commit", &cluster, |cluster| committed(cluster, 0) == Some(2)).await;
     let stats = consumer.stats();
     assert_eq!((stats.expired_records, stats.dead_lettered), (1, 1), "{stats:?}");
-    let builder = client.group("graves").topics(["t.dlq"]).dead_letter(DeadLetterPolicy::Off);
+    let builder = client.group("rejected").topics(["t.dlq"]).dead_letter(DeadLetterPolicy::Off);
     let letter = next(&mut joined(builder).await).await;
     assert_eq!((letter.value().as_ref(), letter.expires_at_ms()), (&b"a"[..], None));
     let told = |name: &str| letter.header(name).map(|value| String::from_utf8_lossy(value).into_owned());
@@ -164,7 +164,7 @@ async fn a_member_whose_clock_is_an_hour_off_delivers_nothing_early_or_late_and_
 }
 
 #[tokio::test]
-async fn a_broker_that_tells_another_time_is_followed() {
+async fn a_member_follows_a_change_of_the_brokers_clock() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [plain("late").deliver_after(Duration::from_secs(1800)), plain("plain")]).await;
     let mut consumer = joined(member(&client)).await;
@@ -175,7 +175,7 @@ async fn a_broker_that_tells_another_time_is_followed() {
 }
 
 #[tokio::test]
-async fn a_producer_whose_clock_is_an_hour_off_means_the_same_times() {
+async fn a_producer_whose_clock_is_an_hour_off_writes_correct_times() {
     for ahead_ms in [HOUR_MS, -HOUR_MS] {
         let (cluster, right) = Cluster::with_topic(1).await;
         let wrong = client_ahead(&cluster, ahead_ms).await;
@@ -189,7 +189,7 @@ async fn a_producer_whose_clock_is_an_hour_off_means_the_same_times() {
 }
 
 #[tokio::test]
-async fn a_record_that_is_given_back_has_the_times_it_was_given() {
+async fn a_record_returned_by_a_full_buffer_keeps_its_original_times() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.held = true);
     let producer = client.producer("t").buffer_bytes(64 << 10).build().await.expect("a producer");

@@ -1,4 +1,4 @@
-//! A publish stream of a node: requests in order, each with the partition's next scripted fault.
+//! A node's publish stream. It handles requests in order, and applies the partition's next scripted fault to each.
 
 use std::{sync::Arc, time::SystemTime};
 
@@ -14,18 +14,18 @@ use tonic::{Status, Streaming};
 
 use super::{PublishFault, Shared, State};
 
-type Answers = mpsc::Sender<Result<PublishResponse, Status>>;
+type Responses = mpsc::Sender<Result<PublishResponse, Status>>;
 
-/// What to do with the stream.
+/// The stream's next action.
 enum Next {
-    Answer(Outcome),
+    Respond(Outcome),
     Hang,
     Break,
-    Deafen,
+    HalfCloseStream,
     Disconnect,
 }
 
-pub(crate) async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streaming<PublishRequest>, answers: Answers) {
+pub(crate) async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streaming<PublishRequest>, answers: Responses) {
     while let Ok(Some(request)) = requests.message().await {
         shared.until(|state| (!state.held).then_some(())).await;
         let fault = next_fault(&shared, &request);
@@ -45,14 +45,14 @@ pub(crate) async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streamin
         let next = handle(node, &shared, &request, fault);
         shared.changed();
         match next {
-            Next::Answer(outcome) => {
-                let answer = PublishResponse { correlation: request.correlation, outcome: Some(outcome) };
-                if answers.send(Ok(answer)).await.is_err() {
+            Next::Respond(outcome) => {
+                let response = PublishResponse { correlation: request.correlation, outcome: Some(outcome) };
+                if answers.send(Ok(response)).await.is_err() {
                     return;
                 }
             }
             Next::Hang => return answers.closed().await,
-            Next::Deafen => {
+            Next::HalfCloseStream => {
                 drop(answers);
                 while let Ok(Some(_)) = requests.message().await {}
                 return;
@@ -66,7 +66,7 @@ pub(crate) async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streamin
 fn next_fault(shared: &Shared, request: &PublishRequest) -> PublishFault {
     let mut state = shared.state.lock();
     state.publishes += 1;
-    if let Some(reason) = state.sick {
+    if let Some(reason) = state.refuse_with {
         return PublishFault::Refuse(reason);
     }
     let partition = state.by_id(&request.topic_id, request.partition);
@@ -79,23 +79,23 @@ fn handle(node: u64, shared: &Shared, request: &PublishRequest, fault: PublishFa
     let store = |state: &mut State, wanted: bool| wanted.then(|| store(node, state, request));
     match fault {
         PublishFault::None | PublishFault::Slow(_) | PublishFault::Late(_) => {
-            Next::Answer(store(&mut state, true).expect("it is wanted"))
+            Next::Respond(store(&mut state, true).expect("an outcome"))
         }
-        PublishFault::Refuse(reason) => Next::Answer(error(&Refusal::new(reason, "scripted"))),
+        PublishFault::Refuse(reason) => Next::Respond(error(&Refusal::new(reason, "scripted"))),
         PublishFault::NotLeader | PublishFault::NotLeaderNoHint => {
             let hint = (fault == PublishFault::NotLeader).then(|| NodeId::new(other));
             if let Ok(partition) = state.by_id(&request.topic_id, request.partition) {
                 partition.leader = other;
                 partition.epoch += 1;
             }
-            Next::Answer(error(&Refusal::new(Reason::NotLeader, "scripted").led_by(hint)))
+            Next::Respond(error(&Refusal::new(Reason::NotLeader, "scripted").led_by(hint)))
         }
         PublishFault::Unknown { stored } => match store(&mut state, stored) {
-            // What could not be stored is refused before anything is proposed.
-            Some(refused @ Outcome::Error(_)) => Next::Answer(refused),
-            _ => Next::Answer(error(&Refusal::new(Reason::OutcomeUnknown, "scripted"))),
+            // A batch that cannot be stored is refused before it is proposed.
+            Some(refused @ Outcome::Error(_)) => Next::Respond(refused),
+            _ => Next::Respond(error(&Refusal::new(Reason::OutcomeUnknown, "scripted"))),
         },
-        PublishFault::Deaf => Next::Deafen,
+        PublishFault::HalfClose => Next::HalfCloseStream,
         PublishFault::Drop { stored } => {
             store(&mut state, stored);
             Next::Break

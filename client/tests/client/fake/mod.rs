@@ -1,7 +1,7 @@
-//! A cluster in this process that speaks `busbar.v1` over loopback: an in-memory log with the broker's rules for
-//! sequences, and a script of faults. Nodes can be killed (their connections break) and started again.
+//! An in-process fake cluster that serves `busbar.v1` over loopback. It has in-memory logs with the broker's rules for
+//! sequences, and scripted faults. Nodes can be killed, which breaks their connections, and restarted.
 //!
-//! Invariant: what is acknowledged is in the log; a partition has one log, whoever leads it.
+//! Invariants: every acknowledged record is in the log. A partition has one log, whichever node leads it.
 
 mod groups;
 mod log;
@@ -25,15 +25,15 @@ use tokio::sync::watch;
 pub(crate) use self::log::Log;
 use self::node::Node;
 
-/// What happens to the next publish of a partition.
+/// The fault that a partition's next publish meets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PublishFault {
-    /// Nothing: it is stored and acknowledged.
+    /// No fault: the batch is stored and acknowledged.
     None,
     Refuse(Reason),
-    /// Another node leads from now on, and this one says so.
+    /// Leadership moves to another node, and the response names it.
     NotLeader,
-    /// The same, but it does not know who.
+    /// Leadership moves, but the response does not name the new leader.
     NotLeaderNoHint,
     /// `OUTCOME_UNKNOWN`.
     Unknown {
@@ -43,33 +43,33 @@ pub(crate) enum PublishFault {
     Drop {
         stored: bool,
     },
-    /// The whole node loses its connections.
+    /// The node loses all its connections.
     Disconnect {
         stored: bool,
     },
-    /// No answer, ever, for this and everything after it on the stream.
+    /// This request and all later ones on the stream get no response.
     Hang {
         stored: bool,
     },
     Slow(Duration),
-    /// It alone is carried out and answered so much later; what comes after it is not held up.
+    /// This request is executed and gets its response after a delay. Later requests are not delayed.
     Late(Duration),
-    /// The stream ends in order, and its node goes on taking what is sent on it: for nothing.
-    Deaf,
+    /// The response stream ends cleanly, but the node keeps reading and discarding requests.
+    HalfClose,
 }
 
-/// What happens to the next batch that a subscription of a partition would get.
+/// The fault that the next batch for a partition's subscription meets.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum SubscribeFault {
     None,
     End(Reason),
-    /// Another node leads from now on, and this one says so.
+    /// Leadership moves to another node, and the response names it.
     NotLeader,
     Drop,
     Disconnect,
     /// A byte of the batch is flipped.
     Corrupt,
-    /// The batch is left out.
+    /// The batch is skipped.
     Gap,
     /// The batch is sent twice.
     Twice,
@@ -78,15 +78,15 @@ pub(crate) enum SubscribeFault {
 pub(crate) struct Topic {
     pub(crate) id: [u8; 16],
     pub(crate) max_batch_bytes: u32,
-    /// How often that was changed.
+    /// How often the configuration was changed.
     changes: u64,
-    /// As clients are told: nothing is removed here.
+    /// Only reported to clients; the fake never compacts.
     pub(crate) compacted: bool,
     pub(crate) partitions: Vec<Partition>,
 }
 
 impl Topic {
-    /// One without partitions, to take an id away from the next one.
+    /// Creates a topic without partitions, to use up a topic id.
     pub(crate) fn empty(id: u8) -> Self {
         Self::of([id; 16], Vec::new())
     }
@@ -96,12 +96,12 @@ impl Topic {
     }
 }
 
-/// A producer's name.
+/// The state of a producer name.
 #[derive(Default)]
 pub(crate) struct Name {
     id: i64,
     epoch: i16,
-    /// Of the instance that has it.
+    /// The first epoch of the instance that holds the name.
     oldest_epoch: i16,
     instances: Vec<u64>,
 }
@@ -113,7 +113,7 @@ pub(crate) struct Partition {
     pub(crate) log: Log,
     pub(crate) publish_faults: VecDeque<PublishFault>,
     pub(crate) subscribe_faults: VecDeque<SubscribeFault>,
-    /// Set: other nodes than the leader serve those who read anywhere, and have come so far.
+    /// If set, followers serve readers that accept any replica, up to this offset.
     pub(crate) followers_end: Option<u64>,
     /// Bytes of batches sent to subscriptions.
     pub(crate) sent_bytes: usize,
@@ -125,31 +125,31 @@ pub(crate) struct Partition {
 pub(crate) struct State {
     pub(crate) topics: BTreeMap<String, Topic>,
     next_producer: i64,
-    /// Instances by producer name, oldest first; the last one has it.
+    /// The instances of each producer name, oldest first. The last one holds the name.
     pub(crate) names: BTreeMap<String, Name>,
-    /// No node has heard of claims: only the partitions' logs fence.
-    pub(crate) claims_unheard: bool,
-    /// Addresses by node id - 1.
+    /// If set, no node knows of name claims, so only the partitions' logs fence.
+    pub(crate) claims_unknown: bool,
+    /// Node addresses, indexed by node id - 1.
     addresses: Vec<String>,
-    /// Publishes are kept back while set.
+    /// While set, publishes are held back.
     pub(crate) held: bool,
-    /// Every publish is refused with this while set.
-    pub(crate) sick: Option<Reason>,
+    /// While set, every publish is refused with this reason.
+    pub(crate) refuse_with: Option<Reason>,
     /// Publishes received.
     pub(crate) publishes: usize,
-    /// Producer ids are refused while set.
+    /// While set, requests for producer ids are refused.
     pub(crate) no_producer_ids: bool,
-    /// This node has not heard of any topic yet.
+    /// This node does not know any topic yet.
     pub(crate) lagging: Option<u64>,
     pub(crate) coordinator: groups::Coordinator,
-    /// The brokers' clock runs ahead by this much, or behind.
+    /// How far the brokers' clock is ahead; negative if it is behind.
     pub(crate) clock_ahead_ms: i64,
 }
 
-/// The part of the cluster that all nodes share.
+/// The state that all nodes share.
 pub(crate) struct Shared {
     pub(crate) state: Mutex<State>,
-    /// Counts changes of anything.
+    /// Counts state changes.
     changes: watch::Sender<u64>,
     disconnect: watch::Sender<u64>,
 }
@@ -159,7 +159,7 @@ impl Shared {
         self.changes.send_modify(|changes| *changes += 1);
     }
 
-    /// Waits until `look` finds something. Cancel safe.
+    /// Waits until `look` returns a value. Cancel safe.
     pub(crate) async fn until<T>(&self, mut look: impl FnMut(&mut State) -> Option<T>) -> T {
         let mut changes = self.changes.subscribe();
         loop {
@@ -182,7 +182,7 @@ impl State {
         topic.partitions.get_mut(partition as usize).ok_or_else(missing)
     }
 
-    /// By the brokers' clock.
+    /// The time by the brokers' clock.
     pub(crate) fn time_ms(&self) -> i64 {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970");
         since_epoch.as_millis() as i64 + self.clock_ahead_ms
@@ -207,7 +207,7 @@ impl State {
         })
     }
 
-    /// As the catalog does it.
+    /// Claims a producer name the way the catalog does.
     fn claim(&mut self, request: &v1::AllocateProducerRequest) -> Result<(i64, i16), Refusal> {
         let v1::AllocateProducerRequest { producer_name, instance, renews_epoch } = request;
         let fenced = || Refusal::new(Reason::ProducerFenced, "another instance took over");
@@ -228,9 +228,9 @@ impl State {
         Ok((name.id, name.epoch))
     }
 
-    /// Whether another instance is known to have the name of this producer.
+    /// Whether another instance is known to hold this producer's name.
     fn is_replaced(&self, id: i64, epoch: i16) -> bool {
-        !self.claims_unheard && self.names.values().any(|name| name.id == id && epoch < name.oldest_epoch)
+        !self.claims_unknown && self.names.values().any(|name| name.id == id && epoch < name.oldest_epoch)
     }
 
     fn other_node(&self, node: u64) -> u64 {
@@ -244,7 +244,7 @@ pub(crate) struct Cluster {
 }
 
 impl Cluster {
-    /// A cluster of so many nodes.
+    /// Starts a cluster with this many nodes.
     pub(crate) async fn start(nodes: u64) -> Self {
         let (changes, disconnect) = (watch::Sender::new(0), watch::Sender::new(0));
         let shared = Arc::new(Shared { state: Mutex::default(), changes, disconnect });
@@ -257,7 +257,7 @@ impl Cluster {
         Self { shared, nodes: started }
     }
 
-    /// One topic "t" on a cluster of two nodes, leaders spread; and a client.
+    /// Starts two nodes with a topic "t" whose leaders are spread over both, and connects a client.
     pub(crate) async fn with_topic(partitions: u32) -> (Self, Client) {
         let cluster = Self::start(2).await;
         cluster.create("t", partitions);
@@ -286,25 +286,25 @@ impl Cluster {
     }
 
     pub(crate) async fn client(&self) -> Client {
-        Client::connect(self.servers()).await.expect("the fake cluster answers")
+        Client::connect(self.servers()).await.expect("the fake cluster responds")
     }
 
-    /// Breaks all connections of a node and accepts no more.
+    /// Breaks all connections of a node and stops accepting new ones.
     pub(crate) async fn kill(&mut self, node: u64) {
         self.nodes[node as usize - 1].kill().await;
     }
 
-    /// The node accepts connections again, at the same address.
+    /// Lets a node accept connections again, at the same address.
     pub(crate) async fn restart(&mut self, node: u64) {
         self.nodes[node as usize - 1].restart().await;
     }
 
-    /// The node stops answering, as under SIGSTOP, or goes on.
+    /// Freezes a node as SIGSTOP would, or resumes it.
     pub(crate) fn freeze(&self, node: u64, frozen: bool) {
         self.nodes[node as usize - 1].freeze(frozen);
     }
 
-    /// Topic "t" is deleted; one of the same name gets another id.
+    /// Deletes topic "t". A new topic with that name gets another id.
     pub(crate) fn delete(&self) {
         self.edit_all(|state| {
             state.topics.remove("t");
@@ -329,7 +329,7 @@ impl Cluster {
         done
     }
 
-    /// Another node leads a partition of "t" from now on.
+    /// Moves the leadership of a partition of "t".
     pub(crate) fn lead(&self, partition: u32, leader: u64) {
         self.edit(partition, |partition| {
             partition.leader = leader;
@@ -342,7 +342,7 @@ impl Cluster {
         self.edit(partition, |partition| partition.log.values())
     }
 
-    /// Stores batches of so many records each, named from 0 on.
+    /// Stores `batches` batches of `records_each` records, whose values count from 0.
     pub(crate) fn fill(&self, partition: u32, batches: usize, records_each: usize) {
         self.edit(partition, |partition| {
             for _ in 0..batches {
@@ -352,12 +352,12 @@ impl Cluster {
     }
 }
 
-/// Record number `number`.
+/// Returns a record whose value is `number`.
 pub(crate) fn record(number: usize) -> Record {
     Record::new(number.to_string())
 }
 
-/// "0", "1", ...
+/// Returns "0", "1", and so on.
 pub(crate) fn numbers(count: usize) -> Vec<String> {
     (0..count).map(|number| number.to_string()).collect()
 }

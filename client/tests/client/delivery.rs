@@ -1,4 +1,4 @@
-//! Publishing with faults: each one alone, at every place of a run.
+//! Tests of publishing under faults: one fault at a time, at every point of a run.
 
 use std::time::Duration;
 
@@ -13,7 +13,7 @@ use crate::{
 async fn publish(producer: &Producer, count: usize) -> Vec<Result<u64, DeliveryError>> {
     let mut deliveries = Vec::new();
     for number in 0..count {
-        deliveries.push(producer.send(record(number).partition(0)).await.expect("taken"));
+        deliveries.push(producer.send(record(number).partition(0)).await.expect("accepted"));
     }
     let mut outcomes = Vec::new();
     for delivery in deliveries {
@@ -23,7 +23,7 @@ async fn publish(producer: &Producer, count: usize) -> Vec<Result<u64, DeliveryE
 }
 
 #[tokio::test]
-async fn no_fault_loses_doubles_or_reorders() {
+async fn no_fault_loses_duplicates_or_reorders_records() {
     use PublishFault::*;
     let faults = [
         Refuse(Reason::Overloaded),
@@ -51,8 +51,8 @@ async fn no_fault_loses_doubles_or_reorders() {
                 partition.publish_faults.extend(vec![None; before]);
                 partition.publish_faults.push_back(fault);
             });
-            let answer_timeout = Duration::from_millis(100);
-            let builder = client.producer("t").batch_bytes(1024).answer_timeout(answer_timeout);
+            let response_timeout = Duration::from_millis(100);
+            let builder = client.producer("t").batch_bytes(1024).response_timeout(response_timeout);
             let producer = builder.build().await.expect("a producer");
             let outcomes = publish(&producer, 1000).await;
             assert_eq!(outcomes, (0..1000).map(Ok).collect::<Vec<_>>(), "{fault:?} after {before}");
@@ -64,12 +64,13 @@ async fn no_fault_loses_doubles_or_reorders() {
 }
 
 #[tokio::test]
-async fn a_delivery_tells_every_attempt_and_what_was_done_next() {
+async fn a_delivery_reports_every_attempt_and_retry_decision() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let faults = [PublishFault::Refuse(Reason::Overloaded), PublishFault::Drop { stored: true }];
     cluster.edit(0, |partition| partition.publish_faults.extend(faults));
     let producer = client.producer("t").build().await.expect("a producer");
-    let deliveries = [producer.send(record(0)).await.expect("taken"), producer.send(record(1)).await.expect("taken")];
+    let deliveries =
+        [producer.send(record(0)).await.expect("accepted"), producer.send(record(1)).await.expect("accepted")];
     let [first, _] = deliveries.map(|delivery| tokio::spawn(soon("delivery", delivery)));
     let delivered = first.await.expect("joined").expect("stored");
     let report = &delivered.report;
@@ -86,7 +87,8 @@ async fn a_delivery_tells_every_attempt_and_what_was_done_next() {
     assert!(delivered.duplicate && refused.at <= unanswered.at && unanswered.at <= stored.at);
 
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Refuse(Reason::CorruptBatch)));
-    let failed = soon("refusal", producer.send(record(2)).await.expect("taken")).await.expect_err("refused for good");
+    let failed =
+        soon("refusal", producer.send(record(2)).await.expect("accepted")).await.expect_err("refused permanently");
     let [only] = failed.report().attempts() else { panic!("{}", failed.report()) };
     assert!(matches!(&only.verdict, Verdict::Refused { reason: Reason::CorruptBatch, .. }));
     assert_eq!(only.next, RetryDecision::GaveUp);
@@ -98,7 +100,7 @@ async fn a_killed_leaders_batches_are_stored_by_the_next_one() {
     let producer = client.producer("t").batch_bytes(1024).build().await.expect("a producer");
     let mut deliveries = Vec::new();
     for number in 0..2000 {
-        deliveries.push(producer.send(record(number)).await.expect("taken"));
+        deliveries.push(producer.send(record(number)).await.expect("accepted"));
         if number == 700 {
             cluster.kill(1).await;
         }
@@ -116,9 +118,9 @@ async fn a_killed_leaders_batches_are_stored_by_the_next_one() {
 async fn a_restarted_node_is_found_again() {
     let (mut cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
-    soon("first", producer.send(record(0)).await.expect("taken")).await.expect("stored");
+    soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
     cluster.kill(1).await;
-    let delivery = producer.send(record(1)).await.expect("taken");
+    let delivery = producer.send(record(1)).await.expect("accepted");
     cluster.restart(1).await;
     soon("second", delivery).await.expect("stored");
     assert_eq!(cluster.values(0), numbers(2));
@@ -135,8 +137,8 @@ async fn a_record_that_was_never_sent_is_certainly_not_stored() {
     });
     let timeout = Duration::from_millis(100);
     let producer = client.producer("leaderless").delivery_timeout(timeout).build().await.expect("a producer");
-    let delivery = producer.send(record(0)).await.expect("taken");
-    let error = soon("expiry", delivery).await.expect_err("nobody leads");
+    let delivery = producer.send(record(0)).await.expect("accepted");
+    let error = soon("expiry", delivery).await.expect_err("there is no leader");
     assert!(error.has_no_side_effects() && error.is_retryable());
     match error {
         DeliveryError::Rejected { refusal, .. } => {
@@ -151,18 +153,18 @@ async fn a_record_that_was_never_sent_is_certainly_not_stored() {
 async fn without_a_producer_id_nothing_is_sent_and_the_report_says_so() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.no_producer_ids = true);
-    // Long enough for an answer on a machine that is busy: what the broker said must be the last that is told.
+    // Long enough for a response on a busy machine, so that the broker's error is the last one reported.
     let client_timeout = Duration::from_millis(500);
     let builder = busbar_client::Client::builder().servers(cluster.servers()).request_timeout(client_timeout);
     let patient = builder.build().await.expect("a client");
     let producer = patient.producer("t").delivery_timeout(Duration::from_secs(2)).build().await.expect("a producer");
-    let error = soon("expiry", producer.send(record(0)).await.expect("taken")).await.expect_err("no id");
+    let error = soon("expiry", producer.send(record(0)).await.expect("accepted")).await.expect_err("no id");
     assert!(error.to_string().contains("the catalog has no leader"), "{error}");
     cluster.edit_all(|state| state.no_producer_ids = false);
     drop(client);
-    let stored = soon("after healing", async {
+    let stored = soon("after recovery", async {
         loop {
-            if let Ok(stored) = producer.send(record(1)).await.expect("taken").await {
+            if let Ok(stored) = producer.send(record(1)).await.expect("accepted").await {
                 return stored;
             }
         }
@@ -171,24 +173,24 @@ async fn without_a_producer_id_nothing_is_sent_and_the_report_says_so() {
 }
 
 #[tokio::test]
-async fn an_unanswered_record_is_unknown_and_those_after_it_go_on_in_order() {
+async fn a_record_without_a_response_is_unknown_and_later_ones_stay_in_order() {
     for stored in [true, false] {
         let (cluster, client) = Cluster::with_topic(1).await;
         cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Hang { stored }));
         let timeout = Duration::from_millis(300);
         let builder = client.producer("t").batch_bytes(1024).delivery_timeout(timeout);
         let producer = builder.build().await.expect("a producer");
-        let lost = producer.send(record(0)).await.expect("taken");
-        let error = soon("expiry", lost).await.expect_err("it was not answered");
+        let lost = producer.send(record(0)).await.expect("accepted");
+        let error = soon("expiry", lost).await.expect_err("there was no response");
         match &error {
             DeliveryError::Unknown { report, .. } => {
                 assert!(!error.has_no_side_effects() && report.attempt_count() == 1);
             }
             other => panic!("{other:?}"),
         }
-        // The stream still hangs; it is given up and what comes after is stored through another.
+        // The stream still hangs. It is abandoned, and later records go through a new one.
         let producer_2 = client.producer("t").build().await.expect("a producer");
-        soon("another producer", producer_2.send(record(1)).await.expect("taken")).await.expect("stored");
+        soon("another producer", producer_2.send(record(1)).await.expect("accepted")).await.expect("stored");
         drop(producer);
         let want: Vec<_> = if stored { numbers(2) } else { vec!["1".to_owned()] };
         assert_eq!(cluster.values(0), want, "stored: {stored}");
@@ -196,19 +198,19 @@ async fn an_unanswered_record_is_unknown_and_those_after_it_go_on_in_order() {
 }
 
 #[tokio::test]
-async fn after_an_unknown_record_the_same_producer_goes_on_as_another() {
+async fn after_an_unknown_outcome_the_producer_continues_under_a_new_epoch() {
     for stored in [true, false] {
         let (cluster, client) = Cluster::with_topic(1).await;
         let builder = client.producer("t").delivery_timeout(Duration::from_millis(400));
-        let producer = builder.answer_timeout(Duration::from_millis(150)).build().await.expect("a producer");
-        soon("first", producer.send(record(0)).await.expect("taken")).await.expect("stored");
-        // Every attempt of the next one hangs until it has expired.
+        let producer = builder.response_timeout(Duration::from_millis(150)).build().await.expect("a producer");
+        soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
+        // Every attempt of the next record hangs until the record expires.
         cluster.edit(0, |partition| partition.publish_faults.extend([PublishFault::Hang { stored }; 3]));
-        let error = soon("expiry", producer.send(record(1)).await.expect("taken")).await.expect_err("no answer");
+        let error = soon("expiry", producer.send(record(1)).await.expect("accepted")).await.expect_err("no response");
         assert!(matches!(error, DeliveryError::Unknown { .. }), "{error:?}");
         cluster.edit(0, |partition| partition.publish_faults.clear());
         for number in 2..50 {
-            soon("after", producer.send(record(number)).await.expect("taken")).await.expect("stored");
+            soon("after", producer.send(record(number)).await.expect("accepted")).await.expect("stored");
         }
         let want = numbers(50).into_iter().filter(|number| stored || number != "1").collect::<Vec<_>>();
         assert_eq!(cluster.values(0), want, "stored: {stored}");
@@ -217,22 +219,23 @@ async fn after_an_unknown_record_the_same_producer_goes_on_as_another() {
 }
 
 #[tokio::test]
-async fn a_copy_that_is_carried_out_late_comes_neither_twice_nor_behind_others() {
+async fn a_retry_that_executes_late_is_neither_duplicated_nor_reordered() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    // By the brokers' clock no deadline has passed.
+    // By the brokers' clock, no deadline has passed.
     cluster.edit_all(|state| state.clock_ahead_ms = -3_600_000);
     let builder = client.producer("t").delivery_timeout(Duration::from_millis(400));
-    let producer = builder.answer_timeout(Duration::from_millis(150)).build().await.expect("a producer");
-    soon("first", producer.send(record(0)).await.expect("taken")).await.expect("stored");
+    let producer = builder.response_timeout(Duration::from_millis(150)).build().await.expect("a producer");
+    soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
     let slow = PublishFault::Slow(Duration::from_millis(1500));
     cluster.edit(0, |partition| partition.publish_faults.extend([slow; 3]));
-    let error = soon("expiry", producer.send(record(1)).await.expect("taken")).await.expect_err("no answer in time");
+    let error =
+        soon("expiry", producer.send(record(1)).await.expect("accepted")).await.expect_err("no response in time");
     assert!(matches!(error, DeliveryError::Unknown { .. }), "{error:?}");
     cluster.edit(0, |partition| partition.publish_faults.clear());
     for number in 2..4 {
-        soon("after", producer.send(record(number)).await.expect("taken")).await.expect("stored");
+        soon("after", producer.send(record(number)).await.expect("accepted")).await.expect("stored");
     }
-    // One for each of the others, and the copies: each tells its deadline before it is stored or refused.
+    // One attempt for each other record, plus the copies. Each reports its deadline before it is stored or refused.
     let attempts = 3 + error.report().attempt_count() as usize;
     let carried_out = cluster.shared.until(|state| {
         let told = state.topics["t"].partitions[0].deadlines.len();
@@ -244,9 +247,9 @@ async fn a_copy_that_is_carried_out_late_comes_neither_twice_nor_behind_others()
 }
 
 #[tokio::test]
-async fn what_may_arrive_late_is_refused_before_it_is_sent_again_under_another_epoch() {
+async fn a_late_batch_is_fenced_before_it_is_resent_under_a_new_epoch() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    // The second batch is refused for good; those behind it are lost on their way, as far as anybody can tell.
+    // The second batch is refused permanently. The later ones are lost in transit, as far as the client can tell.
     let faults = [PublishFault::None, PublishFault::Refuse(Reason::CorruptBatch), PublishFault::Drop { stored: false }];
     cluster.edit(0, |partition| partition.publish_faults.extend(faults));
     let producer = client.producer("t").batch_bytes(1024).build().await.expect("a producer");
@@ -259,27 +262,27 @@ async fn what_may_arrive_late_is_refused_before_it_is_sent_again_under_another_e
 }
 
 #[tokio::test]
-async fn a_stream_that_has_ended_is_not_used_again_however_long_its_node_listens() {
+async fn an_ended_stream_is_not_reused_although_its_node_keeps_reading() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Deaf));
+    cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::HalfClose));
     let producer = client.producer("t").build().await.expect("a producer");
     for number in 0..10 {
-        soon("delivery", producer.send(record(number)).await.expect("taken")).await.expect("stored");
+        soon("delivery", producer.send(record(number)).await.expect("accepted")).await.expect("stored");
     }
     assert_eq!(cluster.values(0), numbers(10));
 }
 
 #[tokio::test]
-async fn a_partition_that_gets_nothing_done_does_not_cost_its_neighbours_their_stream() {
+async fn a_stuck_partition_does_not_break_the_stream_of_its_neighbours() {
     let (cluster, client) = Cluster::with_topic(3).await;
     let late = PublishFault::Late(Duration::from_secs(3));
     cluster.edit(0, |partition| partition.publish_faults.push_back(late));
-    let builder = client.producer("t").answer_timeout(Duration::from_secs(1));
+    let builder = client.producer("t").response_timeout(Duration::from_secs(1));
     let producer = builder.build().await.expect("a producer");
-    let waiting = producer.send(record(0).partition(0)).await.expect("taken");
+    let waiting = producer.send(record(0).partition(0)).await.expect("accepted");
     let stored = loop {
-        // The same node leads it.
-        let neighbour = producer.send(record(1).partition(2)).await.expect("taken");
+        // The same node leads this partition.
+        let neighbour = producer.send(record(1).partition(2)).await.expect("accepted");
         let neighbour = soon("the neighbour's", neighbour).await.expect("stored");
         assert_eq!(neighbour.report.attempt_count(), 1, "{}", neighbour.report);
         if let Some(outcome) = waiting.outcome() {
@@ -291,7 +294,7 @@ async fn a_partition_that_gets_nothing_done_does_not_cost_its_neighbours_their_s
 }
 
 #[tokio::test]
-async fn a_refusal_for_good_hits_one_batch_only() {
+async fn a_permanent_refusal_fails_only_one_batch() {
     for reason in [Reason::CorruptBatch, Reason::BatchTooLarge, Reason::InvalidArgument, Reason::ProducerFenced] {
         let (cluster, client) = Cluster::with_topic(1).await;
         cluster.edit(0, |partition| {
@@ -317,26 +320,26 @@ async fn a_producer_that_the_broker_forgot_starts_over() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
     for number in 0..5 {
-        soon("before", producer.send(record(number)).await.expect("taken")).await.expect("stored");
+        soon("before", producer.send(record(number)).await.expect("accepted")).await.expect("stored");
     }
     cluster.edit(0, |partition| partition.log.forget_producers());
     for number in 5..10 {
-        soon("after", producer.send(record(number)).await.expect("taken")).await.expect("stored");
+        soon("after", producer.send(record(number)).await.expect("accepted")).await.expect("stored");
     }
     assert_eq!(cluster.values(0), numbers(10));
 }
 
 #[tokio::test]
-async fn a_deleted_topics_producer_is_told_at_once() {
+async fn a_producer_of_a_deleted_topic_fails_at_once() {
     for recreated in [true, false] {
-        // Waiting for the delivery timeout would take longer than the test may.
+        // Waiting for the delivery timeout would exceed the test's time limit.
         let (cluster, client) = Cluster::with_topic(1).await;
         let producer =
             client.producer("t").delivery_timeout(Duration::from_secs(3600)).build().await.expect("a producer");
-        soon("before", producer.send(record(0)).await.expect("taken")).await.expect("stored");
+        soon("before", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
         cluster.edit_all(|state| state.held = true);
-        let under_way = producer.send(record(1)).await.expect("taken");
-        let queued = producer.send(record(2)).await.expect("taken");
+        let under_way = producer.send(record(1)).await.expect("accepted");
+        let queued = producer.send(record(2)).await.expect("accepted");
         cluster.delete();
         if recreated {
             cluster.create("t", 1);
@@ -353,14 +356,14 @@ async fn a_deleted_topics_producer_is_told_at_once() {
         if recreated {
             cluster.edit_all(|state| state.held = false);
             let another = client.producer("t").build().await.expect("a producer of the new topic");
-            soon("anew", another.send(record(4)).await.expect("taken")).await.expect("stored");
+            soon("anew", another.send(record(4)).await.expect("accepted")).await.expect("stored");
             assert_eq!(cluster.values(0), ["4"]);
         }
     }
 }
 
 #[tokio::test]
-async fn a_node_that_has_not_heard_of_the_topic_yet_does_not_make_it_gone() {
+async fn a_lagging_node_does_not_make_the_topic_count_as_deleted() {
     let cluster = Cluster::start(3).await;
     cluster.create("t", 3);
     let client = cluster.client().await;
@@ -369,9 +372,9 @@ async fn a_node_that_has_not_heard_of_the_topic_yet_does_not_make_it_gone() {
         cluster.edit_all(|state| state.lagging = Some(lagging));
         for partition in 0..3 {
             let record = record(lagging as usize).partition(partition);
-            soon("send", producer.send(record).await.expect("taken")).await.expect("stored");
+            soon("send", producer.send(record).await.expect("accepted")).await.expect("stored");
         }
-        // The next node to lag is not the one that is asked now.
+        // The next node to lag must not be the one that is being asked now.
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(cluster.values(0).len(), 6);
@@ -382,26 +385,26 @@ async fn a_frozen_leaders_batches_are_stored_by_the_next_one_at_once() {
     for watched in [1, 2] {
         let mut cluster = Cluster::start(3).await;
         cluster.create("t", 1);
-        // The watch is served by the node that freezes, or by another.
-        let client = busbar_client::Client::connect(cluster.address(watched)).await.expect("it answers");
-        // Shorter than the answer timeout: what is not sent again before that fails.
+        // The watch is served either by the node that freezes or by the other one.
+        let client = busbar_client::Client::connect(cluster.address(watched)).await.expect("the broker responds");
+        // Shorter than the response timeout, so records fail unless they are resent before it.
         let builder = client.producer("t").batch_bytes(1024).delivery_timeout(Duration::from_secs(8));
         let producer = builder.build().await.expect("a producer");
-        soon("first", producer.send(record(0)).await.expect("taken")).await.expect("stored");
+        soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
         cluster.freeze(1, true);
         let mut deliveries = Vec::new();
         for number in 1..500 {
-            deliveries.push(producer.send(record(number)).await.expect("taken"));
+            deliveries.push(producer.send(record(number)).await.expect("accepted"));
         }
         cluster.lead(0, 3);
-        let begun = std::time::Instant::now();
+        let started = std::time::Instant::now();
         for delivery in deliveries {
             soon("delivery", delivery).await.expect("stored");
         }
-        println!("watching through node {watched}: written again {:?} after the election", begun.elapsed());
+        println!("watching through node {watched}: written again {:?} after the election", started.elapsed());
         assert_eq!(cluster.values(0), numbers(500));
         cluster.freeze(1, false);
         cluster.kill(2).await;
-        soon("after", producer.send(record(500)).await.expect("taken")).await.expect("stored");
+        soon("after", producer.send(record(500)).await.expect("accepted")).await.expect("stored");
     }
 }

@@ -1,5 +1,5 @@
-//! The outbox: relays that crash at every point, stores and brokers that fail. Whatever happens, each row is stored once,
-//! in order, and nothing is marked done that is not stored.
+//! Tests of the outbox, with relays that crash at every point and with failing stores and brokers. Each row is stored
+//! once and in order, and no row is marked done before it is stored.
 
 use std::{
     future::{Future, poll_fn},
@@ -20,7 +20,7 @@ use crate::{
 
 const NAME: &str = "shop";
 
-/// Keys are few, so that both partitions get rows that depend on one another.
+/// Uses few keys, so that both partitions get rows whose order matters.
 fn push(outbox: &MemoryOutbox, number: usize) {
     let record = Record::new(number.to_string()).key(format!("customer-{}", number % 7));
     outbox.push("t", record).expect("room");
@@ -31,7 +31,7 @@ fn relay<S: OutboxStore>(client: &Client, store: S) -> Relay<S> {
     builder.poll_interval(Duration::from_millis(5)).build().expect("options")
 }
 
-/// Lets the future go on for so many steps, or until it waits for a broker that never answers, and drops it where it is.
+/// Runs the future for `steps` steps, or until it waits for a broker that never responds, and then drops it.
 async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut left = steps;
@@ -45,7 +45,7 @@ async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T
     tokio::time::timeout(Duration::from_millis(300), stepping).await.ok().flatten()
 }
 
-/// A relay that works until the outbox is empty, and is stopped in order.
+/// Runs a relay until the outbox is empty, then stops it gracefully.
 async fn finish<S: OutboxStore>(client: &Client, store: S, outbox: &MemoryOutbox) -> RelayStats {
     let mut relay = relay(client, store);
     let handle = relay.handle();
@@ -60,7 +60,7 @@ async fn finish<S: OutboxStore>(client: &Client, store: S, outbox: &MemoryOutbox
     handle.stats()
 }
 
-/// Each row once, those of a partition in order.
+/// Asserts that each row is stored once, and in order within its partition.
 fn assert_exact(cluster: &Cluster, rows: usize) {
     let mut all = Vec::new();
     for partition in [0, 1] {
@@ -92,7 +92,7 @@ async fn a_relay_that_crashes_at_every_step_stores_each_row_once() {
 }
 
 #[tokio::test]
-async fn whatever_relay_store_and_brokers_do_each_row_is_stored_once() {
+async fn each_row_is_stored_once_despite_relay_store_and_broker_faults() {
     for seed in 0..4 {
         let random = SeededEntropy::new(seed);
         let (cluster, client) = Cluster::with_topic(2).await;
@@ -128,7 +128,7 @@ async fn whatever_relay_store_and_brokers_do_each_row_is_stored_once() {
     }
 }
 
-/// A database that is gone after so many calls.
+/// A store that fails after a number of calls.
 struct Faulty {
     outbox: MemoryOutbox,
     calls_left: u64,
@@ -158,11 +158,11 @@ impl OutboxStore for Faulty {
 }
 
 #[tokio::test]
-async fn what_is_stored_and_not_marked_is_marked_and_not_sent_again() {
+async fn stored_but_unmarked_rows_are_marked_and_not_resent() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let outbox = MemoryOutbox::new();
     (0..10).for_each(|number| push(&outbox, number));
-    // It is read, and can't be marked.
+    // The rows are read, but cannot be marked done.
     let mut first = relay(&client, Faulty { outbox: outbox.clone(), calls_left: 1 });
     let error = soon("the failure", first.run()).await.expect_err("the database is gone");
     assert!(matches!(error, RelayError::Store { what: "be marked as relayed", .. }) && error.is_retryable(), "{error}");
@@ -173,9 +173,9 @@ async fn what_is_stored_and_not_marked_is_marked_and_not_sent_again() {
 }
 
 #[tokio::test]
-async fn the_older_of_two_relays_ends_at_its_next_row() {
+async fn the_older_of_two_relays_is_fenced_at_its_next_row() {
     let (cluster, client) = Cluster::with_topic(2).await;
-    // Each sees an outbox of its own, as if both had fetched the same rows.
+    // Each relay has its own outbox, as if both had fetched the same rows.
     let (mine, theirs) = (MemoryOutbox::new(), MemoryOutbox::new());
     for number in 0..10 {
         push(&mine, number);
@@ -200,7 +200,7 @@ async fn the_older_of_two_relays_ends_at_its_next_row() {
 }
 
 #[tokio::test]
-async fn a_row_that_can_not_be_delivered_is_named_and_holds_up_those_after_it() {
+async fn an_undeliverable_row_is_reported_and_blocks_later_rows() {
     let (cluster, client) = Cluster::with_topic(1).await;
     for (bad, want) in
         [(Record::new(vec![0; 2 << 20]), "max_batch_bytes"), (Record::new("2").partition(7), "partitions 0 to 0")]
@@ -213,7 +213,7 @@ async fn a_row_that_can_not_be_delivered_is_named_and_holds_up_those_after_it() 
         assert!(matches!(&error, RelayError::Row { sequence: 2, topic, .. } if topic == "t"), "{error}");
         assert!(error.to_string().contains(want) && !error.is_retryable(), "{error}");
     }
-    // The first row of the second outbox is the very one that is stored.
+    // The second outbox's first row is the same as the stored one.
     assert_eq!(cluster.values(0), ["0"]);
     let outbox = MemoryOutbox::new();
     outbox.push("nowhere", "1").expect("room");
@@ -234,17 +234,17 @@ async fn rows_before_one_whose_topic_is_missing_are_delivered() {
 }
 
 #[tokio::test]
-async fn rows_of_another_outbox_of_the_same_name_are_not_taken_for_stored_ones() {
+async fn rows_of_another_outbox_with_the_same_name_do_not_count_as_stored() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let first = MemoryOutbox::new();
     (0..10).for_each(|number| push(&first, number));
     finish(&client, first.clone(), &first).await;
-    // Made anew, it counts from 1 again: rows 1 to 3 are not those that are stored, and row 10 is not there at all.
+    // The recreated outbox counts from 1 again. Its rows 1 to 3 differ from the stored ones, and it has no row 10.
     let second = MemoryOutbox::new();
     (20..23).for_each(|number| push(&second, number));
     let error = soon("the failure", relay(&client, second.clone()).run()).await.expect_err("another outbox");
     assert!(matches!(error, RelayError::AnotherOutbox { sequence: 10, offset: 9, .. }), "{error}");
-    // Nor is it taken for the same once it has so many rows.
+    // It is still recognized as another outbox once it has that many rows.
     (23..40).for_each(|number| push(&second, number));
     let error = soon("the failure", relay(&client, second.clone()).run()).await.expect_err("another outbox");
     assert!(matches!(error, RelayError::AnotherOutbox { sequence: 10, .. }) && !error.is_retryable(), "{error}");
@@ -252,7 +252,7 @@ async fn rows_of_another_outbox_of_the_same_name_are_not_taken_for_stored_ones()
 }
 
 #[tokio::test]
-async fn news_wake_the_relay_and_a_stop_ends_it() {
+async fn notify_wakes_the_relay_and_stop_ends_it() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let outbox = MemoryOutbox::new();
     let builder = client.outbox_relay(NAME, outbox.clone()).poll_interval(Duration::from_secs(3600));
@@ -275,7 +275,7 @@ async fn news_wake_the_relay_and_a_stop_ends_it() {
 }
 
 #[tokio::test]
-async fn a_stop_does_not_wait_for_brokers_for_ever() {
+async fn stop_does_not_wait_for_brokers_forever() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let outbox = MemoryOutbox::new();
     outbox.push("t", "0").expect("room");
@@ -289,7 +289,7 @@ async fn a_stop_does_not_wait_for_brokers_for_ever() {
     };
     let (ended, ()) = soon("the end", async { tokio::join!(relay.run(), stopping) }).await;
     ended.expect("stopped");
-    assert_eq!(outbox.len(), 1, "it is for the next relay");
+    assert_eq!(outbox.len(), 1, "the row remains for the next relay");
     cluster.edit_all(|state| state.held = false);
     finish(&client, outbox.clone(), &outbox).await;
     assert_eq!(cluster.values(0), ["0"]);

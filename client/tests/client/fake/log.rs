@@ -1,4 +1,4 @@
-//! One partition's log, and the broker's rules for producers' sequences.
+//! One partition's log, with the broker's rules for producer sequences.
 
 use std::collections::BTreeMap;
 
@@ -13,9 +13,9 @@ use bytes::{Bytes, BytesMut};
 pub(crate) struct Log {
     pub(crate) start: u64,
     batches: Vec<(BatchHeader, Bytes)>,
-    /// By producer id: the next sequence, and the offsets of (sequence, count).
+    /// By producer id: the next sequence, and the offset of each stored (sequence, count).
     producers: BTreeMap<i64, Producer>,
-    /// How often older epochs of a producer were refused.
+    /// How often older epochs of a producer were fenced.
     pub(crate) fences: usize,
 }
 
@@ -33,7 +33,7 @@ impl Log {
         self.batches.last().map_or(0, |(header, _)| header.next_offset().get())
     }
 
-    /// The first batch with a record of that time or later.
+    /// Returns the offset of the first batch with a record at or after this time.
     pub(crate) fn at_time(&self, time_ms: i64) -> Option<u64> {
         let found = self.batches.iter().find(|(header, _)| header.max_timestamp_ms >= time_ms);
         found.map(|(header, _)| header.base_offset.get().max(self.start))
@@ -47,7 +47,7 @@ impl Log {
         self.producers.clear();
     }
 
-    /// Refuses older epochs of a producer; its last record: epoch, sequence, offset.
+    /// Fences a producer's older epochs. Returns the epoch, sequence and offset of its last record.
     pub(crate) fn fence(&mut self, id: i64, epoch: i16) -> Result<Option<(i16, i32, u64)>, Refusal> {
         let producer = self.producers.entry(id).or_default();
         if producer.fence.max(producer.epoch) > epoch {
@@ -65,14 +65,14 @@ impl Log {
         producer.is_some_and(|known| known.epoch == header.producer_epoch.get() && known.stored.contains_key(&key))
     }
 
-    /// Stores a verified batch; `Ok((base offset, duplicate))`.
+    /// Stores a verified batch. Returns its base offset and whether it was a duplicate.
     pub(crate) fn append(&mut self, header: &BatchHeader, batch: &[u8]) -> Result<(u64, bool), Refusal> {
         let base = self.end();
         if header.is_idempotent() {
             let producer = self.producers.entry(header.producer_id.get()).or_default();
             let epoch = header.producer_epoch.get();
             if epoch < producer.epoch.max(producer.fence) {
-                return Err(Refusal::new(Reason::ProducerFenced, format!("epoch {} has begun", producer.epoch)));
+                return Err(Refusal::new(Reason::ProducerFenced, format!("epoch {} has started", producer.epoch)));
             }
             if epoch > producer.epoch {
                 let Producer { fence, last, .. } = std::mem::take(producer);
@@ -99,7 +99,7 @@ impl Log {
         Ok((base, false))
     }
 
-    /// Stores the last batch once more, as a broker does that has forgotten its producer.
+    /// Stores the last batch again, like a broker that has forgotten its producer.
     pub(crate) fn repeat_last(&mut self) {
         let (header, batch) = self.batches.last().cloned().expect("a batch");
         self.producers.clear();
@@ -110,7 +110,7 @@ impl Log {
         self.batches.push((header, stored.freeze()));
     }
 
-    /// Stores a batch of records whose values and times are their offsets.
+    /// Stores a batch of records whose values and timestamps equal their offsets.
     pub(crate) fn append_plain(&mut self, count: usize) {
         let base = self.end();
         self.append_records((base..base + count as u64).map(|offset| (offset as i64, offset.to_string())));
@@ -124,10 +124,10 @@ impl Log {
         }
         let batch = builder.build(ProducerState::NONE);
         let header = BatchHeader::parse(&batch).expect("a built batch");
-        self.append(&header, &batch).expect("no sequence to break");
+        self.append(&header, &batch).expect("a batch without a sequence");
     }
 
-    /// The first batch that reaches `offset` or beyond.
+    /// Returns the first batch that contains `offset` or a later one.
     pub(crate) fn batch_at(&self, offset: u64) -> Option<(u64, Bytes)> {
         let found = self.batches.iter().find(|(header, _)| header.next_offset().get() > offset);
         found.map(|(header, batch)| (header.next_offset().get(), batch.clone()))

@@ -1,4 +1,4 @@
-//! The gRPC services of a node: metadata and the little administration that tests use; streams are elsewhere.
+//! A node's gRPC services: metadata and the few admin calls that tests use. The streams have their own modules.
 
 use std::{pin::Pin, sync::Arc};
 
@@ -18,7 +18,7 @@ pub(crate) struct Service {
     pub(crate) shared: Arc<Shared>,
 }
 
-pub(crate) type Answers<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+pub(crate) type Responses<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
 impl Service {
     fn metadata_of(&self, state: &State, names: &[String]) -> Result<v1::MetadataResponse, Refusal> {
@@ -51,9 +51,9 @@ impl Service {
 
 #[tonic::async_trait]
 impl Broker for Service {
-    type PublishStream = Answers<v1::PublishResponse>;
-    type SubscribeStream = Answers<v1::SubscribeResponse>;
-    type WatchMetadataStream = Answers<v1::MetadataResponse>;
+    type PublishStream = Responses<v1::PublishResponse>;
+    type SubscribeStream = Responses<v1::SubscribeResponse>;
+    type WatchMetadataStream = Responses<v1::MetadataResponse>;
 
     async fn publish(
         &self,
@@ -89,12 +89,12 @@ impl Broker for Service {
         tokio::spawn(async move {
             let mut last = None;
             loop {
-                let news = |state: &mut State| {
+                let stream_event = |state: &mut State| {
                     let now = service.metadata_of(state, &names);
                     (last.as_ref() != Some(&now)).then_some(now)
                 };
                 let now = tokio::select! {
-                    now = service.shared.until(news) => now,
+                    now = service.shared.until(stream_event) => now,
                     () = answers.closed() => return,
                 };
                 last = Some(now.clone());

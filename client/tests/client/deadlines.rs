@@ -1,5 +1,5 @@
-//! Deadlines of records: they travel over hops, what has expired is not sent, and clocks that are an hour off do not make
-//! everything fail.
+//! Tests of record deadlines: they propagate across hops, expired records are not sent, and a clock that is an hour off
+//! does not fail every record.
 
 use std::time::{Duration, SystemTime};
 
@@ -19,24 +19,24 @@ fn is_too_late(error: &DeliveryError) -> bool {
 }
 
 #[tokio::test]
-async fn what_has_expired_is_refused_before_it_is_sent() {
+async fn an_expired_record_is_refused_before_it_is_sent() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
-    soon("first", producer.send(record(0)).await.expect("taken")).await.expect("stored");
+    soon("first", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
     let publishes = cluster.edit_all(|state| state.publishes);
     for late in [record(1).deadline(SystemTime::now()), record(1).send_before(SystemTime::UNIX_EPOCH)] {
-        let error = soon("told", producer.send(late).await.expect("taken")).await.expect_err("too late");
+        let error = soon("the outcome", producer.send(late).await.expect("accepted")).await.expect_err("too late");
         assert!(is_too_late(&error) && error.has_no_side_effects(), "{error}");
         assert_eq!(error.report().attempt_count(), 0, "{}", error.report());
     }
     assert_eq!(cluster.edit_all(|state| state.publishes), publishes);
     let in_time = record(2).deadline(within(Duration::from_secs(60)));
-    soon("in time", producer.send(in_time).await.expect("taken")).await.expect("stored");
+    soon("in time", producer.send(in_time).await.expect("accepted")).await.expect("stored");
     assert_eq!(cluster.values(0), ["0", "2"]);
 }
 
 #[tokio::test]
-async fn a_deadline_travels_from_a_request_through_its_responder_to_what_that_publishes() {
+async fn a_deadline_propagates_from_a_request_to_the_responders_records() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("orders", 1);
     let requester = client.requester("t").build().await.expect("a requester");
@@ -45,26 +45,26 @@ async fn a_deadline_travels_from_a_request_through_its_responder_to_what_that_pu
     let answer = async {
         let request = responder.next().await.expect("readable").expect("not closed");
         let order = Record::new("order").context_of(&request);
-        orders.send(order).await.expect("taken").await.expect("in time");
-        let _delivery = request.reply("done").await.expect("taken");
-        // Once nobody waits any more, what comes of it is not sent.
+        orders.send(order).await.expect("accepted").await.expect("in time");
+        let _delivery = request.reply("done").await.expect("accepted");
+        // After the requester's deadline, records caused by the request are not sent.
         let request = responder.next().await.expect("readable").expect("not closed");
         let deadline = request.reply_before().expect("a deadline");
         while request.remaining(SystemTime::now()) != Some(Duration::ZERO) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        let late = orders.send(Record::new("late").context_of(&request)).await.expect("taken").await;
+        let late = orders.send(Record::new("late").context_of(&request)).await.expect("accepted").await;
         assert!(late.is_err_and(|error| is_too_late(&error)));
         let audit = Record::new("audit").context_of(&request).without_deadline();
-        orders.send(audit).await.expect("taken").await.expect("it has no deadline");
+        orders.send(audit).await.expect("accepted").await.expect("it has no deadline");
         deadline
     };
     let ask = async {
         let asked = SystemTime::now();
         requester.request("now", Duration::from_secs(15)).await.expect("a reply");
-        // Its own deadline is earlier than what the call allows.
+        // The record's own deadline is earlier than the call's.
         let own = Record::new("later").deadline(within(Duration::from_millis(300)));
-        let error = requester.request(own, Duration::from_secs(15)).await.expect_err("nobody replies in time");
+        let error = requester.request(own, Duration::from_secs(15)).await.expect_err("no reply in time");
         assert!(matches!(error, RequestError::Deadline(_)), "{error}");
         asked
     };
@@ -78,9 +78,9 @@ async fn a_deadline_travels_from_a_request_through_its_responder_to_what_that_pu
     assert_eq!((&second.value()[..], second.deadline()), (&b"audit"[..], None));
 }
 
-/// The broker's clock is an hour ahead or behind: short deadlines, long ones and none work all the same.
+/// The broker's clock is an hour ahead or behind. Records with a short deadline, a long one or none are all stored.
 #[tokio::test]
-async fn a_broker_whose_clock_is_an_hour_off_stores_what_has_a_deadline() {
+async fn a_broker_whose_clock_is_an_hour_off_stores_records_with_deadlines() {
     for ahead_ms in [3_600_000, -3_600_000] {
         for own_ms in [Some(700), Some(5_000), None] {
             let (cluster, client) = Cluster::with_topic(1).await;
@@ -91,7 +91,7 @@ async fn a_broker_whose_clock_is_an_hour_off_stores_what_has_a_deadline() {
                     Some(ms) => record(number).deadline(within(Duration::from_millis(ms))),
                     None => record(number),
                 };
-                let delivered = soon("told", producer.send(record).await.expect("taken")).await;
+                let delivered = soon("the outcome", producer.send(record).await.expect("accepted")).await;
                 assert!(delivered.is_ok(), "{ahead_ms} ms ahead, {own_ms:?}: {delivered:?}");
             }
             let attempts = cluster.edit_all(|state| state.publishes);

@@ -1,7 +1,7 @@
-//! A broker that answers everything with errors for ten seconds, under load from several producers of one client: attempts
-//! stay within the budget, the breaker opens, and what was parked is delivered in order after healing.
+//! A broker fails every request for ten seconds under load from several producers of one client. Attempts stay within
+//! the budget, the breaker opens, and parked records are delivered in order after the recovery.
 //!
-//! `cargo nextest run --release -p busbar-client --test faults sick --no-capture` prints the figures.
+//! `cargo nextest run -p busbar-client --test client broker_outage --no-capture` prints the figures.
 
 use std::time::{Duration, Instant};
 
@@ -10,15 +10,15 @@ use busbar_client::{BreakerState, Delivery, Producer, ProducerStats, Reason, Rec
 use crate::{fake::Cluster, soon};
 
 const PRODUCERS: usize = 3;
-/// Batches that may have been sent before the broker fell sick, and are counted after it.
-const UNDER_WAY: u64 = PRODUCERS as u64 * 5;
+/// Batches that may have been sent before the outage and counted during it.
+const IN_FLIGHT: u64 = PRODUCERS as u64 * 5;
 const PARTITIONS: u32 = 4;
-const SICK: Duration = Duration::from_secs(10);
-/// Records of each producer, at one a tick: before, while and after it is sick.
+const OUTAGE: Duration = Duration::from_secs(10);
+/// Each producer sends one record per tick, before, during and after the outage.
 const TICK: Duration = Duration::from_millis(5);
 const HEALTHY_TICKS: usize = 200;
 
-/// Sends a record a tick until the time is over, and returns what became of none of them yet.
+/// Sends one record per tick until `until`. Returns the deliveries without awaiting them.
 async fn publish(number: usize, producer: Producer, until: Instant) -> Vec<Delivery> {
     let mut ticks = tokio::time::interval(TICK);
     let mut deliveries = Vec::new();
@@ -26,7 +26,7 @@ async fn publish(number: usize, producer: Producer, until: Instant) -> Vec<Deliv
         ticks.tick().await;
         let record = Record::new(format!("{number}:{}", deliveries.len()));
         let partition = deliveries.len() as u32 % PARTITIONS;
-        deliveries.push(producer.send(record.partition(partition)).await.expect("taken"));
+        deliveries.push(producer.send(record.partition(partition)).await.expect("accepted"));
     }
     deliveries
 }
@@ -35,7 +35,7 @@ fn sum(producers: &[Producer], of: impl Fn(&ProducerStats) -> u64) -> u64 {
     producers.iter().map(|producer| of(&producer.stats())).sum()
 }
 
-/// What was seen of the ten seconds.
+/// The observations during the outage.
 #[derive(Debug, Default)]
 struct Seen {
     attempts_each_second: Vec<usize>,
@@ -43,18 +43,18 @@ struct Seen {
     time_open: Duration,
 }
 
-/// Looks at the broker and at the breaker every few milliseconds.
+/// Samples the broker and the breaker every few milliseconds.
 async fn watch(cluster: &Cluster, producer: &Producer) -> Seen {
-    let (begun, mut seen, mut counted) = (Instant::now(), Seen::default(), 0);
-    let mut looked = begun;
-    while begun.elapsed() < SICK {
+    let (started, mut seen, mut counted) = (Instant::now(), Seen::default(), 0);
+    let mut looked = started;
+    while started.elapsed() < OUTAGE {
         tokio::time::sleep(Duration::from_millis(5)).await;
         if producer.brokers()[0].breaker != BreakerState::Closed {
-            seen.opened_after.get_or_insert_with(|| begun.elapsed());
+            seen.opened_after.get_or_insert_with(|| started.elapsed());
             seen.time_open += looked.elapsed();
         }
         looked = Instant::now();
-        if begun.elapsed().as_secs() as usize > seen.attempts_each_second.len() {
+        if started.elapsed().as_secs() as usize > seen.attempts_each_second.len() {
             let attempts = cluster.edit_all(|state| state.publishes);
             seen.attempts_each_second.push(attempts - counted);
             counted = attempts;
@@ -63,7 +63,7 @@ async fn watch(cluster: &Cluster, producer: &Producer) -> Seen {
     seen
 }
 
-/// `opens` = such errors open the breaker, also after many good answers.
+/// `opens` says whether this error opens the breaker, even after many successful responses.
 async fn ten_seconds_of(reason: Reason, opens: bool) {
     let cluster = Cluster::start(1).await;
     cluster.create("t", PARTITIONS);
@@ -73,20 +73,20 @@ async fn ten_seconds_of(reason: Reason, opens: bool) {
         producers.push(client.producer("t").build().await.expect("a producer"));
     }
     let before = TICK * HEALTHY_TICKS as u32;
-    let until = Instant::now() + before + SICK + before;
+    let until = Instant::now() + before + OUTAGE + before;
     let publishing: Vec<_> = (producers.iter().cloned().enumerate())
         .map(|(number, producer)| tokio::spawn(publish(number, producer, until)))
         .collect();
     tokio::time::sleep(before).await;
     let (first_before, again_before) = (sum(&producers, |stats| stats.batches), sum(&producers, |stats| stats.retries));
-    cluster.edit_all(|state| (state.sick, state.publishes) = (Some(reason), 0));
+    cluster.edit_all(|state| (state.refuse_with, state.publishes) = (Some(reason), 0));
     let seen = watch(&cluster, &producers[0]).await;
     let attempts = cluster.edit_all(|state| state.publishes);
     let (first, again) = (sum(&producers, |stats| stats.batches), sum(&producers, |stats| stats.retries));
     let parked = sum(&producers, |stats| stats.records - stats.acknowledged);
     let opened = sum(&producers, |stats| stats.breakers_opened);
     let healed = Instant::now();
-    cluster.edit_all(|state| state.sick = None);
+    cluster.edit_all(|state| state.refuse_with = None);
     while sum(&producers, |stats| stats.records - stats.acknowledged) > parked / 10 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
@@ -94,14 +94,14 @@ async fn ten_seconds_of(reason: Reason, opens: bool) {
     let mut delivered = 0;
     for deliveries in publishing {
         for delivery in deliveries.await.expect("joined") {
-            soon("after healing", delivery).await.expect("stored");
+            soon("after recovery", delivery).await.expect("stored");
             delivered += 1;
         }
     }
-    // 10 a second over 10 s, and a fifth of what was sent: in the ten seconds and in those before.
+    // The budget is 10 retries a second for 10 s, plus a fifth of the batches sent before and during the outage.
     let allowed = 100 + first / 5;
     println!(
-        "{reason:?} for {SICK:?}, {PRODUCERS} producers, {} records/s: {attempts} attempts, each second {:?}; {} of them \
+        "{reason:?} for {OUTAGE:?}, {PRODUCERS} producers, {} records/s: {attempts} attempts, each second {:?}; {} of them \
          retries, {allowed} allowed by the budget of all; breaker opened {opened} times, first after {:?}, for {:?} in all; {parked} \
          records parked, caught up {caught_up:?} after healing, {delivered} delivered",
         PRODUCERS as u128 * 1000 / TICK.as_millis(),
@@ -110,21 +110,21 @@ async fn ten_seconds_of(reason: Reason, opens: bool) {
         seen.opened_after,
         seen.time_open
     );
-    // Less than the span of the budget, at whose end what was spent first is forgotten.
+    // Nine seconds is less than the budget's window, after which the first retries no longer count.
     let attempts_in_nine: usize = seen.attempts_each_second.iter().take(9).sum();
     assert!(
-        attempts_in_nine as u64 <= allowed + first - first_before + UNDER_WAY,
+        attempts_in_nine as u64 <= allowed + first - first_before + IN_FLIGHT,
         "{attempts_in_nine} attempts, {allowed} allowed"
     );
     if opens {
         assert!(seen.opened_after.is_some_and(|after| after < Duration::from_secs(5)) && opened > 0, "{seen:?}");
-        assert!(attempts < 60, "{attempts} attempts in {SICK:?}");
+        assert!(attempts < 60, "{attempts} attempts in {OUTAGE:?}");
     }
     assert!(parked > 3000, "{parked}");
     check_order(&cluster, delivered);
 }
 
-/// Each producer's records of a partition are stored in the order of their sending.
+/// Checks that each producer's records are stored in send order within each partition.
 fn check_order(cluster: &Cluster, delivered: usize) {
     for partition in 0..PARTITIONS {
         let values = cluster.values(partition);
@@ -146,6 +146,7 @@ async fn ten_seconds_of_a_full_disk() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ten_seconds_of_overload() {
-    // Towards the share only, and the good answers of the second before count still: the budget alone protects it.
+    // Overload counts only towards the failure ratio, which still includes the previous second's successes. So only the
+    // budget protects the broker.
     ten_seconds_of(Reason::Overloaded, false).await;
 }

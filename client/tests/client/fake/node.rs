@@ -1,4 +1,4 @@
-//! One node: a tonic server behind a forwarder of ours, whose connections can be broken or frozen at will.
+//! One node: a tonic server behind a TCP forwarder that can break or freeze its connections.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -34,7 +34,7 @@ impl Node {
         let broker = BrokerServer::new(service.clone())
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
-        // As a broker has them: a batch larger than the windows would cross in many round trips.
+        // Use the broker's window sizes. A batch larger than the window would need many round trips.
         let mut windows =
             Server::builder().initial_stream_window_size(8 << 20).initial_connection_window_size(16 << 20);
         let serve = windows
@@ -68,13 +68,13 @@ impl Node {
         self.forwarder = Some(tokio::spawn(forward(public, self.inner, self.shared.clone(), self.frozen.subscribe())));
     }
 
-    /// As SIGSTOP does: connections stay open, new ones are accepted, nothing moves.
+    /// Acts like SIGSTOP: connections stay open and new ones are accepted, but no bytes move.
     pub(crate) fn freeze(&self, frozen: bool) {
         self.frozen.send_replace(frozen);
     }
 }
 
-/// Forwards connections until it is aborted; each "disconnect" breaks those there are.
+/// Forwards connections until it is aborted. Each disconnect breaks the current ones.
 async fn forward(public: TcpListener, inner: SocketAddr, shared: Arc<Shared>, frozen: watch::Receiver<bool>) {
     let mut disconnect = shared.disconnect.subscribe();
     let mut connections = tokio::task::JoinSet::new();
@@ -85,10 +85,10 @@ async fn forward(public: TcpListener, inner: SocketAddr, shared: Arc<Shared>, fr
                 let frozen = frozen.clone();
                 connections.spawn(async move {
                     let Ok(server) = TcpStream::connect(inner).await else { return };
-                    // Without it, each answer waits for the peer's delayed acknowledgement.
+                    // Otherwise each response waits for the peer's delayed ACK.
                     client.set_nodelay(true).and_then(|()| server.set_nodelay(true)).ok();
                     let ((from_client, to_client), (from_server, to_server)) = (client.into_split(), server.into_split());
-                    // Either side's end is the connection's end.
+                    // The connection closes when either side closes.
                     tokio::select! {
                         () = copy(from_client, to_server, frozen.clone()) => {}
                         () = copy(from_server, to_client, frozen) => {}
@@ -100,7 +100,7 @@ async fn forward(public: TcpListener, inner: SocketAddr, shared: Arc<Shared>, fr
     }
 }
 
-/// Copies until an end, but nothing while frozen, not even what was read just before.
+/// Copies until either side closes. While frozen it writes nothing, not even bytes that it has already read.
 async fn copy(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrite + Unpin, mut frozen: watch::Receiver<bool>) {
     let mut buffer = vec![0; 256 << 10];
     while let Ok(count @ 1..) = from.read(&mut buffer).await {

@@ -1,5 +1,5 @@
-//! Requests and replies: every caller gets its own reply or an error that says how far its request came, whatever
-//! becomes of brokers, responders and topics.
+//! Tests of request/reply. Every caller gets its own reply, or an error that says how far its request got, despite
+//! failures of brokers, responders and topics.
 
 use std::time::{Duration, Instant};
 
@@ -50,7 +50,7 @@ async fn until(what: &str, mut done: impl FnMut() -> bool) {
 async fn each_caller_gets_its_own_reply_whatever_the_order() {
     let (cluster, client) = Cluster::with_topic(2).await;
     let mut responder = responder(&client).await;
-    // Both read the same partition or not, as chance will have it.
+    // The two requesters may or may not read the same partition.
     let requesters = [requester(&client).await, requester(&client).await];
     let asked = async {
         let ask = |number: usize| {
@@ -65,7 +65,7 @@ async fn each_caller_gets_its_own_reply_whatever_the_order() {
             waiting.push(next(&mut responder).await);
         }
         while let Some(request) = waiting.pop() {
-            let _delivery = request.reply(format!("re: {}", text(&request))).await.expect("taken");
+            let _delivery = request.reply(format!("re: {}", text(&request))).await.expect("accepted");
         }
     };
     let (replies, ()) = soon("all replies", async { tokio::join!(asked, answered) }).await;
@@ -75,7 +75,7 @@ async fn each_caller_gets_its_own_reply_whatever_the_order() {
     for requester in &requesters {
         let stats = requester.stats();
         assert_eq!((stats.requests, stats.replies, stats.waiting, stats.late), (200, 200, 0, 0));
-        assert_eq!(requester.replies_come_to().0, "t.replies");
+        assert_eq!(requester.reply_address().0, "t.replies");
     }
     assert_eq!(responder.stats().replies, 400);
     soon("close", responder.close()).await.expect("delivered");
@@ -103,7 +103,7 @@ async fn a_request_survives_the_loss_of_the_leaders_of_both_topics() {
                 (topic.partitions[0].leader, topic.partitions[0].epoch) = (2, 2);
             }
         });
-        let _delivery = first.reply(first.value().clone()).await.expect("taken");
+        let _delivery = first.reply(first.value().clone()).await.expect("accepted");
         responder.serve(8, echo).await
     };
     let replies = tokio::select! {
@@ -116,36 +116,36 @@ async fn a_request_survives_the_loss_of_the_leaders_of_both_topics() {
 }
 
 #[tokio::test]
-async fn late_repeated_and_foreign_replies_are_counted_and_handed_to_nobody() {
+async fn late_repeated_and_foreign_replies_are_counted_and_dropped() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = responder(&client).await;
     let requester = requester(&client).await;
-    let error = requester.request("too slow", SHORT).await.expect_err("nobody replies");
+    let error = requester.request("too slow", SHORT).await.expect_err("no responder replies");
     let RequestError::Deadline(report) = &error else { panic!("{error:?}") };
-    assert!(matches!(report.fate(), RequestStatus::Stored(delivered) if delivered.offset == 0), "{report}");
+    assert!(matches!(report.status(), RequestStatus::Stored(delivered) if delivered.offset == 0), "{report}");
     assert!(error.is_retryable() && !error.has_no_side_effects(), "{error}");
     let late = next(&mut responder).await;
     let known = report.correlation_id().expect("it was sent");
     assert_eq!(late.header("busbar-correlation-id").map(|id| id.to_vec()), Some(known.clone().into_bytes()));
     assert!(late.reply_before().is_some());
-    let _delivery = late.reply("at last").await.expect("taken");
-    // To a request that is answered already, and to ones that were never asked.
+    let _delivery = late.reply("at last").await.expect("accepted");
+    // Send replies to a request that already has one, and to requests that were never made.
     let answer = async {
         let request = next(&mut responder).await;
         for _ in 0..2 {
-            request.reply("here").await.expect("taken").await.expect("stored");
+            request.reply("here").await.expect("accepted").await.expect("stored");
         }
     };
     let (reply, ()) = tokio::join!(requester.request("again", LONG), answer);
     assert_eq!(text(&reply.expect("a reply")), "here");
-    let (topic, partition) = requester.replies_come_to();
+    let (topic, partition) = requester.reply_address();
     let producer = client.producer(topic).build().await.expect("a producer");
     let mine = known.split_once('-').expect("two halves").0;
     for id in ["nonsense".to_owned(), format!("{:016x}-{:016x}", 1, 0), format!("{mine}-{:016x}", 99)] {
         let record = Record::new("forged").partition(partition).header("busbar-correlation-id", id);
-        producer.send(record).await.expect("taken").await.expect("stored");
+        producer.send(record).await.expect("accepted").await.expect("stored");
     }
-    producer.send(Record::new("no reply").partition(partition)).await.expect("taken").await.expect("stored");
+    producer.send(Record::new("no reply").partition(partition)).await.expect("accepted").await.expect("stored");
     until("all are counted", || requester.stats().foreign == 4).await;
     let stats = requester.stats();
     assert_eq!((stats.replies, stats.late, stats.deadlines, stats.waiting), (1, 2, 1, 0));
@@ -153,32 +153,32 @@ async fn late_repeated_and_foreign_replies_are_counted_and_handed_to_nobody() {
 }
 
 #[tokio::test]
-async fn a_dropped_call_gives_its_place_back() {
+async fn a_dropped_call_releases_its_permit() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let requester = client.requester("t").in_flight(1).build().await.expect("a requester");
     let first = requester.request("one", LONG);
     tokio::pin!(first);
     let ended = tokio::time::timeout(SHORT, &mut first).await;
     assert!(ended.is_err(), "{ended:?}");
-    let error = requester.request("two", SHORT).await.expect_err("the only place is taken");
+    let error = requester.request("two", SHORT).await.expect_err("the only permit is taken");
     let RequestError::Deadline(report) = &error else { panic!("{error:?}") };
-    assert_eq!((report.fate(), report.correlation_id()), (&RequestStatus::NoPlace, None));
+    assert_eq!((report.status(), report.correlation_id()), (&RequestStatus::TooManyPending, None));
     assert!(error.has_no_side_effects() && error.is_retryable());
     first.set(requester.request("three", SHORT));
-    let error = first.await.expect_err("nobody replies");
+    let error = first.await.expect_err("no responder replies");
     assert!(matches!(&error, RequestError::Deadline(report) if report.correlation_id().is_some()), "{error}");
     assert_eq!(requester.stats().waiting, 0);
     drop(cluster);
 }
 
 #[tokio::test]
-async fn a_failure_reaches_the_caller_as_one() {
+async fn a_failure_reply_reaches_the_caller_as_an_error() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = responder(&client).await;
     let requester = requester(&client).await;
     let answer = async {
         let request = next(&mut responder).await;
-        let _delivery = request.fail(&"no ".repeat(1000)).await.expect("taken");
+        let _delivery = request.fail(&"no ".repeat(1000)).await.expect("accepted");
     };
     let (reply, ()) = tokio::join!(requester.request("?", LONG), answer);
     match reply {
@@ -207,28 +207,28 @@ async fn a_failure_reaches_the_caller_as_one() {
 }
 
 #[tokio::test]
-async fn what_is_certainly_not_stored_is_told_at_once() {
+async fn a_request_that_is_certainly_not_stored_fails_at_once() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let requester = requester(&client).await;
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Refuse(Reason::InvalidArgument)));
-    let error = soon("told", requester.request("x", LONG)).await.expect_err("refused");
+    let error = soon("the outcome", requester.request("x", LONG)).await.expect_err("refused");
     let RequestError::Undelivered(report) = &error else { panic!("{error:?}") };
-    let RequestStatus::Failed(delivery) = report.fate() else { panic!("{report}") };
+    let RequestStatus::Failed(delivery) = report.status() else { panic!("{report}") };
     assert_eq!(delivery.report().attempt_count(), 1, "{report}");
     assert!(error.has_no_side_effects() && !error.is_retryable());
     let error = requester.request(vec![0; 2 << 20], LONG).await.expect_err("too large");
     assert!(matches!(error, RequestError::Send(_)), "{error:?}");
-    // Stored, but nobody was told: the reply counts.
+    // The request is stored but not acknowledged. Its reply still counts.
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Hang { stored: true }));
     let mut responder = responder(&client).await;
     let answer = async { next(&mut responder).await.reply("seen").await.map(drop) };
     let (reply, answered) = tokio::join!(requester.request("y", LONG), answer);
-    answered.expect("taken");
+    answered.expect("accepted");
     assert_eq!(text(&reply.expect("a reply")), "seen");
 }
 
 #[tokio::test]
-async fn a_reply_topic_that_goes_ends_the_requester_with_the_reason() {
+async fn deleting_the_reply_topic_stops_the_requester_with_the_reason() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.create("answers", 1);
     let requester = client.requester("t").reply_topic("answers").build().await.expect("a requester");
@@ -236,14 +236,14 @@ async fn a_reply_topic_that_goes_ends_the_requester_with_the_reason() {
         until("it waits", || requester.stats().waiting == 1).await;
         cluster.edit_all(|state| state.topics.remove("answers"));
     };
-    let (reply, ()) = soon("told", async { tokio::join!(requester.request("x", LONG), gone) }).await;
+    let (reply, ()) = soon("the outcome", async { tokio::join!(requester.request("x", LONG), gone) }).await;
     assert!(matches!(reply, Err(RequestError::RepliesLost(_))), "{reply:?}");
-    let again = soon("told", requester.request("y", LONG)).await;
+    let again = soon("the outcome", requester.request("y", LONG)).await;
     assert!(matches!(again, Err(RequestError::RepliesLost(_))), "{again:?}");
 }
 
 #[tokio::test]
-async fn close_tells_those_who_wait() {
+async fn close_fails_waiting_requests() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let requester = requester(&client).await;
     let closing = async {
@@ -254,30 +254,30 @@ async fn close_tells_those_who_wait() {
     closed.expect("delivered");
     assert!(matches!(reply, Err(RequestError::Closed)), "{reply:?}");
     assert!(matches!(requester.clone().request("y", LONG).await, Err(RequestError::Closed)));
-    // A producer that was handed in stays open, and must be of the topic.
+    // A producer passed to the builder stays open, and must be for the request topic.
     let producer = client.producer("t").build().await.expect("a producer");
     let requester = client.requester("t").producer(producer.clone()).build().await.expect("a requester");
     requester.close().await.expect("nothing to deliver");
-    producer.send("still open").await.expect("taken").await.expect("stored");
+    producer.send("still open").await.expect("accepted").await.expect("stored");
     let other = client.requester("u").producer(producer).build().await.expect_err("another topic");
     assert!(other.to_string().contains("the topic of the requests"), "{other}");
     drop(cluster);
 }
 
 #[tokio::test]
-async fn an_address_where_no_reply_can_go_is_refused() {
+async fn an_unusable_reply_address_is_refused() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
     let asks = |topic: &'static str| Record::new("x").header("busbar-reply-to", topic);
     for record in
         [Record::new("no request"), asks("a b"), asks("nowhere"), asks("t").header("busbar-reply-partition", "7")]
     {
-        producer.send(record).await.expect("taken").await.expect("stored");
+        producer.send(record).await.expect("accepted").await.expect("stored");
     }
     let mut responder = client.responder("t").from(StartAt::Earliest).build().await.expect("a responder");
     let mut refused = Vec::new();
     for _ in 0..3 {
-        refused.push(next(&mut responder).await.reply("y").await.expect_err("nowhere to go"));
+        refused.push(next(&mut responder).await.reply("y").await.expect_err("an unusable address"));
     }
     assert_eq!(responder.not_asked(), 1);
     assert!(matches!(&refused[0], ReplyError::Address(_)), "{refused:?}");
@@ -298,22 +298,22 @@ async fn replies_to_more_topics_than_a_replier_keeps_producers_for_are_all_deliv
         let topic = format!("replies-{number}");
         cluster.create(&topic, 1);
         let request = Record::new("x").header("busbar-reply-to", topic);
-        producer.send(request).await.expect("taken").await.expect("stored");
+        producer.send(request).await.expect("accepted").await.expect("stored");
     }
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
     let mut requests = Vec::new();
     for _ in 0..TOPICS {
         requests.push(soon("a request", consumer.next()).await.expect("readable").expect("not closed"));
     }
-    // All at once: the first producers must make room while they are being made.
+    // Reply to all at once, so that the first producers are evicted while they are being built.
     let replier = client.replier();
     let replies = join_all(requests.iter().map(|request| replier.reply(request, "y")));
     for reply in soon("all replies", replies).await {
-        soon("delivery", reply.expect("taken")).await.expect("stored");
+        soon("delivery", reply.expect("accepted")).await.expect("stored");
     }
     assert_eq!((replier.stats().replies, replier.stats().topics), (TOPICS as u64, limits::REPLY_TOPICS_MAX as u64));
 
-    // Who closes it waits for those that had to make room, too; they take longer than all others here.
+    // `close` also waits for evicted producers, which are the slowest here.
     cluster.edit_all(|state| {
         for (_, topic) in state.topics.iter_mut().filter(|(name, _)| name.starts_with("replies-")).take(TOPICS) {
             topic.partitions[0].publish_faults.push_back(PublishFault::Slow(SHORT));
@@ -322,7 +322,7 @@ async fn replies_to_more_topics_than_a_replier_keeps_producers_for_are_all_deliv
     let replier = client.replier();
     let replies = soon("all replies", join_all(requests.iter().map(|request| replier.reply(request, "z")))).await;
     soon("close", replier.close()).await.expect("all delivered");
-    for reply in replies.into_iter().map(|reply| reply.expect("taken")) {
+    for reply in replies.into_iter().map(|reply| reply.expect("accepted")) {
         assert!(matches!(reply.outcome(), Some(Ok(_))), "{reply:?}");
     }
 }
@@ -332,13 +332,13 @@ async fn read_one(client: &Client) -> busbar_client::ConsumedRecord {
     soon("next", consumer.next()).await.expect("readable").expect("not closed")
 }
 
-/// Bytes of memory that this process holds, where the system tells.
+/// Returns this process's resident memory in bytes, if the system reports it.
 fn resident_bytes() -> Option<u64> {
     let pages: u64 = std::fs::read_to_string("/proc/self/statm").ok()?.split(' ').nth(1)?.parse().ok()?;
     Some(pages * 4096)
 }
 
-/// `cargo nextest run --release -p busbar-client --test faults outstanding --no-capture` prints the figures.
+/// `cargo nextest run -p busbar-client --test client outstanding --no-capture` prints the figures.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
     const REQUESTS: usize = 100_000;
@@ -346,7 +346,7 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
     for frozen in [false, true] {
         let (mut cluster, client) = Cluster::with_topic(1).await;
         let requester = client.requester("t").in_flight(REQUESTS).build().await.expect("a requester");
-        requester.request("warm", SHORT).await.expect_err("nobody replies");
+        requester.request("warm", SHORT).await.expect_err("no responder replies");
         if frozen {
             (1..=2).for_each(|node| cluster.freeze(node, true));
         } else {
@@ -361,15 +361,15 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
         };
         let future_bytes = std::mem::size_of_val(&ask());
         let mut asked: FuturesUnordered<_> = (0..REQUESTS).map(|_| ask()).collect();
-        let (mut ended, mut fates, mut peak, mut last) = (0, [0_usize; 4], before, Duration::ZERO);
+        let (mut ended, mut statuses, mut peak, mut last) = (0, [0_usize; 4], before, Duration::ZERO);
         while let Some(reply) = soon("the next one ends", asked.next()).await {
             let Err(RequestError::Deadline(report)) = reply else { panic!("{reply:?}") };
-            match report.fate() {
-                RequestStatus::NoBuffer => fates[0] += 1,
-                RequestStatus::UnderWay => fates[1] += 1,
-                RequestStatus::Failed(error) if error.has_no_side_effects() => fates[2] += 1,
-                RequestStatus::Failed(_) => fates[3] += 1,
-                other => panic!("{other:?}"),
+            match *report.status() {
+                RequestStatus::BufferFull => statuses[0] += 1,
+                RequestStatus::InFlight => statuses[1] += 1,
+                RequestStatus::Failed(ref error) if error.has_no_side_effects() => statuses[2] += 1,
+                RequestStatus::Failed(_) => statuses[3] += 1,
+                ref other => panic!("{other:?}"),
             }
             if ended % 10_000 == 0 {
                 peak = peak.max(resident_bytes());
@@ -380,8 +380,8 @@ async fn outstanding_requests_of_a_stopped_broker_all_end_with_a_report() {
         let (all, stats) = (started.elapsed(), requester.stats());
         let grown = peak.zip(before).map(|(peak, before)| peak.saturating_sub(before) >> 20);
         println!(
-            "frozen {frozen}: {ended} requests ended after {all:?}, the last {last:?} after its call; no buffer, under way, \
-             not sent, unknown: {fates:?}; a future has {future_bytes} bytes; memory grew by {grown:?} MiB"
+            "frozen {frozen}: {ended} requests ended after {all:?}, the last {last:?} after its call; buffer full, in flight, \
+             not sent, unknown: {statuses:?}; a future has {future_bytes} bytes; memory grew by {grown:?} MiB"
         );
         assert_eq!((ended, stats.deadlines, stats.waiting), (REQUESTS, REQUESTS as u64 + 1, 0));
         assert!(grown.is_none_or(|mib| mib < 1024), "memory grew by {grown:?} MiB");

@@ -1,4 +1,4 @@
-//! Consuming: order, starts, credit, and every fault at every place of a run.
+//! Tests of the consumer: order, start positions, credit, and every fault at every point of a run.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -47,48 +47,48 @@ async fn all_partitions_are_read_each_in_order() {
     }
     assert_eq!(consumer.positions(), map(&[(0, 100), (1, 100), (2, 100)]));
     assert_eq!(consumer.lag(), map(&[(0, 0), (1, 0), (2, 0)]));
-    assert!(consumer.try_next().expect("no fault").is_none());
+    assert!(consumer.try_next().expect("no error").is_none());
 }
 
 #[tokio::test]
-async fn what_has_come_and_was_not_returned_counts_as_not_read() {
+async fn buffered_records_count_as_unread() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
-    until("the place", || consumer.positions() == map(&[(0, 0)])).await;
+    until("the position", || consumer.positions() == map(&[(0, 0)])).await;
     cluster.fill(0, 3, 10);
-    // Told with the first batch, which nobody has asked for yet.
+    // The lag arrives with the first batch, which the application has not read yet.
     until("the records", || consumer.lag() == map(&[(0, 30)])).await;
-    assert_eq!(consumer.positions(), map(&[(0, 0)]), "who begins there again loses nothing");
+    assert_eq!(consumer.positions(), map(&[(0, 0)]), "resuming from these positions loses nothing");
     assert_eq!(read(&mut consumer, 30).await, numbers(30));
     assert_eq!(consumer.positions(), map(&[(0, 30)]));
 }
 
 #[tokio::test]
-async fn the_end_is_where_the_leader_has_it_whoever_is_read_from() {
+async fn latest_is_the_leaders_end_offset_whichever_replica_is_read() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 10, 1);
     cluster.edit(0, |partition| partition.followers_end = Some(3));
-    // Which replica is read from is left to chance.
+    // The replica is chosen at random.
     for _ in 0..16 {
         let builder = client.consumer("t").read_from(ReadFrom::Any).from(StartAt::Latest);
         let consumer = builder.build().await.expect("a consumer");
-        until("the place", || consumer.positions() == map(&[(0, 10)])).await;
+        until("the position", || consumer.positions() == map(&[(0, 10)])).await;
     }
 }
 
 #[tokio::test]
-async fn starts_where_it_is_told() {
+async fn a_consumer_starts_at_the_requested_position() {
     let (cluster, client) = Cluster::with_topic(2).await;
     cluster.fill(0, 10, 10);
     cluster.fill(1, 1, 10);
     let from = |from| client.consumer("t").partitions([0]).from(from).build();
     let mut earliest = from(StartAt::Earliest).await.expect("a consumer");
     assert_eq!(read(&mut earliest, 3).await, ["0", "1", "2"]);
-    // In the middle of a batch: what comes before it is cut off.
+    // The offset is in the middle of a batch, so the batch's earlier records are skipped.
     let mut middle = from(StartAt::Offset(57)).await.expect("a consumer");
     assert_eq!(read(&mut middle, 4).await, ["57", "58", "59", "60"]);
     assert_eq!((middle.positions(), middle.lag()), (map(&[(0, 61)]), map(&[(0, 39)])));
-    // Records' times are their offsets here.
+    // Here a record's timestamp equals its offset.
     let mut since = from(StartAt::Time(57)).await.expect("a consumer");
     assert_eq!(read(&mut since, 4).await, ["57", "58", "59", "60"]);
     let mut future = from(StartAt::Time(1_000)).await.expect("a consumer");
@@ -104,11 +104,11 @@ async fn starts_where_it_is_told() {
     let records = [(999, "early"), (1_000, "due"), (5, "later")].map(|(time_ms, value)| (time_ms, value.to_owned()));
     cluster.edit(0, |partition| partition.log.append_records(records));
     let rest = read(&mut future, 4).await;
-    assert_eq!(rest, ["100", "early", "due", "later"], "it began at the end: nothing from there on is left out");
+    assert_eq!(rest, ["100", "early", "due", "later"], "no record after the start offset is skipped");
 }
 
 #[tokio::test]
-async fn no_fault_loses_doubles_or_reorders() {
+async fn no_fault_loses_duplicates_or_reorders_records() {
     use SubscribeFault::*;
     let faults = [
         End(Reason::NoLeader),
@@ -142,7 +142,7 @@ async fn no_fault_loses_doubles_or_reorders() {
 }
 
 #[tokio::test]
-async fn a_killed_leader_is_read_on_from_the_next_one() {
+async fn reading_continues_on_the_new_leader_after_a_kill() {
     let (mut cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 50, 10);
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
@@ -155,18 +155,18 @@ async fn a_killed_leader_is_read_on_from_the_next_one() {
 }
 
 #[tokio::test]
-async fn a_frozen_leader_is_read_on_from_the_next_one_at_once() {
+async fn reading_continues_on_the_new_leader_promptly_after_a_freeze() {
     for watched in [1, 2] {
         let cluster = Cluster::start(3).await;
         cluster.create("t", 1);
         cluster.fill(0, 5, 10);
-        let client = busbar_client::Client::connect(cluster.address(watched)).await.expect("it answers");
+        let client = busbar_client::Client::connect(cluster.address(watched)).await.expect("the broker responds");
         let mut consumer = client.consumer("t").build().await.expect("a consumer");
         let mut values = read(&mut consumer, 50).await;
         cluster.freeze(1, true);
         cluster.lead(0, 3);
         cluster.fill(0, 5, 10);
-        // A connection without an answer is given up after 10 s: that would be too late.
+        // The client abandons an unresponsive connection after 10 s. It must switch sooner than that.
         let rest = tokio::time::timeout(Duration::from_secs(6), read(&mut consumer, 50)).await;
         values.extend(rest.expect("the next leader is followed at once"));
         assert_eq!(values, numbers(100));
@@ -174,7 +174,7 @@ async fn a_frozen_leader_is_read_on_from_the_next_one_at_once() {
 }
 
 #[tokio::test]
-async fn a_deleted_topics_consumer_is_told() {
+async fn a_consumer_of_a_deleted_topic_gets_an_error() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 5);
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
@@ -189,14 +189,14 @@ async fn a_deleted_topics_consumer_is_told() {
     }
 }
 
-/// A signal, a timer, another task: with a backlog there is always a record, and still it is their turn now and then.
+/// With a backlog a record is always ready. Signals, timers and other tasks must still get to run.
 #[tokio::test]
-async fn a_backlog_leaves_others_their_turn() {
+async fn a_backlog_does_not_starve_other_tasks() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 20, 100);
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
     soon("the first", consumer.next()).await.expect("readable").expect("not closed");
-    // The others come meanwhile.
+    // Let the remaining records arrive.
     for _ in 0..1_000 {
         tokio::task::yield_now().await;
     }
@@ -210,7 +210,7 @@ async fn an_unread_consumer_costs_its_credit_and_no_more() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").batch_bytes(256 << 10).build().await.expect("a producer");
     for _ in 0..200 {
-        drop(producer.send(vec![1_u8; 100_000]).await.expect("taken"));
+        drop(producer.send(vec![1_u8; 100_000]).await.expect("accepted"));
     }
     soon("flush", producer.flush()).await.expect("stored");
     let mut consumer = client.consumer("t").credit_bytes(2 << 20).build().await.expect("a consumer");
@@ -261,17 +261,17 @@ async fn records_that_retention_removed_are_skipped_and_counted() {
 }
 
 #[tokio::test]
-async fn the_place_moves_with_retention_also_while_nothing_comes() {
+async fn the_position_follows_retention_while_no_records_arrive() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 10);
     let mut consumer = client.consumer("t").build().await.expect("a consumer");
     assert_eq!(read(&mut consumer, 10).await, numbers(10));
-    // Gone before they could be read.
+    // Retention removes the records before they can be read.
     cluster.edit(0, |partition| {
         partition.log.append_plain(10);
         partition.log.start = 20;
     });
-    until("the place", || consumer.positions() == map(&[(0, 20)])).await;
+    until("the position", || consumer.positions() == map(&[(0, 20)])).await;
     assert_eq!((consumer.lag(), consumer.skipped()), (map(&[(0, 0)]), 10));
 }
 
@@ -287,7 +287,7 @@ async fn an_offset_that_is_not_there_yet_is_an_error_after_some_attempts() {
 }
 
 #[tokio::test]
-async fn bytes_that_stay_corrupt_are_an_error_that_names_the_place() {
+async fn persistent_corruption_is_an_error_that_names_the_offset() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 3, 10);
     cluster.edit(0, |partition| {
@@ -303,7 +303,7 @@ async fn bytes_that_stay_corrupt_are_an_error_that_names_the_place() {
         other => panic!("{other:?}"),
     }
     cluster.edit(0, |partition| partition.subscribe_faults.clear());
-    assert_eq!(read(&mut consumer, 20).await, numbers(30)[10..], "asked again, it tries again");
+    assert_eq!(read(&mut consumer, 20).await, numbers(30)[10..], "the next call retries");
 }
 
 #[tokio::test]
@@ -313,7 +313,7 @@ async fn next_is_cancel_safe_and_ends_after_close() {
     let producer = client.producer("t").build().await.expect("a producer");
     let mut values = Vec::new();
     for number in 0..200 {
-        drop(producer.send(record(number)).await.expect("taken"));
+        drop(producer.send(record(number)).await.expect("accepted"));
         tokio::select! {
             biased;
             record = consumer.next() => values.extend(record.expect("readable").map(|record| record.offset())),
@@ -326,7 +326,7 @@ async fn next_is_cancel_safe_and_ends_after_close() {
     }
     assert_eq!(values, (0..200).collect::<Vec<_>>());
     soon("close", consumer.close()).await;
-    assert!(soon("after close", consumer.next()).await.expect("no fault").is_none());
+    assert!(soon("after close", consumer.next()).await.expect("no error").is_none());
     drop(cluster);
 }
 

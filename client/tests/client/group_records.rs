@@ -1,6 +1,6 @@
-//! What a group remembers of single records: duplicates are dropped, across crashes and moves; what retention took is
-//! counted; a coordinator without room is asked again, and not in a hurry; one that does not hear a member may have given
-//! its partitions away, and its name.
+//! Tests of a group's per-record state and its membership. Duplicates are dropped across crashes and rebalances,
+//! records lost to retention are counted, and a full coordinator is retried with backoff. A member whose heartbeats go
+//! unanswered may have lost its partitions and its name.
 
 use std::{
     collections::BTreeSet,
@@ -11,7 +11,7 @@ use busbar_client::{Client, DeadLetterPolicy, Dedup, GroupConsumer, GroupError, 
 
 use crate::{
     fake::Cluster,
-    groups::{GROUP, committed, joined, member, next, place, until, work},
+    groups::{GROUP, committed, joined, member, next, position, until, work},
     soon,
 };
 
@@ -22,12 +22,12 @@ fn event(id: u64) -> Record {
 async fn publish(client: &Client, records: impl IntoIterator<Item = Record>) {
     let producer = client.producer("t").build().await.expect("a producer");
     for record in records {
-        drop(producer.send(record).await.expect("taken"));
+        drop(producer.send(record).await.expect("accepted"));
     }
     soon("close", producer.close()).await.expect("stored");
 }
 
-/// A crash: nothing is said to the coordinator, which notices.
+/// Simulates a crash: the member does not leave, and the coordinator expires it.
 fn crash(cluster: &Cluster, consumer: GroupConsumer) {
     drop(consumer);
     cluster.edit_all(|state| {
@@ -36,7 +36,7 @@ fn crash(cluster: &Cluster, consumer: GroupConsumer) {
     });
 }
 
-/// Asks for records that do not come, until everything below `offset` is committed.
+/// Polls, without receiving a record, until everything below `offset` is committed.
 async fn done_up_to(cluster: &Cluster, consumer: &mut GroupConsumer, offset: u64) {
     soon("the duplicates", async {
         while committed(cluster, 0) != Some(offset) {
@@ -80,55 +80,55 @@ async fn a_duplicate_is_dropped_also_after_a_crash_and_when_the_partition_has_mo
 }
 
 #[tokio::test]
-async fn what_was_acknowledged_and_not_committed_before_a_crash_comes_again_once() {
+async fn an_uncommitted_acknowledgement_is_redelivered_once_after_a_crash() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, (0..10).chain(0..10).map(event)).await;
     let build = || member(&client).dedup(Dedup::by_event());
     let mut first = joined(build()).await;
     work(&mut first, 5).await;
     soon("commit", first.commit()).await.expect("committed");
-    cluster.edit_all(|state| state.coordinator.sick = Some(Reason::NoLeader));
+    cluster.edit_all(|state| state.coordinator.refuse_with = Some(Reason::NoLeader));
     work(&mut first, 3).await;
     crash(&cluster, first);
-    cluster.edit_all(|state| state.coordinator.sick = None);
+    cluster.edit_all(|state| state.coordinator.refuse_with = None);
     let mut second = joined(build()).await;
-    let places: Vec<_> = (5..10).map(|offset| (0, offset)).collect();
-    assert_eq!(work(&mut second, 5).await, places);
+    let positions: Vec<_> = (5..10).map(|offset| (0, offset)).collect();
+    assert_eq!(work(&mut second, 5).await, positions);
     done_up_to(&cluster, &mut second, 20).await;
     assert_eq!(second.stats().duplicates, 10);
 }
 
 #[tokio::test]
-async fn of_two_copies_at_once_the_second_waits_and_is_delivered_if_the_first_is_given_up() {
+async fn a_duplicate_waits_and_is_delivered_if_the_first_copy_is_rejected() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [1, 1, 2, 2, 3].map(event)).await;
     let builder = member(&client).dedup(Dedup::by_event()).dead_letter(DeadLetterPolicy::Default);
     let mut consumer = joined(builder).await;
     let (one, two, three) = (next(&mut consumer).await, next(&mut consumer).await, next(&mut consumer).await);
-    assert_eq!([&one, &two, &three].map(place), [(0, 0), (0, 2), (0, 4)]);
+    assert_eq!([&one, &two, &three].map(position), [(0, 0), (0, 2), (0, 4)]);
     nothing_comes(&mut consumer).await;
-    one.nack(None).expect("it is ours");
+    one.nack(None).expect("the delivery is current");
     let one = next(&mut consumer).await;
-    assert_eq!((place(&one), one.attempt()), ((0, 0), 2), "parked, and its copy waits on");
-    one.ack().expect("it is ours");
-    two.reject("not json").expect("it is ours");
+    assert_eq!((position(&one), one.attempt()), ((0, 0), 2), "redelivered while its duplicate still waits");
+    one.ack().expect("the delivery is current");
+    two.reject("not json").expect("the delivery is current");
     let copy = next(&mut consumer).await;
-    assert_eq!((place(&copy), consumer.stats().dead_lettered), ((0, 3), 1));
-    copy.ack().expect("it is ours");
-    three.ack().expect("it is ours");
+    assert_eq!((position(&copy), consumer.stats().dead_lettered), ((0, 3), 1));
+    copy.ack().expect("the delivery is current");
+    three.ack().expect("the delivery is current");
     until("everything", &cluster, |cluster| committed(cluster, 0) == Some(5)).await;
     assert_eq!(consumer.stats().duplicates, 1);
 }
 
-/// A partition that is meant for its former holder again before the coordinator has heard that this one let go of it.
+/// The partition is assigned back to its former owner before the coordinator has seen that owner's release.
 #[tokio::test]
-async fn what_was_let_go_of_is_not_begun_with_again_under_the_same_claim() {
+async fn a_released_partition_is_not_reopened_under_the_same_claim() {
     let (cluster, client) = Cluster::with_topic(4).await;
     (0..4).for_each(|partition| cluster.fill(partition, 1, 5));
     let mut first = joined(member(&client)).await;
     work(&mut first, 20).await;
     let former = first.claim_of("t", 3).expect("it has them all");
-    cluster.edit_all(|state| state.coordinator.unheard = Some(3));
+    cluster.edit_all(|state| state.coordinator.ignored_release = Some(3));
     let second = joined(member(&client)).await;
     until("a share", &cluster, |_| first.assignment().len() == 2 && second.assignment().len() == 1).await;
     drop(second);
@@ -141,7 +141,7 @@ async fn what_was_let_go_of_is_not_begun_with_again_under_the_same_claim() {
     assert_eq!(work(&mut first, 5).await, rest(2), "of the second");
     nothing_comes(&mut first).await;
     cluster.edit_all(|state| {
-        state.coordinator.unheard = None;
+        state.coordinator.ignored_release = None;
         state.group(GROUP).held.remove(&("t".to_owned(), 3));
         state.rebalance(GROUP);
     });
@@ -149,9 +149,9 @@ async fn what_was_let_go_of_is_not_begun_with_again_under_the_same_claim() {
     assert!(first.claim_of("t", 3).is_some_and(|claim| claim > former));
 }
 
-/// A join that was given up for its slowness may be let in after the next one, whose stream is told then that there is another.
+/// A join that timed out may be accepted after the next one. The newer stream is then told that another exists.
 #[tokio::test]
-async fn a_member_that_is_told_of_another_stream_of_its_own_joins_anew() {
+async fn a_member_rejoins_when_its_own_older_join_supersedes_it() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 3);
     cluster.edit_all(|state| state.coordinator.closed = Some(Reason::FailedPrecondition));
@@ -164,7 +164,7 @@ async fn a_member_that_is_told_of_another_stream_of_its_own_joins_anew() {
 }
 
 #[tokio::test]
-async fn identities_of_producers_and_of_any_header() {
+async fn records_are_deduplicated_by_producer_and_by_header() {
     let (cluster, client) = Cluster::with_topic(1).await;
     publish(&client, (0..3).map(|id: u64| Record::new("v").header("order", id.to_string()))).await;
     cluster.edit(0, |partition| partition.log.repeat_last());
@@ -184,16 +184,16 @@ async fn identities_of_producers_and_of_any_header() {
 }
 
 #[tokio::test]
-async fn the_window_remembers_so_many_and_no_more() {
+async fn the_window_remembers_only_the_configured_number_of_identities() {
     let (_cluster, client) = Cluster::with_topic(1).await;
     publish(&client, [1, 2, 3, 2, 1].map(event)).await;
     let mut consumer = joined(member(&client).dedup(Dedup::by_event().ids(2)).window_records(1)).await;
-    let places = work(&mut consumer, 4).await;
-    assert_eq!(places, [(0, 0), (0, 1), (0, 2), (0, 4)], "of 1 nothing was known any more");
+    let positions = work(&mut consumer, 4).await;
+    assert_eq!(positions, [(0, 0), (0, 1), (0, 2), (0, 4)], "identity 1 was forgotten");
 }
 
 #[tokio::test]
-async fn what_retention_took_is_counted() {
+async fn records_removed_by_retention_are_counted() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 10, 10);
     let mut first = joined(member(&client)).await;
@@ -205,11 +205,11 @@ async fn what_retention_took_is_counted() {
     assert_eq!(work(&mut second, 50).await[0], (0, 50));
     assert_eq!(second.stats().skipped, 30);
     soon("close", second.close()).await.expect("committed");
-    assert_eq!(second.stats().skipped, 30, "also when nothing is held any more");
+    assert_eq!(second.stats().skipped, 30, "also after the partition is gone");
 }
 
 #[tokio::test]
-async fn a_coordinator_without_room_is_asked_later_and_later_and_the_member_goes_on_when_there_is_room() {
+async fn a_full_coordinator_is_retried_with_backoff_until_it_has_space() {
     let (cluster, client) = Cluster::with_topic(2).await;
     (0..2).for_each(|partition| cluster.fill(partition, 10, 10));
     let mut consumer = joined(member(&client)).await;
@@ -230,33 +230,35 @@ async fn a_coordinator_without_room_is_asked_later_and_later_and_the_member_goes
 }
 
 #[tokio::test]
-async fn a_member_that_is_told_news_but_not_heard_hands_out_nothing_once_its_session_is_over() {
+async fn a_member_without_heartbeat_responses_stops_delivering_when_its_session_expires() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 10);
     let session = Duration::from_millis(400);
     cluster.edit_all(|state| state.coordinator.session_timeout_ms = session.as_millis() as u64);
     let mut consumer = joined(member(&client)).await;
     work(&mut consumer, 1).await;
-    // Nor is it let in anew, should it look for another coordinator.
-    cluster.edit_all(|state| (state.coordinator.deaf, state.coordinator.closed) = (true, Some(Reason::NoLeader)));
-    let begun = Instant::now();
-    while begun.elapsed() < session * 2 {
+    // Refuse joins too, in case the member looks for another coordinator.
+    cluster.edit_all(|state| {
+        (state.coordinator.withhold_heartbeats, state.coordinator.closed) = (true, Some(Reason::NoLeader))
+    });
+    let started = Instant::now();
+    while started.elapsed() < session * 2 {
         cluster.edit_all(|state| state.rebalance(GROUP));
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    assert!(consumer.try_next().expect("no fault").is_none());
-    cluster.edit_all(|state| (state.coordinator.deaf, state.coordinator.closed) = (false, None));
-    assert_eq!(place(&next(&mut consumer).await), (0, 1));
+    assert!(consumer.try_next().expect("no error").is_none());
+    cluster.edit_all(|state| (state.coordinator.withhold_heartbeats, state.coordinator.closed) = (false, None));
+    assert_eq!(position(&next(&mut consumer).await), (0, 1));
 }
 
-/// It took the name back, and ended the one that was to replace it.
+/// Taking the name back would fence the instance that is meant to replace it.
 #[tokio::test]
-async fn a_member_whose_session_had_ended_does_not_take_its_name_back_from_a_later_instance() {
+async fn an_expired_member_does_not_take_its_name_back_from_a_later_instance() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 3);
     let mut older = joined(member(&client).member_name("worker-1")).await;
     work(&mut older, 1).await;
-    cluster.edit_all(|state| state.succeed(GROUP));
+    cluster.edit_all(|state| state.replace_member(GROUP));
     let fenced = async {
         loop {
             match older.next().await {
@@ -269,17 +271,17 @@ async fn a_member_whose_session_had_ended_does_not_take_its_name_back_from_a_lat
     assert!(matches!(error, GroupError::Fenced { .. }), "{error}");
 }
 
-/// It went on telling the coordinator that it lives, and held its partitions for as long as the application kept it.
+/// Otherwise it would keep sending heartbeats and hold its partitions until the application drops it.
 #[tokio::test]
-async fn a_member_that_can_not_go_on_leaves_its_partitions_to_others() {
+async fn a_failed_member_leaves_its_partitions_to_others() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 1);
-    cluster.create("graves", 1);
-    let mut consumer = joined(member(&client).dead_letter(DeadLetterPolicy::Topic("graves".to_owned()))).await;
+    cluster.create("rejected", 1);
+    let mut consumer = joined(member(&client).dead_letter(DeadLetterPolicy::Topic("rejected".to_owned()))).await;
     let record = next(&mut consumer).await;
-    cluster.edit_all(|state| state.topics.remove("graves"));
-    record.reject("no use").expect("it is ours");
-    let error = soon("the fault", consumer.next()).await.expect_err("there is no grave for it");
+    cluster.edit_all(|state| state.topics.remove("rejected"));
+    record.reject("no use").expect("the delivery is current");
+    let error = soon("the error", consumer.next()).await.expect_err("the dead-letter topic is deleted");
     assert!(matches!(error, GroupError::Refused { .. }), "{error}");
     until("it has left", &cluster, |cluster| cluster.edit_all(|state| state.group(GROUP).members.is_empty())).await;
 }

@@ -1,4 +1,4 @@
-//! Consumer groups: settling, hand-overs, crashes, coordinators that move and refuse, dead letters.
+//! Tests of consumer groups: settlement, rebalances, crashes, coordinators that move or refuse, and dead letters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +18,7 @@ use crate::{fake::Cluster, soon};
 
 pub(crate) const GROUP: &str = "g";
 
-/// A member that does everything soon.
+/// A member with short intervals and delays.
 pub(crate) fn member(client: &Client) -> GroupBuilder {
     let short = Duration::from_millis(10);
     let builder = client.group(GROUP).topics(["t"]).commit_interval(short).dead_letter(DeadLetterPolicy::Off);
@@ -30,22 +30,22 @@ pub(crate) async fn joined(builder: GroupBuilder) -> GroupConsumer {
 }
 
 pub(crate) async fn next(consumer: &mut GroupConsumer) -> Received {
-    soon("next", consumer.next()).await.expect("no fault").expect("not closed")
+    soon("next", consumer.next()).await.expect("no error").expect("not closed")
 }
 
-pub(crate) fn place(record: &Received) -> (u32, u64) {
+pub(crate) fn position(record: &Received) -> (u32, u64) {
     (record.partition(), record.offset())
 }
 
-/// Takes and acknowledges so many records.
+/// Receives and acknowledges `count` records.
 pub(crate) async fn work(consumer: &mut GroupConsumer, count: usize) -> Vec<(u32, u64)> {
-    let mut places = Vec::new();
-    while places.len() < count {
+    let mut positions = Vec::new();
+    while positions.len() < count {
         let record = next(consumer).await;
-        places.push(place(&record));
-        record.ack().expect("it is ours");
+        positions.push(position(&record));
+        record.ack().expect("the delivery is current");
     }
-    places
+    positions
 }
 
 pub(crate) fn committed(cluster: &Cluster, partition: u32) -> Option<u64> {
@@ -66,22 +66,22 @@ pub(crate) async fn until(what: &str, cluster: &Cluster, done: impl Fn(&Cluster)
 }
 
 #[tokio::test]
-async fn what_is_acknowledged_is_done_and_the_next_member_gets_the_rest() {
+async fn acknowledged_records_are_done_and_the_next_member_gets_the_rest() {
     let (cluster, client) = Cluster::with_topic(3).await;
     (0..3).for_each(|partition| cluster.fill(partition, 10, 10));
     let mut first = joined(member(&client)).await;
     let mut done: BTreeSet<_> = work(&mut first, 130).await.into_iter().collect();
-    // In the middle of it, some are not done.
+    // Leave some records in the middle unacknowledged.
     let mut kept = Vec::new();
     for _ in 0..10 {
         kept.push(next(&mut first).await);
         done.extend(work(&mut first, 2).await);
     }
     assert_eq!(done.len(), 150);
-    let not_done: BTreeSet<_> = kept.iter().map(place).collect();
-    kept.into_iter().for_each(|record| record.nack(Duration::from_millis(1)).expect("it is ours"));
+    let not_done: BTreeSet<_> = kept.iter().map(position).collect();
+    kept.into_iter().for_each(|record| record.nack(Duration::from_millis(1)).expect("the delivery is current"));
     soon("close", first.close()).await.expect("committed");
-    assert!(soon("next", first.next()).await.expect("no fault").is_none());
+    assert!(soon("next", first.next()).await.expect("no error").is_none());
     assert!(members(&cluster).is_empty());
 
     let mut second = joined(member(&client)).await;
@@ -93,7 +93,7 @@ async fn what_is_acknowledged_is_done_and_the_next_member_gets_the_rest() {
     assert_eq!((stats.delivered, stats.redelivered, stats.tried), (150, 10, 0), "{stats:?}");
     soon("commit", second.commit()).await.expect("committed");
     assert_eq!((0..3).map(|partition| committed(&cluster, partition)).collect::<Vec<_>>(), [Some(100); 3]);
-    assert!(second.try_next().expect("no fault").is_none());
+    assert!(second.try_next().expect("no error").is_none());
 }
 
 #[tokio::test]
@@ -103,19 +103,19 @@ async fn leases_and_settling() {
     let mut consumer = joined(member(&client).lease(Duration::from_millis(200))).await;
     let (late, extended) = (next(&mut consumer).await, next(&mut consumer).await);
     assert_eq!((late.attempt(), extended.attempt(), extended.value().as_ref()), (1, 1, &b"1"[..]));
-    extended.extend(Duration::from_secs(60)).expect("it is ours");
+    extended.extend(Duration::from_secs(60)).expect("the delivery is current");
     drop(next(&mut consumer).await);
     work(&mut consumer, 1).await;
-    // The dropped one comes back soon, the late one when its lease is over.
+    // The dropped record is redelivered soon, the late one when its lease expires.
     let again = next(&mut consumer).await;
-    assert_eq!((place(&again), again.attempt()), ((0, 2), 2));
-    again.ack().expect("it is ours");
+    assert_eq!((position(&again), again.attempt()), ((0, 2), 2));
+    again.ack().expect("the delivery is current");
     let again = next(&mut consumer).await;
-    assert_eq!((place(&again), again.attempt()), ((0, 0), 2));
-    let error = late.ack().expect_err("handed out again");
+    assert_eq!((position(&again), again.attempt()), ((0, 0), 2));
+    let error = late.ack().expect_err("the record was redelivered");
     assert!(matches!(error, SettleError::Expired { offset: 0, delivery: 1, .. }), "{error}");
-    again.ack().expect("it is ours");
-    extended.ack().expect("it is ours");
+    again.ack().expect("the delivery is current");
+    extended.ack().expect("the delivery is current");
     soon("commit", consumer.commit()).await.expect("committed");
     assert_eq!(committed(&cluster, 0), Some(4));
     let stats = consumer.stats();
@@ -123,17 +123,17 @@ async fn leases_and_settling() {
 }
 
 #[tokio::test]
-async fn what_fails_too_often_or_is_rejected_becomes_a_dead_letter() {
+async fn rejected_and_repeatedly_failing_records_become_dead_letters() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 3);
     let builder = member(&client).dead_letter(DeadLetterPolicy::Default).max_deliveries(2);
     let mut consumer = joined(builder).await;
     for attempt in 1..=2 {
         let record = next(&mut consumer).await;
-        assert_eq!((place(&record), record.attempt()), ((0, 0), attempt));
-        record.nack_because(None, "no stock").expect("it is ours");
+        assert_eq!((position(&record), record.attempt()), ((0, 0), attempt));
+        record.nack_because(None, "no stock").expect("the delivery is current");
         if attempt == 1 {
-            next(&mut consumer).await.reject("not json").expect("it is ours");
+            next(&mut consumer).await.reject("not json").expect("the delivery is current");
             work(&mut consumer, 1).await;
         }
     }
@@ -142,9 +142,9 @@ async fn what_fails_too_often_or_is_rejected_becomes_a_dead_letter() {
     assert_eq!((stats.dead_lettered, stats.rejected, stats.dropped), (2, 1, 0), "{stats:?}");
 
     let mut letters = client.consumer("t.dlq").build().await.expect("it was created");
-    let mut stories = BTreeMap::new();
+    let mut metadata = BTreeMap::new();
     for _ in 0..2 {
-        let letter = soon("letter", letters.next()).await.expect("no fault").expect("not closed");
+        let letter = soon("letter", letters.next()).await.expect("no error").expect("not closed");
         let tell = |name: &str| {
             let value = letter.header(&format!("busbar-dlq-{name}")).expect("told");
             String::from_utf8(value.to_vec()).expect("text")
@@ -152,32 +152,32 @@ async fn what_fails_too_often_or_is_rejected_becomes_a_dead_letter() {
         assert_eq!((tell("topic"), tell("partition"), tell("group")), ("t".into(), "0".into(), GROUP.into()));
         assert_eq!(letter.value(), &tell("offset"));
         assert!(tell("first") <= tell("last"));
-        stories.insert(tell("offset"), (tell("attempts"), tell("reason")));
+        metadata.insert(tell("offset"), (tell("attempts"), tell("reason")));
     }
-    let story = |attempts: &str, reason: &str| (attempts.to_owned(), reason.to_owned());
-    assert_eq!(stories["0"], story("2", "no stock"));
-    assert_eq!(stories["1"], story("1", "not json"));
+    let expected = |attempts: &str, reason: &str| (attempts.to_owned(), reason.to_owned());
+    assert_eq!(metadata["0"], expected("2", "no stock"));
+    assert_eq!(metadata["1"], expected("1", "not json"));
 }
 
 #[tokio::test]
-async fn the_topic_for_dead_letters_is_there_before_the_first_failure_or_the_consumer_is_not() {
+async fn building_a_consumer_requires_its_dead_letter_topic() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let build = |dead_letter| member(&client).dead_letter(dead_letter).build();
     let error = build(DeadLetterPolicy::Topic("none".to_owned())).await.expect_err("no such topic");
     assert_eq!(error.reason(), Some(Reason::UnknownTopic), "{error}");
     let error = build(DeadLetterPolicy::Topic("t".to_owned())).await.expect_err("its own topic");
     assert!(matches!(error, ClientError::InvalidOption { option: "dead_letter", .. }), "{error}");
-    cluster.create("graves", 1);
+    cluster.create("rejected", 1);
     cluster.fill(0, 1, 1);
-    let mut consumer = build(DeadLetterPolicy::Topic("graves".to_owned())).await.expect("a member");
-    next(&mut consumer).await.reject("no").expect("it is ours");
-    let mut letters = client.consumer("graves").build().await.expect("a consumer");
-    let letter = soon("letter", letters.next()).await.expect("no fault").expect("not closed");
+    let mut consumer = build(DeadLetterPolicy::Topic("rejected".to_owned())).await.expect("a member");
+    next(&mut consumer).await.reject("no").expect("the delivery is current");
+    let mut letters = client.consumer("rejected").build().await.expect("a consumer");
+    let letter = soon("letter", letters.next()).await.expect("no error").expect("not closed");
     assert_eq!(letter.value().as_ref(), b"0");
 }
 
 #[tokio::test]
-async fn members_share_and_hand_over_without_a_record_twice() {
+async fn members_share_and_rebalance_partitions_without_duplicates() {
     let (cluster, client) = Cluster::with_topic(6).await;
     let seen = Arc::new(Mutex::new(BTreeMap::<(u32, u64), usize>::new()));
     let run = |mut consumer: GroupConsumer| {
@@ -187,8 +187,8 @@ async fn members_share_and_hand_over_without_a_record_twice() {
             loop {
                 tokio::select! {
                     record = consumer.next() => {
-                        let Some(record) = record.expect("no fault") else { return consumer };
-                        *seen.lock().expect("sound").entry(place(&record)).or_default() += 1;
+                        let Some(record) = record.expect("no error") else { return consumer };
+                        *seen.lock().expect("sound").entry(position(&record)).or_default() += 1;
                         record.ack().expect("in time");
                     }
                     () = &mut stop => return consumer,
@@ -218,9 +218,9 @@ async fn members_share_and_hand_over_without_a_record_twice() {
             3
         );
         (0..6).for_each(|partition| cluster.fill(partition, 5, 10));
-        let places = work(&mut second, 30).await;
-        for place in places {
-            *seen.lock().expect("sound").entry(place).or_default() += 1;
+        let positions = work(&mut second, 30).await;
+        for position in positions {
+            *seen.lock().expect("sound").entry(position).or_default() += 1;
         }
         soon("close", second.close()).await.expect("committed");
     }
@@ -230,10 +230,10 @@ async fn members_share_and_hand_over_without_a_record_twice() {
     stats_of_first.abort();
 }
 
-/// A partition that is given to a member and meant for another before the member has heard of it would be nobody's for
-/// ever: only the member can say that it does not have it.
+/// A partition may be assigned and reassigned before the member learns of it. Only the member can release it, so it
+/// would otherwise stay without an owner forever.
 #[tokio::test]
-async fn what_a_member_never_heard_of_it_releases() {
+async fn a_member_releases_claims_that_it_never_received() {
     let (cluster, client) = Cluster::with_topic(6).await;
     let (mut first, mut second) = (joined(member(&client)).await, joined(member(&client)).await);
     until("a share", &cluster, |cluster| {
@@ -241,14 +241,14 @@ async fn what_a_member_never_heard_of_it_releases() {
         held.values().map(|(member, _)| *member).collect::<BTreeSet<_>>().len() == 2
     })
     .await;
-    let (place, claim) = cluster.edit_all(|state| {
+    let (position, claim) = cluster.edit_all(|state| {
         let group = state.group(GROUP);
-        let place = group.held.keys().next().cloned().expect("held");
-        let claim = group.give_and_take_back(&place);
-        (place, claim)
+        let position = group.held.keys().next().cloned().expect("held");
+        let claim = group.assign_and_withdraw(&position);
+        (position, claim)
     });
-    until("it is given on", &cluster, |cluster| {
-        cluster.edit_all(|state| state.group(GROUP).held.get(&place).is_some_and(|(_, now)| *now > claim))
+    until("the partition is reassigned", &cluster, |cluster| {
+        cluster.edit_all(|state| state.group(GROUP).held.get(&position).is_some_and(|(_, now)| *now > claim))
     })
     .await;
     for consumer in [&mut first, &mut second] {
@@ -257,7 +257,7 @@ async fn what_a_member_never_heard_of_it_releases() {
 }
 
 #[tokio::test]
-async fn after_a_crash_a_poisoned_record_is_found_and_nobody_else_is_blamed() {
+async fn after_a_crash_the_poison_record_is_found_and_no_other_is_blamed() {
     const POISON: u64 = 7;
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 4, 5);
@@ -273,10 +273,10 @@ async fn after_a_crash_a_poisoned_record_is_found_and_nobody_else_is_blamed() {
                 kept.push(record);
                 break true;
             }
-            // The first consumer acknowledges late: what it had in hand is suspect.
+            // The first consumer acknowledges late, so the records that it held are poison candidates.
             match crashes {
                 0 => kept.push(record),
-                _ => record.ack().expect("it is ours"),
+                _ => record.ack().expect("the delivery is current"),
             }
             if consumer.stats().dead_lettered == 1 && handed.len() == 20 {
                 break false;
@@ -296,18 +296,18 @@ async fn after_a_crash_a_poisoned_record_is_found_and_nobody_else_is_blamed() {
             state.expel(GROUP, &members);
         });
     }
-    assert_eq!(crashes, 4, "once unseen, three times on trial");
+    assert_eq!(crashes, 4, "once uncounted, three times in isolation");
     until("commit", &cluster, |cluster| committed(cluster, 0) == Some(20)).await;
     let mut letters = client.consumer("t.dlq").build().await.expect("a consumer");
-    let letter = soon("letter", letters.next()).await.expect("no fault").expect("not closed");
+    let letter = soon("letter", letters.next()).await.expect("no error").expect("not closed");
     assert_eq!(letter.header("busbar-dlq-offset").map(AsRef::as_ref), Some(&b"7"[..]));
     assert_eq!(letter.header("busbar-dlq-attempts").map(AsRef::as_ref), Some(&b"3"[..]));
-    assert!(letters.try_next().expect("no fault").is_none(), "one dead letter only");
+    assert!(letters.try_next().expect("no error").is_none(), "one dead letter only");
     assert!(handed.iter().all(|(&offset, &times)| offset == POISON || times <= 2), "{handed:?}");
 }
 
 #[tokio::test]
-async fn a_coordinator_that_moves_fails_and_disconnects_costs_no_record() {
+async fn no_record_is_lost_when_the_coordinator_moves_fails_or_disconnects() {
     let (mut cluster, client) = Cluster::with_topic(2).await;
     let mut consumer = joined(member(&client)).await;
     let mut seen = BTreeSet::new();
@@ -316,9 +316,9 @@ async fn a_coordinator_that_moves_fails_and_disconnects_costs_no_record() {
         (0..2).for_each(|partition| cluster.fill(partition, 4, 25));
         match round % 4 {
             0 => cluster.edit_all(|state| state.coordinator.node = 2),
-            1 => cluster.edit_all(|state| state.coordinator.sick = Some(Reason::NoLeader)),
+            1 => cluster.edit_all(|state| state.coordinator.refuse_with = Some(Reason::NoLeader)),
             2 => cluster.edit_all(|state| {
-                state.coordinator.sick = None;
+                state.coordinator.refuse_with = None;
                 state.coordinator.node = 1;
             }),
             _ => {
@@ -328,9 +328,9 @@ async fn a_coordinator_that_moves_fails_and_disconnects_costs_no_record() {
             }
         }
         count += 150;
-        // Without commits it goes on for as far as the mark on record reaches.
+        // Without commits, deliveries continue up to the committed `delivered_up_to`.
         seen.extend(work(&mut consumer, 30).await);
-        cluster.edit_all(|state| state.coordinator.sick = None);
+        cluster.edit_all(|state| state.coordinator.refuse_with = None);
         seen.extend(work(&mut consumer, 120).await);
         assert_eq!(seen.len(), count, "one came twice in round {round}");
         if round % 4 == 3 {
@@ -345,7 +345,7 @@ async fn a_coordinator_that_moves_fails_and_disconnects_costs_no_record() {
 }
 
 #[tokio::test]
-async fn a_member_that_expired_joins_anew_and_what_it_held_does_not_count() {
+async fn an_expired_member_rejoins_and_its_old_deliveries_are_revoked() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 10);
     let mut consumer = joined(member(&client)).await;
@@ -358,19 +358,19 @@ async fn a_member_that_expired_joins_anew_and_what_it_held_does_not_count() {
     });
     until("loss", &cluster, |_| consumer.stats().lost == 1).await;
     let again = next(&mut consumer).await;
-    assert_eq!((place(&held), place(&again)), ((0, 3), (0, 3)), "not acknowledged: delivered again");
+    assert_eq!((position(&held), position(&again)), ((0, 3), (0, 3)), "not acknowledged: delivered again");
     let error = held.ack().expect_err("lost");
     assert!(matches!(error, SettleError::Revoked { offset: 3, .. }), "{error}");
     soon("commit", consumer.commit()).await.expect("committed");
-    assert_eq!(committed(&cluster, 0), Some(3), "a word on what was lost commits nothing");
-    again.ack().expect("it is ours");
+    assert_eq!(committed(&cluster, 0), Some(3), "settling a lost record commits nothing");
+    again.ack().expect("the delivery is current");
     assert_eq!(work(&mut consumer, 6).await.len(), 6);
     let stats = consumer.stats();
     assert_eq!((stats.joins, stats.lost, stats.stale), (2, 1, 1), "{stats:?}");
 }
 
 #[tokio::test]
-async fn of_two_under_one_name_the_later_one_stays() {
+async fn the_later_of_two_members_with_one_name_fences_the_earlier() {
     let (cluster, client) = Cluster::with_topic(2).await;
     cluster.fill(0, 1, 5);
     let mut older = joined(member(&client).member_name("worker-1")).await;
@@ -418,17 +418,17 @@ async fn options_and_refusals() {
     let patient = Client::builder().servers(cluster.servers()).request_timeout(Duration::from_millis(500));
     let client = patient.build().await.expect("a client");
     cluster.edit_all(|state| state.coordinator.closed = Some(Reason::NoLeader));
-    let error = soon("join", member(&client).build()).await.expect_err("nobody lets it in");
+    let error = soon("join", member(&client).build()).await.expect_err("the join is refused");
     assert!(matches!(error, ClientError::Timeout { .. }), "{error}");
 }
 
 #[tokio::test]
-async fn the_latest_is_where_the_group_began() {
+async fn latest_is_resolved_once_when_the_group_starts() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 1, 50);
     let builder = || member(&client).from(StartAt::Latest);
     let mut first = joined(builder()).await;
-    until("begun", &cluster, |cluster| committed(cluster, 0) == Some(50)).await;
+    until("started", &cluster, |cluster| committed(cluster, 0) == Some(50)).await;
     soon("close", first.close()).await.expect("committed");
     cluster.fill(0, 1, 5);
     let mut second = joined(builder()).await;
@@ -436,7 +436,7 @@ async fn the_latest_is_where_the_group_began() {
 }
 
 #[tokio::test]
-async fn who_never_acknowledges_gets_no_more_than_its_window_and_its_credit() {
+async fn a_consumer_that_never_acknowledges_is_limited_by_window_and_credit() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.fill(0, 5000, 10);
     let mut consumer = joined(member(&client).window_records(25).credit_bytes(1 << 10)).await;
@@ -448,18 +448,18 @@ async fn who_never_acknowledges_gets_no_more_than_its_window_and_its_credit() {
     assert!(more.is_err(), "the window is full");
     let sent = cluster.edit(0, |partition| partition.sent_bytes);
     assert!(sent <= 3 << 20, "{sent} bytes came for a credit of a batch's largest size");
-    kept.into_iter().for_each(|record| record.ack().expect("it is ours"));
+    kept.into_iter().for_each(|record| record.ack().expect("the delivery is current"));
     work(&mut consumer, 49_975).await;
 }
 
 #[tokio::test]
-async fn keys_keep_their_order_side_by_side_and_a_poisoned_one_parks_alone() {
+async fn concurrent_keys_keep_their_order_and_a_poison_record_blocks_only_its_key() {
     const KEYS: u64 = 8;
     let (cluster, client) = Cluster::with_topic(1).await;
     let producer = client.producer("t").build().await.expect("a producer");
     for number in 0..400_u64 {
         let record = Record::new(number.to_string()).key((number % KEYS).to_string());
-        drop(producer.send(record).await.expect("taken"));
+        drop(producer.send(record).await.expect("accepted"));
     }
     producer.flush().await.expect("stored");
     let mut consumer = joined(member(&client).max_deliveries(2)).await;
@@ -470,12 +470,12 @@ async fn keys_keep_their_order_side_by_side_and_a_poisoned_one_parks_alone() {
         let number: u64 = String::from_utf8_lossy(record.value()).parse().expect("a number");
         tokio::time::sleep(Duration::from_micros(200 * (number % 3))).await;
         running.fetch_sub(1, Ordering::SeqCst);
-        // Key 3 fails whenever it is its first delivery, and number 11 always.
+        // Key 3 fails on every first delivery, and number 11 always fails.
         if number == 11 || (number % KEYS == 3 && record.attempt() == 1) {
-            return record.nack(None).expect("it is ours");
+            return record.nack(None).expect("the delivery is current");
         }
         done.lock().expect("sound").entry(number % KEYS).or_default().push(number);
-        record.ack().expect("it is ours");
+        record.ack().expect("the delivery is current");
     };
     let all = || done.lock().expect("sound").values().map(Vec::len).sum::<usize>() == 399;
     tokio::select! {
@@ -486,6 +486,6 @@ async fn keys_keep_their_order_side_by_side_and_a_poisoned_one_parks_alone() {
         let want: Vec<_> = (0..400).filter(|number| number % KEYS == *key && *number != 11).collect();
         assert_eq!(*numbers, want, "key {key}");
     }
-    assert!(most.load(Ordering::SeqCst) > 3, "side by side");
+    assert!(most.load(Ordering::SeqCst) > 3, "handlers run concurrently");
     assert_eq!(consumer.stats().dropped, 1);
 }

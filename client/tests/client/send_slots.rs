@@ -1,4 +1,5 @@
-//! Topics with more partitions than a producer has small batches under way: they take turns, and none is left waiting.
+//! Tests of topics with more partitions than a producer has send slots for small batches. Partitions share the slots,
+//! and none starves.
 
 use std::time::Duration;
 
@@ -9,16 +10,16 @@ use crate::{
     soon,
 };
 
-/// Small batches under way to each of the two nodes, before any is answered.
-const PLACES: u32 = 32;
+/// The small batches in flight to each of the two nodes before the first response.
+const SEND_SLOTS: u32 = 32;
 
-/// With a name, so that it has its id before the first record.
+/// Uses a named producer, so that it has its id before the first record.
 async fn wide(partitions: u32) -> (Cluster, Producer) {
     let (cluster, client) = Cluster::with_topic(partitions).await;
     (cluster, client.producer("t").name("wide").build().await.expect("a producer"))
 }
 
-/// Nothing else runs meanwhile.
+/// Enqueues the records without yielding to other tasks.
 fn send(producer: &Producer, partitions: impl Iterator<Item = u32>, number: usize) -> Vec<Delivery> {
     partitions.map(|partition| producer.try_send(record(number).partition(partition)).expect("room")).collect()
 }
@@ -28,44 +29,44 @@ async fn stored(deliveries: Vec<Delivery>) {
 }
 
 #[tokio::test]
-async fn records_gather_while_their_partition_waits_for_its_turn() {
+async fn records_accumulate_while_their_partition_waits_for_a_send_slot() {
     let (cluster, producer) = wide(300).await;
     stored((0..10).flat_map(|number| send(&producer, 0..300, number)).collect()).await;
-    // The first ones went with one record, and then with the other nine; without turns all of them would.
-    assert_eq!(producer.stats().batches, u64::from(300 + 2 * PLACES));
+    // The first partitions sent one record, then the other nine. Without send slots, all partitions would do so.
+    assert_eq!(producer.stats().batches, u64::from(300 + 2 * SEND_SLOTS));
     assert!((0..300).all(|partition| cluster.values(partition) == numbers(10)));
 }
 
 #[tokio::test]
-async fn a_flush_does_not_pass_the_line() {
+async fn a_flush_does_not_bypass_the_send_slots() {
     let (cluster, producer) = wide(300).await;
     send(&producer, 0..300, 0);
     let mut flush = std::pin::pin!(producer.flush());
     assert!(futures::poll!(&mut flush).is_pending());
-    // Whoever is still in line takes this one along.
+    // A partition that still waits for a slot adds this record to its batch.
     let later = send(&producer, 0..300, 1);
     soon("the flush", flush).await.expect("stored");
     stored(later).await;
-    assert_eq!(producer.stats().batches, u64::from(300 + 2 * PLACES));
+    assert_eq!(producer.stats().batches, u64::from(300 + 2 * SEND_SLOTS));
     assert!((0..300).all(|partition| cluster.values(partition) == numbers(2)));
 }
 
 #[tokio::test]
-async fn partitions_that_get_no_answer_do_not_keep_the_others_in_line() {
+async fn partitions_without_responses_do_not_block_the_send_slots() {
     let (cluster, producer) = wide(200).await;
-    let silent = 0..4 * PLACES;
+    let silent = 0..4 * SEND_SLOTS;
     for partition in silent.clone() {
         cluster.edit(partition, |it| it.publish_faults.push_back(PublishFault::Late(Duration::from_secs(1000))));
     }
     let _unanswered = send(&producer, silent.clone(), 0);
     stored(send(&producer, silent.end..200, 0)).await;
-    assert_eq!(producer.stats().retries, 0, "it was not the answer timeout that made room");
+    assert_eq!(producer.stats().retries, 0, "no slot was freed by a timeout");
 }
 
-/// Else their records could take all of the buffer, and none would be left for the other node's.
+/// Otherwise their records could fill the buffer and leave no space for the other node's partitions.
 #[tokio::test]
-async fn partitions_in_line_for_a_frozen_node_are_soon_known_to_be_stuck() {
-    // At 32 places of 250 ms its line would take longer than the test may.
+async fn partitions_queued_for_a_frozen_node_soon_count_as_stuck() {
+    // With 32 slots of 250 ms each, draining the queue would exceed the test's time limit.
     let (cluster, producer) = wide(8000).await;
     cluster.freeze(1, true);
     let deliveries = send(&producer, (0..8000).step_by(2), 0);
@@ -81,7 +82,7 @@ async fn partitions_in_line_for_a_frozen_node_are_soon_known_to_be_stuck() {
 }
 
 #[tokio::test]
-async fn who_is_in_line_for_a_node_that_leads_no_more_goes_to_the_next_leader() {
+async fn partitions_queued_for_a_former_leader_move_to_the_new_one() {
     let (mut cluster, producer) = wide(300).await;
     cluster.kill(1).await;
     let deliveries = send(&producer, 0..300, 0);

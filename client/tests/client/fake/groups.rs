@@ -1,5 +1,5 @@
-//! Consumer groups of the fake cluster: one coordinator for all of them, with the broker's rules for claims. Members
-//! expire only when a test says so.
+//! The fake cluster's consumer groups: one coordinator for all groups, with the broker's rules for claims. Members
+//! expire only when a test expels them.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,26 +23,26 @@ use tonic::{Request, Response, Status, Streaming};
 
 use super::{
     Shared, State,
-    service::{Answers, Service},
+    service::{Responses, Service},
 };
 
-type Place = (String, u32);
+type TopicPartition = (String, u32);
 
 pub(crate) struct Coordinator {
     pub(crate) node: u64,
     pub(crate) groups: BTreeMap<String, Group>,
     next_member: u64,
-    /// Every commit is refused with this while set.
-    pub(crate) sick: Option<Reason>,
+    /// While set, every commit is refused with this reason.
+    pub(crate) refuse_with: Option<Reason>,
     /// Commits of these partitions are refused with LIMIT_REACHED.
     pub(crate) full: BTreeSet<u32>,
-    /// How often that was, or that a join was refused.
+    /// Counts commits refused because of `full`, and refused joins.
     pub(crate) refusals: usize,
-    /// That members let go of this partition is not heard while set.
-    pub(crate) unheard: Option<u32>,
-    /// Heartbeats are answered only after the one that comes when this is not set any more.
-    pub(crate) deaf: bool,
-    /// Joins are refused with this while set.
+    /// While set, releases of this partition are ignored.
+    pub(crate) ignored_release: Option<u32>,
+    /// While set, responses to heartbeats are withheld. They are sent after the first heartbeat once it is cleared.
+    pub(crate) withhold_heartbeats: bool,
+    /// While set, joins are refused with this reason.
     pub(crate) closed: Option<Reason>,
     pub(crate) commits: usize,
     pub(crate) session_timeout_ms: u64,
@@ -55,11 +55,11 @@ impl Default for Coordinator {
             node: 1,
             groups,
             next_member: 0,
-            sick: None,
+            refuse_with: None,
             full: BTreeSet::new(),
             refusals: 0,
-            unheard: None,
-            deaf: false,
+            ignored_release: None,
+            withhold_heartbeats: false,
             closed: None,
             commits: 0,
             session_timeout_ms: 10_000,
@@ -72,12 +72,12 @@ pub(crate) struct Group {
     generation: u64,
     claims: u64,
     pub(crate) members: BTreeMap<u64, Member>,
-    /// Who holds what, under which claim.
-    pub(crate) held: BTreeMap<Place, (u64, u64)>,
-    targets: BTreeMap<Place, u64>,
-    pub(crate) committed: BTreeMap<Place, Committed>,
-    /// Under which claim that was, and which of its commits.
-    numbers: BTreeMap<Place, (u64, u64)>,
+    /// Each partition's owner and claim.
+    pub(crate) held: BTreeMap<TopicPartition, (u64, u64)>,
+    targets: BTreeMap<TopicPartition, u64>,
+    pub(crate) committed: BTreeMap<TopicPartition, Committed>,
+    /// The claim and the commit number of each partition's last commit.
+    numbers: BTreeMap<TopicPartition, (u64, u64)>,
 }
 
 pub(crate) struct Member {
@@ -88,72 +88,74 @@ pub(crate) struct Member {
 }
 
 impl Group {
-    /// Balanced within one; who has something keeps it as far as that allows.
-    fn rebalance(&mut self, places: &BTreeSet<Place>) {
+    /// Balances the partition counts to within one, and moves as few partitions as possible.
+    fn rebalance(&mut self, partition_keys: &BTreeSet<TopicPartition>) {
         self.generation += 1;
-        self.held.retain(|place, (member, _)| places.contains(place) && self.members.contains_key(member));
-        let quota = places.len().div_ceil(self.members.len().max(1));
+        self.held.retain(|partition_key, (member, _)| {
+            partition_keys.contains(partition_key) && self.members.contains_key(member)
+        });
+        let quota = partition_keys.len().div_ceil(self.members.len().max(1));
         let mut load: BTreeMap<u64, usize> = self.members.keys().map(|&member| (member, 0)).collect();
         let mut targets = BTreeMap::new();
-        for (place, (member, _)) in &self.held {
+        for (partition_key, (member, _)) in &self.held {
             let count = load.get_mut(member).expect("a member");
             if *count < quota {
                 *count += 1;
-                targets.insert(place.clone(), *member);
+                targets.insert(partition_key.clone(), *member);
             }
         }
-        for place in places {
-            if !targets.contains_key(place) {
+        for partition_key in partition_keys {
+            if !targets.contains_key(partition_key) {
                 let Some((&member, _)) = load.iter().min_by_key(|(_, count)| **count) else { break };
                 *load.get_mut(&member).expect("a member") += 1;
-                targets.insert(place.clone(), member);
+                targets.insert(partition_key.clone(), member);
             }
         }
         self.targets = targets;
-        for (place, &member) in &self.targets {
-            if !self.held.contains_key(place) {
+        for (partition_key, &member) in &self.targets {
+            if !self.held.contains_key(partition_key) {
                 self.claims += 1;
-                self.held.insert(place.clone(), (member, self.claims));
+                self.held.insert(partition_key.clone(), (member, self.claims));
             }
         }
     }
 
     fn assignment(&self, member: u64, topic_id: impl Fn(&str) -> Bytes) -> Assignment {
-        let of_member = self
-            .held
-            .iter()
-            .filter(|(place, (holder, _))| *holder == member && self.targets.get(*place) == Some(&member));
-        let assigned = |(place, (_, claim)): (&Place, &(u64, u64))| Assigned {
-            claim: Some(Claim { topic_id: topic_id(&place.0), partition: place.1, claim: *claim }),
-            topic: place.0.clone(),
-            committed: self.committed.get(place).cloned(),
-        };
-        let owed = self.held.iter().filter(|(place, (holder, _))| {
-            *holder == member && self.targets.get(*place).is_some_and(|target| *target != member)
+        let of_member = self.held.iter().filter(|(partition_key, (holder, _))| {
+            *holder == member && self.targets.get(*partition_key) == Some(&member)
         });
-        let claim = |(place, (_, claim)): (&Place, &(u64, u64))| Claim {
-            topic_id: topic_id(&place.0),
-            partition: place.1,
+        let assigned = |(partition_key, (_, claim)): (&TopicPartition, &(u64, u64))| Assigned {
+            claim: Some(Claim { topic_id: topic_id(&partition_key.0), partition: partition_key.1, claim: *claim }),
+            topic: partition_key.0.clone(),
+            committed: self.committed.get(partition_key).cloned(),
+        };
+        let owed = self.held.iter().filter(|(partition_key, (holder, _))| {
+            *holder == member && self.targets.get(*partition_key).is_some_and(|target| *target != member)
+        });
+        let claim = |(partition_key, (_, claim)): (&TopicPartition, &(u64, u64))| Claim {
+            topic_id: topic_id(&partition_key.0),
+            partition: partition_key.1,
             claim: *claim,
         };
         let to_release = owed.map(claim).collect();
         Assignment { generation: self.generation, partitions: of_member.map(assigned).collect(), to_release }
     }
 
-    /// Gives a place to its holder anew, and means it for another before the holder can hear of it; the new claim.
-    pub(crate) fn give_and_take_back(&mut self, place: &Place) -> u64 {
+    /// Gives a partition to its owner under a new claim, and reassigns it before the owner learns of that. Returns the
+    /// new claim.
+    pub(crate) fn assign_and_withdraw(&mut self, partition_key: &TopicPartition) -> u64 {
         self.generation += 1;
         self.claims += 1;
-        let (holder, claim) = self.held.get_mut(place).expect("held");
+        let (holder, claim) = self.held.get_mut(partition_key).expect("held");
         *claim = self.claims;
         let other = self.members.keys().copied().find(|member| member != holder).expect("another member");
-        self.targets.insert(place.clone(), other);
+        self.targets.insert(partition_key.clone(), other);
         self.claims
     }
 }
 
 impl State {
-    fn places(&self, group: &str) -> BTreeSet<Place> {
+    fn partition_keys(&self, group: &str) -> BTreeSet<TopicPartition> {
         let members = self.coordinator.groups[group].members.values();
         let topics: BTreeSet<_> = members.flat_map(|member| member.topics.clone()).collect();
         let partitions = |topic: String| {
@@ -164,22 +166,22 @@ impl State {
     }
 
     pub(crate) fn rebalance(&mut self, group: &str) {
-        let places = self.places(group);
-        self.group(group).rebalance(&places);
+        let partition_keys = self.partition_keys(group);
+        self.group(group).rebalance(&partition_keys);
     }
 
     pub(crate) fn group(&mut self, group: &str) -> &mut Group {
         self.coordinator.groups.entry(group.to_owned()).or_default()
     }
 
-    /// The members of a group that are gone by now.
+    /// Removes members from a group, as if their sessions had expired.
     pub(crate) fn expel(&mut self, group: &str, members: &[u64]) {
         self.group(group).members.retain(|id, _| !members.contains(id));
         self.rebalance(group);
     }
 
-    /// The session of the only member ends, and another instance has its name before it can come back.
-    pub(crate) fn succeed(&mut self, group: &str) {
+    /// Expires the only member, and lets another instance take its name before it can rejoin.
+    pub(crate) fn replace_member(&mut self, group: &str) {
         self.coordinator.next_member += 1;
         let id = self.coordinator.next_member;
         let members = &mut self.group(group).members;
@@ -188,12 +190,12 @@ impl State {
         self.rebalance(group);
     }
 
-    /// The place of a claim that holds.
-    fn place_of(&self, group: &str, member: u64, claim: &Claim) -> Option<Place> {
+    /// Returns the partition of a claim, if the claim is valid.
+    fn claimed_partition(&self, group: &str, member: u64, claim: &Claim) -> Option<TopicPartition> {
         let (name, _) = self.topics.iter().find(|(_, topic)| topic.id[..] == claim.topic_id[..])?;
-        let place = (name.clone(), claim.partition);
-        let held = self.coordinator.groups.get(group)?.held.get(&place)?;
-        (*held == (member, claim.claim)).then_some(place)
+        let partition_key = (name.clone(), claim.partition);
+        let held = self.coordinator.groups.get(group)?.held.get(&partition_key)?;
+        (*held == (member, claim.claim)).then_some(partition_key)
     }
 
     fn join(&mut self, join: &Join) -> Result<u64, Refusal> {
@@ -235,19 +237,19 @@ impl State {
     fn commit(&mut self, group: &str, member: u64, number: u64, entry: v1::commit_request::Entry) -> Option<Refusal> {
         assert!(number > 0, "a member numbers its commits");
         let (claim, committed) = (entry.claim?, entry.committed?);
-        let Some(place) = self.place_of(group, member, &claim) else {
-            return Some(Refusal::new(Reason::StaleClaim, "in other hands"));
+        let Some(partition_key) = self.claimed_partition(group, member, &claim) else {
+            return Some(Refusal::new(Reason::StaleClaim, "another member owns the partition"));
         };
-        if self.coordinator.full.contains(&place.1) {
+        if self.coordinator.full.contains(&partition_key.1) {
             self.coordinator.refusals += 1;
             return Some(Refusal::new(Reason::LimitReached, "the shard is full"));
         }
         let (group, by) = (self.group(group), (claim.claim, number));
-        if group.numbers.get(&place).is_some_and(|last| last.0 == by.0 && last.1 >= by.1) {
+        if group.numbers.get(&partition_key).is_some_and(|last| last.0 == by.0 && last.1 >= by.1) {
             return None;
         }
-        group.numbers.insert(place.clone(), by);
-        let former = group.committed.insert(place, committed.clone());
+        group.numbers.insert(partition_key.clone(), by);
+        let former = group.committed.insert(partition_key, committed.clone());
         let back = former.is_some_and(|former| former.offset > committed.offset);
         assert!(!back, "a commit goes back");
         assert!(committed.state.len() <= 64 << 10);
@@ -255,14 +257,14 @@ impl State {
     }
 }
 
-/// What a member's stream has to say next.
-enum News {
+/// The next message of a member's stream.
+enum StreamEvent {
     Assignment(Assignment),
     Over(Refusal),
 }
 
-/// One member's stream, from its join on.
-struct Seat {
+/// The state of one member's stream after its join.
+struct MemberSession {
     node: u64,
     group: String,
     member: u64,
@@ -270,23 +272,23 @@ struct Seat {
     told: Option<Assignment>,
 }
 
-impl Seat {
-    fn news(&self, state: &mut State) -> Option<News> {
+impl MemberSession {
+    fn stream_event(&self, state: &mut State) -> Option<StreamEvent> {
         if state.coordinator.node != self.node {
             let leader = Some(NodeId::new(state.coordinator.node)).filter(|leader| leader.get() > 0);
-            return Some(News::Over(Refusal::new(Reason::NotLeader, "not here").led_by(leader)));
+            return Some(StreamEvent::Over(Refusal::new(Reason::NotLeader, "not here").led_by(leader)));
         }
         let topics: BTreeMap<_, _> = state.topics.iter().map(|(name, topic)| (name.clone(), topic.id)).collect();
         let group = state.group(&self.group);
         match group.members.get(&self.member) {
-            None => return Some(News::Over(Refusal::new(Reason::UnknownMember, "expired"))),
+            None => return Some(StreamEvent::Over(Refusal::new(Reason::UnknownMember, "expired"))),
             Some(member) if member.instance != self.instance => {
-                return Some(News::Over(Refusal::new(Reason::FencedMember, "another instance took over")));
+                return Some(StreamEvent::Over(Refusal::new(Reason::FencedMember, "another instance took over")));
             }
             Some(_) => {}
         }
         let now = group.assignment(self.member, |name| Bytes::copy_from_slice(&topics[name]));
-        (self.told.as_ref() != Some(&now)).then_some(News::Assignment(now))
+        (self.told.as_ref() != Some(&now)).then_some(StreamEvent::Assignment(now))
     }
 }
 
@@ -319,14 +321,14 @@ async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streaming<v1::Membe
     };
     let joined = Joined { member_id: member, session_timeout_ms, heartbeat_interval_ms: 100, time_ms };
     send(&events, Event::Joined(joined)).await;
-    let mut seat = Seat { node, group: join.group, member, instance: join.instance, told: None };
+    let mut session = MemberSession { node, group: join.group, member, instance: join.instance, told: None };
     let mut unanswered = 0;
     loop {
         tokio::select! {
-            news = shared.until(|state| seat.news(state)) => match news {
-                News::Over(refusal) => return send(&events, Event::Ended(refusal.to_wire())).await,
-                News::Assignment(assignment) => {
-                    seat.told = Some(assignment.clone());
+            stream_event = shared.until(|state| session.stream_event(state)) => match stream_event {
+                StreamEvent::Over(refusal) => return send(&events, Event::Ended(refusal.to_wire())).await,
+                StreamEvent::Assignment(assignment) => {
+                    session.told = Some(assignment.clone());
                     send(&events, Event::Assignment(assignment)).await;
                 }
             },
@@ -337,23 +339,23 @@ async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streaming<v1::Membe
                     Action::Heartbeat(_) => {
                         unanswered += 1;
                         let time_ms = shared.state.lock().time_ms();
-                        while unanswered > 0 && !shared.state.lock().coordinator.deaf {
+                        while unanswered > 0 && !shared.state.lock().coordinator.withhold_heartbeats {
                             unanswered -= 1;
                             send(&events, Event::Alive(Alive { time_ms })).await;
                         }
                     }
                     Action::Released(released) => {
                         let mut state = shared.state.lock();
-                        let unheard = state.coordinator.unheard;
-                        for claim in released.claims.into_iter().filter(|claim| Some(claim.partition) != unheard) {
-                            if let Some(place) = state.place_of(&seat.group, member, &claim) {
-                                state.group(&seat.group).held.remove(&place);
+                        let ignored_release = state.coordinator.ignored_release;
+                        for claim in released.claims.into_iter().filter(|claim| Some(claim.partition) != ignored_release) {
+                            if let Some(partition_key) = state.claimed_partition(&session.group, member, &claim) {
+                                state.group(&session.group).held.remove(&partition_key);
                             }
                         }
-                        state.rebalance(&seat.group);
+                        state.rebalance(&session.group);
                     }
                     Action::Leave(_) => {
-                        shared.state.lock().expel(&seat.group, &[member]);
+                        shared.state.lock().expel(&session.group, &[member]);
                         shared.changed();
                         return;
                     }
@@ -366,7 +368,7 @@ async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streaming<v1::Membe
 
 #[tonic::async_trait]
 impl Groups for Service {
-    type MemberStream = Answers<v1::MemberResponse>;
+    type MemberStream = Responses<v1::MemberResponse>;
 
     async fn find_group(&self, _: Request<v1::FindGroupRequest>) -> Result<Response<v1::FindGroupResponse>, Status> {
         let leader = self.shared.state.lock().coordinator.node;
@@ -388,7 +390,7 @@ impl Groups for Service {
         if state.coordinator.node != self.node {
             return Err(Refusal::new(Reason::NotLeader, "not here").into());
         }
-        if let Some(reason) = state.coordinator.sick {
+        if let Some(reason) = state.coordinator.refuse_with {
             return Err(Refusal::new(reason, "scripted").into());
         }
         if !state.group(&group).members.contains_key(&member_id) {

@@ -1,4 +1,4 @@
-//! Connecting, metadata, administration.
+//! Tests of connecting, metadata and administration.
 
 use std::time::Duration;
 
@@ -14,11 +14,11 @@ use crate::{
 };
 
 #[tokio::test]
-async fn nobody_there_says_where_and_what_to_do() {
+async fn an_unreachable_broker_gives_an_error_with_address_and_advice() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let free = listener.local_addr().expect("an address").to_string();
     drop(listener);
-    let error = Client::connect(free.as_str()).await.expect_err("nobody listens");
+    let error = Client::connect(free.as_str()).await.expect_err("no server listens");
     assert!(matches!(error, ClientError::Unreachable { .. }), "{error:?}");
     let text = error.to_string();
     assert!(text.starts_with(&format!("no broker answered at {free}: connection refused")), "{text}");
@@ -26,9 +26,9 @@ async fn nobody_there_says_where_and_what_to_do() {
     assert!(error.is_retryable() && error.has_no_side_effects());
 }
 
-/// A node that is restarted, or a proxy in between: a moment later it is there again.
+/// This happens when a node or a proxy restarts and is back a moment later.
 #[tokio::test]
-async fn a_connection_that_breaks_under_a_call_is_made_again() {
+async fn a_connection_that_breaks_during_a_call_is_reopened() {
     let cluster = Cluster::start(1).await;
     let relay = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let (address, node) = (relay.local_addr().expect("an address").to_string(), cluster.servers());
@@ -50,7 +50,7 @@ async fn a_connection_that_breaks_under_a_call_is_made_again() {
 #[tokio::test]
 async fn a_bad_address_is_refused_before_anything_is_sent() {
     let error = Client::connect("localhost:99999").await.expect_err("no such port");
-    assert!(error.to_string().contains("\"localhost:99999\" is no broker address"), "{error}");
+    assert!(error.to_string().contains("\"localhost:99999\" is not a broker address"), "{error}");
 }
 
 #[tokio::test]
@@ -62,7 +62,7 @@ async fn one_of_the_servers_is_enough() {
 }
 
 #[tokio::test]
-async fn servers_that_keep_silent_cost_no_timeout_each() {
+async fn silent_servers_do_not_cost_a_timeout_each() {
     let cluster = Cluster::start(1).await;
     let mut silent = Vec::new();
     for _ in 0..6 {
@@ -71,7 +71,7 @@ async fn servers_that_keep_silent_cost_no_timeout_each() {
     let address = |listener: &TcpListener| listener.local_addr().expect("an address").to_string();
     let servers: Vec<_> = silent.iter().map(address).chain([cluster.servers()]).collect();
     for seed in 0..4 {
-        // Less than one silent server's timeout; the order of the servers is by chance.
+        // The limit is less than one silent server's timeout. The servers are tried in random order.
         let env = busbar_client::env::Env::new(
             std::sync::Arc::new(busbar_client::env::SystemClock),
             std::sync::Arc::new(busbar_client::env::SeededEntropy::new(seed)),
@@ -83,7 +83,7 @@ async fn servers_that_keep_silent_cost_no_timeout_each() {
 }
 
 #[tokio::test]
-async fn something_that_is_no_broker_is_told() {
+async fn a_server_that_is_not_a_broker_is_reported() {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
     let address = listener.local_addr().expect("an address").to_string();
     tokio::spawn(async move {
@@ -117,7 +117,7 @@ async fn learned_nodes_outlive_the_bootstrap_list() {
     cluster.kill(1).await;
     cluster.lead(0, 2);
     let producer = soon("build", client.producer("t").build()).await.expect("node 2 knows the topic");
-    soon("send", producer.send(record(0)).await.expect("taken")).await.expect("stored");
+    soon("send", producer.send(record(0)).await.expect("accepted")).await.expect("stored");
     let consumer = client.consumer("t").from(StartAt::Latest).build();
     soon("build", consumer).await.expect("node 2 leads all partitions");
 }
@@ -161,11 +161,11 @@ async fn options_out_of_range_are_named() {
 }
 
 #[tokio::test]
-async fn a_deadline_that_a_broker_with_another_clock_calls_passed_is_not_sent_again() {
+async fn a_deadline_that_a_skewed_broker_calls_expired_is_not_sent_again() {
     let (cluster, client) = Cluster::with_topic(1).await;
     cluster.edit_all(|state| state.clock_ahead_ms = 3_600_000);
     let producer = client.producer("t").delivery_timeout(Duration::from_secs(15)).build().await.expect("a producer");
-    soon("send", producer.send(record(0)).await.expect("taken")).await.expect("stored all the same");
+    soon("send", producer.send(record(0)).await.expect("accepted")).await.expect("stored despite the clock");
     let deadlines = cluster.edit(0, |partition| partition.deadlines.clone());
     assert!(deadlines[0] > 0 && deadlines.last() == Some(&0), "{deadlines:?}");
 }

@@ -1,5 +1,5 @@
-//! Many faults at once, from a seed: what is acknowledged is stored once and in order, and is read once and in
-//! order. A failing seed replays the same script (not the same timing).
+//! Many seeded faults at once. Every acknowledged record is stored once and read once, in order. A seed reproduces the
+//! fault script, but not the timing.
 
 use std::time::Duration;
 
@@ -54,14 +54,14 @@ async fn run(seed: u64) {
         });
     }
     let mut consumer = client.consumer("t").from(StartAt::Earliest).build().await.expect("a consumer");
-    let builder = client.producer("t").batch_bytes(1024).answer_timeout(Duration::from_millis(150));
+    let builder = client.producer("t").batch_bytes(1024).response_timeout(Duration::from_millis(150));
     let producer = builder.buffer_bytes(64 << 10).build().await.expect("a producer");
 
     let publish = async {
         let mut deliveries: Vec<Delivery> = Vec::new();
         for number in 0..RECORDS {
             let record = record(number).partition(number as u32 % PARTITIONS);
-            deliveries.push(producer.send(record).await.expect("taken"));
+            deliveries.push(producer.send(record).await.expect("accepted"));
         }
         for delivery in deliveries {
             delivery.await.expect("every fault is survived within the delivery timeout");

@@ -1,4 +1,4 @@
-//! A subscribe stream of a node: each subscription is a task that sends while it has credit.
+//! A node's subscribe stream. Each subscription is a task that sends while it has credit.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -29,7 +29,7 @@ struct Subscription {
     events: Events,
 }
 
-/// The next thing to do for a subscription.
+/// A subscription's next action.
 enum Next {
     Send { batch: Bytes, end: u64, fault: SubscribeFault, high_watermark: u64 },
     CaughtUp { high_watermark: u64 },
@@ -111,7 +111,7 @@ impl Subscription {
         Ok((start_offset, Opened { start_offset, log_start, high_watermark }))
     }
 
-    /// How far this node can read the partition, if it may at all.
+    /// Returns the offset up to which this node may serve the partition.
     fn end(&self, partition: &Partition) -> Result<u64, Refusal> {
         let reached = match partition.leader == self.node {
             true => Some(partition.log.end()),
@@ -143,7 +143,7 @@ impl Subscription {
         }
         let mut fault = partition.subscribe_faults.pop_front().unwrap_or(SubscribeFault::None);
         if fault == SubscribeFault::Gap && end == high_watermark {
-            // Only what follows can show that something is missing.
+            // A gap is only detectable if another batch follows.
             fault = SubscribeFault::None;
         }
         if fault == SubscribeFault::NotLeader {
@@ -154,7 +154,7 @@ impl Subscription {
         Some(Next::Send { batch, end, fault, high_watermark })
     }
 
-    /// False when the subscription is over.
+    /// Sends a batch. Returns false when the subscription has ended.
     async fn deliver(&self, batch: Bytes, fault: SubscribeFault, high_watermark: u64) -> bool {
         *self.credit.lock() -= batch.len() as i64;
         let send = |batches| self.send(Event::Batches(Batches { batches, high_watermark }));

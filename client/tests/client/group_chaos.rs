@@ -1,5 +1,5 @@
-//! Many faults at once for a group, from a seed: members crash, expire, come and go while coordinators and leaders
-//! move. Everything is done in the end; a record is done again only where a member was lost in between.
+//! Many seeded faults at once for a group: members crash, expire, join and leave while coordinators and leaders move.
+//! Every record is eventually done, and is processed again only if a member was lost in between.
 
 use std::{
     collections::BTreeMap,
@@ -22,7 +22,7 @@ const PARTITIONS: u32 = 4;
 const STEPS: usize = 40;
 const GROUP: &str = "g";
 
-/// Times that each record was acknowledged.
+/// How often each record was acknowledged.
 type Acks = Arc<Mutex<BTreeMap<(u32, u64), usize>>>;
 
 struct Worker {
@@ -50,7 +50,7 @@ async fn work(mut consumer: GroupConsumer, acks: Acks, mut told: watch::Receiver
     let mut kept = Vec::new();
     loop {
         let record = tokio::select! {
-            record = consumer.next() => record.expect("no fault").expect("not closed"),
+            record = consumer.next() => record.expect("no error").expect("not closed"),
             () = tokio::time::sleep(Duration::from_millis(20)), if !kept.is_empty() => {
                 kept.drain(..).for_each(|record| acknowledge(record, &acks));
                 continue;
@@ -72,9 +72,9 @@ async fn work(mut consumer: GroupConsumer, acks: Acks, mut told: watch::Receiver
 }
 
 fn acknowledge(record: busbar_client::Received, acks: &Acks) {
-    let place = (record.partition(), record.offset());
+    let position = (record.partition(), record.offset());
     if record.ack().is_ok() {
-        *acks.lock().expect("no panic").entry(place).or_default() += 1;
+        *acks.lock().expect("no panic").entry(position).or_default() += 1;
     }
 }
 
@@ -112,7 +112,7 @@ async fn run(seed: u64) {
                 workers.push(Worker::start(&client, &acks, which).await);
             }
             3 => cluster.edit_all(|state| state.coordinator.node = which % 2 + 1),
-            4 => cluster.edit_all(|state| state.coordinator.sick = Some(Reason::NoLeader)),
+            4 => cluster.edit_all(|state| state.coordinator.refuse_with = Some(Reason::NoLeader)),
             5 => cluster.lead(which as u32 % PARTITIONS, which % 2 + 1),
             6 => {
                 let faults = [SubscribeFault::Disconnect, SubscribeFault::Corrupt, SubscribeFault::Twice];
@@ -122,13 +122,14 @@ async fn run(seed: u64) {
             _ => {}
         }
         tokio::time::sleep(Duration::from_millis(which % 15)).await;
-        cluster.edit_all(|state| state.coordinator.sick = None);
+        cluster.edit_all(|state| state.coordinator.refuse_with = None);
         if step % 10 == 9 {
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     }
     let all = STEPS * PARTITIONS as usize * 20;
-    // What a lost member acknowledged may not be committed: it comes again, and somebody must still be there for it.
+    // A lost member's acknowledgements may not be committed. Those records are redelivered, so members must keep
+    // running.
     let committed = || cluster.edit_all(|state| state.group(GROUP).committed.values().map(|at| at.offset).sum::<u64>());
     soon(&format!("seed {seed}: everything"), async {
         while acks.lock().expect("no panic").len() < all || committed() < all as u64 {
