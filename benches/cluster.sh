@@ -1,4 +1,4 @@
-# Sourced by the scripts beside it: three brokers in a temporary folder, which go when the script ends.
+# Sourced by the other scripts. Runs three brokers in a temporary directory, and removes them when the script exits.
 # shellcheck shell=sh
 
 bin="${CARGO_TARGET_DIR:-target}/release"
@@ -7,10 +7,10 @@ port=17700 # and 17800 for the peers
 server=127.0.0.1:$port
 up=""
 
-# A new cluster, in the place of the one that runs.
+# Replaces the running cluster, if any, with a new one.
 cluster_up() {
     cluster_down
-    : >"$dir/up.out" # or the one before would say that it is ready
+    : >"$dir/up.out" # remove the previous cluster's ready line
     "$bin/busbar" dev up -n 3 --dir "$dir/cluster" --base-port "$port" >"$dir/up.out" 2>&1 &
     up=$!
     until grep -q '^ready$' "$dir/up.out"; do
@@ -33,14 +33,14 @@ trap 'exit 1' INT TERM
 
 now_ms() { date +%s%3N; }
 
-# Process ids, as they were when the cluster began: of one node, of all.
+# The original process ids of one node, and of all nodes.
 node() { sed -n "s/^$1 .* \([0-9][0-9]*\) *\/.*$/\1/p" "$dir/up.out"; }
 nodes() { node '[0-9]'; }
 
-# The most that each has had resident, in MiB.
+# The peak resident memory of each node, in MiB.
 memory() { for pid in $(nodes); do awk '/VmHWM/ {printf "%d ", $2 / 1024}' "/proc/$pid/status" 2>/dev/null || true; done; }
 
-# Deleted files are given back to some disks block by block, long after: no run may share that.
+# Some disks discard the blocks of deleted files long after the deletion. Wait for that, so that it affects no run.
 discards() { awk '{sum += $15} END {print sum + 0}' /proc/diskstats 2>/dev/null || echo 0; }
 wait_for_discards() {
     sync -f "$dir"

@@ -1,8 +1,8 @@
 #!/bin/sh
-# Flame graphs of a leader, a follower and the client (producer and consumer) at full load on a new cluster of three processes
-# on this machine: flames-leader.svg, flames-follower.svg and flames-client.svg, and the largest costs of each as text.
+# Records flame graphs of a leader, a follower and the client (producer and consumer) at full load on a new local
+# cluster of three nodes. Writes flames-{leader,follower,client}.svg and prints the most expensive functions of each.
 #   benches/flames.sh [--out DIR] [--seconds N] [busbar-bench options]
-# Needs busbar and busbar-bench in the target folder, perf, and inferno (cargo install inferno).
+# Needs busbar and busbar-bench in the target directory, perf, and inferno (cargo install inferno).
 set -eu
 
 out=.
@@ -11,7 +11,7 @@ while [ $# -gt 0 ]; do
     case $1 in
         --out) out=$2; shift 2 ;;
         --seconds) seconds=$2; shift 2 ;;
-        --help) sed -n '2,6s/^# //p' "$0"; exit 0 ;;
+        --help) sed -n '2,5s/^# //p' "$0"; exit 0 ;;
         *) break ;;
     esac
 done
@@ -27,10 +27,10 @@ cluster_up
 "$bin/busbar-bench" --server "$server" --topic flames --partitions 1 --replicas 3 --warmup 1s --duration "$((seconds + 14))s" \
     "$@" >"$dir/load.out" 2>&1 &
 load=$!
-sleep 3 # it is at full speed; the rest of its time is for recorders that write slowly
+sleep 3 # wait for full speed; the load runs longer than needed because perf may write slowly
 leader=$("$bin/busbar" topic describe flames --server "$server" -o json | sed 's/.*"leader":\([0-9]*\).*/\1/')
 
-# Stacks are unwound from their copies: frame pointers are not compiled in. In turn, as a recorder needs a core, too.
+# Use DWARF unwinding, because frame pointers are not compiled in. Record one at a time, because perf needs a core.
 for who in leader follower client; do
     case $who in
         leader) pid=$(node "$leader") ;;
@@ -46,13 +46,13 @@ grep -E '^publish|^ack |^checks' "$dir/load.out"
 
 mkdir -p "$out"
 for who in leader follower client; do
-    # Hashes behind the names of functions say nothing here, and frames below a thousandth can't be seen.
+    # Strip the hashes from function names, and omit frames that are too narrow to see.
     perf script --no-inline -i "$dir/$who.data" 2>"$dir/perf.err" | inferno-collapse-perf 2>>"$dir/perf.err" |
         sed -E 's/::h[0-9a-f]{16}//g' >"$dir/$who.folded"
     inferno-flamegraph --title "Busbar, $who" --subtitle "$(sed -n 's/^publish *//p' "$dir/load.out" | head -n 1)" \
         --minwidth 0.5 --deterministic <"$dir/$who.folded" |
         sed '/^ *\/\/ /d' >"$out/flames-$who.svg" # without the comments in the viewer's script
-    echo "== $who: functions by their own part"
+    echo "== $who: functions by self time"
     awk '{
         count = $NF
         sub(/ [0-9]+$/, "")

@@ -1,10 +1,10 @@
 #!/bin/sh
-# What an acknowledgement waits for beside work of other kinds: 1,000 records a second into a topic of their own, alone and
-# then while the journal is emptied after a burst, while another topic is compacted, and while one replica's disk is slow.
-# Three processes on this machine; pairs in turn, medians; prints figures, judges nothing.
+# Measures how other work affects acknowledgement latency. Publishes 1,000 records/s to one topic: alone, while the
+# journal is retired after a burst, while another topic is compacted, and while one replica's disk is slow.
+# Uses a local cluster of three nodes, alternates the cases, and prints medians without judging them.
 #   benches/neighbours.sh [--rounds N] [--seconds N]
-# Needs busbar and busbar-bench in the target folder. A slow disk is made with the blkio controller, version 1 or 2, as root;
-# without it that part is left out.
+# Needs busbar and busbar-bench in the target directory. The slow-disk case needs root and the blkio controller of
+# cgroup version 1 or 2, and is skipped otherwise.
 set -eu
 
 rounds=3
@@ -20,20 +20,20 @@ done
 slowed=""
 blkio=""
 release() {
-    # The slowed node may have ended: that must not keep the others running.
+    # The slowed node may have exited. Stop the others anyway.
     [ -z "$slowed" ] || unslow 2>/dev/null || true
     finish
-    # Left behind, it would keep the next run from slowing anything.
+    # A leftover cgroup would make the next run skip the slow-disk case.
     [ -z "$blkio" ] || rmdir "$cgroup/busbar-slow" 2>/dev/null || true
 }
 trap release EXIT
 
-# Compaction begins as soon as there is something for it: in segments, and a large journal would keep all of it.
+# Make compaction start early. It works only on segments, so the journal must be small.
 export BUSBAR_COMPACTION__CHECK_INTERVAL_MS=200 BUSBAR_COMPACTION__DIRTY_PERCENT=20 BUSBAR_LOG__SEGMENT_BYTES=16MiB
 export BUSBAR_LOG__JOURNAL_FILE_BYTES=16MiB BUSBAR_LOG__JOURNAL_FILES_MAX=4
 cluster_up
 
-# Without a variable of its own: it would be the caller's.
+# This function sets no variable, because it would overwrite the caller's.
 load() { # TOPIC OPTIONS..
     "$bin/busbar-bench" --server "$server" --partitions 1 --replicas 3 --topic "$@"
 }
@@ -44,7 +44,7 @@ live() { # CASE: one measurement
 }
 compacted() { cat "$dir"/cluster/node-*/log.txt | grep -c compacted || true; }
 
-# slow NODE: its process may write to the disk 50 times a second, and no more.
+# slow NODE: limits its process to 50 disk writes per second.
 device=$(lsblk -no MAJ:MIN,TYPE -s "$(df --output=source "$dir" | tail -n 1)" 2>/dev/null | awk '$2 == "disk" {print $1; exit}')
 for root in /sys/fs/cgroup/blkio /sys/fs/cgroup; do
     if [ -z "$blkio" ] && [ -n "$device" ] && mkdir "$root/busbar-slow" 2>/dev/null; then
@@ -83,10 +83,10 @@ for round in $(seq "$rounds"); do
         before=$(compacted)
         load "$topic" --size 1024 --keyed --rate 20000 --consumers 0 --warmup 0s --duration "$((seconds + 4))s" >"$dir/feed.out" 2>&1 &
         feed=$!
-        sleep 2 # it is under way
+        sleep 2 # let the load start
         live "beside-$topic"
         wait "$feed" || tail -n 1 "$dir/feed.out" >&2
-        [ "$topic" = plain ] || echo "$(($(compacted) - before))" >>"$dir/cleanings"
+        [ "$topic" = plain ] || echo "$(($(compacted) - before))" >>"$dir/compactions"
     done
 
     if [ -n "$blkio" ]; then
@@ -102,18 +102,18 @@ done
 python3 - "$dir" <<'PYTHON'
 import json, os, statistics, sys
 
-folder = sys.argv[1]
+directory = sys.argv[1]
 cases = [
     ("alone", None, "alone"),
     ("retiring", "alone", "right after 6 s at full load: the journal is emptied"),
     ("beside-plain", None, "beside 20,000 records/s into another topic"),
     ("beside-states", "beside-plain", "the same, and that topic is compacted all the time"),
-    ("slow-disk", "alone", "one replica's disk takes 50 writes a second"),
+    ("slow-disk", "alone", "one replica's disk is limited to 50 writes per second"),
 ]
 print("1,000 records/s of 1 KiB, fsync, 3 replicas; ack in ms, medians of the rounds")
 medians = {}
 for name, base, what in cases:
-    path = f"{folder}/{name}"
+    path = f"{directory}/{name}"
     runs = [json.loads(line) for line in open(path)] if os.path.exists(path) else []
     runs = [run for run in runs if run["ack_ms"]]
     if not runs:
@@ -125,5 +125,5 @@ for name, base, what in cases:
     faults = sum(run["lost"] + run["duplicates"] + run["reordered"] + run["errors"] for run in runs)
     print(f"{what:58} p50 {statistics.median(p50s):6.2f}  p99 {medians[name]:7.2f}"
           f"  ({', '.join(f'{p99:.2f}' for p99 in p99s)}){ratio}; faults {faults}")
-print("cleanings of a replica meanwhile:", ", ".join(open(f"{folder}/cleanings").read().split()))
+print("replica compactions meanwhile:", ", ".join(open(f"{directory}/compactions").read().split()))
 PYTHON

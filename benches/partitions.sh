@@ -1,13 +1,13 @@
 #!/bin/sh
-# What partitions cost. Three processes on this machine, new ones for each measurement; prints figures, judges nothing.
+# Measures the cost of many partitions, on a new local cluster of three nodes each time. It only prints figures.
 #   benches/partitions.sh [full] [idle] [trickle] [busy] [restart] [most]
-#     full     1,024 partitions against one at full load, three rounds in turn
-#     idle     creating 1,024, and their CPU and memory while nobody writes
-#     trickle  the CPU of 1,024 that get 200 records a second together: too few to be busy, too many to sleep
-#     busy     the memory of a replica that is written to, until it grows no more
-#     restart  a node with 4,096 replicas after kill -9
-#     most     10,000 partitions, the most that a topic may have: creation, rest, full load and a restart
-# All of them if none is named. Needs busbar and busbar-bench in the target folder.
+#     full     1,024 partitions against one at full load, alternating for three rounds
+#     idle     the time to create 1,024 partitions, and their CPU and memory when idle
+#     trickle  the CPU of 1,024 partitions at 200 records/s in total: too few to be busy, too many to hibernate
+#     busy     the memory of a replica under writes, until it stops growing
+#     restart  the recovery of a node with 4,096 replicas after kill -9
+#     most     10,000 partitions, the maximum for a topic: creation, idling, full load and a restart
+# Runs all parts if none is named. Needs busbar and busbar-bench in the target directory.
 set -eu
 
 [ $# -gt 0 ] || set -- full idle trickle busy restart most
@@ -25,7 +25,7 @@ create() {
     "$bin/busbar" topic create many --partitions "$1" --replicas 3 --server "$server" >"$dir/create.out"
     echo "$1 partitions created in $(($(now_ms) - began)) ms"
 }
-await() { # LEAST MOST PATTERN WHAT: until the topic's description has that so often
+await() { # MIN MAX PATTERN WHAT: waits until PATTERN occurs MIN to MAX times in the topic's description
     deadline=$(($(now_ms) + 120000))
     while :; do
         found=$("$bin/busbar" topic describe many --server "$server" -o json | grep -o "$3" | wc -l)
@@ -35,7 +35,7 @@ await() { # LEAST MOST PATTERN WHAT: until the topic's description has that so o
     done
 }
 await_in_sync() { await "$1" "${2:-$1}" '"in_sync":\[.,.,.\]' "in sync"; }
-# Means of the nodes.
+# Averages over the nodes.
 resident_kib() { for pid in $(nodes); do cat "/proc/$pid/status"; done | awk '/VmRSS/ {sum += $2} END {print int(sum / 3)}'; }
 cpu_ms() {
     for pid in $(nodes); do cat "/proc/$pid/stat"; done |
@@ -75,10 +75,10 @@ idle() { # [PARTITIONS]
     create "$count"
     await_in_sync "$count"
     echo "all in sync after $(($(now_ms) - began)) ms"
-    sleep 25 # they fall asleep
+    sleep 25 # the partitions hibernate
     used=$(cpu_ms)
     sleep 20
-    echo "$((($(cpu_ms) - used) / 20)) ms of CPU a second in each node; $((($(resident_kib) - empty) / count)) KiB a replica"
+    echo "$((($(cpu_ms) - used) / 20)) ms of CPU per second in each node; $((($(resident_kib) - empty) / count)) KiB per replica"
 }
 
 trickle() {
@@ -88,20 +88,20 @@ trickle() {
     for _ in 1 2 3; do
         used=$(cpu_ms) began=$(now_ms)
         ack=$(load --even --size 1024 --rate 200 --consumers 0 --warmup 0s --duration 10 | grep '^ack ')
-        echo "$((($(cpu_ms) - used) * 1000 / ($(now_ms) - began))) ms of CPU a second in each node; $ack"
+        echo "$((($(cpu_ms) - used) * 1000 / ($(now_ms) - began))) ms of CPU per second in each node; $ack"
     done
 }
 
-# What grows does so by entries, not by bytes: small records, and few enough partitions for each to get thousands of entries.
-# The caches are filled before, so that they do not count.
+# Memory grows with entries, not bytes. So use small records, and few enough partitions that each gets thousands of
+# entries. Fill the caches first, so that they do not count.
 busy() {
     cluster_up
     "$bin/busbar-bench" --server "$server" --topic caches --size 100 --consumers 0 --duration 5 >"$dir/busy.out"
-    sleep 12 # what is free goes back to the system
+    sleep 12 # the allocator returns free memory to the system
     before=$(resident_kib)
     for step in $(seq 7); do
         load --partitions 128 --even --size 100 --rate 5000 --consumers 0 --warmup 0s --duration 20 >"$dir/busy.out"
-        echo "after $((step * 20)) s: $(($(resident_kib) / 1024)) MiB in each node, $((($(resident_kib) - before) / 128)) KiB a replica"
+        echo "after $((step * 20)) s: $(($(resident_kib) / 1024)) MiB in each node, $((($(resident_kib) - before) / 128)) KiB per replica"
     done
 }
 
@@ -120,8 +120,8 @@ lose_a_node() { # PARTITIONS
     await_in_sync 0
     began=$(now_ms)
     "$bin/busbar" dev start 2 --dir "$dir/cluster" >"$dir/start.out"
-    echo "answers after $(($(now_ms) - began)) ms"
-    # Not all: for minutes from now on a few are on their way back to their preferred leader.
+    echo "responds after $(($(now_ms) - began)) ms"
+    # Not 100 %: for several minutes, a few partitions are moving back to their preferred leader.
     await_in_sync $(($1 * 99 / 100)) "$1"
     echo "99 % in sync after $(($(now_ms) - began)) ms"
 }
@@ -131,7 +131,7 @@ most() {
     idle 10000
     for spread in "" --even; do
         echo "--partitions 10000 $spread"
-        # shellcheck disable=SC2086 # may be no word
+        # shellcheck disable=SC2086 # may be empty
         load $spread --size 1024 --producers 2 --warmup 8 --duration 16 --drain 60 | grep -E '^publish|^ack |^checks|^faults'
     done
     echo "largest resident memory by node: $(memory)MiB"

@@ -1,11 +1,11 @@
 #!/bin/sh
-# What reading costs. Three processes on this machine, new ones for each part; prints figures, judges nothing.
+# Measures the cost of reads, on a new local cluster of three nodes for each part. It only prints figures.
 #   benches/reads.sh [--backlog GIB] [--stored GIB] [--seconds N] [tail] [cold] [restart]
-#     tail     ten tail subscribers beside one, three rounds of 10 s in turn
-#     cold     a backlog (5 GiB) read from the disk beside a live producer, three rounds of --seconds (300)
-#     restart  a node with much on its disk (--stored, 20 GiB) after kill -9, three times
-# All three if none is named. Needs busbar and busbar-bench in the target folder, and 30 GiB of free disk. As root the page
-# cache is dropped before the backlog is read and before each restart; else it says that it was not.
+#     tail     ten tail subscribers against one, alternating for three rounds of 10 s
+#     cold     a backlog (5 GiB) read from disk while a producer writes, three rounds of --seconds (300)
+#     restart  the recovery of a node with a large log (--stored, 20 GiB) after kill -9, three times
+# Runs all parts if none is named. Needs busbar and busbar-bench in the target directory, and 30 GiB of free disk.
+# As root it drops the page cache before it reads the backlog and before each restart. Otherwise it prints a note.
 set -eu
 
 backlog=5
@@ -30,7 +30,7 @@ from_disk() { for pid in $(nodes); do cat "/proc/$pid/io"; done | awk '/^read_by
 drop_cache() { sync; echo 1 >/proc/sys/vm/drop_caches 2>/dev/null || echo "(the page cache could not be dropped)"; }
 megabytes() { awk -v size="$size" '{sum += $1 * size} END {printf "%.0f MB", sum / 1e6}'; }
 
-# fill TOPIC REPLICAS GIB: one partition with at least so much; sets `records`.
+# fill TOPIC REPLICAS GIB: writes at least GIB to one partition; sets `records`.
 fill() {
     records=0
     while [ $((records * size)) -lt $(($3 << 30)) ]; do
@@ -44,11 +44,11 @@ fill() {
 part_tail() {
     for _ in 1 2 3; do
         for count in 1 10; do
-            cluster_up # a new one does not scrub yet, which reads from the disk
+            cluster_up # a new cluster does not scrub yet; scrubbing would read from the disk
             busbar topic create tail --partitions 1 --replicas 3 >"$dir/create.out"
             before=$(from_disk)
             readers=""
-            # As JSON: values that are no text cost several times as much to print otherwise, and that would be measured.
+            # Use JSON: printing binary values as text costs several times as much and would distort the result.
             for reader in $(seq "$count"); do
                 timeout 14 "$bin/busbar" sub tail --from latest -o json --server "$server" 2>"$dir/sub.err" |
                     wc -l >"$dir/tail$count-$reader" &
@@ -62,11 +62,11 @@ part_tail() {
     done
 }
 
-# The backlog, again and again until it is ended: a line for each time, with its records and seconds.
+# Reads the backlog repeatedly until stopped. Prints the records and seconds of each pass.
 read_backlog() {
     until [ -e "$dir/enough" ]; do
         began=$(date +%s)
-        # Reading and printing give way to the brokers where the cores are short: elsewhere it would be another machine.
+        # Run the reader at low priority, because in production it would not share the brokers' cores.
         got=$(timeout $((until - began > 0 ? until - began : 1)) nice -n 19 "$bin/busbar" sub backlog --count "$1" -o json \
             --server "$server" 2>"$dir/sub.err" | nice -n 19 wc -l)
         echo "$got $(($(date +%s) - began))"
@@ -95,7 +95,7 @@ part_cold() {
     echo "largest resident memory by node: $(memory)MiB"
 }
 
-# With one replica: so no other node can answer in its place, and the disk needs room for one copy.
+# Uses one replica, so that no other node can respond instead and the disk needs space for only one copy.
 part_restart() {
     cluster_up
     fill stored 1 "$stored"
@@ -107,11 +107,11 @@ part_restart() {
         drop_cache
         began=$(now_ms)
         "$bin/busbar" dev start "$holder" --dir "$dir/cluster" >"$dir/start.out"
-        answers=$(($(now_ms) - began))
+        responds=$(($(now_ms) - began))
         busbar pub stored new >"$dir/pub.out" 2>&1
         takes=$(($(now_ms) - began))
         timeout 60 "$bin/busbar" sub stored --count 1 --server "$server" >"$dir/oldest.out"
-        echo "answers after $answers ms, has stored a record after $takes ms, and given its oldest after $(($(now_ms) - began)) ms"
+        echo "responds after $responds ms, stores a record after $takes ms, and serves its oldest record after $(($(now_ms) - began)) ms"
     done
     server=127.0.0.1:$port
 }

@@ -1,9 +1,9 @@
-//! `busbar-bench disk`: what the disk can do by itself, the yardstick of a cluster on it: as many sequential writers as a
-//! record has copies, each writing 1 MiB and syncing it, over and over, in files that were filled before. Or in new ones
-//! (`--new`): whoever keeps what it writes needs blocks that are not there yet, and those take longer to sync.
+//! `busbar-bench disk`: measures the disk alone, as a baseline for a cluster on it. It runs one sequential writer per
+//! replica, and each repeatedly writes and syncs 1 MiB in a preallocated file. With `--new` the files grow instead, as
+//! a log's do; newly allocated blocks take longer to sync.
 //!
-//! A cluster whose replicas share one disk writes each record once a replica, so what it can acknowledge at most is what
-//! *one* of the writers gets.
+//! A cluster whose replicas share one disk writes each record once per replica, so its throughput is at most that of
+//! *one* writer.
 
 use std::{
     fs::{self, File},
@@ -22,63 +22,63 @@ use crate::load::{
     payload::{Filler, RunId},
 };
 
-/// Measures what the disk below a folder can do: writers at once, each writing 1 MiB and syncing it, over and over
+/// Measures the disk that holds a directory, with concurrent writers that each repeatedly write and sync 1 MiB
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Options {
-    /// Folder to write in, on the disk of the brokers' data folders
+    /// Directory to write in, on the same disk as the brokers' data
     dir: PathBuf,
-    /// Writers at once: as many as copies of a record share the disk
+    /// Number of concurrent writers; use the number of replicas that share the disk
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u8).range(1..=64))]
     writers: u8,
-    /// Write new files of 64 MiB instead of the same one again
+    /// Write new 64 MiB files instead of overwriting one
     #[arg(long)]
     new: bool,
     /// Measured time, in seconds or as 500ms, 2m, ...
     #[arg(long, default_value = "3", value_name = "TIME", value_parser = positive_duration)]
     duration: Duration,
-    /// Output; json prints one object
+    /// Output format; json prints one object
     #[arg(short, long, default_value = "text", value_name = "FORMAT")]
     output: Output,
 }
 
-/// Measures and returns what is to be printed.
+/// Measures the disk and returns the output to print.
 ///
 /// # Errors
-/// When a file can't be written.
+/// A file can't be written.
 pub(crate) fn run(options: &Options) -> anyhow::Result<String> {
     let Options { dir, writers, new, duration, output } = options;
-    let yardstick = Yardstick::measure(&vec![dir.clone(); usize::from(*writers)], *new, *duration)?;
+    let baseline = DiskBaseline::measure(&vec![dir.clone(); usize::from(*writers)], *new, *duration)?;
     Ok(match output {
-        Output::Text => yardstick.line() + "\n",
-        Output::Json => serde_json::to_string(&yardstick).context("write the results as JSON")? + "\n",
+        Output::Text => baseline.line() + "\n",
+        Output::Json => serde_json::to_string(&baseline).context("write the results as JSON")? + "\n",
     })
 }
 
-/// Written and synced at once.
+/// The size of each write. Every write is synced.
 const WRITE_BYTES: usize = 1 << 20;
-/// Of each writer; it begins again at the end.
+/// The size of each writer's file. The writer wraps around at the end.
 const FILE_BYTES: u64 = 64 << 20;
 
-/// The result.
+/// The throughput of the disk alone.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
-pub(crate) struct Yardstick {
-    /// Writers at once.
+pub(crate) struct DiskBaseline {
+    /// The number of concurrent writers.
     pub(crate) writers: usize,
-    /// They wrote new files.
+    /// Whether they wrote new files.
     pub(crate) new: bool,
-    /// What they wrote and synced, all together, in millions of bytes a second.
+    /// The synced throughput of all writers, in millions of bytes per second.
     pub(crate) megabytes_per_second: f64,
-    /// Writes that were synced, all together, a second.
+    /// The synced writes per second of all writers.
     pub(crate) syncs_per_second: f64,
 }
 
-impl Yardstick {
-    /// What each writer got: the most that a cluster on this disk can acknowledge.
+impl DiskBaseline {
+    /// The throughput of one writer, which is the most that a cluster on this disk can acknowledge.
     pub(crate) fn each(&self) -> f64 {
         self.megabytes_per_second / self.writers.max(1) as f64
     }
 
-    /// For people.
+    /// The result as text.
     pub(crate) fn line(&self) -> String {
         format!(
             "disk: {} sequential writers at once, 1 MiB and fdatasync each{}: {:.1} MB/s together, {:.1} MB/s each, \
@@ -91,16 +91,16 @@ impl Yardstick {
         )
     }
 
-    /// Measures in these folders, a writer in each, over the same file again and again or in `new` ones; takes a little longer
-    /// than `time`. Blocks.
+    /// Runs one writer in each directory, overwriting one file or writing `new` ones. Blocks for a little longer than
+    /// `time`.
     ///
     /// # Errors
-    /// When a file can't be written.
-    pub(crate) fn measure(folders: &[PathBuf], new: bool, time: Duration) -> anyhow::Result<Self> {
+    /// A file can't be written.
+    pub(crate) fn measure(dirs: &[PathBuf], new: bool, time: Duration) -> anyhow::Result<Self> {
         let pattern = Filler::new(RunId::random().0, 0).bytes();
         let mut files = Vec::new();
-        for (index, folder) in folders.iter().enumerate() {
-            files.push(Scratch::filled(folder, index)?);
+        for (index, dir) in dirs.iter().enumerate() {
+            files.push(Scratch::filled(dir, index)?);
         }
         let clock = Clock::start();
         let results = std::thread::scope(|scope| {
@@ -110,7 +110,7 @@ impl Yardstick {
         });
         let mut rates = Vec::new();
         for result in results {
-            let written = result.map_err(|_| anyhow::Error::msg("a writer of the disk's yardstick panicked"))?;
+            let written = result.map_err(|_| anyhow::Error::msg("a disk writer panicked"))?;
             rates.push(written.context("measure the disk")?);
         }
         let syncs_per_second: f64 = rates.iter().sum();
@@ -123,7 +123,7 @@ impl Yardstick {
     }
 }
 
-/// Synced writes a second, over the time that they really took.
+/// Writes and syncs for `time`. Returns the synced writes per second of the actual duration.
 fn write_until(
     scratch: &mut Scratch,
     pattern: &[u8],
@@ -139,7 +139,7 @@ fn write_until(
             scratch.file.set_len(0)?;
         }
         scratch.file.seek(SeekFrom::Start(at))?;
-        // Another part of the pattern each time, so that nothing on the way finds the same block again.
+        // Use a different part of the pattern each time, so that no storage layer can deduplicate the blocks.
         let from = (writes as usize * 4_099) % (pattern.len() - WRITE_BYTES);
         scratch.file.write_all(&pattern[from..from + WRITE_BYTES])?;
         scratch.file.sync_data()?;
@@ -151,17 +151,17 @@ fn write_until(
     }
 }
 
-/// A file that goes away.
+/// A temporary file that is deleted on drop.
 struct Scratch {
     file: File,
     path: PathBuf,
 }
 
 impl Scratch {
-    /// A file of zeros, synced: its blocks are the file's before the clock runs.
-    fn filled(folder: &Path, index: usize) -> anyhow::Result<Self> {
-        let path = folder.join(format!(".busbar-bench-{}-{index}", std::process::id()));
-        let file = File::create(&path).with_context(|| format!("make {}", path.display()))?;
+    /// Creates and syncs a file of zeros, so that its blocks are allocated before the measurement.
+    fn filled(dir: &Path, index: usize) -> anyhow::Result<Self> {
+        let path = dir.join(format!(".busbar-bench-{}-{index}", std::process::id()));
+        let file = File::create(&path).with_context(|| format!("create {}", path.display()))?;
         let mut scratch = Self { file, path };
         let zeros = vec![0u8; WRITE_BYTES];
         for _ in 0..FILE_BYTES / WRITE_BYTES as u64 {
@@ -174,7 +174,7 @@ impl Scratch {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // Whoever took it away before us did what we would.
+        // It does not matter if the file is already gone.
         let _ = fs::remove_file(&self.path);
     }
 }
@@ -185,23 +185,23 @@ mod tests {
 
     #[test]
     fn a_disk_is_measured_and_left_as_it_was() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let both = [folder.path().to_path_buf(), folder.path().to_path_buf()];
+        let dir = tempfile::tempdir().expect("a directory");
+        let both = [dir.path().to_path_buf(), dir.path().to_path_buf()];
         for new in [false, true] {
-            let result = Yardstick::measure(&both, new, Duration::from_millis(20)).expect("measured");
+            let result = DiskBaseline::measure(&both, new, Duration::from_millis(20)).expect("measured");
             assert_eq!(result.writers, 2);
             assert!(result.megabytes_per_second > 0.0 && result.each() * 2.0 <= result.megabytes_per_second * 1.001);
-            assert_eq!(fs::read_dir(folder.path()).expect("still there").count(), 0);
+            assert_eq!(fs::read_dir(dir.path()).expect("still there").count(), 0);
         }
-        let missing = folder.path().join("missing");
-        assert!(Yardstick::measure(&[missing], false, Duration::ZERO).is_err(), "no such folder");
+        let missing = dir.path().join("missing");
+        assert!(DiskBaseline::measure(&[missing], false, Duration::ZERO).is_err(), "no such directory");
     }
 
     #[test]
     fn the_line_names_both_figures() {
-        let yardstick = Yardstick { writers: 3, new: false, megabytes_per_second: 300.0, syncs_per_second: 286.1 };
+        let baseline = DiskBaseline { writers: 3, new: false, megabytes_per_second: 300.0, syncs_per_second: 286.1 };
         let want = "disk: 3 sequential writers at once, 1 MiB and fdatasync each: 300.0 MB/s together, 100.0 MB/s each, \
                     286 syncs/s";
-        assert_eq!(yardstick.line(), want);
+        assert_eq!(baseline.line(), want);
     }
 }

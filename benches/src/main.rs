@@ -1,4 +1,4 @@
-//! `busbar-bench`, Busbar's load tool. This file parses, runs and prints; `load` does the work.
+//! `busbar-bench`, Busbar's load tool. This file parses the command line, runs a subcommand and prints its results.
 
 mod chaos;
 mod disk;
@@ -6,7 +6,7 @@ mod load;
 mod matrix;
 mod overload;
 
-use std::{io::Write as _, process::ExitCode};
+use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
 use anyhow::Context as _;
 use clap::{Parser, Subcommand};
@@ -14,12 +14,11 @@ use clap::{Parser, Subcommand};
 use crate::load::{
     options::{Options, Output},
     report::Report,
-    run::Audience,
+    run::Progress,
     session::{Measured, connected},
 };
 
-/// Threads of the tool: enough to drive a cluster from a second machine, few enough to leave a shared one to the
-/// brokers.
+/// Enough threads to drive a cluster from a second machine, and few enough to leave a shared machine to the brokers.
 const THREADS: usize = 2;
 
 /// Busbar's load tool: publishes at full load or at a constant rate, reads everything back, checks that each
@@ -29,8 +28,8 @@ const THREADS: usize = 2;
     name = "busbar-bench",
     version,
     args_conflicts_with_subcommands = true,
-    after_help = "Exit codes: 0 done; 1 failed, or a record was lost, doubled \
-    or out of order; 2 usage.\nEvery option and figure: docs/BENCH.md"
+    after_help = "Exit codes: 0 done; 1 failed, or a record was lost, duplicated \
+    or out of order; 2 usage.\nOptions and figures are described in docs/BENCH.md"
 )]
 struct Cli {
     #[command(subcommand)]
@@ -41,39 +40,39 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Command {
-    /// A consumer group at work while brokers are killed, members come and go, or another group holds on to everything
+    /// Measure a consumer group while brokers are killed, members join and leave, or another group stalls
     Chaos(chaos::Options),
-    /// More than a cluster can take, beside clients that mean harm: what is left for the others
+    /// Overload a cluster and add misbehaving clients; measure the service that a normal client still gets
     Overload(overload::Options),
-    /// The same load over a grid of partitions, record sizes and durabilities: a table, JSON and plots
+    /// Run the load over a grid of partition counts, record sizes and durabilities; write a table, JSON and plots
     Matrix(Box<matrix::Options>),
-    /// What the disk can do by itself: sequential synced writers
+    /// Measure the disk alone, with sequential writers that sync each write
     Disk(disk::Options),
 }
 
 fn main() -> ExitCode {
     let Cli { command, load } = Cli::parse();
     let outcome = match command {
-        None => measure(&load).and_then(|report| conclude(&report, load.output)),
-        Some(Command::Chaos(options)) => provoke(&options),
-        Some(Command::Overload(options)) => burden(&options),
-        Some(Command::Matrix(options)) => compare(&options),
+        None => measure(&load).and_then(|report| print_report(&report, load.output)),
+        Some(Command::Chaos(options)) => run_chaos(&options),
+        Some(Command::Overload(options)) => run_overload(&options),
+        Some(Command::Matrix(options)) => run_matrix(&options),
         Some(Command::Disk(options)) => disk::run(&options).and_then(|results| show(&results)),
     };
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("busbar-bench: {}", told(&error));
+            eprintln!("busbar-bench: {}", error_text(&error));
             ExitCode::FAILURE
         }
     }
 }
 
-/// An error and its causes, but for those that the text above them tells already.
-fn told(error: &anyhow::Error) -> String {
-    error.chain().map(ToString::to_string).fold(String::new(), |told, cause| match told.as_str() {
+/// Formats an error and its causes, omitting causes that the text already contains.
+fn error_text(error: &anyhow::Error) -> String {
+    error.chain().map(ToString::to_string).fold(String::new(), |error_text, cause| match error_text.as_str() {
         "" => cause,
-        so_far if so_far.contains(&cause) => told,
+        so_far if so_far.contains(&cause) => error_text,
         so_far => format!("{so_far}: {cause}"),
     })
 }
@@ -86,6 +85,13 @@ fn runtime() -> anyhow::Result<tokio::runtime::Runtime> {
         .context("start the tool's threads; raise the limit on processes (ulimit -u)")
 }
 
+/// The `busbar` binary next to this program, for the commands that start their own cluster.
+fn broker_binary() -> anyhow::Result<PathBuf> {
+    let busbar = std::env::current_exe().context("find the path of this program")?.with_file_name("busbar");
+    anyhow::ensure!(busbar.exists(), "{} is missing: build both programs with `make build`", busbar.display());
+    Ok(busbar)
+}
+
 fn show(results: &str) -> anyhow::Result<()> {
     std::io::stdout().write_all(results.as_bytes()).context("write the results to stdout")
 }
@@ -93,15 +99,15 @@ fn show(results: &str) -> anyhow::Result<()> {
 fn measure(options: &Options) -> anyhow::Result<Report> {
     let runtime = runtime()?;
     let output = options.output;
-    let mut tell = |line: &str| print(output, line);
-    let audience = Audience { print: &mut tell, mark: &mut |_| {} };
-    let report = runtime.block_on(connected(options, Measured { options, audience }));
-    // Producers that never heard from the broker may still be waiting: they are not waited for.
+    let mut print_line = |line: &str| print(output, line);
+    let progress = Progress { print: &mut print_line, on_boundary: &mut |_| {} };
+    let report = runtime.block_on(connected(options, Measured { options, progress }));
+    // Producers may still be waiting for an unresponsive broker. Don't wait for them.
     runtime.shutdown_background();
     report
 }
 
-fn provoke(options: &chaos::Options) -> anyhow::Result<()> {
+fn run_chaos(options: &chaos::Options) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let output = options.output;
     let report = runtime.block_on(chaos::run(options, &mut |line| print(output, line)));
@@ -115,7 +121,7 @@ fn provoke(options: &chaos::Options) -> anyhow::Result<()> {
     report.failure().map_or(Ok(()), |failure| Err(anyhow::Error::msg(failure)))
 }
 
-fn burden(options: &overload::Options) -> anyhow::Result<()> {
+fn run_overload(options: &overload::Options) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let output = options.output;
     let report = runtime.block_on(overload::run(options, &mut |line| print(output, line)));
@@ -129,24 +135,24 @@ fn burden(options: &overload::Options) -> anyhow::Result<()> {
     report.failure().map_or(Ok(()), |failure| Err(anyhow::Error::msg(failure)))
 }
 
-fn compare(options: &matrix::Options) -> anyhow::Result<()> {
+fn run_matrix(options: &matrix::Options) -> anyhow::Result<()> {
     let runtime = runtime()?;
     let outcome = runtime.block_on(matrix::run(options, &mut |line| print(Output::Text, line)));
     runtime.shutdown_background();
     outcome?.map_or(Ok(()), |failure| Err(anyhow::Error::msg(failure)))
 }
 
-/// Progress: with the results for people, apart from them for programs.
+/// Prints a progress line: to stdout with text output, and to stderr with JSON output.
 fn print(output: Output, line: &str) {
-    // A reader that has gone away must not end a run half-way.
+    // A closed pipe must not abort the run.
     let _ = match output {
         Output::Text => writeln!(std::io::stdout(), "{line}"),
         Output::Json => writeln!(std::io::stderr(), "{line}"),
     };
 }
 
-/// Prints the results; an error when the run counts as failed.
-fn conclude(report: &Report, output: Output) -> anyhow::Result<()> {
+/// Prints the results. Returns an error if the run failed.
+fn print_report(report: &Report, output: Output) -> anyhow::Result<()> {
     let results = match output {
         Output::Text => report.text(),
         Output::Json => report.json().context("write the results as JSON")? + "\n",

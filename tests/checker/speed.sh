@@ -1,5 +1,5 @@
 #!/bin/sh
-# How long busbar-checker (in the target folder) takes for a clean history of so many million sends, each read once.
+# Times busbar-checker (from the target directory) on a clean history of MILLIONS million sends, each read once.
 #   tests/checker/speed.sh [MILLIONS]
 set -eu
 

@@ -1,4 +1,4 @@
-//! Running the `busbar` command as a user would: arguments and stdin in, exit code and texts out.
+//! Runs the `busbar` command as a user would, and captures its exit code and output.
 
 use std::{
     process::{Output, Stdio},
@@ -14,17 +14,17 @@ use tokio::{
 
 use crate::{node::busbar, wait::within};
 
-/// No command that ends by itself takes this long.
+/// Timeout for a command that exits by itself.
 const COMMAND_LIMIT: Duration = Duration::from_secs(90);
 
-/// What a command left behind.
+/// The result of a command.
 #[derive(Clone, Debug)]
 pub struct Ran {
-    /// Exit code; `None` when a signal ended it.
+    /// The exit code, or `None` if a signal killed the command.
     pub code: Option<i32>,
-    /// What it printed on stdout.
+    /// The captured stdout.
     pub stdout: String,
-    /// What it printed on stderr.
+    /// The captured stderr.
     pub stderr: String,
 }
 
@@ -34,33 +34,33 @@ impl Ran {
         Self { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
     }
 
-    /// It must have exited with 0.
+    /// Checks that the command exited with 0.
     ///
     /// # Errors
-    /// It has not.
+    /// It did not.
     pub fn success(self) -> anyhow::Result<Self> {
         ensure!(self.code == Some(0), "the command failed: {self:#?}");
         Ok(self)
     }
 
-    /// Its stdout, one JSON document.
+    /// Parses stdout as one JSON document.
     ///
     /// # Errors
-    /// It is none.
+    /// The output is not JSON.
     pub fn json(&self) -> anyhow::Result<Value> {
         serde_json::from_str(&self.stdout).with_context(|| format!("no JSON: {self:#?}"))
     }
 
-    /// Its stdout, one JSON document a line.
+    /// Parses stdout as one JSON document per line.
     ///
     /// # Errors
-    /// A line is none.
+    /// A line is not JSON.
     pub fn json_lines(&self) -> anyhow::Result<Vec<Value>> {
         self.stdout.lines().map(|line| serde_json::from_str(line).with_context(|| format!("no JSON: {line}"))).collect()
     }
 }
 
-/// The command with these arguments, in a clean environment; not started yet.
+/// Builds the command with these arguments and without `BUSBAR_*` variables.
 pub fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(busbar());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("BUSBAR_")) {
@@ -70,10 +70,10 @@ pub fn command(arguments: &[&str]) -> Command {
     command
 }
 
-/// Runs the command to its end.
+/// Runs the command to completion.
 ///
 /// # Errors
-/// It can't be run, or does not end.
+/// The command can't start or does not exit.
 pub async fn run(arguments: &[&str]) -> anyhow::Result<Ran> {
     end_of(command(arguments).spawn()?, &arguments.join(" ")).await
 }
@@ -88,15 +88,15 @@ pub async fn run_with_input(arguments: &[&str], input: &str) -> anyhow::Result<R
     let input = input.to_owned();
     let writing = tokio::spawn(async move { stdin.write_all(input.as_bytes()).await });
     let ran = end_of(child, &arguments.join(" ")).await?;
-    // A command that ended without reading everything is judged by its exit code.
+    // A command may exit without reading all its input. Only its exit code matters then.
     drop(writing.await?);
     Ok(ran)
 }
 
-/// Waits for the end of a started command.
+/// Waits for a started command to exit.
 ///
 /// # Errors
-/// It does not end.
+/// The wait times out.
 pub async fn end_of(child: Child, name: &str) -> anyhow::Result<Ran> {
     within(COMMAND_LIMIT, &format!("busbar {name}"), async { Ok(Ran::new(child.wait_with_output().await?)) }).await
 }

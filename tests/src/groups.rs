@@ -1,5 +1,5 @@
-//! Members of consumer groups spoken by hand: what a member says and what it is told, with nothing done by itself, so that
-//! a test can be silent, late or rude.
+//! Consumer group members that use the RPCs directly. Apart from heartbeats they do nothing automatically, so a test
+//! can make them silent, late or misbehaving.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -20,31 +20,31 @@ use crate::{
     wait::{eventually, within},
 };
 
-/// Until a shard has a leader, and until a member is told something.
+/// Timeout for a shard to elect a leader, and for a member to receive an event.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// The service of consumer groups at one node.
+/// Connects to the group service of one node.
 ///
 /// # Errors
-/// It does not answer.
+/// The node does not respond.
 pub async fn connect(address: &str) -> anyhow::Result<GroupsClient<Channel>> {
     let channel = Channel::from_shared(format!("http://{address}"))?.connect().await?;
     Ok(GroupsClient::new(channel).max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX))
 }
 
-/// The shard of a group and its leader, asked of the nodes that run.
+/// Asks the running nodes for a group's shard and its leader.
 ///
 /// # Errors
-/// None is known in time.
+/// No running leader is found in time.
 pub async fn find(cluster: &ProcessCluster, group: &str) -> anyhow::Result<v1::FindGroupResponse> {
     eventually(LIMIT, &format!("group {group} has a coordinator"), || async {
-        let mut last = anyhow::anyhow!("no node runs");
+        let mut last = anyhow::anyhow!("no node is running");
         for id in cluster.ids().into_iter().filter(|id| cluster.node(*id).is_ok_and(|node| node.is_running())) {
-            let asked = async {
+            let request_future = async {
                 let request = v1::FindGroupRequest { group: group.to_owned() };
                 Ok(connect(&cluster.node(id)?.address).await?.find_group(request).await?.into_inner())
             };
-            match asked.await {
+            match request_future.await {
                 Ok(found) if found.leader != 0 && cluster.node(found.leader)?.is_running() => return Ok(found),
                 Ok(found) => last = anyhow::anyhow!("node {id} knows of leader {}", found.leader),
                 Err(error) => last = error,
@@ -55,7 +55,7 @@ pub async fn find(cluster: &ProcessCluster, group: &str) -> anyhow::Result<v1::F
     .await
 }
 
-/// A join of an instance without a name; change what the test is about.
+/// A default join request without a member name. Tests override the fields that they need.
 pub fn join(group: &str, topics: &[&str], instance: &str) -> Join {
     Join {
         group: group.to_owned(),
@@ -66,12 +66,12 @@ pub fn join(group: &str, topics: &[&str], instance: &str) -> Join {
     }
 }
 
-/// A member on its stream, which says that it lives by itself until it is dropped or [`Member::silence`]d.
+/// A member's stream. It sends heartbeats until it is dropped or [`Member::silence`] is called.
 #[derive(Debug)]
 pub struct Member {
-    /// What it was told when it joined.
+    /// The response to its join.
     pub joined: Joined,
-    /// What it was last told to hold.
+    /// Its latest assignment.
     pub assignment: Assignment,
     join: Join,
     address: String,
@@ -87,10 +87,10 @@ impl Drop for Member {
 }
 
 impl Member {
-    /// Joins at the group's coordinator, asking again while that changes.
+    /// Joins at the group's coordinator, retrying while the coordinator changes.
     ///
     /// # Errors
-    /// It is refused for good, or not taken in in time.
+    /// The join does not succeed in time.
     pub async fn join(cluster: &ProcessCluster, join: Join) -> anyhow::Result<Self> {
         eventually(LIMIT, "a member joins", || async {
             let leader = find(cluster, &join.group).await?.leader;
@@ -99,10 +99,10 @@ impl Member {
         .await
     }
 
-    /// Joins at one node, once.
+    /// Makes one attempt to join at one node.
     ///
     /// # Errors
-    /// It is refused: the text begins with the reason.
+    /// The join is rejected. The error text starts with the reason code.
     pub async fn join_at(address: &str, join: Join) -> anyhow::Result<Self> {
         let (requests, sent) = mpsc::channel(16);
         requests.send(v1::MemberRequest { action: Some(Action::Join(join.clone())) }).await?;
@@ -110,12 +110,12 @@ impl Member {
         let joined = match next(&mut events).await? {
             Event::Joined(joined) => joined,
             Event::Ended(error) => bail!("{}: {}", error.reason, error.message),
-            other => bail!("a join was answered by {other:?}"),
+            other => bail!("unexpected response to a join: {other:?}"),
         };
-        let (beats, every) = (requests.clone(), Duration::from_millis(joined.heartbeat_interval_ms));
+        let (heartbeat_sender, every) = (requests.clone(), Duration::from_millis(joined.heartbeat_interval_ms));
         let heartbeats = tokio::spawn(async move {
-            let beat = || v1::MemberRequest { action: Some(Action::Heartbeat(Heartbeat {})) };
-            while beats.send(beat()).await.is_ok() {
+            let heartbeat = || v1::MemberRequest { action: Some(Action::Heartbeat(Heartbeat {})) };
+            while heartbeat_sender.send(heartbeat()).await.is_ok() {
                 tokio::time::sleep(every).await;
             }
         });
@@ -123,32 +123,33 @@ impl Member {
         Ok(Self { joined, assignment, join, address, requests, events, heartbeats })
     }
 
-    /// From now on it says nothing by itself.
+    /// Stops the heartbeats.
     pub fn silence(&self) {
         self.heartbeats.abort();
     }
 
-    /// The join to come back with, as the same instance.
+    /// The request for rejoining as the same instance.
     pub fn rejoin(&self) -> Join {
         Join { member_id: self.joined.member_id, ..self.join.clone() }
     }
 
-    /// The next assignment; what is taken away is released at once, as a member would that has nothing in hand.
+    /// Applies the next assignment and immediately releases revoked partitions, like a member with no records in
+    /// progress.
     ///
     /// # Errors
-    /// The membership ends (the text begins with the reason), or nothing is told.
+    /// The membership ends (the error text starts with the reason code), or no event arrives.
     pub async fn reassigned(&mut self) -> anyhow::Result<()> {
         let assignment = self.told().await?;
         let kept: Vec<&Claim> = assignment.partitions.iter().filter_map(|given| given.claim.as_ref()).collect();
-        let given_up: Vec<Claim> = self.claims().into_iter().filter(|held| !kept.contains(&held)).collect();
+        let revoked: Vec<Claim> = self.claims().into_iter().filter(|held| !kept.contains(&held)).collect();
         self.assignment = assignment;
-        if !given_up.is_empty() {
-            self.say(Action::Released(Released { claims: given_up })).await?;
+        if !revoked.is_empty() {
+            self.say(Action::Released(Released { claims: revoked })).await?;
         }
         Ok(())
     }
 
-    /// The next assignment, with nothing done about it.
+    /// Returns the next assignment without applying it.
     ///
     /// # Errors
     /// As [`Self::reassigned`].
@@ -158,15 +159,15 @@ impl Member {
                 Event::Assignment(assignment) => return Ok(assignment),
                 Event::Alive(_) => {}
                 Event::Ended(error) => bail!("{}: {}", error.reason, error.message),
-                Event::Joined(_) => bail!("it has joined already"),
+                Event::Joined(_) => bail!("the member has already joined"),
             }
         }
     }
 
-    /// Follows assignments until it holds `count` partitions.
+    /// Applies assignments until the member holds `count` partitions.
     ///
     /// # Errors
-    /// Not in time, or the membership ends.
+    /// The wait times out, or the membership ends.
     pub async fn holds(&mut self, count: usize) -> anyhow::Result<()> {
         let what = format!("member {} holds {count} partitions", self.joined.member_id);
         within(LIMIT, &what, async {
@@ -178,10 +179,10 @@ impl Member {
         .await
     }
 
-    /// Follows assignments until the membership ends; the reason.
+    /// Skips events until the membership ends, and returns the reason code.
     ///
     /// # Errors
-    /// The stream breaks without one.
+    /// The stream fails without a reason.
     pub async fn ended(&mut self) -> anyhow::Result<String> {
         within(LIMIT, "the membership ends", async {
             loop {
@@ -194,17 +195,17 @@ impl Member {
         .await
     }
 
-    /// What it holds.
+    /// The claims of the current assignment.
     pub fn claims(&self) -> Vec<Claim> {
         self.assignment.partitions.iter().filter_map(|given| given.claim.clone()).collect()
     }
 
-    /// What it holds: partition numbers with their claims.
+    /// The claim number of each assigned partition.
     pub fn held(&self) -> BTreeMap<u32, u64> {
         self.claims().into_iter().map(|claim| (claim.partition, claim.claim)).collect()
     }
 
-    /// The offset that the group had committed to a partition when this member was given it.
+    /// The group's committed offset for a partition at the time of the assignment.
     pub fn committed(&self, partition: u32) -> Option<u64> {
         let is_it = |given: &&v1::member_response::Assigned| {
             given.claim.as_ref().is_some_and(|claim| claim.partition == partition)
@@ -212,12 +213,12 @@ impl Member {
         Some(self.assignment.partitions.iter().find(is_it)?.committed.as_ref()?.offset)
     }
 
-    /// Says something.
+    /// Sends a request on the member's stream.
     ///
     /// # Errors
-    /// The stream is gone.
+    /// The stream is closed.
     pub async fn say(&self, action: Action) -> anyhow::Result<()> {
-        self.requests.send(v1::MemberRequest { action: Some(action) }).await.context("the member's stream is gone")
+        self.requests.send(v1::MemberRequest { action: Some(action) }).await.context("the member's stream is closed")
     }
 
     /// Leaves, and waits until the stream has ended.
@@ -234,19 +235,19 @@ impl Member {
         .await
     }
 
-    /// Commits one offset under a claim; the reason if it is refused.
+    /// Commits one offset under a claim. Returns the reason code if the commit is rejected.
     ///
     /// # Errors
-    /// The call as a whole fails.
+    /// The RPC fails.
     pub async fn commit(&self, claim: &Claim, offset: u64) -> anyhow::Result<Option<String>> {
         commit(&self.address, &self.join.group, self.joined.member_id, claim, offset).await
     }
 }
 
-/// Commits one offset at one node; the reason if the entry is refused.
+/// Commits one offset at one node. Returns the reason code if the entry is rejected.
 ///
 /// # Errors
-/// The call as a whole fails.
+/// The RPC fails.
 pub async fn commit(
     address: &str,
     group: &str,
@@ -257,12 +258,12 @@ pub async fn commit(
     let committed = v1::Committed { offset, state: Bytes::from_static(b"state"), record_time_ms: 1_000 };
     let entry = v1::commit_request::Entry { claim: Some(claim.clone()), committed: Some(committed) };
     let request = v1::CommitRequest { group: group.to_owned(), member_id, entries: vec![entry], number: 0 };
-    let answer = within(LIMIT, "a commit is answered", async {
+    let response = within(LIMIT, "a response to a commit", async {
         Ok(connect(address).await?.commit(request).await?.into_inner())
     })
     .await?;
-    ensure!(answer.results.len() == 1, "{answer:?}");
-    Ok(answer.results.into_iter().find_map(|result| result.error).map(|error| error.reason))
+    ensure!(response.results.len() == 1, "{response:?}");
+    Ok(response.results.into_iter().find_map(|result| result.error).map(|error| error.reason))
 }
 
 async fn next(events: &mut Streaming<v1::MemberResponse>) -> anyhow::Result<Event> {

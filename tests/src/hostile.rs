@@ -1,5 +1,5 @@
-//! Clients that do what no client should: begin and never end, ask and never take. They speak HTTP/2 by hand, so that nothing
-//! on their side is polite for them.
+//! Misbehaving clients that never finish a request or never read a response. They use HTTP/2 directly, so that no
+//! library corrects their behaviour.
 
 use std::{future::poll_fn, task::Poll, time::Duration};
 
@@ -12,32 +12,32 @@ use tonic::transport::Channel;
 
 use crate::wait::within;
 
-/// HTTP/2's least window: whoever does not read is given no more than this by an honest sender.
+/// HTTP/2's default window: a conforming sender sends no more than this to a client that does not read.
 const WINDOW: u32 = 65_535;
-const PIECE: usize = 64 << 10;
+const CHUNK_BYTES: usize = 64 << 10;
 const CONNECT_LIMIT: Duration = Duration::from_secs(20);
 
-/// A subscriber that has credit without end and never reads. Gone when dropped.
+/// A subscriber with unlimited credit that never reads. It disconnects when dropped.
 #[derive(Debug)]
 pub struct Sleeper(JoinHandle<()>);
 
 impl Sleeper {
-    /// Opens the subscription; what comes is left where it is.
+    /// Opens the subscription and leaves its responses unread.
     ///
     /// # Errors
-    /// The node does not answer.
+    /// The node does not respond.
     pub async fn subscribe(address: &str, open: subscribe_request::Open) -> anyhow::Result<Self> {
         let endpoint = Channel::from_shared(format!("http://{address}"))?
             .initial_stream_window_size(WINDOW)
             .initial_connection_window_size(WINDOW);
-        let asked = async {
+        let request_future = async {
             let mut client = BrokerClient::new(endpoint.connect().await?);
             let action = Some(subscribe_request::Action::Open(open));
             let request = SubscribeRequest { subscription: 1, action };
             let requests = stream::iter([request]).chain(stream::pending());
             Ok(client.subscribe(requests).await?.into_inner())
         };
-        let events = within(CONNECT_LIMIT, "a sleeping subscriber subscribes", asked).await?;
+        let events = within(CONNECT_LIMIT, "a stalled subscriber subscribes", request_future).await?;
         Ok(Self(tokio::spawn(async move {
             let _events = events;
             std::future::pending::<()>().await;
@@ -51,48 +51,48 @@ impl Drop for Sleeper {
     }
 }
 
-/// How a connection of a flood begins; none of them ever asks for anything.
+/// What an idle connection sends after connecting. None of these sends a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Knock {
-    /// Not at all.
+    /// Nothing.
     Silent,
-    /// With half of HTTP/2's greeting.
+    /// Half of the HTTP/2 preface.
     Half,
-    /// With all of it.
+    /// The whole HTTP/2 preface.
     Whole,
-    /// As TLS does.
+    /// The start of a TLS handshake.
     Tls,
 }
 
 impl Knock {
-    /// Each of them.
+    /// All kinds.
     pub const ALL: [Self; 4] = [Self::Silent, Self::Half, Self::Whole, Self::Tls];
 
     fn bytes(self) -> &'static [u8] {
         match self {
             Self::Silent => b"",
             Self::Half => b"PRI * HTTP/2.0\r\n",
-            // And settings, of which there are none.
+            // The preface and an empty SETTINGS frame.
             Self::Whole => b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00",
             Self::Tls => b"\x16\x03\x01\x02\x00\x01\x00\x01",
         }
     }
 }
 
-/// A connection that begins like that and leaves it at that.
+/// Opens a connection, sends the bytes of `how`, and leaves it idle.
 ///
 /// # Errors
-/// The node does not accept it, or closes it at once.
+/// The node refuses the connection or closes it immediately.
 pub async fn knock(address: &str, how: Knock) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(how.bytes()).await?;
     Ok(stream)
 }
 
-/// Begins a message of a mebibyte and sends it byte by byte, so many a second, until the node has had enough.
+/// Starts a 1 MiB message and sends it at `bytes_per_second` until the node resets the stream.
 ///
 /// # Errors
-/// No connection, or the node ends it, which is what it should do.
+/// The connection fails, or the node closes it, which is the expected behaviour.
 pub async fn drip(address: &str, path: &str, bytes_per_second: u32) -> anyhow::Result<()> {
     let (sender, connection) = h2::client::handshake(TcpStream::connect(address).await?).await?;
     let dripping = async {
@@ -120,11 +120,11 @@ fn grpc(address: &str, path: &str) -> anyhow::Result<http::Request<()>> {
     Ok(request.header("content-type", "application/grpc").header("te", "trailers").body(())?)
 }
 
-/// Begins so many messages on one connection, sends so many bytes of each, and leaves it at that until the node has had
-/// enough; how many bytes it took.
+/// Starts `messages` messages on one connection, sends `bytes` bytes of each without completing it, and waits for the
+/// node to close the connection. Returns the number of bytes sent.
 ///
 /// # Errors
-/// No connection, or the node closes none within the limit.
+/// The connection fails, or the node does not close it in time.
 pub async fn never_finish(address: &str, path: &str, messages: usize, bytes: usize) -> anyhow::Result<usize> {
     let (sender, connection) = h2::client::handshake(TcpStream::connect(address).await?).await?;
     let mut connection = tokio::spawn(connection);
@@ -138,18 +138,18 @@ pub async fn never_finish(address: &str, path: &str, messages: usize, bytes: usi
             body.send_data([&[0][..], &declared].concat().into(), false)?;
             let mut left = bytes;
             while left > 0 {
-                body.reserve_capacity(left.min(PIECE));
+                body.reserve_capacity(left.min(CHUNK_BYTES));
                 let granted = poll_fn(|cx| body.poll_capacity(cx)).await.context("the stream ended")??;
-                let piece = granted.min(left);
-                body.send_data(Bytes::from(vec![0; piece]), false)?;
-                (left, sent) = (left - piece, sent + piece);
+                let chunk = granted.min(left);
+                body.send_data(Bytes::from(vec![0; chunk]), false)?;
+                (left, sent) = (left - chunk, sent + chunk);
             }
             streams.push((response, body));
         }
         anyhow::Ok(())
     };
-    // An error is the node's answer, too.
-    let _ = within(CONNECT_LIMIT, "messages without an end are sent", sending).await;
+    // An error here means that the node has reacted.
+    let _ = within(CONNECT_LIMIT, "incomplete messages are sent", sending).await;
     let closed = async { Ok((&mut connection).await.map(drop)?) };
     let closed = within(CONNECT_LIMIT, "the node closes the connection", closed).await;
     connection.abort();

@@ -1,25 +1,26 @@
-//! The harness of the integration tests: clusters of real processes, load on them, and the judgement of what was seen.
+//! The harness of the integration tests: clusters of real processes, workloads, and checks of what clients observed.
 //!
-//! | module | owns |
+//! | module | contents |
 //! |---|---|
 //! | [`process`] | a cluster of `busbar serve` processes: start, kill, pause, join |
-//! | [`node`] | one such process, its folder and its ports |
-//! | [`rot`] | bytes changed in a stopped node's files |
-//! | [`cli`] | running the `busbar` command and reading what it prints |
-//! | [`groups`] | members of consumer groups, spoken by hand |
-//! | [`hostile`] | clients that begin and never end, ask and never take |
-//! | [`wire`] | `busbar.v1` spoken without the client, to send what the client never would |
-//! | [`workload`] | publishers that note each outcome, a reader of everything |
-//! | [`verify`] | pure: what was read against what was acknowledged |
-//! | [`wait`] | deadlines, and asking until something is so |
+//! | [`node`] | one such process, its directory and its ports |
+//! | [`rot`] | corruption of a stopped node's files |
+//! | [`cli`] | running the `busbar` command and capturing its output |
+//! | [`groups`] | consumer group members that use the RPCs directly |
+//! | [`hostile`] | clients that never finish a request or never read a response |
+//! | [`wire`] | raw `busbar.v1` calls, for requests that the client library would never send |
+//! | [`workload`] | publishers that record each outcome, and a reader of whole topics |
+//! | [`verify`] | a pure comparison of the records read with the records acknowledged |
+//! | [`wait`] | deadlines and polling |
 //!
-//! Invariants: a test asserts behaviour, never a time; every wait has a deadline that only a broken broker reaches; only
-//! processes that the harness started are signalled, and they end with it.
+//! Invariants: tests assert behaviour, never timing. Every wait has a deadline that only a broken broker reaches. The
+//! harness signals only processes that it started, and they exit with it.
 
 pub mod cli;
 pub mod groups;
 pub mod hostile;
 pub mod node;
+mod ports;
 pub mod process;
 pub mod rot;
 pub mod verify;

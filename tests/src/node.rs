@@ -1,16 +1,11 @@
-//! One `busbar serve` process with a folder of its own: configuration, data, log. The process is ours: it is signalled
-//! through the handle that started it, never by name, and is killed when the handle is dropped.
+//! One `busbar serve` process with its own directory for configuration, data and log output. The process is signalled
+//! through its handle, never by name, and is killed when the handle is dropped.
 
 use std::{
     fs::{self, File},
     io,
-    net::TcpListener,
     path::{Path, PathBuf},
     process::{ExitStatus, Stdio},
-    sync::{
-        OnceLock,
-        atomic::{AtomicU16, Ordering},
-    },
     time::Duration,
 };
 
@@ -21,16 +16,14 @@ use tokio::{
     process::{Child, Command},
 };
 
+pub use crate::ports::{free_address, free_addresses, free_base_port};
 use crate::wait::within;
 
-/// From the start of a process to its `ready` line, with a full journal to read and the machine busy.
+/// Timeout for a process to print its `ready` line. It allows for a full journal and a busy machine.
 const READY_LIMIT: Duration = Duration::from_secs(60);
-/// From SIGTERM to the end of the process.
+/// Timeout for a process to exit after SIGTERM.
 const STOP_LIMIT: Duration = Duration::from_secs(40);
-/// Below the ports that systems give to outgoing connections: a dead node's port must not be taken by one of them.
-/// Also below the fixed ports of the released fixtures.
-const PORTS: std::ops::Range<u16> = 15_000..27_000;
-/// Lines of a node's log that are shown when a test fails.
+/// The number of log lines shown when a test fails.
 const LOG_LINES_SHOWN: usize = 40;
 
 /// The `busbar` binary to test: the one that `TEST_BUSBAR` names, or else the release build in this target directory.
@@ -51,58 +44,46 @@ pub fn release_binary(name: &str) -> PathBuf {
     found.unwrap_or_else(|| panic!("no release build of {name} near {}: run `make build`", exe.display()))
 }
 
-/// Two free ports of 127.0.0.1 that this process has not given out before, so that a dead node keeps its own. Nobody else
-/// asks for them in the moment until they are used, or so we hope.
+/// The resident memory (`VmRSS`) of a process in bytes.
 ///
 /// # Errors
-/// No port is free.
-pub fn free_addresses() -> anyhow::Result<[String; 2]> {
-    Ok([free_address()?, free_address()?])
+/// The process is not running, or the system is not Linux.
+pub fn resident_bytes(pid: u32) -> anyhow::Result<u64> {
+    let path = format!("/proc/{pid}/status");
+    let status = fs::read_to_string(&path).with_context(|| format!("read {path}"))?;
+    let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix("kB"));
+    Ok(kib.with_context(|| format!("{path} has no VmRSS"))?.trim().parse::<u64>()? << 10)
 }
 
-/// One such port.
-///
-/// # Errors
-/// No port is free.
-pub fn free_address() -> anyhow::Result<String> {
-    static NEXT: OnceLock<AtomicU16> = OnceLock::new();
-    let next = NEXT.get_or_init(|| AtomicU16::new(rand::random_range(0..PORTS.len() as u16)));
-    for _ in PORTS {
-        let port = PORTS.start + next.fetch_add(1, Ordering::Relaxed) % PORTS.len() as u16;
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return Ok(format!("127.0.0.1:{port}"));
-        }
-    }
-    bail!("no free port between {} and {}", PORTS.start, PORTS.end)
-}
-
-/// A node: its folder and addresses, and its process while it runs.
+/// A node's directory and addresses, and its process while it runs.
 #[derive(Debug)]
 pub struct ServerNode {
-    /// Its id; of a node that joins, known once it has started.
+    /// The node id. A joining node has it only after it has started.
     pub id: u64,
-    /// Where clients connect.
+    /// The address for clients.
     pub address: String,
-    /// Where other nodes connect.
+    /// The address for other nodes.
     pub peer_address: String,
-    /// What clients and other nodes are told instead, where something stands before them.
+    /// The advertised client and peer addresses. They differ from the above when the node is behind a proxy.
     pub advertised: [String; 2],
-    folder: PathBuf,
+    /// The binary for the next start. `None` means [`busbar`].
+    pub binary: Option<PathBuf>,
+    dir: PathBuf,
     child: Option<Child>,
 }
 
 impl ServerNode {
-    /// A node that does not run yet; `configuration` is the text of its file.
+    /// Creates the node's directory, without starting the node.
     ///
     /// # Errors
-    /// The folder can't be written.
-    pub fn new(id: u64, folder: PathBuf, [address, peer_address]: [String; 2]) -> anyhow::Result<Self> {
-        fs::create_dir_all(&folder)?;
+    /// The directory can't be created.
+    pub fn new(id: u64, dir: PathBuf, [address, peer_address]: [String; 2]) -> anyhow::Result<Self> {
+        fs::create_dir_all(&dir)?;
         let advertised = [address.clone(), peer_address.clone()];
-        Ok(Self { id, address, peer_address, advertised, folder, child: None })
+        Ok(Self { id, address, peer_address, advertised, binary: None, dir, child: None })
     }
 
-    /// Writes its configuration file.
+    /// Writes the configuration file.
     ///
     /// # Errors
     /// The file can't be written.
@@ -110,41 +91,41 @@ impl ServerNode {
         fs::write(self.config_file(), text)
     }
 
-    /// `node.toml`.
+    /// The path of `node.toml`.
     pub fn config_file(&self) -> PathBuf {
-        self.folder.join("node.toml")
+        self.dir.join("node.toml")
     }
 
-    /// The data folder.
+    /// The data directory.
     pub fn data(&self) -> PathBuf {
-        self.folder.join("data")
+        self.dir.join("data")
     }
 
-    /// What it printed so far, over all its runs.
+    /// The node's log output over all its runs.
     pub fn log(&self) -> String {
-        String::from_utf8_lossy(&fs::read(self.folder.join("log.txt")).unwrap_or_default()).into_owned()
+        String::from_utf8_lossy(&fs::read(self.dir.join("log.txt")).unwrap_or_default()).into_owned()
     }
 
-    /// The end of [`Self::log`].
+    /// The last lines of [`Self::log`].
     pub fn log_tail(&self) -> String {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
     }
 
-    /// Whether its process runs (or is paused).
+    /// Whether the process is running or paused.
     pub fn is_running(&self) -> bool {
         self.child.is_some()
     }
 
-    /// Starts it without waiting until it is ready; see [`Self::ready`].
+    /// Starts the process without waiting for [`Self::ready`].
     ///
     /// # Errors
-    /// It runs already, or the binary can't be run.
+    /// The node is already running, or the binary can't be run.
     pub fn spawn(&mut self) -> anyhow::Result<()> {
-        ensure!(self.child.is_none(), "node {} runs already", self.id);
-        let log = File::options().create(true).append(true).open(self.folder.join("log.txt"))?;
-        let mut command = Command::new(busbar());
+        ensure!(self.child.is_none(), "node {} is already running", self.id);
+        let log = File::options().create(true).append(true).open(self.dir.join("log.txt"))?;
+        let mut command = Command::new(self.binary.clone().unwrap_or_else(busbar));
         command.arg("serve").arg("--config").arg(self.config_file());
         for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("BUSBAR_")) {
             if name != "BUSBAR_LOG" {
@@ -156,13 +137,13 @@ impl ServerNode {
         Ok(())
     }
 
-    /// Waits for the `ready` line of a spawned node and takes its id from it.
+    /// Waits for the `ready` line of a spawned node and reads the node id from it.
     ///
     /// # Errors
-    /// It ended before, or the deadline.
+    /// The process exits first, or the wait times out.
     pub async fn ready(&mut self) -> anyhow::Result<()> {
         let child = self.child.as_mut().context("the node was not started")?;
-        let stdout = child.stdout.take().context("the node is ready already")?;
+        let stdout = child.stdout.take().context("the node is already ready")?;
         let line = async {
             let mut lines = BufReader::new(stdout).lines();
             while let Some(line) = lines.next_line().await? {
@@ -172,58 +153,64 @@ impl ServerNode {
             }
             Ok(None)
         };
-        let what = format!("node {} gets ready", self.id);
+        let what = format!("node {} becomes ready", self.id);
         let Some(line) = within(READY_LIMIT, &what, line).await? else {
             let status = self.wait().await?;
-            bail!("node {} ended ({status}) instead of getting ready:\n{}", self.id, self.log_tail());
+            bail!("node {} exited ({status}) before it was ready:\n{}", self.id, self.log_tail());
         };
         let id = line.split_whitespace().find_map(|word| word.strip_prefix("node="));
-        self.id = id.and_then(|id| id.parse().ok()).with_context(|| format!("{line:?} names no node"))?;
+        self.id = id.and_then(|id| id.parse().ok()).with_context(|| format!("{line:?} has no node id"))?;
         Ok(())
     }
 
-    /// Sends it a signal.
+    /// Sends a signal to the process.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
-        // The child is not reaped before `wait`, so its pid is nobody else's.
+        // The child is not reaped before `wait`, so its pid can't have been reused.
         kill_process(self.pid()?, signal).with_context(|| format!("can't signal node {}", self.id))
     }
 
-    /// Waits until its process ends.
+    /// Waits for the process to exit.
     ///
     /// # Errors
-    /// It does not run, or the deadline.
+    /// The node is not running, or the wait times out.
     pub async fn wait(&mut self) -> anyhow::Result<ExitStatus> {
-        let mut child = self.child.take().with_context(|| format!("node {} does not run", self.id))?;
-        within(STOP_LIMIT, &format!("node {} ends", self.id), async { Ok(child.wait().await?) }).await
+        let mut child = self.child.take().with_context(|| format!("node {} is not running", self.id))?;
+        within(STOP_LIMIT, &format!("node {} exits", self.id), async { Ok(child.wait().await?) }).await
     }
 
-    /// Bytes of memory that it holds now.
+    /// The resident memory of the process in bytes.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub fn resident_bytes(&self) -> anyhow::Result<u64> {
-        let status = fs::read_to_string(format!("/proc/{}/status", self.pid()?.as_raw_nonzero()))?;
-        let kib = status.lines().find_map(|line| line.strip_prefix("VmRSS:")?.trim().strip_suffix("kB"));
-        Ok(kib.context("no VmRSS in /proc")?.trim().parse::<u64>()? << 10)
+        resident_bytes(self.pid()?.as_raw_nonzero().get().unsigned_abs())
     }
 
-    /// Bytes of disk that its data folder takes.
+    /// The binary that the process is running, as the kernel reports it.
+    ///
+    /// # Errors
+    /// The node is not running.
+    pub fn running_binary(&self) -> anyhow::Result<PathBuf> {
+        Ok(fs::read_link(format!("/proc/{}/exe", self.pid()?.as_raw_nonzero()))?)
+    }
+
+    /// The size of the data directory in bytes.
     pub fn disk_bytes(&self) -> u64 {
         disk_bytes(&self.data())
     }
 
     fn pid(&self) -> anyhow::Result<Pid> {
         let raw = self.child.as_ref().and_then(Child::id).and_then(|id| i32::try_from(id).ok());
-        raw.and_then(Pid::from_raw).with_context(|| format!("node {} does not run", self.id))
+        raw.and_then(Pid::from_raw).with_context(|| format!("node {} is not running", self.id))
     }
 }
 
-fn disk_bytes(folder: &Path) -> u64 {
-    // Files come and go while we look.
-    let Ok(entries) = fs::read_dir(folder) else { return 0 };
+fn disk_bytes(dir: &Path) -> u64 {
+    // The node may delete files during the scan.
+    let Ok(entries) = fs::read_dir(dir) else { return 0 };
     let bytes = entries.flatten().map(|entry| match entry.file_type() {
         Ok(kind) if kind.is_dir() => disk_bytes(&entry.path()),
         _ => entry.metadata().map_or(0, |meta| meta.len()),

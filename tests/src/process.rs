@@ -1,8 +1,8 @@
-//! A cluster of real processes on the loopback interface, each with its own data folder in one temporary folder. Small
-//! journals, so that many clusters fit on a small disk; all else is configured as by default.
+//! A cluster of real processes on the loopback interface. Each node has its own data directory inside one temporary
+//! directory. The configuration is the default, except for [`SMALL_LOG`].
 //!
-//! A test ends with [`ProcessCluster::finish`]. A cluster dropped before that belongs to a failed test: the nodes' logs
-//! are printed, and with `BUSBAR_TESTS_KEEP=1` the folder stays.
+//! A test ends with [`ProcessCluster::finish`]. If the cluster is dropped before that, the test has failed: the nodes'
+//! logs are printed, and with `BUSBAR_TESTS_KEEP=1` the directory is kept.
 
 use std::{collections::BTreeMap, process::ExitStatus, time::Duration};
 
@@ -17,69 +17,70 @@ use crate::{
     wait::eventually,
 };
 
-/// Until all nodes know each other.
+/// Timeout for all nodes to see each other.
 const FORM_LIMIT: Duration = Duration::from_secs(60);
-/// Until a partition has a leader.
+/// Timeout for a partition to elect a leader.
 const LEADER_LIMIT: Duration = Duration::from_secs(30);
-/// What a panic of any of a node's tasks leaves in its log.
+/// The text that a panic in any task leaves in a node's log.
 const PANIC_MARK: &str = "panicked at";
+/// Settings for small journals and caches, so that many clusters fit on a small machine.
+pub const SMALL_LOG: &[(&str, &str)] = &[
+    ("log.journal_file_bytes", "16MiB"),
+    ("log.journal_files_max", "4"),
+    ("log.tail_cache_bytes", "16MiB"),
+    ("log.reserve_disk_bytes", "64MiB"),
+];
 
 /// The nodes of a cluster, running or not.
 #[derive(Debug)]
 pub struct ProcessCluster {
-    folder: Option<TempDir>,
+    dir: Option<TempDir>,
     nodes: Vec<ServerNode>,
     settings: BTreeMap<String, String>,
     finished: bool,
 }
 
 impl ProcessCluster {
-    /// `count` nodes with the ids 1 to `count`, formed into a cluster.
+    /// Starts a cluster of `count` nodes with the ids 1 to `count`.
     ///
     /// # Errors
-    /// A node does not start, or they don't find each other.
+    /// A node does not start, or the nodes don't form a cluster.
     pub async fn start(count: u64) -> anyhow::Result<Self> {
         Self::start_with(count, &[]).await
     }
 
-    /// The same, with keys set on every node: `("log.segment_bytes", "1MiB")`. Values are TOML strings.
+    /// Like [`Self::start`], with configuration keys set on every node, such as `("log.segment_bytes", "1MiB")`.
     ///
     /// # Errors
     /// As [`Self::start`].
     pub async fn start_with(count: u64, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
-        Self::start_behind(count, settings, |node| Ok(node.advertised.clone())).await
+        Self::start_custom(count, &[SMALL_LOG, settings].concat(), |_| Ok(())).await
     }
 
-    /// The same with something before each node: `front` is shown the node before it starts, and says what its clients and
-    /// the other nodes are told as its addresses. What this harness asks the nodes itself goes straight to them.
+    /// Like [`Self::start_with`], but without [`SMALL_LOG`]. `prepare` can change each node's addresses and binary
+    /// before any node starts. The harness's own readiness checks bypass the advertised addresses.
     ///
     /// # Errors
-    /// As [`Self::start`], and those of `front`.
-    pub async fn start_behind(
+    /// As [`Self::start`], and those of `prepare`.
+    pub async fn start_custom(
         count: u64,
         settings: &[(&str, &str)],
-        mut front: impl FnMut(&ServerNode) -> anyhow::Result<[String; 2]>,
+        mut prepare: impl FnMut(&mut ServerNode) -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
-        let folder = tempfile::Builder::new().prefix("busbar-test-").tempdir()?;
-        let defaults = [
-            ("cluster.name", "test"),
-            ("log.journal_file_bytes", "16MiB"),
-            ("log.journal_files_max", "4"),
-            ("log.tail_cache_bytes", "16MiB"),
-            ("log.reserve_disk_bytes", "64MiB"),
-        ];
+        let dir = tempfile::Builder::new().prefix("busbar-test-").tempdir()?;
+        let defaults = [("cluster.name", "test")];
         let settings = defaults.iter().chain(settings).map(|&(key, value)| (key.to_owned(), value.to_owned()));
-        let mut cluster = Self { folder: None, nodes: Vec::new(), settings: settings.collect(), finished: false };
+        let mut cluster = Self { dir: None, nodes: Vec::new(), settings: settings.collect(), finished: false };
         for id in 1..=count {
-            let mut node = ServerNode::new(id, folder.path().join(format!("node-{id}")), free_addresses()?)?;
-            node.advertised = front(&node)?;
+            let mut node = ServerNode::new(id, dir.path().join(format!("node-{id}")), free_addresses()?)?;
+            prepare(&mut node)?;
             cluster.nodes.push(node);
         }
-        cluster.folder = Some(folder);
-        let first: Vec<String> = cluster.nodes.iter().map(initial_node).collect();
+        cluster.dir = Some(dir);
+        let entries: Vec<String> = cluster.nodes.iter().map(initial_node).collect();
         for node in &cluster.nodes {
-            let founders = if count > 1 { first.concat() } else { String::new() };
-            node.configure(&cluster.config_of(node, true, &founders))?;
+            let initial_nodes = if count > 1 { entries.concat() } else { String::new() };
+            node.configure(&cluster.config_of(node, true, &initial_nodes))?;
         }
         for node in &mut cluster.nodes {
             node.spawn()?;
@@ -91,36 +92,36 @@ impl ProcessCluster {
         Ok(cluster)
     }
 
-    /// A node that joins the running cluster; its id.
+    /// Adds a node to the running cluster and returns its id.
     ///
     /// # Errors
-    /// It is not taken in.
+    /// The node can't join.
     pub async fn add_node(&mut self) -> anyhow::Result<u64> {
         let running = self.nodes.iter().filter(|node| node.is_running());
         let peers: Vec<String> = running.map(|node| format!("{:?}", node.advertised[1])).collect();
-        let folder = self.folder.as_ref().context("the cluster has no folder")?;
-        let place = folder.path().join(format!("joiner-{}", self.nodes.len() + 1));
-        let mut node = ServerNode::new(0, place, free_addresses()?)?;
+        let dir = self.dir.as_ref().context("the cluster has no directory")?;
+        let node_dir = dir.path().join(format!("joiner-{}", self.nodes.len() + 1));
+        let mut node = ServerNode::new(0, node_dir, free_addresses()?)?;
         let text = self.config_of(&node, false, "");
         node.configure(&text.replace("[cluster]\n", &format!("[cluster]\njoin = [{}]\n", peers.join(", "))))?;
         node.spawn()?;
         node.ready().await?;
         let id = node.id;
-        ensure!(self.nodes.iter().all(|known| known.id != id), "node id {id} was given out twice");
+        ensure!(self.nodes.iter().all(|known| known.id != id), "node id {id} was assigned twice");
         self.nodes.push(node);
         self.formed().await?;
         Ok(id)
     }
 
-    /// A client that knows every node's address.
+    /// Connects a client that knows every node's address.
     ///
     /// # Errors
-    /// Nobody answers.
+    /// No node responds.
     pub async fn client(&self) -> anyhow::Result<Client> {
         Ok(Client::connect(self.servers()).await?)
     }
 
-    /// The addresses of all nodes, as clients are told them, comma-separated.
+    /// The advertised client addresses of all nodes, comma-separated.
     pub fn servers(&self) -> String {
         self.nodes.iter().map(|node| node.advertised[0].as_str()).collect::<Vec<_>>().join(",")
     }
@@ -130,100 +131,105 @@ impl ProcessCluster {
         self.nodes.iter().map(|node| node.id).collect()
     }
 
-    /// A node.
+    /// The node with this id.
     ///
     /// # Errors
-    /// There is none of that id.
+    /// There is no such node.
     pub fn node(&self, id: u64) -> anyhow::Result<&ServerNode> {
         self.nodes.iter().find(|node| node.id == id).with_context(|| format!("there is no node {id}"))
     }
 
-    fn node_mut(&mut self, id: u64) -> anyhow::Result<&mut ServerNode> {
+    /// The node with this id, for changing its binary.
+    ///
+    /// # Errors
+    /// There is no such node.
+    pub fn node_mut(&mut self, id: u64) -> anyhow::Result<&mut ServerNode> {
         self.nodes.iter_mut().find(|node| node.id == id).with_context(|| format!("there is no node {id}"))
     }
 
-    /// Kills a node as a crash would: SIGKILL, and gone on return.
+    /// Kills a node with SIGKILL and waits for it to exit.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub async fn kill(&mut self, id: u64) -> anyhow::Result<()> {
         let node = self.node_mut(id)?;
         node.signal(Signal::KILL)?;
         node.wait().await.map(drop)
     }
 
-    /// Kills all running nodes in the same moment.
+    /// Kills all running nodes at the same time.
     ///
     /// # Errors
-    /// One can't be signalled.
+    /// A node can't be signalled.
     pub async fn kill_all(&mut self) -> anyhow::Result<()> {
         self.kill_together(&self.ids()).await
     }
 
-    /// Kills those of these nodes that run, in the same moment.
+    /// Kills those of the nodes that are running, at the same time.
     ///
     /// # Errors
-    /// One can't be signalled.
+    /// A node can't be signalled.
     pub async fn kill_together(&mut self, ids: &[u64]) -> anyhow::Result<()> {
-        let is_meant = |node: &ServerNode| node.is_running() && ids.contains(&node.id);
-        self.nodes.iter().filter(|node| is_meant(node)).try_for_each(|node| node.signal(Signal::KILL))?;
-        for node in self.nodes.iter_mut().filter(|node| is_meant(node)) {
+        let is_selected = |node: &ServerNode| node.is_running() && ids.contains(&node.id);
+        self.nodes.iter().filter(|node| is_selected(node)).try_for_each(|node| node.signal(Signal::KILL))?;
+        for node in self.nodes.iter_mut().filter(|node| is_selected(node)) {
             node.wait().await?;
         }
         Ok(())
     }
 
-    /// Asks a node to end (SIGTERM) and waits until it has.
+    /// Stops a node with SIGTERM and waits for it to exit.
     ///
     /// # Errors
-    /// It does not run, or does not end in time.
+    /// The node is not running, or does not exit in time.
     pub async fn stop(&mut self, id: u64) -> anyhow::Result<ExitStatus> {
         let node = self.node_mut(id)?;
         node.signal(Signal::TERM)?;
         node.wait().await
     }
 
-    /// Starts a node that was stopped or killed, and waits until it is ready.
+    /// Starts a stopped or killed node and waits until it is ready.
     ///
     /// # Errors
-    /// It runs, or does not get ready.
+    /// The node is already running, or does not become ready.
     pub async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
         let node = self.node_mut(id)?;
         node.spawn()?;
         node.ready().await
     }
 
-    /// Starts a node that must not run: waits until it has ended by itself. How it ended, and the end of its log.
+    /// Starts a node that is expected to fail, and waits for it to exit. Returns the exit status and the end of its
+    /// log.
     ///
     /// # Errors
-    /// It runs already, or goes on running.
+    /// The node is already running, or does not exit.
     pub async fn restart_in_vain(&mut self, id: u64) -> anyhow::Result<(ExitStatus, String)> {
         self.node_mut(id)?.spawn()?;
         self.ends(id).await
     }
 
-    /// Waits until a node has ended by itself. How it ended, and the end of its log.
+    /// Waits for a node to exit by itself. Returns the exit status and the end of its log.
     ///
     /// # Errors
-    /// It does not run, or goes on running.
+    /// The node is not running, or does not exit.
     pub async fn ends(&mut self, id: u64) -> anyhow::Result<(ExitStatus, String)> {
         let node = self.node_mut(id)?;
         let status = node.wait().await?;
         Ok((status, node.log_tail()))
     }
 
-    /// Starts all nodes that don't run, together: none may be ready before a majority of them is there.
+    /// Starts all stopped nodes together, because a node may not become ready before a quorum is up.
     ///
     /// # Errors
-    /// One does not get ready.
+    /// A node does not become ready.
     pub async fn restart_all(&mut self) -> anyhow::Result<()> {
         self.restart_together(&self.ids()).await
     }
 
-    /// Starts those of these nodes that don't run, together.
+    /// Starts those of the nodes that are stopped, together.
     ///
     /// # Errors
-    /// One does not get ready.
+    /// A node does not become ready.
     pub async fn restart_together(&mut self, ids: &[u64]) -> anyhow::Result<()> {
         let mut started = Vec::new();
         for node in self.nodes.iter_mut().filter(|node| !node.is_running() && ids.contains(&node.id)) {
@@ -236,57 +242,57 @@ impl ProcessCluster {
         self.formed().await
     }
 
-    /// Freezes a node's process (SIGSTOP).
+    /// Pauses a node with SIGSTOP.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub fn pause(&self, id: u64) -> anyhow::Result<()> {
         self.node(id)?.signal(Signal::STOP)
     }
 
-    /// Lets it go on (SIGCONT).
+    /// Resumes a paused node with SIGCONT.
     ///
     /// # Errors
-    /// It does not run.
+    /// The node is not running.
     pub fn resume(&self, id: u64) -> anyhow::Result<()> {
         self.node(id)?.signal(Signal::CONT)
     }
 
-    /// The leader of a partition, once there is one.
+    /// Waits until a partition has a leader, and returns it.
     ///
     /// # Errors
-    /// There is none in time.
+    /// The wait times out.
     pub async fn leader_of(&self, client: &Client, topic: &str, partition: u32) -> anyhow::Result<u64> {
         let what = format!("{topic}/{partition} has a leader");
         eventually(LEADER_LIMIT, &what, || async {
             let state = partition_state(client, topic, partition).await?;
-            ensure!(state.leader != 0, "it has none");
+            ensure!(state.leader != 0, "no leader");
             Ok(state.leader)
         })
         .await
     }
 
-    /// Waits until every replica of the topic is in sync and nothing moves. Under load something is always under way:
-    /// the last entries may be missing.
+    /// Waits until every replica of the topic is in sync and no partition is being moved. Under load, replicas may
+    /// still lack the entries in flight.
     ///
     /// # Errors
-    /// Not in time.
+    /// The wait times out.
     pub async fn in_sync(&self, client: &Client, topic: &str) -> anyhow::Result<()> {
-        self.reaches(client, topic, false).await
+        self.wait_in_sync(client, topic, false).await
     }
 
-    /// Waits until every replica of the topic has everything, which it can only without load.
+    /// Waits until every replica of the topic has the whole log. This needs the load to be stopped.
     ///
     /// # Errors
-    /// Not in time.
+    /// The wait times out.
     pub async fn caught_up(&self, client: &Client, topic: &str) -> anyhow::Result<()> {
-        self.reaches(client, topic, true).await
+        self.wait_in_sync(client, topic, true).await
     }
 
-    async fn reaches(&self, client: &Client, topic: &str, everything: bool) -> anyhow::Result<()> {
+    async fn wait_in_sync(&self, client: &Client, topic: &str, whole_log: bool) -> anyhow::Result<()> {
         eventually(FORM_LIMIT, &format!("all replicas of {topic} are in sync"), || async {
             for state in client.admin().describe_topic(topic).await?.partitions {
-                let has_all = !everything || state.lag.iter().all(|lag| lag.entries == 0);
+                let has_all = !whole_log || state.lag.iter().all(|lag| lag.entries == 0);
                 let complete = state.leader != 0 && state.in_sync.len() == state.replicas.len();
                 ensure!(has_all && complete && state.moving_to.is_empty(), "{state:?}");
             }
@@ -295,15 +301,15 @@ impl ProcessCluster {
         .await
     }
 
-    /// Waits until every running node answers and sees every other running one.
+    /// Waits until every running node responds and sees all other running nodes.
     async fn formed(&self) -> anyhow::Result<()> {
         let running: Vec<u64> = self.nodes.iter().filter(|node| node.is_running()).map(|node| node.id).collect();
         for node in self.nodes.iter().filter(|node| node.is_running()) {
             eventually(FORM_LIMIT, &format!("node {} sees the cluster", node.id), || async {
                 let state = Client::connect(node.address.clone()).await?.admin().describe_cluster().await?;
                 ensure!(state.catalog_leader != 0, "the catalog has no leader");
-                let answering = state.nodes.iter().filter(|node| node.answered);
-                let seen: Vec<u64> = answering.filter_map(|state| Some(state.node.as_ref()?.id)).collect();
+                let responding = state.nodes.iter().filter(|node| node.answered);
+                let seen: Vec<u64> = responding.filter_map(|state| Some(state.node.as_ref()?.id)).collect();
                 let missing: Vec<_> = running.iter().filter(|id| !seen.contains(id)).collect();
                 ensure!(missing.is_empty(), "it does not see {missing:?}");
                 Ok(())
@@ -313,16 +319,16 @@ impl ProcessCluster {
         Ok(())
     }
 
-    /// Ends a test that has passed: every node that runs stops in order, and none has ever panicked.
+    /// Ends a passed test: stops all running nodes gracefully and checks that no node has panicked.
     ///
     /// # Errors
-    /// A node did not stop in order, or its log tells of a panic.
+    /// A node did not exit cleanly, or its log contains a panic.
     pub async fn finish(mut self) -> anyhow::Result<()> {
         let running = || self.nodes.iter().filter(|node| node.is_running());
         running().try_for_each(|node| node.signal(Signal::TERM))?;
         for node in self.nodes.iter_mut().filter(|node| node.is_running()) {
             let status = node.wait().await?;
-            ensure!(status.success(), "node {} ended with {status}", node.id);
+            ensure!(status.success(), "node {} exited with {status}", node.id);
         }
         for node in &self.nodes {
             if let Some(line) = node.log().lines().find(|line| line.contains(PANIC_MARK)) {
@@ -365,9 +371,9 @@ impl Drop for ProcessCluster {
             eprintln!("---- node {} at {} ----\n{}", node.id, node.address, node.log_tail());
         }
         if std::env::var_os("BUSBAR_TESTS_KEEP").is_some()
-            && let Some(folder) = self.folder.take()
+            && let Some(dir) = self.dir.take()
         {
-            eprintln!("the nodes' folders stay in {}", folder.keep().display());
+            eprintln!("the nodes' directories are kept in {}", dir.keep().display());
         }
     }
 }
@@ -380,7 +386,7 @@ fn initial_node(node: &ServerNode) -> String {
 /// The state of one partition.
 ///
 /// # Errors
-/// Nobody answers, or there is no such partition.
+/// No node responds, or there is no such partition.
 pub async fn partition_state(client: &Client, topic: &str, partition: u32) -> anyhow::Result<v1::PartitionState> {
     let described = client.admin().describe_topic(topic).await?;
     let found = described.partitions.into_iter().find(|state| state.partition == partition);

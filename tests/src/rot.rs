@@ -1,5 +1,5 @@
-//! Rot: bytes changed in the files of a node that does not run, as a bad disk would. It is told by record what is to be
-//! hit, so that several nodes can be damaged at places that have nothing, or everything, in common.
+//! Corrupts the files of a stopped node, as a bad disk would. Tests can select the damage by record, so that several
+//! nodes are damaged in the same records or in disjoint ones.
 
 use std::{
     collections::BTreeMap,
@@ -13,18 +13,18 @@ use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
 use crate::{node::ServerNode, verify::RecordId, workload::value_of};
 
-/// How much of a value tells a record from all others.
+/// The length of the value prefix that identifies a record.
 const NAME_BYTES: usize = 24;
-/// Where in a value a byte is changed.
+/// The position of the corrupted byte within a value.
 const AT: u64 = 20;
 
-/// Changes one byte in each stored copy of each record that `is_hit`: records of [`value_of`], published without
-/// compression, one at a time, so that no other is stored with them. How many copies there were.
+/// Corrupts one byte in each stored copy of each record for which `is_hit` is true, and returns the number of copies.
+/// The records must come from [`value_of`] and be published uncompressed, one per batch.
 ///
 /// # Errors
-/// The node runs, or its files can't be read or written.
+/// The node is running, or its files can't be read or written.
 pub fn rot(node: &ServerNode, is_hit: impl Fn(u64) -> bool) -> anyhow::Result<usize> {
-    ensure!(!node.is_running(), "node {} runs", node.id);
+    ensure!(!node.is_running(), "node {} is running", node.id);
     let mut hits = 0;
     each_file(&node.data().join("log"), &mut |path| {
         let bytes = fs::read(path)?;
@@ -39,18 +39,18 @@ pub fn rot(node: &ServerNode, is_hit: impl Fn(u64) -> bool) -> anyhow::Result<us
     Ok(hits)
 }
 
-/// Bytes around a place that must not all be zero for it to hold anything: files are longer than what is in them.
+/// A position counts as unwritten if this many bytes from it are all zero. Files are longer than their contents.
 const NEIGHBOURS: usize = 32;
-/// Places that are looked at for each bit, before there seems to be nothing written at all.
+/// The number of positions tried per bit before the files count as empty.
 const TRIES: usize = 10_000;
 
-/// Flips `count` bits anywhere in what is written in the node's log files: records, or what the node noted about them. The
-/// same `seed` hits the same places of the same files. How many were flipped.
+/// Flips `count` bits in the written parts of the node's log files, in records or in metadata. The same `seed` selects
+/// the same positions in the same files. Returns the number of bits flipped.
 ///
 /// # Errors
-/// The node runs, or its files can't be read or written.
+/// The node is running, or its files can't be read or written.
 pub fn flip_bits(node: &ServerNode, seed: u64, count: usize) -> anyhow::Result<usize> {
-    ensure!(!node.is_running(), "node {} runs", node.id);
+    ensure!(!node.is_running(), "node {} is running", node.id);
     let mut files = Vec::new();
     each_file(&node.data().join("log"), &mut |path| {
         files.push((path.to_owned(), fs::metadata(path)?.len()));
@@ -82,13 +82,13 @@ pub fn flip_bits(node: &ServerNode, seed: u64, count: usize) -> anyhow::Result<u
     Ok(flipped)
 }
 
-/// Wipes stretches of `bytes` bytes out of a node's journal files, three in the used part of each: what stood there can't
-/// be made out any more, nor whose it was. How many.
+/// Zeroes three ranges of `bytes` bytes in the used part of each journal file, which destroys both the entries and the
+/// ids of their groups. Returns the number of ranges.
 ///
 /// # Errors
-/// The node runs, or its files can't be read or written.
+/// The node is running, or its files can't be read or written.
 pub fn wipe_journal(node: &ServerNode, bytes: usize) -> anyhow::Result<usize> {
-    ensure!(!node.is_running(), "node {} runs", node.id);
+    ensure!(!node.is_running(), "node {} is running", node.id);
     let mut wiped = 0;
     each_file(&node.data().join("log").join("journal"), &mut |path| {
         let content = fs::read(path)?;
@@ -120,12 +120,12 @@ pub fn closed_segments(node: &ServerNode) -> anyhow::Result<Vec<PathBuf>> {
     })?;
     let mut segments = logs.into_values().max_by_key(Vec::len).unwrap_or_default();
     segments.sort_unstable();
-    segments.pop(); // it still grows
+    segments.pop(); // the active segment
     Ok(segments)
 }
 
-fn each_file(folder: &Path, visit: &mut dyn FnMut(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
-    for entry in fs::read_dir(folder)? {
+fn each_file(dir: &Path, visit: &mut dyn FnMut(&Path) -> anyhow::Result<()>) -> anyhow::Result<()> {
+    for entry in fs::read_dir(dir)? {
         let entry = entry?;
         match entry.file_type()?.is_dir() {
             true => each_file(&entry.path(), visit)?,
@@ -154,7 +154,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_are_found_wherever_they_stand() {
+    fn records_are_found_at_any_position() {
         let value = |number| value_of(RecordId { producer: 0, number }, 60);
         let text = format!("xx{}yy{}{}", value(7), value(1234), value_of(RecordId { producer: 1, number: 5 }, 60));
         let found: Vec<_> = records(text.as_bytes()).collect();

@@ -1,29 +1,33 @@
-//! What was read against what was published: pure, over two lists. It knows nothing of brokers.
+//! Compares the records read with the records published. It is a pure function of two lists.
 //!
 //! ```text
 //!   acknowledged at offset o  =>  read exactly once, at o
 //!   rejected                  =>  never read
 //!   unknown                   =>  read once or never
-//!   read                      =>  published by somebody; offsets without a gap; each producer's records in its order
+//!   read                      =>  was published; offsets have no gap; each producer's records are in order
 //! ```
-//! Whoever reads must have read to the end: what lies behind the last record read is judged as lost.
+//! The reader must have read to the end: an acknowledged record after the last one read counts as lost.
+//!
+//! This is stricter than `busbar-checker`, which allows gaps in offsets and checks the order of acknowledged records
+//! only.
 
 use std::{
     collections::{BTreeMap, HashMap},
     fmt,
 };
 
-/// One record: the `number`-th of `producer`. Its value on the wire is `p<producer>-<number>`, unique in a history.
+/// Identifies the `number`-th record of `producer`. Its value on the wire is `p<producer>-<number>`, unique in a
+/// history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct RecordId {
-    /// Who published it.
+    /// The producer that published the record.
     pub producer: u32,
-    /// Its place among that producer's records.
+    /// The record's index among that producer's records.
     pub number: u64,
 }
 
 impl RecordId {
-    /// Of a value as [`fmt::Display`] writes it, perhaps followed by a space and any bytes.
+    /// Parses a value as [`fmt::Display`] writes it, optionally followed by a space and any bytes.
     pub fn parse(value: &[u8]) -> Option<Self> {
         let word = value.split(|byte| *byte == b' ').next()?;
         let word = std::str::from_utf8(word).ok()?;
@@ -38,145 +42,145 @@ impl fmt::Display for RecordId {
     }
 }
 
-/// An offset of a partition.
+/// An offset in a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub struct Place {
+pub struct Position {
     /// The partition.
     pub partition: u32,
     /// The offset.
     pub offset: u64,
 }
 
-impl fmt::Display for Place {
+impl fmt::Display for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.partition, self.offset)
     }
 }
 
-/// What a producer was told of a record.
+/// The outcome of a publish, as reported to the producer.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// Stored there, for ever.
-    Acknowledged(Place),
-    /// Not stored, and it never will be.
+    /// Stored permanently at this position.
+    Acknowledged(Position),
+    /// Not stored, now or later.
     Rejected(String),
-    /// Nobody knows.
+    /// May or may not be stored.
     Unknown(String),
 }
 
-/// A record and its fate, in the order of publishing.
+/// A published record and its outcome. Lists of these are in publishing order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Published {
     /// The record.
     pub id: RecordId,
-    /// Its fate.
+    /// The outcome of the publish.
     pub outcome: Outcome,
 }
 
-/// A record as it was read, in the order of reading.
+/// A record that was read. Lists of these are in reading order.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRecord {
-    /// Where.
-    pub place: Place,
-    /// What; `None` when it is no value of ours.
+    /// Where it was read.
+    pub place: Position,
+    /// The record, or `None` if the value is not in the test's format.
     pub id: Option<RecordId>,
 }
 
-/// A broken promise.
+/// A violated guarantee.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Anomaly {
     /// Acknowledged and not read.
-    Lost(RecordId, Place),
-    /// Acknowledged there, read elsewhere and not there.
-    Misplaced(RecordId, Place, Vec<Place>),
-    /// Read at more than one place.
-    Duplicated(RecordId, Vec<Place>),
-    /// Read, though it was rejected.
-    Undead(RecordId, Place),
-    /// Read, though nobody published it.
-    Foreign(Place),
-    /// Two records acknowledged at one place.
-    Shared(Place, RecordId, RecordId),
-    /// Within a partition, a record read after a later one of the same producer.
-    Reordered(Place, RecordId, RecordId),
-    /// Within a partition, the offset read is not the one after the last.
-    Jump(Place, u64),
+    Lost(RecordId, Position),
+    /// Acknowledged at one position and read only at others.
+    Misplaced(RecordId, Position, Vec<Position>),
+    /// Read more than once.
+    Duplicated(RecordId, Vec<Position>),
+    /// Rejected, but read.
+    RejectedButRead(RecordId, Position),
+    /// Read, but never published.
+    Foreign(Position),
+    /// Two records were acknowledged at one position.
+    Shared(Position, RecordId, RecordId),
+    /// Within a partition, a record was read after a later record of the same producer.
+    Reordered(Position, RecordId, RecordId),
+    /// Within a partition, an offset does not follow the previous one.
+    OffsetJump(Position, u64),
 }
 
 impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |places: &[Place]| places.iter().map(Place::to_string).collect::<Vec<_>>().join(", ");
+        let list = |positions: &[Position]| positions.iter().map(Position::to_string).collect::<Vec<_>>().join(", ");
         match self {
-            Self::Lost(id, place) => write!(f, "{id} was acknowledged at {place} and is not there nor elsewhere"),
+            Self::Lost(id, place) => write!(f, "{id} was acknowledged at {place} but never read"),
             Self::Misplaced(id, at, found) => write!(f, "{id} was acknowledged at {at} but read at {}", list(found)),
             Self::Duplicated(id, found) => write!(f, "{id} was read more than once: at {}", list(found)),
-            Self::Undead(id, place) => write!(f, "{id} was rejected but read at {place}"),
-            Self::Foreign(place) => write!(f, "nobody published what was read at {place}"),
+            Self::RejectedButRead(id, place) => write!(f, "{id} was rejected but read at {place}"),
+            Self::Foreign(place) => write!(f, "the record at {place} was never published"),
             Self::Shared(place, first, second) => write!(f, "{first} and {second} were both acknowledged at {place}"),
             Self::Reordered(place, earlier, later) => write!(f, "{earlier} was read at {place}, after {later}"),
-            Self::Jump(place, expected) => write!(f, "offset {expected} was expected, {place} was read"),
+            Self::OffsetJump(place, expected) => write!(f, "offset {expected} was expected, {place} was read"),
         }
     }
 }
 
-/// What a sound history amounts to.
+/// The counts of a valid history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Tally {
     /// Records acknowledged, all of them read.
     pub acknowledged: usize,
     /// Records rejected, none of them read.
     pub rejected: usize,
-    /// Records of unknown fate.
+    /// Records with an unknown outcome.
     pub unknown: usize,
-    /// Those of them that were read.
+    /// Records with an unknown outcome that were read.
     pub unknown_read: usize,
 }
 
 /// Checks a history that was read from offset 0.
 ///
 /// # Errors
-/// Every anomaly there is.
+/// All anomalies found.
 pub fn verify(published: &[Published], read: &[ReadRecord]) -> Result<Tally, Vec<Anomaly>> {
     verify_from(&BTreeMap::new(), published, read)
 }
 
-/// Checks a history that was read from these log starts on (by partition; 0 where none is given): records
-/// acknowledged below are not expected.
+/// Checks a history that was read from these log start offsets (by partition, 0 by default). Records acknowledged below
+/// a log start are not expected.
 ///
 /// # Errors
-/// Every anomaly there is.
+/// All anomalies found.
 pub fn verify_from(
     starts: &BTreeMap<u32, u64>,
     published: &[Published],
     read: &[ReadRecord],
 ) -> Result<Tally, Vec<Anomaly>> {
     let mut anomalies = Vec::new();
-    let mut places: HashMap<RecordId, Vec<Place>> = HashMap::new();
+    let mut positions: HashMap<RecordId, Vec<Position>> = HashMap::new();
     for record in read {
         if let Some(id) = record.id {
-            places.entry(id).or_default().push(record.place);
+            positions.entry(id).or_default().push(record.place);
         }
     }
     let start = |partition| starts.get(&partition).copied().unwrap_or(0);
-    let tally = check_outcomes(published, &places, start, &mut anomalies);
+    let tally = check_outcomes(published, &positions, start, &mut anomalies);
     check_reading(published, read, start, &mut anomalies);
-    for (id, found) in places.into_iter().filter(|(_, found)| found.len() > 1) {
+    for (id, found) in positions.into_iter().filter(|(_, found)| found.len() > 1) {
         anomalies.push(Anomaly::Duplicated(id, found));
     }
     if anomalies.is_empty() { Ok(tally) } else { Err(anomalies) }
 }
 
-/// Each outcome against where the record was read.
+/// Checks each outcome against the positions at which the record was read.
 fn check_outcomes(
     published: &[Published],
-    places: &HashMap<RecordId, Vec<Place>>,
+    positions: &HashMap<RecordId, Vec<Position>>,
     start: impl Fn(u32) -> u64,
     anomalies: &mut Vec<Anomaly>,
 ) -> Tally {
     let mut tally = Tally::default();
-    let mut acknowledged: HashMap<Place, RecordId> = HashMap::new();
+    let mut acknowledged: HashMap<Position, RecordId> = HashMap::new();
     for Published { id, outcome } in published {
-        let found = places.get(id).map(Vec::as_slice).unwrap_or_default();
+        let found = positions.get(id).map(Vec::as_slice).unwrap_or_default();
         match outcome {
             Outcome::Acknowledged(at) => {
                 tally.acknowledged += 1;
@@ -194,7 +198,7 @@ fn check_outcomes(
             }
             Outcome::Rejected(_) => {
                 tally.rejected += 1;
-                anomalies.extend(found.first().map(|place| Anomaly::Undead(*id, *place)));
+                anomalies.extend(found.first().map(|place| Anomaly::RejectedButRead(*id, *place)));
             }
             Outcome::Unknown(_) => {
                 tally.unknown += 1;
@@ -205,7 +209,7 @@ fn check_outcomes(
     tally
 }
 
-/// What was read, partition by partition, in itself: known records, dense offsets, each producer's order.
+/// Checks the reads of each partition: known records, consecutive offsets, and each producer's order.
 fn check_reading(
     published: &[Published],
     read: &[ReadRecord],
@@ -218,7 +222,7 @@ fn check_reading(
     for ReadRecord { place, id } in read {
         let expected = next.entry(place.partition).or_insert_with(|| start(place.partition));
         if place.offset != *expected {
-            anomalies.push(Anomaly::Jump(*place, *expected));
+            anomalies.push(Anomaly::OffsetJump(*place, *expected));
         }
         *expected = place.offset + 1;
         let Some(id) = id.filter(|id| known.contains(id)) else {
@@ -226,7 +230,7 @@ fn check_reading(
             continue;
         };
         let before = last.insert((place.partition, id.producer), id);
-        // Equal numbers are a duplicate, told once elsewhere.
+        // Equal numbers are a duplicate, which the caller reports.
         if let Some(before) = before.filter(|before| before.number > id.number) {
             anomalies.push(Anomaly::Reordered(*place, id, before));
         }
@@ -241,8 +245,8 @@ mod tests {
         RecordId { producer: 1, number }
     }
 
-    const fn at(offset: u64) -> Place {
-        Place { partition: 0, offset }
+    const fn at(offset: u64) -> Position {
+        Position { partition: 0, offset }
     }
 
     fn acknowledged(number: u64, offset: u64) -> Published {
@@ -258,7 +262,7 @@ mod tests {
     }
 
     #[test]
-    fn sound_histories_pass() {
+    fn valid_histories_pass() {
         let rejected = |number| Published { id: id(number), outcome: Outcome::Rejected("x".into()) };
         let unknown = |number| Published { id: id(number), outcome: Outcome::Unknown("x".into()) };
         let tally = Tally { acknowledged: 2, rejected: 1, unknown: 2, unknown_read: 1 };
@@ -276,7 +280,7 @@ mod tests {
             (
                 "the middle is lost",
                 vec![read(0, 0), read(2, 2)],
-                vec![Anomaly::Lost(id(1), at(1)), Anomaly::Jump(at(2), 1)],
+                vec![Anomaly::Lost(id(1), at(1)), Anomaly::OffsetJump(at(2), 1)],
             ),
             (
                 "stored twice",
@@ -286,7 +290,7 @@ mod tests {
             (
                 "read twice",
                 vec![read(0, 0), read(1, 1), read(1, 1), read(2, 2)],
-                vec![Anomaly::Jump(at(1), 2), Anomaly::Duplicated(id(1), vec![at(1), at(1)])],
+                vec![Anomaly::OffsetJump(at(1), 2), Anomaly::Duplicated(id(1), vec![at(1), at(1)])],
             ),
             (
                 "swapped",
@@ -294,7 +298,7 @@ mod tests {
                 [misplaced, vec![Anomaly::Reordered(at(2), id(1), id(2))]].concat(),
             ),
             (
-                "a value of nobody",
+                "an unpublished value",
                 vec![read(0, 0), read(1, 1), read(2, 2), read(3, 9), ReadRecord { place: at(4), id: None }],
                 vec![Anomaly::Foreign(at(3)), Anomaly::Foreign(at(4))],
             ),
@@ -304,17 +308,17 @@ mod tests {
     }
 
     #[test]
-    fn the_rejected_stay_away_and_no_place_is_given_twice() {
+    fn rejected_reads_and_shared_offsets_are_found() {
         let rejected = Published { id: id(1), outcome: Outcome::Rejected("no".into()) };
-        let undead = verify(&[acknowledged(0, 0), rejected], &[read(0, 0), read(1, 1)]);
-        assert_eq!(undead, Err(vec![Anomaly::Undead(id(1), at(1))]));
+        let rejected_read = verify(&[acknowledged(0, 0), rejected], &[read(0, 0), read(1, 1)]);
+        assert_eq!(rejected_read, Err(vec![Anomaly::RejectedButRead(id(1), at(1))]));
         let shared = verify(&[acknowledged(0, 0), acknowledged(1, 0)], &[read(0, 0)]);
         assert_eq!(shared, Err(vec![Anomaly::Shared(at(0), id(0), id(1)), Anomaly::Lost(id(1), at(0))]));
     }
 
     #[test]
     fn order_counts_within_a_partition_and_producer_only() {
-        let place = |partition, offset| Place { partition, offset };
+        let place = |partition, offset| Position { partition, offset };
         let record = |producer, number, place| {
             let id = RecordId { producer, number };
             (Published { id, outcome: Outcome::Acknowledged(place) }, ReadRecord { place, id: Some(id) })
@@ -331,11 +335,11 @@ mod tests {
     }
 
     #[test]
-    fn what_retention_removed_is_not_expected() {
+    fn records_below_the_log_start_are_not_expected() {
         let starts = BTreeMap::from([(0, 1)]);
         let tally = Tally { acknowledged: 3, ..Tally::default() };
         assert_eq!(verify_from(&starts, &three(), &[read(1, 1), read(2, 2)]), Ok(tally));
-        let lost = vec![Anomaly::Lost(id(1), at(1)), Anomaly::Jump(at(2), 1)];
+        let lost = vec![Anomaly::Lost(id(1), at(1)), Anomaly::OffsetJump(at(2), 1)];
         assert_eq!(verify_from(&starts, &three(), &[read(2, 2)]), Err(lost));
     }
 

@@ -1,16 +1,17 @@
-//! Deadlines. They are generous: a healthy cluster on a busy machine is far from them, so reaching one is a finding.
+//! Waiting with deadlines. The limits are generous: a healthy cluster on a busy machine stays far below them, so a
+//! timeout indicates a bug.
 
 use std::{future::Future, time::Duration};
 
 use anyhow::{Context, bail};
 
-/// Between two questions about something that nobody tells us of.
-const ASK_EVERY: Duration = Duration::from_millis(25);
+/// The interval between two polls.
+const POLL_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The future's result, or an error that names what did not happen in time.
+/// Awaits `future` for at most `limit`. `what` describes the expected event in the error.
 ///
 /// # Errors
-/// The future's own, or the deadline.
+/// The future fails or times out.
 pub async fn within<T>(
     limit: Duration,
     what: &str,
@@ -22,26 +23,26 @@ pub async fn within<T>(
     }
 }
 
-/// Asks until the answer is `Ok`; for what can only be asked, not awaited.
+/// Polls `poll` until it returns `Ok`. Use it for conditions that can't be awaited.
 ///
 /// # Errors
-/// The last answer, when the time is over.
-pub async fn eventually<T, F>(limit: Duration, what: &str, mut ask: impl FnMut() -> F) -> anyhow::Result<T>
+/// The last poll's error, after `limit`.
+pub async fn eventually<T, F>(limit: Duration, what: &str, mut poll: impl FnMut() -> F) -> anyhow::Result<T>
 where
     F: Future<Output = anyhow::Result<T>>,
 {
-    let mut last = anyhow::anyhow!("never answered");
-    let asking = async {
+    let mut last = anyhow::anyhow!("no poll completed");
+    let polling = async {
         loop {
-            match ask().await {
+            match poll().await {
                 Ok(found) => return found,
                 Err(error) => last = error,
             }
-            tokio::time::sleep(ASK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    match tokio::time::timeout(limit, asking).await {
+    match tokio::time::timeout(limit, polling).await {
         Ok(found) => Ok(found),
-        Err(_) => Err(last.context(format!("{what}: not within {limit:?}; the last answer"))),
+        Err(_) => Err(last.context(format!("{what}: not within {limit:?}; the last error"))),
     }
 }

@@ -1,5 +1,5 @@
-//! `busbar.v1` spoken by hand: batches that the client would never build, streams that it would never leave unread, and
-//! bytes that are no protocol at all. Each call makes its own connection, so that one test case can't disturb another.
+//! Raw `busbar.v1` calls: batches that the client would never build, streams left unread, and bytes that are no
+//! protocol at all. Each call opens its own connection, so that test cases can't affect each other.
 
 use std::time::Duration;
 
@@ -19,24 +19,24 @@ use tonic::{Streaming, transport::Channel};
 
 use crate::wait::within;
 
-/// One question and its answer.
-const ANSWER_LIMIT: Duration = Duration::from_secs(20);
+/// Timeout for one request and its response.
+const RESPONSE_LIMIT: Duration = Duration::from_secs(20);
 
-/// A connection to one node.
+/// Connects to one node.
 ///
 /// # Errors
-/// It does not answer.
+/// The node does not respond.
 pub async fn connect(address: &str) -> anyhow::Result<BrokerClient<Channel>> {
     let channel = Channel::from_shared(format!("http://{address}"))?.connect().await?;
     Ok(BrokerClient::new(channel).max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX))
 }
 
-/// A sound batch of these values, of a producer without idempotence.
+/// A valid batch of these values from a non-idempotent producer.
 pub fn batch(values: &[&str]) -> Bytes {
     batch_of(ProducerState::NONE, values)
 }
 
-/// A sound batch of CloudEvents in binary mode, with these ids, of a producer without idempotence.
+/// A valid batch of binary-mode CloudEvents with these ids, from a non-idempotent producer.
 pub fn batch_of_events(source: &str, ids: &[u64]) -> Bytes {
     let mut builder = BatchBuilder::new(BatchOptions::default());
     for id in ids {
@@ -48,7 +48,7 @@ pub fn batch_of_events(source: &str, ids: &[u64]) -> Bytes {
     builder.build(ProducerState::NONE)
 }
 
-/// A sound batch of an idempotent producer.
+/// A valid batch from an idempotent producer.
 pub fn batch_from(producer: i64, sequence: i32, values: &[&str]) -> Bytes {
     let (id, epoch) = (ProducerId::new(producer), ProducerEpoch::new(0));
     batch_of(ProducerState { id, epoch, sequence: Sequence::new(sequence) }, values)
@@ -64,25 +64,25 @@ fn batch_of(producer: ProducerState, values: &[&str]) -> Bytes {
     builder.build(producer)
 }
 
-/// Publishes one batch and returns what the broker says.
+/// Publishes one batch and returns the broker's outcome.
 ///
 /// # Errors
-/// The connection breaks, or no answer.
+/// The connection fails, or no response arrives.
 pub async fn publish(address: &str, request: v1::PublishRequest) -> anyhow::Result<Outcome> {
-    let answer = async {
+    let response = async {
         let mut client = connect(address).await?;
         let requests = tokio_stream::once(request).chain(futures::stream::pending());
-        let mut answers = client.publish(requests).await?.into_inner();
-        let answer = answers.message().await?.context("the stream ended without an answer")?;
-        answer.outcome.context("an answer without an outcome")
+        let mut responses = client.publish(requests).await?.into_inner();
+        let response = responses.message().await?.context("the stream ended without a response")?;
+        response.outcome.context("a response without an outcome")
     };
-    within(ANSWER_LIMIT, "an answer to a publish", answer).await
+    within(RESPONSE_LIMIT, "a response to a publish", response).await
 }
 
-/// Publishes a batch that must be stored; the offset of its first record, and whether it was there before.
+/// Publishes a batch that must be stored. Returns its base offset and whether it was a duplicate.
 ///
 /// # Errors
-/// It is refused.
+/// The batch is rejected.
 pub async fn store(address: &str, topic_id: &Bytes, partition: u32, batch: Bytes) -> anyhow::Result<(u64, bool)> {
     let request = v1::PublishRequest { topic_id: topic_id.clone(), partition, batch, ..Default::default() };
     match publish(address, request).await? {
@@ -91,7 +91,7 @@ pub async fn store(address: &str, topic_id: &Bytes, partition: u32, batch: Bytes
     }
 }
 
-/// A subscription and its stream; the credit is granted once.
+/// A subscription and its stream. Credit is not renewed automatically.
 #[derive(Debug)]
 pub struct Subscription {
     events: Streaming<v1::SubscribeResponse>,
@@ -102,10 +102,10 @@ impl Subscription {
     /// The next event.
     ///
     /// # Errors
-    /// The stream ends or says nothing.
+    /// The stream closes or the wait times out.
     pub async fn next(&mut self) -> anyhow::Result<Event> {
-        let answer = async { self.events.message().await?.context("the stream ended") };
-        within(ANSWER_LIMIT, "an event of a subscription", answer).await?.event.context("no event")
+        let response = async { self.events.message().await?.context("the stream ended") };
+        within(RESPONSE_LIMIT, "an event of a subscription", response).await?.event.context("no event")
     }
 
     /// Grants more credit.
@@ -118,10 +118,10 @@ impl Subscription {
     }
 }
 
-/// Opens a subscription as `open` says.
+/// Opens a subscription.
 ///
 /// # Errors
-/// The node does not answer.
+/// The node does not respond.
 pub async fn subscribe(address: &str, open: subscribe_request::Open) -> anyhow::Result<Subscription> {
     let mut client = connect(address).await?;
     let (requests, sent) = tokio::sync::mpsc::channel(4);
@@ -131,21 +131,21 @@ pub async fn subscribe(address: &str, open: subscribe_request::Open) -> anyhow::
     Ok(Subscription { events, requests })
 }
 
-/// The stored bytes of a partition on one node, leader or not, from the log start to `end`.
+/// The stored bytes of one node's replica, leader or not, from the log start to `end`.
 ///
 /// # Errors
-/// The node has no such replica, or does not get as far as `end`.
+/// The node has no such replica, or its log does not reach `end`.
 pub async fn replica_bytes(address: &str, topic_id: &Bytes, partition: u32, end: u64) -> anyhow::Result<Bytes> {
     let mut stored = BytesMut::new();
     read_replica(address, topic_id, partition, end, |_, batch| stored.extend_from_slice(&batch)).await?;
     Ok(stored.freeze())
 }
 
-/// Hands on each batch that one node holds of a partition, leader or not, from the log start to `end`: the offset after
-/// the batch, and its bytes.
+/// Reads one node's replica, leader or not, from the log start to `end`. Calls `each` with the offset after each batch
+/// and the batch's bytes.
 ///
 /// # Errors
-/// The node has no such replica, or does not get as far as `end`.
+/// The node has no such replica, or its log does not reach `end`.
 pub async fn read_replica(
     address: &str,
     topic_id: &Bytes,
@@ -169,7 +169,7 @@ pub async fn read_replica(
             Event::Batches(batches) => {
                 for batch in busbar_proto::batch::split(batches.batches) {
                     let (header, bytes) =
-                        batch.map_err(|fault| anyhow::anyhow!("a stored batch is broken: {fault}"))?;
+                        batch.map_err(|error| anyhow::anyhow!("a stored batch is corrupt: {error}"))?;
                     next = Some(header.next_offset().get());
                     each(header.next_offset().get(), bytes);
                 }
@@ -181,26 +181,26 @@ pub async fn read_replica(
     Ok(())
 }
 
-/// Sends raw bytes on a connection of its own and returns what comes back until the other side closes it.
+/// Sends raw bytes on a new connection and returns everything received until the node closes it.
 ///
 /// # Errors
-/// It is not closed in time.
+/// The connection is not closed in time.
 pub async fn send_raw(address: &str, bytes: &[u8]) -> anyhow::Result<Vec<u8>> {
     let exchange = async {
         let mut stream = TcpStream::connect(address).await?;
-        // A reset while we still write is an answer, too.
+        // The node may reset the connection during the write.
         let _ = stream.write_all(bytes).await;
-        let mut answer = Vec::new();
-        let _ = stream.read_to_end(&mut answer).await;
-        Ok(answer)
+        let mut response = Vec::new();
+        let _ = stream.read_to_end(&mut response).await;
+        Ok(response)
     };
-    within(ANSWER_LIMIT, "the node closes the connection", exchange).await
+    within(RESPONSE_LIMIT, "the node closes the connection", exchange).await
 }
 
-/// Declares a gRPC message of `declared` bytes for `path` but sends only a few; the gRPC status that comes back.
+/// Declares a gRPC message of `declared` bytes for `path` but sends only a few. Returns the gRPC status.
 ///
 /// # Errors
-/// No status comes back.
+/// No status arrives.
 pub async fn declare_message(address: &str, path: &str, declared: u32) -> anyhow::Result<i32> {
     let exchange = async {
         let (mut sender, connection) = h2::client::handshake(TcpStream::connect(address).await?).await?;
@@ -218,16 +218,16 @@ pub async fn declare_message(address: &str, path: &str, declared: u32) -> anyhow
         let status = match response.headers().get("grpc-status") {
             Some(status) => status.clone(),
             None => {
-                let mut answer = response.into_body();
-                while answer.data().await.transpose()?.is_some() {}
-                let trailers = answer.trailers().await?.context("no trailers")?;
+                let mut response = response.into_body();
+                while response.data().await.transpose()?.is_some() {}
+                let trailers = response.trailers().await?.context("no trailers")?;
                 trailers.get("grpc-status").context("no grpc-status")?.clone()
             }
         };
         connection.abort();
         Ok(status.to_str()?.parse()?)
     };
-    within(ANSWER_LIMIT, "a status for a huge message", exchange).await
+    within(RESPONSE_LIMIT, "a status for a huge message", exchange).await
 }
 
 /// The id of a topic.

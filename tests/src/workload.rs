@@ -1,5 +1,5 @@
-//! Load, and its record: publishers that note what they were told of each record, and a reader of everything that is
-//! stored. What comes of both is judged by [`crate::verify`].
+//! A workload for scenarios: publishers that record the outcome of each record, and a reader of whole topics.
+//! [`crate::verify`] compares their results.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,7 +11,7 @@ use busbar_client::{Client, Compression, Delivery, DeliveryError, OnLoss, Produc
 use tokio::{sync::watch, task::JoinHandle};
 
 use crate::{
-    verify::{Outcome, Place, Published, ReadRecord, RecordId},
+    verify::{Outcome, Position, Published, ReadRecord, RecordId},
     wait::{eventually, within},
 };
 
@@ -19,23 +19,23 @@ use crate::{
 const MARKER: u32 = u32::MAX;
 /// How often each publisher sends.
 const TICK: Duration = Duration::from_millis(5);
-/// Records sent and not yet answered, per publisher.
-const UNANSWERED_MAX: usize = 4096;
-/// Reading everything back.
+/// The most records in flight per publisher.
+const IN_FLIGHT_MAX: usize = 4096;
+/// Timeout for reading a whole topic.
 const READ_LIMIT: Duration = Duration::from_secs(90);
-/// Answers still out when a load is stopped: as long as a delivery may take, and some.
-const SETTLE_LIMIT: Duration = Duration::from_secs(60);
+/// Timeout for the last responses after a load stops: the delivery timeout plus a margin.
+const STOP_LIMIT: Duration = Duration::from_secs(60);
 
-/// What to publish.
+/// The parameters of a load.
 #[derive(Clone, Copy, Debug)]
 pub struct LoadOptions {
-    /// Publishers, each a producer of its own.
+    /// The number of publishers, each with its own producer.
     pub producers: u32,
     /// Records that each sends every 5 ms.
     pub burst: usize,
     /// Bytes of a value, filler included.
     pub value_bytes: usize,
-    /// Every second publisher compresses with it.
+    /// The compression of every second publisher.
     pub compression: Compression,
 }
 
@@ -45,25 +45,25 @@ impl Default for LoadOptions {
     }
 }
 
-/// A value that names its record, filled up to `bytes`.
+/// A value that identifies its record, padded to `bytes`.
 pub fn value_of(id: RecordId, bytes: usize) -> String {
     let name = id.to_string();
     if name.len() >= bytes { name } else { format!("{name} {}", ".".repeat(bytes - name.len() - 1)) }
 }
 
-/// What became of a delivery.
+/// Classifies the result of a delivery.
 pub fn outcome_of(delivered: Result<busbar_client::Delivered, DeliveryError>) -> Outcome {
     match delivered {
-        Ok(stored) => Outcome::Acknowledged(Place { partition: stored.partition, offset: stored.offset }),
+        Ok(stored) => Outcome::Acknowledged(Position { partition: stored.partition, offset: stored.offset }),
         Err(error) if error.has_no_side_effects() => Outcome::Rejected(error.to_string()),
         Err(error) => Outcome::Unknown(error.to_string()),
     }
 }
 
-/// Publishers at work until they are stopped.
+/// Publishers that run until they are stopped.
 #[derive(Debug)]
 pub struct Load {
-    /// Any change means: stop.
+    /// Any change stops the publishers.
     stop: watch::Sender<()>,
     acknowledged: Vec<watch::Receiver<u64>>,
     publishers: Vec<JoinHandle<anyhow::Result<Vec<Published>>>>,
@@ -82,17 +82,17 @@ impl Load {
             let producer = client.producer(topic).compression(compression).build().await?;
             let (count, counted) = watch::channel(0);
             let publisher =
-                Publisher { number, producer, options, count, unanswered: VecDeque::new(), done: Vec::new() };
+                Publisher { number, producer, options, count, in_flight: VecDeque::new(), done: Vec::new() };
             acknowledged.push(counted);
             publishers.push(tokio::spawn(publisher.run(stopped.clone())));
         }
         Ok(Self { stop, acknowledged, publishers })
     }
 
-    /// Waits until every publisher has got `more` acknowledgements from now on; how long that took.
+    /// Waits until every publisher has received `more` further acknowledgements. Returns how long that took.
     ///
     /// # Errors
-    /// Not in time, or a publisher has failed.
+    /// The wait times out, or a publisher has failed.
     pub async fn acknowledged(&mut self, more: u64, limit: Duration) -> anyhow::Result<Duration> {
         let started = Instant::now();
         let waiting = self.acknowledged.iter_mut().map(|count| async move {
@@ -104,16 +104,16 @@ impl Load {
         Ok(started.elapsed())
     }
 
-    /// Stops, and waits for the last answers.
+    /// Stops the publishers and waits for the last responses.
     ///
     /// # Errors
-    /// A publisher has failed: a record was not even taken.
+    /// A publisher failed because its client did not accept a record.
     pub async fn stop(self) -> anyhow::Result<Vec<Published>> {
         self.stop.send_replace(());
         let mut published = Vec::new();
         for publisher in self.publishers {
             let ended = async { publisher.await? };
-            published.extend(within(SETTLE_LIMIT, "the last answers to a publisher", ended).await?);
+            published.extend(within(STOP_LIMIT, "the last responses to a publisher", ended).await?);
         }
         Ok(published)
     }
@@ -124,7 +124,7 @@ struct Publisher {
     producer: Producer,
     options: LoadOptions,
     count: watch::Sender<u64>,
-    unanswered: VecDeque<(RecordId, Delivery)>,
+    in_flight: VecDeque<(RecordId, Delivery)>,
     done: Vec<Published>,
 }
 
@@ -137,9 +137,9 @@ impl Publisher {
             tokio::select! {
                 biased;
                 _ = stopped.changed() => break,
-                // Answers are taken as they come, so that the count is true while nothing can be sent.
-                answered = next_answer(&mut self.unanswered) => self.note(answered),
-                _ = ticks.tick(), if self.unanswered.len() < UNANSWERED_MAX => {
+                // Process responses as they arrive, so that the count stays current while sending is blocked.
+                completed = next_outcome(&mut self.in_flight) => self.record_outcome(completed),
+                _ = ticks.tick(), if self.in_flight.len() < IN_FLIGHT_MAX => {
                     for _ in 0..self.options.burst {
                         self.send(number).await?;
                         number += 1;
@@ -147,9 +147,9 @@ impl Publisher {
                 }
             }
         }
-        while !self.unanswered.is_empty() {
-            let answered = next_answer(&mut self.unanswered).await;
-            self.note(answered);
+        while !self.in_flight.is_empty() {
+            let completed = next_outcome(&mut self.in_flight).await;
+            self.record_outcome(completed);
         }
         Ok(self.done)
     }
@@ -161,11 +161,11 @@ impl Publisher {
             record = record.key(format!("key-{}", number % 16));
         }
         let delivery = self.producer.send(record).await?;
-        self.unanswered.push_back((id, delivery));
+        self.in_flight.push_back((id, delivery));
         Ok(())
     }
 
-    fn note(&mut self, (id, outcome): (RecordId, Outcome)) {
+    fn record_outcome(&mut self, (id, outcome): (RecordId, Outcome)) {
         if matches!(outcome, Outcome::Acknowledged(_)) {
             self.count.send_modify(|count| *count += 1);
         }
@@ -173,18 +173,18 @@ impl Publisher {
     }
 }
 
-/// The fate of the record that has waited longest; never, when none waits. Cancel safe.
-async fn next_answer(unanswered: &mut VecDeque<(RecordId, Delivery)>) -> (RecordId, Outcome) {
-    let Some((id, delivery)) = unanswered.front_mut() else { return std::future::pending().await };
-    let answered = (*id, outcome_of(delivery.await));
-    unanswered.pop_front();
-    answered
+/// The outcome of the oldest record in flight. Never completes if there is none. Cancel safe.
+async fn next_outcome(in_flight: &mut VecDeque<(RecordId, Delivery)>) -> (RecordId, Outcome) {
+    let Some((id, delivery)) = in_flight.front_mut() else { return std::future::pending().await };
+    let completed = (*id, outcome_of(delivery.await));
+    in_flight.pop_front();
+    completed
 }
 
-/// Publishes records one after another and waits for each.
+/// Publishes records one at a time and waits for each.
 ///
 /// # Errors
-/// A record is not taken. What is taken but not acknowledged is in the result.
+/// The client does not accept a record. Accepted records that fail are reported in the result.
 pub async fn publish_each(
     producer: &Producer,
     number: u32,
@@ -199,11 +199,11 @@ pub async fn publish_each(
     Ok(done)
 }
 
-/// Reads everything that a topic holds, with a client of its own. Appends a marker to each partition first (and to
-/// `published`), so that the end is known whatever the leaders have told before.
+/// Reads a whole topic with a new consumer. It first appends a marker to each partition (and to `published`), so that
+/// the end is known even if a leader reported a stale one.
 ///
 /// # Errors
-/// A marker can't be published, or reading does not get to the end.
+/// A marker can't be published, or the read does not reach the end.
 pub async fn read_everything(
     client: &Client,
     topic: &str,
@@ -213,7 +213,7 @@ pub async fn read_everything(
     read_until(client, topic, StartAt::Earliest, &ends).await
 }
 
-/// Appends a marker to each partition (and to `published`); the end of each partition, by number.
+/// Appends a marker to each partition (and to `published`), and returns the end offset of each partition.
 ///
 /// # Errors
 /// A marker can't be published.
@@ -228,13 +228,13 @@ pub async fn mark_ends(
         let number = published.iter().filter(|published| published.id.producer == MARKER).count() as u64;
         let id = RecordId { producer: MARKER, number };
         let delivered = producer.send(Record::new(id.to_string()).partition(partition)).await?.await?;
-        let place = Place { partition: delivered.partition, offset: delivered.offset };
+        let place = Position { partition: delivered.partition, offset: delivered.offset };
         published.push(Published { id, outcome: Outcome::Acknowledged(place) });
         ends.insert(partition, delivered.offset + 1);
     }
     producer.close().await?;
-    // Something behind the markers would be a record stored late or twice: it has to be read as well.
-    let described = eventually(READ_LIMIT, "every partition tells its end", || async {
+    // A record after the markers was stored late or twice, so it must be read too.
+    let described = eventually(READ_LIMIT, "every partition reports its end offset", || async {
         let described = client.admin().describe_topic(topic).await?;
         let behind = described.partitions.iter().find(|state| state.high_watermark < ends[&state.partition]);
         ensure!(behind.is_none(), "{behind:?}");
@@ -244,11 +244,10 @@ pub async fn mark_ends(
     Ok(described.partitions.into_iter().map(|state| (state.partition, state.high_watermark)).collect())
 }
 
-/// Reads from `from` until the offset before each partition's end was read. Never skips: records that retention takes
-/// away on the way are an error.
+/// Reads from `from` up to each partition's end. It never skips: records that retention removes meanwhile are an error.
 ///
 /// # Errors
-/// A partition can't be read, or its end does not come.
+/// A partition can't be read, or the read does not reach its end.
 pub async fn read_until(
     client: &Client,
     topic: &str,
@@ -262,8 +261,8 @@ pub async fn read_until(
         let builder = client.consumer(topic).partitions(partitions).from(from).on_loss(OnLoss::Fail);
         let mut consumer = builder.build().await?;
         while !open.is_empty() {
-            let record = consumer.next().await?.context("the consumer has ended")?;
-            let place = Place { partition: record.partition(), offset: record.offset() };
+            let record = consumer.next().await?.context("the consumer was closed")?;
+            let place = Position { partition: record.partition(), offset: record.offset() };
             read.push(ReadRecord { place, id: RecordId::parse(record.value()) });
             if open.get(&place.partition).is_some_and(|end| place.offset + 1 >= *end) {
                 open.remove(&place.partition);

@@ -1,45 +1,98 @@
-//! What a chaos run prints, and whether it failed.
+//! The report of `busbar-bench chaos`. Its JSON keys are public.
 
 use std::fmt::Write as _;
 
-use busbar_client::GroupStats;
+use busbar_chaos::{
+    Class,
+    benchmark::{MemorySample, Results, StallResults},
+};
 use serde::Serialize;
 
-use super::{
-    ledger::{Count, Pause},
-    options::{Options, Trouble},
-    stalled::Comparison,
+use super::options::{Options, Trouble};
+use crate::load::{
+    clock::Nanos,
+    meter::{Latencies, Percentiles},
+    report::mebibytes,
 };
 
-/// Pauses of all rounds: of partitions that stayed with their member, and of those that moved. Nanoseconds.
-#[derive(Debug, Default)]
-pub(super) struct Pauses {
-    stayed: Vec<u64>,
-    moved: Vec<u64>,
+/// The checker's findings under the keys of this command's JSON.
+#[derive(Clone, Copy, Debug, Serialize)]
+struct Counts {
+    acknowledged: u64,
+    rejected: u64,
+    unknown: u64,
+    /// Acknowledged and never delivered.
+    missing: u64,
+    rejected_yet_stored: u64,
+    stored_twice: u64,
+    delivered_again: u64,
+    reordered: u64,
+    /// Values that this run did not send.
+    foreign: u64,
 }
 
-impl Pauses {
-    /// Takes a round's in; the longest of them, in seconds.
-    pub(super) fn take(&mut self, round: Vec<Pause>) -> f64 {
-        let longest = round.iter().map(|pause| pause.nanos).max().unwrap_or(0);
-        for Pause { nanos, moved } in round {
-            if moved { &mut self.moved } else { &mut self.stayed }.push(nanos);
+impl Counts {
+    fn of(results: &Results) -> Self {
+        let Results { report, deliveries, .. } = results;
+        let found = |class| report.findings.counts.get(&class).copied().unwrap_or(0);
+        Self {
+            acknowledged: report.totals.acknowledged,
+            rejected: report.totals.failed,
+            unknown: report.totals.unknown,
+            missing: found(Class::LostWrite) + found(Class::Unseen),
+            rejected_yet_stored: found(Class::AbortedRead),
+            stored_twice: found(Class::Duplicate),
+            delivered_again: deliveries.repeated.saturating_sub(found(Class::Duplicate)),
+            reordered: found(Class::NonMonotonicSend) + deliveries.late,
+            foreign: found(Class::ForeignRead),
         }
-        longest as f64 / 1e9
     }
 }
 
-/// What the run came to.
-pub(super) struct Totals {
-    pub(super) count: Count,
-    pub(super) stats: Vec<GroupStats>,
-    /// All that was acknowledged was done in time.
-    pub(super) drained: bool,
-    /// Of `stalled`.
-    pub(super) comparison: Option<Comparison>,
+/// The active group's latency and the memory in use, without and with the stalled group.
+#[derive(Debug, Serialize)]
+struct Comparison {
+    calm_ms: Option<Percentiles>,
+    stalled_ms: Option<Percentiles>,
+    held: u64,
+    memory: Vec<MemorySample>,
 }
 
-/// Percentiles in milliseconds; one value a partition and round.
+impl Comparison {
+    fn of(stall: StallResults) -> Self {
+        let percentiles = |nanos: Vec<u64>| {
+            let mut latencies = Latencies::new();
+            nanos.into_iter().for_each(|nanos| latencies.record(Nanos::new(0), Nanos::new(nanos)));
+            latencies.summary()
+        };
+        let StallResults { baseline_latencies, stalled_latencies, held, memory } = stall;
+        Self { calm_ms: percentiles(baseline_latencies), stalled_ms: percentiles(stalled_latencies), held, memory }
+    }
+
+    fn text(&self) -> String {
+        let delays = |delays: Option<Percentiles>| {
+            delays.map_or("no record was delivered".to_owned(), |of| {
+                format!("p50 {:.2} ms  p99 {:.2} ms  max {:.1} ms", of.p50, of.p99, of.max)
+            })
+        };
+        let mut text = format!("delay       before: {}\n", delays(self.calm_ms));
+        text += &format!("            while a stalled group holds {} records: ", self.held);
+        text += &delays(self.stalled_ms);
+        if let (Some(calm), Some(stalled)) = (self.calm_ms, self.stalled_ms) {
+            text += &format!("; p99 {:.2} times as long", stalled.p99 / calm.p99);
+        }
+        text.push('\n');
+        for (row, MemorySample { when, brokers, clients }) in self.memory.iter().enumerate() {
+            let brokers: Vec<_> = brokers.iter().map(|&bytes| mebibytes(bytes)).collect();
+            let label = if row == 0 { "memory" } else { "" };
+            text +=
+                &format!("{label:<11} {when}: brokers {}, clients {} MiB\n", brokers.join(" "), mebibytes(*clients));
+        }
+        text
+    }
+}
+
+/// Percentiles of the pauses in milliseconds, over one value per partition and round.
 #[derive(Debug, Serialize)]
 struct Spread {
     count: usize,
@@ -67,7 +120,7 @@ impl Spread {
     }
 }
 
-/// The results.
+/// The results of a run.
 #[derive(Debug, Serialize)]
 pub(crate) struct Report {
     trouble: &'static str,
@@ -77,7 +130,7 @@ pub(crate) struct Report {
     consumers: u16,
     partitions: u32,
     #[serde(flatten)]
-    count: Count,
+    count: Counts,
     redelivered: u64,
     stuck: bool,
     pause_stayed: Spread,
@@ -85,13 +138,11 @@ pub(crate) struct Report {
     comparison: Option<Comparison>,
 }
 
-/// For people.
-pub(crate) fn mebibytes(bytes: u64) -> String {
-    format!("{:.0}", bytes as f64 / f64::from(1 << 20))
-}
-
 impl Report {
-    pub(super) fn new(options: &Options, totals: Totals, pauses: Pauses) -> Self {
+    pub(super) fn new(options: &Options, results: Results) -> Self {
+        let pauses = |moved| {
+            Spread::of(results.pauses.iter().filter(|pause| pause.moved == moved).map(|pause| pause.nanos).collect())
+        };
         Self {
             trouble: match options.trouble {
                 Trouble::Brokers => "brokers",
@@ -103,19 +154,19 @@ impl Report {
             producers: options.producers,
             consumers: options.consumers,
             partitions: options.partitions,
-            count: totals.count,
-            redelivered: totals.stats.iter().map(|stats| stats.redelivered).sum(),
-            stuck: !totals.drained,
-            pause_stayed: Spread::of(pauses.stayed),
-            pause_moved: Spread::of(pauses.moved),
-            comparison: totals.comparison,
+            count: Counts::of(&results),
+            redelivered: results.redelivered,
+            stuck: !results.drained,
+            pause_stayed: pauses(false),
+            pause_moved: pauses(true),
+            comparison: results.stall.map(Comparison::of),
         }
     }
 
-    /// For people.
+    /// The report as text.
     pub(crate) fn text(&self) -> String {
-        let Count { acknowledged, rejected, unknown, missing, .. } = self.count;
-        let Count { rejected_yet_stored, stored_twice, delivered_again, reordered, foreign, .. } = self.count;
+        let Counts { acknowledged, rejected, unknown, missing, .. } = self.count;
+        let Counts { rejected_yet_stored, stored_twice, delivered_again, reordered, foreign, .. } = self.count;
         let mut text = String::new();
         // Writing to a String cannot fail.
         let _ = writeln!(text, "records     acknowledged {acknowledged}  rejected {rejected}  unknown {unknown}");
@@ -132,20 +183,20 @@ impl Report {
         text
     }
 
-    /// For programs.
+    /// The report as JSON.
     pub(crate) fn json(&self) -> serde_json::Result<String> {
         serde_json::to_string(self)
     }
 
-    /// Why the run counts as failed.
+    /// The reason why the run failed, if it did.
     pub(crate) fn failure(&self) -> Option<String> {
-        let Count { missing, stored_twice, reordered, rejected_yet_stored, foreign, .. } = self.count;
+        let Counts { missing, stored_twice, reordered, rejected_yet_stored, foreign, .. } = self.count;
         let wrong = [
             (missing, "acknowledged and lost"),
             (stored_twice, "stored twice"),
             (reordered, "out of order"),
-            (rejected_yet_stored, "rejected and yet stored"),
-            (foreign, "not of this run"),
+            (rejected_yet_stored, "rejected but stored"),
+            (foreign, "not sent by this run"),
         ];
         let wrong: Vec<String> =
             wrong.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}")).collect();

@@ -1,23 +1,23 @@
-//! The run's one clock, precise waiting, and the CPU time of this process.
+//! The clock of a run, precise timers, and the CPU time of this process.
 //!
-//! Every time in a run is [`Nanos`] since the clock was made, from the monotonic clock, and the same clock is
-//! read by producers and consumers: both live in this process, so end-to-end latency needs no clock agreement.
+//! All times in a run are [`Nanos`] since the start of one monotonic clock. Producers and consumers are in the same
+//! process and share it, so end-to-end latency needs no clock synchronization.
 
 use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 
-/// A point in time: nanoseconds since the run's [`Clock`] was made.
+/// A point in time, as nanoseconds since the run's [`Clock`] started.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Nanos(u64);
 
 impl Nanos {
-    /// The point this many nanoseconds after the clock was made.
+    /// The point this many nanoseconds after the clock started.
     pub(crate) const fn new(nanos: u64) -> Self {
         Self(nanos)
     }
 
-    /// Nanoseconds since the clock was made.
+    /// Nanoseconds since the clock started.
     pub(crate) const fn get(self) -> u64 {
         self.0
     }
@@ -33,7 +33,7 @@ impl Nanos {
     }
 }
 
-/// The monotonic clock of a run; copies agree.
+/// The monotonic clock of a run. Copies show the same time.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Clock {
     origin: Instant,
@@ -50,7 +50,7 @@ impl Clock {
         Nanos(0).after(self.origin.elapsed())
     }
 
-    /// The same point for tokio's timers, which are good to a millisecond: enough for phases, not for pacing.
+    /// Converts a point for tokio's timers. Their resolution of 1 ms is enough for phases, but not for pacing.
     pub(crate) fn instant(&self, at: Nanos) -> tokio::time::Instant {
         tokio::time::Instant::from_std(self.origin + Duration::from_nanos(at.get()))
     }
@@ -64,12 +64,12 @@ pub(crate) fn process_cpu_time() -> Duration {
 
 /// Shortest sleep of a [`Pacer`]. Above 20,000 records/s, a timer for each record would cost more CPU than the
 /// record; records due during a sleep are sent at once after it, and the wait counts in their latency.
-const GRAIN: Duration = Duration::from_micros(50);
+const SLEEP_MIN: Duration = Duration::from_micros(50);
 
 /// Waits for points in time to within tens of microseconds.
 ///
-/// Tokio's own timers round up to the next millisecond, which would add more to a latency measured from the
-/// scheduled time than a fast broker needs in all. A kernel timer wakes the same event loop without that.
+/// Tokio's timers round up to the next millisecond. Latency is measured from the scheduled time, so that rounding could
+/// exceed a fast broker's whole latency. A timerfd wakes the same event loop without rounding.
 pub(crate) struct Pacer {
     clock: Clock,
     #[cfg(target_os = "linux")]
@@ -80,12 +80,12 @@ impl Pacer {
     /// A pacer on `clock`. Call inside the runtime.
     ///
     /// # Errors
-    /// When the kernel gives no timer: the process is out of file descriptors.
+    /// The timer can't be created because the process is out of file descriptors.
     #[cfg(target_os = "linux")]
     #[expect(
         deprecated,
-        reason = "its successor is unsafe, which the workspace forbids; what that asks of the caller (one open \
-                  descriptor for as long as it is registered) an OwnedFd that nobody else holds gives by itself"
+        reason = "the replacement is unsafe, which the workspace forbids; a private OwnedFd already meets its requirement \
+                  that the descriptor stays open while it is registered"
     )]
     pub(crate) fn new(clock: Clock) -> anyhow::Result<Self> {
         use rustix::time::{TimerfdClockId, TimerfdFlags, timerfd_create};
@@ -96,22 +96,22 @@ impl Pacer {
         Ok(Self { clock, timer })
     }
 
-    /// A pacer on `clock`, good to a millisecond where the kernel has no timer descriptors.
+    /// A pacer on `clock` with 1 ms resolution, for systems without timerfd.
     #[cfg(not(target_os = "linux"))]
     pub(crate) fn new(clock: Clock) -> anyhow::Result<Self> {
         Ok(Self { clock })
     }
 
-    /// Returns once `at` has come, and at once when it has passed. Cancel safe.
+    /// Waits until `at`, or returns immediately if it has passed. Cancel safe.
     ///
     /// # Errors
-    /// When the kernel refuses the timer.
+    /// The timer can't be set.
     pub(crate) async fn wait_until(&self, at: Nanos) -> anyhow::Result<()> {
         let now = self.clock.now();
         if now >= at {
             return Ok(());
         }
-        self.sleep(Duration::from_nanos(at.since(now)).max(GRAIN)).await.context("wait for the schedule")
+        self.sleep(Duration::from_nanos(at.since(now)).max(SLEEP_MIN)).await.context("wait for the schedule")
     }
 
     #[cfg(target_os = "linux")]
@@ -127,7 +127,7 @@ impl Pacer {
             let mut ready = self.timer.readable().await?;
             let mut expirations = [0u8; 8];
             let read = ready.try_io(|timer| Ok(rustix::io::read(timer.get_ref(), &mut expirations)?));
-            // Err: the readiness was stale, the next one is awaited.
+            // `Err` means that the readiness was stale, so wait again.
             if let Ok(outcome) = read {
                 return outcome.map(|_| ());
             }
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn work_shows_in_the_cpu_time() {
+    fn work_increases_the_cpu_time() {
         let before = process_cpu_time();
         (0u64..1_000_000).for_each(|n| {
             std::hint::black_box(n);

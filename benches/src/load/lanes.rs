@@ -1,15 +1,15 @@
-//! Where sent records wait for their acknowledgements.
+//! Tracks sent records until they are acknowledged. A lane is a bounded queue with a task that awaits its records.
 //!
 //! ```text
-//!   sent ─┬─ partition known ──▶ one FIFO lane a partition ─▶ awaited in order ─┬─▶ ledger + meter
-//!         └─ unknown ──────────▶ one open lane ─────────────▶ as they come ─────┘
+//!   sent ─┬─ partition known ──▶ one FIFO lane per partition ─▶ awaited in order ─┬─▶ ledger + meter
+//!         └─ unknown ──────────▶ one shared lane ─────────────▶ in any order ─────┘
 //! ```
-//! Acknowledgements come in order within a partition and only there. Where the client tells the partition, each
-//! lane awaits its records in turn, far cheaper than a task or a waker a record; where it does not, one lane awaits
-//! all at once, so that a slow partition is not charged to the records of a fast one.
+//! Acknowledgements are ordered only within a partition. If the client reports the partition, each lane awaits its
+//! records in order, which is much cheaper than a task or waker per record. Otherwise one lane awaits all records
+//! concurrently, so that a slow partition does not add to the latency of a fast one.
 //!
-//! Invariants: what is known is booked before a lane waits; a lane holds a bounded number of records, and a full
-//! one holds the producer back, which at a constant rate counts in the latency like any other wait.
+//! Invariants: a lane records all known outcomes before it waits. A full lane blocks the producer, and at a constant
+//! rate that wait counts as latency.
 
 use std::{
     collections::HashMap,
@@ -24,54 +24,54 @@ use tokio::{sync::mpsc, task::JoinSet};
 use super::{
     clock::{Clock, Nanos},
     ledger::Ledger,
-    meter::{AckMeter, Settled},
+    meter::{AckMeter, AckTimes},
     target::Sent,
 };
 
-/// Records under way in one lane. The client's own buffer is the bound that is met first, but for tiny records.
+/// The most records in flight in one lane. Except with tiny records, the client's buffer fills first.
 const LANE_RECORDS_MAX: usize = 64 << 10;
-/// Acknowledgements that a lane books under one lock.
-const BOOKED_AT_ONCE: usize = 256;
+/// The most acknowledgements recorded under one lock.
+const FLUSH_RECORDS: usize = 256;
 
-/// What a record's acknowledgement says: stored, or why not.
-type Fate = Result<(), String>;
+/// The result of a send: stored, or an error message.
+type SendResult = Result<(), String>;
 
-/// What lanes book into.
+/// Where a producer's lanes record their results.
 #[derive(Clone)]
-pub(crate) struct Books {
-    /// Whose records they are.
+pub(crate) struct Sinks {
+    /// The producer's index.
     pub(crate) producer: u32,
     /// The run's clock.
     pub(crate) clock: Clock,
-    /// Takes the acknowledgements.
+    /// Receives the acknowledgements.
     pub(crate) ledger: Arc<Ledger>,
-    /// Takes latencies and failures.
+    /// Receives latencies and failures.
     pub(crate) meter: Arc<AckMeter>,
 }
 
-/// The lanes of one producer, opened as records come.
+/// The lanes of one producer, created on demand.
 pub(crate) struct Lanes<A> {
-    books: Books,
+    sinks: Sinks,
     open: HashMap<Option<u32>, mpsc::Sender<Pending<A>>>,
-    /// The lane of the last record: clients stay with one partition for a batch.
+    /// Caches the previous record's lane, because clients use one partition for a whole batch.
     last: Option<(Option<u32>, mpsc::Sender<Pending<A>>)>,
     tasks: JoinSet<()>,
 }
 
-impl<A: Future<Output = Fate> + Send + Unpin + 'static> Lanes<A> {
-    /// No lane yet.
-    pub(crate) fn new(books: Books) -> Self {
-        Self { books, open: HashMap::new(), last: None, tasks: JoinSet::new() }
+impl<A: Future<Output = SendResult> + Send + Unpin + 'static> Lanes<A> {
+    /// Creates an empty set of lanes.
+    pub(crate) fn new(sinks: Sinks) -> Self {
+        Self { sinks, open: HashMap::new(), last: None, tasks: JoinSet::new() }
     }
 
-    /// Puts a sent record into its lane; waits while that is full.
+    /// Adds a sent record to its lane. Waits while the lane is full.
     pub(crate) async fn push(&mut self, sent: Sent<A>, sequence: u64, scheduled: Nanos) {
         let pending = Pending { sequence, scheduled, ack: sent.ack };
         if self.last.as_ref().is_none_or(|(lane, _)| *lane != sent.partition) {
             self.last = Some((sent.partition, self.lane(sent.partition)));
         }
         if let Some((_, lane)) = &self.last {
-            // Err: the lane has panicked, which `finish` reports.
+            // An error means that the lane panicked, which `finish` reports.
             let _ = lane.send(pending).await;
         }
     }
@@ -79,20 +79,20 @@ impl<A: Future<Output = Fate> + Send + Unpin + 'static> Lanes<A> {
     fn lane(&mut self, partition: Option<u32>) -> mpsc::Sender<Pending<A>> {
         let open = self.open.entry(partition).or_insert_with(|| {
             let (sender, records) = mpsc::channel(LANE_RECORDS_MAX);
-            let page = Page::new(self.books.clone());
+            let buffer = AckBuffer::new(self.sinks.clone());
             match partition {
-                Some(_) => self.tasks.spawn(await_in_order(records, page)),
-                None => self.tasks.spawn(await_as_they_come(records, page)),
+                Some(_) => self.tasks.spawn(await_in_order(records, buffer)),
+                None => self.tasks.spawn(await_unordered(records, buffer)),
             };
             sender
         });
         open.clone()
     }
 
-    /// Waits until the fate of every record is booked.
+    /// Waits until the outcome of every record is recorded.
     ///
     /// # Errors
-    /// When a lane panicked.
+    /// A lane panicked.
     pub(crate) async fn finish(mut self) -> anyhow::Result<()> {
         self.open.clear();
         self.last = None;
@@ -103,99 +103,99 @@ impl<A: Future<Output = Fate> + Send + Unpin + 'static> Lanes<A> {
     }
 }
 
-/// A record whose fate is open; resolves to itself and its fate.
+/// A record in flight. Resolves to its sequence, its scheduled time and its outcome.
 struct Pending<A> {
     sequence: u64,
     scheduled: Nanos,
     ack: A,
 }
 
-impl<A: Future<Output = Fate> + Unpin> Future for Pending<A> {
-    type Output = (u64, Nanos, Fate);
+impl<A: Future<Output = SendResult> + Unpin> Future for Pending<A> {
+    type Output = (u64, Nanos, SendResult);
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         let (sequence, scheduled) = (self.sequence, self.scheduled);
-        Pin::new(&mut self.ack).poll(context).map(|fate| (sequence, scheduled, fate))
+        Pin::new(&mut self.ack).poll(context).map(|result| (sequence, scheduled, result))
     }
 }
 
-async fn await_in_order<A>(mut records: mpsc::Receiver<Pending<A>>, mut page: Page)
+async fn await_in_order<A>(mut records: mpsc::Receiver<Pending<A>>, mut buffer: AckBuffer)
 where
-    A: Future<Output = Fate> + Unpin,
+    A: Future<Output = SendResult> + Unpin,
 {
-    let mut gathered = Vec::with_capacity(BOOKED_AT_ONCE);
-    while records.recv_many(&mut gathered, BOOKED_AT_ONCE).await > 0 {
+    let mut gathered = Vec::with_capacity(FLUSH_RECORDS);
+    while records.recv_many(&mut gathered, FLUSH_RECORDS).await > 0 {
         for mut record in gathered.drain(..) {
-            let settled = match futures::poll!(&mut record) {
-                Poll::Ready(settled) => settled,
+            let completed = match futures::poll!(&mut record) {
+                Poll::Ready(completed) => completed,
                 Poll::Pending => {
-                    page.book();
+                    buffer.flush();
                     record.await
                 }
             };
-            page.add(settled);
+            buffer.add(completed);
         }
-        page.book();
+        buffer.flush();
     }
 }
 
-async fn await_as_they_come<A>(mut records: mpsc::Receiver<Pending<A>>, mut page: Page)
+async fn await_unordered<A>(mut records: mpsc::Receiver<Pending<A>>, mut buffer: AckBuffer)
 where
-    A: Future<Output = Fate> + Unpin,
+    A: Future<Output = SendResult> + Unpin,
 {
-    let mut gathered = Vec::with_capacity(BOOKED_AT_ONCE);
+    let mut gathered = Vec::with_capacity(FLUSH_RECORDS);
     let mut waiting = FuturesUnordered::new();
     let mut open = true;
     while open || !waiting.is_empty() {
-        while let Poll::Ready(Some(settled)) = futures::poll!(waiting.next()) {
-            page.add(settled);
+        while let Poll::Ready(Some(completed)) = futures::poll!(waiting.next()) {
+            buffer.add(completed);
         }
-        page.book();
+        buffer.flush();
         tokio::select! {
-            Some(settled) = waiting.next(), if !waiting.is_empty() => page.add(settled),
-            received = records.recv_many(&mut gathered, BOOKED_AT_ONCE), if open && waiting.len() < LANE_RECORDS_MAX => {
+            Some(completed) = waiting.next(), if !waiting.is_empty() => buffer.add(completed),
+            received = records.recv_many(&mut gathered, FLUSH_RECORDS), if open && waiting.len() < LANE_RECORDS_MAX => {
                 open = received > 0;
                 waiting.extend(gathered.drain(..));
             }
-            // The last one was booked just above.
+            // The last outcome was recorded just above.
             else => {}
         }
     }
-    page.book();
+    buffer.flush();
 }
 
-/// Outcomes that are booked together.
-struct Page {
-    books: Books,
+/// Buffers outcomes so that they are recorded together.
+struct AckBuffer {
+    sinks: Sinks,
     sequences: Vec<u64>,
-    settled: Vec<Settled>,
+    completed: Vec<AckTimes>,
 }
 
-impl Page {
-    fn new(books: Books) -> Self {
-        let sequences = Vec::with_capacity(BOOKED_AT_ONCE);
-        Self { books, sequences, settled: Vec::with_capacity(BOOKED_AT_ONCE) }
+impl AckBuffer {
+    fn new(sinks: Sinks) -> Self {
+        let sequences = Vec::with_capacity(FLUSH_RECORDS);
+        Self { sinks, sequences, completed: Vec::with_capacity(FLUSH_RECORDS) }
     }
 
-    fn add(&mut self, (sequence, scheduled, fate): (u64, Nanos, Fate)) {
-        match fate {
+    fn add(&mut self, (sequence, scheduled, result): (u64, Nanos, SendResult)) {
+        match result {
             Ok(()) => {
                 self.sequences.push(sequence);
-                self.settled.push(Settled { scheduled, acknowledged: self.books.clock.now() });
+                self.completed.push(AckTimes { scheduled, acknowledged: self.sinks.clock.now() });
             }
-            Err(message) => self.books.meter.record_failure(message),
+            Err(message) => self.sinks.meter.record_failure(message),
         }
-        if self.sequences.len() >= BOOKED_AT_ONCE {
-            self.book();
+        if self.sequences.len() >= FLUSH_RECORDS {
+            self.flush();
         }
     }
 
-    fn book(&mut self) {
+    fn flush(&mut self) {
         if !self.sequences.is_empty() {
-            self.books.ledger.acknowledge(self.books.producer, &self.sequences);
-            self.books.meter.record(&self.settled);
+            self.sinks.ledger.acknowledge(self.sinks.producer, &self.sequences);
+            self.sinks.meter.record(&self.completed);
             self.sequences.clear();
-            self.settled.clear();
+            self.completed.clear();
         }
     }
 }

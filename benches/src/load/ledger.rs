@@ -1,18 +1,18 @@
-//! Who is missing, who came twice, who came out of order: two bits for each record of a run.
+//! Detects missing, duplicated and reordered records, with two bits per record.
 //!
-//! Each producer has an account. It issues the sequences, and holds two bitmaps over them, `acknowledged` and
-//! `consumed`, in pages:
+//! Each producer has an account that issues its sequences and holds two paged bitmaps over them, `acknowledged` and
+//! `consumed`:
 //!
 //! ```text
 //!   sequence   0 ........ 32767 | 32768 ..... 65535 | 65536 ......
-//!   page          Settled       |   Open (8 KiB)    |  Open
+//!   page          Complete      |   Open (8 KiB)    |  Open
 //! ```
-//! A page whose records are all acknowledged *and* consumed is dropped and leaves one word, so a run that keeps
-//! up holds a few pages whatever its length, and one that does not holds two bits for each record under way.
+//! A page whose records are all acknowledged *and* consumed shrinks to one word. So a run whose consumers keep up holds
+//! only a few pages, and any other run holds two bits per outstanding record.
 //!
-//! Invariants: `verified` counts the sequences with both bits; `backlog = acknowledged - verified`, so a record
-//! that a consumer sees before its acknowledgement arrives is no negative backlog. A sequence that was never
-//! issued is not booked, however well its header reads.
+//! Invariants: `verified` counts the sequences with both bits, and `backlog = acknowledged - verified`. So a record
+//! that is consumed before its acknowledgement arrives does not make the backlog negative. A sequence that was never
+//! issued counts as corrupt, even if its header is valid.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -30,11 +30,11 @@ pub(crate) struct Observed {
     pub(crate) producer: u32,
     /// From the record's header.
     pub(crate) sequence: u64,
-    /// Where it was read.
+    /// The partition that it was read from.
     pub(crate) partition: u32,
 }
 
-/// What the books say.
+/// The ledger's counts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Tally {
     /// Sequences handed to producers.
@@ -70,24 +70,24 @@ impl Tally {
     }
 }
 
-/// The books of one run, shared by its workers.
+/// The ledger of one run, shared by its workers.
 pub(crate) struct Ledger {
     accounts: Box<[Account]>,
     corrupt: AtomicU64,
-    /// Told after each booking of a consumer; the drain waits on it.
+    /// Notified whenever a consumer records something. The drain waits on it.
     progress: Notify,
 }
 
 struct Account {
-    /// The next sequence. Outside the lock: the producer's hot loop touches nothing else.
+    /// The next sequence. It is outside the lock because it is all that the producer's hot loop touches.
     issued: AtomicU64,
-    books: Mutex<Books>,
+    state: Mutex<AccountState>,
 }
 
 impl Ledger {
-    /// Books for this many producers writing to this many partitions.
+    /// Creates a ledger for this many producers and partitions.
     pub(crate) fn new(producers: u32, partitions: u32) -> Self {
-        let account = || Account { issued: AtomicU64::new(0), books: Mutex::new(Books::new(partitions)) };
+        let account = || Account { issued: AtomicU64::new(0), state: Mutex::new(AccountState::new(partitions)) };
         Self {
             accounts: (0..producers).map(|_| account()).collect(),
             corrupt: AtomicU64::new(0),
@@ -103,22 +103,22 @@ impl Ledger {
         self.accounts[producer as usize].issued.fetch_add(1, Ordering::AcqRel)
     }
 
-    /// Books acknowledgements of a producer.
+    /// Records acknowledgements of a producer.
     ///
     /// # Panics
-    /// When the producer does not exist, a sequence was not issued, or one is acknowledged a second time: those
-    /// would be faults of this tool.
+    /// The producer does not exist, a sequence was not issued, or a sequence is acknowledged twice. Each would be a bug
+    /// in this tool.
     pub(crate) fn acknowledge(&self, producer: u32, sequences: &[u64]) {
         let account = &self.accounts[producer as usize];
         let issued = account.issued.load(Ordering::Acquire);
-        let mut books = account.books.lock();
+        let mut state = account.state.lock();
         for &sequence in sequences {
             assert!(sequence < issued, "acknowledged {sequence} of {issued} issued");
-            books.acknowledge(sequence);
+            state.acknowledge(sequence);
         }
     }
 
-    /// Books what a consumer received, in the order it was received.
+    /// Records what a consumer received, in the order of receipt.
     pub(crate) fn observe(&self, observed: &[Observed]) {
         for run in observed.chunk_by(|a, b| a.producer == b.producer) {
             let account = run.first().and_then(|first| self.accounts.get(first.producer as usize));
@@ -127,16 +127,16 @@ impl Ledger {
                 continue;
             };
             let issued = account.issued.load(Ordering::Acquire);
-            let mut books = account.books.lock();
+            let mut state = account.state.lock();
             for seen in run {
-                books.observe(seen, issued);
+                state.observe(seen, issued);
             }
         }
         self.progress.notify_one();
     }
 
-    /// Counts a record of this run that is not what was sent.
-    pub(crate) fn found_corrupt(&self) {
+    /// Counts a record of this run that differs from what was sent.
+    pub(crate) fn record_corrupt(&self) {
         self.corrupt.fetch_add(1, Ordering::Relaxed);
     }
 
@@ -144,19 +144,19 @@ impl Ledger {
     pub(crate) fn tally(&self) -> Tally {
         let mut sum = Tally { corrupt: self.corrupt.load(Ordering::Relaxed), ..Tally::default() };
         for account in &self.accounts {
-            sum.add(&account.books.lock().tally);
+            sum.add(&account.state.lock().tally);
             sum.issued += account.issued.load(Ordering::Acquire);
         }
         sum
     }
 
-    /// Returns once a consumer has booked something since the last call. Cancel safe.
+    /// Waits until a consumer has recorded something since the last call. Cancel safe.
     pub(crate) async fn progress(&self) {
         self.progress.notified().await;
     }
 }
 
-struct Books {
+struct AccountState {
     pages: Vec<Page>,
     /// For each partition, one more than the highest sequence consumed from it; 0 = none yet.
     beyond_highest: Box<[u64]>,
@@ -164,18 +164,18 @@ struct Books {
 }
 
 enum Page {
-    Open(Box<Marks>),
+    Open(Box<Bitmaps>),
     /// Every record acknowledged and consumed.
-    Settled,
+    Complete,
 }
 
-struct Marks {
+struct Bitmaps {
     acknowledged: [u64; PAGE_WORDS],
     consumed: [u64; PAGE_WORDS],
     verified: u64,
 }
 
-impl Books {
+impl AccountState {
     fn new(partitions: u32) -> Self {
         Self {
             pages: Vec::new(),
@@ -185,13 +185,13 @@ impl Books {
     }
 
     fn acknowledge(&mut self, sequence: u64) {
-        let (page, word, bit) = place(sequence);
-        let Page::Open(marks) = self.page(page) else {
+        let (page, word, bit) = locate(sequence);
+        let Page::Open(bitmaps) = self.page(page) else {
             panic!("sequence {sequence} acknowledged twice");
         };
-        assert!(marks.acknowledged[word] & bit == 0, "sequence {sequence} acknowledged twice");
-        marks.acknowledged[word] |= bit;
-        let verified = marks.consumed[word] & bit != 0;
+        assert!(bitmaps.acknowledged[word] & bit == 0, "sequence {sequence} acknowledged twice");
+        bitmaps.acknowledged[word] |= bit;
+        let verified = bitmaps.consumed[word] & bit != 0;
         self.tally.acknowledged += 1;
         if verified {
             self.verify(page);
@@ -207,13 +207,13 @@ impl Books {
         let behind = seen.sequence < *beyond;
         *beyond = (*beyond).max(seen.sequence + 1);
 
-        let (page, word, bit) = place(seen.sequence);
+        let (page, word, bit) = locate(seen.sequence);
         let first_time = match self.page(page) {
-            Page::Settled => None,
-            Page::Open(marks) if marks.consumed[word] & bit != 0 => None,
-            Page::Open(marks) => {
-                marks.consumed[word] |= bit;
-                Some(marks.acknowledged[word] & bit != 0)
+            Page::Complete => None,
+            Page::Open(bitmaps) if bitmaps.consumed[word] & bit != 0 => None,
+            Page::Open(bitmaps) => {
+                bitmaps.consumed[word] |= bit;
+                Some(bitmaps.acknowledged[word] & bit != 0)
             }
         };
         match first_time {
@@ -228,13 +228,13 @@ impl Books {
         }
     }
 
-    /// Counts a record of `page` that has both marks now, and drops the page when it was the last one.
+    /// Counts a record of `page` that now has both bits, and frees the page if it was the last.
     fn verify(&mut self, page: usize) {
         self.tally.verified += 1;
-        if let Page::Open(marks) = &mut self.pages[page] {
-            marks.verified += 1;
-            if marks.verified == PAGE_RECORDS {
-                self.pages[page] = Page::Settled;
+        if let Page::Open(bitmaps) = &mut self.pages[page] {
+            bitmaps.verified += 1;
+            if bitmaps.verified == PAGE_RECORDS {
+                self.pages[page] = Page::Complete;
             }
         }
     }
@@ -242,7 +242,7 @@ impl Books {
     /// Callers have checked that the sequence was issued, which bounds the number of pages.
     fn page(&mut self, page: usize) -> &mut Page {
         while self.pages.len() <= page {
-            self.pages.push(Page::Open(Box::new(Marks {
+            self.pages.push(Page::Open(Box::new(Bitmaps {
                 acknowledged: [0; PAGE_WORDS],
                 consumed: [0; PAGE_WORDS],
                 verified: 0,
@@ -252,7 +252,7 @@ impl Books {
     }
 }
 
-fn place(sequence: u64) -> (usize, usize, u64) {
+fn locate(sequence: u64) -> (usize, usize, u64) {
     let within = sequence % PAGE_RECORDS;
     ((sequence / PAGE_RECORDS) as usize, (within / WORD_BITS) as usize, 1 << (within % WORD_BITS))
 }
@@ -261,7 +261,7 @@ fn place(sequence: u64) -> (usize, usize, u64) {
 mod tests {
     use std::collections::{BTreeSet, HashMap};
 
-    use proptest::prelude::*;
+    use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;
 
@@ -292,21 +292,21 @@ mod tests {
             tally,
             Tally { issued: count, acknowledged: count, verified: count, consumed: count, ..Tally::default() }
         );
-        let open = ledger.accounts[0].books.lock().pages.iter().filter(|page| matches!(page, Page::Open(_))).count();
+        let open = ledger.accounts[0].state.lock().pages.iter().filter(|page| matches!(page, Page::Open(_))).count();
         assert_eq!(open, 1, "only the unfinished page may be kept");
         ledger.observe(&[seen(0, 0, 3)]);
-        assert_eq!(ledger.tally().duplicates, 1, "a settled page still knows a duplicate");
+        assert_eq!(ledger.tally().duplicates, 1, "a complete page still detects a duplicate");
     }
 
     #[test]
-    fn faults_are_told_apart() {
+    fn faults_are_counted_separately() {
         let ledger = Ledger::new(2, 2);
         issued(&ledger, 0, 6);
         issued(&ledger, 1, 1);
         ledger.acknowledge(0, &[0, 1, 2, 3]);
         // Partition 1 has 4 before 1: out of order. Partition 0 is in order although 2 comes after 4 was seen.
         ledger.observe(&[seen(0, 0, 0), seen(0, 1, 4), seen(0, 0, 2), seen(0, 1, 1), seen(0, 1, 1)]);
-        // Nobody sent these.
+        // These were never sent.
         ledger.observe(&[seen(0, 0, 6), seen(0, 0, u64::MAX), seen(0, 2, 5), seen(9, 0, 0)]);
         let tally = ledger.tally();
         assert_eq!((tally.consumed, tally.duplicates, tally.reordered, tally.corrupt), (4, 1, 1, 4));
@@ -323,14 +323,16 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "acknowledged twice")]
-    fn two_acknowledgements_of_one_record_are_a_fault_of_the_tool() {
+    fn acknowledging_a_record_twice_panics() {
         let ledger = Ledger::new(1, 1);
         issued(&ledger, 0, 1);
         ledger.acknowledge(0, &[0, 0]);
     }
 
     proptest! {
-        /// Against plain sets.
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
+        /// Compares the ledger with a model built from plain sets.
         #[test]
         fn agrees_with_a_naive_model(
             acks in proptest::collection::btree_set(0u64..200, 0..150),

@@ -1,7 +1,7 @@
-//! Histograms and failure counts.
+//! Latency histograms and failure counts.
 //!
-//! Latencies are recorded in nanoseconds into HDR histograms of one precision, so that those of all workers can
-//! be *added*: a percentile of a run is taken from the sum, never averaged from percentiles.
+//! All workers record nanoseconds into HDR histograms of the same precision, so that the histograms can be added. A
+//! run's percentiles come from the sum and are never averaged.
 
 use std::collections::BTreeMap;
 
@@ -19,12 +19,12 @@ const HIGHEST_NANOS: u64 = 600_000_000_000;
 const SIGNIFICANT_DIGITS: u8 = 3;
 const DISTINCT_FAILURES_MAX: usize = 8;
 
-/// Latencies of one kind. From 1 µs to 10 minutes at three significant digits; what is beyond counts as the bound.
+/// A latency histogram from 1 µs to 10 minutes with three significant digits. Values outside are clamped.
 #[derive(Clone)]
 pub(crate) struct Latencies(Histogram<u64>);
 
 impl Latencies {
-    /// None yet.
+    /// An empty histogram.
     pub(crate) fn new() -> Self {
         let empty = Histogram::new_with_bounds(LOWEST_NANOS, HIGHEST_NANOS, SIGNIFICANT_DIGITS);
         // The arguments are the constants above.
@@ -36,14 +36,14 @@ impl Latencies {
         self.0.saturating_record(to.since(from));
     }
 
-    /// Adds another worker's.
+    /// Adds another worker's measurements.
     pub(crate) fn merge(&mut self, other: &Latencies) {
         // All have the same bounds, so nothing can be out of range.
         let merged = self.0.add(&other.0);
         assert!(merged.is_ok(), "two histograms of one run differ in their bounds");
     }
 
-    /// Moves all into `total` and starts anew.
+    /// Adds this histogram to `total` and resets it.
     fn drain_into(&mut self, total: &mut Latencies) {
         total.merge(self);
         self.0.reset();
@@ -62,7 +62,7 @@ impl Latencies {
     }
 }
 
-/// Milliseconds, to the microsecond.
+/// Converts to milliseconds, rounded to the microsecond.
 fn millis(nanos: u64) -> f64 {
     (nanos as f64 / 1_000.0).round() / 1_000.0
 }
@@ -70,19 +70,19 @@ fn millis(nanos: u64) -> f64 {
 /// A latency distribution in milliseconds.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Percentiles {
-    /// Half of the records took at most this.
+    /// The median.
     pub(crate) p50: f64,
-    /// 95 of 100.
+    /// The 95th percentile.
     pub(crate) p95: f64,
-    /// 99 of 100.
+    /// The 99th percentile.
     pub(crate) p99: f64,
-    /// 999 of 1,000.
+    /// The 99.9th percentile.
     pub(crate) p999: f64,
-    /// The slowest.
+    /// The maximum.
     pub(crate) max: f64,
 }
 
-/// Deliveries that failed, by what was said. Bounded: later kinds are counted under one name.
+/// Failed deliveries by error message. To bound memory, further distinct messages are counted as "others".
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Failures {
     count: u64,
@@ -90,7 +90,7 @@ pub(crate) struct Failures {
 }
 
 impl Failures {
-    /// Counts one.
+    /// Counts one failure.
     pub(crate) fn record(&mut self, message: String) {
         self.add(message, 1);
     }
@@ -103,58 +103,58 @@ impl Failures {
         *self.by_message.entry(message).or_default() += times;
     }
 
-    /// Adds another worker's.
+    /// Adds another worker's measurements.
     pub(crate) fn merge(&mut self, other: &Failures) {
         for (message, &times) in &other.by_message {
             self.add(message.clone(), times);
         }
     }
 
-    /// How many there were.
+    /// The total number of failures.
     pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
-    /// What was said and how often, at most nine kinds.
+    /// The count of each error message, at most nine entries.
     pub(crate) fn by_message(&self) -> &BTreeMap<String, u64> {
         &self.by_message
     }
 }
 
-/// What became of one record, as a lane saw it.
+/// The timestamps of one acknowledged record.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Settled {
-    /// When it was due.
+pub(crate) struct AckTimes {
+    /// When the record was due.
     pub(crate) scheduled: Nanos,
     /// When its acknowledgement was seen.
     pub(crate) acknowledged: Nanos,
 }
 
-/// Counts and latencies of one producer's acknowledgements; its lanes write, the reporter reads.
+/// The acknowledgement counts and latencies of one producer. Its lanes write them and the reporter reads them.
 pub(crate) struct AckMeter {
     timeline: Timeline,
     readings: Mutex<Readings>,
 }
 
-/// What an [`AckMeter`] has gathered.
+/// The measurements of an [`AckMeter`].
 #[derive(Clone)]
 pub(crate) struct Readings {
-    /// Since the last [`AckMeter::take_interval`], whatever the phase.
+    /// Latencies since the last [`AckMeter::take_interval`], in any phase.
     interval: Latencies,
-    /// Of records that were due in the measured period.
+    /// Latencies of the records that were due in the measured period.
     pub(crate) measured: Latencies,
-    /// Acknowledgements that arrived in the measured period, whenever the record was due: the publish rate.
+    /// Acknowledgements that arrived in the measured period, whenever the record was due. They give the publish rate.
     pub(crate) acknowledged_in_time: u64,
     /// Deliveries that failed, in any phase.
     pub(crate) failures: Failures,
     /// Scheduled records that were never sent: the rate was not reached.
     pub(crate) unsent: u64,
-    /// Sequences that were issued and whose send was given up when the measured period ended.
-    pub(crate) withdrawn: u64,
+    /// Issued sequences whose send was cancelled at the end of the measured period.
+    pub(crate) cancelled: u64,
 }
 
 impl AckMeter {
-    /// A meter for these phases.
+    /// Creates a meter for this timeline.
     pub(crate) fn new(timeline: Timeline) -> Self {
         let readings = Readings {
             interval: Latencies::new(),
@@ -162,15 +162,15 @@ impl AckMeter {
             acknowledged_in_time: 0,
             failures: Failures::default(),
             unsent: 0,
-            withdrawn: 0,
+            cancelled: 0,
         };
         Self { timeline, readings: Mutex::new(readings) }
     }
 
     /// Counts acknowledgements.
-    pub(crate) fn record(&self, settled: &[Settled]) {
+    pub(crate) fn record(&self, completed: &[AckTimes]) {
         let mut readings = self.readings.lock();
-        for record in settled {
+        for record in completed {
             readings.interval.record(record.scheduled, record.acknowledged);
             if self.timeline.phase(record.scheduled) == Phase::Measured {
                 readings.measured.record(record.scheduled, record.acknowledged);
@@ -191,9 +191,9 @@ impl AckMeter {
         self.readings.lock().unsent += records;
     }
 
-    /// Counts a record whose send was given up.
-    pub(crate) fn record_withdrawn(&self) {
-        self.readings.lock().withdrawn += 1;
+    /// Counts a record whose send was cancelled.
+    pub(crate) fn record_cancelled(&self) {
+        self.readings.lock().cancelled += 1;
     }
 
     /// Failed deliveries so far.
@@ -206,7 +206,7 @@ impl AckMeter {
         self.readings.lock().interval.drain_into(into);
     }
 
-    /// A copy of everything so far.
+    /// A copy of the current measurements.
     pub(crate) fn readings(&self) -> Readings {
         self.readings.lock().clone()
     }
@@ -245,7 +245,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_beyond_the_bounds_counts_as_the_bound() {
+    fn values_beyond_the_bounds_are_clamped() {
         let mut latencies = Latencies::new();
         latencies.record(Nanos::new(0), Nanos::new(u64::MAX));
         assert!(latencies.summary().expect("recorded").max >= 600_000.0);
@@ -256,9 +256,9 @@ mod tests {
         let timeline = Timeline::new(Nanos::new(0), Duration::from_secs(1), Duration::from_secs(1));
         let meter = AckMeter::new(timeline);
         let at = |millis: u64| Nanos::new(millis * 1_000_000);
-        let settled = |scheduled, acknowledged| Settled { scheduled: at(scheduled), acknowledged: at(acknowledged) };
-        meter.record(&[settled(10, 20), settled(900, 1_100), settled(950, 1_100)]);
-        meter.record(&[settled(1_500, 1_510), settled(1_990, 2_990)]);
+        let completed = |scheduled, acknowledged| AckTimes { scheduled: at(scheduled), acknowledged: at(acknowledged) };
+        meter.record(&[completed(10, 20), completed(900, 1_100), completed(950, 1_100)]);
+        meter.record(&[completed(1_500, 1_510), completed(1_990, 2_990)]);
         let readings = meter.readings();
         assert_eq!(readings.acknowledged_in_time, 3, "two of the warm-up and one of the measured period");
         assert_eq!(readings.measured.0.len(), 2);

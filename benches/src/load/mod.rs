@@ -1,4 +1,4 @@
-//! A load run: producers on a schedule, consumers that check every record, one report.
+//! A load run: producers on a schedule, consumers that check every record, and a report.
 //!
 //! ```text
 //!            Timeline: | warm-up | measured ......... | drain |
@@ -6,24 +6,24 @@
 //!  schedule ─▶ worker_producer ──send──▶ target ──records──▶ worker_consumer
 //!                    │   lanes                                    │
 //!                    ▼                                            ▼
-//!              meter (ack latency)        ledger (who is missing, doubled, out of order)
+//!              meter (ack latency)        ledger (missing, duplicated, reordered)
 //!                    └───────────────▶ run ─▶ report ◀────────────┘
 //! ```
 //!
-//! | module | owns |
+//! | module | contents |
 //! |---|---|
 //! | [`options`] | the command line |
-//! | [`clock`] | the run's one clock, precise waiting, CPU time |
-//! | [`schedule`] | when each record is due; which phase a time belongs to |
-//! | [`payload`] | what is inside a record |
-//! | [`target`] | the seam to the broker under test |
-//! | [`ledger`] | exactly-once bookkeeping in two bits a record |
-//! | [`meter`] | histograms and failure counts of a producer |
+//! | [`clock`] | the run's clock, precise timers, CPU time |
+//! | [`schedule`] | when each record is due, and the phases |
+//! | [`payload`] | the contents of a record |
+//! | [`target`] | the interface to the broker under test |
+//! | [`ledger`] | the exactly-once check, with two bits per record |
+//! | [`meter`] | a producer's histograms and failure counts |
 //! | [`worker_producer`], [`worker_consumer`] | the hot loops |
-//! | [`lanes`] | records under way, until their acknowledgement |
-//! | [`run`] | the phases, from the topic to the report |
-//! | [`session`] | from the options to the broker that they name |
-//! | [`report`] | what is printed |
+//! | [`lanes`] | records in flight |
+//! | [`run`] | the phases of a run, from topic creation to the report |
+//! | [`session`] | connecting to the broker that the options name |
+//! | [`report`] | the printed output |
 
 pub(crate) mod clock;
 pub(crate) mod lanes;

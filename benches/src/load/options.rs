@@ -1,4 +1,4 @@
-//! The command line of `busbar-bench`. Owns parsing and ranges; knows nothing of how a run works.
+//! The command line of a load run, with the valid range of each option.
 
 use std::{
     num::{NonZeroU16, NonZeroU32},
@@ -11,17 +11,17 @@ use serde::Serialize;
 
 use super::payload::HEADER_BYTES;
 
-/// Upper bound of `--size`: the largest batch that a topic can be made to take.
+/// The upper bound of `--size`: the largest batch that a topic can be configured to accept.
 pub(crate) const SIZE_MAX: i64 = busbar_proto::limits::BATCH_BYTES_MAX as i64;
 pub(crate) const PARTITIONS_MAX: i64 = busbar_proto::limits::PARTITIONS_PER_TOPIC_MAX as i64;
 pub(crate) const REPLICAS_MAX: i64 = busbar_proto::limits::REPLICAS_MAX as i64;
-/// The nodes of `busbar dev up`, unless told otherwise there.
+/// The default addresses of `busbar dev up`.
 pub(crate) const SERVERS_DEFAULT: &str = "127.0.0.1:7400,127.0.0.1:7401,127.0.0.1:7402";
-/// Producers, and consumers: each holds histograms of some 0.4 MiB.
+/// The limit for producers and for consumers. Each holds about 0.4 MiB of histograms.
 pub(crate) const WORKERS_MAX: u16 = 256;
-/// What Busbar's client holds unless told otherwise.
+/// The default buffer size of Busbar's client.
 pub(crate) const BUFFER_BYTES_DEFAULT: u32 = 32 << 20;
-/// The client's own bounds, but for the upper one: a tool with more would measure its queue.
+/// The lower bound is the client's own. Above the upper bound, the tool would only measure its own queue.
 pub(crate) const BUFFER_BYTES_MIN: i64 = 64 << 10;
 pub(crate) const BUFFER_BYTES_MAX: i64 = 1 << 30;
 const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
@@ -32,32 +32,32 @@ const DURATION_MAX: Duration = Duration::from_secs(7 * 24 * 3_600);
 #[command(
     name = "busbar-bench",
     version,
-    after_help = "Exit codes: 0 done; 1 failed, or a record was lost, doubled \
-    or out of order; 2 usage.\nEvery option and figure: docs/BENCH.md"
+    after_help = "Exit codes: 0 done; 1 failed, or a record was lost, duplicated \
+    or out of order; 2 usage.\nOptions and figures are described in docs/BENCH.md"
 )]
 pub(crate) struct Options {
-    /// Brokers to ask first, comma separated
+    /// Bootstrap brokers, comma-separated
     #[arg(long, env = "BUSBAR_SERVER", default_value = SERVERS_DEFAULT, value_name = "HOST:PORT,...")]
     pub(crate) server: String,
 
-    /// Broker under test, through its own client; others than busbar must be compiled in (--features nats,kafka)
+    /// Broker under test, driven by its own client; nats and kafka must be compiled in (--features nats,kafka)
     #[arg(long, default_value = "busbar", value_name = "BROKER")]
     pub(crate) target: TargetKind,
 
-    /// Topic to write and read; made when missing, used as it is when it exists
+    /// Topic to write and read; created if missing, otherwise used unchanged
     #[arg(long, default_value = "bench")]
     pub(crate) topic: String,
 
-    /// Bytes of a record's value, 32 of them the tool's header
+    /// Size of a record's value in bytes, including the tool's 32-byte header
     #[arg(long, default_value_t = 1024, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(HEADER_BYTES as i64..=SIZE_MAX))]
     pub(crate) size: u32,
 
-    /// Producers, each with its own sequence
+    /// Number of producers, each with its own sequence
     #[arg(long, default_value = "1", value_name = "N", value_parser = producers)]
     pub(crate) producers: NonZeroU16,
 
-    /// Readers; partition p goes to reader p % N. 0 = publish only, nothing is checked
+    /// Number of consumers; consumer p % N reads partition p. With 0, the tool only publishes and checks nothing
     #[arg(long, default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(0..=i64::from(WORKERS_MAX)))]
     pub(crate) consumers: u16,
@@ -66,44 +66,44 @@ pub(crate) struct Options {
     #[arg(long, default_value = "10", value_name = "TIME", value_parser = positive_duration)]
     pub(crate) duration: Duration,
 
-    /// Load before measuring that is in no figure
+    /// Time under load before measuring starts
     #[arg(long, default_value = "2", value_name = "TIME", value_parser = duration)]
     pub(crate) warmup: Duration,
 
-    /// Longest wait afterwards for acknowledgements and for consumers to catch up
+    /// Maximum wait after measuring, for acknowledgements and for consumers to catch up
     #[arg(long, default_value = "10", value_name = "TIME", value_parser = positive_duration)]
     pub(crate) drain: Duration,
 
-    /// Records a second of all producers together, on a fixed schedule; without it, full load
+    /// Records per second over all producers, on a fixed schedule [default: full load]
     #[arg(long, value_name = "RECORDS")]
     pub(crate) rate: Option<NonZeroU32>,
 
-    /// Output; json prints one object on stdout and progress on stderr
+    /// Output format; json prints one object on stdout and progress on stderr
     #[arg(short, long, default_value = "text", value_name = "FORMAT")]
     pub(crate) output: Output,
 
-    /// Partitions of a topic that has to be made [default: 1]
+    /// Number of partitions, if the topic is created [default: 1]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX))]
     pub(crate) partitions: Option<u32>,
 
-    /// Replicas of a topic that has to be made [default: 3, or fewer on a smaller cluster]
+    /// Number of replicas, if the topic is created [default: 3, or fewer on a smaller cluster]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX))]
     pub(crate) replicas: Option<u32>,
 
-    /// Durability of a topic that has to be made [default: fsync]
+    /// Durability, if the topic is created [default: fsync]
     #[arg(long, value_name = "KIND")]
     pub(crate) durability: Option<Durability>,
 
-    /// Largest batch that the client gathers
+    /// Maximum batch size of the client
     #[arg(long, default_value_t = BATCH_BYTES_DEFAULT, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(1_024..=SIZE_MAX))]
     pub(crate) batch_bytes: u32,
 
-    /// Longest that the client holds a record back to fill a batch
+    /// Maximum time that the client delays a record to fill a batch
     #[arg(long, default_value_t = 0, value_name = "MS", value_parser = clap::value_parser!(u64).range(0..=60_000))]
     pub(crate) linger: u64,
 
-    /// Records that a producer holds until their fate is known, in bytes; not of NATS
+    /// Maximum bytes of unacknowledged records per producer; not used with NATS
     #[arg(long, default_value_t = BUFFER_BYTES_DEFAULT, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(BUFFER_BYTES_MIN..=BUFFER_BYTES_MAX))]
     pub(crate) buffer_bytes: u32,
@@ -112,24 +112,24 @@ pub(crate) struct Options {
     #[arg(long, default_value = "none", value_name = "CODEC")]
     pub(crate) compression: Compression,
 
-    /// Unanswered batches a partition, 1 to 5
+    /// Maximum batches in flight per partition, 1 to 5
     #[arg(long, default_value_t = 5, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=5))]
     pub(crate) in_flight: u32,
 
-    /// Of NATS: unacknowledged records of a producer
+    /// NATS only: maximum unacknowledged records per producer
     #[arg(long, default_value_t = 5_000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     pub(crate) nats_unacknowledged: u32,
 
-    /// Give each record one of 16,384 keys in turn, so that the client's hash picks the partition
+    /// Cycle through 16,384 keys, so that the client's hash picks the partition
     #[arg(long)]
     pub(crate) keyed: bool,
 
-    /// Send record after record to partition after partition, instead of where the client would
+    /// Send records to the partitions round-robin, instead of letting the client choose
     #[arg(long, conflicts_with = "keyed")]
     pub(crate) even: bool,
 }
 
-/// Whose cluster is measured.
+/// The broker under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum TargetKind {
@@ -137,16 +137,16 @@ pub(crate) enum TargetKind {
     Busbar,
     /// NATS JetStream.
     Nats,
-    /// Apache Kafka, or what speaks its protocol.
+    /// Apache Kafka, or a broker that speaks its protocol.
     Kafka,
 }
 
 /// How results are printed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Output {
-    /// For people.
+    /// Human-readable text.
     Text,
-    /// For programs.
+    /// One JSON object.
     Json,
 }
 
@@ -154,9 +154,9 @@ pub(crate) enum Output {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Durability {
-    /// Fsynced on a majority.
+    /// Fsynced on a quorum.
     Fsync,
-    /// In memory on a majority.
+    /// In memory on a quorum.
     Replicated,
 }
 
@@ -172,7 +172,7 @@ pub(crate) enum Compression {
     Zstd,
 }
 
-/// `10`, `0.5` (seconds) or anything `humantime` reads.
+/// Parses seconds (`10`, `0.5`) or any duration that `humantime` accepts.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
     let parsed = match text.parse::<f64>() {
         Ok(seconds) => Duration::try_from_secs_f64(seconds).map_err(|error| error.to_string())?,
@@ -201,13 +201,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_definition_is_sound() {
+    fn the_definition_is_valid() {
         use clap::CommandFactory as _;
         Options::command().debug_assert();
     }
 
     #[test]
-    fn the_issue_s_command_line_parses() {
+    fn a_full_command_line_parses() {
         let line = "busbar-bench --topic t --size 1024 --producers 1 --consumers 1 --duration 10 --rate 1000 -o json \
                     --server a:1,b:2 --partitions 4 --replicas 3 --durability replicated --batch-bytes 65536 --linger 5 \
                     --compression zstd --warmup 1.5 --in-flight 4 --keyed";
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_a_usage_error() {
+    fn invalid_values_are_usage_errors() {
         for wrong in [
             "--size 31",
             "--size 8388609",

@@ -1,12 +1,11 @@
-//! What is inside a record of a run: a header that lets a consumer judge it alone, then filler.
+//! The contents of a record: a header that lets a consumer check the record by itself, followed by filler.
 //!
 //! ```text
 //!   0      4          8        16         24                   32           size
 //!   | magic | producer | run id | sequence | scheduled (ns)      | filler ... |      big-endian
 //! ```
-//! The filler comes from a pool of pseudo-random bytes made once a run and copied from, never generated a record
-//! at a time: a load tool must not spend its CPU on dice. The pool is longer than a batch, so that compression
-//! finds nothing to fold between the records of one.
+//! The filler is copied from a pool of pseudo-random bytes that is generated once per run, which saves CPU. The pool is
+//! longer than a batch, so that compression finds no repetition within a batch.
 
 use bytes::{BufMut, Bytes, BytesMut};
 
@@ -19,36 +18,36 @@ const MAGIC: u32 = u32::from_be_bytes(*b"BBLD");
 const POOL_BYTES: usize = 4 << 20;
 /// Records are cut from blocks of this many bytes, so that small records do not cost an allocation each.
 const BLOCK_BYTES: usize = 256 << 10;
-/// Keys in rotation with `--keyed`: enough to reach every partition of a wide topic.
+/// The number of keys with `--keyed`: enough to reach every partition of a large topic.
 const KEYS: u64 = 16_384;
 
-/// Names one run, so that a consumer tells its records from those of other runs in the same topic.
+/// Identifies a run, so that a consumer can ignore records of other runs in the same topic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct RunId(pub(crate) u64);
 
 impl RunId {
-    /// An id that no other run has, but for a chance in 2^64.
+    /// A random id. Two runs collide with a probability of 2^-64.
     pub(crate) fn random() -> Self {
         use std::hash::{BuildHasher, Hasher};
         Self(std::collections::hash_map::RandomState::new().build_hasher().finish())
     }
 }
 
-/// The head of each record.
+/// The header of each record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Header {
     /// The run it was sent in.
     pub(crate) run: RunId,
     /// Index of the producer that sent it.
     pub(crate) producer: u32,
-    /// Its place among that producer's records.
+    /// Its index among that producer's records.
     pub(crate) sequence: u64,
     /// When it was due; at full load, when it was handed to the client.
     pub(crate) scheduled: Nanos,
 }
 
 impl Header {
-    /// Reads the header of a record; `None` when it was not written by a load run. Never trusts a length.
+    /// Parses the header of a value of any length. Returns `None` if a load run did not write it.
     pub(crate) fn read(value: &[u8]) -> Option<Self> {
         let (head, _) = value.split_first_chunk::<HEADER_BYTES>()?;
         let (magic, rest) = head.split_first_chunk::<4>()?;
@@ -78,7 +77,7 @@ impl Header {
 pub(crate) struct Filler(Bytes);
 
 impl Filler {
-    /// The pool of this seed, long enough for records of `size` bytes.
+    /// Generates a pool from `seed` that is long enough for records of `size` bytes.
     pub(crate) fn new(seed: u64, size: usize) -> Self {
         let mut pool = BytesMut::with_capacity(POOL_BYTES + size + 8);
         let mut state = seed;
@@ -94,7 +93,7 @@ impl Filler {
     }
 }
 
-/// One step of SplitMix64 (Steele, Lea and Flood, 2014): passes for noise, costs three multiplications.
+/// One step of SplitMix64 (Steele, Lea and Flood, 2014), a cheap generator whose output is incompressible.
 fn splitmix64(state: &mut u64) -> u64 {
     *state = state.wrapping_add(0x9E37_79B9_7F4A_7C15);
     let mut mixed = *state;
@@ -112,12 +111,12 @@ pub(crate) struct PayloadBuilder {
 }
 
 impl PayloadBuilder {
-    /// Records of `size` bytes. Starts at another place of the pool for each producer.
+    /// A builder of records of `size` bytes. Each producer starts at a different position in the pool.
     ///
     /// # Panics
-    /// When `size` is below [`HEADER_BYTES`]; the command line refuses that.
+    /// `size` is below [`HEADER_BYTES`], which the command line rejects.
     pub(crate) fn new(filler: Filler, size: usize, producer: u32) -> Self {
-        assert!(size >= HEADER_BYTES, "a record of {size} bytes has no room for its header of {HEADER_BYTES}");
+        assert!(size >= HEADER_BYTES, "a record of {size} bytes is too small for its header of {HEADER_BYTES}");
         let cursor = (producer as usize).wrapping_mul(POOL_BYTES / 7) % POOL_BYTES;
         Self { filler, cursor, size, block: BytesMut::new() }
     }
@@ -142,7 +141,7 @@ pub(crate) struct Keys {
 }
 
 impl Keys {
-    /// Makes the keys once; handing one out is a reference count.
+    /// Builds all keys up front, so that using one only increments a reference count.
     pub(crate) fn new() -> Self {
         Self { all: (0..KEYS).map(|key| Bytes::from(format!("{key:016x}"))).collect() }
     }
@@ -157,7 +156,7 @@ impl Keys {
 mod tests {
     use std::collections::HashSet;
 
-    use proptest::prelude::*;
+    use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;
 
@@ -189,7 +188,7 @@ mod tests {
     }
 
     #[test]
-    fn what_others_wrote_is_not_ours() {
+    fn foreign_values_have_no_header() {
         assert_eq!(Header::read(b""), None);
         assert_eq!(Header::read(&[0u8; HEADER_BYTES]), None);
         assert_eq!(Header::read(b"BBLD, but too short"), None);
@@ -201,6 +200,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
         #[test]
         fn reading_never_fails_on_noise(noise in proptest::collection::vec(any::<u8>(), 0..80)) {
             if let Some(found) = Header::read(&noise) {

@@ -1,7 +1,7 @@
-//! What is printed: the first line, one line a second, the summary, the JSON object. Pure: values in, text out.
+//! Formats the output of a run: the first line, one line per second, the summary, and the JSON object.
 //!
-//! The JSON keys are public (docs/BENCH.md) and only ever added to. 1 MB is 1,000,000 bytes of record values,
-//! without keys, headers, framing or replication.
+//! The JSON keys are public (docs/BENCH.md): keys may be added but not changed. 1 MB is 1,000,000 bytes of record
+//! values, without keys, headers, framing or replication.
 
 use std::{collections::BTreeMap, fmt::Write as _, time::Duration};
 
@@ -10,61 +10,61 @@ use serde::Serialize;
 use super::{
     meter::Percentiles,
     options::{Compression, Durability, Options, TargetKind},
-    target::TopicFacts,
+    target::TopicInfo,
 };
 
 const BYTES_PER_MEGABYTE: f64 = 1e6;
 
-/// What was run: the head of the report.
+/// The parameters of a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Setup {
-    /// Whose cluster.
+    /// The broker under test.
     pub(crate) target: TargetKind,
-    /// Durability of the topic as it is.
+    /// The topic's actual durability.
     pub(crate) durability: Durability,
-    /// Copies of each partition, as the topic is.
+    /// The topic's actual number of replicas.
     pub(crate) replicas: u32,
     /// Name of the topic.
     pub(crate) topic: String,
-    /// Partitions of the topic as it is.
+    /// The topic's actual number of partitions.
     pub(crate) partitions: u32,
     /// Bytes of each value.
     pub(crate) size: u32,
-    /// Largest batch that the client gathers.
+    /// The client's maximum batch size.
     pub(crate) batch_bytes: u32,
-    /// Longest that the client waits to fill one.
+    /// The longest that the client waits to fill a batch.
     pub(crate) linger_ms: u64,
-    /// Of batches, by the client.
+    /// The client's compression.
     pub(crate) compression: Compression,
-    /// Unanswered batches a partition.
+    /// The most batches in flight per partition.
     pub(crate) in_flight: u32,
-    /// Records that a producer holds until their fate is known.
+    /// The most bytes of unacknowledged records per producer.
     pub(crate) buffer_bytes: u32,
     /// Whether records had keys.
     pub(crate) keyed: bool,
-    /// Whether records went to partition after partition.
+    /// Whether records went to the partitions round-robin.
     pub(crate) even: bool,
-    /// Producers.
+    /// The number of producers.
     pub(crate) producers: u16,
     /// Consumers that had a partition to read.
     pub(crate) consumers: u32,
-    /// Records a second that were asked for; `None` = full load.
+    /// The requested records per second. `None` means full load.
     pub(crate) rate: Option<u32>,
-    /// Before measuring.
+    /// The length of the warm-up.
     pub(crate) warmup_seconds: f64,
-    /// Measured.
+    /// The length of the measured period.
     pub(crate) duration_seconds: f64,
 }
 
 impl Setup {
     /// The setup of these options on this topic.
-    pub(crate) fn new(options: &Options, facts: &TopicFacts) -> Self {
+    pub(crate) fn new(options: &Options, info: &TopicInfo) -> Self {
         Self {
             target: options.target,
-            durability: facts.durability,
-            replicas: facts.replicas,
+            durability: info.durability,
+            replicas: info.replicas,
             topic: options.topic.clone(),
-            partitions: facts.partitions,
+            partitions: info.partitions,
             size: options.size,
             batch_bytes: options.batch_bytes,
             linger_ms: options.linger,
@@ -74,7 +74,7 @@ impl Setup {
             keyed: options.keyed,
             even: options.even,
             producers: options.producers.get(),
-            consumers: facts.partitions.min(u32::from(options.consumers)),
+            consumers: info.partitions.min(u32::from(options.consumers)),
             rate: options.rate.map(std::num::NonZeroU32::get),
             warmup_seconds: options.warmup.as_secs_f64(),
             duration_seconds: options.duration.as_secs_f64(),
@@ -90,25 +90,25 @@ impl Setup {
              linger {linger_ms} ms, compression {}, topic {topic}, producers {}, consumers {}, {load}",
             name(self.target),
             self.durability(),
-            if self.even { " in turn" } else { "" },
+            if self.even { " round-robin" } else { "" },
             name(self.compression),
             self.producers,
             self.consumers,
         )
     }
 
-    /// When a record counts as acknowledged; of Kafka also by which of its settings, since its default is the weaker one.
+    /// Describes the durability. For Kafka it also names the settings, because Kafka's default is the weaker one.
     fn durability(&self) -> String {
         let how = match (self.target, self.durability) {
             (TargetKind::Kafka, Durability::Fsync) => " (acks=all, flush.messages=1)",
-            (TargetKind::Kafka, Durability::Replicated) => " (acks=all, not synced before it)",
+            (TargetKind::Kafka, Durability::Replicated) => " (acks=all, no fsync)",
             (TargetKind::Busbar | TargetKind::Nats, _) => "",
         };
         name(self.durability) + how
     }
 }
 
-/// The name of a value as `--help` and the JSON have it.
+/// The name of a value as it appears in `--help` and in the JSON.
 pub(crate) fn name(value: impl clap::ValueEnum) -> String {
     value.to_possible_value().map_or_else(String::new, |value| value.get_name().to_owned())
 }
@@ -116,19 +116,19 @@ pub(crate) fn name(value: impl clap::ValueEnum) -> String {
 /// One second of a run.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Tick {
-    /// Since the run's start.
+    /// Time since the start of the run.
     pub(crate) elapsed: Duration,
     /// Length of the interval.
     pub(crate) interval: Duration,
-    /// Whether any of it was warm-up.
+    /// Whether any part of the interval was warm-up.
     pub(crate) warmup: bool,
-    /// Records sent in it.
+    /// Records sent in the interval.
     pub(crate) sent: u64,
-    /// Records acknowledged in it.
+    /// Records acknowledged in the interval.
     pub(crate) acknowledged: u64,
     /// Bytes of a record.
     pub(crate) size: u32,
-    /// Acknowledgement latency in it.
+    /// Acknowledgement latency in the interval.
     pub(crate) ack: Option<Percentiles>,
     /// Acknowledged and not consumed at its end; `None` without consumers.
     pub(crate) backlog: Option<u64>,
@@ -164,11 +164,11 @@ impl Tick {
 /// The publish rate.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize)]
 pub(crate) struct Publish {
-    /// Acknowledged records a second.
+    /// Acknowledged records per second.
     pub(crate) records_per_second: f64,
     /// The same in millions of bytes of values.
     pub(crate) megabytes_per_second: f64,
-    /// How many there were.
+    /// The number of acknowledged records.
     pub(crate) records: u64,
 }
 
@@ -191,32 +191,32 @@ fn tenths(value: f64) -> f64 {
 /// The outcome of a run.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(crate) struct Report {
-    /// What was run.
+    /// The parameters.
     #[serde(flatten)]
     pub(crate) setup: Setup,
     /// Acknowledged in the measured period.
     pub(crate) publish: Publish,
     /// From a record's scheduled time (full load: from the call of send) to its acknowledgement.
     pub(crate) ack_ms: Option<Percentiles>,
-    /// From the same moment to the record in a consumer's hand.
+    /// From the same moment until a consumer receives the record.
     pub(crate) end_to_end_ms: Option<Percentiles>,
     /// Deliveries that failed, in any phase.
     pub(crate) errors: u64,
-    /// What they said, and how often.
+    /// The count of each error message.
     pub(crate) error_messages: BTreeMap<String, u64>,
     /// Sent, and neither acknowledged nor failed when the drain ended.
     pub(crate) unresolved: u64,
     /// Scheduled and never sent: the rate was not reached.
     pub(crate) unsent: u64,
-    /// Acknowledged, and never consumed although the consumers had come to a stand.
+    /// Acknowledged and never consumed, although the consumers had become idle.
     pub(crate) lost: u64,
     /// Consumed more than once.
     pub(crate) duplicates: u64,
     /// Consumed after a later record of the same producer and partition.
     pub(crate) reordered: u64,
-    /// Consumed, of this run, and not what was sent.
+    /// Records of this run that differ from what was sent.
     pub(crate) corrupt: u64,
-    /// Whether consumers checked all this; `false` with `--consumers 0`.
+    /// Whether consumers checked the records. It is `false` with `--consumers 0`.
     pub(crate) verified: bool,
     /// Batches that the client sent again.
     pub(crate) retries: u64,
@@ -231,14 +231,14 @@ pub(crate) struct Report {
 }
 
 impl Report {
-    /// Why the run counts as failed; `None` when it does not.
+    /// The reason why the run failed, if it did.
     pub(crate) fn failure(&self) -> Option<String> {
         let Self { lost, duplicates, reordered, corrupt, .. } = self;
         let topic = &self.setup.topic;
         if lost + duplicates + reordered + corrupt > 0 {
             return Some(format!(
-                "topic {topic}: {lost} records lost, {duplicates} doubled, {reordered} out of order, {corrupt} corrupt; \
-                 keep the brokers' data folders and logs and compare the topic with busbar sub {topic}"
+                "topic {topic}: {lost} records lost, {duplicates} duplicated, {reordered} out of order, {corrupt} corrupt; \
+                 keep the brokers' data directories and logs and compare the topic with busbar sub {topic}"
             ));
         }
         (self.publish.records == 0).then(|| {
@@ -252,12 +252,12 @@ impl Report {
     /// The object of `-o json`, on one line.
     ///
     /// # Errors
-    /// When a figure is not a number, which none is.
+    /// A figure is not a number, which does not happen.
     pub(crate) fn json(&self) -> serde_json::Result<String> {
         serde_json::to_string(self)
     }
 
-    /// The summary for people.
+    /// The summary as text.
     pub(crate) fn text(&self) -> String {
         let mut out = String::new();
         let mut row = |label: &str, text: String| {
@@ -295,7 +295,7 @@ impl Report {
         }
         let per_record = match self.publish.records {
             0 => String::new(),
-            records => format!("  ({:.2} us a record)", self.client_cpu_seconds * 1e6 / records as f64),
+            records => format!("  ({:.2} us per record)", self.client_cpu_seconds * 1e6 / records as f64),
         };
         row("client", format!("{:.2} CPU seconds{per_record}", self.client_cpu_seconds));
         if *unsent > 0 {
@@ -318,7 +318,7 @@ fn latencies(of: Option<Percentiles>) -> String {
     })
 }
 
-/// A count with thousands set apart: 1,234,567.
+/// Formats a count with thousands separators: 1,234,567.
 pub(crate) fn grouped(count: u64) -> String {
     let digits = count.to_string();
     let mut out = String::with_capacity(digits.len() + digits.len() / 3);
@@ -331,6 +331,10 @@ pub(crate) fn grouped(count: u64) -> String {
     out
 }
 
+/// Formats a byte count as whole MiB.
+pub(crate) fn mebibytes(bytes: u64) -> String {
+    format!("{:.0}", bytes as f64 / f64::from(1 << 20))
+}
+
 #[cfg(test)]
-#[path = "report_test.rs"]
 pub(crate) mod tests;

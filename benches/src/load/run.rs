@@ -1,8 +1,7 @@
-//! One run, from the topic to the report: opens everything, starts all workers on one timeline, watches, drains,
-//! adds up.
+//! One load run: opens the clients, starts all workers on one timeline, prints progress, drains, and builds the report.
 //!
-//! Invariants: consumers are positioned before the first record is sent; a worker's failure ends the run at once
-//! and is the run's failure; nothing is waited for without a bound.
+//! Invariants: consumers are positioned before the first record is sent. A worker's failure fails the run immediately.
+//! Every wait has a limit.
 
 use std::{collections::BTreeMap, num::NonZeroU32, sync::Arc, time::Duration};
 
@@ -21,55 +20,55 @@ use super::{
     payload::{Filler, Keys, PayloadBuilder, RunId},
     report::{Publish, Report, Setup, Tick},
     schedule::{Schedule, Timeline},
-    target::{Producer, Target, TopicFacts, TopicRequest},
+    target::{Producer, Target, TopicInfo, TopicRequest},
     worker_consumer::{ConsumerJob, consume},
     worker_producer::{Pace, ProducerJob, produce},
 };
 
-/// From the last preparation to the first record: every worker is waiting by then.
-const LEAD: Duration = Duration::from_millis(20);
-/// Once everything has arrived, the consumers listen until it has been quiet this long: a batch that was stored
-/// twice at the very end comes after everything is accounted for.
+/// The delay before the first record, so that every worker has started.
+const START_DELAY: Duration = Duration::from_millis(20);
+/// After all records have arrived, the consumers keep reading until nothing arrives for this long. This catches a
+/// duplicate of the very last batch.
 const QUIET: Duration = Duration::from_millis(200);
 
-/// An end of the measured period.
+/// A boundary of the measured period.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Mark {
-    /// The first.
+pub(crate) enum Boundary {
+    /// The measured period starts.
     Begin,
-    /// The last.
+    /// The measured period ends.
     End,
 }
 
-/// Whom a run tells of its progress, in between its work: both must be quick.
-pub(crate) struct Audience<'a> {
-    /// Is given each line as it is known.
+/// Callbacks for the progress of a run. The run calls them inline, so they must be quick.
+pub(crate) struct Progress<'a> {
+    /// Receives each line of output.
     pub(crate) print: &'a mut (dyn FnMut(&str) + Send),
-    /// Is called at both ends of the measured period.
-    pub(crate) mark: &'a mut (dyn FnMut(Mark) + Send),
+    /// Called at the start and the end of the measured period.
+    pub(crate) on_boundary: &'a mut (dyn FnMut(Boundary) + Send),
 }
 
 /// Runs the workload of `options` against `target`.
 ///
 /// # Errors
-/// When the topic cannot be had, a client cannot be opened, or a worker fails. A record that is lost or out of
-/// order is no error here: see [`Report::failure`].
-pub(crate) async fn run<T: Target>(target: &T, options: &Options, audience: Audience<'_>) -> anyhow::Result<Report> {
-    let Audience { print, mark } = audience;
+/// The topic can't be created, a client can't be opened, or a worker fails. Lost or reordered records are not an error
+/// here: see [`Report::failure`].
+pub(crate) async fn run<T: Target>(target: &T, options: &Options, progress: Progress<'_>) -> anyhow::Result<Report> {
+    let Progress { print, on_boundary } = progress;
     let &Options { partitions, replicas, durability, .. } = options;
-    let facts = target.prepare(TopicRequest { partitions, replicas, durability }).await?;
-    let setup = Setup::new(options, &facts);
+    let info = target.prepare(TopicRequest { partitions, replicas, durability }).await?;
+    let setup = Setup::new(options, &info);
     print(&setup.line());
-    if let Some(note) = differences(options, &facts) {
+    if let Some(note) = differences(options, &info) {
         print(&note);
     }
     let mut run = Run::start(target, options, setup).await?;
     run.watch(run.timeline.measure_from(), print).await?;
-    mark(Mark::Begin);
+    on_boundary(Boundary::Begin);
     let cpu_before = process_cpu_time();
     run.watch(run.timeline.measure_until(), print).await?;
     let cpu = process_cpu_time().saturating_sub(cpu_before);
-    mark(Mark::End);
+    on_boundary(Boundary::End);
 
     let backlog_at_end = run.ledger.tally().backlog();
     run.stop_producers.cancel();
@@ -78,22 +77,22 @@ pub(crate) async fn run<T: Target>(target: &T, options: &Options, audience: Audi
     Ok(run.report(Totals { cpu, backlog_at_end, drained, end_to_end }))
 }
 
-/// Says where an existing topic is not what was asked for.
-fn differences(options: &Options, facts: &TopicFacts) -> Option<String> {
-    let differs = options.partitions.is_some_and(|wanted| wanted != facts.partitions)
-        || options.replicas.is_some_and(|wanted| wanted != facts.replicas)
-        || options.durability.is_some_and(|wanted| wanted != facts.durability);
+/// A note for the user if an existing topic differs from the options.
+fn differences(options: &Options, info: &TopicInfo) -> Option<String> {
+    let differs = options.partitions.is_some_and(|wanted| wanted != info.partitions)
+        || options.replicas.is_some_and(|wanted| wanted != info.replicas)
+        || options.durability.is_some_and(|wanted| wanted != info.durability);
     differs.then(|| {
         format!(
-            "note: topic {0} exists and is used as it is; delete it first (busbar topic delete {0}) or name another \
-             to get what was asked for",
+            "note: topic {0} exists and is used unchanged; delete it first (busbar topic delete {0}) or choose another \
+             to get the requested settings",
             options.topic
         )
     })
 }
 
-/// How a worker ended.
-enum Ended {
+/// The result of a worker.
+enum WorkerResult {
     Producer,
     Consumer(Latencies),
 }
@@ -103,10 +102,10 @@ enum Ended {
 struct Drained {
     took: Duration,
     /// No record was consumed in the second half of the time allowed.
-    at_a_stand: bool,
+    consumers_idle: bool,
 }
 
-/// What the phases found out, for the report.
+/// The measurements of the phases, for the report.
 struct Totals {
     cpu: Duration,
     backlog_at_end: u64,
@@ -114,7 +113,7 @@ struct Totals {
     end_to_end: Latencies,
 }
 
-/// A run under way.
+/// A run in progress.
 struct Run<P> {
     setup: Setup,
     clock: Clock,
@@ -122,13 +121,13 @@ struct Run<P> {
     ledger: Arc<Ledger>,
     producers: Vec<Arc<P>>,
     meters: Vec<Arc<AckMeter>>,
-    workers: JoinSet<anyhow::Result<Ended>>,
+    workers: JoinSet<anyhow::Result<WorkerResult>>,
     producers_left: usize,
     consumers_left: usize,
     end_to_end: Latencies,
     stop_producers: CancellationToken,
     stop_consumers: CancellationToken,
-    /// At the last printed line.
+    /// The time and the counts of the last printed line.
     printed: (Instant, Tally),
 }
 
@@ -149,7 +148,7 @@ impl<P: Producer> Run<P> {
         let keys = options.keyed.then(|| Arc::new(Keys::new()));
 
         let clock = Clock::start();
-        let timeline = Timeline::new(Nanos::default().after(LEAD), options.warmup, options.duration);
+        let timeline = Timeline::new(Nanos::default().after(START_DELAY), options.warmup, options.duration);
         let ledger = Arc::new(Ledger::new(setup.producers.into(), setup.partitions));
         let mut run = Self {
             clock,
@@ -169,7 +168,7 @@ impl<P: Producer> Run<P> {
         for (index, consumer) in (0..).zip(consumers) {
             let (ledger, stop) = (Arc::clone(&run.ledger), run.stop_consumers.clone());
             let job = ConsumerJob { index, consumer, timeline, clock, run: id, size, ledger, stop };
-            run.workers.spawn(async move { consume(job).await.map(Ended::Consumer) });
+            run.workers.spawn(async move { consume(job).await.map(WorkerResult::Consumer) });
         }
         for (index, producer) in (0u32..).zip(&run.producers) {
             let schedule = |rate| Schedule::new(&timeline, rate, index, NonZeroU32::from(options.producers));
@@ -189,13 +188,13 @@ impl<P: Producer> Run<P> {
             };
             run.workers.spawn(async move {
                 produce(job).await.with_context(|| format!("producer {index} failed"))?;
-                Ok(Ended::Producer)
+                Ok(WorkerResult::Producer)
             });
         }
         Ok(run)
     }
 
-    /// Prints a line a second until `until`; fails as soon as a worker does.
+    /// Prints one line per second until `until`. Fails as soon as a worker fails.
     async fn watch(&mut self, until: Nanos, print: &mut (dyn FnMut(&str) + Send)) -> anyhow::Result<()> {
         let second = Duration::from_secs(1);
         let mut ticks = interval_at(self.printed.0 + second, second);
@@ -204,12 +203,12 @@ impl<P: Producer> Run<P> {
         loop {
             tokio::select! {
                 biased;
-                Some(ended) = self.workers.join_next() => self.absorb(ended)?,
+                Some(ended) = self.workers.join_next() => self.worker_finished(ended)?,
                 () = sleep_until(end) => break,
                 _ = ticks.tick() => print(&self.tick().line()),
             }
         }
-        // What is left of the last second, unless it ended with the phase.
+        // Print the last partial second, unless it is negligible.
         if self.printed.0.elapsed() > second / 10 {
             print(&self.tick().line());
         }
@@ -239,10 +238,13 @@ impl<P: Producer> Run<P> {
         self.setup.consumers > 0
     }
 
-    fn absorb(&mut self, ended: Result<anyhow::Result<Ended>, tokio::task::JoinError>) -> anyhow::Result<()> {
-        match ended.context("a worker of the load tool stopped; this is a fault of the tool, please report it")?? {
-            Ended::Producer => self.producers_left -= 1,
-            Ended::Consumer(latencies) => {
+    fn worker_finished(
+        &mut self,
+        ended: Result<anyhow::Result<WorkerResult>, tokio::task::JoinError>,
+    ) -> anyhow::Result<()> {
+        match ended.context("a worker of the load tool stopped; this is a bug in the tool, please report it")?? {
+            WorkerResult::Producer => self.producers_left -= 1,
+            WorkerResult::Consumer(latencies) => {
                 self.consumers_left -= 1;
                 self.end_to_end.merge(&latencies);
             }
@@ -250,7 +252,7 @@ impl<P: Producer> Run<P> {
         Ok(())
     }
 
-    /// Waits until every record's fate is known and every acknowledged one is consumed, at most `limit`.
+    /// Waits up to `limit` until every send has an outcome and every acknowledged record is consumed.
     async fn drain(&mut self, limit: Duration) -> anyhow::Result<Drained> {
         let begin = Instant::now();
         let deadline = begin + limit;
@@ -258,25 +260,25 @@ impl<P: Producer> Run<P> {
         while self.producers_left > 0 || (self.verified() && self.ledger.tally().backlog() > 0) {
             tokio::select! {
                 biased;
-                Some(ended) = self.workers.join_next() => self.absorb(ended)?,
+                Some(ended) = self.workers.join_next() => self.worker_finished(ended)?,
                 () = sleep_until(deadline) => break,
                 () = self.ledger.progress() => last_read = Instant::now(),
             }
         }
         let took = begin.elapsed();
-        let at_a_stand = last_read.elapsed() >= limit / 2;
+        let consumers_idle = last_read.elapsed() >= limit / 2;
         while self.verified()
             && matches!(timeout_at(deadline, timeout(QUIET, self.ledger.progress())).await, Ok(Ok(())))
         {}
-        Ok(Drained { took, at_a_stand })
+        Ok(Drained { took, consumers_idle })
     }
 
-    /// Stops the consumers and returns their latencies. Producers that are still waiting are left to the drop.
+    /// Stops the consumers and returns their latencies. Producers that are still waiting are aborted on drop.
     async fn stop_consumers(&mut self) -> anyhow::Result<Latencies> {
         self.stop_consumers.cancel();
         while self.consumers_left > 0 {
             let Some(ended) = self.workers.join_next().await else { break };
-            self.absorb(ended)?;
+            self.worker_finished(ended)?;
         }
         Ok(std::mem::replace(&mut self.end_to_end, Latencies::new()))
     }
@@ -284,17 +286,17 @@ impl<P: Producer> Run<P> {
     fn report(&self, totals: Totals) -> Report {
         let Totals { cpu, backlog_at_end, drained, end_to_end } = totals;
         let (mut ack, mut failures) = (Latencies::new(), Failures::default());
-        let (mut acknowledged, mut unsent, mut withdrawn) = (0, 0, 0);
+        let (mut acknowledged, mut unsent, mut cancelled) = (0, 0, 0);
         for meter in &self.meters {
             let readings = meter.readings();
             ack.merge(&readings.measured);
             failures.merge(&readings.failures);
             acknowledged += readings.acknowledged_in_time;
             unsent += readings.unsent;
-            withdrawn += readings.withdrawn;
+            cancelled += readings.cancelled;
         }
         if self.setup.rate.is_some() {
-            unsent += withdrawn;
+            unsent += cancelled;
         }
         let tally = self.ledger.tally();
         let verified = self.verified();
@@ -307,9 +309,9 @@ impl<P: Producer> Run<P> {
             end_to_end_ms: end_to_end.summary(),
             errors: failures.count(),
             error_messages: BTreeMap::clone(failures.by_message()),
-            unresolved: tally.issued.saturating_sub(tally.acknowledged + failures.count() + withdrawn),
+            unresolved: tally.issued.saturating_sub(tally.acknowledged + failures.count() + cancelled),
             unsent,
-            lost: if drained.at_a_stand { backlog } else { 0 },
+            lost: if drained.consumers_idle { backlog } else { 0 },
             duplicates: tally.duplicates,
             reordered: tally.reordered,
             corrupt: tally.corrupt,
@@ -324,5 +326,4 @@ impl<P: Producer> Run<P> {
 }
 
 #[cfg(test)]
-#[path = "run_test.rs"]
 mod tests;

@@ -1,12 +1,12 @@
-//! When each record is due and which phase a time belongs to. Pure: the clock is the caller's.
+//! Computes when each record is due and which phase a time belongs to. It reads no clock.
 //!
 //! ```text
 //!   start            measure_from                     measure_until
 //!     |--- warm-up ------|------------ measured -----------|--- drain
 //! ```
-//! A record belongs to the phase of its *scheduled* time, whenever it is sent. The schedule is open-loop: record
-//! k of a run is due at `start + k / rate`, computed from k and not from the record before it, so neither a
-//! stalled broker nor rounding ever moves it. That is what keeps coordinated omission out of the latencies.
+//! A record belongs to the phase of its *scheduled* time, whenever it is sent. The schedule is open-loop: record k is
+//! due at `start + k / rate`, independently of earlier records. Neither a stalled broker nor rounding moves it, so the
+//! latencies are free of coordinated omission.
 
 use std::{num::NonZeroU32, time::Duration};
 
@@ -17,11 +17,11 @@ const NANOS_PER_SECOND: u128 = 1_000_000_000;
 /// The part of a run that a time belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Phase {
-    /// Before measuring: sent and checked like the rest, in no figure.
+    /// Before measuring. Records are sent and checked, but not included in the figures.
     WarmUp,
-    /// What the figures are made of.
+    /// The period that the figures describe.
     Measured,
-    /// After measuring: nothing is sent, what is under way arrives.
+    /// After measuring. Nothing is sent, and the records in flight arrive.
     Drain,
 }
 
@@ -50,7 +50,7 @@ impl Timeline {
         self.measure_from
     }
 
-    /// First moment that is no longer measured.
+    /// The first moment after the measured period.
     pub(crate) const fn measure_until(&self) -> Nanos {
         self.measure_until
     }
@@ -79,7 +79,7 @@ pub(crate) struct Schedule {
 }
 
 impl Schedule {
-    /// The share of producer `index` of `producers` in `rate` records a second, over `timeline`.
+    /// The share of producer `index` of `producers` in `rate` records per second, over `timeline`.
     pub(crate) fn new(timeline: &Timeline, rate: NonZeroU32, index: u32, producers: NonZeroU32) -> Self {
         Self {
             start: timeline.start(),
@@ -105,7 +105,7 @@ impl Schedule {
         })
     }
 
-    /// Records still due: what a producer that stops now leaves unsent.
+    /// The number of records that would remain unsent if the producer stopped now.
     pub(crate) fn remaining(&self) -> u64 {
         // The first k that is due at or after `until`: ceil(span * rate / 1 s).
         let span = u128::from(self.until.since(self.start));
@@ -117,7 +117,7 @@ impl Schedule {
 
 #[cfg(test)]
 mod tests {
-    use proptest::prelude::*;
+    use proptest::{prelude::*, test_runner::RngSeed};
 
     use super::*;
 
@@ -154,6 +154,8 @@ mod tests {
     }
 
     proptest! {
+        #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
         #[test]
         fn producers_share_one_even_schedule(
             rate in 1u32..5_000, producers in 1u32..9, warmup in 0u64..300, measured in 1u64..700, start in 0u64..1_000_000

@@ -1,27 +1,27 @@
-//! From the options to the broker that they name. Owns the one place that knows which brokers are compiled in.
+//! Connects to the broker that the options name. Only this module knows which brokers are compiled in.
 
 use std::future::Future;
 
 use super::{
     options::{Options, TargetKind},
     report::Report,
-    run::{Audience, run},
+    run::{Progress, run},
     target::{Target, busbar::Busbar},
 };
 
-/// What is done with a broker once it is connected; a trait, because a closure can't be generic.
+/// Work to do with a connected broker. It is a trait because a closure can't be generic.
 pub(crate) trait Session: Send {
-    /// What comes of it.
+    /// The result of the work.
     type Outcome;
 
-    /// Does it.
+    /// Does the work with `target`.
     fn with<T: Target>(self, target: &T) -> impl Future<Output = anyhow::Result<Self::Outcome>> + Send;
 }
 
-/// Connects to `--target` at `--server` and does `session` with it.
+/// Connects to `--target` at `--server` and runs `session` with it.
 ///
 /// # Errors
-/// When it is not compiled in, when nobody answers, and what the session fails with.
+/// The target is not compiled in, no broker responds, or the session fails.
 pub(crate) async fn connected<S: Session>(options: &Options, session: S) -> anyhow::Result<S::Outcome> {
     match options.target {
         TargetKind::Busbar => session.with(&Busbar::connect(options).await?).await,
@@ -36,18 +36,18 @@ pub(crate) async fn connected<S: Session>(options: &Options, session: S) -> anyh
     }
 }
 
-/// One run; the topic stays.
+/// A session of one run that keeps its topic.
 pub(crate) struct Measured<'a> {
-    /// What is run.
+    /// The options of the run.
     pub(crate) options: &'a Options,
-    /// Who is told.
-    pub(crate) audience: Audience<'a>,
+    /// The progress callbacks.
+    pub(crate) progress: Progress<'a>,
 }
 
 impl Session for Measured<'_> {
     type Outcome = Report;
 
     async fn with<T: Target>(self, target: &T) -> anyhow::Result<Report> {
-        run(target, self.options, self.audience).await
+        run(target, self.options, self.progress).await
     }
 }

@@ -1,7 +1,7 @@
-//! One consumer: reads its share of the partitions and judges every record of this run.
+//! A consumer worker: reads its share of the partitions and checks every record of this run.
 //!
-//! Records are booked in groups, and always before the consumer waits, so the books are never behind while
-//! nothing comes. Records of other runs and of other programs are passed over.
+//! It passes records to the ledger in batches, and always before it waits, so the ledger is current whenever the
+//! consumer is idle. It ignores records of other runs and programs.
 
 use std::{pin::pin, sync::Arc, task::Poll};
 
@@ -17,11 +17,11 @@ use super::{
     target::{Consumer, Received},
 };
 
-const BOOKED_AT_ONCE: usize = 256;
+const FLUSH_RECORDS: usize = 256;
 
-/// What a consumer works with.
+/// The inputs of a consumer worker.
 pub(crate) struct ConsumerJob<C> {
-    /// Its place among the consumers.
+    /// The consumer's index.
     pub(crate) index: u32,
     /// The client's consumer.
     pub(crate) consumer: C,
@@ -33,7 +33,7 @@ pub(crate) struct ConsumerJob<C> {
     pub(crate) run: RunId,
     /// Bytes of each value of this run.
     pub(crate) size: usize,
-    /// Takes what was received.
+    /// Receives the consumed records.
     pub(crate) ledger: Arc<Ledger>,
     /// Cancelled when the drain is over.
     pub(crate) stop: CancellationToken,
@@ -45,13 +45,13 @@ pub(crate) struct ConsumerJob<C> {
 /// When the subscription fails or ends by itself.
 pub(crate) async fn consume<C: Consumer>(job: ConsumerJob<C>) -> anyhow::Result<Latencies> {
     let ConsumerJob { index, mut consumer, timeline, clock, run, size, ledger, stop } = job;
-    let mut judge = Judge { timeline, run, size, latencies: Latencies::new(), observed: Vec::new() };
+    let mut validator = Validator { timeline, run, size, latencies: Latencies::new(), observed: Vec::new() };
     loop {
         let mut next = pin!(consumer.next());
         let received = match futures::poll!(&mut next) {
             Poll::Ready(received) => received,
             Poll::Pending => {
-                judge.book(&ledger);
+                validator.flush(&ledger);
                 tokio::select! {
                     biased;
                     received = next => received,
@@ -62,22 +62,22 @@ pub(crate) async fn consume<C: Consumer>(job: ConsumerJob<C>) -> anyhow::Result<
         let record = received
             .with_context(|| format!("consumer {index} failed"))?
             .with_context(|| format!("consumer {index}: its subscription ended; was the topic deleted?"))?;
-        if !judge.hear(&record, &clock) {
-            ledger.found_corrupt();
+        if !validator.observe(&record, &clock) {
+            ledger.record_corrupt();
         }
-        if judge.observed.len() >= BOOKED_AT_ONCE {
-            judge.book(&ledger);
+        if validator.observed.len() >= FLUSH_RECORDS {
+            validator.flush(&ledger);
             if stop.is_cancelled() {
                 break;
             }
         }
     }
-    judge.book(&ledger);
-    Ok(judge.latencies)
+    validator.flush(&ledger);
+    Ok(validator.latencies)
 }
 
-/// What one consumer knows of its records.
-struct Judge {
+/// Validates a consumer's records and buffers them for the ledger.
+struct Validator {
     timeline: Timeline,
     run: RunId,
     size: usize,
@@ -85,9 +85,9 @@ struct Judge {
     observed: Vec<Observed>,
 }
 
-impl Judge {
-    /// Notes a record; `false` when it is of this run and yet not what was sent.
-    fn hear(&mut self, record: &Received, clock: &Clock) -> bool {
+impl Validator {
+    /// Processes a record. Returns `false` if it belongs to this run but differs from what was sent.
+    fn observe(&mut self, record: &Received, clock: &Clock) -> bool {
         let Some(header) = Header::read(&record.value).filter(|header| header.run == self.run) else { return true };
         if record.value.len() != self.size {
             return false;
@@ -100,7 +100,7 @@ impl Judge {
         true
     }
 
-    fn book(&mut self, ledger: &Ledger) {
+    fn flush(&mut self, ledger: &Ledger) {
         if !self.observed.is_empty() {
             ledger.observe(&self.observed);
             self.observed.clear();

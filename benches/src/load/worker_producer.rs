@@ -1,9 +1,9 @@
-//! One producer: the hot loop that keeps the schedule.
+//! A producer worker: the hot loop that follows the schedule.
 //!
 //! ```text
 //!   pace ─▶ issue ─▶ payload ─▶ client.send ─▶ lanes
 //! ```
-//! Never: skip a scheduled record because an earlier one was late. A late record is sent at once, and its
+//! It never skips a scheduled record because an earlier one was late. A late record is sent immediately, and its
 //! latency counts from when it was due.
 
 use std::{num::NonZeroU32, sync::Arc};
@@ -12,7 +12,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     clock::{Clock, Nanos, Pacer},
-    lanes::{Books, Lanes},
+    lanes::{Lanes, Sinks},
     ledger::Ledger,
     meter::AckMeter,
     payload::{Header, Keys, PayloadBuilder, RunId},
@@ -28,9 +28,9 @@ pub(crate) enum Pace {
     FullLoad,
 }
 
-/// What a producer works with.
+/// The inputs of a producer worker.
 pub(crate) struct ProducerJob<P> {
-    /// Its place among the producers.
+    /// The producer's index.
     pub(crate) index: u32,
     /// The client's producer.
     pub(crate) producer: Arc<P>,
@@ -42,33 +42,33 @@ pub(crate) struct ProducerJob<P> {
     pub(crate) clock: Clock,
     /// The run's id.
     pub(crate) run: RunId,
-    /// Makes the values.
+    /// Builds the values.
     pub(crate) payload: PayloadBuilder,
-    /// With `--keyed`.
+    /// The keys, with `--keyed`.
     pub(crate) keys: Option<Arc<Keys>>,
-    /// With `--even`: of how many partitions each record gets the next.
+    /// The number of partitions to cycle through, with `--even`.
     pub(crate) partitions: Option<NonZeroU32>,
-    /// Issues sequences, takes acknowledgements.
+    /// Issues sequences and receives acknowledgements.
     pub(crate) ledger: Arc<Ledger>,
-    /// Takes latencies and failures.
+    /// Receives latencies and failures.
     pub(crate) meter: Arc<AckMeter>,
-    /// Cancelled when the measured period is over: a send that still waits for buffer space is given up.
+    /// Cancelled when the measured period is over. This cancels a send that is still waiting for buffer space.
     pub(crate) stop: CancellationToken,
 }
 
 /// Sends until the measured period is over, then waits for every acknowledgement.
 ///
 /// # Errors
-/// When the client takes no further record, or the schedule cannot be kept for want of a timer.
+/// The client accepts no more records, or the timer fails.
 pub(crate) async fn produce<P: Producer>(mut job: ProducerJob<P>) -> anyhow::Result<()> {
     let pacer = Pacer::new(job.clock)?;
-    let mut lanes = Lanes::new(job.books());
+    let mut lanes = Lanes::new(job.sinks());
     pacer.wait_until(job.timeline.start()).await?;
     while let Some(scheduled) = job.next_due(&pacer).await? {
         let sequence = job.ledger.issue(job.index);
         let header = Header { run: job.run, producer: job.index, sequence, scheduled };
         let message = Message {
-            partition: job.partitions.map(|count| in_turn(sequence, job.index, count)),
+            partition: job.partitions.map(|count| round_robin(sequence, job.index, count)),
             key: job.keys.as_deref().map(|keys| keys.of(sequence)),
             value: job.payload.build(&header),
         };
@@ -76,7 +76,7 @@ pub(crate) async fn produce<P: Producer>(mut job: ProducerJob<P>) -> anyhow::Res
             biased;
             sent = job.producer.send(message) => sent?,
             () = job.stop.cancelled() => {
-                job.meter.record_withdrawn();
+                job.meter.record_cancelled();
                 break;
             }
         };
@@ -89,17 +89,17 @@ pub(crate) async fn produce<P: Producer>(mut job: ProducerJob<P>) -> anyhow::Res
     lanes.finish().await
 }
 
-/// The partition whose turn it is. Producers begin at different ones, so that they do not march in step.
-fn in_turn(sequence: u64, producer: u32, partitions: NonZeroU32) -> u32 {
+/// The next partition in round-robin order. Producers start at different partitions, to avoid moving in lockstep.
+fn round_robin(sequence: u64, producer: u32, partitions: NonZeroU32) -> u32 {
     let turn = sequence.wrapping_add(u64::from(producer)) % u64::from(partitions.get());
-    // Below a u32.
+    // The remainder fits in a u32.
     turn as u32
 }
 
 impl<P> ProducerJob<P> {
-    fn books(&self) -> Books {
+    fn sinks(&self) -> Sinks {
         let (ledger, meter) = (Arc::clone(&self.ledger), Arc::clone(&self.meter));
-        Books { producer: self.index, clock: self.clock, ledger, meter }
+        Sinks { producer: self.index, clock: self.clock, ledger, meter }
     }
 
     /// Waits for the next record's time and returns it; `None` once the measured period is over.

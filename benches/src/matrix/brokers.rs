@@ -1,7 +1,6 @@
-//! Which processes and disks of this machine are the cluster's. Owns finding them; reading their counters is the
-//! `gauge`'s.
+//! Finds the cluster's processes and disks on this machine. `gauge` reads their counters.
 //!
-//! Never: watch a process on the word of a pid alone. A cluster's file may be old and the pid another's by now.
+//! A pid from a cluster file is checked before use, because the file may be stale and the pid reused.
 
 use std::{
     collections::BTreeSet,
@@ -14,7 +13,7 @@ use serde::Deserialize;
 
 use super::options::Options;
 
-/// What a broker's process is called.
+/// The name of a broker's process.
 const PROCESS_NAME: &str = "busbar";
 
 /// The brokers on this machine.
@@ -22,11 +21,11 @@ const PROCESS_NAME: &str = "busbar";
 pub(super) struct Brokers {
     /// Their processes.
     pub(super) pids: Vec<u32>,
-    /// Their data folders; empty when they were not told.
+    /// Their data directories. Empty if the options name none.
     pub(super) data: Vec<PathBuf>,
-    /// The disks below those folders.
+    /// The disks that hold those directories.
     pub(super) disks: Vec<Disk>,
-    /// Their client addresses, if the cluster's folder tells them.
+    /// Their client addresses, if known from the cluster's directory.
     pub(super) servers: Option<String>,
 }
 
@@ -35,13 +34,13 @@ pub(super) struct Brokers {
 pub(super) struct Disk {
     /// Its name: `vda`.
     pub(super) name: String,
-    /// Its counters.
+    /// The file with its counters.
     pub(super) stat: PathBuf,
-    /// Whether it has a cache that needs flushing: `write back`; with `write through` it never sees a flush.
+    /// The cache mode. A `write back` cache needs flushes, and a `write through` cache never receives any.
     pub(super) cache: Option<String>,
 }
 
-/// Of `cluster.json`, what is needed here.
+/// The part of `cluster.json` that is needed here.
 #[derive(Deserialize)]
 struct ClusterFile {
     nodes: Vec<Node>,
@@ -57,10 +56,10 @@ struct Node {
 }
 
 impl Brokers {
-    /// Those that the options name; `None` when they name none: a cluster elsewhere.
+    /// Finds the brokers that the options name. Returns `None` if they name none, as for a remote cluster.
     ///
     /// # Errors
-    /// When the folder holds no running cluster, or a process is not there.
+    /// The directory has no running cluster, or a process does not exist.
     pub(super) fn find(options: &Options) -> anyhow::Result<Option<Self>> {
         let mut brokers = match &options.dir {
             Some(dir) => Self::of_cluster(dir)?,
@@ -70,7 +69,7 @@ impl Brokers {
         for pid in &brokers.pids {
             ensure!(Path::new(&format!("/proc/{pid}/stat")).exists(), "no process {pid} to watch on this machine");
         }
-        let disks: BTreeSet<Disk> = brokers.data.iter().filter_map(|folder| disk_of(folder)).collect();
+        let disks: BTreeSet<Disk> = brokers.data.iter().filter_map(|dir| disk_of(dir)).collect();
         brokers.disks = disks.into_iter().collect();
         Ok(Some(brokers))
     }
@@ -78,13 +77,13 @@ impl Brokers {
     fn of_cluster(dir: &Path) -> anyhow::Result<Self> {
         let path = dir.join("cluster.json");
         let text = fs::read_to_string(&path).with_context(|| {
-            format!("read {}: name the folder of a cluster that `busbar dev up --dir` has started", path.display())
+            format!("read {}: give the directory of a cluster started by `busbar dev up --dir`", path.display())
         })?;
         let brokers = Self::from_cluster_file(&text).with_context(|| format!("read {}", path.display()))?;
-        ensure!(!brokers.pids.is_empty(), "no broker of {} runs: start them with `busbar dev up`", dir.display());
+        ensure!(!brokers.pids.is_empty(), "no broker of {} is running: start them with `busbar dev up`", dir.display());
         for pid in &brokers.pids {
             let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
-            ensure!(name.trim() == PROCESS_NAME, "{}: process {pid} is no broker any more", path.display());
+            ensure!(name.trim() == PROCESS_NAME, "{}: process {pid} is not a broker", path.display());
         }
         Ok(brokers)
     }
@@ -102,12 +101,12 @@ impl Brokers {
     }
 }
 
-/// The disk that a folder lies on; `None` where it is no block device (a memory file system, another machine's).
+/// The disk that holds a directory. Returns `None` if it is not a block device, as with tmpfs or a network file system.
 #[cfg(target_os = "linux")]
-fn disk_of(folder: &Path) -> Option<Disk> {
+fn disk_of(dir: &Path) -> Option<Disk> {
     use std::os::linux::fs::MetadataExt as _;
-    // A data folder that is about to be made lies where its parent does.
-    let device = folder.ancestors().find_map(|folder| fs::metadata(folder).ok())?.st_dev();
+    // A data directory that does not exist yet will be on its parent's disk.
+    let device = dir.ancestors().find_map(|dir| fs::metadata(dir).ok())?.st_dev();
     let (major, minor) = (rustix::fs::major(device), rustix::fs::minor(device));
     let entry = fs::canonicalize(format!("/sys/dev/block/{major}:{minor}")).ok()?;
     // Flushes are counted for the whole disk only.

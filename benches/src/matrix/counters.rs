@@ -1,7 +1,6 @@
-//! What Linux counts for processes and disks: the texts of `/proc` and `/sys`, read into numbers. Pure; a text that is not
-//! what the kernel writes gives `None`, never a guess.
+//! Parses Linux's process and disk counters from the text of `/proc` and `/sys`. Unexpected text gives `None`.
 
-/// Bytes of a sector in a disk's counters, whatever the disk's own.
+/// The sector size in disk counters, regardless of the disk's real sector size.
 const SECTOR_BYTES: u64 = 512;
 
 /// User and system time in ticks, from `/proc/PID/stat`.
@@ -10,7 +9,7 @@ const SECTOR_BYTES: u64 = 512;
 ///   1 (name, may hold spaces and brackets) S 3 ... 14: utime 15: stime
 /// ```
 pub(super) fn cpu_ticks(stat: &str) -> Option<u64> {
-    // The last bracket: a process may call itself anything.
+    // Use the last bracket, because the process name may contain any character.
     let (_, behind_name) = stat.rsplit_once(')')?;
     let mut fields = behind_name.split_ascii_whitespace().skip(11);
     let user: u64 = fields.next()?.parse().ok()?;
@@ -23,14 +22,14 @@ pub(super) fn write_bytes(io: &str) -> Option<u64> {
     value_of(io, "write_bytes:")?.parse().ok()
 }
 
-/// Context switches of a thread, given up the core or taken off it, from `/proc/PID/task/TID/status`.
+/// The voluntary and involuntary context switches of a thread, from `/proc/PID/task/TID/status`.
 pub(super) fn context_switches(status: &str) -> Option<u64> {
     let voluntary: u64 = value_of(status, "voluntary_ctxt_switches:")?.parse().ok()?;
     let forced: u64 = value_of(status, "nonvoluntary_ctxt_switches:")?.parse().ok()?;
     voluntary.checked_add(forced)
 }
 
-/// The most memory that a process has had resident, in bytes, from `/proc/PID/status`.
+/// The peak resident memory of a process in bytes, from `/proc/PID/status`.
 pub(super) fn peak_bytes(status: &str) -> Option<u64> {
     let (kibibytes, unit) = value_of(status, "VmHWM:")?.split_once(' ')?;
     if unit.trim() != "kB" {
@@ -44,12 +43,12 @@ fn value_of<'a>(text: &'a str, key: &str) -> Option<&'a str> {
     text.lines().find_map(|line| line.strip_prefix(key)).map(str::trim)
 }
 
-/// What a disk has done since the machine started.
+/// A disk's counters since boot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct DiskCounters {
-    /// Write requests that it has completed.
+    /// Completed write requests.
     pub(super) writes: u64,
-    /// Bytes of them.
+    /// The bytes of those requests.
     pub(super) written_bytes: u64,
     /// Flushes of its cache; `None` on a kernel that does not count them (before 5.5).
     pub(super) flushes: Option<u64>,
@@ -59,7 +58,8 @@ impl DiskCounters {
     /// Reads `/sys/block/DISK/stat`.
     ///
     /// ```text
-    ///   0 reads  1 merged  2 sectors  3 ms | 4 writes  5 merged  6 sectors  7 ms | 8..10 | 11..14 discards | 15 flushes  16 ms
+    ///   0 reads  1 merged  2 sectors  3 ms | 4 writes  5 merged  6 sectors  7 ms
+    ///   8..10 | 11..14 discards | 15 flushes  16 ms
     /// ```
     pub(super) fn parse(stat: &str) -> Option<Self> {
         let fields: Vec<u64> = stat.split_ascii_whitespace().map(str::parse).collect::<Result<_, _>>().ok()?;
@@ -73,7 +73,7 @@ impl DiskCounters {
         })
     }
 
-    /// What came since `earlier`. A counter that runs backwards (a disk that was exchanged) counts as nothing.
+    /// The difference from `earlier`. A counter that went backwards, as after a disk replacement, gives 0.
     pub(super) fn since(self, earlier: Self) -> Self {
         Self {
             writes: self.writes.saturating_sub(earlier.writes),
@@ -82,7 +82,7 @@ impl DiskCounters {
         }
     }
 
-    /// Both disks together; flushes only if both count them.
+    /// The sum of two disks. It has flushes only if both count them.
     pub(super) fn and(self, other: Self) -> Self {
         Self {
             writes: self.writes + other.writes,
@@ -105,7 +105,7 @@ mod tests {
                         1965        0   725744      321     1099       36\n";
 
     #[test]
-    fn what_the_kernel_writes_is_read() {
+    fn kernel_counters_are_parsed() {
         assert_eq!(cpu_ticks(STAT), Some(1_801));
         assert_eq!(cpu_ticks(&STAT.replace("busbar", "a) b (c) d")), Some(1_801), "a name may look like fields");
         assert_eq!(write_bytes(IO), Some(81_920), "not the cancelled ones");
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn anything_else_is_nothing() {
+    fn malformed_counters_give_none() {
         for text in
             ["", "\n", "no numbers here", "1 2 3", "1 (a) S", "(", ")", "1 (a) S 1 1 1 0 -1 4 2 0 3 0 x 567", "\u{0}"]
         {

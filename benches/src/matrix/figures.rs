@@ -1,5 +1,5 @@
-//! The figures of a cell: what each is, how it is made from a run's report and the brokers' usage, and medians of them.
-//! Pure. A figure that was not measured is absent.
+//! The figures of a cell, computed from a run's report and the brokers' resource usage, and their medians. A figure
+//! that was not measured is absent.
 
 use std::collections::BTreeMap;
 
@@ -10,43 +10,43 @@ use crate::load::{options::Durability, report::Report};
 
 const BYTES_PER_GIGABYTE: f64 = 1e9;
 const BYTES_PER_MEGABYTE: f64 = 1e6;
-/// Records below this size are bound by their number, not by the disk's bandwidth.
+/// With smaller records, the record rate is the bottleneck, not the disk's bandwidth.
 const DISK_BOUND_BYTES: u32 = 16 << 10;
 
 /// One kind of figure; the order is that of the table's columns.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Figure {
-    /// Acknowledged records a second.
+    /// Acknowledged records per second.
     RecordsPerSecond,
-    /// Their values, in millions of bytes a second.
+    /// Acknowledged values in millions of bytes per second.
     MegabytesPerSecond,
-    /// Half of the records were acknowledged within this.
+    /// The median acknowledgement latency.
     AckP50Ms,
-    /// 99 of 100.
+    /// The 99th percentile of the acknowledgement latency.
     AckP99Ms,
-    /// What a gigabyte costs all brokers together.
+    /// The CPU time of all brokers per gigabyte.
     BrokerCpuSecondsPerGb,
-    /// What it costs this tool: clients and checks.
+    /// The CPU time of this tool, including its checks, per gigabyte.
     ClientCpuSecondsPerGb,
-    /// Flushes of the disk's cache: what fsync comes to once the kernel has merged what it could.
+    /// Flushes of the disk's cache: the fsyncs that remain after the kernel has merged them.
     DiskFlushesPerSecond,
     /// Write requests of the disk.
     DiskWritesPerSecond,
     /// Bytes that the disk wrote, for each byte acknowledged.
     DiskBytesPerByte,
-    /// Bytes that the brokers had written, for each byte acknowledged.
+    /// Bytes that the brokers wrote, for each byte acknowledged.
     BrokerBytesPerByte,
-    /// Of all brokers' threads.
+    /// Context switches of all brokers' threads.
     ContextSwitchesPerSecond,
-    /// The most memory that any broker had resident, in millions of bytes.
+    /// The highest peak resident memory of any broker, in millions of bytes.
     BrokerPeakMb,
-    /// Of what one of the yardstick's writers gets.
+    /// Throughput as a percentage of one writer's in the disk baseline.
     DiskPercent,
 }
 
 impl Figure {
-    /// All, in order.
+    /// All figures in column order.
     pub(super) const ALL: [Figure; 13] = [
         Self::RecordsPerSecond,
         Self::MegabytesPerSecond,
@@ -63,7 +63,7 @@ impl Figure {
         Self::DiskPercent,
     ];
 
-    /// The head of its column, and the digits behind the point.
+    /// The column heading and the number of decimal places.
     pub(super) const fn column(self) -> (&'static str, usize) {
         match self {
             Self::RecordsPerSecond => ("records/s", 0),
@@ -89,7 +89,7 @@ impl Figure {
 pub(super) struct Figures(BTreeMap<Figure, Option<f64>>);
 
 impl Figures {
-    /// Of one run; `disk` is what one of the yardstick's writers gets, in MB/s.
+    /// The figures of one run. `disk` is one writer's throughput in the disk baseline, in MB/s.
     pub(super) fn of(cell: Cell, report: &Report, usage: Option<&Usage>, disk: Option<f64>) -> Self {
         let rate = report.publish.megabytes_per_second;
         let per_gigabyte = |cpu: f64, over: f64| ratio(cpu * BYTES_PER_GIGABYTE, rate * BYTES_PER_MEGABYTE * over);
@@ -118,25 +118,25 @@ impl Figures {
         Self(Figure::ALL.into_iter().map(|figure| (figure, value(figure))).collect())
     }
 
-    /// One of them.
+    /// The value of a figure, if it was measured.
     pub(super) fn get(&self, figure: Figure) -> Option<f64> {
         self.0.get(&figure).copied().flatten()
     }
 
-    /// As in the table: `-` when it was not measured.
+    /// A figure as the table shows it, or `-` if it was not measured.
     pub(super) fn text(&self, figure: Figure) -> String {
         let (_, digits) = figure.column();
         self.get(figure).map_or("-".to_owned(), |value| number(value, digits))
     }
 
-    /// The median of each, over the rounds that have it.
+    /// The median of each figure over the rounds that have it.
     pub(super) fn median(rounds: &[Figures]) -> Self {
         let of = |figure| median(rounds.iter().filter_map(|round| round.get(figure)).collect());
         Self(Figure::ALL.into_iter().map(|figure| (figure, of(figure))).collect())
     }
 }
 
-/// `None` rather than an infinity.
+/// Divides, and returns `None` instead of infinity.
 fn ratio(part: f64, of: f64) -> Option<f64> {
     (of > 0.0).then(|| part / of).filter(|ratio| ratio.is_finite())
 }
@@ -151,7 +151,7 @@ pub(super) fn median(mut values: Vec<f64>) -> Option<f64> {
     }
 }
 
-/// With thousands set apart: 1,234.5.
+/// Formats a number with thousands separators: 1,234.5.
 pub(super) fn number(value: f64, digits: usize) -> String {
     let text = format!("{:.digits$}", value.abs());
     let (whole, fraction) = text.split_at(text.find('.').unwrap_or(text.len()));
@@ -161,5 +161,4 @@ pub(super) fn number(value: f64, digits: usize) -> String {
 }
 
 #[cfg(test)]
-#[path = "figures_test.rs"]
 mod tests;

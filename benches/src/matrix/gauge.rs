@@ -1,6 +1,7 @@
-//! Reads the counters of the brokers' processes and disks at both ends of a measured period, and what lies between.
+//! Reads the counters of the brokers' processes and disks at the start and end of a measured period, and computes the
+//! difference.
 //!
-//! Invariant: a counter that can't be read is absent in the difference; it never counts as 0.
+//! Invariant: a counter that can't be read is absent from the difference. It never counts as 0.
 
 use std::{collections::BTreeMap, ffi::OsString, fs, time::Duration};
 
@@ -13,7 +14,7 @@ use super::{
 };
 use crate::load::clock::{Clock, Nanos};
 
-/// Written to `/proc/PID/clear_refs`, makes the peak begin anew.
+/// Writing this to `/proc/PID/clear_refs` resets the peak resident memory.
 const CLEAR_PEAK: &str = "5";
 
 /// All counters at one time.
@@ -24,28 +25,28 @@ pub(super) struct Reading {
     disks: Option<DiskCounters>,
 }
 
-/// Of one process.
+/// The counters of one process.
 #[derive(Clone, Debug)]
 struct Process {
     cpu_ticks: u64,
     written_bytes: Option<u64>,
-    /// By thread: those of one that has ended are gone with it, and must not be taken from those of the others.
+    /// Kept per thread, so that the count of a thread that exited is not subtracted from the others.
     context_switches: Option<BTreeMap<OsString, u64>>,
     peak_bytes: Option<u64>,
 }
 
 impl Reading {
-    /// Reads everything; some milliseconds.
+    /// Reads all counters, which takes a few milliseconds.
     ///
     /// # Errors
-    /// When a broker's process has ended.
+    /// A broker's process has exited.
     pub(super) fn take(brokers: &Brokers, clock: &Clock) -> anyhow::Result<Self> {
         let processes = brokers.pids.iter().map(|&pid| Process::read(pid)).collect::<anyhow::Result<_>>()?;
         let disks = brokers.disks.iter().map(read_disk).collect::<Option<Vec<_>>>();
         Ok(Self { at: clock.now(), processes, disks: disks.and_then(|all| all.into_iter().reduce(DiskCounters::and)) })
     }
 
-    /// From `earlier` to this.
+    /// The usage between `earlier` and this reading.
     pub(super) fn since(&self, earlier: &Self) -> Usage {
         let pairs = || self.processes.iter().zip(&earlier.processes);
         let written = |(now, then): (&Process, &Process)| Some(now.written_bytes?.saturating_sub(then.written_bytes?));
@@ -79,18 +80,18 @@ impl Process {
 
     fn switches_since(&self, earlier: &Self) -> Option<u64> {
         let (now, then) = (self.context_switches.as_ref()?, earlier.context_switches.as_ref()?);
-        // A thread that is new began at 0.
+        // A new thread started at 0.
         let of = |(thread, count): (&OsString, &u64)| count.saturating_sub(then.get(thread).copied().unwrap_or(0));
         Some(now.iter().map(of).sum())
     }
 }
 
-/// Of all threads that live now.
+/// The context switches of each live thread.
 fn context_switches(pid: u32) -> Option<BTreeMap<OsString, u64>> {
     let mut threads = BTreeMap::new();
     for thread in fs::read_dir(format!("/proc/{pid}/task")).ok()? {
         let thread = thread.ok()?;
-        // It may end between being listed and being read.
+        // The thread may exit between being listed and being read.
         let Ok(status) = fs::read_to_string(thread.path().join("status")) else { continue };
         threads.insert(thread.file_name(), counters::context_switches(&status)?);
     }
@@ -101,31 +102,32 @@ fn read_disk(disk: &Disk) -> Option<DiskCounters> {
     DiskCounters::parse(&fs::read_to_string(&disk.stat).ok()?)
 }
 
-/// Lets the peak of each broker's memory begin anew. Where that is not permitted, the peak is that of its whole life.
-pub(super) fn forget_peaks(brokers: &Brokers) -> bool {
-    let forgotten: Vec<bool> =
+/// Resets each broker's peak memory. Returns false if that is not permitted; the peaks then cover the whole process
+/// lifetime.
+pub(super) fn reset_peaks(brokers: &Brokers) -> bool {
+    let reset: Vec<bool> =
         brokers.pids.iter().map(|pid| fs::write(format!("/proc/{pid}/clear_refs"), CLEAR_PEAK).is_ok()).collect();
-    forgotten.into_iter().all(|forgotten| forgotten)
+    reset.into_iter().all(|reset| reset)
 }
 
-/// What the brokers took in a measured period, all of them together.
+/// The resources that all brokers together used in a measured period.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub(super) struct Usage {
     /// Length of the period.
     pub(super) seconds: f64,
     /// User and system time.
     pub(super) cpu_seconds: f64,
-    /// Bytes that the processes had written to a disk.
+    /// Bytes that the processes caused to be written to disk.
     pub(super) process_written_bytes: Option<u64>,
-    /// Of all their threads.
+    /// Context switches of all their threads.
     pub(super) context_switches: Option<u64>,
-    /// The most memory of each that was resident.
+    /// The peak resident memory of each broker.
     pub(super) peak_bytes: Option<Vec<u64>>,
-    /// Flushes of the disks' caches, whoever asked for them.
+    /// Flushes of the disks' caches, by any process.
     pub(super) disk_flushes: Option<u64>,
     /// Write requests that the disks completed.
     pub(super) disk_writes: Option<u64>,
-    /// Bytes of them.
+    /// The bytes of those requests.
     pub(super) disk_written_bytes: Option<u64>,
 }
 
@@ -146,12 +148,12 @@ mod tests {
         });
         let usage = Reading::take(&brokers, &clock).expect("it runs").since(&before);
         assert!(usage.seconds > 0.0 && usage.cpu_seconds < 60.0, "{usage:?}");
-        assert!(usage.context_switches.is_some() && usage.peak_bytes.expect("told")[0] > 1 << 16);
+        assert!(usage.context_switches.is_some() && usage.peak_bytes.expect("a peak")[0] > 1 << 16);
         assert_eq!((usage.disk_flushes, usage.disk_writes), (None, None), "no disk was named");
     }
 
     #[test]
-    fn a_process_that_is_gone_is_told() {
+    fn a_missing_process_is_reported() {
         // No process has this number: the kernel's own limit is 4,194,304.
         let brokers = Brokers { pids: vec![u32::MAX], ..Brokers::default() };
         let error = Reading::take(&brokers, &Clock::start()).expect_err("gone");
@@ -159,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn what_one_process_does_not_tell_is_absent_for_all() {
+    fn a_counter_missing_for_one_process_is_absent_from_the_sum() {
         let process = |written_bytes, cpu_ticks| Process {
             cpu_ticks,
             written_bytes,
@@ -174,7 +176,7 @@ mod tests {
         let before = reading(0, vec![process(Some(1), 10), process(None, 0)]);
         let after = reading(500, vec![process(Some(5), 30), process(Some(9), 1)]);
         let usage = after.since(&before);
-        // Thread 1 of both, and a new one each; the ones that ended take nothing away.
+        // Thread 1 of both processes, plus one new thread each. Threads that exited subtract nothing.
         assert_eq!((usage.seconds, usage.process_written_bytes, usage.context_switches), (0.5, None, Some(42 + 10)));
         assert_eq!((usage.disk_flushes, usage.disk_writes, usage.disk_written_bytes), (None, Some(500), Some(5_000)));
         assert_eq!(usage.peak_bytes, Some(vec![7, 7]));

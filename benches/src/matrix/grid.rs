@@ -9,7 +9,7 @@ use crate::load::{
     report::{grouped, name},
 };
 
-/// Bytes of a record's value, as people write them.
+/// The size of a record's value, parsed and printed with a unit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Size(u32);
 
@@ -33,10 +33,10 @@ impl FromStr for Size {
             "" | "B" => 1,
             "KiB" => 1 << 10,
             "MiB" => 1 << 20,
-            _ => return Err(format!("{unit:?} is no unit; give bytes (100) or KiB, MiB (16KiB)")),
+            _ => return Err(format!("{unit:?} is not a unit; give bytes (100) or KiB, MiB (16KiB)")),
         };
         let bytes = digits.parse::<u32>().ok().and_then(|number| number.checked_mul(factor));
-        bytes.map(Self).ok_or_else(|| format!("{text:?} is no size; give bytes (100) or KiB, MiB (16KiB)"))
+        bytes.map(Self).ok_or_else(|| format!("{text:?} is not a size; give bytes (100) or KiB, MiB (16KiB)"))
     }
 }
 
@@ -56,14 +56,14 @@ impl Serialize for Size {
     }
 }
 
-/// One combination.
+/// One combination of the grid's parameters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Cell {
     /// When a record counts as acknowledged.
     pub(super) durability: Durability,
-    /// Of each record's value.
+    /// The size of each record's value.
     pub(super) size: Size,
-    /// Of the topic.
+    /// The topic's number of partitions.
     pub(super) partitions: u32,
 }
 
@@ -73,13 +73,13 @@ impl fmt::Display for Cell {
     }
 }
 
-/// For people.
+/// Formats a partition count.
 pub(super) fn partitions(count: u32) -> String {
     format!("{} partition{}", grouped(count.into()), if count == 1 { "" } else { "s" })
 }
 
-/// Every combination once: durabilities in the order given, then sizes and partitions from small to large, so that cells
-/// that are compared with each other are near in time.
+/// Every combination once: durabilities in the order given, then sizes and partitions from small to large, so that
+/// cells that are compared with each other are near in time.
 pub(super) fn cells(durabilities: &[Durability], sizes: &[Size], partitions: &[u32]) -> Vec<Cell> {
     let (mut sizes, mut partitions) = (sizes.to_vec(), partitions.to_vec());
     sizes.sort_unstable();

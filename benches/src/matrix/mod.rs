@@ -1,13 +1,13 @@
-//! `busbar-bench matrix`: the same load over a grid of partitions, record sizes and durabilities. Owns the order of things;
-//! what a load is, and whether its records arrived once and in order, is [`load`](crate::load)'s to say.
+//! `busbar-bench matrix`: runs the same load over a grid of partition counts, record sizes and durabilities. This file
+//! sequences the cells. [`load`](crate::load) runs and checks each one.
 //!
 //! ```text
-//!   grid ─▶ cell ─▶ topic of its own ─▶ load run ─▶ topic deleted ─▶ pause ─▶ next
-//!                          gauge: counters of brokers and disk ▲ at both ends of the measured period
+//!   grid ─▶ cell ─▶ new topic ─▶ load run ─▶ topic deleted ─▶ pause ─▶ next
+//!                   gauge: counters of brokers and disk ▲ at the start and end of the measured period
 //!   all cells ─▶ medians of the rounds ─▶ matrix.md, matrix.json, plots
 //! ```
-//! Invariants: a cell that fails never ends the matrix, it is a row that says why; each cell's topic is deleted, however
-//! the cell ended; what was measured so far is on disk after each cell.
+//! Invariants: a failed cell becomes a row with the reason and does not stop the matrix. Each cell's topic is deleted
+//! whatever the outcome. The results so far are written after each cell.
 
 mod brokers;
 mod counters;
@@ -35,49 +35,50 @@ use self::{
     table::Results,
 };
 use crate::{
-    disk::Yardstick,
+    disk::DiskBaseline,
     load::{
         clock::Clock,
         options::Options as Load,
         payload::RunId,
         report::{Report, name},
-        run::{Audience, Mark, run as run_load},
+        run::{Boundary, Progress, run as run_load},
         session::{Session, connected},
         target::Target,
     },
 };
 
-/// How long a cell may take besides its own times: making thousands of partitions, opening clients, ending them.
+/// The time allowed for a cell beyond its phases, to create thousands of partitions and to open and close clients.
 const OVERHEAD_LIMIT: Duration = Duration::from_secs(300);
 const DELETE_LIMIT: Duration = Duration::from_secs(180);
 /// How long the disk is measured.
-const YARDSTICK_TIME: Duration = Duration::from_secs(3);
-/// Copies of a record unless told otherwise.
+const BASELINE_TIME: Duration = Duration::from_secs(3);
+/// The default number of replicas.
 const REPLICAS_DEFAULT: usize = 3;
 
-/// Runs the grid of `options`; `print` is given each cell as it ends. Returns why the matrix counts as failed, if it does.
+/// Runs the grid of `options`. `print` receives a line after each cell. Returns the reason why the matrix failed, if it
+/// did.
 ///
 /// # Errors
-/// When the brokers to watch are not there, or the results can't be written.
+/// The brokers to watch don't exist, or the results can't be written.
 pub(crate) async fn run(options: &Options, print: &mut (dyn FnMut(&str) + Send)) -> anyhow::Result<Option<String>> {
     let brokers = Brokers::find(options)?;
-    fs::create_dir_all(&options.out).with_context(|| format!("make the folder {}", options.out.display()))?;
+    fs::create_dir_all(&options.out).with_context(|| format!("create the directory {}", options.out.display()))?;
     print(&Results::setup(options));
-    let yardstick = match &brokers {
+    let baseline = match &brokers {
         Some(brokers) if options.dir.is_some() => Some(measure_disk(options, brokers).await?),
         _ => None,
     };
-    if let Some(yardstick) = &yardstick {
-        print(&yardstick.line());
+    if let Some(baseline) = &baseline {
+        print(&baseline.line());
     }
     let servers = options.servers(brokers.as_ref().and_then(|brokers| brokers.servers.clone()));
     let mut matrix = Matrix {
         options,
         servers,
         id: RunId::random(),
-        peaks_are_of_cells: brokers.as_ref().is_some_and(gauge::forget_peaks),
+        peaks_per_cell: brokers.as_ref().is_some_and(gauge::reset_peaks),
         brokers,
-        yardstick,
+        baseline,
         stop: CancellationToken::new(),
     };
     let stop = matrix.stop.clone();
@@ -95,29 +96,29 @@ pub(crate) async fn run(options: &Options, print: &mut (dyn FnMut(&str) + Send))
     Ok(outcome::failure(&rows).or(interrupted))
 }
 
-/// As many writers as a record has copies, beside the data folders.
-async fn measure_disk(options: &Options, brokers: &Brokers) -> anyhow::Result<Yardstick> {
+/// Measures the disk with one writer per replica, next to the data directories.
+async fn measure_disk(options: &Options, brokers: &Brokers) -> anyhow::Result<DiskBaseline> {
     let beside = brokers.data.iter().map(|data| data.parent().unwrap_or(data).to_path_buf());
     let writers = options.replicas.map_or(REPLICAS_DEFAULT.min(brokers.data.len()), |replicas| replicas as usize);
-    let folders: Vec<PathBuf> = beside.collect::<Vec<_>>().into_iter().cycle().take(writers).collect();
-    spawn_blocking(move || Yardstick::measure(&folders, false, YARDSTICK_TIME)).await?
+    let dirs: Vec<PathBuf> = beside.collect::<Vec<_>>().into_iter().cycle().take(writers).collect();
+    spawn_blocking(move || DiskBaseline::measure(&dirs, false, BASELINE_TIME)).await?
 }
 
-/// A matrix under way.
+/// A matrix in progress.
 struct Matrix<'a> {
     options: &'a Options,
     servers: String,
-    /// In the topics' names, so that no other matrix has them.
+    /// Part of the topic names, to make them unique.
     id: RunId,
     brokers: Option<Brokers>,
-    peaks_are_of_cells: bool,
-    yardstick: Option<Yardstick>,
-    /// Cancelled by Ctrl-C: the cell under way is given up, its topic deleted.
+    peaks_per_cell: bool,
+    baseline: Option<DiskBaseline>,
+    /// Cancelled by Ctrl-C, which aborts the current cell and deletes its topic.
     stop: CancellationToken,
 }
 
 impl Matrix<'_> {
-    /// Runs all cells, round after round, so that what changes with time falls on all of them alike.
+    /// Runs the whole grid once per round, so that drift over time affects all cells equally.
     async fn cells(&mut self, print: &mut (dyn FnMut(&str) + Send)) -> anyhow::Result<Vec<Row>> {
         let Options { durability, sizes, partitions, rounds, .. } = self.options;
         let grid = grid::cells(durability, sizes, partitions);
@@ -151,27 +152,27 @@ impl Matrix<'_> {
         let topic = format!("matrix-{id:016x}-{durability}-{size}-{partitions}-{round}");
         let load = self.options.load(cell, &self.servers, topic);
         let mut watch = Watch::new(self.brokers.as_ref());
-        let visit = Visit { load: &load, watch: &mut watch, stop: self.stop.clone(), print: &mut *print };
-        let outcome = connected(&load, visit).await;
+        let session = CellSession { load: &load, watch: &mut watch, stop: self.stop.clone(), print: &mut *print };
+        let outcome = connected(&load, session).await;
         let usage = watch.usage.transpose().unwrap_or_else(|error| {
             print(&format!("note: the brokers could not be watched: {error:#}"));
             None
         });
         match outcome {
             Ok(report) => {
-                let disk = self.yardstick.map(|yardstick| yardstick.each());
+                let disk = self.baseline.map(|baseline| baseline.each());
                 let figures = Figures::of(cell, &report, usage.as_ref(), disk);
                 Round::Ran { report: Box::new(report), usage, figures }
             }
-            Err(error) => Round::Failed { reason: crate::told(&error) },
+            Err(error) => Round::Failed { reason: crate::error_text(&error) },
         }
     }
 
-    /// Writes everything so far.
+    /// Writes the results so far.
     fn store(&self, rows: &[Row]) -> anyhow::Result<()> {
-        let Self { options, brokers, peaks_are_of_cells, yardstick, .. } = self;
-        let (brokers, peaks_are_of_cells) = (brokers.as_ref(), *peaks_are_of_cells);
-        let results = Results { options, brokers, peaks_are_of_cells, yardstick: *yardstick, rows };
+        let Self { options, brokers, peaks_per_cell, baseline, .. } = self;
+        let (brokers, peaks_per_cell) = (brokers.as_ref(), *peaks_per_cell);
+        let results = Results { options, brokers, peaks_per_cell, baseline: *baseline, rows };
         let plots = plot::all(rows)?;
         let files: Vec<String> = plots.iter().map(|plot| plot.file.clone()).collect();
         let json = results.json().context("write the results as JSON")? + "\n";
@@ -185,13 +186,13 @@ impl Matrix<'_> {
     }
 }
 
-/// Of the cells that were run at all.
+/// The rows of the cells that have run at least once.
 fn rows(done: &[(Cell, Vec<Round>)]) -> Vec<Row> {
     let run = done.iter().filter(|(_, rounds)| !rounds.is_empty());
     run.map(|(cell, rounds)| Row::new(*cell, rounds.clone())).collect()
 }
 
-/// Reads the brokers' counters at both ends of the measured period.
+/// Reads the brokers' counters at the start and end of the measured period.
 struct Watch<'a> {
     brokers: Option<&'a Brokers>,
     clock: Clock,
@@ -204,15 +205,15 @@ impl<'a> Watch<'a> {
         Self { brokers, clock: Clock::start(), begin: None, usage: None }
     }
 
-    fn mark(&mut self, mark: Mark) {
+    fn on_boundary(&mut self, on_boundary: Boundary) {
         let Some(brokers) = self.brokers else { return };
-        match mark {
-            Mark::Begin => {
-                // Where it is not permitted, the table says that peaks are of the process's life.
-                gauge::forget_peaks(brokers);
+        match on_boundary {
+            Boundary::Begin => {
+                // If this is not permitted, the table says that peaks cover the process lifetime.
+                gauge::reset_peaks(brokers);
                 self.begin = Some(Reading::take(brokers, &self.clock));
             }
-            Mark::End => {
+            Boundary::End => {
                 let end = Reading::take(brokers, &self.clock);
                 self.usage = self.begin.take().map(|begin| Ok(end?.since(&begin?)));
             }
@@ -220,31 +221,31 @@ impl<'a> Watch<'a> {
     }
 }
 
-/// A cell's time with a connected broker.
-struct Visit<'a, 'b> {
+/// The session of one cell: runs the load and deletes the topic.
+struct CellSession<'a, 'b> {
     load: &'a Load,
     watch: &'a mut Watch<'b>,
     stop: CancellationToken,
     print: &'a mut (dyn FnMut(&str) + Send),
 }
 
-impl Session for Visit<'_, '_> {
+impl Session for CellSession<'_, '_> {
     type Outcome = Report;
 
     async fn with<T: Target>(self, target: &T) -> anyhow::Result<Report> {
         let Self { load, watch, stop, print } = self;
         let limit = OVERHEAD_LIMIT + load.warmup + load.duration + load.drain;
-        // A line a second of each cell would bury the results.
-        let audience = Audience { print: &mut |_| {}, mark: &mut |mark| watch.mark(mark) };
+        // Progress lines for every second of every cell would bury the results.
+        let progress = Progress { print: &mut |_| {}, on_boundary: &mut |on_boundary| watch.on_boundary(on_boundary) };
         let ran = tokio::select! {
-            ran = timeout(limit, run_load(target, load, audience)) => {
+            ran = timeout(limit, run_load(target, load, progress)) => {
                 ran.unwrap_or_else(|_| Err(anyhow::anyhow!("not done within {} s", limit.as_secs())))
             }
             () = stop.cancelled() => Err(anyhow::anyhow!("interrupted")),
         };
         let deleted = timeout(DELETE_LIMIT, target.discard()).await;
-        if let Err(error) = deleted.context("it takes too long").flatten() {
-            print(&format!("note: topic {} is left behind: {error:#}", load.topic));
+        if let Err(error) = deleted.context("timed out").flatten() {
+            print(&format!("note: topic {} was not deleted: {error:#}", load.topic));
         }
         ran
     }

@@ -19,97 +19,97 @@ use crate::load::{
     payload::HEADER_BYTES,
 };
 
-/// Runs the same load over a grid of partitions, record sizes and durabilities, each cell briefly on a topic of its own,
-/// and writes a table, JSON and plots.
+/// Runs the same load over a grid of partition counts, record sizes and durabilities, and writes a table, JSON and
+/// plots. Each cell is a short run on its own topic.
 #[derive(Clone, Debug, Args)]
 #[command(
-    after_help = "Exit codes: 0 done; 1 a cell failed, or a record was lost, doubled or out of order; 2 usage.\n\
-                        Every option and figure: docs/BENCH.md"
+    after_help = "Exit codes: 0 done; 1 a cell failed, or a record was lost, duplicated or out of order; 2 usage.\n\
+                        Options and figures are described in docs/BENCH.md"
 )]
 pub(crate) struct Options {
-    /// Brokers to ask first, comma separated [default: those of --dir, or 127.0.0.1:7400 to 7402]
+    /// Bootstrap brokers, comma-separated [default: those of --dir, or 127.0.0.1:7400 to 7402]
     #[arg(long, env = "BUSBAR_SERVER", value_name = "HOST:PORT,...")]
     pub(super) server: Option<String>,
-    /// Broker under test, through its own client; others than busbar must be compiled in (--features nats,kafka)
+    /// Broker under test, driven by its own client; nats and kafka must be compiled in (--features nats,kafka)
     #[arg(long, default_value = "busbar", value_name = "BROKER")]
     pub(super) target: TargetKind,
-    /// Partitions of a topic
+    /// Partition counts
     #[arg(long, value_delimiter = ',', default_value = "1,16,256,1024,4096", value_name = "N,...",
           value_parser = clap::value_parser!(u32).range(1..=PARTITIONS_MAX))]
     pub(super) partitions: Vec<u32>,
-    /// Bytes of a record's value: 100, 1KiB, 1MiB, ...
+    /// Sizes of a record's value: 100, 1KiB, 1MiB, ...
     #[arg(long, value_delimiter = ',', default_value = "100,1KiB,16KiB,256KiB", value_name = "SIZE,...", value_parser = size)]
     pub(super) sizes: Vec<Size>,
-    /// When a record counts as acknowledged
+    /// Durabilities
     #[arg(long, value_delimiter = ',', default_value = "fsync,replicated", value_name = "KIND,...")]
     pub(super) durability: Vec<Durability>,
-    /// Replicas of a topic [default: 3, or fewer on a smaller cluster]
+    /// Number of replicas [default: 3, or fewer on a smaller cluster]
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=REPLICAS_MAX))]
     pub(super) replicas: Option<u32>,
     /// Measured time of a cell, in seconds or as 500ms, 2m, ...
     #[arg(long, default_value = "5", value_name = "TIME", value_parser = positive_duration)]
     pub(super) duration: Duration,
-    /// Load before measuring that is in no figure
+    /// Time under load before measuring starts
     #[arg(long, alias = "warmup", default_value = "2", value_name = "TIME", value_parser = duration)]
     pub(super) warm_up: Duration,
-    /// Longest wait afterwards for acknowledgements and for consumers to catch up
+    /// Maximum wait after measuring, for acknowledgements and for consumers to catch up
     #[arg(long, default_value = "30", value_name = "TIME", value_parser = positive_duration)]
     pub(super) drain: Duration,
-    /// Rest between two cells, while the brokers clear away the topic before
+    /// Delay between two cells, while the brokers delete the previous topic
     #[arg(long, default_value = "1", value_name = "TIME", value_parser = duration)]
     pub(super) pause: Duration,
-    /// Times the whole grid is run; the figures are medians
+    /// Number of runs of the whole grid; the figures are medians
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub(super) rounds: u32,
-    /// Producers, each with its own sequence
+    /// Number of producers, each with its own sequence
     #[arg(long, default_value = "1", value_name = "N", value_parser = producers)]
     pub(super) producers: NonZeroU16,
-    /// Readers; 0 = publish only, nothing is checked
+    /// Number of consumers; with 0, the tool only publishes and checks nothing
     #[arg(long, default_value_t = 1, value_name = "N",
           value_parser = clap::value_parser!(u16).range(0..=i64::from(WORKERS_MAX)))]
     pub(super) consumers: u16,
-    /// Records a second of all producers together, on a fixed schedule; without it, full load
+    /// Records per second over all producers, on a fixed schedule [default: full load]
     #[arg(long, value_name = "RECORDS")]
     pub(super) rate: Option<NonZeroU32>,
-    /// Which partition a record without a key goes to
+    /// How records are assigned to partitions
     #[arg(long, default_value = "even", value_name = "HOW")]
     pub(super) spread: Spread,
-    /// Records under way of all producers together, in bytes: the same load whatever the partitions
+    /// Maximum bytes in flight over all producers, which keeps the load independent of the partition count
     #[arg(long, default_value_t = BUFFER_BYTES_DEFAULT, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(BUFFER_BYTES_MIN..=BUFFER_BYTES_MAX))]
     pub(super) buffer_bytes: u32,
-    /// Largest batch that the client gathers
+    /// Maximum batch size of the client
     #[arg(long, default_value_t = BATCH_BYTES_DEFAULT, value_name = "BYTES",
           value_parser = clap::value_parser!(u32).range(1_024..=SIZE_MAX))]
     pub(super) batch_bytes: u32,
-    /// Longest that the client holds a record back to fill a batch
+    /// Maximum time that the client delays a record to fill a batch
     #[arg(long, default_value_t = 0, value_name = "MS", value_parser = clap::value_parser!(u64).range(0..=60_000))]
     pub(super) linger: u64,
-    /// Folder of a local cluster (`busbar dev up --dir`): its processes and its disk are watched, too
+    /// Directory of a local cluster (`busbar dev up --dir`), to monitor its processes and disk
     #[arg(long, value_name = "DIR", conflicts_with_all = ["pids", "data"])]
     pub(super) dir: Option<PathBuf>,
-    /// Processes of the brokers on this machine, to be watched
+    /// Process ids of local brokers to monitor
     #[arg(long, value_delimiter = ',', value_name = "PID,...")]
     pub(super) pids: Vec<u32>,
-    /// Data folders of the brokers of --pids, for their disk
+    /// Data directories of the brokers of --pids, to monitor their disks
     #[arg(long, value_delimiter = ',', value_name = "DIR,...", requires = "pids")]
     pub(super) data: Vec<PathBuf>,
-    /// Folder for matrix.md, matrix.json and the plots; made when missing
+    /// Directory for matrix.md, matrix.json and the plots; created if missing
     #[arg(long, default_value = "matrix", value_name = "DIR")]
     pub(super) out: PathBuf,
 }
 
-/// Which partition a record goes to.
+/// How records are assigned to partitions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Spread {
-    /// Record after record to partition after partition: small batches on many partitions
+    /// Round-robin, which gives small batches on many partitions
     Even,
-    /// As the client does it: Busbar's fills a batch, then goes on to a partition with less to do
+    /// The client chooses; Busbar's fills a batch, then moves to a less busy partition
     Client,
 }
 
 impl Options {
-    /// Who is asked first; `found` are the servers of `--dir`.
+    /// The bootstrap brokers. `found` are the servers of `--dir`.
     pub(super) fn servers(&self, found: Option<String>) -> String {
         self.server.clone().or(found).unwrap_or_else(|| SERVERS_DEFAULT.to_owned())
     }
@@ -191,7 +191,7 @@ pub(in crate::matrix) mod tests {
     }
 
     #[test]
-    fn what_makes_no_sense_is_a_usage_error() {
+    fn invalid_values_are_usage_errors() {
         for wrong in [
             "--partitions 0",
             "--partitions 1,x",

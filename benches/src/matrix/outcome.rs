@@ -1,4 +1,4 @@
-//! What became of the cells: rounds in, rows out, and whether the matrix as a whole counts as failed. Pure.
+//! Turns the rounds of each cell into a table row, and decides whether the matrix failed.
 
 use serde::Serialize;
 
@@ -9,24 +9,24 @@ use crate::load::report::Report;
 #[derive(Clone, Debug, Serialize)]
 #[serde(tag = "outcome", rename_all = "snake_case")]
 pub(super) enum Round {
-    /// It ended; records may still have gone wrong.
+    /// The run completed, though it may have found bad records.
     Ran {
-        /// Of the run.
+        /// The run's report.
         report: Box<Report>,
-        /// Of the brokers, if they could be watched.
+        /// The brokers' resource usage, if they could be monitored.
         usage: Option<Usage>,
-        /// Made from both.
+        /// The figures computed from both.
         figures: Figures,
     },
-    /// There are no figures.
+    /// The run did not complete and has no figures.
     Failed {
-        /// Why.
+        /// The error.
         reason: String,
     },
 }
 
 impl Round {
-    /// Why it counts as failed; `None` when it does not.
+    /// The reason why the round failed, if it did.
     fn failure(&self) -> Option<String> {
         match self {
             Self::Failed { reason } => Some(reason.clone()),
@@ -34,7 +34,7 @@ impl Round {
                 let Report { lost, duplicates, reordered, corrupt, .. } = **report;
                 match lost + duplicates + reordered + corrupt {
                     0 => "no record was acknowledged".to_owned(),
-                    _ => format!("{lost} lost, {duplicates} doubled, {reordered} out of order, {corrupt} corrupt"),
+                    _ => format!("{lost} lost, {duplicates} duplicated, {reordered} out of order, {corrupt} corrupt"),
                 }
             }),
         }
@@ -47,7 +47,7 @@ impl Round {
         }
     }
 
-    /// What else to know: it does not fail the cell.
+    /// Counts that are worth reporting but don't fail the cell.
     fn remarks(&self) -> Option<String> {
         let Self::Ran { report, .. } = self else { return None };
         let Report { errors, unresolved, unsent, backlog, lost, .. } = **report;
@@ -57,29 +57,29 @@ impl Round {
             (unsent, "unsent"),
             (backlog.saturating_sub(lost), "not read within the drain"),
         ];
-        let told = counted.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
-        Some(told.collect::<Vec<_>>().join(", ")).filter(|told| !told.is_empty())
+        let text = counted.iter().filter(|(count, _)| *count > 0).map(|(count, what)| format!("{count} {what}"));
+        Some(text.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty())
     }
 }
 
 /// A line of the table.
 #[derive(Clone, Debug, Serialize)]
 pub(super) struct Row {
-    /// Which one.
+    /// The cell.
     #[serde(flatten)]
     pub(super) cell: Cell,
     /// Medians over the rounds that ran.
     pub(super) figures: Figures,
-    /// How it went: `ok`, or what went wrong.
+    /// `ok`, or a description of the failure.
     pub(super) verdict: String,
     /// Whether anything went wrong.
     pub(super) failed: bool,
-    /// Each by itself.
+    /// The individual rounds.
     pub(super) rounds: Vec<Round>,
 }
 
 impl Row {
-    /// Of a cell's rounds.
+    /// Summarizes a cell's rounds.
     pub(super) fn new(cell: Cell, rounds: Vec<Round>) -> Self {
         let ran: Vec<Figures> = rounds.iter().filter_map(Round::figures).cloned().collect();
         let failures: Vec<String> = rounds.iter().filter_map(Round::failure).collect();
@@ -93,7 +93,7 @@ impl Row {
     }
 }
 
-/// Why the matrix counts as failed; `None` when it does not.
+/// The reason why the matrix failed, if it did.
 pub(super) fn failure(rows: &[Row]) -> Option<String> {
     let failed: Vec<&Row> = rows.iter().filter(|row| row.failed).collect();
     let first = failed.first()?;
@@ -117,13 +117,17 @@ mod tests {
     }
 
     #[test]
-    fn a_row_tells_what_went_wrong() {
+    fn a_row_describes_its_failure() {
         let failed = || Round::Failed { reason: "not done within 9 s".to_owned() };
         for (rounds, verdict, is_failed) in [
             (vec![ran(|_| ())], "ok", false),
             (vec![ran(|report| report.errors = 2)], "ok (2 errors)", false),
             (vec![ran(|report| report.backlog = 5)], "ok (5 not read within the drain)", false),
-            (vec![ran(|report| report.duplicates = 1)], "failed: 0 lost, 1 doubled, 0 out of order, 0 corrupt", true),
+            (
+                vec![ran(|report| report.duplicates = 1)],
+                "failed: 0 lost, 1 duplicated, 0 out of order, 0 corrupt",
+                true,
+            ),
             (vec![ran(|report| report.publish.records = 0)], "failed: no record was acknowledged", true),
             (vec![failed()], "failed: not done within 9 s", true),
             (vec![ran(|_| ()), failed(), ran(|_| ())], "failed in 1 of 3 rounds: not done within 9 s", true),
@@ -139,8 +143,8 @@ mod tests {
         let bad = Row::new(cell(), vec![ran(|report| report.lost = 1)]);
         assert_eq!(failure(std::slice::from_ref(&good)), None);
         assert_eq!(failure(&[]), None);
-        let told = failure(&[good, bad]).expect("failed");
-        assert!(told.starts_with("1 of 2 cells failed, first fsync, 1 KiB, 16 partitions: failed: 1 lost"), "{told}");
+        let text = failure(&[good, bad]).expect("failed");
+        assert!(text.starts_with("1 of 2 cells failed, first fsync, 1 KiB, 16 partitions: failed: 1 lost"), "{text}");
     }
 
     #[test]

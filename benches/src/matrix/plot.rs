@@ -1,5 +1,5 @@
-//! Plots of a figure over the partitions, a line a size, as SVG. Both axes are logarithmic: partitions by powers of two,
-//! figures by powers of ten. Pure: values in, text out.
+//! Draws SVG plots of a figure against the partition count, with one line per record size. Both axes are logarithmic:
+//! base 2 for partitions and base 10 for figures.
 
 use plotters::prelude::*;
 
@@ -9,7 +9,7 @@ use crate::load::report::name;
 const WIDTH: u32 = 860;
 const HEIGHT: u32 = 480;
 const FONT: &str = "sans-serif";
-/// One a size; more sizes begin anew.
+/// One color per size, repeating if there are more sizes.
 const COLORS: [RGBColor; 6] = [
     RGBColor(31, 119, 180),
     RGBColor(214, 94, 0),
@@ -27,10 +27,10 @@ pub(super) struct Plot {
     pub(super) svg: String,
 }
 
-/// Throughput and p99 over the partitions, for each durability that has figures.
+/// Plots throughput and p99 against the partition count, for each durability that has figures.
 ///
 /// # Errors
-/// When the drawing fails, which is a fault of the tool.
+/// Drawing fails, which would be a bug in this tool.
 pub(super) fn all(rows: &[Row]) -> anyhow::Result<Vec<Plot>> {
     let mut plots = Vec::new();
     for alike in rows.chunk_by(|one, other| one.cell.durability == other.cell.durability) {
@@ -53,7 +53,7 @@ pub(super) fn all(rows: &[Row]) -> anyhow::Result<Vec<Plot>> {
 /// A named series of points: logarithms of partitions and of the figure.
 type Line = (String, Vec<(f64, f64)>);
 
-/// A line a size; what was not measured, or is 0, has no point.
+/// One line per size. Values that are 0 or were not measured have no point.
 fn lines(rows: &[Row], figure: Figure) -> Vec<Line> {
     let by_size = rows.chunk_by(|one, other| one.cell.size == other.cell.size);
     let lines = by_size.filter_map(|alike| {
@@ -73,7 +73,7 @@ fn draw(title: &str, of: &str, lines: &[Line]) -> anyhow::Result<String> {
 
 fn drawn_into(svg: &mut String, title: &str, of: &str, lines: &[Line]) -> Result<(), Box<dyn std::error::Error>> {
     let (across, along) = (range(lines, |point| point.0), range(lines, |point| point.1));
-    // The legend's place.
+    // Leave space for the legend.
     let across = across.start..across.end + (across.end - across.start) * 0.16;
     let area = SVGBackend::with_string(svg, (WIDTH, HEIGHT)).into_drawing_area();
     area.fill(&WHITE)?;
@@ -111,20 +111,20 @@ fn drawn_into(svg: &mut String, title: &str, of: &str, lines: &[Line]) -> Result
     Ok(())
 }
 
-/// From the least to the greatest, with room on both sides.
+/// The range of the values, with a margin on both sides.
 fn range(lines: &[Line], of: fn(&(f64, f64)) -> f64) -> std::ops::Range<f64> {
     let values = || lines.iter().flat_map(|(_, points)| points).map(of);
     let (least, greatest) = (values().fold(f64::INFINITY, f64::min), values().fold(f64::NEG_INFINITY, f64::max));
-    let room = ((greatest - least) * 0.06).max(0.15);
-    least - room..greatest + room
+    let margin = ((greatest - least) * 0.06).max(0.15);
+    least - margin..greatest + margin
 }
 
-/// Partitions are whole; a tick between two powers stays without a name.
+/// The label of a partition tick. Ticks between powers of two have none.
 fn power(log: f64) -> String {
     if log < 0.0 || log.fract().abs() > 1e-6 { String::new() } else { format!("{:.0}", log.exp2()) }
 }
 
-/// Two digits are enough beside a tick.
+/// A tick label with about two significant digits.
 fn label(value: f64) -> String {
     match value {
         value if value >= 9.5 => format!("{:.0}", value),
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn there_is_a_plot_a_figure_and_durability_and_a_line_a_size() {
+    fn one_plot_per_figure_and_durability_and_one_line_per_size() {
         let mut rows = Vec::new();
         for durability in [Durability::Fsync, Durability::Replicated] {
             for size in ["100", "1KiB"] {
@@ -163,19 +163,19 @@ mod tests {
         assert_eq!(files, want);
         for Plot { svg, file } in &plots {
             assert!(svg.starts_with("<svg") && svg.trim_end().ends_with("</svg>"), "{file}");
-            assert_eq!(svg.matches("<circle").count(), 6, "{file}: a point a cell");
+            assert_eq!(svg.matches("<circle").count(), 6, "{file}: one point per cell");
             assert!(svg.contains("100 B") && svg.contains("1 KiB") && svg.contains("partitions"), "{file}");
             assert!(!svg.contains("NaN") && !svg.contains("inf"), "{file}");
         }
     }
 
     #[test]
-    fn little_to_draw_is_no_fault() {
+    fn few_or_no_points_are_not_an_error() {
         assert!(all(&[]).expect("drawn").is_empty());
         let one = all(&[row(Durability::Fsync, "100", 1, 5.0)]).expect("drawn");
         assert_eq!(one.len(), 2);
         let nothing = all(&[row(Durability::Fsync, "100", 1, 0.0)]).expect("drawn");
-        assert_eq!(nothing.len(), 1, "a rate of 0 has no place on a logarithmic axis");
+        assert_eq!(nothing.len(), 1, "a rate of 0 can't be shown on a logarithmic axis");
     }
 
     #[test]

@@ -1,6 +1,6 @@
-//! The results as text: a line a cell, the summary, Markdown, JSON. Pure: values in, text out.
+//! Formats the results: one line per cell, the summary, Markdown and JSON.
 //!
-//! The JSON keys are public (docs/BENCH.md) and only ever added to.
+//! The JSON keys are public (docs/BENCH.md): keys may be added but not changed.
 
 use std::fmt::Write as _;
 
@@ -14,21 +14,21 @@ use super::{
     outcome::Row,
 };
 use crate::{
-    disk::Yardstick,
+    disk::DiskBaseline,
     load::report::{grouped, name},
 };
 
-/// Everything that a matrix came to.
+/// The results of a matrix.
 pub(super) struct Results<'a> {
-    /// What was asked for.
+    /// The options of the matrix.
     pub(super) options: &'a Options,
-    /// Whom it ran against, if they could be watched.
+    /// The brokers, if they could be monitored.
     pub(super) brokers: Option<&'a Brokers>,
-    /// Whether each broker's peak of memory is that of a cell, and not of its whole life.
-    pub(super) peaks_are_of_cells: bool,
-    /// What the disk can do.
-    pub(super) yardstick: Option<Yardstick>,
-    /// Cell by cell, in the grid's order.
+    /// Whether memory peaks were reset for each cell. Otherwise they cover the process lifetime.
+    pub(super) peaks_per_cell: bool,
+    /// The throughput of the disk alone.
+    pub(super) baseline: Option<DiskBaseline>,
+    /// One row per cell, in grid order.
     pub(super) rows: &'a [Row],
 }
 
@@ -48,23 +48,23 @@ struct Json<'a> {
     rounds: u32,
     brokers: Option<usize>,
     disks: Vec<&'a str>,
-    disk: Option<Yardstick>,
+    disk: Option<DiskBaseline>,
     cells: &'a [Row],
 }
 
 impl Results<'_> {
-    /// The first line: what every figure depends on.
+    /// The first line: the parameters that all cells share.
     pub(super) fn setup(options: &Options) -> String {
         let load =
             options.rate.map_or("full load".to_owned(), |rate| format!("{} records/s", grouped(rate.get().into())));
         format!(
-            "{}: {load}, producers {}, consumers {}, records to {}, {} bytes under way at most, batch {} B, linger {} ms; \
+            "{}: {load}, producers {}, consumers {}, records to {}, {} bytes in flight at most, batch {} B, linger {} ms; \
              each cell {} s after {} s of warm-up, rounds {}",
             name(options.target),
             options.producers,
             options.consumers,
             match options.spread {
-                Spread::Even => "all partitions in turn",
+                Spread::Even => "all partitions round-robin",
                 Spread::Client => "partitions as the client picks them",
             },
             grouped(options.buffer_bytes.into()),
@@ -76,12 +76,12 @@ impl Results<'_> {
         )
     }
 
-    /// `matrix.json`.
+    /// The contents of `matrix.json`.
     ///
     /// # Errors
-    /// When a figure is not a number, which none is.
+    /// A figure is not a number, which does not happen.
     pub(super) fn json(&self) -> serde_json::Result<String> {
-        let Self { options, brokers, yardstick, rows, .. } = self;
+        let Self { options, brokers, baseline, rows, .. } = self;
         let disks = brokers.map(|brokers| brokers.disks.iter().map(|disk| disk.name.as_str()).collect());
         let json = Json {
             target: name(options.target),
@@ -97,7 +97,7 @@ impl Results<'_> {
             rounds: options.rounds,
             brokers: brokers.map(|brokers| brokers.pids.len()),
             disks: disks.unwrap_or_default(),
-            disk: *yardstick,
+            disk: *baseline,
             cells: rows,
         };
         serde_json::to_string_pretty(&json)
@@ -106,7 +106,7 @@ impl Results<'_> {
     /// `matrix.md`, with these plots.
     pub(super) fn markdown(&self, plots: &[String]) -> String {
         let mut out = format!("# Matrix\n\n{}\n\n", Self::setup(self.options));
-        for line in self.facts() {
+        for line in self.info() {
             let _ = writeln!(out, "- {line}");
         }
         let heads = Figure::ALL.map(|figure| figure.column().0).join(" | ");
@@ -119,7 +119,7 @@ impl Results<'_> {
             let _ =
                 writeln!(out, "| {} | {} | {partitions} | {figures} | {verdict} |", name(cell.durability), cell.size);
         }
-        out.push_str("\n## How flat\n\nThroughput relative to the fewest partitions:\n\n");
+        out.push_str("\n## Flatness\n\nThroughput relative to the fewest partitions:\n\n");
         for line in flatness(self.rows) {
             let _ = writeln!(out, "- {line}");
         }
@@ -132,43 +132,43 @@ impl Results<'_> {
         out
     }
 
-    /// What else a reader must know.
-    fn facts(&self) -> Vec<String> {
-        let mut facts = vec![
-            "1 MB is 1,000,000 bytes of record values, 1 GB a thousand of them; a byte acknowledged is written once a \
+    /// Notes that a reader needs to interpret the table.
+    fn info(&self) -> Vec<String> {
+        let mut info = vec![
+            "1 MB is 1,000,000 bytes of record values, and 1 GB is 1,000 MB; each acknowledged byte is written once per \
              replica"
                 .to_owned(),
         ];
         match self.brokers {
-            None => facts.push("the brokers' processes were not watched: give --dir or --pids".to_owned()),
+            None => info.push("the brokers' processes were not watched: give --dir or --pids".to_owned()),
             Some(brokers) => {
-                facts.push(format!("{} brokers watched; figures of brokers are of all together", brokers.pids.len()));
-                facts.extend(brokers.disks.iter().map(disk_fact));
-                let peak = if self.peaks_are_of_cells { "within the cell" } else { "since it was started" };
-                facts.push(format!("peak RSS is the largest broker's, {peak}"));
+                info.push(format!("{} brokers watched; their figures are summed", brokers.pids.len()));
+                info.extend(brokers.disks.iter().map(disk_note));
+                let peak = if self.peaks_per_cell { "within the cell" } else { "since it was started" };
+                info.push(format!("peak RSS is the largest broker's, {peak}"));
             }
         }
-        facts.extend(self.yardstick.map(|yardstick| {
+        info.extend(self.baseline.map(|baseline| {
             format!(
-                "{}; \"% of disk\" is MB/s of what each got, of synced records of 16 KiB and more",
-                yardstick.line()
+                "{}; \"% of disk\" is MB/s relative to one writer, for synced records of 16 KiB or more",
+                baseline.line()
             )
         }));
-        facts
+        info
     }
 }
 
-fn disk_fact(disk: &Disk) -> String {
+fn disk_note(disk: &Disk) -> String {
     let cache = disk.cache.as_deref().map_or(String::new(), |cache| format!(" (cache: {cache})"));
-    format!("disk {}{cache}: its flushes and writes are those of everything on it", disk.name)
+    format!("disk {}{cache}: flushes and writes include all its users", disk.name)
 }
 
-/// A cell of a Markdown table ends at a bar.
+/// Escapes text for a cell of a Markdown table.
 fn escaped(text: &str) -> String {
     text.replace('|', "\\|").replace('\n', " ")
 }
 
-/// What is printed when a cell is done.
+/// The line printed when a cell is done.
 pub(super) fn line(nth: usize, of: usize, row: &Row) -> String {
     let mut line = format!("[{nth}/{of}] {}:", row.cell);
     for figure in Figure::ALL {
@@ -180,7 +180,7 @@ pub(super) fn line(nth: usize, of: usize, row: &Row) -> String {
     line
 }
 
-/// One line for each durability and size: what more partitions do to the throughput.
+/// One line for each durability and size, showing how throughput changes with the partition count.
 pub(super) fn flatness(rows: &[Row]) -> Vec<String> {
     let is_like =
         |one: &Row, other: &Row| (one.cell.durability, one.cell.size) == (other.cell.durability, other.cell.size);
@@ -203,5 +203,4 @@ pub(super) fn flatness(rows: &[Row]) -> Vec<String> {
 }
 
 #[cfg(test)]
-#[path = "table_test.rs"]
 mod tests;

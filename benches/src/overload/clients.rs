@@ -1,5 +1,4 @@
-//! Clients that behave: each a process of its own running this very program's load tool, so that one can't be held up by
-//! another.
+//! The well-behaved clients. Each is a separate process of this program's load tool, so that one can't delay another.
 
 use std::{collections::BTreeMap, process::Stdio, time::Duration};
 
@@ -7,13 +6,13 @@ use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 use tokio::{process::Command, time::timeout};
 
-/// Before measuring: connections are made, the disks get warm.
+/// Time to connect and warm up the disks before measuring.
 const WARM_UP: Duration = Duration::from_secs(2);
-/// After it: all that was acknowledged must have been read by then.
+/// Time after measuring to read all acknowledged records.
 const DRAIN: Duration = Duration::from_secs(30);
-/// To make a topic, and to end.
+/// Extra time to create the topic and to exit.
 const SLACK: Duration = Duration::from_secs(30);
-/// Elsewhere clients would not share the brokers' cores: here those that push give way to them.
+/// In production, clients don't share the brokers' cores, so the full-load clients run at a lower priority.
 const NICE: &str = "10";
 
 /// One run of the load tool.
@@ -24,17 +23,17 @@ pub(super) struct Run<'a> {
     pub(super) partitions: u32,
     pub(super) size: u32,
     pub(super) producers: u16,
-    /// `None` = as fast as it is let.
+    /// `None` means full load.
     pub(super) rate: Option<u32>,
     pub(super) duration: Duration,
 }
 
-/// What it told.
+/// The JSON report of a run.
 #[derive(Clone, Debug, Deserialize)]
-pub(super) struct Told {
+pub(super) struct LoadReport {
     pub(super) publish: Publish,
-    pub(super) ack_ms: Option<Times>,
-    pub(super) end_to_end_ms: Option<Times>,
+    pub(super) ack_ms: Option<Percentiles>,
+    pub(super) end_to_end_ms: Option<Percentiles>,
     pub(super) errors: u64,
     pub(super) error_messages: BTreeMap<String, u64>,
     pub(super) unresolved: u64,
@@ -50,21 +49,21 @@ pub(super) struct Publish {
     pub(super) records: u64,
 }
 
-/// Milliseconds.
+/// Latency percentiles in milliseconds.
 #[derive(Clone, Copy, Debug, Deserialize, Serialize)]
-pub(super) struct Times {
+pub(super) struct Percentiles {
     pub(super) p50: f64,
     pub(super) p99: f64,
     pub(super) max: f64,
 }
 
 impl Run<'_> {
-    /// Runs it to its end.
+    /// Runs the load tool to completion.
     ///
     /// # Errors
-    /// It can't be started, does not end, or tells nothing.
-    pub(super) async fn go(self) -> anyhow::Result<Told> {
-        let tool = std::env::current_exe().context("find this program's own file")?;
+    /// The process can't start, does not exit, or prints no report.
+    pub(super) async fn execute(self) -> anyhow::Result<LoadReport> {
+        let tool = std::env::current_exe().context("find the path of this program")?;
         let mut command = match self.rate {
             Some(_) => Command::new(tool),
             None => {
@@ -94,9 +93,9 @@ impl Run<'_> {
         command.stdin(Stdio::null()).kill_on_drop(true);
         let ended = timeout(WARM_UP + duration + DRAIN + SLACK, command.output()).await;
         let output =
-            ended.with_context(|| format!("the load on {topic} does not end"))?.context("run the load tool")?;
+            ended.with_context(|| format!("the load on {topic} did not exit"))?.context("run the load tool")?;
         let errors = String::from_utf8_lossy(&output.stderr);
-        ensure!(!output.stdout.is_empty(), "the load on {topic} told nothing: {}", errors.trim());
-        serde_json::from_slice(&output.stdout).context("read what the load tool printed")
+        ensure!(!output.stdout.is_empty(), "the load on {topic} printed no report: {}", errors.trim());
+        serde_json::from_slice(&output.stdout).context("parse the load tool's report")
     }
 }

@@ -1,19 +1,21 @@
-//! `busbar-bench overload`: what is left for those who behave when others do not. Owns the phases; clients that behave are
-//! runs of the load tool, the others a [`crowd`].
+//! `busbar-bench overload`: measures the service that well-behaved clients get while others overload or abuse the
+//! cluster. This file runs the phases. Well-behaved clients are runs of the load tool, and the others are in
+//! [`hostile`].
 //!
 //! ```text
 //!   phase         load                         healthy client: 200 records/s, published and read
 //!   alone         -                            yes
-//!   peak          1 process, full load         yes     ◀── 100 % of goodput; p99 "without"
+//!   peak          1 process, full load         yes     ◀── the baseline for goodput and p99
 //!   5 times       5 processes, full load       yes
-//!   sleepers      1 process, full load         yes     beside 1,000 subscribers that never read
-//!   flood, drip   1 process, full load         yes     beside connections and messages without an end
-//!   everything    5 processes, full load       yes     beside all of them
+//!   sleepers      1 process, full load         yes     with 1,000 subscribers that never read
+//!   flood, drip   1 process, full load         yes     with idle connections and messages that never complete
+//!   everything    5 processes, full load       yes     with all of them
 //! ```
-//! Each process checks that all it was acknowledged is read once and in order.
+//! Each process checks that its acknowledged records are read once and in order.
 
 mod clients;
-mod crowd;
+mod cluster;
+mod hostile;
 mod options;
 mod report;
 
@@ -26,54 +28,58 @@ use rustix::process::{Resource, getrlimit, setrlimit};
 
 use self::{
     clients::Run,
-    crowd::{Crowd, Who},
+    cluster::LocalCluster,
+    hostile::{HostileClients, HostileCounts},
     report::Phase,
 };
 pub(crate) use self::{options::Options, report::Report};
-use crate::chaos::LocalCluster;
 
-/// Producers of each process.
+/// The number of producers in each process.
 const PRODUCERS: u16 = 4;
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Runs all phases on a local cluster of its own; `print` is given each as it ends.
+/// Runs all phases on a new local cluster. `print` receives a line after each phase.
 ///
 /// # Errors
-/// The cluster does not start, or a client can't do its work at all. A record that is lost is no error here: see
+/// The cluster does not start, or a client fails completely. Lost records are not an error here: see
 /// [`Report::failure`].
 pub(crate) async fn run(options: &Options, print: &mut (dyn FnMut(&str) + Send)) -> anyhow::Result<Report> {
-    // A crowd has thousands of connections.
+    // The misbehaving clients open thousands of connections.
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
     setrlimit(Resource::Nofile, limit).context("raise the limit of open files")?;
     let cluster = LocalCluster::start(options.nodes, options.base_port).await?;
-    let report = on(&cluster, options, print).await;
+    let report = run_phases(&cluster, options, print).await;
     cluster.stop().await?;
     report
 }
 
-async fn on(cluster: &LocalCluster, options: &Options, print: &mut (dyn FnMut(&str) + Send)) -> anyhow::Result<Report> {
+async fn run_phases(
+    cluster: &LocalCluster,
+    options: &Options,
+    print: &mut (dyn FnMut(&str) + Send),
+) -> anyhow::Result<Report> {
     let client = Client::connect(cluster.servers()).await?;
     let nodes: Vec<String> = cluster.addresses().map(str::to_owned).collect();
-    let nobody = Who { sleepers: 0, knocks: 0, drips: 0 };
+    let none = HostileCounts { sleepers: 0, knocks: 0, drips: 0 };
     let &Options { times, sleepers, knocks, drips, .. } = options;
-    let all = Who { sleepers, knocks, drips };
+    let all = HostileCounts { sleepers, knocks, drips };
     print(&report::heading(options));
     let mut report = Report::default();
-    for (name, processes, who) in [
-        ("alone".to_owned(), 0, nobody),
-        ("peak".to_owned(), 1, nobody),
-        (format!("{times} times the load"), times, nobody),
-        (format!("{sleepers} sleepers"), 1, Who { sleepers, ..nobody }),
-        (format!("{knocks} connections/s, {drips} drips"), 1, Who { sleepers: 0, ..all }),
+    for (name, processes, counts) in [
+        ("alone".to_owned(), 0, none),
+        ("peak".to_owned(), 1, none),
+        (format!("{times} times the load"), times, none),
+        (format!("{sleepers} sleepers"), 1, HostileCounts { sleepers, ..none }),
+        (format!("{knocks} connections/s, {drips} drips"), 1, HostileCounts { sleepers: 0, ..all }),
         ("everything".to_owned(), times, all),
     ] {
-        let crowd = match who.sleepers + who.drips > 0 || who.knocks > 0 {
-            true => Some(Crowd::come(who, &client, &nodes, "load-0", options).await?),
+        let hostile = match counts.sleepers + counts.drips > 0 || counts.knocks > 0 {
+            true => Some(HostileClients::start(counts, &client, &nodes, "load-0", options).await?),
             false => None,
         };
         let phase = phase(cluster, options, name, processes).await?;
-        drop(crowd);
+        drop(hostile);
         print(&phase.line(report.peak()));
         report.phases.push(phase);
     }
@@ -91,17 +97,17 @@ async fn phase(cluster: &LocalCluster, options: &Options, name: String, processe
         rate,
         duration: options.duration,
     };
-    let loads = (0..processes).map(|number| run(format!("load-{number}"), PRODUCERS, None).go());
-    let healthy = run("healthy".to_owned(), 1, Some(options.rate)).go();
+    let loads = (0..processes).map(|number| run(format!("load-{number}"), PRODUCERS, None).execute());
+    let healthy = run("healthy".to_owned(), 1, Some(options.rate)).execute();
     let mut memory = vec![0; usize::from(options.nodes)];
-    let told = async { tokio::try_join!(try_join_all(loads), healthy) };
-    tokio::pin!(told);
+    let report = async { tokio::try_join!(try_join_all(loads), healthy) };
+    tokio::pin!(report);
     let (loads, healthy) = loop {
         tokio::select! {
-            told = &mut told => break told?,
-            () = tokio::time::sleep(LOOK_EVERY) => {
+            report = &mut report => break report?,
+            () = tokio::time::sleep(POLL_INTERVAL) => {
                 let now = cluster.resident_bytes()?;
-                memory.iter_mut().zip(now).for_each(|(most, now)| *most = now.max(*most));
+                memory.iter_mut().zip(now).for_each(|(peak, now)| *peak = now.max(*peak));
             }
         }
     };

@@ -1,25 +1,25 @@
-//! What an overload run prints, and whether it failed.
+//! The report of `busbar-bench overload`. Its JSON keys are public.
 
 use std::collections::BTreeMap;
 
 use serde::Serialize;
 
 use super::{
-    clients::{Times, Told},
+    clients::{LoadReport, Percentiles},
     options::Options,
 };
-use crate::{chaos::mebibytes, load::report::grouped};
+use crate::load::report::{grouped, mebibytes};
 
-/// What was seen in one phase.
+/// The results of one phase.
 #[derive(Debug, Serialize)]
 pub(super) struct Phase {
     name: String,
-    /// Of all that push, acknowledged.
+    /// The acknowledged rate of all full-load clients together.
     records_per_second: f64,
-    /// Of the client that behaves.
-    ack_ms: Option<Times>,
-    end_to_end_ms: Option<Times>,
-    /// The most that each broker had resident.
+    /// The latency of the well-behaved client.
+    ack_ms: Option<Percentiles>,
+    end_to_end_ms: Option<Percentiles>,
+    /// The peak resident memory of each broker.
     brokers_bytes: Vec<u64>,
     acknowledged: u64,
     lost: u64,
@@ -33,38 +33,38 @@ pub(super) struct Phase {
 }
 
 impl Phase {
-    pub(super) fn new(name: String, loads: &[Told], healthy: &Told, brokers_bytes: Vec<u64>) -> Self {
+    pub(super) fn new(name: String, loads: &[LoadReport], healthy: &LoadReport, brokers_bytes: Vec<u64>) -> Self {
         let all = || loads.iter().chain([healthy]);
         let mut error_messages = BTreeMap::new();
-        for (message, times) in all().flat_map(|told| &told.error_messages) {
+        for (message, times) in all().flat_map(|report| &report.error_messages) {
             *error_messages.entry(message.clone()).or_default() += times;
         }
         Self {
             name,
-            records_per_second: loads.iter().map(|told| told.publish.records_per_second).sum(),
+            records_per_second: loads.iter().map(|report| report.publish.records_per_second).sum(),
             ack_ms: healthy.ack_ms,
             end_to_end_ms: healthy.end_to_end_ms,
             brokers_bytes,
-            acknowledged: all().map(|told| told.publish.records).sum(),
-            lost: all().map(|told| told.lost).sum(),
-            duplicates: all().map(|told| told.duplicates).sum(),
-            reordered: all().map(|told| told.reordered).sum(),
-            corrupt: all().map(|told| told.corrupt).sum(),
-            unresolved: all().map(|told| told.unresolved).sum(),
-            errors: all().map(|told| told.errors).sum(),
+            acknowledged: all().map(|report| report.publish.records).sum(),
+            lost: all().map(|report| report.lost).sum(),
+            duplicates: all().map(|report| report.duplicates).sum(),
+            reordered: all().map(|report| report.reordered).sum(),
+            corrupt: all().map(|report| report.corrupt).sum(),
+            unresolved: all().map(|report| report.unresolved).sum(),
+            errors: all().map(|report| report.errors).sum(),
             error_messages,
         }
     }
 
-    /// Records that are not as they should be.
+    /// The number of lost, duplicated, reordered and corrupt records.
     fn wrong(&self) -> u64 {
         self.lost + self.duplicates + self.reordered + self.corrupt
     }
 
-    /// For people; `peak` is what counts as all of the goodput.
+    /// The phase as a table row. `peak` is the goodput that counts as 100 %.
     pub(super) fn line(&self, peak: Option<f64>) -> String {
         let share = peak.filter(|_| self.records_per_second > 0.0).map(|peak| self.records_per_second / peak * 100.0);
-        let times = |of: Option<Times>| of.map_or("-".to_owned(), |of| format!("{:.1} / {:.1}", of.p50, of.p99));
+        let times = |of: Option<Percentiles>| of.map_or("-".to_owned(), |of| format!("{:.1} / {:.1}", of.p50, of.p99));
         let memory: Vec<String> = self.brokers_bytes.iter().map(|&bytes| mebibytes(bytes)).collect();
         let mut line = format!(
             "{:<34} {:>10}  {:>7}  {:>15}  {:>15}  {:>14}  {:>5}",
@@ -83,7 +83,7 @@ impl Phase {
     }
 }
 
-/// What stands above the phases.
+/// The heading of the table of phases.
 pub(super) fn heading(options: &Options) -> String {
     let Options { nodes, partitions, size, rate, .. } = options;
     let columns = format!(
@@ -91,24 +91,24 @@ pub(super) fn heading(options: &Options) -> String {
         "phase", "records/s", "of peak", "ack p50/p99 ms", "read p50/p99 ms", "brokers' MiB", "wrong"
     );
     format!(
-        "{nodes} nodes, {partitions} partitions a topic, {size} B, fsync. Goodput is that of all who push; ack and read are those of \
+        "{nodes} nodes, {partitions} partitions per topic, {size} B, fsync. Goodput is for all full-load clients; ack and read are for \
          one client with {rate} records/s\n{columns}"
     )
 }
 
-/// The results.
+/// The results of all phases.
 #[derive(Debug, Default, Serialize)]
 pub(crate) struct Report {
     pub(super) phases: Vec<Phase>,
 }
 
 impl Report {
-    /// Goodput of the first phase that had any.
+    /// The goodput of the first phase that had any.
     pub(super) fn peak(&self) -> Option<f64> {
         self.phases.iter().map(|phase| phase.records_per_second).find(|rate| *rate > 0.0)
     }
 
-    /// For people: the phases were printed as they ended, so the sum of them.
+    /// The totals as text. The phases have already been printed.
     pub(crate) fn text(&self) -> String {
         let sum = |of: fn(&Phase) -> u64| grouped(self.phases.iter().map(of).sum());
         format!(
@@ -123,17 +123,17 @@ impl Report {
         )
     }
 
-    /// For programs.
+    /// The report as JSON.
     ///
     /// # Errors
-    /// When a figure is not a number, which none is.
+    /// A figure is not a number, which does not happen.
     pub(crate) fn json(&self) -> serde_json::Result<String> {
         serde_json::to_string(self)
     }
 
-    /// Why the run counts as failed.
+    /// The reason why the run failed, if it did.
     pub(crate) fn failure(&self) -> Option<String> {
         let wrong: u64 = self.phases.iter().map(Phase::wrong).sum();
-        (wrong > 0).then(|| format!("{wrong} records were lost, doubled, out of order or corrupt"))
+        (wrong > 0).then(|| format!("{wrong} records were lost, duplicated, out of order or corrupt"))
     }
 }

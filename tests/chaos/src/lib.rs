@@ -1,31 +1,35 @@
-//! `busbar-chaos`: real broker processes under load and faults. Everything that clients see is written down as a history,
-//! and the checker has the last word.
+//! `busbar-chaos` runs real broker processes under load and faults. It records everything that clients observe as a
+//! history, and `busbar-checker` gives the verdict.
 //!
 //! ```text
 //!   producers ─┐                     ┌─ node 1 ─┐   kill -9, SIGSTOP, restarts        faults
-//!   consumers ─┼─▶ gates (net/) ─────┼─ node 2 ─┼─▶ gates between the nodes           ◀── plan (seed)
+//!   consumers ─┼─▶ proxies (net/) ───┼─ node 2 ─┼─▶ proxies between the nodes         ◀── plan (seed)
 //!   members   ─┘   cut, slow, silent └─ node 3 ─┘   cut, one way, slow, silent
 //!        │
 //!        └─▶ recorder ─▶ history.jsonl ─▶ busbar-checker ─▶ report
 //!
-//!   start ▸ load ▸ faults, a quarter of the time none ▸ heal ▸ new clients read everything, each replica by itself
+//!   start ▸ load ▸ faults (none in a quarter of the steps) ▸ heal ▸ read every partition and every replica
 //! ```
-//! | module | owns |
+//! | module | contents |
 //! |---|---|
-//! | `plan` | pure: which faults, when, from a seed |
-//! | `faults` | doing them, and undoing them |
-//! | `net` | the gates before the nodes, and the weather in them |
-//! | `load` | producers, consumers, members of a group; what each notes |
-//! | `last` | the last readers, once all is healed |
-//! | `target` | what is under test: Busbar, or another broker |
-//! | `recorder`, `report` | the history; what a run prints |
+//! | `plan` | the fault schedule, a pure function of a seed |
+//! | `faults` | injecting and healing faults |
+//! | `upgrade` | a rolling upgrade, run instead of the fault schedule |
+//! | [`benchmark`] | consumer group pauses and latency under disruption, for `busbar-bench chaos` |
+//! | `net` | the TCP proxies in front of the nodes, and their link faults |
+//! | `load` | producers and consumers that record their operations |
+//! | `final_read` | the read of all data at the end of a run |
+//! | `target` | the system under test: Busbar or another broker |
+//! | `recorder`, `monitor`, `report` | the history; live measurements of it; the printed results |
 //!
-//! Invariants: nothing here judges a record, the checker does; only processes that were started here are signalled; a run
-//! whose faults did not come, or whose end could not be read, is void.
+//! Invariants: the checker decides whether a history is valid. Only processes that this crate started are signalled. A
+//! run is void if a planned fault did not take effect or the final read failed.
 
+pub mod benchmark;
 mod faults;
-mod last;
+mod final_read;
 mod load;
+mod monitor;
 mod net;
 mod options;
 mod plan;
@@ -33,6 +37,9 @@ mod recorder;
 mod report;
 mod run;
 mod target;
+mod upgrade;
+
+pub use busbar_checker::Class;
 
 pub use self::{
     options::{Options, Target},

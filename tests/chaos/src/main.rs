@@ -1,4 +1,4 @@
-//! `busbar-chaos`: parses, runs, prints.
+//! The `busbar-chaos` command: parses the options, runs, and prints the report.
 
 use std::process::ExitCode;
 
@@ -8,7 +8,7 @@ use busbar_checker::Verdict;
 use clap::Parser as _;
 
 fn main() -> ExitCode {
-    match conclude(&Options::parse()) {
+    match run_and_report(&Options::parse()) {
         Ok(verdict) => ExitCode::from(verdict.exit_code()),
         Err(error) => {
             eprintln!("busbar-chaos: {error:#}");
@@ -17,8 +17,8 @@ fn main() -> ExitCode {
     }
 }
 
-fn conclude(options: &Options) -> anyhow::Result<Verdict> {
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("start the threads")?;
+fn run_and_report(options: &Options) -> anyhow::Result<Verdict> {
+    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build().context("start the runtime")?;
     let outcome = runtime.block_on(run(options, &mut |line| eprintln!("{line}")));
     runtime.shutdown_background();
     let outcome = outcome?;

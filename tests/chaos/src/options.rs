@@ -1,4 +1,4 @@
-//! The command line, and what a test sets instead.
+//! The command-line options.
 
 use std::{path::PathBuf, time::Duration};
 
@@ -6,66 +6,71 @@ use clap::{Parser, ValueEnum};
 
 use crate::plan::Fault;
 
-/// Kills, freezes and cuts off real broker processes under load, and checks what their clients saw.
+/// Kills, pauses and partitions real broker processes under load, and checks what their clients observed.
 #[derive(Clone, Debug, Parser)]
 #[command(
     name = "busbar-chaos",
     version,
-    after_help = "Exit codes: 0 clean; 1 anomalies found; 2 void: nothing found, and that proves nothing.\n\
-    Each fault and each anomaly: docs/RELIABILITY.md"
+    after_help = "Exit codes: 0 clean; 1 anomalies found; 2 void: no anomaly found, but the run failed or proves nothing.\n\
+    Faults and anomalies are described in docs/RELIABILITY.md"
 )]
 pub struct Options {
     /// The broker under test
     #[arg(long, value_enum, default_value = "busbar")]
     pub target: Target,
-    /// Number that the plan of faults is drawn from [default: a new one each time]
+    /// Seed of the fault schedule [default: random]
     #[arg(long)]
     pub seed: Option<u64>,
-    /// Runs one after the other, each with a cluster of its own and the next seed
+    /// Number of consecutive runs, each with a new cluster and the next seed
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     pub runs: u32,
-    /// How long faults come in each run, at least
+    /// Minimum duration of the fault schedule, or of the upgrade, in each run
     #[arg(long, default_value_t = 1.0, value_name = "N")]
     pub minutes: f64,
-    /// Processes to be killed in each run, at least: it goes on until then
+    /// Minimum number of processes to kill in each run; the run continues until it is reached
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub kills: u64,
     /// Faults to draw from, comma-separated [default: all]
     #[arg(long, value_enum, value_delimiter = ',', value_name = "LIST")]
     pub faults: Vec<Fault>,
-    /// How many times as long as usual faults hold, and rests between them last: 4 for brokers that take that much longer to
-    /// notice
+    /// Factor applied to the duration of faults and of the intervals between them; use 4 for a broker that detects
+    /// failures four times more slowly
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=100))]
     pub stretch: u32,
-    /// One fault at a time, never two: to see what a lost leader costs while a majority is there
+    /// Inject one fault at a time, never two; this measures the cost of losing a leader while a quorum is up
     #[arg(long)]
     pub single: bool,
-    /// Nodes
+    /// Instead of injecting faults, start on this `busbar` binary and upgrade the nodes one at a time to the current
+    /// one, stopping them alternately with SIGTERM and SIGKILL
+    #[arg(long, value_name = "PATH", conflicts_with_all = ["kills", "faults", "stretch", "single"])]
+    pub upgrade_from: Option<PathBuf>,
+
+    /// Number of nodes
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=7))]
     pub nodes: u64,
-    /// Partitions, three replicas each
+    /// Number of partitions, with three replicas each
     #[arg(long, default_value_t = 6, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub partitions: u32,
-    /// Producers
+    /// Number of producers
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub producers: u32,
-    /// Records a second, all producers together
+    /// Records per second, over all producers
     #[arg(long, default_value_t = 600, value_name = "RECORDS", value_parser = clap::value_parser!(u32).range(1..=100_000))]
     pub rate: u32,
-    /// Bytes of a record's value
+    /// Size of a record's value in bytes
     #[arg(long, default_value_t = 100, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(8..=65_536))]
     pub size: u32,
-    /// Write a report to this file, as Markdown
+    /// Write a Markdown report to this file
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
-    /// Keep the history in this file, the last run's [default: each is kept in a temporary one if it is not clean]
+    /// Write the last run's history to this file [default: a temporary file, kept only if the run is not clean]
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
 }
 
 impl Options {
-    /// How long faults come, at least.
-    pub(crate) fn lasting(&self) -> Duration {
+    /// The minimum duration of the fault schedule or the upgrade.
+    pub(crate) fn duration(&self) -> Duration {
         Duration::try_from_secs_f64(self.minutes * 60.0).unwrap_or_default()
     }
 
@@ -78,9 +83,9 @@ impl Options {
 /// The broker under test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Target {
-    /// Busbar, the `busbar` beside this program
+    /// Busbar: the binary named by TEST_BUSBAR, or else the release build next to this program
     Busbar,
-    /// NATS JetStream, three replicas, as it comes: it syncs to disk every two minutes
+    /// NATS JetStream, three replicas, default settings: it syncs to disk every two minutes
     #[cfg(feature = "nats")]
     Nats,
     /// NATS JetStream, three replicas, `sync_interval: always`
@@ -89,7 +94,7 @@ pub enum Target {
 }
 
 impl Target {
-    /// For reports.
+    /// The name used in reports.
     pub(crate) fn text(self) -> &'static str {
         match self {
             Self::Busbar => "Busbar",

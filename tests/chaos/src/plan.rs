@@ -1,45 +1,45 @@
-//! Which faults come when: drawn from a seed, so that the same seed gives the same plan. What exactly is hit (the leader of
-//! a partition, say) shows only when it is time, so two runs of a seed are alike and not the same.
+//! The fault schedule. The same seed gives the same schedule. The victim of a fault (for example a partition's leader)
+//! is chosen when the fault is injected, so two runs with one seed are similar but not identical.
 
 use std::{fmt, time::Duration};
 
 use clap::ValueEnum;
 use rand::{RngExt as _, SeedableRng as _, rngs::StdRng};
 
-/// Something bad that can be done to a cluster.
+/// A fault that can be injected into a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, ValueEnum)]
 pub enum Fault {
     /// kill -9 of the node that leads a partition
     KillLeader,
     /// kill -9 of any node
     Kill,
-    /// kill -9 of all nodes in the same moment
+    /// kill -9 of all nodes at once
     KillAll,
-    /// SIGSTOP for longer than others wait for it, then SIGCONT
+    /// SIGSTOP for longer than the failure timeout, then SIGCONT
     Pause,
-    /// A node is cut off from the others, and from clients
+    /// A node is cut off from the other nodes and from clients
     Cut,
-    /// What a node sends does not arrive; what is sent to it does
+    /// A node receives traffic, but nothing that it sends arrives
     OneWay,
-    /// All connections of a node stay open, and nothing comes through
+    /// A node's connections stay open but deliver nothing
     HalfOpen,
-    /// Everything to and from a node takes a tenth of a second longer
+    /// All traffic to and from a node is delayed by 100 ms
     Slow,
-    /// A few kilobytes a second to and from a node
+    /// Traffic to and from a node is limited to a few kilobytes per second
     Drip,
-    /// All nodes are restarted in order, one after the other
+    /// All nodes are restarted gracefully, one at a time
     Rolling,
-    /// A partition gets other replicas
+    /// A partition is moved to other replicas
     Membership,
-    /// kill -9 of a node, and bits of its log files are flipped before it starts again: always the same node, or a record
-    /// could be gone everywhere
+    /// kill -9 of a node, then bit flips in its log files; always the same node, so that no record is lost on all
+    /// replicas
     Rot,
     /// The nodes' disk is nearly full
     FullDisk,
 }
 
-/// With how many lots each fault takes part in the draw. Kills are what most runs are about.
-const LOTS: [(Fault, u32); 13] = [
+/// The weight of each fault in the random choice. Kills have most of the weight.
+const WEIGHTS: [(Fault, u32); 13] = [
     (Fault::KillLeader, 8),
     (Fault::Kill, 4),
     (Fault::KillAll, 1),
@@ -54,21 +54,21 @@ const LOTS: [(Fault, u32); 13] = [
     (Fault::Rot, 2),
     (Fault::FullDisk, 1),
 ];
-/// Of four steps one is quiet.
+/// The share of steps without a fault.
 const QUIET: f64 = 0.25;
-/// Of the others, so many have two faults at once, on different nodes.
+/// The share of the other steps that have two faults at once.
 const DOUBLE: f64 = 0.25;
-/// How long faults hold on: longer than it takes to be noticed.
+/// How long a fault is held: longer than the cluster needs to detect it.
 const HOLD_MS: std::ops::Range<u64> = 800..3_500;
-const REST_MS: std::ops::Range<u64> = 300..2_500;
+const RECOVERY_MS: std::ops::Range<u64> = 300..2_500;
 
 impl Fault {
-    /// All of them.
-    pub const ALL: [Self; LOTS.len()] = {
-        let mut all = [Self::Kill; LOTS.len()];
+    /// Every kind of fault.
+    pub const ALL: [Self; WEIGHTS.len()] = {
+        let mut all = [Self::Kill; WEIGHTS.len()];
         let mut at = 0;
-        while at < LOTS.len() {
-            all[at] = LOTS[at].0;
+        while at < WEIGHTS.len() {
+            all[at] = WEIGHTS[at].0;
             at += 1;
         }
         all
@@ -95,55 +95,55 @@ impl fmt::Display for Fault {
     }
 }
 
-/// What comes next: no faults, one, or two at once; then all is healed, and there is a rest.
+/// One step of the schedule: up to two simultaneous faults, held for `hold`, then healed and followed by `recovery`.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Step {
-    /// Each with a number by which it chooses whom it hits.
+    /// Each fault, with a random number that selects its victim.
     pub(crate) faults: Vec<(Fault, usize)>,
     pub(crate) hold: Duration,
-    pub(crate) rest: Duration,
+    pub(crate) recovery: Duration,
 }
 
 impl Step {
-    /// The same, `times` as long.
+    /// The same step with both durations multiplied by `times`.
     pub(crate) fn stretched(self, times: u32) -> Self {
-        Self { hold: self.hold * times, rest: self.rest * times, ..self }
+        Self { hold: self.hold * times, recovery: self.recovery * times, ..self }
     }
 }
 
-/// An endless plan.
+/// An endless fault schedule.
 #[derive(Debug)]
 pub(crate) struct Plan {
     rng: StdRng,
-    /// Each fault as often as it has lots.
-    urn: Vec<Fault>,
+    /// Each fault, repeated according to its weight.
+    weighted: Vec<Fault>,
 }
 
 impl Plan {
-    /// Of these faults only.
+    /// A schedule that uses only `faults`.
     pub(crate) fn new(seed: u64, faults: &[Fault]) -> Self {
-        let lots = LOTS.iter().filter(|(fault, _)| faults.contains(fault));
-        let urn = lots.flat_map(|(fault, lots)| std::iter::repeat_n(*fault, *lots as usize)).collect();
-        Self { rng: StdRng::seed_from_u64(seed), urn }
+        let weights = WEIGHTS.iter().filter(|(fault, _)| faults.contains(fault));
+        let weighted = weights.flat_map(|(fault, weights)| std::iter::repeat_n(*fault, *weights as usize)).collect();
+        Self { rng: StdRng::seed_from_u64(seed), weighted }
     }
 
     pub(crate) fn next(&mut self) -> Step {
         let rng = &mut self.rng;
-        let count = match self.urn.len() {
+        let count = match self.weighted.len() {
             0 => 0,
             _ if rng.random_bool(QUIET) => 0,
             _ => 1 + usize::from(rng.random_bool(DOUBLE)),
         };
         let mut faults = Vec::new();
         for _ in 0..count {
-            faults.push((self.urn[rng.random_range(0..self.urn.len())], rng.random_range(0..1 << 16)));
+            faults.push((self.weighted[rng.random_range(0..self.weighted.len())], rng.random_range(0..1 << 16)));
         }
-        // It needs all others to be well.
+        // A rolling restart needs all other nodes to be healthy.
         if let Some(rolling) = faults.iter().find(|(fault, _)| *fault == Fault::Rolling).copied() {
             faults = vec![rolling];
         }
-        let (hold, rest) = (rng.random_range(HOLD_MS), rng.random_range(REST_MS));
-        Step { faults, hold: Duration::from_millis(hold), rest: Duration::from_millis(rest) }
+        let (hold, recovery) = (rng.random_range(HOLD_MS), rng.random_range(RECOVERY_MS));
+        Step { faults, hold: Duration::from_millis(hold), recovery: Duration::from_millis(recovery) }
     }
 }
 
@@ -152,7 +152,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_is_a_plan() {
+    fn a_seed_determines_the_plan() {
         let steps = |seed| {
             let mut plan = Plan::new(seed, &Fault::ALL);
             (0..200).map(|_| plan.next()).collect::<Vec<_>>()
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn only_what_is_asked_for_is_planned() {
+    fn only_selected_faults_are_planned() {
         let mut plan = Plan::new(1, &[Fault::Pause]);
         let steps: Vec<_> = (0..100).map(|_| plan.next()).collect();
         assert!(steps.iter().flat_map(|step| &step.faults).all(|(fault, _)| *fault == Fault::Pause));

@@ -1,7 +1,7 @@
-//! The history of a run, written down as it happens. One lock gives the events their order and their time.
+//! Records the history of a run. One lock gives the events their order and their timestamps.
 //!
-//! Invariant: whoever calls a broker notes the beginning before the call and the end after it has returned; so what the
-//! history says to be over really was.
+//! Invariant: a client records the invocation before it calls the broker, and the outcome after the call returns. So an
+//! operation that the history shows as complete really was complete.
 
 use std::{
     fs::File,
@@ -16,74 +16,107 @@ use std::{
 
 use busbar_checker::{Event, Kind, Op};
 
-/// See the module.
+use crate::monitor::Monitor;
+
+/// Timestamps events and passes them to a file or to a [`Monitor`].
 #[derive(Debug)]
 pub(crate) struct Recorder {
-    sheet: Mutex<Sheet>,
+    started: Instant,
+    sink: Mutex<Sink>,
     processes: AtomicU32,
     values: AtomicU64,
     acknowledged: AtomicU64,
 }
 
 #[derive(Debug)]
-struct Sheet {
-    begun: Instant,
-    out: BufWriter<File>,
-    /// The first write that failed; the rest would make no sense.
-    fault: Option<io::Error>,
+enum Sink {
+    /// `error` is the first failed write, after which the file is incomplete.
+    File {
+        out: BufWriter<File>,
+        error: Option<io::Error>,
+    },
+    Monitor(Box<Monitor>),
 }
 
 impl Recorder {
+    /// A recorder that writes JSON lines to `file`.
     pub(crate) fn create(file: &Path) -> io::Result<Self> {
-        let sheet = Sheet { begun: Instant::now(), out: BufWriter::new(File::create(file)?), fault: None };
-        Ok(Self {
-            sheet: Mutex::new(sheet),
+        Ok(Self::new(Sink::File { out: BufWriter::new(File::create(file)?), error: None }))
+    }
+
+    /// A recorder that passes the events to a [`Monitor`] and does not store them.
+    pub(crate) fn with_monitor() -> Self {
+        Self::new(Sink::Monitor(Box::default()))
+    }
+
+    fn new(sink: Sink) -> Self {
+        Self {
+            started: Instant::now(),
+            sink: Mutex::new(sink),
             processes: AtomicU32::new(1),
             values: AtomicU64::new(0),
             acknowledged: AtomicU64::new(0),
-        })
+        }
     }
 
-    /// A number for somebody who begins anew.
+    /// Allocates a process id for a new client.
     pub(crate) fn process(&self) -> u32 {
         self.processes.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// A value that nobody has sent yet.
+    /// Allocates a value that has not been sent yet. Values count up from 0.
     pub(crate) fn value(&self) -> u64 {
         self.values.fetch_add(1, Ordering::Relaxed)
     }
 
-    /// Records acknowledged so far.
+    /// The number of records acknowledged so far.
     pub(crate) fn acknowledged(&self) -> u64 {
         self.acknowledged.load(Ordering::Relaxed)
     }
 
-    pub(crate) fn note(&self, process: u32, kind: Kind, op: Op) {
+    pub(crate) fn record(&self, process: u32, kind: Kind, op: Op) {
         if matches!((&op, kind), (Op::Send { .. }, Kind::Ok)) {
             self.acknowledged.fetch_add(1, Ordering::Relaxed);
         }
-        let mut sheet = self.sheet();
-        let time = u64::try_from(sheet.begun.elapsed().as_nanos()).unwrap_or(u64::MAX);
-        let written = serde_json::to_writer(&mut sheet.out, &Event { time, process, kind, op });
-        let written = written.map_err(io::Error::from).and_then(|()| sheet.out.write_all(b"\n"));
-        if let Err(fault) = written {
-            sheet.fault.get_or_insert(fault);
+        let mut sink = self.sink();
+        let event = Event { time: self.now(), process, kind, op };
+        match &mut *sink {
+            Sink::File { out, error } => {
+                let written = serde_json::to_writer(&mut *out, &event).map_err(io::Error::from);
+                if let Err(failure) = written.and_then(|()| out.write_all(b"\n")) {
+                    error.get_or_insert(failure);
+                }
+            }
+            Sink::Monitor(monitor) => monitor.observe(&event),
         }
     }
 
-    /// Everything noted is in the file.
+    /// Calls `access` with the monitor and the current time of the history.
     ///
-    /// # Errors
-    /// Something could not be written, now or before.
-    pub(crate) fn finish(&self) -> io::Result<()> {
-        let mut sheet = self.sheet();
-        sheet.out.flush()?;
-        sheet.fault.take().map_or(Ok(()), Err)
+    /// # Panics
+    /// The recorder was not created by [`Self::with_monitor`].
+    pub(crate) fn monitor<T>(&self, access: impl FnOnce(&mut Monitor, u64) -> T) -> T {
+        let Sink::Monitor(monitor) = &mut *self.sink() else { panic!("the recorder has no monitor") };
+        access(monitor, self.now())
     }
 
-    fn sheet(&self) -> MutexGuard<'_, Sheet> {
-        // A task that panicked while it wrote has left half a line at most: the checker says so.
-        self.sheet.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Flushes the history file.
+    ///
+    /// # Errors
+    /// This write or an earlier one failed.
+    pub(crate) fn finish(&self) -> io::Result<()> {
+        let Sink::File { out, error } = &mut *self.sink() else { return Ok(()) };
+        out.flush()?;
+        error.take().map_or(Ok(()), Err)
+    }
+
+    /// Nanoseconds since the start. Call it with the sink locked, so that times never go back.
+    fn now(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    fn sink(&self) -> MutexGuard<'_, Sink> {
+        // A task that panicked while writing left at most a partial line, which the checker reports.
+        self.sink.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

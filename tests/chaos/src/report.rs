@@ -1,48 +1,48 @@
-//! What a run came to: for people on a terminal, and as Markdown to be kept.
+//! The results of a run, as terminal output and as Markdown.
 
 use std::{fmt, path::PathBuf};
 
-use busbar_checker::{Judged, Report, Totals, Verdict};
+use busbar_checker::{HashedReport, Report, Totals, Verdict};
 
-use crate::{options::Options, plan::Fault};
+use crate::{options::Options, plan::Fault, upgrade};
 
-/// The verdict on a run, or on several, and what it was about.
+/// The verdict and the parameters of one or more runs.
 #[derive(Clone, Debug)]
 pub struct Outcome {
-    /// What the checker says.
-    pub judged: Judged,
-    /// The first plan's.
+    /// The checker's result.
+    pub checked: HashedReport,
+    /// The seed of the first run.
     pub seed: u64,
-    /// How many runs, each with the seed after the last one's.
+    /// The number of runs. They use consecutive seeds.
     pub runs: u32,
-    /// What was asked for.
+    /// The options of the runs.
     pub options: Options,
-    /// The histories that were kept because they are not clean.
+    /// The history files that were kept because they are not clean.
     pub kept: Vec<PathBuf>,
 }
 
 impl Outcome {
-    /// What the checker says.
+    /// The checker's result.
     pub fn verdict(&self) -> Verdict {
-        self.judged.report.verdict
+        self.checked.report.verdict
     }
 
-    /// Processes that were killed.
+    /// The number of processes killed with SIGKILL.
     pub fn kills(&self) -> u64 {
         let killing = [Fault::KillLeader, Fault::Kill, Fault::KillAll, Fault::Rot].map(|fault| fault.to_string());
-        let faults = self.judged.report.totals.faults.iter();
-        faults.filter(|(name, _)| killing.contains(name)).map(|(_, count)| count).sum()
+        let faults = self.checked.report.totals.faults.iter();
+        faults.filter(|(name, _)| killing.contains(name) || *name == upgrade::AFTER_KILL).map(|(_, count)| count).sum()
     }
 
-    /// This run and the next one.
+    /// Combines this outcome with that of the next run.
     pub(crate) fn join(mut self, next: Self) -> Self {
         self.kept.extend(next.kept);
-        Self { judged: self.judged.join(next.judged), runs: self.runs + next.runs, ..self }
+        Self { checked: self.checked.join(next.checked), runs: self.runs + next.runs, ..self }
     }
 
-    /// As Markdown.
+    /// The report as a Markdown table.
     pub fn markdown(&self) -> String {
-        let Report { verdict, findings, voids, totals, unavailable } = &self.judged.report;
+        let Report { verdict, findings, voids, totals, unavailable } = &self.checked.report;
         let Totals { acknowledged, failed, unknown, unknown_read, polled, faults, seconds } = totals;
         let Options { nodes, partitions, producers, rate, size, stretch, .. } = &self.options;
         let list = |items: Vec<String>| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
@@ -52,13 +52,13 @@ impl Outcome {
             ("verdict", format!("**{verdict}**")),
             ("records acknowledged", acknowledged.to_string()),
             ("failed", failed.to_string()),
-            ("of unknown outcome", format!("{unknown}, {unknown_read} of them stored")),
+            ("unknown outcome", format!("{unknown}, {unknown_read} of them stored")),
             ("records read, by all readers", polled.to_string()),
             ("processes killed (kill -9)", self.kills().to_string()),
             ("faults", faults),
-            ("at one time", if self.options.single { "one" } else { "one or two" }.to_owned()),
-            ("they hold", format!("{stretch} times as long as usual")),
-            ("no new record accepted after a leader was killed", unavailable.to_string()),
+            ("simultaneous faults", if self.options.single { "one" } else { "one or two" }.to_owned()),
+            ("fault duration", format!("{stretch} times the default")),
+            ("unavailability after a leader was killed", unavailable.to_string()),
             ("anomalies", found),
             ("cluster", format!("{}: {nodes} nodes, {partitions} partitions", self.options.target.text())),
             ("load", format!("{producers} producers, {rate} records/s of {size} bytes")),
@@ -66,16 +66,16 @@ impl Outcome {
             ("seeds", format!("{} and the {} after it", self.seed, self.runs - 1)),
         ];
         let rows: String = rows.iter().map(|(name, value)| format!("| {name} | {value} |\n")).collect();
-        let told = findings.stories.iter().map(ToString::to_string).chain(voids.iter().cloned());
-        let told: String = told.map(|line| format!("- {line}\n")).collect();
-        format!("| | |\n|---|---|\n{rows}{}{told}", if told.is_empty() { "" } else { "\n" })
+        let details = findings.stories.iter().map(ToString::to_string).chain(voids.iter().cloned());
+        let details: String = details.map(|line| format!("- {line}\n")).collect();
+        format!("| | |\n|---|---|\n{rows}{}{details}", if details.is_empty() { "" } else { "\n" })
     }
 }
 
 impl fmt::Display for Outcome {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { judged, seed, runs, kept, .. } = self;
-        write!(f, "{judged}\nkilled       {} processes in {runs} runs\nseed         {seed}", self.kills())?;
+        let Self { checked, seed, runs, kept, .. } = self;
+        write!(f, "{checked}\nkilled       {} processes in {runs} runs\nseed         {seed}", self.kills())?;
         kept.iter().try_for_each(|file| write!(f, "\nkept in      {}", file.display()))
     }
 }
@@ -87,13 +87,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn whatever_ends_a_process_counts_as_a_kill() {
-        let mut judged = Judged::void("nothing was run".to_owned());
+    fn every_fault_that_sends_sigkill_counts_as_a_kill() {
+        let mut checked = HashedReport::void("nothing was run".to_owned());
         for fault in [Fault::Kill, Fault::Rot, Fault::Pause] {
-            judged.report.totals.faults.insert(fault.to_string(), 2);
+            checked.report.totals.faults.insert(fault.to_string(), 2);
         }
         let options = Options::parse_from(["busbar-chaos"]);
-        let outcome = Outcome { judged, seed: 1, runs: 1, options, kept: Vec::new() };
+        let outcome = Outcome { checked, seed: 1, runs: 1, options, kept: Vec::new() };
         assert_eq!(outcome.kills(), 4);
     }
 }

@@ -1,5 +1,5 @@
-//! The way through a history, once, in its order. What can be judged on the spot is; the rest is gathered as facts,
-//! and judged partition by partition at the end.
+//! The single pass over a history. It reports anomalies that are visible immediately and collects facts, which the
+//! rules check per partition at the end.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -12,7 +12,7 @@ use crate::{
     findings::{Class, Findings},
     groups::Groups,
     outages::Outages,
-    partition::{Fate, Partition, Send},
+    partition::{Outcome, Partition, Send},
     positions::Positions,
     report::{Report, Totals, Voids},
 };
@@ -24,28 +24,27 @@ pub fn check<'a>(history: impl IntoIterator<Item = &'a Event>) -> Report {
     checker.finish()
 }
 
-/// Checks a history event by event, without keeping the events.
+/// Checks a history event by event, without storing the events.
 #[derive(Debug, Default)]
 pub struct Checker {
     numbers: HashMap<Key, usize>,
     partitions: Vec<Partition>,
-    /// Sends without an end yet, by partition and value: their place among the partition's sends, and when they
-    /// began.
-    under_way: HashMap<(usize, u64), (usize, u64)>,
+    /// Sends without an outcome yet, by (partition, value): their index in the partition's sends and their start time.
+    in_flight: HashMap<(usize, u64), (usize, u64)>,
     positions: Positions,
     groups: Groups,
     outages: Outages,
-    /// Of each kind: planned, and taken effect.
+    /// For each kind of fault: how many were planned and how many took effect.
     faults: BTreeMap<Arc<str>, (u64, u64)>,
     findings: Findings,
     voids: Voids,
     polled: u64,
-    /// The last event's.
+    /// The time of the last event.
     time: u64,
 }
 
 impl Checker {
-    /// The next event.
+    /// Processes the next event.
     pub fn observe(&mut self, event: &Event) {
         let &Event { time, process, kind, ref op } = event;
         if time < self.time {
@@ -61,40 +60,40 @@ impl Checker {
                 self.groups.assign(process, group.as_ref(), &held);
             }
             Op::Commit { key, offset, generation } => self.commit(process, kind, key, *offset, *generation),
-            Op::Final { key, offset } if kind == Kind::Ok => self.partition(key).is_exhausted(*offset),
+            Op::Final { key, offset } if kind == Kind::Ok => self.partition(key).record_final_read(*offset),
             Op::Trimmed { key, offset } if kind == Kind::Ok => {
                 let number = self.number(key);
-                self.partitions[number].is_trimmed(*offset);
+                self.partitions[number].record_log_start(*offset);
                 self.groups.trimmed(number, *offset);
             }
             Op::Replica { key, replica, records } if kind == Kind::Ok => {
                 self.partition(key).replicas.entry(*replica).or_default().extend(records);
             }
             Op::Fault { name, leaderless } => self.fault(kind, name, leaderless),
-            // Only what was read, assigned or seen counts, not that it was to be.
+            // These operations count only when they succeed.
             Op::Poll { .. } | Op::Assign { .. } | Op::Final { .. } | Op::Trimmed { .. } | Op::Replica { .. } => {}
         }
     }
 
-    /// The verdict on everything observed.
+    /// Returns the report on all observed events.
     pub fn finish(mut self) -> Report {
         let mut totals = Totals { polled: self.polled, seconds: self.time as f64 / 1e9, ..Totals::default() };
         for (name, (planned, fired)) in self.faults {
             if fired < planned {
-                self.voids.add(|| format!("of {planned} faults \"{name}\" that were planned {fired} took effect"));
+                self.voids.add(|| format!("only {fired} of {planned} planned \"{name}\" faults took effect"));
             }
             totals.faults.insert(name.to_string(), fired);
         }
         for (number, partition) in self.partitions.iter_mut().enumerate() {
-            // What came after the last word of retention is judged by it, too.
-            partition.is_trimmed(partition.log_start);
+            // The last reported log start also applies to the events after it.
+            partition.record_log_start(partition.log_start);
             self.groups.trimmed(number, partition.log_start);
         }
         for (number, progress) in self.groups.finish() {
             self.partitions[number].groups.push(progress);
         }
         for partition in self.partitions {
-            anomalies::judge(partition, &mut totals, &mut self.findings, &mut self.voids);
+            anomalies::check_partition(partition, &mut totals, &mut self.findings, &mut self.voids);
         }
         if totals.acknowledged == 0 {
             self.voids.add(|| "nothing was acknowledged".to_owned());
@@ -120,24 +119,24 @@ impl Checker {
         let number = self.number(key);
         let partition = &mut self.partitions[number];
         if event.kind == Kind::Invoke {
-            let place = (partition.sends.len(), event.time);
+            let index = (partition.sends.len(), event.time);
             let (process, lowest) = (event.process, partition.next);
-            partition.sends.push(Send { value, offset: None, lowest, process, fate: Fate::Unknown });
-            self.under_way.insert((number, value), place);
+            partition.sends.push(Send { value, offset: None, lowest, process, outcome: Outcome::Unknown });
+            self.in_flight.insert((number, value), index);
             return;
         }
-        let Some((place, begun)) = self.under_way.remove(&(number, value)) else {
-            self.voids.add(|| format!("the send of {value} to {key} ends without having begun"));
+        let Some((index, sent_at)) = self.in_flight.remove(&(number, value)) else {
+            self.voids.add(|| format!("the send of {value} to {key} has an outcome but no invocation"));
             return;
         };
-        let send = &mut partition.sends[place];
+        let send = &mut partition.sends[index];
         match event.kind {
             Kind::Ok => {
-                (send.fate, send.offset) = (Fate::Acknowledged, offset);
-                offset.into_iter().for_each(|offset| partition.is_stored(offset));
-                self.outages.acknowledged(number, begun, event.time);
+                (send.outcome, send.offset) = (Outcome::Acknowledged, offset);
+                offset.into_iter().for_each(|offset| partition.record_stored(offset));
+                self.outages.acknowledged(number, sent_at, event.time);
             }
-            Kind::Fail => send.fate = Fate::Failed,
+            Kind::Fail => send.outcome = Outcome::Failed,
             Kind::Info | Kind::Invoke => {}
         }
     }
@@ -150,15 +149,17 @@ impl Checker {
         let committed = self.groups.delivered(process, number, records).unwrap_or(0);
         for &(offset, value) in records {
             partition.reads.add(offset, value);
-            partition.is_stored(offset);
+            partition.record_stored(offset);
             if let Some(watermark) = watermark.filter(|watermark| offset >= *watermark) {
                 self.findings.add(Class::ReadPastCommit, key, || {
-                    format!("process {process} read offset {offset}, and only those below {watermark} were committed")
+                    format!("process {process} read offset {offset}, but only offsets below {watermark} were committed")
                 });
             }
             if offset < committed {
                 self.findings.add(Class::GroupFencing, key, || {
-                    format!("process {process} got offset {offset}, though its group had committed up to {committed}")
+                    format!(
+                        "process {process} received offset {offset}, though its group had committed up to {committed}"
+                    )
                 });
             }
         }
@@ -167,12 +168,12 @@ impl Checker {
     fn commit(&mut self, process: u32, kind: Kind, key: &Key, offset: u64, generation: u64) {
         let number = self.number(key);
         match kind {
-            Kind::Invoke => self.groups.commit_begins(process, number),
+            Kind::Invoke => self.groups.commit_invoked(process, number),
             Kind::Ok => {
                 if let Some(newer) = self.groups.commit_accepted(process, number, offset, generation) {
                     self.findings.add(Class::GroupFencing, key, || {
                         format!(
-                            "process {process} committed {offset} in generation {generation}, after {newer} had begun"
+                            "process {process} committed {offset} in generation {generation}, after generation {newer} had started"
                         )
                     });
                 }

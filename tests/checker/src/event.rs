@@ -1,12 +1,12 @@
-//! What a history is made of: an operation's beginning, and what came of it.
+//! The events of a history: the invocation of an operation, and its outcome.
 //!
 //! ```text
 //!   invoke ───────────▶ ok      it happened
-//!                  └──▶ fail    it certainly did not, and never will
-//!                  └──▶ info    nobody knows: a deadline, a lost leader. So is an operation without an end
+//!                  └──▶ fail    it did not happen and never will
+//!                  └──▶ info    unknown, for example after a timeout; a missing outcome means the same
 //! ```
-//! Invariant: the order of a history is the order in which things happened. Whoever records takes one lock (or merges
-//! by one clock), writes `invoke` before the call and the end after it has returned.
+//! Invariant: events are in real-time order. The recorder uses one lock (or merges by one clock), and writes `invoke`
+//! before the call and the outcome after the call returns.
 
 use std::{fmt, sync::Arc};
 
@@ -18,107 +18,108 @@ use crate::line::Line;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(try_from = "Line", into = "Line")]
 pub struct Event {
-    /// Nanoseconds since the history began; never less than the event's before.
+    /// Nanoseconds since the start of the history. Never less than the previous event's time.
     pub time: u64,
-    /// Who does it. A producer or consumer that was built anew is a new process.
+    /// The client that performs the operation. A recreated producer or consumer is a new process.
     pub process: u32,
-    /// Beginning or end.
+    /// Invocation or outcome.
     pub kind: Kind,
-    /// What is done.
+    /// The operation.
     pub op: Op,
 }
 
-/// An operation's beginning, or one of its three ends.
+/// The invocation of an operation, or one of its three outcomes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Kind {
-    /// It is about to begin.
+    /// The operation is about to start.
     Invoke,
-    /// It happened.
+    /// The operation happened.
     Ok,
-    /// It did not happen and never will.
+    /// The operation did not happen and never will.
     Fail,
-    /// It may have happened, or may still.
+    /// The operation may have happened, or may still happen.
     Info,
 }
 
-/// What is done. What only its end can tell is empty at its beginning.
+/// An operation. Fields that only the outcome can supply are empty in the invocation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Op {
-    /// A record is published. Each value is sent once to a partition.
+    /// Publishes a record. Each value is sent to a partition only once.
     Send {
-        /// Where to.
+        /// The partition.
         key: Key,
-        /// What.
+        /// The record's value.
         value: u64,
-        /// With `ok`: at which offset it was acknowledged, if that was told.
+        /// With `ok`: the acknowledged offset, if the broker reported it.
         offset: Option<u64>,
     },
-    /// Records of a partition are read. Only `ok` counts; a beginning need not be written.
+    /// Reads records from a partition. Only `ok` counts, and the invocation may be omitted.
     Poll {
-        /// Where from.
+        /// The partition.
         key: Key,
-        /// Offset and value of each, in the order of delivery.
+        /// The offset and value of each record, in delivery order.
         records: Vec<(u64, u64)>,
-        /// The partition's high watermark, learnt after the records had come.
+        /// The partition's high watermark, observed after the records arrived.
         watermark: Option<u64>,
     },
     /// From now on the process reads these partitions and no others.
     Assign {
-        /// The consumer group that it is a member of, if any.
+        /// The process's consumer group, if any.
         group: Option<Arc<str>>,
-        /// All of them, each with the generation (or claim) under which it is held. A partition that was held under
-        /// the same one before is read on where it was; in all others the process may begin anywhere.
+        /// All its partitions, each with the generation (or claim) of the assignment. If the generation is unchanged,
+        /// reading must continue at the previous position. Otherwise it may start anywhere.
         keys: Vec<(Key, u64)>,
     },
-    /// A member tells that its group is done with everything below an offset.
+    /// A member commits that its group has processed all records below an offset.
     Commit {
-        /// Where.
+        /// The partition.
         key: Key,
-        /// The first offset that is not done.
+        /// The first unprocessed offset.
         offset: u64,
-        /// The generation under which it holds the partition.
+        /// The generation of the member's assignment.
         generation: u64,
     },
-    /// With `ok`: at the end of a run, or in a quiet moment on the way, a new client has read the whole partition, from its
-    /// first record on.
+    /// With `ok`: a new client has read the whole partition from its first record, at the end of the run or in a quiet
+    /// period.
     Final {
-        /// Which.
+        /// The partition.
         key: Key,
         /// The offset after the last one that was read.
         offset: u64,
     },
-    /// With `ok`: retention has removed the records below an offset. Who has read since the last word of it may lack them.
+    /// With `ok`: retention has removed the records below an offset. Reads since the previous `Trimmed` event may lack
+    /// them.
     Trimmed {
-        /// Of which partition.
+        /// The partition.
         key: Key,
-        /// The first offset that is left.
+        /// The log start offset.
         offset: u64,
     },
-    /// With `ok`: what one replica by itself holds, read from it alone at the end of a run.
+    /// With `ok`: the contents of one replica, read from that replica alone at the end of a run.
     Replica {
-        /// Of which partition.
+        /// The partition.
         key: Key,
         /// The node.
         replica: u64,
-        /// Offset, and a hash over the bytes of this record and of all before it.
+        /// For each record: its offset, and a hash of the log up to and including it.
         records: Vec<(u64, u64)>,
     },
-    /// Something bad is done to the cluster. `invoke`: planned. `ok`: it took effect.
+    /// A fault is injected. `invoke` means that it is planned, and `ok` that it took effect.
     Fault {
-        /// Its kind, as it is counted in reports: `kill leader`.
+        /// The kind of fault as reports count it, such as `kill leader`.
         name: Arc<str>,
-        /// The partitions that lost their leader by it: how long they accept nothing is measured.
+        /// The partitions that lost their leader. The checker measures how long they are unavailable.
         leaderless: Vec<Key>,
     },
 }
 
-/// A partition by name: `topic-partition`.
+/// The name of a partition: `topic-partition`.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key(Arc<str>);
 
 impl Key {
-    /// Of a topic's partition.
+    /// The key of a topic's partition.
     pub fn new(topic: &str, partition: u32) -> Self {
         Self(format!("{topic}-{partition}").into())
     }

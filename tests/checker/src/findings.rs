@@ -1,5 +1,5 @@
-//! Anomalies: their classes, and what was found of each. All are counted; a few of each class are told in words, so
-//! that a history in which everything is wrong takes no more memory than a sound one.
+//! The classes of anomalies, and the anomalies found. All are counted, but only the first few of each class are
+//! described, so that a history full of anomalies needs no more memory than a valid one.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -7,48 +7,48 @@ use serde::{Serialize, Serializer};
 
 use crate::event::Key;
 
-/// Anomalies of one class that are told in words.
-const STORIES_MAX: u64 = 5;
+/// The most anomalies of one class that are described.
+const EXAMPLES_MAX: u64 = 5;
 
-/// A way in which a log can break its word.
+/// A way in which a log can violate its guarantees.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Class {
-    /// An offset holds two values or more.
+    /// An offset holds more than one value.
     InconsistentOffsets,
-    /// A value lies at two offsets or more.
+    /// A value is stored at more than one offset.
     Duplicate,
     /// A value was read whose send had failed.
     AbortedRead,
-    /// A value was read that nobody sent.
+    /// A value was read that was never sent.
     ForeignRead,
-    /// A value was acknowledged and never read, though something behind it was.
+    /// A value was acknowledged and never read, although a later offset was read.
     LostWrite,
-    /// A value was acknowledged and never read, and nothing behind it either.
+    /// A value was acknowledged and never read, and no later offset was read either.
     Unseen,
-    /// From one poll to the next a reader jumped over a record.
+    /// A reader skipped a record between two polls.
     PollSkip,
-    /// From one poll to the next a reader went back.
+    /// A reader went backwards between two polls.
     NonMonotonicPoll,
-    /// Within one poll a reader jumped over a record.
+    /// A reader skipped a record within one poll.
     InternalPollSkip,
-    /// Within one poll a reader went back.
+    /// A reader went backwards within one poll.
     InternalNonMonotonicPoll,
     /// A process' records were not stored in the order in which it sent them.
     NonMonotonicSend,
-    /// A record was stored before one that had been there when it was sent.
+    /// A record was stored before one that was already in the log when it was sent.
     RealTimeOrder,
     /// Two replicas hold different bytes at the same offset.
     ReplicaDivergence,
     /// A record was read that was not committed yet.
     ReadPastCommit,
-    /// A commit counted that came from a former holder, or a member got what its group had committed before.
+    /// A commit from a previous owner was accepted, or a member received a record that its group had already committed.
     GroupFencing,
-    /// A group committed past a record that none of its members ever got.
+    /// A group committed past a record that none of its members received.
     GroupSkip,
 }
 
 impl Class {
-    /// As it stands in reports: `lost-write`.
+    /// The name in reports, such as `lost-write`.
     pub fn name(self) -> &'static str {
         match self {
             Self::InconsistentOffsets => "inconsistent-offsets",
@@ -83,43 +83,44 @@ impl Serialize for Class {
     }
 }
 
-/// One of them, in words.
+/// One anomaly and its description.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Anomaly {
-    /// What kind.
+    /// The class.
     pub class: Class,
-    /// In which partition.
+    /// The partition.
     pub key: Key,
-    /// What was seen.
-    pub story: String,
+    /// What was observed.
+    #[serde(rename = "story")]
+    pub description: String,
 }
 
 impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} in {}: {}", self.class, self.key, self.story)
+        write!(f, "{} in {}: {}", self.class, self.key, self.description)
     }
 }
 
-/// Everything that was found.
+/// All anomalies found.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Findings {
-    /// How many of each class; a class without any is not there.
+    /// The number of anomalies of each class that has any.
     pub counts: BTreeMap<Class, u64>,
-    /// The first few of each class.
+    /// The first few anomalies of each class.
     pub stories: Vec<Anomaly>,
 }
 
 impl Findings {
-    /// Whether there is nothing.
+    /// Whether no anomaly was found.
     pub fn is_empty(&self) -> bool {
         self.counts.is_empty()
     }
 
-    /// Both, the first ones' stories first.
+    /// Combines two sets of findings. The examples of `self` come first.
     pub(crate) fn join(mut self, other: Self) -> Self {
         for anomaly in other.stories {
-            let told = self.stories.iter().filter(|told| told.class == anomaly.class).count() as u64;
-            if told < STORIES_MAX {
+            let listed = self.stories.iter().filter(|listed| listed.class == anomaly.class).count() as u64;
+            if listed < EXAMPLES_MAX {
                 self.stories.push(anomaly);
             }
         }
@@ -129,11 +130,11 @@ impl Findings {
         self
     }
 
-    pub(crate) fn add(&mut self, class: Class, key: &Key, story: impl FnOnce() -> String) {
+    pub(crate) fn add(&mut self, class: Class, key: &Key, description: impl FnOnce() -> String) {
         let count = self.counts.entry(class).or_default();
         *count += 1;
-        if *count <= STORIES_MAX {
-            self.stories.push(Anomaly { class, key: key.clone(), story: story() });
+        if *count <= EXAMPLES_MAX {
+            self.stories.push(Anomaly { class, key: key.clone(), description: description() });
         }
     }
 }

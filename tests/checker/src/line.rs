@@ -1,5 +1,4 @@
-//! An event as one JSON object, flat, with the same names whatever the operation; what an operation has not is left
-//! out.
+//! An event as one flat JSON object. All operations use the same keys and omit those that they don't need.
 //!
 //! ```text
 //!   {"time":10,"process":1,"type":"invoke","f":"send","key":"orders-0","value":17}
@@ -111,7 +110,7 @@ impl TryFrom<Line> for Event {
 
     fn try_from(line: Line) -> Result<Self, String> {
         let Line { time, process, kind, f, key, value, offset, records, watermark, keys, .. } = line;
-        let missing = |name: &str| format!("an operation {f:?} has to have {name:?}");
+        let missing = |name: &str| format!("operation {f:?} requires the key {name:?}");
         let key = || key.ok_or_else(|| missing("key"));
         let op = match f {
             Function::Send => Op::Send { key: key()?, value: value.ok_or_else(|| missing("value"))?, offset },

@@ -7,22 +7,22 @@ use std::{
     process::ExitCode,
 };
 
-use busbar_checker::{Judged, Verdict, check_lines};
+use busbar_checker::{HashedReport, Verdict, check_lines};
 use clap::Parser;
 
 /// Bytes read at a time.
 const BUFFER_BYTES: usize = 1 << 20;
 
-/// Checks a recorded history of sends and polls: was anything lost, doubled, reordered or taken back?
+/// Checks a recorded history of sends and polls for lost, duplicated, reordered and aborted records.
 #[derive(Parser)]
 #[command(
     name = "busbar-checker",
     version,
     after_help = "Exit codes: 0 clean; 1 anomalies found; 2 void: the history proves nothing, or can't be read.\n\
-    The form of a history and each anomaly: docs/RELIABILITY.md"
+    The history format and the anomalies are described in docs/RELIABILITY.md"
 )]
 struct Cli {
-    /// The history, JSON lines; `-` is standard input. Of several, each by itself, the sum is told
+    /// History files in JSON lines, or `-` for standard input; each is checked separately and the results are summed
     #[arg(required = true)]
     files: Vec<PathBuf>,
     /// Print the report as JSON
@@ -32,7 +32,7 @@ struct Cli {
 
 fn main() -> ExitCode {
     let Cli { files, json } = Cli::parse();
-    match judge(&files, json) {
+    match check_files(&files, json) {
         Ok((text, verdict)) => {
             println!("{}", text.trim_end());
             ExitCode::from(verdict.exit_code())
@@ -44,21 +44,21 @@ fn main() -> ExitCode {
     }
 }
 
-fn judge(files: &[PathBuf], json: bool) -> io::Result<(String, Verdict)> {
-    let mut judged: Option<Judged> = None;
+fn check_files(files: &[PathBuf], json: bool) -> io::Result<(String, Verdict)> {
+    let mut checked: Option<HashedReport> = None;
     for file in files {
         let next = read(file).map_err(|error| io::Error::new(error.kind(), format!("{}: {error}", file.display())))?;
-        judged = Some(match judged {
+        checked = Some(match checked {
             None => next,
             Some(before) => before.join(next),
         });
     }
-    let judged = judged.ok_or(io::ErrorKind::InvalidInput)?;
-    let text = if json { serde_json::to_string(&judged)? } else { judged.to_string() };
-    Ok((text, judged.report.verdict))
+    let checked = checked.ok_or(io::ErrorKind::InvalidInput)?;
+    let text = if json { serde_json::to_string(&checked)? } else { checked.to_string() };
+    Ok((text, checked.report.verdict))
 }
 
-fn read(file: &Path) -> io::Result<Judged> {
+fn read(file: &Path) -> io::Result<HashedReport> {
     let input: Box<dyn Read> = if file == Path::new("-") { Box::new(io::stdin()) } else { Box::new(File::open(file)?) };
     check_lines(BufReader::with_capacity(BUFFER_BYTES, input))
 }

@@ -1,28 +1,28 @@
-//! How long a partition accepted nothing after a fault had taken its leader: from the fault to the first
-//! acknowledgement of a record that was sent after it.
+//! Measures how long a partition is unavailable after a fault removes its leader: from the fault to the first
+//! acknowledgement of a record sent after it.
 
 use std::{collections::HashMap, fmt};
 
 use serde::Serialize;
 
-/// See the module. Partitions go by their number, times are nanoseconds.
+/// The outages in progress and the completed ones. `since` maps a partition's index to a time in nanoseconds.
 #[derive(Debug, Default)]
 pub(crate) struct Outages {
     since: HashMap<usize, u64>,
     ended_ms: Vec<f64>,
 }
 
-/// How long each outage took: partitions times faults.
+/// The durations of outages, one for each fault and affected partition.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Unavailable {
-    /// Those that ended, shortest first.
+    /// The completed outages, shortest first.
     pub ended_ms: Vec<f64>,
-    /// How many had not ended when the history did.
+    /// The number of outages still in progress at the end of the history.
     pub open: usize,
 }
 
 impl Outages {
-    /// A fault while there is no leader yet belongs to the outage that goes on.
+    /// Starts an outage. A fault during an outage belongs to that outage.
     pub(crate) fn begin(&mut self, partition: usize, time: u64) {
         self.since.entry(partition).or_insert(time);
     }
@@ -40,7 +40,7 @@ impl Outages {
 }
 
 impl Unavailable {
-    /// The time that this share of them did not exceed: 0.5 is the median, 1.0 the longest. 0 when there are none.
+    /// The quantile of the durations: 0.5 is the median and 1.0 the maximum. Returns 0 if there were no outages.
     pub fn within_ms(&self, share: f64) -> f64 {
         let rank = (self.ended_ms.len() as f64 * share).ceil() as usize;
         self.ended_ms.get(rank.saturating_sub(1)).copied().unwrap_or(0.0)
@@ -57,7 +57,10 @@ impl fmt::Display for Unavailable {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let [p50, p99, max] = [0.5, 0.99, 1.0].map(|share| self.within_ms(share));
         let (count, open) = (self.ended_ms.len() + self.open, self.open);
-        write!(f, "p50 {p50:.0} ms, p99 {p99:.0} ms, max {max:.0} ms ({count} partitions, {open} to the end)")
+        write!(
+            f,
+            "p50 {p50:.0} ms, p99 {p99:.0} ms, max {max:.0} ms ({count} partitions, {open} still unavailable at the end)"
+        )
     }
 }
 
@@ -66,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_outage_ends_with_what_was_sent_in_it() {
+    fn an_outage_ends_when_a_later_send_is_acknowledged() {
         let mut outages = Outages::default();
         outages.begin(0, 1_000_000);
         outages.acknowledged(0, 900_000, 1_100_000);

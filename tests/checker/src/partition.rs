@@ -1,76 +1,76 @@
-//! What was done to one partition: facts, gathered on the way through a history and judged at its end.
+//! The facts about one partition, collected during the pass over a history and checked at its end.
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use crate::{event::Key, ranges::Ranges};
 
-/// Pairs that are gathered before they are first put in order.
+/// The number of pairs collected before the first sort.
 const UNSORTED_MIN: usize = 4096;
 
-/// What came of a send.
+/// The outcome of a send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum Outcome {
     Acknowledged,
     Failed,
     Unknown,
 }
 
-/// A record that somebody sent.
+/// A record that was sent.
 #[derive(Clone, Debug)]
 pub(crate) struct Send {
     pub(crate) value: u64,
-    /// Where it was acknowledged.
+    /// The acknowledged offset.
     pub(crate) offset: Option<u64>,
-    /// The offset behind everything that was known to be stored when it was sent: it can only land there or later.
+    /// The lowest offset that the record may get: the known end of the log when it was sent.
     pub(crate) lowest: u64,
     pub(crate) process: u32,
-    pub(crate) fate: Fate,
+    pub(crate) outcome: Outcome,
 }
 
-/// A reader's way from one record to one that is not at the offset after it.
+/// Two consecutive records of a reader whose offsets are not consecutive.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Jump {
     pub(crate) process: u32,
     pub(crate) from: u64,
     pub(crate) to: u64,
-    /// Within one poll.
+    /// Whether both records are in the same poll.
     pub(crate) is_internal: bool,
-    /// Records below this may have been gone by then: where the log began when that was told next.
+    /// The next reported log start. Retention may already have removed the records below it.
     pub(crate) log_start: u64,
 }
 
-/// What a consumer group has done of a partition.
+/// A consumer group's progress in a partition.
 #[derive(Debug)]
 pub(crate) struct Progress {
     pub(crate) group: Arc<str>,
-    /// Everything below is done, it says.
+    /// The committed offset.
     pub(crate) committed: u64,
-    /// What its members got, all together.
+    /// The offsets delivered to any member.
     pub(crate) delivered: Ranges,
 }
 
-/// See the module.
+/// The facts about one partition.
 #[derive(Debug)]
 pub(crate) struct Partition {
     pub(crate) key: Key,
-    /// In the order in which they were begun.
+    /// In invocation order.
     pub(crate) sends: Vec<Send>,
     pub(crate) reads: Reads,
     pub(crate) jumps: Vec<Jump>,
-    /// What each replica holds: offset, hash of everything up to there.
+    /// Each replica's contents: offsets, and the hash of the log up to each.
     pub(crate) replicas: BTreeMap<u64, Vec<(u64, u64)>>,
-    /// How far each consumer group is.
+    /// The progress of each consumer group.
     pub(crate) groups: Vec<Progress>,
-    /// The offset after the last one that the final reader got.
+    /// The offset after the last one that the final reader received.
     pub(crate) read_until: Option<u64>,
     /// Records below it were removed by retention.
     pub(crate) log_start: u64,
-    /// Offsets of which all records were read at some time, by somebody who left none out.
-    exhausted: Vec<Range<u64>>,
-    /// The end of what was read like that since the log's start was last told.
-    exhausted_until: u64,
-    /// How many jumps know their log start.
-    settled: usize,
+    /// The offset ranges that a final reader read completely at some time.
+    fully_read: Vec<Range<u64>>,
+    /// The end of the final reads since the log start was last reported.
+    fully_read_until: u64,
+    /// The number of jumps whose `log_start` is set.
+    resolved_jumps: usize,
     /// The offset after the last one that is known to hold a record.
     pub(crate) next: u64,
 }
@@ -86,56 +86,56 @@ impl Partition {
             groups: Vec::new(),
             read_until: None,
             log_start: 0,
-            exhausted: Vec::new(),
-            exhausted_until: 0,
-            settled: 0,
+            fully_read: Vec::new(),
+            fully_read_until: 0,
+            resolved_jumps: 0,
             next: 0,
         }
     }
 
-    /// Somebody has read everything up to `end`.
-    pub(crate) fn is_exhausted(&mut self, end: u64) {
+    /// Records that a final reader read everything up to `end`.
+    pub(crate) fn record_final_read(&mut self, end: u64) {
         self.read_until = self.read_until.max(Some(end));
-        self.exhausted_until = self.exhausted_until.max(end);
+        self.fully_read_until = self.fully_read_until.max(end);
     }
 
-    /// The log begins at `offset` now: what was read since this was last told may lack what lies below it, and no more.
-    pub(crate) fn is_trimmed(&mut self, offset: u64) {
+    /// Records a new log start. Reads since the previous report may lack the records below it, but no others.
+    pub(crate) fn record_log_start(&mut self, offset: u64) {
         let start = self.log_start.max(offset);
         self.log_start = start;
-        self.jumps[self.settled..].iter_mut().for_each(|jump| jump.log_start = start);
-        self.settled = self.jumps.len();
-        let end = std::mem::take(&mut self.exhausted_until);
-        match self.exhausted.last_mut().filter(|last| start <= last.end) {
+        self.jumps[self.resolved_jumps..].iter_mut().for_each(|jump| jump.log_start = start);
+        self.resolved_jumps = self.jumps.len();
+        let end = std::mem::take(&mut self.fully_read_until);
+        match self.fully_read.last_mut().filter(|last| start <= last.end) {
             Some(last) => last.end = last.end.max(end),
-            None if start < end => self.exhausted.push(start..end),
+            None if start < end => self.fully_read.push(start..end),
             None => {}
         }
     }
 
-    /// Whether a record at that offset, if there was one, has been there for somebody who read everything.
+    /// Whether a record at this offset must have been visible to a final reader.
     pub(crate) fn must_be_read(&self, offset: u64) -> bool {
-        offset >= self.log_start || self.exhausted.iter().any(|range| range.contains(&offset))
+        offset >= self.log_start || self.fully_read.iter().any(|range| range.contains(&offset))
     }
 
-    /// A record is known to be at this offset.
-    pub(crate) fn is_stored(&mut self, offset: u64) {
+    /// Records that this offset holds a record.
+    pub(crate) fn record_stored(&mut self, offset: u64) {
         self.next = self.next.max(offset.saturating_add(1));
     }
 }
 
-/// Where which value was read, each pair once however many readers saw it.
+/// The (offset, value) pairs that were read, deduplicated across readers.
 #[derive(Debug, Default)]
 pub(crate) struct Reads {
     pairs: Vec<(u64, u64)>,
-    /// How many there were after the last sorting.
+    /// The number of pairs after the last sort.
     sorted: usize,
 }
 
 impl Reads {
     pub(crate) fn add(&mut self, offset: u64, value: u64) {
-        // Sorting each time their number has doubled costs O(n log n) in all, and keeps no more than twice what is
-        // needed.
+        // Sorting whenever the count has doubled costs O(n log n) in total, and keeps at most twice the necessary
+        // pairs.
         if self.pairs.len() >= UNSORTED_MIN.max(self.sorted * 2) {
             self.sort();
         }
@@ -143,13 +143,13 @@ impl Reads {
     }
 
     fn sort(&mut self) {
-        // Stable: it takes runs that are in order as they are, and readers go in order.
+        // The stable sort is fast on sorted runs, which is what readers produce.
         self.pairs.sort();
         self.pairs.dedup();
         self.sorted = self.pairs.len();
     }
 
-    /// Offset and value, in order, no pair twice.
+    /// The distinct (offset, value) pairs, sorted.
     pub(crate) fn into_pairs(mut self) -> Vec<(u64, u64)> {
         self.sort();
         self.pairs

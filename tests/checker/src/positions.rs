@@ -1,18 +1,18 @@
-//! How far each reader is in each partition. Notes every step that does not lead to the next offset; whether that was
-//! wrong shows at the end only, when it is known which offsets hold a record.
+//! Tracks each reader's position in each partition, and records every step to an offset other than the next. Only at
+//! the end is it known which offsets hold records, and so whether a jump was an anomaly.
 //!
-//! A reader that was assigned a partition anew may begin anywhere in it, and what it still gets of one that it has
-//! not any more is nobody's business.
+//! A reader may start anywhere in a newly assigned partition. Records that it still receives from a revoked partition
+//! are ignored.
 
 use std::collections::HashMap;
 
 use crate::partition::{Jump, Partition};
 
-/// See the module. Partitions go by their number.
+/// The last offset of each (process, partition). Partitions are identified by the checker's index.
 #[derive(Debug, Default)]
 pub(crate) struct Positions {
     last: HashMap<(u32, usize), u64>,
-    /// The partitions of each reader that was assigned any, with their generation.
+    /// For each reader that has had an assignment: its partitions and their generations.
     assigned: HashMap<u32, HashMap<usize, u64>>,
 }
 

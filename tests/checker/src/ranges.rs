@@ -1,11 +1,11 @@
-//! A set of offsets that is kept as ranges, because offsets come mostly one after the other.
+//! A set of offsets stored as ranges, because most offsets are consecutive.
 
 use std::collections::BTreeMap;
 
-/// See the module.
+/// A set of offsets.
 #[derive(Debug, Default)]
 pub(crate) struct Ranges {
-    /// From the first offset of a range to the one after its last. No two touch.
+    /// Maps the first offset of each range to the offset after its last. Ranges are never adjacent.
     ends: BTreeMap<u64, u64>,
 }
 
@@ -18,12 +18,12 @@ impl Ranges {
             Some((start, end)) if end == offset => (start, next),
             _ => (offset, next),
         };
-        // The range behind it may begin right there.
+        // Merge with the following range if it is adjacent.
         let end = self.ends.remove(&next).unwrap_or(end);
         self.ends.insert(start, end);
     }
 
-    /// Adds all offsets from `start` on and below `end`.
+    /// Adds the offsets `start..end`.
     pub(crate) fn add_all(&mut self, mut start: u64, mut end: u64) {
         if start >= end {
             return;
@@ -31,7 +31,7 @@ impl Ranges {
         while let Some((&from, &to)) = self.ends.range(..=end).next_back()
             && to >= start
         {
-            // It touches: both become one.
+            // Merge overlapping and adjacent ranges.
             self.ends.remove(&from);
             (start, end) = (start.min(from), end.max(to));
         }
@@ -43,11 +43,11 @@ impl Ranges {
         self.ends.keys().next().copied()
     }
 
-    /// Below `limit`: each hole between two ranges, or behind the last, as the offset before it and the one after it.
-    pub(crate) fn holes(&self, limit: u64) -> impl Iterator<Item = (u64, u64)> {
+    /// The gaps below `limit` after each range, as the offset before the gap and the offset after it.
+    pub(crate) fn gaps(&self, limit: u64) -> impl Iterator<Item = (u64, u64)> {
         let starts = self.ends.keys().copied().skip(1).chain([u64::MAX]);
-        let holes = self.ends.values().zip(starts).map(move |(end, start)| (end - 1, start.min(limit)));
-        holes.filter(|(last, next)| last + 1 < *next)
+        let gaps = self.ends.values().zip(starts).map(move |(end, start)| (end - 1, start.min(limit)));
+        gaps.filter(|(last, next)| last + 1 < *next)
     }
 }
 
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn holes_are_what_is_missing() {
+    fn gaps_are_the_missing_offsets() {
         let mut ranges = Ranges::default();
         for offset in [5, 6, 9, 7, 5, 12, 11] {
             ranges.add(offset);
@@ -69,9 +69,9 @@ mod tests {
             (8, vec![]),
             (0, vec![]),
         ] {
-            assert_eq!(ranges.holes(limit).collect::<Vec<_>>(), want, "below {limit}");
+            assert_eq!(ranges.gaps(limit).collect::<Vec<_>>(), want, "below {limit}");
         }
-        assert_eq!(Ranges::default().holes(9).count(), 0);
+        assert_eq!(Ranges::default().gaps(9).count(), 0);
         ranges.add_all(8, 8);
         ranges.add_all(8, 9);
         assert_eq!(ranges.ends, [(5, 10), (11, 13)].into());

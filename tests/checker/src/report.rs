@@ -1,4 +1,4 @@
-//! What a history proves: the verdict, why, and how much there was to judge.
+//! The result of a check: the verdict, its reasons, and the totals.
 
 use std::{
     collections::BTreeMap,
@@ -10,26 +10,26 @@ use serde::Serialize;
 use crate::{
     findings::Findings,
     outages::Unavailable,
-    partition::{Fate, Send},
+    partition::{Outcome, Send},
 };
 
-/// Reasons that are told; more would say the same.
+/// The most reasons listed for a void history.
 const REASONS_MAX: usize = 10;
 
-/// What a history amounts to.
+/// What a history proves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Verdict {
-    /// Everything was judged, and nothing found.
+    /// The history was checked completely and has no anomaly.
     Clean,
-    /// Nothing was found, and that proves nothing.
+    /// No anomaly was found, but the history is incomplete and proves nothing.
     Void,
-    /// A promise was broken.
+    /// A guarantee was violated.
     Anomalies,
 }
 
 impl Verdict {
-    /// Of a program that ends with it: 0 clean, 1 anomalies, 2 void.
+    /// The exit code for this verdict: 0 clean, 1 anomalies, 2 void.
     pub fn exit_code(self) -> u8 {
         match self {
             Self::Clean => 0,
@@ -49,32 +49,32 @@ impl fmt::Display for Verdict {
     }
 }
 
-/// How much there was to judge.
+/// The counts of checked operations.
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Totals {
-    /// Records whose sender was told that they are stored.
+    /// Sends that were acknowledged.
     pub acknowledged: u64,
-    /// Records whose sender was told that they are not.
+    /// Sends that definitely failed.
     pub failed: u64,
-    /// Records of unknown outcome.
+    /// Sends with an unknown outcome.
     pub unknown: u64,
-    /// Those of them that were stored, as somebody read them.
+    /// Sends with an unknown outcome that were read, and so were stored.
     pub unknown_read: u64,
-    /// Records that readers got, all readers together.
+    /// Records received, summed over all readers.
     pub polled: u64,
     /// Faults that took effect, by kind.
     pub faults: BTreeMap<String, u64>,
-    /// From the history's beginning to its last event.
+    /// The time of the last event.
     pub seconds: f64,
 }
 
 impl Totals {
     pub(crate) fn count(&mut self, sends: &[Send]) {
         for send in sends {
-            *match send.fate {
-                Fate::Acknowledged => &mut self.acknowledged,
-                Fate::Failed => &mut self.failed,
-                Fate::Unknown => &mut self.unknown,
+            *match send.outcome {
+                Outcome::Acknowledged => &mut self.acknowledged,
+                Outcome::Failed => &mut self.failed,
+                Outcome::Unknown => &mut self.unknown,
             } += 1;
         }
     }
@@ -97,7 +97,7 @@ impl Totals {
     }
 }
 
-/// Why a history proves nothing.
+/// The reasons why a history is void.
 #[derive(Debug, Default)]
 pub(crate) struct Voids {
     reasons: Vec<String>,
@@ -113,18 +113,18 @@ impl Voids {
     }
 }
 
-/// The verdict and its reasons. `Display` is for people.
+/// The verdict and its reasons. `Display` gives the human-readable form.
 #[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Report {
-    /// Clean, anomalies or void. Anomalies count whatever else is wrong with the history.
+    /// Clean, anomalies or void. Anomalies take precedence over void.
     pub verdict: Verdict,
-    /// What was found.
+    /// The anomalies found.
     pub findings: Findings,
-    /// Why the history proves nothing, if so.
+    /// The reasons why the history is void, if any.
     pub voids: Vec<String>,
-    /// How much there was to judge.
+    /// The counts of checked operations.
     pub totals: Totals,
-    /// How long partitions accepted nothing after a fault had taken their leader.
+    /// How long partitions were unavailable after a fault removed their leader.
     pub unavailable: Unavailable,
 }
 
@@ -142,14 +142,14 @@ impl Report {
         Self { verdict, findings, voids: reasons, totals, unavailable }
     }
 
-    /// Of a run that has nothing to show.
+    /// The report of a run that produced no history.
     pub(crate) fn void(reason: String) -> Self {
         let mut voids = Voids::default();
         voids.add(|| reason);
         Self::new(Findings::default(), voids, Totals::default(), Unavailable::default())
     }
 
-    /// Of two histories together: the worse verdict, and the sum of all else.
+    /// Combines the reports of two histories: the worse verdict, and the sum of everything else.
     #[must_use]
     pub fn join(mut self, other: Self) -> Self {
         let Self { verdict, findings, voids, totals, unavailable } = other;

@@ -1,6 +1,8 @@
 //! Scenarios with real `busbar` processes. They are one test program, so that the harness is compiled and linked once.
 
 mod bad_input;
+mod bench;
+mod chaos;
 mod cli;
 mod compaction;
 mod damage;

@@ -1,5 +1,4 @@
-//! Busbar as the broker under test, through `busbar-client` and nothing else: the tool measures what an
-//! application would get.
+//! Busbar as the broker under test. It uses only `busbar-client`, so the tool measures what an application would get.
 
 use std::{
     pin::Pin,
@@ -12,17 +11,17 @@ use busbar_client as client;
 use busbar_proto::{Reason, v1};
 use tokio::time::{Instant, sleep};
 
-use super::{Consumer, Message, Producer, Received, Sent, Target, TopicFacts, TopicRequest};
+use super::{Consumer, Message, Producer, Received, Sent, Target, TopicInfo, TopicRequest};
 use crate::load::options::{Compression, Durability, Options};
 
 const PARTITIONS_DEFAULT: u32 = 1;
 /// Fewer on a cluster that has fewer nodes.
 const REPLICAS_DEFAULT: usize = 3;
-/// How long a topic of thousands of partitions may take to be made, to have its leaders, or to be gone.
+/// Timeout for a topic with thousands of partitions to be created, to elect its leaders, or to be deleted.
 const CHANGE_LIMIT: Duration = Duration::from_secs(120);
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-/// A Busbar cluster and the options of the clients on it.
+/// A Busbar cluster and the options for its clients.
 pub(crate) struct Busbar {
     client: client::Client,
     topic: String,
@@ -35,10 +34,10 @@ pub(crate) struct Busbar {
 }
 
 impl Busbar {
-    /// Connects to the first of `--server` that answers.
+    /// Connects to the first broker of `--server` that responds.
     ///
     /// # Errors
-    /// When none does.
+    /// No broker responds.
     pub(crate) async fn connect(options: &Options) -> anyhow::Result<Self> {
         Ok(Self {
             client: client::Client::connect(&options.server).await?,
@@ -82,31 +81,31 @@ impl Busbar {
         loop {
             match admin.create_topic(&self.topic, options).await {
                 Ok(_) => return Ok(()),
-                // Another run was faster, or this one at an earlier attempt: that topic is as good.
+                // Another run or an earlier attempt created the topic, which is fine.
                 Err(error) if error.reason() == Some(Reason::TopicExists) => return Ok(()),
-                Err(error) if error.is_retryable() && Instant::now() < deadline => sleep(LOOK_EVERY).await,
+                Err(error) if error.is_retryable() && Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 Err(error) => return Err(error).with_context(|| format!("create topic {}", self.topic)),
             }
         }
     }
 
-    /// Waits until each partition of the topic that was made has a leader and all of its replicas: before, thousands of consumers'
-    /// and producers' questions would come on top of as many elections.
+    /// Waits until each partition of a new topic has a leader and all replicas in sync. Otherwise thousands of client
+    /// requests would compete with as many elections.
     async fn ready(&self) -> anyhow::Result<v1::DescribeTopicResponse> {
         let deadline = Instant::now() + CHANGE_LIMIT;
-        let is_whole = |partition: &v1::PartitionState| {
+        let is_ready = |partition: &v1::PartitionState| {
             partition.leader > 0 && partition.in_sync.len() == partition.replicas.len()
         };
         loop {
             match self.describe().await {
-                Ok(found) if found.partitions.iter().all(is_whole) => return Ok(found),
+                Ok(found) if found.partitions.iter().all(is_ready) => return Ok(found),
                 Ok(_) if Instant::now() >= deadline => {
                     bail!("topic {}: some partitions have no leader, or lack replicas", self.topic)
                 }
                 Err(error) if !error.is_retryable() || Instant::now() >= deadline => {
                     return Err(error).with_context(|| format!("describe topic {}", self.topic));
                 }
-                Ok(_) | Err(_) => sleep(LOOK_EVERY).await,
+                Ok(_) | Err(_) => sleep(POLL_INTERVAL).await,
             }
         }
     }
@@ -116,7 +115,7 @@ impl Target for Busbar {
     type Producer = BusbarProducer;
     type Consumer = BusbarConsumer;
 
-    async fn prepare(&self, wanted: TopicRequest) -> anyhow::Result<TopicFacts> {
+    async fn prepare(&self, wanted: TopicRequest) -> anyhow::Result<TopicInfo> {
         let found = match self.describe().await {
             Ok(found) => found,
             Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
@@ -126,7 +125,7 @@ impl Target for Busbar {
             Err(error) => return Err(error).with_context(|| format!("describe topic {}", self.topic)),
         };
         let config = found.config.unwrap_or_default();
-        Ok(TopicFacts {
+        Ok(TopicInfo {
             durability: match client::Durability::of(&config) {
                 client::Durability::Replicated => Durability::Replicated,
                 client::Durability::Fsync => Durability::Fsync,
@@ -161,7 +160,7 @@ impl Target for Busbar {
         loop {
             match self.client.admin().delete_topic(&self.topic).await {
                 Err(error) if error.reason() == Some(Reason::UnknownTopic) => return Ok(()),
-                Err(error) if error.is_retryable() && Instant::now() < deadline => sleep(LOOK_EVERY).await,
+                Err(error) if error.is_retryable() && Instant::now() < deadline => sleep(POLL_INTERVAL).await,
                 deleted => return deleted.with_context(|| format!("delete topic {}", self.topic)),
             }
         }
@@ -183,7 +182,7 @@ impl Producer for BusbarProducer {
             _ if partitions == 1 => Some(0),
             (Some(partition), _) => Some(partition),
             (None, Some(key)) if self.keyed => Some(client::partition_of_key(key, partitions).get()),
-            // The client picks; its receipt tells where only with the outcome.
+            // The client picks the partition and reports it only with the outcome.
             _ => None,
         };
         let mut record = client::Record::new(message.value);
@@ -202,14 +201,14 @@ impl Producer for BusbarProducer {
     }
 }
 
-/// A delivery whose place does not matter.
+/// A delivery whose offset is ignored.
 pub(crate) struct Ack(client::Delivery);
 
 impl Future for Ack {
     type Output = Result<(), String>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map(|fate| fate.map(drop).map_err(|error| error.to_string()))
+        Pin::new(&mut self.0).poll(context).map(|result| result.map(drop).map_err(|error| error.to_string()))
     }
 }
 
@@ -225,9 +224,8 @@ impl Consumer for BusbarConsumer {
                         found.map(|record| Received { partition: record.partition(), value: record.value().clone() })
                     );
                 }
-                // The client has tried for a while and tries on; a run outlives a failover, and what stays
-                // unread shows as lost.
-                Err(error) if error.is_retryable() => eprintln!("busbar-bench: still trying: {error}"),
+                // The client keeps retrying, so a run survives a failover. Records that are never read count as lost.
+                Err(error) if error.is_retryable() => eprintln!("busbar-bench: retrying: {error}"),
                 Err(error) => return Err(error.into()),
             }
         }

@@ -1,5 +1,4 @@
-//! A broker in memory with faults on order, so that the tool itself can be tested: a checker that was never seen
-//! to fail checks nothing.
+//! An in-memory broker with injectable faults, for testing that the tool's checks detect them.
 
 use std::{
     pin::Pin,
@@ -14,29 +13,29 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
-use super::{Consumer, Message, Producer, Received, Sent, Target, TopicFacts, TopicRequest};
+use super::{Consumer, Message, Producer, Received, Sent, Target, TopicInfo, TopicRequest};
 use crate::load::options::Durability;
 
-/// What goes wrong with a record.
+/// A fault that affects one record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Fault {
     /// Acknowledged and not stored.
     Lose,
     /// Stored twice.
     Double,
-    /// Stored, and once more this much later, as by a retry that was in the network for long.
+    /// Stored, and stored again after this delay, like a retry that was delayed in the network.
     DoubleLate(Duration),
     /// Stored after the record that follows it.
     Swap,
-    /// Stored with another length.
+    /// Stored truncated.
     Cut,
-    /// Not stored, and the producer is told.
+    /// Rejected and not stored.
     Refuse,
-    /// Stored, and the producer is never told.
+    /// Stored and never acknowledged.
     Silence,
-    /// Stored, and the producer is told this much later; partitions are not told to the producer.
+    /// Stored and acknowledged after this delay. The producer is not given partitions in this mode.
     AckLate(Duration),
-    /// The whole broker stands still for this long.
+    /// The send blocks for this long.
     Stall(Duration),
     /// The consumers' subscriptions end.
     EndSubscriptions,
@@ -51,13 +50,13 @@ struct Inner {
     held: Mutex<Option<(usize, Bytes)>>,
     appended: Notify,
     sent: AtomicU64,
-    /// The n-th record of the run (from 0) meets the fault.
+    /// The index of the affected record (from 0), and its fault.
     fault: Option<(u64, Fault)>,
     ended: AtomicU64,
 }
 
 impl Loopback {
-    /// An empty topic where record `fault.0` meets `fault.1`.
+    /// An empty topic that applies `fault.1` to record `fault.0`.
     pub(crate) fn new(partitions: usize, fault: Option<(u64, Fault)>) -> Self {
         Self(Arc::new(Inner {
             partitions: (0..partitions).map(|_| Mutex::default()).collect(),
@@ -69,7 +68,7 @@ impl Loopback {
         }))
     }
 
-    /// Puts a record there that no run has sent.
+    /// Appends a value to a partition.
     pub(crate) fn store(&self, partition: usize, value: Bytes) {
         self.0.partitions[partition].lock().push(value);
         self.0.appended.notify_waiters();
@@ -80,9 +79,9 @@ impl Target for Loopback {
     type Producer = Loopback;
     type Consumer = Reader;
 
-    async fn prepare(&self, _: TopicRequest) -> anyhow::Result<TopicFacts> {
+    async fn prepare(&self, _: TopicRequest) -> anyhow::Result<TopicInfo> {
         let partitions = u32::try_from(self.0.partitions.len())?;
-        Ok(TopicFacts { durability: Durability::Replicated, replicas: 1, partitions })
+        Ok(TopicInfo { durability: Durability::Replicated, replicas: 1, partitions })
     }
 
     async fn producer(&self) -> anyhow::Result<Loopback> {
@@ -111,7 +110,7 @@ impl Producer for Loopback {
             (None, None) => (nth / 10) as usize % self.0.partitions.len(),
         };
         let fault = self.0.fault.filter(|(at, _)| *at == nth).map(|(_, fault)| fault);
-        let mut fate = Ok(());
+        let mut result = Ok(());
         match fault {
             Some(Fault::Lose) => {}
             Some(Fault::Double) => {
@@ -128,7 +127,7 @@ impl Producer for Loopback {
             }
             Some(Fault::Swap) => *self.0.held.lock() = Some((partition, message.value)),
             Some(Fault::Cut) => self.store(partition, message.value.slice(..message.value.len() - 1)),
-            Some(Fault::Refuse) => fate = Err("refused by the loopback".to_owned()),
+            Some(Fault::Refuse) => result = Err("refused by the loopback".to_owned()),
             Some(Fault::Stall(time)) => {
                 tokio::time::sleep(time).await;
                 self.store(partition, message.value);
@@ -149,11 +148,11 @@ impl Producer for Loopback {
             Some(Fault::Silence) => Box::pin(std::future::pending()),
             Some(Fault::AckLate(time)) => Box::pin(async move {
                 tokio::time::sleep(time).await;
-                fate
+                result
             }),
             _ => Box::pin(async move {
                 tokio::task::yield_now().await;
-                fate
+                result
             }),
         };
         let known = !matches!(self.0.fault, Some((_, Fault::AckLate(_))));

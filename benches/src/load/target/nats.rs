@@ -1,9 +1,9 @@
-//! NATS JetStream as the broker under test, through its own client, `async-nats`. A partition is a stream of its own, file
-//! storage, with one subject; an acknowledgement is JetStream's.
+//! NATS JetStream as the broker under test, through `async-nats`. Each partition is a file-backed stream with one
+//! subject, and acknowledgements are JetStream's.
 //!
-//! Whether the servers sync before they acknowledge is their `sync_interval`, which no client can ask for: `--durability`
-//! says how they were started, and is printed as told. Options of Busbar's client that `async-nats` has no counterpart of
-//! (batches, linger, compression) do nothing here.
+//! The servers' `sync_interval` decides whether they sync before they acknowledge, and a client can't query it. So the
+//! tool prints `--durability` as given. The batch, linger and compression options have no effect, because `async-nats`
+//! has no equivalent.
 
 use std::{
     future::Future,
@@ -22,13 +22,13 @@ use async_nats::jetstream::{
 };
 use futures::{StreamExt as _, stream::SelectAll};
 
-use super::{Consumer, Message, Producer, Received, Sent, Target, TopicFacts, TopicRequest};
+use super::{Consumer, Message, Producer, Received, Sent, Target, TopicInfo, TopicRequest};
 use crate::load::options::{Durability, Options};
 
 const PARTITIONS_DEFAULT: u32 = 1;
 const REPLICAS_DEFAULT: u32 = 3;
 
-/// A NATS cluster and how its clients are made.
+/// A NATS cluster and the options for its clients.
 pub(crate) struct Nats {
     servers: Vec<String>,
     topic: String,
@@ -39,13 +39,13 @@ pub(crate) struct Nats {
 }
 
 impl Nats {
-    /// Connects to any of `--server`.
+    /// Connects to any server of `--server`.
     ///
     /// # Errors
-    /// When none answers, or the topic's name is none for a stream.
+    /// No server responds, or the topic is not a valid stream name.
     pub(crate) async fn connect(options: &Options) -> anyhow::Result<Self> {
         let is_name = options.topic.chars().all(|c| c.is_ascii_alphanumeric() || c == '-' || c == '_');
-        ensure!(is_name, "a stream's name has letters, digits, - and _ only: choose another --topic");
+        ensure!(is_name, "a stream name may contain only letters, digits, - and _: choose another --topic");
         let servers: Vec<String> = options.server.split(',').map(str::to_owned).collect();
         let jetstream = jetstream::new(connect(&servers).await?);
         Ok(Self {
@@ -72,7 +72,7 @@ impl Target for Nats {
     type Producer = NatsProducer;
     type Consumer = NatsConsumer;
 
-    async fn prepare(&self, wanted: TopicRequest) -> anyhow::Result<TopicFacts> {
+    async fn prepare(&self, wanted: TopicRequest) -> anyhow::Result<TopicInfo> {
         let partitions = wanted.partitions.unwrap_or(PARTITIONS_DEFAULT);
         let mut replicas = 0;
         for partition in 0..partitions {
@@ -84,12 +84,12 @@ impl Target for Nats {
                 name: name.clone(),
                 ..stream::Config::default()
             };
-            let made = self.jetstream.get_or_create_stream(config).await;
-            let stream = made.with_context(|| format!("make stream {name}"))?;
+            let created = self.jetstream.get_or_create_stream(config).await;
+            let stream = created.with_context(|| format!("create stream {name}"))?;
             replicas = stream.cached_info().config.num_replicas.try_into()?;
         }
         self.partitions.store(partitions as usize, Ordering::Relaxed);
-        Ok(TopicFacts { durability: self.durability, replicas, partitions })
+        Ok(TopicInfo { durability: self.durability, replicas, partitions })
     }
 
     async fn producer(&self) -> anyhow::Result<NatsProducer> {
@@ -101,7 +101,7 @@ impl Target for Nats {
             jetstream: builder.backpressure_on_inflight(true).build(client.clone()),
             client,
             subjects: (0..partitions).map(subject).collect(),
-            turn: AtomicUsize::new(0),
+            next_partition: AtomicUsize::new(0),
         })
     }
 
@@ -112,16 +112,20 @@ impl Target for Nats {
         for &partition in partitions {
             let name = self.stream(partition);
             let stream = jetstream.get_stream(&name).await.with_context(|| format!("find stream {name}"))?;
-            // A number, not "new": what comes while the consumer is being made counts.
-            let last =
-                stream.get_info().await.with_context(|| format!("ask for the end of {name}"))?.state.last_sequence;
+            // Use an explicit sequence, so that records published while the consumer starts are delivered.
+            let last = stream
+                .get_info()
+                .await
+                .with_context(|| format!("fetch the last sequence of {name}"))?
+                .state
+                .last_sequence;
             let config = push::OrderedConfig {
                 deliver_subject: client.new_inbox(),
                 deliver_policy: DeliverPolicy::ByStartSequence { start_sequence: last + 1 },
                 ..push::OrderedConfig::default()
             };
             let consumer =
-                stream.create_consumer(config).await.with_context(|| format!("make a consumer of {name}"))?;
+                stream.create_consumer(config).await.with_context(|| format!("create a consumer of {name}"))?;
             let read = consumer.messages().await.with_context(|| format!("read {name}"))?;
             messages.push(read.map(move |message| (partition, message)).boxed());
         }
@@ -129,7 +133,7 @@ impl Target for Nats {
     }
 
     async fn discard(&self) -> anyhow::Result<()> {
-        // As many as `prepare` made or found.
+        // Delete the streams that `prepare` created or found.
         for partition in 0..self.partitions.load(Ordering::Relaxed) {
             let name = self.stream(u32::try_from(partition)?);
             self.jetstream.delete_stream(&name).await.with_context(|| format!("delete stream {name}"))?;
@@ -143,8 +147,8 @@ pub(crate) struct NatsProducer {
     jetstream: jetstream::Context,
     client: async_nats::Client,
     subjects: Vec<Arc<str>>,
-    /// Of records without a key.
-    turn: AtomicUsize,
+    /// The round-robin counter for records without a key.
+    next_partition: AtomicUsize,
 }
 
 impl Producer for NatsProducer {
@@ -155,7 +159,7 @@ impl Producer for NatsProducer {
         let partition = match (message.partition, &message.key) {
             (Some(partition), _) => partition as usize,
             (None, Some(key)) => busbar_client::partition_of_key(key, u32::try_from(partitions)?).get() as usize,
-            (None, None) => self.turn.fetch_add(1, Ordering::Relaxed) % partitions,
+            (None, None) => self.next_partition.fetch_add(1, Ordering::Relaxed) % partitions,
         };
         let subject = self.subjects[partition].to_string();
         let ack = self.jetstream.publish(subject, message.value).await.context("publish")?.into_future();

@@ -1,5 +1,5 @@
-//! The load, and its record: producers and consumers that note each call and what came of it. Who can't go on is replaced
-//! by a new process, as an application would restart; nothing is judged here.
+//! The workload: producers and consumers that record each call and its outcome. A client that fails is replaced by a
+//! new one, as if the application had restarted.
 
 pub(crate) mod producers;
 pub(crate) mod readers;
@@ -13,32 +13,33 @@ use tokio::{
     time::{sleep, timeout},
 };
 
+use self::producers::ProducerConfig;
 use crate::{options::Options, recorder::Recorder, target::Clients};
 
-/// Before somebody who could not begin tries again.
-const PAUSE: Duration = Duration::from_millis(200);
-/// All fates are known by then: a client gives a record up after 30 s.
-const SETTLE_LIMIT: Duration = Duration::from_secs(90);
-/// Consumers side by side.
+/// Delay before another attempt to create a client.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Every send has an outcome by then, because a client's delivery timeout is 30 s.
+const STOP_LIMIT: Duration = Duration::from_secs(90);
+/// The number of concurrent consumers outside the group.
 const READERS: usize = 2;
 
-/// The word to end, for any number of tasks.
+/// A stop signal for any number of tasks.
 #[derive(Clone, Debug)]
 pub(crate) struct Stop(watch::Receiver<bool>);
 
 impl Stop {
-    pub(crate) fn has_come(&self) -> bool {
+    pub(crate) fn is_signalled(&self) -> bool {
         *self.0.borrow()
     }
 
-    /// Cancel safe.
-    pub(crate) async fn comes(&mut self) {
-        // Whoever would say it is gone: that is a word, too.
-        let _ = self.0.wait_for(|has_come| *has_come).await;
+    /// Waits for the signal. Cancel safe.
+    pub(crate) async fn signalled(&mut self) {
+        // A dropped sender also means stop.
+        let _ = self.0.wait_for(|is_signalled| *is_signalled).await;
     }
 }
 
-/// Everybody at work.
+/// The running producer and consumer tasks.
 pub(crate) struct Load {
     producing: watch::Sender<bool>,
     reading: watch::Sender<bool>,
@@ -47,63 +48,72 @@ pub(crate) struct Load {
 }
 
 impl Load {
+    /// Starts the producers, consumers and group members of a fault run.
     pub(crate) fn start<C: Clients>(clients: &C, recorder: &Arc<Recorder>, options: &Options) -> Self {
-        let (producing, reading) = (watch::Sender::new(false), watch::Sender::new(false));
-        let stop_of = |word: &watch::Sender<bool>| Stop(word.subscribe());
-        let (mut producers, mut consumers) = (JoinSet::new(), JoinSet::new());
-        for _ in 0..options.producers {
-            let pace = producers::Pace {
-                per_second: f64::from(options.rate) / f64::from(options.producers),
-                partitions: options.partitions,
-            };
-            producers.spawn(producers::run(clients.clone(), recorder.clone(), pace, stop_of(&producing)));
-        }
+        let config = ProducerConfig::for_faults(options.rate, options.producers, options.partitions);
+        let mut load = Self::start_producers(clients, recorder, options.producers, config);
+        let stop = Stop(load.reading.subscribe());
         for number in 0..READERS {
-            consumers.spawn(readers::run(clients.clone(), recorder.clone(), number, stop_of(&reading)));
+            load.consumers.spawn(readers::run(clients.clone(), recorder.clone(), number, stop.clone()));
         }
-        for member in clients.members(recorder.clone(), stop_of(&reading)) {
-            consumers.spawn(member);
+        for member in clients.members(recorder.clone(), stop) {
+            load.consumers.spawn(member);
         }
-        Self { producing, reading, producers, consumers }
+        load
     }
 
-    /// Ends the producers, and waits until the fate of every record is known.
+    /// Starts `count` producers and no consumers.
+    pub(crate) fn start_producers<C: Clients>(
+        clients: &C,
+        recorder: &Arc<Recorder>,
+        count: u32,
+        config: ProducerConfig,
+    ) -> Self {
+        let (producing, reading) = (watch::Sender::new(false), watch::Sender::new(false));
+        let mut producers = JoinSet::new();
+        for _ in 0..count {
+            producers.spawn(producers::run(clients.clone(), recorder.clone(), config, Stop(producing.subscribe())));
+        }
+        Self { producing, reading, producers, consumers: JoinSet::new() }
+    }
+
+    /// Stops the producers and waits for the outcome of every send.
     pub(crate) async fn stop_producing(&mut self) -> anyhow::Result<()> {
         self.producing.send_replace(true);
-        ended(&mut self.producers, "producers").await
+        join_tasks(&mut self.producers, "producers").await
     }
 
-    /// Ends the consumers.
+    /// Stops the consumers.
     pub(crate) async fn stop_reading(mut self) -> anyhow::Result<()> {
         self.reading.send_replace(true);
-        ended(&mut self.consumers, "consumers").await
+        join_tasks(&mut self.consumers, "consumers").await
     }
 }
 
-async fn ended(tasks: &mut JoinSet<anyhow::Result<()>>, who: &str) -> anyhow::Result<()> {
+async fn join_tasks(tasks: &mut JoinSet<anyhow::Result<()>>, role: &str) -> anyhow::Result<()> {
     let all = async {
-        while let Some(ended) = tasks.join_next().await {
-            ended??;
+        while let Some(result) = tasks.join_next().await {
+            result??;
         }
         anyhow::Ok(())
     };
-    timeout(SETTLE_LIMIT, all).await.with_context(|| format!("the {who} do not end"))?
+    timeout(STOP_LIMIT, all).await.with_context(|| format!("the {role} did not stop"))?
 }
 
-/// What `make` gives, tried until it works or `stop` comes.
-async fn begun<T, F>(stop: &mut Stop, make: impl Fn() -> F) -> Option<T>
+/// Retries `make` until it succeeds. Returns `None` if `stop` is signalled first.
+async fn retry_until<T, F>(stop: &mut Stop, make: impl Fn() -> F) -> Option<T>
 where
     F: Future<Output = anyhow::Result<T>>,
 {
     loop {
         let made = tokio::select! {
             biased;
-            () = stop.comes() => return None,
+            () = stop.signalled() => return None,
             made = make() => made,
         };
         match made {
             Ok(made) => return Some(made),
-            Err(_) => sleep(PAUSE).await,
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
 }

@@ -1,16 +1,16 @@
-//! Consumers that read on and on and note what they get. One that fails is followed by a new one, from where it was.
+//! Consumers that read continuously and record what they receive. When one fails, a new one resumes at its position.
 
 use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_checker::{Key, Kind, Op};
 
-use super::{Stop, begun};
+use super::{Stop, retry_until};
 use crate::{
     recorder::Recorder,
     target::{Clients, Read, Reader},
 };
 
-/// One consumer after the other, until `stop`.
+/// Runs one consumer after another until `stop`.
 pub(crate) async fn run<C: Clients>(
     clients: C,
     recorder: Arc<Recorder>,
@@ -18,27 +18,27 @@ pub(crate) async fn run<C: Clients>(
     mut stop: Stop,
 ) -> anyhow::Result<()> {
     let mut positions = BTreeMap::new();
-    while let Some(mut reader) = begun(&mut stop, || clients.reader(&positions, number)).await {
+    while let Some(mut reader) = retry_until(&mut stop, || clients.reader(&positions, number)).await {
         let process = recorder.process();
         loop {
             let read = tokio::select! {
                 biased;
-                () = stop.comes() => return Ok(()),
+                () = stop.signalled() => return Ok(()),
                 read = reader.next() => read,
             };
             let Ok(read) = read else { break };
-            note(&recorder, process, &read, &mut positions);
+            record(&recorder, process, &read, &mut positions);
         }
     }
     Ok(())
 }
 
-/// Writes down what came, partition by partition as it came, and how far the reader is by it.
-pub(crate) fn note(recorder: &Recorder, process: u32, read: &[Read], positions: &mut BTreeMap<u32, u64>) {
+/// Records one poll for each run of records from the same partition, and advances `positions`.
+pub(crate) fn record(recorder: &Recorder, process: u32, read: &[Read], positions: &mut BTreeMap<u32, u64>) {
     for run in read.chunk_by(|a, b| a.partition == b.partition) {
         let records = run.iter().map(|read| (read.offset, read.value)).collect();
         let key = Key::new("chaos", run[0].partition);
-        recorder.note(process, Kind::Ok, Op::Poll { key, records, watermark: None });
+        recorder.record(process, Kind::Ok, Op::Poll { key, records, watermark: None });
         let next = run.iter().map(|read| read.offset + 1).max().unwrap_or(0);
         positions.insert(run[0].partition, next);
     }

@@ -1,98 +1,99 @@
-//! The network between everybody: each node is reached through gates that carry bytes as the *weather* says. Plain TCP on
-//! the loopback interface, without any privileges.
+//! The network of a run. Each node is reached through TCP proxies that can cut, stall or slow a link. They use the
+//! loopback interface and need no privileges.
 //!
 //! ```text
-//!   clients ──▶ gate ──▶ node 2 (clients' port)
-//!   node 1  ──▶ gate ──▶ node 2 (peers' port)        who comes is known by whose socket it is: `origin`
+//!   clients ──▶ proxy ──▶ node 2 (client port)
+//!   node 1  ──▶ proxy ──▶ node 2 (peer port)        `origin` identifies the source by the socket's owner
 //! ```
-//! The weather is set for each direction of each pair, so a link may carry words and no answers.
+//! Faults are set per direction, so a link can deliver requests and hold back responses.
 
-mod gate;
 mod origin;
+mod proxy;
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
 use tokio::{net::TcpListener, sync::watch, task::JoinSet};
 
-use self::gate::Gate;
+use self::proxy::Proxy;
 
-/// Somebody at an end of a link.
+/// One side of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum End {
+pub(crate) enum Endpoint {
     /// All producers and consumers together.
     Clients,
     /// A node.
     Node(u64),
 }
 
-/// How bytes go one way.
+/// A fault of one direction of a link.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Flow {
-    /// Connections are closed, and new ones, too.
+pub(crate) enum LinkFault {
+    /// Existing and new connections are closed.
     Cut,
-    /// Connections stay and nothing comes through them: packets are lost, nobody says so.
+    /// Connections stay open and deliver nothing, as if packets were dropped silently.
     Silent,
-    /// So many bytes at most, and then a pause.
+    /// At most this many bytes are forwarded after each delay.
     Slow(usize, Duration),
 }
 
-/// How it is on all links; those that are not named are free.
+/// The current faults by (source, destination). A link without an entry is healthy.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Weather(BTreeMap<(End, End), Flow>);
+pub(crate) struct LinkFaults(BTreeMap<(Endpoint, Endpoint), LinkFault>);
 
-impl Weather {
-    fn flow(&self, from: End, to: End) -> Option<Flow> {
+impl LinkFaults {
+    fn fault(&self, from: Endpoint, to: Endpoint) -> Option<LinkFault> {
         self.0.get(&(from, to)).copied()
     }
 
-    fn is_cut(&self, one: End, other: End) -> bool {
-        self.flow(one, other) == Some(Flow::Cut) || self.flow(other, one) == Some(Flow::Cut)
+    fn is_cut(&self, one: Endpoint, other: Endpoint) -> bool {
+        self.fault(one, other) == Some(LinkFault::Cut) || self.fault(other, one) == Some(LinkFault::Cut)
     }
 }
 
-/// All gates, and the weather in them.
+/// All proxies and the current link faults.
 #[derive(Debug)]
 pub(crate) struct Net {
-    weather: watch::Sender<Weather>,
-    gates: JoinSet<()>,
+    faults: watch::Sender<LinkFaults>,
+    proxies: JoinSet<()>,
 }
 
-/// Who may come through a gate.
+/// The kind of port that a proxy stands in front of.
 #[derive(Clone, Debug)]
-pub(crate) enum Door {
-    /// Clients only.
+pub(crate) enum PortKind {
+    /// The client port.
     Clients,
-    /// The other nodes: the folder of each, which its command line names.
+    /// The peer port, with each node's directory. A node's command line contains its directory.
     Peers(Vec<(u64, PathBuf)>),
 }
 
 impl Net {
     pub(crate) fn new() -> Self {
-        Self { weather: watch::Sender::new(Weather::default()), gates: JoinSet::new() }
+        Self { faults: watch::Sender::new(LinkFaults::default()), proxies: JoinSet::new() }
     }
 
-    /// Opens a gate at `public` that leads to a node's port `inner`.
+    /// Starts a proxy that listens on `public` and forwards to the node's address `inner`.
     ///
     /// # Errors
-    /// The address can't be listened on.
-    pub(crate) fn open(&mut self, node: u64, door: Door, public: &str, inner: &str) -> anyhow::Result<()> {
+    /// `public` can't be bound.
+    pub(crate) fn open(&mut self, node: u64, port_kind: PortKind, public: &str, inner: &str) -> anyhow::Result<()> {
         let listener = std::net::TcpListener::bind(public)?;
         listener.set_nonblocking(true)?;
-        let gate = Gate { owner: End::Node(node), door, inner: inner.to_owned(), weather: self.weather.subscribe() };
-        self.gates.spawn(gate.run(TcpListener::from_std(listener)?));
+        let proxy =
+            Proxy { owner: Endpoint::Node(node), port_kind, inner: inner.to_owned(), faults: self.faults.subscribe() };
+        self.proxies.spawn(proxy.run(TcpListener::from_std(listener)?));
         Ok(())
     }
 
-    /// From now on it goes like this from one end to the other.
-    pub(crate) fn set(&self, from: End, to: End, flow: Flow) {
-        self.weather.send_modify(|weather| {
-            weather.0.insert((from, to), flow);
+    /// Applies a fault to one direction of a link.
+    pub(crate) fn set(&self, from: Endpoint, to: Endpoint, fault: LinkFault) {
+        self.faults.send_modify(|faults| {
+            faults.0.insert((from, to), fault);
         });
     }
 
-    /// Everything is free again.
+    /// Heals all links.
     pub(crate) fn clear(&self) {
-        self.weather.send_modify(|weather| weather.0.clear());
+        self.faults.send_modify(|faults| faults.0.clear());
     }
 }
 
@@ -106,11 +107,11 @@ mod tests {
 
     use super::*;
 
-    const SOON: Duration = Duration::from_secs(10);
-    /// Long enough for anything that comes.
-    const A_WHILE: Duration = Duration::from_millis(100);
+    const RESPONSE_LIMIT: Duration = Duration::from_secs(10);
+    /// How long to watch for a response that must not arrive.
+    const SILENCE: Duration = Duration::from_millis(100);
 
-    /// A gate before an echo.
+    /// Starts an echo server behind a proxy.
     async fn echo() -> anyhow::Result<(Net, String)> {
         let inner = TcpListener::bind("127.0.0.1:0").await?;
         let inner_address = inner.local_addr()?.to_string();
@@ -124,39 +125,39 @@ mod tests {
         });
         let mut net = Net::new();
         let public = busbar_tests::node::free_address()?;
-        net.open(1, Door::Clients, &public, &inner_address)?;
+        net.open(1, PortKind::Clients, &public, &inner_address)?;
         Ok((net, public))
     }
 
-    async fn answer(stream: &mut TcpStream) -> Option<u8> {
-        timeout(SOON, stream.read_u8()).await.expect("neither an answer nor an end").ok()
+    async fn response(stream: &mut TcpStream) -> Option<u8> {
+        timeout(RESPONSE_LIMIT, stream.read_u8()).await.expect("no response and no close").ok()
     }
 
     #[tokio::test]
-    async fn bytes_go_as_the_weather_says() -> anyhow::Result<()> {
+    async fn the_proxy_applies_link_faults() -> anyhow::Result<()> {
         let (net, public) = echo().await?;
         let mut stream = TcpStream::connect(&public).await?;
         stream.write_u8(1).await?;
-        assert_eq!(answer(&mut stream).await, Some(1));
+        assert_eq!(response(&mut stream).await, Some(1));
 
-        // One way only: the question arrives, the answer does not, until the weather changes.
-        net.set(End::Node(1), End::Clients, Flow::Silent);
+        // One direction only: the request arrives, and the response is held back until the link is healed.
+        net.set(Endpoint::Node(1), Endpoint::Clients, LinkFault::Silent);
         stream.write_u8(2).await?;
-        assert!(timeout(A_WHILE, stream.read_u8()).await.is_err(), "an answer came through");
+        assert!(timeout(SILENCE, stream.read_u8()).await.is_err(), "a response came through");
         net.clear();
-        assert_eq!(answer(&mut stream).await, Some(2));
+        assert_eq!(response(&mut stream).await, Some(2));
 
-        net.set(End::Clients, End::Node(1), Flow::Slow(1, Duration::from_millis(1)));
+        net.set(Endpoint::Clients, Endpoint::Node(1), LinkFault::Slow(1, Duration::from_millis(1)));
         stream.write_all(&[3, 4]).await?;
-        assert_eq!((answer(&mut stream).await, answer(&mut stream).await), (Some(3), Some(4)));
+        assert_eq!((response(&mut stream).await, response(&mut stream).await), (Some(3), Some(4)));
 
-        net.set(End::Clients, End::Node(1), Flow::Cut);
-        assert_eq!(answer(&mut stream).await, None, "the connection is gone");
-        assert_eq!(answer(&mut TcpStream::connect(&public).await?).await, None, "and so are new ones");
+        net.set(Endpoint::Clients, Endpoint::Node(1), LinkFault::Cut);
+        assert_eq!(response(&mut stream).await, None, "the connection is closed");
+        assert_eq!(response(&mut TcpStream::connect(&public).await?).await, None, "new connections are closed");
         net.clear();
         let mut stream = TcpStream::connect(&public).await?;
         stream.write_u8(5).await?;
-        assert_eq!(answer(&mut stream).await, Some(5));
+        assert_eq!(response(&mut stream).await, Some(5));
         Ok(())
     }
 }

@@ -1,21 +1,21 @@
-//! Whose socket is at the other end of a connection on this machine: the kernel tells which file it is, and each process
-//! which files it has open. Linux only, and only for processes of the same user, which the nodes are.
+//! Finds the process at the other end of a local connection. `/proc/net/tcp` gives the socket's inode, and
+//! `/proc/PID/fd` gives its owner. This works only on Linux and for processes of the same user, which the nodes are.
 
 use std::{
     fs,
     path::{Path, PathBuf},
 };
 
-/// The node whose process has connected from port `theirs` to port `ours`. Each is known by its folder, which its command
-/// line names. `None` when it has ended, or closed the connection, by now.
+/// The node that connected from port `theirs` to port `ours`, identified by the directory in its command line. Returns
+/// `None` if the process has exited or closed the connection.
 pub(super) fn find(theirs: u16, ours: u16, nodes: &[(u64, PathBuf)]) -> Option<u64> {
     let table = fs::read_to_string("/proc/net/tcp").ok()?;
     let socket = format!("socket:[{}]", inode(&table, theirs, ours)?);
     for process in fs::read_dir("/proc").ok()?.flatten() {
-        // Folders of other things than processes have no command line.
+        // Entries of `/proc` that are not processes have no command line.
         let Ok(command) = fs::read(process.path().join("cmdline")) else { continue };
         let command = String::from_utf8_lossy(&command);
-        let node = nodes.iter().find(|(_, folder)| names(&command, folder));
+        let node = nodes.iter().find(|(_, dir)| names(&command, dir));
         if let Some((id, _)) = node.filter(|_| has_open(&process.path(), &socket)) {
             return Some(*id);
         }
@@ -23,9 +23,9 @@ pub(super) fn find(theirs: u16, ours: u16, nodes: &[(u64, PathBuf)]) -> Option<u
     None
 }
 
-/// Whether an argument is a path below the folder.
-fn names(command: &str, folder: &Path) -> bool {
-    command.split('\0').any(|argument| Path::new(argument).starts_with(folder))
+/// Whether an argument of the command is a path inside the directory.
+fn names(command: &str, dir: &Path) -> bool {
+    command.split('\0').any(|argument| Path::new(argument).starts_with(dir))
 }
 
 fn has_open(process: &Path, socket: &str) -> bool {
@@ -33,8 +33,8 @@ fn has_open(process: &Path, socket: &str) -> bool {
     files.into_iter().any(|file| fs::read_link(file.path()).is_ok_and(|target| target.as_os_str() == socket))
 }
 
-/// From the kernel's table: `sl local_address rem_address st tx:rx tr:when retrnsmt uid timeout inode ..`, ports in
-/// hexadecimal.
+/// Looks up a socket in the kernel's table. Its columns are `sl local_address rem_address st tx:rx tr:when retrnsmt uid
+/// timeout inode ..`, with ports in hexadecimal.
 fn inode(table: &str, local: u16, remote: u16) -> Option<&str> {
     let port = |address: &str| u16::from_str_radix(address.split(':').nth(1)?, 16).ok();
     table.lines().find_map(|line| {
@@ -61,9 +61,9 @@ mod tests {
     }
 
     #[test]
-    fn a_process_is_known_by_its_folder() {
-        let folder = Path::new("/tmp/x/node-1");
-        assert!(names("busbar\0serve\0--config\0/tmp/x/node-1/node.toml\0", folder));
-        assert!(!names("busbar\0serve\0--config\0/tmp/x/node-11/node.toml\0", folder));
+    fn a_process_is_identified_by_its_directory() {
+        let dir = Path::new("/tmp/x/node-1");
+        assert!(names("busbar\0serve\0--config\0/tmp/x/node-1/node.toml\0", dir));
+        assert!(!names("busbar\0serve\0--config\0/tmp/x/node-11/node.toml\0", dir));
     }
 }

@@ -1,5 +1,5 @@
-//! What a run needs of the broker under test: its processes, to do harm to, and its clients. The load, the faults and the
-//! last readers are the same for all.
+//! The interface to the broker under test: its processes and its clients. The workload, the faults and the final read
+//! are the same for every broker.
 
 pub(crate) mod busbar;
 #[cfg(feature = "nats")]
@@ -11,17 +11,17 @@ use futures::future::BoxFuture;
 
 use crate::{net::Net, recorder::Recorder};
 
-/// What a producer was told.
+/// The outcome of a send.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fate {
+pub(crate) enum SendOutcome {
     /// Stored at this offset.
     Stored(u64),
-    /// Certainly not stored, now or later.
-    Refused,
+    /// Definitely not stored, now or later.
+    Rejected,
     Unknown,
 }
 
-/// A record as it was read.
+/// A consumed record.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Read {
     pub(crate) partition: u32,
@@ -29,50 +29,51 @@ pub(crate) struct Read {
     pub(crate) value: u64,
 }
 
-/// What one replica holds: the offset of each batch's last record, and a hash of everything up to there.
+/// A replica's contents: for each batch, the offset of its last record and a hash of the log up to there.
 pub(crate) type Hashes = Vec<(u64, u64)>;
 
-/// The broker's processes, with gates before them.
+/// The broker's processes and their proxies.
 pub(crate) trait Nodes: Send {
     fn ids(&self) -> Vec<u64>;
     fn net(&self) -> &Net;
-    /// The leader of each partition that has one, as far as is known now.
+    /// The currently known leader of each partition that has one.
     fn leaders(&self) -> impl Future<Output = BTreeMap<u32, u64>> + Send;
-    /// kill -9, of all in the same moment.
+    /// Kills the nodes at the same time with SIGKILL.
     fn kill(&mut self, ids: &[u64]) -> impl Future<Output = anyhow::Result<()>> + Send;
-    /// Starts those that don't run; they are ready on return.
+    /// Starts those of the nodes that are not running, and waits until they are ready.
     fn start(&mut self, ids: &[u64]) -> impl Future<Output = anyhow::Result<()>> + Send;
-    /// Ends one in order, and starts it again.
+    /// Stops a node gracefully and starts it again.
     fn restart(&mut self, id: u64) -> impl Future<Output = anyhow::Result<()>> + Send;
     fn pause(&self, id: u64) -> anyhow::Result<()>;
     fn resume(&self, id: u64) -> anyhow::Result<()>;
-    /// Gives a partition other replicas; `draw` chooses.
-    fn reshape(&self, draw: usize) -> impl Future<Output = anyhow::Result<()>> + Send;
-    /// Whether a node whose files are damaged gets the same bytes from others. Without that, [`Self::rot`] would show nothing
-    /// but that what is damaged is lost.
-    fn can_mend(&self) -> bool;
-    /// Flips bits in the log files of a node that does not run; `draw` chooses which.
-    fn rot(&self, id: u64, draw: usize) -> anyhow::Result<()>;
-    /// Leaves the nodes' disk with less room than they want to keep, until [`Self::free_disk`]. False where that can't be done.
+    /// Changes the replicas of a partition. `draw` selects the partition and the nodes.
+    fn move_partition(&self, draw: usize) -> impl Future<Output = anyhow::Result<()>> + Send;
+    /// Whether a node repairs damaged files from other replicas. Without repair, [`Self::corrupt`] would only show that
+    /// damaged data is lost.
+    fn can_repair(&self) -> bool;
+    /// Flips bits in the log files of a stopped node. `draw` selects the bits.
+    fn corrupt(&self, id: u64, draw: usize) -> anyhow::Result<()>;
+    /// Reduces the free space below the nodes' reserve until [`Self::free_disk`]. Returns false if that is not
+    /// possible.
     fn fill_disk(&mut self) -> anyhow::Result<bool>;
-    /// Gives back what [`Self::fill_disk`] took.
+    /// Frees the space that [`Self::fill_disk`] took.
     fn free_disk(&mut self) -> anyhow::Result<()>;
-    /// Waits until every replica has everything: all nodes run, all links are free, and there is no load.
-    fn healed(&self) -> impl Future<Output = anyhow::Result<()>> + Send;
-    /// What each replica of a partition holds below `end`, read from it alone.
+    /// Waits until every replica has the whole log. All nodes must be running, all links healed, and the load stopped.
+    fn caught_up(&self) -> impl Future<Output = anyhow::Result<()>> + Send;
+    /// Reads each replica of a partition separately, up to `end`.
     fn replicas(&self, partition: u32, end: u64) -> impl Future<Output = anyhow::Result<Vec<(u64, Hashes)>>> + Send;
-    /// Ends everything.
+    /// Shuts the cluster down.
     fn finish(self) -> impl Future<Output = anyhow::Result<()>> + Send;
 }
 
-/// How clients are made, each with connections of its own.
+/// Creates clients, each with its own connections.
 pub(crate) trait Clients: Clone + Send + Sync + 'static {
     type Publisher: Publisher;
     type Reader: Reader;
 
     fn publisher(&self) -> impl Future<Output = anyhow::Result<Self::Publisher>> + Send;
-    /// A reader of all partitions, from these offsets on. `number` tells readers apart that run side by side, where there
-    /// are several ways to read.
+    /// Creates a reader of all partitions that starts at these offsets. `number` identifies concurrent readers, so that
+    /// they can use different read modes.
     fn reader(
         &self,
         starts: &BTreeMap<u32, u64>,
@@ -80,28 +81,28 @@ pub(crate) trait Clients: Clone + Send + Sync + 'static {
     ) -> impl Future<Output = anyhow::Result<Self::Reader>> + Send;
     /// The offset after the last record of each partition.
     fn ends(&self) -> impl Future<Output = anyhow::Result<BTreeMap<u32, u64>>> + Send;
-    /// Members of consumer groups until `stop`, where the broker has groups that can be judged.
+    /// Group members that run until `stop`. Empty if the checker can't check the broker's groups.
     fn members(&self, recorder: Arc<Recorder>, stop: crate::load::Stop) -> Vec<BoxFuture<'static, anyhow::Result<()>>>;
 }
 
 /// A producer.
 pub(crate) trait Publisher: Send + Sync + 'static {
-    /// Sends a value; the future that comes back tells its fate. Waits while the client has no room.
+    /// Sends a value and returns a future of its outcome. Waits while the client's buffer is full.
     ///
     /// # Errors
-    /// The value was not taken and never will be; the producer is of no use any more.
+    /// The client did not accept the value and will never send it. The producer is unusable afterwards.
     fn publish(
         &self,
         partition: u32,
         value: u64,
-    ) -> impl Future<Output = anyhow::Result<BoxFuture<'static, Fate>>> + Send;
+    ) -> impl Future<Output = anyhow::Result<BoxFuture<'static, SendOutcome>>> + Send;
 }
 
 /// A consumer.
 pub(crate) trait Reader: Send + 'static {
-    /// What comes next, at least one record. Cancel safe.
+    /// Returns the next records, at least one. Cancel safe.
     ///
     /// # Errors
-    /// The consumer can't go on.
+    /// The consumer has failed permanently.
     fn next(&mut self) -> impl Future<Output = anyhow::Result<Vec<Read>>> + Send;
 }

@@ -1,13 +1,13 @@
-//! A value that was sent once lies at one offset.
+//! A value that was sent once is stored at only one offset.
 
 use super::Facts;
 use crate::findings::{Class, Findings};
 
 pub(super) fn check(facts: &Facts, findings: &mut Findings) {
-    for places in facts.log.values().filter(|places| places.len() > 1) {
+    for slots in facts.log.values().filter(|slots| slots.len() > 1) {
         findings.add(Class::Duplicate, &facts.partition.key, || {
-            let offsets: Vec<_> = places.iter().map(|slot| slot.offset.to_string()).collect();
-            format!("the value {} lies at the offsets {}", places[0].value, offsets.join(" and "))
+            let offsets: Vec<_> = slots.iter().map(|slot| slot.offset.to_string()).collect();
+            format!("the value {} is stored at offsets {}", slots[0].value, offsets.join(" and "))
         });
     }
 }

@@ -1,16 +1,16 @@
-//! What a group has committed, one of its members has got: nothing is left out between two holders of a partition. Where
-//! the group began is taken from the first record that it got.
+//! Every record below a group's committed offset was delivered to one of its members, even when the partition moved
+//! between members. The group's start is the first record delivered to it.
 
 use super::Facts;
 use crate::findings::{Class, Findings};
 
 pub(super) fn check(facts: &Facts, findings: &mut Findings) {
     for progress in &facts.partition.groups {
-        for (last, next) in progress.delivered.holes(progress.committed) {
+        for (last, next) in progress.delivered.gaps(progress.committed) {
             let Some(skipped) = facts.log.first_between(last, next) else { continue };
             findings.add(Class::GroupSkip, &facts.partition.key, || {
                 let (group, committed) = (&progress.group, progress.committed);
-                format!("group {group} committed up to {committed}, and no member ever got offset {skipped}")
+                format!("group {group} committed up to {committed}, but no member received offset {skipped}")
             });
         }
     }

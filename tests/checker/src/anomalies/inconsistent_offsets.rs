@@ -1,4 +1,4 @@
-//! An offset holds one value, for everyone and for good.
+//! An offset holds the same value for all clients and at all times.
 
 use super::Facts;
 use crate::findings::{Class, Findings};

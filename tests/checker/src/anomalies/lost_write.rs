@@ -1,7 +1,6 @@
-//! What is acknowledged is read by whoever reads past it. Records that nobody has read past are the business of
-//! `unseen`.
+//! An acknowledged record is read if a later offset is read. `unseen` covers records after the last offset read.
 //!
-//! An unknown outcome that nobody has read is not lost: it was never stored.
+//! An unread record with an unknown outcome is not lost: it was never stored.
 
 use super::Facts;
 use crate::findings::{Class, Findings};

@@ -1,7 +1,8 @@
-//! The rules, one a file. Each takes the facts of a partition and notes what it finds; none knows of another.
+//! The rules, one per file. Each rule takes the facts of one partition and adds its findings, independently of the
+//! others.
 //!
-//! Not here, because they show at once on the way through a history: reads past the commit and fenced commits
-//! (`checker`, `groups`).
+//! Reads past the high watermark and fenced commits are detected during the pass over the history instead (see
+//! `checker` and `groups`).
 
 mod aborted_read;
 mod duplicate;
@@ -17,11 +18,11 @@ mod unseen;
 use crate::{
     findings::Findings,
     log::Log,
-    partition::{Fate, Jump, Partition, Send},
+    partition::{Jump, Outcome, Partition, Send},
     report::{Totals, Voids},
 };
 
-/// Everything that a rule may look at.
+/// The input of a rule.
 struct Facts {
     partition: Partition,
     log: Log,
@@ -34,22 +35,22 @@ impl Facts {
         sends.binary_search_by_key(&value, |send| send.value).ok().map(|at| &sends[at])
     }
 
-    /// What was acknowledged, and yet nobody has read, though it should be there.
+    /// The acknowledged sends that should have been read but were not.
     fn unread(&self) -> impl Iterator<Item = &Send> {
-        let acknowledged = self.partition.sends.iter().filter(|send| send.fate == Fate::Acknowledged);
+        let acknowledged = self.partition.sends.iter().filter(|send| send.outcome == Outcome::Acknowledged);
         let kept = acknowledged.filter(|send| send.offset.is_none_or(|offset| self.partition.must_be_read(offset)));
         kept.filter(|send| !self.log.is_read(send.value))
     }
 
-    /// The first offset with a record that a reader jumped over, if that should have been there for it.
+    /// The first offset with a record that a reader skipped, unless retention may have removed it.
     fn skipped(&self, jump: &Jump) -> Option<u64> {
         self.log.first_between(jump.from.max(jump.log_start.saturating_sub(1)), jump.to)
     }
 
-    /// How far the log was read: the highest of the offsets at which each value that was read lies first.
+    /// The highest offset that was read. A duplicated value counts at its lowest offset.
     fn read_up_to(&self) -> Option<u64> {
-        let read = self.log.values().filter(|places| places.iter().any(|slot| slot.is_read));
-        read.filter_map(|places| places.first()).map(|slot| slot.offset).max()
+        let read = self.log.values().filter(|slots| slots.iter().any(|slot| slot.is_read));
+        read.filter_map(|slots| slots.first()).map(|slot| slot.offset).max()
     }
 }
 
@@ -65,16 +66,21 @@ const RULES: [fn(&Facts, &mut Findings); 9] = [
     group_skip::check,
 ];
 
-/// Judges one partition.
-pub(crate) fn judge(mut partition: Partition, totals: &mut Totals, findings: &mut Findings, voids: &mut Voids) {
+/// Applies all rules to one partition.
+pub(crate) fn check_partition(
+    mut partition: Partition,
+    totals: &mut Totals,
+    findings: &mut Findings,
+    voids: &mut Voids,
+) {
     totals.count(&partition.sends);
-    // This one needs the sends in the order in which they began; all others look them up by their value.
+    // This rule needs the sends in invocation order. The other rules look them up by value.
     order_of_sends::check(&partition, findings);
     partition.sends.sort_by_key(|send| send.value);
     if let Some(twice) = partition.sends.windows(2).find(|pair| pair[0].value == pair[1].value) {
         voids.add(|| format!("{} was sent to {} more than once: values must be unique", twice[0].value, partition.key));
     }
-    was_read_to_the_end(&partition, voids);
+    check_final_read(&partition, voids);
     let acknowledged = partition.sends.iter().filter_map(|send| Some((send.offset?, send.value)));
     let log = Log::new(std::mem::take(&mut partition.reads), acknowledged);
     let facts = Facts { partition, log };
@@ -84,17 +90,17 @@ pub(crate) fn judge(mut partition: Partition, totals: &mut Totals, findings: &mu
 
 impl Facts {
     fn unknown_read(&self) -> u64 {
-        let unknown = self.partition.sends.iter().filter(|send| send.fate == Fate::Unknown);
+        let unknown = self.partition.sends.iter().filter(|send| send.outcome == Outcome::Unknown);
         unknown.filter(|send| self.log.is_read(send.value)).count() as u64
     }
 }
 
-/// Without a last reader of everything, what nobody has seen proves nothing.
-fn was_read_to_the_end(partition: &Partition, voids: &mut Voids) {
+/// Without a complete final read, an unread record proves nothing, so the history is void.
+fn check_final_read(partition: &Partition, voids: &mut Voids) {
     let Partition { key, sends, replicas, read_until, .. } = partition;
     let Some(end) = *read_until else {
         if !sends.is_empty() {
-            voids.add(|| format!("{key} was not read from its first record to its end when all was over"));
+            voids.add(|| format!("{key} was not read from its first record to its end after the run"));
         }
         return;
     };

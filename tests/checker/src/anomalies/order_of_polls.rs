@@ -1,5 +1,4 @@
-//! A reader gets each record after the one before it: no record left out, none again. Offsets without a record may be
-//! jumped over.
+//! A reader receives records in order, without skipping or repeating any. It may skip offsets that hold no record.
 
 use super::Facts;
 use crate::{
@@ -14,11 +13,11 @@ pub(super) fn check(facts: &Facts, findings: &mut Findings) {
         let within = if is_internal { " within one poll" } else { "" };
         if to <= from {
             let class = if is_internal { Class::InternalNonMonotonicPoll } else { Class::NonMonotonicPoll };
-            findings.add(class, key, || format!("process {process} got offset {to} after {from}{within}"));
+            findings.add(class, key, || format!("process {process} received offset {to} after {from}{within}"));
         } else if let Some(skipped) = facts.skipped(jump) {
             let class = if is_internal { Class::InternalPollSkip } else { Class::PollSkip };
             findings.add(class, key, || {
-                format!("process {process} got offset {to} after {from}{within}, without {skipped}")
+                format!("process {process} received offset {to} after {from}{within}, skipping {skipped}")
             });
         }
     }

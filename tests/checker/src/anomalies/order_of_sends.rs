@@ -1,4 +1,4 @@
-//! What one process sends to a partition is stored in the order in which it was sent, as far as it was acknowledged.
+//! The acknowledged records of one process are stored in a partition in the order in which they were sent.
 
 use std::collections::HashMap;
 
@@ -7,17 +7,17 @@ use crate::{
     partition::Partition,
 };
 
-/// Needs the sends in the order in which they were begun.
+/// Requires the sends in invocation order.
 pub(super) fn check(partition: &Partition, findings: &mut Findings) {
     let mut last: HashMap<u32, (u64, u64)> = HashMap::new();
     for send in &partition.sends {
         let Some(offset) = send.offset else { continue };
         let before = last.insert(send.process, (offset, send.value));
-        // The same offset twice is an inconsistent one, and told there.
+        // `inconsistent_offsets` reports equal offsets.
         if let Some((earlier, value)) = before.filter(|(earlier, _)| *earlier > offset) {
             findings.add(Class::NonMonotonicSend, &partition.key, || {
                 let (process, later) = (send.process, send.value);
-                format!("process {process} sent {value} before {later}, and they lie at {earlier} and {offset}")
+                format!("process {process} sent {value} before {later}, but they are stored at {earlier} and {offset}")
             });
         }
     }

@@ -1,17 +1,17 @@
-//! A record that was sent after another was known to be stored lies behind it. With one value an offset and readers
-//! that skip nothing this is linearizability of an append-only log, without any search.
+//! A record that is sent after another is known to be stored gets a higher offset. Together with one value per offset
+//! and readers that skip nothing, this proves linearizability of an append-only log without a search.
 
 use super::Facts;
 use crate::findings::{Class, Findings};
 
 pub(super) fn check(facts: &Facts, findings: &mut Findings) {
     for send in &facts.partition.sends {
-        // Of an unknown outcome the place is known once somebody has read it.
-        let offset = send.offset.or_else(|| facts.log.places_of(send.value).first().map(|slot| slot.offset));
+        // The offset of a send with an unknown outcome is known once it has been read.
+        let offset = send.offset.or_else(|| facts.log.slots_of(send.value).first().map(|slot| slot.offset));
         if let Some(offset) = offset.filter(|offset| *offset < send.lowest) {
             findings.add(Class::RealTimeOrder, &facts.partition.key, || {
                 let (value, before) = (send.value, send.lowest - 1);
-                format!("{value} was stored at offset {offset}, though offset {before} was taken when it was sent")
+                format!("{value} was stored at offset {offset}, though offset {before} already held a record when it was sent")
             });
         }
     }

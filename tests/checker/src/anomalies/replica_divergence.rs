@@ -1,5 +1,5 @@
-//! All replicas hold the same bytes. Each record comes with a hash of everything up to it, so that the first offset
-//! where two replicas differ is the first difference there is; it is told once for each pair.
+//! All replicas hold the same bytes. Each record comes with a hash of the log up to it, so the first differing hash
+//! locates the first difference. It is reported once for each pair of replicas.
 
 use super::Facts;
 use crate::findings::{Class, Findings};

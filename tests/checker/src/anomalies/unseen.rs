@@ -1,5 +1,5 @@
-//! What is acknowledged has been read by the end: the tail, which `lost_write` can't see. Judged only when a last
-//! reader went through the whole partition after everything was over.
+//! Every acknowledged record has been read by the end of the run. This covers the tail of the log, which `lost_write`
+//! can't check. It applies only if a final reader read the whole partition.
 
 use super::Facts;
 use crate::findings::{Class, Findings};
@@ -12,8 +12,8 @@ pub(super) fn check(facts: &Facts, findings: &mut Findings) {
             continue;
         }
         findings.add(Class::Unseen, &facts.partition.key, || {
-            let place = send.offset.map_or("somewhere".to_owned(), |offset| format!("at offset {offset}"));
-            format!("{} was acknowledged {place}, and was not there when all was read up to {end}", send.value)
+            let position = send.offset.map_or("without an offset".to_owned(), |offset| format!("at offset {offset}"));
+            format!("{} was acknowledged {position}, but was missing from the final read up to {end}", send.value)
         });
     }
 }

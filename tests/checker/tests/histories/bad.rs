@@ -1,4 +1,4 @@
-//! Each anomaly by itself: it is found, and nothing else is.
+//! One history for each anomaly: the checker finds that anomaly and no other.
 
 use busbar_checker::{Class, Kind, Verdict};
 
@@ -10,7 +10,7 @@ fn three() -> History {
 
 const THREE: &[(u64, u64)] = &[(0, 10), (1, 11), (2, 12)];
 
-/// History by history: a name, what was seen, and what must be found, each class with its count.
+/// A name, a history, and the expected count of each class.
 type Case = (&'static str, History, &'static [(Class, u64)]);
 
 fn of_sends() -> Vec<Case> {
@@ -38,14 +38,14 @@ fn of_sends() -> Vec<Case> {
             three().begin(1, 13).fail(1, 13).end(&[(0, 10), (1, 11), (2, 12), (3, 13)]),
             &[(Class::AbortedRead, 1)],
         ),
-        ("nobody's value", three().end(&[(0, 10), (1, 11), (2, 12), (3, 77)]), &[(Class::ForeignRead, 1)]),
+        ("a value that was never sent", three().end(&[(0, 10), (1, 11), (2, 12), (3, 77)]), &[(Class::ForeignRead, 1)]),
         (
-            "two records of one process change places",
+            "two records of one process are swapped",
             pipelined.ack(1, 10, 1).ack(1, 11, 0).end(&[(0, 11), (1, 10)]),
             &[(Class::NonMonotonicSend, 1)],
         ),
         (
-            "a later record lies before one that was acknowledged",
+            "a later record is stored before one that was acknowledged",
             History::new().sent(1, &[(1, 10)]).sent(2, &[(0, 11)]).end(&[(0, 11), (1, 10)]),
             &[(Class::RealTimeOrder, 1)],
         ),
@@ -59,29 +59,33 @@ fn of_sends() -> Vec<Case> {
 
 fn of_reads() -> Vec<Case> {
     vec![
-        // A gap in the offsets is no skip: only that 11 was acknowledged there makes it one, for the last reader as
-        // well.
+        // A gap in the offsets is not a skip by itself. It is one here, also for the final reader, because 11 was
+        // acknowledged at that offset.
         ("lost", three().end(&[(0, 10), (2, 12)]), &[(Class::LostWrite, 1), (Class::InternalPollSkip, 1)]),
         ("lost before the first", three().end(&[(1, 11), (2, 12)]), &[(Class::LostWrite, 1)]),
         ("lost where retention has removed nothing", three().trimmed(1).end(&[(2, 12)]), &[(Class::LostWrite, 1)]),
         (
-            "lost, and everything behind it gone by retention since",
+            "lost, and all later records were then removed by retention",
             three().end(&[(0, 10), (2, 12)]).trimmed(0).trimmed(3).end(&[]),
             &[(Class::LostWrite, 1), (Class::InternalPollSkip, 1)],
         ),
         ("the tail is lost", three().end(&[(0, 10)]), &[(Class::Unseen, 2)]),
         ("everything is lost", three().end(&[]), &[(Class::Unseen, 3)]),
-        ("jumped", three().poll(5, &[(0, 10)]).poll(5, &[(2, 12)]).end(THREE), &[(Class::PollSkip, 1)]),
-        ("back", three().poll(5, &[(0, 10), (1, 11)]).poll(5, &[(1, 11)]).end(THREE), &[(Class::NonMonotonicPoll, 1)]),
-        ("jumped within", three().poll(5, &[(0, 10), (2, 12)]).end(THREE), &[(Class::InternalPollSkip, 1)]),
-        ("back within", three().poll(5, &[(1, 11), (0, 10)]).end(THREE), &[(Class::InternalNonMonotonicPoll, 1)]),
+        ("skipped", three().poll(5, &[(0, 10)]).poll(5, &[(2, 12)]).end(THREE), &[(Class::PollSkip, 1)]),
+        (
+            "backwards",
+            three().poll(5, &[(0, 10), (1, 11)]).poll(5, &[(1, 11)]).end(THREE),
+            &[(Class::NonMonotonicPoll, 1)],
+        ),
+        ("skipped within", three().poll(5, &[(0, 10), (2, 12)]).end(THREE), &[(Class::InternalPollSkip, 1)]),
+        ("backwards within", three().poll(5, &[(1, 11), (0, 10)]).end(THREE), &[(Class::InternalNonMonotonicPoll, 1)]),
         (
             "read before it was committed",
             three().poll_below(5, &[(0, 10), (1, 11)], Some(1)).end(THREE),
             &[(Class::ReadPastCommit, 1)],
         ),
         (
-            "a replica of its own opinion",
+            "a divergent replica",
             three().end(THREE).replica(1, &[(0, 7), (1, 8), (2, 9)]).replica(2, &[(0, 7), (1, 5), (2, 6)]),
             &[(Class::ReplicaDivergence, 1)],
         ),
@@ -93,7 +97,7 @@ fn of_groups() -> Vec<Case> {
     let committed = held.clone().commit(5, Kind::Ok, 2, 1);
     vec![
         (
-            "a former holder commits",
+            "a previous owner commits",
             three()
                 .assign(5, &[(0, 1)])
                 .poll(5, &[(0, 10)])
@@ -104,7 +108,7 @@ fn of_groups() -> Vec<Case> {
             &[(Class::GroupFencing, 1)],
         ),
         (
-            "the next holder leaves something out, and commits it",
+            "the next owner skips a record and commits past it",
             held.clone()
                 .sent(1, &[(3, 13)])
                 .assign(6, &[(0, 2)])
@@ -129,12 +133,12 @@ fn of_groups() -> Vec<Case> {
             &[(Class::GroupSkip, 1)],
         ),
         (
-            "the next holder begins before what was committed",
+            "the next owner starts below the committed offset",
             committed.clone().assign(6, &[(0, 2)]).poll(6, &[(1, 11), (2, 12)]).end(THREE),
             &[(Class::GroupFencing, 1)],
         ),
         (
-            "a member that kept its partition gets again what it committed",
+            "a member that kept its partition receives a committed record again",
             committed.assign(5, &[(0, 1), (1, 2)]).poll(5, &[(1, 11)]).end(THREE),
             &[(Class::GroupFencing, 1), (Class::NonMonotonicPoll, 1)],
         ),
@@ -155,22 +159,26 @@ fn each_anomaly_is_found_and_nothing_else() {
 }
 
 #[test]
-fn what_proves_nothing_is_void() {
+fn incomplete_histories_are_void() {
     let planned = |history: History| history.fault(Kind::Invoke, "kill");
     for (name, history, reason) in [
-        ("nobody read to the end", three().poll(5, THREE), "t-0 was not read from its first record to its end"),
+        ("no final read", three().poll(5, THREE), "t-0 was not read from its first record to its end"),
         ("one of two partitions", three().end(THREE).on(1).sent(1, &[(0, 10)]), "t-1 was not read"),
-        ("the fault did not come", planned(three()).end(THREE), "of 1 faults \"kill\" that were planned 0 took effect"),
-        ("it failed", planned(three()).fault(Kind::Fail, "kill").end(THREE), "planned 0 took effect"),
+        ("the fault has no outcome", planned(three()).end(THREE), "only 0 of 1 planned \"kill\" faults took effect"),
+        ("the fault failed", planned(three()).fault(Kind::Fail, "kill").end(THREE), "only 0 of 1 planned"),
         ("nothing was acknowledged", History::new().begin(1, 10).fail(1, 10).end(&[]), "nothing was acknowledged"),
         ("a value sent twice", three().sent(2, &[(3, 11)]).end(THREE), "11 was sent to t-0 more than once"),
-        ("an end without a beginning", three().fail(1, 13).end(THREE), "the send of 13 to t-0 ends without"),
+        (
+            "an outcome without an invocation",
+            three().fail(1, 13).end(THREE),
+            "the send of 13 to t-0 has an outcome but",
+        ),
         ("a replica read in part", three().end(THREE).replica(1, &[(0, 7)]), "replica 1 of t-0 was read up to 1 of 3"),
     ] {
         let report = history.check();
         let found = report.voids.iter().any(|void| void.contains(reason));
         assert!(found, "{name}:\n{report}");
-        // A value that is sent twice looks like one that is stored twice: that it was not is for its sender to say.
+        // The checker can't distinguish a value that was sent twice from one that was stored twice.
         assert!(report.verdict == Verdict::Void || name == "a value sent twice", "{name}:\n{report}");
     }
     let mut backwards = three().end(THREE);
@@ -179,7 +187,7 @@ fn what_proves_nothing_is_void() {
 }
 
 #[test]
-fn many_anomalies_are_counted_and_a_few_are_told() {
+fn all_anomalies_are_counted_and_a_few_are_described() {
     let records: Vec<_> = (0..1_000).map(|offset| (offset, offset)).collect();
     let report = History::new().sent(1, &records).end(&[]).check();
     assert_eq!(report.findings.counts[&Class::Unseen], 1_000);

@@ -1,4 +1,4 @@
-//! Histories that look strange and are sound.
+//! Unusual but valid histories.
 
 use busbar_checker::{Kind, Verdict};
 
@@ -15,7 +15,7 @@ fn of_sends() -> Vec<Case> {
             History::new().sent(1, &[(3, 10), (7, 11)]).poll(5, &[(3, 10), (7, 11)]).end(&[(3, 10), (7, 11)]),
         ),
         (
-            "unknown outcomes: one stored, one not, one without an end",
+            "unknown outcomes: one stored, one not, one without an outcome",
             History::new()
                 .begin(1, 10)
                 .unknown(1, 10)
@@ -30,14 +30,14 @@ fn of_sends() -> Vec<Case> {
             History::new().begin(1, 10).unknown(1, 10).sent(2, &[(0, 11)]).end(&[(0, 11), (1, 10)]),
         ),
         (
-            "a failed send that nobody reads",
+            "a failed send that is never read",
             History::new().begin(1, 10).fail(1, 10).sent(1, &[(0, 11)]).end(&[(0, 11)]),
         ),
         (
             "two producers at once",
             History::new().begin(1, 10).begin(2, 11).ack(1, 10, 1).ack(2, 11, 0).end(&[(0, 11), (1, 10)]),
         ),
-        ("an acknowledgement that does not say where", {
+        ("an acknowledgement without an offset", {
             let offset = None;
             let key = busbar_checker::Key::new("t", 0);
             History::new()
@@ -70,7 +70,7 @@ fn of_reads() -> Vec<Case> {
             four.clone().poll(5, &FOUR[..1]).poll(5, &FOUR[3..]).trimmed(3).end(&FOUR[3..]),
         ),
         (
-            "retention was faster than a reader and than a group, between two looks at everything",
+            "retention was faster than a reader and than a group, between two final reads",
             four.clone()
                 .poll(5, &FOUR[..1])
                 .assign(6, &[(0, 1)])
@@ -87,7 +87,7 @@ fn of_reads() -> Vec<Case> {
                 .trimmed(6)
                 .end(&[]),
         ),
-        ("a fault that came", four.clone().fault(Kind::Invoke, "kill").fault(Kind::Ok, "kill").end(FOUR)),
+        ("a fault that took effect", four.clone().fault(Kind::Invoke, "kill").fault(Kind::Ok, "kill").end(FOUR)),
     ]
 }
 
@@ -95,7 +95,7 @@ fn of_groups() -> Vec<Case> {
     let four = History::new().sent(1, FOUR);
     vec![
         (
-            "a rebalance: the new holder begins at what was committed, the old one is refused",
+            "a rebalance: the new owner starts at the committed offset, and the old one is fenced",
             four.clone()
                 .assign(5, &[(0, 1)])
                 .poll(5, &FOUR[..3])
@@ -110,7 +110,7 @@ fn of_groups() -> Vec<Case> {
                 .end(FOUR),
         ),
         (
-            "a commit that was under way when the partition changed hands",
+            "a commit that was in flight when the partition moved",
             four.clone()
                 .assign(5, &[(0, 1)])
                 .commit(5, Kind::Invoke, 2, 1)
@@ -119,7 +119,7 @@ fn of_groups() -> Vec<Case> {
                 .end(FOUR),
         ),
         (
-            "delivered again after a rebalance, from above what was committed",
+            "delivered again after a rebalance, from the committed offset",
             four.clone()
                 .assign(5, &[(0, 1)])
                 .poll(5, &FOUR[..3])
@@ -133,7 +133,7 @@ fn of_groups() -> Vec<Case> {
 }
 
 #[test]
-fn sound_histories_are_clean() {
+fn valid_histories_are_clean() {
     for (name, history) in [of_sends(), of_reads(), of_groups()].concat() {
         let report = history.check();
         assert_eq!(report.verdict, Verdict::Clean, "{name}:\n{report}");

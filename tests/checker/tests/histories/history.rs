@@ -1,14 +1,14 @@
-//! A history, written down event by event. Every event is a microsecond after the one before it.
+//! A builder of histories. Events are one microsecond apart.
 
 use busbar_checker::{Event, Key, Kind, Op, Report, check};
 
-/// The process of the last reader.
+/// The process id of the final reader.
 const LAST_READER: u32 = 99;
 
 /// Offset and value.
 pub(crate) type Records<'a> = &'a [(u64, u64)];
 
-/// Events of one partition, `t-0`, unless told otherwise.
+/// A list of events. They apply to partition `t-0` unless [`History::on`] selects another.
 #[derive(Clone)]
 pub(crate) struct History {
     pub(crate) events: Vec<Event>,
@@ -20,7 +20,7 @@ impl History {
         Self { events: Vec::new(), key: Key::new("t", 0) }
     }
 
-    /// What follows happens to this partition.
+    /// Selects the partition for the following events.
     pub(crate) fn on(mut self, partition: u32) -> Self {
         self.key = Key::new("t", partition);
         self
@@ -36,12 +36,12 @@ impl History {
         self.event(process, kind, op)
     }
 
-    /// A send begins.
+    /// Invokes a send.
     pub(crate) fn begin(self, process: u32, value: u64) -> Self {
         self.send(process, Kind::Invoke, value, None)
     }
 
-    /// It is acknowledged.
+    /// Acknowledges a send.
     pub(crate) fn ack(self, process: u32, value: u64, offset: u64) -> Self {
         self.send(process, Kind::Ok, value, Some(offset))
     }
@@ -54,7 +54,7 @@ impl History {
         self.send(process, Kind::Info, value, None)
     }
 
-    /// Sends, one after the other: each acknowledged before the next one begins.
+    /// Sequential sends, each acknowledged before the next one starts.
     pub(crate) fn sent(self, process: u32, records: Records) -> Self {
         records.iter().fold(self, |history, &(offset, value)| history.begin(process, value).ack(process, value, offset))
     }
@@ -68,7 +68,7 @@ impl History {
         self.event(process, Kind::Ok, op)
     }
 
-    /// A member of a group holds these partitions: number and generation.
+    /// Assigns these (partition, generation) pairs to a group member.
     pub(crate) fn assign(self, process: u32, partitions: &[(u32, u64)]) -> Self {
         let keys = partitions.iter().map(|&(partition, generation)| (Key::new("t", partition), generation)).collect();
         self.event(process, Kind::Ok, Op::Assign { group: Some("g".into()), keys })
@@ -79,13 +79,13 @@ impl History {
         self.event(process, kind, op)
     }
 
-    /// What one replica holds: offset and hash.
+    /// One replica's contents as (offset, hash) pairs.
     pub(crate) fn replica(self, replica: u64, records: Records) -> Self {
         let op = Op::Replica { key: self.key.clone(), replica, records: records.to_vec() };
         self.event(LAST_READER, Kind::Ok, op)
     }
 
-    /// Retention has removed everything below.
+    /// Retention has removed all records below `offset`.
     pub(crate) fn trimmed(self, offset: u64) -> Self {
         let op = Op::Trimmed { key: self.key.clone(), offset };
         self.event(LAST_READER, Kind::Ok, op)
@@ -96,7 +96,7 @@ impl History {
         self.event(0, kind, op)
     }
 
-    /// A new reader finds this, and nothing more.
+    /// A final reader reads exactly these records.
     pub(crate) fn end(self, records: Records) -> Self {
         let offset = records.iter().map(|(offset, _)| offset + 1).max().unwrap_or(0);
         let op = Op::Final { key: self.key.clone(), offset };

@@ -1,4 +1,4 @@
-//! The program: a file of JSON lines in, a report and an exit code out.
+//! The `busbar-checker` program: it reads JSON lines and returns a report and an exit code.
 
 use std::{
     io::Write as _,
@@ -22,9 +22,9 @@ fn lines(history: &History) -> String {
 }
 
 #[test]
-fn the_exit_code_tells_the_verdict() {
+fn the_exit_code_reflects_the_verdict() {
     let sent = History::new().sent(1, &[(0, 10), (1, 11)]);
-    for (history, code, told) in [
+    for (history, code, expected) in [
         (lines(&sent.clone().end(&[(0, 10), (1, 11)])), 0, "verdict      clean"),
         (lines(&sent.clone().end(&[(0, 10)])), 1, "unseen in t-0: 11 was acknowledged at offset 1"),
         (lines(&sent), 2, "verdict      void"),
@@ -34,12 +34,12 @@ fn the_exit_code_tells_the_verdict() {
         let output = run(&history);
         let text = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(code), "{text}");
-        assert!(text.contains(told), "{text}");
+        assert!(text.contains(expected), "{text}");
     }
 }
 
 #[test]
-fn events_survive_their_line() {
+fn events_round_trip_through_json() {
     let history = History::new()
         .sent(1, &[(0, 10)])
         .poll_below(5, &[(0, 10)], Some(1))

@@ -1,4 +1,4 @@
-//! Busbar's producers and consumers, as applications use them: every setting as it comes.
+//! Busbar's producers and consumers, with default settings as an application would use them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -7,17 +7,17 @@ use busbar_client::{Client, ConsumedRecord, Consumer, OnLoss, Producer, ReadFrom
 use futures::future::{BoxFuture, FutureExt as _};
 
 use super::{
-    super::{Clients, Fate, Publisher, Read, Reader},
+    super::{Clients, Publisher, Read, Reader, SendOutcome},
     TOPIC, members,
 };
 use crate::{load::Stop, recorder::Recorder};
 
-/// Records taken together, where so many have come.
-const TOGETHER_MAX: usize = 256;
-/// Members of the group that run side by side.
+/// The most records in one poll.
+const POLL_RECORDS_MAX: usize = 256;
+/// The number of concurrent group members.
 const MEMBERS: usize = 3;
 
-/// See the module.
+/// Creates the clients of one cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct BusbarClients {
     servers: String,
@@ -25,7 +25,7 @@ pub(crate) struct BusbarClients {
 }
 
 impl BusbarClients {
-    pub(super) fn new(servers: String, value_bytes: usize) -> Self {
+    pub(crate) fn new(servers: String, value_bytes: usize) -> Self {
         Self { servers, value_bytes }
     }
 
@@ -34,15 +34,15 @@ impl BusbarClients {
     }
 }
 
-/// A value as it travels: its number, and filler.
+/// Encodes a value as eight bytes followed by padding.
 fn encode(value: u64, bytes: usize) -> Vec<u8> {
     let mut encoded = value.to_be_bytes().to_vec();
     encoded.resize(bytes.max(encoded.len()), 0);
     encoded
 }
 
-/// A record that was read. Something that nobody sent gets a number that nobody sends.
-pub(super) fn decode(record: &ConsumedRecord) -> Read {
+/// Decodes a consumed record. A value that is too short becomes `u64::MAX`, which no producer sends.
+pub(crate) fn decode(record: &ConsumedRecord) -> Read {
     let value = record.value().first_chunk().map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes));
     Read { partition: record.partition(), offset: record.offset(), value }
 }
@@ -77,37 +77,37 @@ impl Clients for BusbarClients {
     }
 }
 
-/// A producer with a client of its own.
+/// A producer with its own client.
 pub(crate) struct BusbarPublisher {
     producer: Producer,
     value_bytes: usize,
 }
 
 impl Publisher for BusbarPublisher {
-    async fn publish(&self, partition: u32, value: u64) -> anyhow::Result<BoxFuture<'static, Fate>> {
+    async fn publish(&self, partition: u32, value: u64) -> anyhow::Result<BoxFuture<'static, SendOutcome>> {
         let record = Record::new(encode(value, self.value_bytes)).partition(partition);
         let delivery = self.producer.send(record).await?;
-        let fate = async move {
+        let outcome = async move {
             match delivery.await {
-                Ok(delivered) => Fate::Stored(delivered.offset),
-                Err(error) if error.has_no_side_effects() => Fate::Refused,
-                Err(_) => Fate::Unknown,
+                Ok(delivered) => SendOutcome::Stored(delivered.offset),
+                Err(error) if error.has_no_side_effects() => SendOutcome::Rejected,
+                Err(_) => SendOutcome::Unknown,
             }
         };
-        Ok(fate.boxed())
+        Ok(outcome.boxed())
     }
 }
 
-/// A consumer with a client of its own.
+/// A consumer with its own client.
 pub(crate) struct BusbarReader {
     consumer: Consumer,
 }
 
 impl Reader for BusbarReader {
     async fn next(&mut self) -> anyhow::Result<Vec<Read>> {
-        let mut read = vec![decode(&self.consumer.next().await?.context("the consumer has ended")?)];
-        // An error in between comes again with the next call.
-        while read.len() < TOGETHER_MAX
+        let mut read = vec![decode(&self.consumer.next().await?.context("the consumer was closed")?)];
+        // An error that `try_next` hits is returned again by the next call.
+        while read.len() < POLL_RECORDS_MAX
             && let Ok(Some(record)) = self.consumer.try_next()
         {
             read.push(decode(&record));

@@ -1,5 +1,5 @@
-//! Members of a consumer group, which come and go: some leave in order, some vanish. Each notes under which claim it holds
-//! what it reads, and what it commits.
+//! Consumer group members that join and leave; some close gracefully and some just disappear. Each records its claims,
+//! the records that it reads, and its commits.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,18 +11,18 @@ use super::{TOPIC, clients::BusbarClients, clients::decode};
 use crate::{load::Stop, recorder::Recorder};
 
 const GROUP: &str = "chaos";
-/// A member that has vanished is missed after this.
+/// The session timeout, after which a member that disappeared is removed.
 const SESSION: Duration = Duration::from_secs(6);
-/// How long a member stays: the first one shortest, so that they do not go together.
-const LIFE: Duration = Duration::from_secs(11);
+/// The lifetime of the first member. The others live for multiples of it, so that they leave at different times.
+const LIFETIME: Duration = Duration::from_secs(11);
 const COMMIT_EVERY: Duration = Duration::from_millis(500);
-/// After that it is not known what became of a commit.
+/// After this timeout the outcome of a commit is unknown.
 const COMMIT_LIMIT: Duration = Duration::from_secs(5);
-const TOGETHER_MAX: usize = 64;
-/// Before somebody who could not join tries again.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_RECORDS_MAX: usize = 64;
+/// Delay before another attempt to join.
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// One member after the other, until `stop`.
+/// Runs one member after another until `stop`.
 pub(super) async fn run(
     clients: BusbarClients,
     number: usize,
@@ -30,7 +30,7 @@ pub(super) async fn run(
     mut stop: Stop,
 ) -> anyhow::Result<()> {
     for round in 0.. {
-        if stop.has_come() {
+        if stop.is_signalled() {
             break;
         }
         let joined = async {
@@ -38,24 +38,24 @@ pub(super) async fn run(
             anyhow::Ok(client.group(GROUP).topics([TOPIC]).session_timeout(SESSION).build().await?)
         };
         let consumer = tokio::select! {
-            () = stop.comes() => break,
+            () = stop.signalled() => break,
             joined = joined => joined,
         };
         let Ok(consumer) = consumer else {
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
             continue;
         };
         let (process, held) = (recorder.process(), BTreeMap::new());
         let mut member = Member { consumer, process, recorder: recorder.clone(), held };
-        let life = LIFE * (number as u32 + 1);
+        let lifetime = LIFETIME * (number as u32 + 1);
         let ended = tokio::select! {
-            () = stop.comes() => true,
-            () = sleep(life) => false,
-            // Out of its group, or a partition that can't be read: begun anew.
+            () = stop.signalled() => true,
+            () = sleep(lifetime) => false,
+            // The member was removed from the group or can't read a partition: replace it.
             _ = member.work() => false,
         };
         if ended || round % 2 == 0 {
-            // What it could not commit is delivered again.
+            // Records that it could not commit are redelivered.
             let _ = member.consumer.close().await;
         }
     }
@@ -66,12 +66,12 @@ struct Member {
     consumer: GroupConsumer,
     process: u32,
     recorder: Arc<Recorder>,
-    /// What it has read: the claim that the partition is held under, and the offset after the last record that is done.
+    /// For each partition that it has read: the claim, and the offset after the last acknowledged record.
     held: BTreeMap<u32, (u64, u64)>,
 }
 
 impl Member {
-    /// Until something fails for good.
+    /// Consumes and commits until a permanent error.
     async fn work(&mut self) -> anyhow::Result<()> {
         let mut commit_at = Instant::now() + COMMIT_EVERY;
         loop {
@@ -79,7 +79,7 @@ impl Member {
                 record = self.consumer.next() => {
                     let Some(record) = record? else { return Ok(()) };
                     let mut records = vec![record];
-                    while records.len() < TOGETHER_MAX
+                    while records.len() < POLL_RECORDS_MAX
                         && let Ok(Some(record)) = self.consumer.try_next()
                     {
                         records.push(record);
@@ -95,7 +95,8 @@ impl Member {
         }
     }
 
-    /// A word that comes too late ends the member: what it holds is not clear to it any more.
+    /// Records and acknowledges one record. A late acknowledgement stops the member, because its view of its claims is
+    /// stale.
     fn take(&mut self, record: Received) -> anyhow::Result<()> {
         let (read, claim) = (decode(&record), record.claim());
         if self.held.get(&read.partition).is_none_or(|(held, _)| *held != claim) {
@@ -103,28 +104,28 @@ impl Member {
             self.held.retain(|partition, (claim, _)| consumer.claim_of(TOPIC, *partition) == Some(*claim));
             self.held.insert(read.partition, (claim, read.offset));
             let keys = self.held.iter().map(|(partition, (claim, _))| (Key::new(TOPIC, *partition), *claim)).collect();
-            self.recorder.note(self.process, Kind::Ok, Op::Assign { group: Some(GROUP.into()), keys });
+            self.recorder.record(self.process, Kind::Ok, Op::Assign { group: Some(GROUP.into()), keys });
         }
         let (key, records) = (Key::new(TOPIC, read.partition), vec![(read.offset, read.value)]);
-        self.recorder.note(self.process, Kind::Ok, Op::Poll { key, records, watermark: None });
+        self.recorder.record(self.process, Kind::Ok, Op::Poll { key, records, watermark: None });
         record.ack()?;
         self.held.insert(read.partition, (claim, read.offset + 1));
         Ok(())
     }
 
-    /// Commits what is done. A partition that is held under the same claim afterwards has its offset on record; of one that
-    /// is not, nobody knows.
+    /// Commits the acknowledged offsets. The commit of a partition succeeded if the member still has the same claim
+    /// afterwards. Otherwise its outcome is unknown.
     async fn commit(&self) {
         let op =
             |partition: u32, offset, generation| Op::Commit { key: Key::new(TOPIC, partition), offset, generation };
         for (partition, (claim, next)) in &self.held {
-            self.recorder.note(self.process, Kind::Invoke, op(*partition, *next, *claim));
+            self.recorder.record(self.process, Kind::Invoke, op(*partition, *next, *claim));
         }
         let committed = matches!(timeout(COMMIT_LIMIT, self.consumer.commit()).await, Ok(Ok(())));
         for (partition, (claim, next)) in &self.held {
             let is_held = committed && self.consumer.claim_of(TOPIC, *partition) == Some(*claim);
             let kind = if is_held { Kind::Ok } else { Kind::Info };
-            self.recorder.note(self.process, kind, op(*partition, *next, *claim));
+            self.recorder.record(self.process, kind, op(*partition, *next, *claim));
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Busbar: processes of `busbar serve`, through the harness that the integration tests use.
+//! The Busbar target: `busbar serve` processes, run by the harness of the integration tests.
 
 mod clients;
 mod disk;
@@ -8,62 +8,81 @@ use std::{collections::BTreeMap, hash::Hasher as _, time::Duration};
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, TopicOptions};
-use busbar_tests::{node::free_addresses, process::ProcessCluster, rot::flip_bits, wire};
+use busbar_tests::{
+    node::free_addresses,
+    process::{ProcessCluster, SMALL_LOG},
+    rot::flip_bits,
+    wire,
+};
 use tokio::time::timeout;
 use twox_hash::XxHash64;
 
-pub(crate) use self::clients::BusbarClients;
+pub(crate) use self::clients::{BusbarClients, decode};
 use self::disk::Disk;
 use super::{Hashes, Nodes};
 use crate::{
-    net::{Door, Net},
+    net::{Net, PortKind},
     options::Options,
 };
 
-const TOPIC: &str = "chaos";
+pub(crate) const TOPIC: &str = "chaos";
 const REPLICAS: u32 = 3;
-/// Of a node's log at a time.
+/// Bits flipped in a node's log by one fault.
 const FLIPPED_BITS: usize = 3;
-/// How long is waited for the leaders' names in the middle of trouble.
+/// Timeout for looking up the leaders while faults are active.
 const LEADERS_LIMIT: Duration = Duration::from_secs(2);
 
-/// A cluster behind gates.
+/// A running cluster with the test topic.
 pub(crate) struct BusbarNodes {
-    cluster: ProcessCluster,
+    pub(crate) cluster: ProcessCluster,
     net: Net,
-    disk: Disk,
-    client: Client,
+    /// `None` if the nodes were not configured for the full-disk fault.
+    disk: Option<Disk>,
+    pub(crate) client: Client,
 }
 
 impl BusbarNodes {
-    /// Starts it and creates the topic.
+    /// Starts a cluster behind proxies and creates the topic.
     pub(crate) async fn start(options: &Options) -> anyhow::Result<(Self, BusbarClients)> {
         let mut net = Net::new();
         let disk = Disk::measure()?;
         let reserve = disk.reserve().to_string();
-        let settings = [("log.reserve_disk_bytes", reserve.as_str())];
-        // The gates must know all nodes' folders before the first one connects, and a folder is known one by one.
-        let mut folders = Vec::new();
-        let mut fronts = Vec::new();
-        let cluster = ProcessCluster::start_behind(options.nodes, &settings, |node| {
-            folders.push((node.id, node.config_file().with_file_name("")));
-            let advertised = free_addresses()?;
-            fronts.push((node.id, advertised.clone(), [node.address.clone(), node.peer_address.clone()]));
-            if folders.len() as u64 == options.nodes {
-                for (id, [public, public_peer], [address, peer_address]) in &fronts {
-                    net.open(*id, Door::Clients, public, address)?;
-                    net.open(*id, Door::Peers(folders.clone()), public_peer, peer_address)?;
+        let settings = [SMALL_LOG, &[("log.reserve_disk_bytes", reserve.as_str())]].concat();
+        // The peer proxies need the directories of all nodes, so all proxies start when the last node is known.
+        let mut dirs = Vec::new();
+        let mut routes = Vec::new();
+        let cluster = ProcessCluster::start_custom(options.nodes, &settings, |node| {
+            node.binary.clone_from(&options.upgrade_from);
+            node.advertised = free_addresses()?;
+            dirs.push((node.id, node.config_file().with_file_name("")));
+            routes.push((node.id, node.advertised.clone(), [node.address.clone(), node.peer_address.clone()]));
+            if dirs.len() as u64 == options.nodes {
+                for (id, [public, public_peer], [address, peer_address]) in &routes {
+                    net.open(*id, PortKind::Clients, public, address)?;
+                    net.open(*id, PortKind::Peers(dirs.clone()), public_peer, peer_address)?;
                 }
             }
-            Ok(advertised)
+            Ok(())
         });
         let cluster = cluster.await?;
         let clients = BusbarClients::new(cluster.servers(), options.size as usize);
-        let client = clients.connect().await?;
-        let replicas = REPLICAS.min(u32::try_from(options.nodes)?);
-        let topic = TopicOptions { partitions: options.partitions, replicas, ..TopicOptions::default() };
-        client.admin().create_topic(TOPIC, topic).await?;
-        Ok((Self { cluster, net, disk, client }, clients))
+        let nodes = Self::with_topic(cluster, options.partitions).await?;
+        Ok((Self { net, disk: Some(disk), ..nodes }, clients))
+    }
+
+    /// Creates the topic on a running cluster that has no proxies.
+    pub(crate) async fn with_topic(cluster: ProcessCluster, partitions: u32) -> anyhow::Result<Self> {
+        let client = cluster.client().await?;
+        let replicas = REPLICAS.min(u32::try_from(cluster.ids().len())?);
+        client.admin().create_topic(TOPIC, TopicOptions { partitions, replicas, ..TopicOptions::default() }).await?;
+        Ok(Self { cluster, net: Net::new(), disk: None, client })
+    }
+
+    /// Stops a node with SIGTERM, and fails unless it exits cleanly.
+    pub(crate) async fn stop(&mut self, id: u64) -> anyhow::Result<()> {
+        let status = self.cluster.stop(id).await?;
+        ensure!(status.success(), "node {id} exited with {status} after SIGTERM");
+        Ok(())
     }
 }
 
@@ -92,8 +111,7 @@ impl Nodes for BusbarNodes {
     }
 
     async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
-        let status = self.cluster.stop(id).await?;
-        ensure!(status.success(), "node {id} was asked to end and ended with {status}");
+        self.stop(id).await?;
         self.cluster.restart(id).await
     }
 
@@ -105,10 +123,10 @@ impl Nodes for BusbarNodes {
         self.cluster.resume(id)
     }
 
-    async fn reshape(&self, draw: usize) -> anyhow::Result<()> {
+    async fn move_partition(&self, draw: usize) -> anyhow::Result<()> {
         let described = self.client.admin().describe_topic(TOPIC).await?;
         let state = &described.partitions[draw % described.partitions.len()];
-        // Someone who is there goes, and someone who is not comes; where all are there, one comes back next time.
+        // Replace a replica by a node that has none. If every node has one, only remove one; a later move adds it back.
         let mut replicas = state.replicas.clone();
         let absent: Vec<u64> = self.ids().into_iter().filter(|id| !replicas.contains(id)).collect();
         if absent.is_empty() || replicas.len() >= REPLICAS as usize {
@@ -121,24 +139,24 @@ impl Nodes for BusbarNodes {
         Ok(())
     }
 
-    fn can_mend(&self) -> bool {
+    fn can_repair(&self) -> bool {
         self.cluster.ids().len() > 1
     }
 
-    fn rot(&self, id: u64, draw: usize) -> anyhow::Result<()> {
+    fn corrupt(&self, id: u64, draw: usize) -> anyhow::Result<()> {
         flip_bits(self.cluster.node(id)?, draw as u64, FLIPPED_BITS).map(drop)
     }
 
     fn fill_disk(&mut self) -> anyhow::Result<bool> {
-        self.disk.fill()
+        self.disk.as_mut().map_or(Ok(false), Disk::fill)
     }
 
     fn free_disk(&mut self) -> anyhow::Result<()> {
-        self.disk.free();
+        self.disk.iter_mut().for_each(Disk::free);
         Ok(())
     }
 
-    async fn healed(&self) -> anyhow::Result<()> {
+    async fn caught_up(&self) -> anyhow::Result<()> {
         self.cluster.caught_up(&self.client, TOPIC).await
     }
 

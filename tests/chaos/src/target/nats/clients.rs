@@ -1,6 +1,6 @@
-//! NATS' own client, as its documentation recommends where nothing may be lost or doubled: each message has an id, counts as
-//! stored only when JetStream has said so, and is published again under the same id until then. What a producer sends to a
-//! stream goes one after the other, as a message that is published again would otherwise land behind later ones.
+//! The NATS client, used as its documentation recommends to avoid loss and duplicates. Each message has an id and is
+//! republished with that id until JetStream acknowledges it. A producer has one message in flight per stream, because a
+//! republished message could otherwise be stored after later ones.
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc, time::Duration};
 
@@ -25,25 +25,26 @@ use tokio::{
 };
 
 use super::{
-    super::{Clients, Fate, Publisher, Read, Reader},
+    super::{Clients, Publisher, Read, Reader, SendOutcome},
     stream_of,
 };
 use crate::{load::Stop, recorder::Recorder};
 
-/// For one answer; then the message is published again.
-const ANSWER_LIMIT: Duration = Duration::from_secs(1);
-/// For one message, as with Busbar's client. Well within the two minutes for which JetStream remembers ids.
+/// Timeout of one attempt, after which the message is republished.
+const ATTEMPT_LIMIT: Duration = Duration::from_secs(1);
+/// Delivery timeout of a message, as in Busbar's client. It is well within JetStream's deduplication window of two
+/// minutes.
 const DELIVERY_LIMIT: Duration = Duration::from_secs(30);
-const PAUSE: Duration = Duration::from_millis(50);
-/// After which a client asks a silent server whether it lives. A minute by default: it would sit out most faults there.
+const RETRY_DELAY: Duration = Duration::from_millis(50);
+/// How often a client pings its server. With the default of one minute it would not notice most faults.
 const PING_INTERVAL: Duration = Duration::from_secs(1);
-/// For a reader's beginning, and for how long one request for messages lasts: a consumer that has gone with its server is made
-/// anew some seconds after that.
+/// Timeout for creating a reader and for one pull request. A consumer that was lost with its server is recreated a few
+/// seconds after this.
 const READ_LIMIT: Duration = Duration::from_secs(3);
-/// Messages that wait for their turn, of one stream.
+/// The most messages queued for one stream.
 const WAITING_MAX: usize = 10_000;
 
-/// See the module.
+/// Creates the clients of one cluster.
 #[derive(Clone, Debug)]
 pub(crate) struct NatsClients {
     servers: Vec<String>,
@@ -66,10 +67,10 @@ impl Clients for NatsClients {
     type Reader = NatsReader;
 
     async fn publisher(&self) -> anyhow::Result<NatsPublisher> {
-        let jetstream = ContextBuilder::new().timeout(ANSWER_LIMIT).build(self.connect().await?);
+        let jetstream = ContextBuilder::new().timeout(ATTEMPT_LIMIT).build(self.connect().await?);
         let queue = |partition| {
             let (queue, waiting) = mpsc::channel(WAITING_MAX);
-            tokio::spawn(publish_in_turn(jetstream.clone(), stream_of(partition), self.value_bytes, waiting));
+            tokio::spawn(publish_sequentially(jetstream.clone(), stream_of(partition), self.value_bytes, waiting));
             queue
         };
         Ok(NatsPublisher { queues: (0..self.partitions).map(queue).collect() })
@@ -77,7 +78,7 @@ impl Clients for NatsClients {
 
     async fn reader(&self, starts: &BTreeMap<u32, u64>, _: usize) -> anyhow::Result<NatsReader> {
         let jetstream = &ContextBuilder::new().timeout(READ_LIMIT).build(self.connect().await?);
-        let begun = (0..self.partitions).map(|partition| async move {
+        let readers = (0..self.partitions).map(|partition| async move {
             // Sequence numbers begin at 1.
             let start_sequence = starts.get(&partition).copied().unwrap_or(1).max(1);
             let deliver_policy = DeliverPolicy::ByStartSequence { start_sequence };
@@ -87,7 +88,7 @@ impl Clients for NatsClients {
             let read: Messages = Box::pin(consumer.messages().await?.map(move |message| decode(partition, &message?)));
             anyhow::Ok(read)
         });
-        Ok(NatsReader { messages: try_join_all(begun).await?.into_iter().collect() })
+        Ok(NatsReader { messages: try_join_all(readers).await?.into_iter().collect() })
     }
 
     async fn ends(&self) -> anyhow::Result<BTreeMap<u32, u64>> {
@@ -106,71 +107,76 @@ impl Clients for NatsClients {
 }
 
 fn decode(partition: u32, message: &jetstream::Message) -> anyhow::Result<Read> {
-    let info = message.info().map_err(|error| anyhow::anyhow!("a message without its place: {error}"))?;
+    let info = message.info().map_err(|error| anyhow::anyhow!("a message without a sequence number: {error}"))?;
     let value = message.payload.first_chunk().map_or(u64::MAX, |bytes| u64::from_be_bytes(*bytes));
     Ok(Read { partition, offset: info.stream_sequence, value })
 }
 
-/// A value, until when it may be published, and who waits for its fate.
-type Waiting = (u64, Instant, oneshot::Sender<Fate>);
+/// A value, its deadline, and the channel for its outcome.
+type Waiting = (u64, Instant, oneshot::Sender<SendOutcome>);
 
-/// A producer: a queue for each stream.
+/// A producer with one queue per stream.
 pub(crate) struct NatsPublisher {
     queues: Vec<mpsc::Sender<Waiting>>,
 }
 
 impl Publisher for NatsPublisher {
-    async fn publish(&self, partition: u32, value: u64) -> anyhow::Result<BoxFuture<'static, Fate>> {
-        let (tell, told) = oneshot::channel();
+    async fn publish(&self, partition: u32, value: u64) -> anyhow::Result<BoxFuture<'static, SendOutcome>> {
+        let (outcome_tx, outcome_rx) = oneshot::channel();
         self.queues[partition as usize]
-            .send((value, Instant::now() + DELIVERY_LIMIT, tell))
+            .send((value, Instant::now() + DELIVERY_LIMIT, outcome_tx))
             .await
-            .context("the queue has ended")?;
-        Ok(told.map(|fate| fate.unwrap_or(Fate::Unknown)).boxed())
+            .context("the queue is closed")?;
+        Ok(outcome_rx.map(|outcome| outcome.unwrap_or(SendOutcome::Unknown)).boxed())
     }
 }
 
-async fn publish_in_turn(
+async fn publish_sequentially(
     jetstream: jetstream::Context,
     subject: String,
     value_bytes: usize,
     mut waiting: mpsc::Receiver<Waiting>,
 ) {
-    while let Some((value, until, tell)) = waiting.recv().await {
-        if tell.is_closed() {
+    while let Some((value, until, outcome_tx)) = waiting.recv().await {
+        if outcome_tx.is_closed() {
             continue; // the run is over
         }
         let mut payload = value.to_be_bytes().to_vec();
         payload.resize(value_bytes.max(payload.len()), 0);
         let message = PublishMessage::build().payload(payload.into()).message_id(value.to_string());
-        let _ = tell.send(publish(&jetstream, &subject, &message, until).await);
+        let _ = outcome_tx.send(publish(&jetstream, &subject, &message, until).await);
     }
 }
 
-/// Publishes a message until JetStream says that it is stored, or for too long.
-async fn publish(jetstream: &jetstream::Context, subject: &str, message: &PublishMessage, until: Instant) -> Fate {
+/// Republishes a message until JetStream acknowledges it or the deadline passes.
+async fn publish(
+    jetstream: &jetstream::Context,
+    subject: &str,
+    message: &PublishMessage,
+    until: Instant,
+) -> SendOutcome {
     if Instant::now() >= until {
-        return Fate::Refused; // never sent
+        return SendOutcome::Rejected; // never sent
     }
     while Instant::now() < until {
         let stored = async { jetstream.send_publish(subject.to_owned(), message.clone()).await?.await };
         match stored.await {
-            Ok(stored) => return Fate::Stored(stored.sequence),
-            Err(_) => sleep(PAUSE).await,
+            Ok(stored) => return SendOutcome::Stored(stored.sequence),
+            Err(_) => sleep(RETRY_DELAY).await,
         }
     }
-    Fate::Unknown
+    SendOutcome::Unknown
 }
 
 type Messages = Pin<Box<dyn Stream<Item = anyhow::Result<Read>> + Send>>;
 
-/// An ordered consumer of each stream.
+/// One ordered consumer per stream.
 pub(crate) struct NatsReader {
     messages: SelectAll<Messages>,
 }
 
 impl Reader for NatsReader {
     async fn next(&mut self) -> anyhow::Result<Vec<Read>> {
-        Ok(vec![self.messages.next().await.context("the consumers have ended")??])
+        Ok(vec![self.messages.next().await.context("the consumers are closed")??])
     }
 }

@@ -1,8 +1,8 @@
-//! NATS JetStream: three `nats-server` processes, a partition being a stream of its own with three replicas in files, so
-//! that its sequence numbers are offsets.
+//! The NATS JetStream target: three `nats-server` processes. Each partition is a file-backed stream with three
+//! replicas, and its sequence numbers serve as offsets.
 //!
-//! What can't be had here, and so is not judged: a replica can't be read by itself, and its groups of consumers share
-//! single messages, not partitions.
+//! Replicas and groups are not checked: a NATS replica can't be read separately, and NATS groups share single messages,
+//! not partitions.
 
 mod clients;
 mod servers;
@@ -20,17 +20,17 @@ use super::{Hashes, Nodes};
 use crate::{net::Net, options::Options};
 
 const REPLICAS: u64 = 3;
-/// Until a cluster takes streams, or has caught up.
+/// Timeout for the cluster to accept streams or to catch up.
 const LIMIT: Duration = Duration::from_secs(120);
-/// How long is waited for the leaders' names in the middle of trouble: what is broken lasts as much longer.
+/// Timeout for looking up the leaders. It is short because the lookup prolongs the active faults.
 const LEADERS_LIMIT: Duration = Duration::from_millis(500);
 
-/// The name of a partition's stream, and its subject.
+/// The name and subject of a partition's stream.
 fn stream_of(partition: u32) -> String {
     format!("chaos-{partition}")
 }
 
-/// A cluster behind gates.
+/// A cluster behind proxies.
 pub(crate) struct NatsNodes {
     servers: Servers,
     net: Net,
@@ -39,12 +39,12 @@ pub(crate) struct NatsNodes {
 }
 
 impl NatsNodes {
-    /// Starts it and creates the streams. `sync_always`: the servers sync each write before they answer.
+    /// Starts the cluster and creates the streams. With `sync_always` the servers sync each write before they respond.
     pub(crate) async fn start(options: &Options, sync_always: bool) -> anyhow::Result<(Self, NatsClients)> {
         let mut net = Net::new();
         let servers = Servers::start(options.nodes, sync_always, &mut net)?;
         let clients = NatsClients::new(servers.addresses(), options.size as usize, options.partitions);
-        let connected = eventually(LIMIT, "NATS answers", || clients.connect()).await?;
+        let connected = eventually(LIMIT, "NATS responds", || clients.connect()).await?;
         servers.formed().await?;
         let nodes = Self { servers, net, jetstream: jetstream::new(connected), partitions: options.partitions };
         for partition in 0..options.partitions {
@@ -57,7 +57,7 @@ impl NatsNodes {
                 ..stream::Config::default()
             };
             let make = || async { Ok(nodes.jetstream.get_or_create_stream(config.clone()).await.map(drop)?) };
-            eventually(LIMIT, "a stream is made", make).await?;
+            eventually(LIMIT, "a stream is created", make).await?;
         }
         Ok((nodes, clients))
     }
@@ -90,13 +90,13 @@ impl Nodes for NatsNodes {
     }
 
     async fn start(&mut self, ids: &[u64]) -> anyhow::Result<()> {
-        self.servers.start_again(ids).await?;
+        self.servers.start_stopped(ids).await?;
         self.servers.formed().await
     }
 
     async fn restart(&mut self, id: u64) -> anyhow::Result<()> {
         self.servers.stop(id).await?;
-        self.servers.start_again(&[id]).await?;
+        self.servers.start_stopped(&[id]).await?;
         self.servers.formed().await
     }
 
@@ -108,20 +108,20 @@ impl Nodes for NatsNodes {
         self.servers.resume(id)
     }
 
-    async fn reshape(&self, _: usize) -> anyhow::Result<()> {
-        anyhow::bail!("its streams choose their replicas themselves")
+    async fn move_partition(&self, _: usize) -> anyhow::Result<()> {
+        anyhow::bail!("NATS places replicas itself")
     }
 
-    /// It does not promise to.
-    fn can_mend(&self) -> bool {
+    /// NATS does not promise to repair damaged files.
+    fn can_repair(&self) -> bool {
         false
     }
 
-    fn rot(&self, _: u64, _: usize) -> anyhow::Result<()> {
-        anyhow::bail!("nobody would mend it")
+    fn corrupt(&self, _: u64, _: usize) -> anyhow::Result<()> {
+        anyhow::bail!("NATS does not repair damaged files")
     }
 
-    /// It keeps no room free by itself.
+    /// NATS keeps no reserve of free space.
     fn fill_disk(&mut self) -> anyhow::Result<bool> {
         Ok(false)
     }
@@ -130,7 +130,7 @@ impl Nodes for NatsNodes {
         Ok(())
     }
 
-    async fn healed(&self) -> anyhow::Result<()> {
+    async fn caught_up(&self) -> anyhow::Result<()> {
         self.servers.formed().await?;
         for partition in 0..self.partitions {
             eventually(LIMIT, "all replicas of a stream are current", || async {

@@ -1,4 +1,4 @@
-//! The printed forms, held to golden text: programs and people read them.
+//! Golden tests of the output, which both people and programs read.
 
 use super::*;
 
@@ -59,11 +59,11 @@ fn the_first_line_names_what_a_figure_depends_on() {
     setup.rate = Some(1_000);
     assert!(setup.line().ends_with(", 1,000 records/s"));
     setup.even = true;
-    assert!(setup.line().contains(", partitions 4 in turn, size"));
+    assert!(setup.line().contains(", partitions 4 round-robin, size"));
     setup.target = TargetKind::Kafka;
     assert!(setup.line().starts_with("kafka: durability fsync (acks=all, flush.messages=1), replicas 3"));
     setup.durability = Durability::Replicated;
-    assert!(setup.line().starts_with("kafka: durability replicated (acks=all, not synced before it), replicas 3"));
+    assert!(setup.line().starts_with("kafka: durability replicated (acks=all, no fsync), replicas 3"));
 }
 
 #[test]
@@ -104,7 +104,7 @@ end to end  p50 1.000 ms  p95 2.000 ms  p99 3.000 ms  p99.9 4.000 ms  max 5.000 
 backlog     1,200 at the end, 0 after 0.2 s of drain
 checks      lost 0  duplicates 0  reordered 0  corrupt 0
 faults      errors 0  retries 7  unresolved 0  unsent 0
-client      1.50 CPU seconds  (2.45 us a record)
+client      1.50 CPU seconds  (2.45 us per record)
             1 MB = 1,000,000 bytes of record values; latencies count from the scheduled time
 ";
     assert_eq!(report().text(), want);
@@ -116,7 +116,7 @@ fn a_run_fails_exactly_when_a_record_went_wrong_or_none_arrived() {
     type Spoil = fn(&mut Report);
     let cases: [(Spoil, &str); 5] = [
         (|report| report.lost = 1, "1 records lost"),
-        (|report| report.duplicates = 2, "2 doubled"),
+        (|report| report.duplicates = 2, "2 duplicated"),
         (|report| report.reordered = 3, "3 out of order"),
         (|report| report.corrupt = 4, "4 corrupt"),
         (|report| report.publish = Publish::new(0, 1, Duration::from_secs(1)), "no record was acknowledged"),
@@ -129,7 +129,7 @@ fn a_run_fails_exactly_when_a_record_went_wrong_or_none_arrived() {
     }
     let mut behind = report();
     (behind.backlog, behind.retries, behind.errors) = (5, 9, 3);
-    assert_eq!(behind.failure(), None, "slow is not wrong");
+    assert_eq!(behind.failure(), None, "a slow run is not a failure");
     assert!(behind.text().contains("did not catch up"));
 }
 
@@ -163,7 +163,7 @@ fn a_second_without_acknowledgements_prints_dashes() {
 }
 
 #[test]
-fn thousands_are_set_apart() {
+fn thousands_are_separated() {
     for (count, want) in [(0, "0"), (999, "999"), (1_000, "1,000"), (1_234_567, "1,234,567")] {
         assert_eq!(grouped(count), want);
     }

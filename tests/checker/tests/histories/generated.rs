@@ -1,20 +1,20 @@
-//! Histories drawn at random from a log that keeps its word are clean; one change that breaks it is found.
+//! Random histories of a correct log are clean, and any single violation in them is found.
 
 use busbar_checker::{Event, Kind, Op, Verdict};
-use proptest::prelude::*;
+use proptest::{prelude::*, test_runner::RngSeed};
 
 use crate::history::History;
 
-/// What a producer or the world does next.
+/// The next step of a generated history.
 #[derive(Clone, Copy, Debug)]
 enum Step {
     Acknowledged,
     Failed,
-    /// Unknown to its sender; stored, or not.
+    /// A send with an unknown outcome, and whether it is stored.
     Unknown(bool),
-    /// An offset that holds nothing.
+    /// An offset without a record.
     Gap,
-    /// A reader reads on, so many records.
+    /// A reader and the number of records that it reads next.
     Read(u32, usize),
 }
 
@@ -29,7 +29,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     prop::collection::vec(step, 1..80)
 }
 
-/// Plays the steps on a log that is right.
+/// Runs the steps against a correct log.
 fn play(steps: &[Step]) -> (History, Vec<(u64, u64)>) {
     let (mut history, mut log, mut next) = (History::new().sent(1, &[(0, 0)]), vec![(0, 0)], 1);
     let mut positions = [0; 13];
@@ -55,20 +55,20 @@ fn play(steps: &[Step]) -> (History, Vec<(u64, u64)>) {
     (history.end(&log), log)
 }
 
-/// Breaks the log's word in one of these ways, at a place that is drawn, too.
-fn break_it(events: &mut [Event], way: usize, place: prop::sample::Index) -> bool {
+/// Injects one violation, chosen by `way`, at a random position.
+fn inject_violation(events: &mut [Event], way: usize, position: prop::sample::Index) -> bool {
     let is_acknowledged = |event: &&mut Event| matches!(event.op, Op::Send { .. }) && event.kind == Kind::Ok;
     let last_read = events.len() - 2;
     if way == 0 {
-        // An acknowledged record is not where it was said to be.
+        // An acknowledged record is not at its acknowledged offset.
         let mut acknowledged: Vec<_> = events.iter_mut().filter(is_acknowledged).collect();
-        let at = place.index(acknowledged.len());
+        let at = position.index(acknowledged.len());
         let Op::Send { offset: Some(offset), .. } = &mut acknowledged[at].op else { return false };
         *offset += 1;
         return true;
     }
     let Op::Poll { records, .. } = &mut events[last_read].op else { return false };
-    let at = place.index(records.len());
+    let at = position.index(records.len());
     match way {
         1 => records[at].1 += 1_000,
         2 => records.push(records[at]),
@@ -79,29 +79,31 @@ fn break_it(events: &mut [Event], way: usize, place: prop::sample::Index) -> boo
 }
 
 proptest! {
+    #![proptest_config(ProptestConfig { rng_seed: RngSeed::Fixed(1), ..ProptestConfig::default() })]
+
     #[test]
-    fn a_log_that_keeps_its_word_is_clean(steps in steps()) {
+    fn a_correct_log_is_clean(steps in steps()) {
         let report = play(&steps).0.check();
         prop_assert_eq!(report.verdict, Verdict::Clean, "{}", report);
     }
 
     #[test]
-    fn one_broken_promise_is_found(steps in steps(), way in 0..4_usize, place: prop::sample::Index) {
+    fn one_violation_is_found(steps in steps(), way in 0..4_usize, position: prop::sample::Index) {
         let (mut history, _) = play(&steps);
-        prop_assume!(break_it(&mut history.events, way, place));
+        prop_assume!(inject_violation(&mut history.events, way, position));
         let report = history.check();
         prop_assert_eq!(report.verdict, Verdict::Anomalies, "way {}: {}", way, report);
     }
 
     #[test]
-    fn a_lost_acknowledgement_is_found(steps in steps(), place: prop::sample::Index) {
+    fn a_lost_acknowledgement_is_found(steps in steps(), position: prop::sample::Index) {
         let (mut history, _) = play(&steps);
         let acknowledged = |event: &Event| match event.op {
             Op::Send { value, .. } if event.kind == Kind::Ok => Some(value),
             _ => None,
         };
         let acknowledged: Vec<_> = history.events.iter().filter_map(acknowledged).collect();
-        let lost = acknowledged[place.index(acknowledged.len())];
+        let lost = acknowledged[position.index(acknowledged.len())];
         for event in &mut history.events {
             if let Op::Poll { records, .. } = &mut event.op {
                 records.retain(|(_, value)| *value != lost);

@@ -1,7 +1,7 @@
-//! The seam to the broker under test. A run knows only these traits, so that another broker's client can carry
-//! the same workload with the same schedule, histograms and checks.
+//! The interface to the broker under test. A run uses only these traits, so another broker's client can carry the same
+//! workload with the same schedule, histograms and checks.
 //!
-//! The hot loop calls through generics, never through a box: the seam costs nothing a record.
+//! The hot loop uses generics, not trait objects, so the interface adds no cost per record.
 
 use std::future::Future;
 
@@ -18,7 +18,7 @@ pub(crate) mod loopback;
 #[cfg(feature = "nats")]
 pub(crate) mod nats;
 
-/// What the run asks of the topic when it has to be made.
+/// The settings for creating the topic if it does not exist.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct TopicRequest {
     /// `None` = the tool's default, 1.
@@ -29,9 +29,9 @@ pub(crate) struct TopicRequest {
     pub(crate) durability: Option<Durability>,
 }
 
-/// What the topic really is.
+/// The topic's actual settings.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub(crate) struct TopicFacts {
+pub(crate) struct TopicInfo {
     /// When a record counts as acknowledged.
     pub(crate) durability: Durability,
     /// Copies of each partition.
@@ -42,7 +42,7 @@ pub(crate) struct TopicFacts {
 
 /// A record to publish.
 pub(crate) struct Message {
-    /// Where it goes; `None` = by its key, or as the client picks.
+    /// The partition. With `None`, the key or the client decides.
     pub(crate) partition: Option<u32>,
     /// `None` = the client picks the partition.
     pub(crate) key: Option<Bytes>,
@@ -52,51 +52,50 @@ pub(crate) struct Message {
 
 /// A record that was read.
 pub(crate) struct Received {
-    /// Where it was read.
+    /// The partition that it was read from.
     pub(crate) partition: u32,
     /// The payload.
     pub(crate) value: Bytes,
 }
 
-/// A sent record whose fate is open.
+/// A record in flight.
 pub(crate) struct Sent<A> {
-    /// Where it goes, if the client tells so early: acknowledgements of one partition come in the order of sending.
+    /// The partition, if the client knows it already. Acknowledgements of one partition arrive in sending order.
     pub(crate) partition: Option<u32>,
-    /// Resolves to the fate.
+    /// Resolves to the outcome.
     pub(crate) ack: A,
 }
 
 /// A broker under test, reached through its own client.
 pub(crate) trait Target: Send + Sync + 'static {
-    /// Publishes.
+    /// The broker's producer.
     type Producer: Producer;
-    /// Reads.
+    /// The broker's consumer.
     type Consumer: Consumer;
 
-    /// Finds the topic or makes it.
-    fn prepare(&self, topic: TopicRequest) -> impl Future<Output = anyhow::Result<TopicFacts>> + Send;
+    /// Finds or creates the topic.
+    fn prepare(&self, topic: TopicRequest) -> impl Future<Output = anyhow::Result<TopicInfo>> + Send;
 
-    /// A new producer, connected as far as its client does that ahead.
+    /// Creates a producer, which is already connected if its client connects eagerly.
     fn producer(&self) -> impl Future<Output = anyhow::Result<Self::Producer>> + Send;
 
-    /// A new consumer of these partitions. Its start is fixed when this returns: whatever is published later
-    /// is delivered.
+    /// Creates a consumer of these partitions. It receives every record that is published after this returns.
     fn consumer(&self, partitions: &[u32]) -> impl Future<Output = anyhow::Result<Self::Consumer>> + Send;
 
-    /// Deletes the topic, if it is there.
+    /// Deletes the topic if it exists.
     fn discard(&self) -> impl Future<Output = anyhow::Result<()>> + Send;
 }
 
 /// Publishes records, keeping their order within a partition.
 pub(crate) trait Producer: Send + Sync + 'static {
-    /// Resolves once the record's fate is known; the error says why it was not acknowledged.
+    /// Resolves to the record's outcome. The error says why it was not acknowledged.
     type Ack: Future<Output = Result<(), String>> + Send + Unpin + 'static;
 
     /// Hands a record to the client; waits as long as the client's buffer is full. Fails only when no further
     /// record can be sent.
     fn send(&self, message: Message) -> impl Future<Output = anyhow::Result<Sent<Self::Ack>>> + Send;
 
-    /// Waits until nothing is buffered or under way.
+    /// Waits until no record is buffered or in flight.
     fn flush(&self) -> impl Future<Output = anyhow::Result<()>> + Send;
 
     /// Batches that were sent again, so far.

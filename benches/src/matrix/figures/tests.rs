@@ -21,7 +21,7 @@ fn usage() -> Usage {
 }
 
 #[test]
-fn each_figure_is_what_it_says() {
+fn each_figure_is_computed_correctly() {
     // 612,345 records of 1,000 bytes in 10 s, 1.5 s of the tool's CPU.
     let figures = Figures::of(cell("1000", Durability::Fsync), &report(), Some(&usage()), Some(100.0));
     let near = |figure, want: f64| {
@@ -44,7 +44,7 @@ fn each_figure_is_what_it_says() {
 }
 
 #[test]
-fn the_disk_is_a_measure_of_large_synced_records_only() {
+fn the_disk_baseline_applies_only_to_large_synced_records() {
     let percent = |size, durability, disk| {
         Figures::of(cell(size, durability), &report(), None, disk).get(Figure::DiskPercent).map(f64::round)
     };

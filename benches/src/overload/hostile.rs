@@ -1,5 +1,5 @@
-//! Clients that do not behave: subscribers that never read, connections that never ask for anything, messages that come byte
-//! by byte. All end when the crowd is dropped.
+//! The misbehaving clients: subscribers that never read, connections that never send a request, and messages sent byte
+//! by byte. All stop when [`HostileClients`] is dropped.
 
 use std::{collections::VecDeque, time::Duration};
 
@@ -12,37 +12,37 @@ use tokio::{net::TcpStream, task::JoinSet, time::interval};
 
 use super::options::Options;
 
-/// What the messages that come slowly are for.
+/// The RPC that the slow senders call.
 const PUBLISH: &str = "/busbar.v1.Broker/Publish";
 const BYTES_PER_SECOND: u32 = 10;
-/// Subscriptions that are opened at one time.
-const AT_ONCE: usize = 32;
-/// Connections of the flood are held until there are so many, all nodes together.
-const HELD: usize = 6_000;
-/// A client that was cut off comes back after this.
-const COME_BACK: Duration = Duration::from_millis(100);
+/// The number of subscriptions opened concurrently.
+const CONCURRENT_OPENS: usize = 32;
+/// The most flood connections kept open, over all nodes.
+const HELD_MAX: usize = 6_000;
+/// Delay before a disconnected client reconnects.
+const RECONNECT_DELAY: Duration = Duration::from_millis(100);
 
-/// Who of them comes.
+/// The number of clients of each kind. `knocks` is in connections per second.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Who {
+pub(super) struct HostileCounts {
     pub(super) sleepers: u16,
     pub(super) knocks: u32,
     pub(super) drips: u16,
 }
 
-/// They are there.
-pub(super) struct Crowd {
+/// The running misbehaving clients.
+pub(super) struct HostileClients {
     _sleepers: Vec<Sleeper>,
     _others: JoinSet<()>,
 }
 
-impl Crowd {
-    /// Lets them come; the sleepers have subscribed to `topic` when this returns.
+impl HostileClients {
+    /// Starts the clients. The stalled subscribers have subscribed to `topic` when this returns.
     ///
     /// # Errors
-    /// The topic can't be looked up, or a node refuses a subscriber.
-    pub(super) async fn come(
-        who: Who,
+    /// The topic can't be described, or a node rejects a subscriber.
+    pub(super) async fn start(
+        counts: HostileCounts,
         client: &Client,
         nodes: &[String],
         topic: &str,
@@ -61,19 +61,22 @@ impl Crowd {
             let address = &nodes[number as usize % nodes.len()];
             async move { Sleeper::subscribe(address, open).await }
         };
-        let sleepers =
-            stream::iter(0..u32::from(who.sleepers)).map(subscribe).buffer_unordered(AT_ONCE).try_collect().await?;
+        let sleepers = stream::iter(0..u32::from(counts.sleepers))
+            .map(subscribe)
+            .buffer_unordered(CONCURRENT_OPENS)
+            .try_collect()
+            .await?;
         let mut others = JoinSet::new();
-        if who.knocks > 0 {
-            others.spawn(flood(nodes.to_vec(), who.knocks));
+        if counts.knocks > 0 {
+            others.spawn(flood(nodes.to_vec(), counts.knocks));
         }
-        for number in 0..usize::from(who.drips) {
+        for number in 0..usize::from(counts.drips) {
             let address = nodes[number % nodes.len()].clone();
             others.spawn(async move {
                 loop {
-                    // However it ends: it comes again.
+                    // Reconnect whatever the result.
                     let _ = drip(&address, PUBLISH, BYTES_PER_SECOND).await;
-                    tokio::time::sleep(COME_BACK).await;
+                    tokio::time::sleep(RECONNECT_DELAY).await;
                 }
             });
         }
@@ -81,15 +84,15 @@ impl Crowd {
     }
 }
 
-/// Connects all the time, and holds on to what it has.
+/// Opens connections continuously and keeps the newest ones open.
 async fn flood(nodes: Vec<String>, per_second: u32) {
     let mut held: VecDeque<TcpStream> = VecDeque::new();
     let mut ticks = interval(Duration::from_secs(1) / per_second);
     for (number, how) in Knock::ALL.iter().cycle().enumerate() {
         ticks.tick().await;
-        // Refused is as good.
+        // A refused connection is expected.
         held.extend(knock(&nodes[number / Knock::ALL.len() % nodes.len()], *how).await);
-        if held.len() > HELD {
+        if held.len() > HELD_MAX {
             held.pop_front();
         }
     }

@@ -1,8 +1,8 @@
-//! The printed forms: programs and people read them.
+//! Golden tests of the output, which both people and programs read.
 
 use super::*;
 use crate::{
-    disk::Yardstick,
+    disk::DiskBaseline,
     load::{options::Durability, report::tests::report},
     matrix::{figures::Figures, grid::Cell, options::tests::parse, outcome::Round},
 };
@@ -48,18 +48,17 @@ fn a_line_names_what_was_measured_and_nothing_else() {
 }
 
 #[test]
-fn the_document_has_a_row_a_cell_and_says_what_it_rests_on() {
+fn the_document_has_one_row_per_cell_and_lists_the_parameters() {
     let options = parse("--producers 2 --rounds 3").expect("valid");
     let rows = [row("1KiB", 1, 5_000.0), failed("1KiB", 4_096, "a | b\nc")];
     let disk =
         Disk { name: "vda".to_owned(), stat: "/sys/block/vda/stat".into(), cache: Some("write back".to_owned()) };
     let brokers = Brokers { pids: vec![1, 2, 3], disks: vec![disk], ..Brokers::default() };
-    let yardstick = Some(Yardstick { writers: 3, new: false, megabytes_per_second: 300.0, syncs_per_second: 286.1 });
-    let results =
-        Results { options: &options, brokers: Some(&brokers), peaks_are_of_cells: true, yardstick, rows: &rows };
+    let baseline = Some(DiskBaseline { writers: 3, new: false, megabytes_per_second: 300.0, syncs_per_second: 286.1 });
+    let results = Results { options: &options, brokers: Some(&brokers), peaks_per_cell: true, baseline, rows: &rows };
     let document = results.markdown(&["p99-fsync.svg".to_owned()]);
     for part in [
-        "busbar: full load, producers 2, consumers 1, records to all partitions in turn, 33,554,432 bytes under way at most",
+        "busbar: full load, producers 2, consumers 1, records to all partitions round-robin, 33,554,432 bytes in flight at most",
         "each cell 5 s after 2 s of warm-up, rounds 3",
         "- 3 brokers watched",
         "- disk vda (cache: write back)",
@@ -77,16 +76,16 @@ fn the_document_has_a_row_a_cell_and_says_what_it_rests_on() {
         .filter(|line| line.starts_with("| ") || line.starts_with("|-"))
         .map(|line| line.replace("\\|", "").matches('|').count())
         .collect();
-    assert_eq!(columns, [18; 4], "every line of the table is as wide");
+    assert_eq!(columns, [18; 4], "every line of the table has the same number of columns");
     let json: serde_json::Value = serde_json::from_str(&results.json().expect("json")).expect("parses");
     assert_eq!((&json["disks"][0], &json["disk"]["writers"], &json["brokers"]), (&"vda".into(), &3.into(), &3.into()));
     assert_eq!(json["cells"].as_array().map(Vec::len), Some(2));
 }
 
 #[test]
-fn a_cluster_elsewhere_is_told_to_be_one() {
+fn an_unmonitored_cluster_is_noted() {
     let options = parse("").expect("valid");
-    let results = Results { options: &options, brokers: None, peaks_are_of_cells: false, yardstick: None, rows: &[] };
+    let results = Results { options: &options, brokers: None, peaks_per_cell: false, baseline: None, rows: &[] };
     assert!(results.markdown(&[]).contains("- the brokers' processes were not watched"));
     assert!(!results.markdown(&[]).contains("## Plots"));
 }

@@ -1,0 +1,31 @@
+//! A short run of `busbar-chaos`: real processes are killed, paused and cut off, and the checker gives the verdict.
+//! `make soak` runs it for longer and with every kind of fault.
+
+use anyhow::{Context as _, ensure};
+use busbar_tests::node::{busbar, release_binary};
+use tokio::process::Command;
+
+const KILLS: u64 = 5;
+const FAULTS: &str = "kill-leader,kill,kill-all,pause,cut";
+
+#[tokio::test]
+async fn five_kills_lose_duplicate_and_reorder_nothing() -> anyhow::Result<()> {
+    // The seed fixes the fault schedule. Its effects depend on the machine. Every wait of the program has a deadline.
+    let arguments = ["--seed", "1", "--minutes", "0", "--kills", &KILLS.to_string(), "--faults", FAULTS];
+    let output = Command::new(release_binary("busbar-chaos")).args(arguments).output().await?;
+    let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.success() && report.contains("verdict      clean"), "{report}");
+
+    let kills = report.lines().find_map(|line| line.strip_prefix("killed ")?.split_whitespace().next());
+    let kills: u64 = kills.with_context(|| format!("no count of kills in:\n{report}"))?.parse()?;
+    ensure!(kills >= KILLS, "{report}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_upgrade_from_the_current_binary_is_rejected() -> anyhow::Result<()> {
+    let output = Command::new(release_binary("busbar-chaos")).arg("--upgrade-from").arg(busbar()).output().await?;
+    let error = String::from_utf8_lossy(&output.stderr);
+    ensure!(output.status.code() == Some(2) && error.contains("no node would be upgraded"), "{error}");
+    Ok(())
+}
