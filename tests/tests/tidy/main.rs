@@ -1,8 +1,8 @@
-//! Keeps the house tidy: size, layering and forbidden calls, checked on the text of every source file, because
-//! the compiler can't check them inside one crate. Plain `std`; each check is a pure function of the text with
-//! tests of its own beside it. That `docs/ERRORS.md` matches the code is checked in `proto/tests/errors_doc.rs`.
+//! Checks the text of every source file for size, layering and forbidden calls, which the compiler can't check inside
+//! one crate. Each check is a pure function of the text, uses only `std`, and has its own tests. `busbar-proto`'s tests
+//! check that `docs/ERRORS.md` matches the code.
 //!
-//! An exception list may only shrink: a new entry needs a reason in the commit, a stale one fails.
+//! An exception list may only shrink: a new entry needs a reason in the commit, and a stale entry fails.
 
 mod layers;
 mod shape;
@@ -49,21 +49,21 @@ fn exceptions_are_needed() {
 }
 
 #[test]
-fn files_say_what_they_own() {
-    check(shape::opening);
+fn files_have_a_module_header() {
+    check(shape::module_header);
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn no_markers_of_unfinished_work() {
     check(shape::leftovers);
 }
 
 #[test]
-fn words_stay_where_they_belong() {
+fn restricted_names_stay_in_their_modules() {
     check(layers::misplaced_words);
 }
 
 #[test]
-fn broker_modules_look_downwards() {
+fn broker_modules_use_only_lower_layers() {
     check(layers::upward_paths);
 }

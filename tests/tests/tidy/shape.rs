@@ -1,21 +1,21 @@
-//! The shape of a file: its length, its opening words, the length of its functions, nothing left for later.
+//! Checks of a single file: its length, its module header, the length of its functions, and markers of unfinished work.
 
 use crate::source::{Source, Token, Violation, item_end, tokens};
 
 const FILE_LINES_LIMIT: usize = 500;
 const FUNCTION_LINES_MAX: usize = 70;
-/// Assembled, so that this file does not accuse itself.
+/// Built from parts, so that this file passes its own check.
 const LEFTOVERS: [&str; 4] = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X"), concat!("HA", "CK")];
 
-/// A file of 500 lines or more is two files.
+/// Reports a file of 500 lines or more.
 pub(crate) fn file_length(source: &Source, exceptions: &[(&str, usize)]) -> Vec<Violation> {
     let lines = source.text.lines().count();
     let allowed = exceptions.iter().find(|(path, _)| *path == source.path).map_or(FILE_LINES_LIMIT - 1, |e| e.1);
-    let message = || format!("{lines} lines, {allowed} are allowed: split it by nouns");
+    let message = || format!("{lines} lines, {allowed} are allowed: split it into modules");
     (lines > allowed).then(|| source.violation(lines, message())).into_iter().collect()
 }
 
-/// A function that needs scrolling is several functions.
+/// Reports functions of more than 70 lines.
 pub(crate) fn function_lengths(source: &Source, exceptions: &[(&str, &str, usize)]) -> Vec<Violation> {
     let mut found = Vec::new();
     for Function { name, line, lines } in functions(&source.code) {
@@ -28,7 +28,7 @@ pub(crate) fn function_lengths(source: &Source, exceptions: &[(&str, &str, usize
     found
 }
 
-/// Exceptions that nothing needs any more, or that allow more than is needed.
+/// Reports exceptions that are unnecessary or larger than necessary.
 pub(crate) fn stale_exceptions(
     sources: &[Source],
     files: &[(&str, usize)],
@@ -52,15 +52,15 @@ pub(crate) fn stale_exceptions(
         .collect()
 }
 
-/// Each file begins with what it owns and what it must never do.
-pub(crate) fn opening(source: &Source) -> Vec<Violation> {
+/// Reports a file that does not start with a module header.
+pub(crate) fn module_header(source: &Source) -> Vec<Violation> {
     let opens = source.text.strip_prefix("//!").is_some_and(|rest| rest.starts_with([' ', '\n']));
     let empty = source.text.lines().next().is_some_and(|line| line.trim() == "//!" || line.contains("placeholder"));
-    let message = "must begin with `//!`: what the file owns, its invariants, what it never does";
+    let message = "must start with a `//!` header that states its purpose and invariants";
     (!opens || empty).then(|| source.violation(1, message)).into_iter().collect()
 }
 
-/// Words that put work off, in code and comments.
+/// Reports markers of unfinished work in code and comments.
 pub(crate) fn leftovers(source: &Source) -> Vec<Violation> {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let mut found = Vec::new();
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn files_without_an_opening_are_found() {
+    fn files_without_a_header_are_found() {
         let placeholder = "//! placeholder\n";
         for (text, good) in [
             ("//! Owns x.\n", true),
@@ -154,7 +154,7 @@ mod tests {
             ("", false),
             (placeholder, false),
         ] {
-            assert_eq!(opening(&Source::new("a.rs", text)).is_empty(), good, "{text:?}");
+            assert_eq!(module_header(&Source::new("a.rs", text)).is_empty(), good, "{text:?}");
         }
     }
 

@@ -7,7 +7,7 @@ use std::{fmt, fs, path::Path};
 pub(crate) struct Source {
     /// Path from the root, with `/`.
     pub(crate) path: String,
-    /// The file as it is.
+    /// The unmodified text.
     pub(crate) text: String,
     /// The text with comments and the content of literals blanked.
     pub(crate) code: String,
@@ -19,15 +19,15 @@ impl Source {
         Self { path: path.into(), code: blank(&text), text }
     }
 
-    pub(crate) fn is_under(&self, folder: &str) -> bool {
-        self.path.starts_with(folder)
+    pub(crate) fn is_under(&self, dir: &str) -> bool {
+        self.path.starts_with(dir)
     }
 
     /// Whether the whole file is a module of tests.
     pub(crate) fn is_test_module(&self) -> bool {
         let name = self.path.rsplit('/').next().unwrap_or_default();
-        let in_folder = self.path.split('/').skip(1).any(|folder| folder == "tests");
-        in_folder || name == "tests.rs" || name.ends_with("_test.rs") || name.ends_with("_tests.rs")
+        let in_tests_dir = self.path.split('/').skip(1).any(|dir| dir == "tests");
+        in_tests_dir || name == "tests.rs" || name.ends_with("_test.rs") || name.ends_with("_tests.rs")
     }
 
     /// The code that ships: without `#[cfg(test)]` items, empty for a module of tests.
@@ -40,7 +40,7 @@ impl Source {
     }
 }
 
-/// What a check found, and where.
+/// A finding of a check, and its location.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Violation {
     pub(crate) path: String,
@@ -54,7 +54,7 @@ impl fmt::Display for Violation {
     }
 }
 
-/// Every `.rs` file below `root`, in order of path; build output and hidden folders left out.
+/// Every `.rs` file below `root`, sorted by path, except build output and hidden directories.
 pub(crate) fn read_all(root: &Path) -> Vec<Source> {
     let mut found = Vec::new();
     walk(root, "", &mut found);
@@ -62,33 +62,33 @@ pub(crate) fn read_all(root: &Path) -> Vec<Source> {
     found
 }
 
-fn walk(folder: &Path, prefix: &str, found: &mut Vec<Source>) {
-    let is_output = folder.join("CACHEDIR.TAG").exists();
-    let entries = if is_output { None } else { fs::read_dir(folder).ok() };
+fn walk(dir: &Path, prefix: &str, found: &mut Vec<Source>) {
+    let is_output = dir.join("CACHEDIR.TAG").exists();
+    let entries = if is_output { None } else { fs::read_dir(dir).ok() };
     for entry in entries.into_iter().flatten().flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();
         let path = format!("{prefix}{name}");
-        let is_folder = entry.file_type().is_ok_and(|kind| kind.is_dir());
-        if is_folder && !name.starts_with('.') && name != "target" {
+        let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
+        if is_dir && !name.starts_with('.') && name != "target" {
             walk(&entry.path(), &format!("{path}/"), found);
         } else if name.ends_with(".rs") {
-            // A file that vanishes while others work in the tree is no violation.
+            // A file that is deleted during the scan is not a violation.
             found.extend(fs::read_to_string(entry.path()).ok().map(|text| Source::new(path, text)));
         }
     }
 }
 
-/// A word or a mark of the code.
+/// A word or a punctuation character of the code.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Token<'a> {
     pub(crate) text: &'a str,
-    /// From 1.
+    /// The line number, from 1.
     pub(crate) line: usize,
     /// Byte position in the code.
     pub(crate) at: usize,
 }
 
-/// Words, `::` and single marks, white space left out.
+/// Splits code into words, `::` and single punctuation characters, and drops white space.
 pub(crate) fn tokens(code: &str) -> Vec<Token<'_>> {
     let is_word = |c: char| c.is_alphanumeric() || c == '_';
     let (mut found, mut line, mut at) = (Vec::new(), 1, 0);
@@ -147,7 +147,7 @@ fn flatten(tree: &[Token<'_>], prefix: &mut Vec<String>, found: &mut Vec<(String
     prefix.truncate(depth_at_start);
 }
 
-/// Place of the brace that closes the one at the start; the end where none does.
+/// The index of the brace that closes the first one, or the last index if there is none.
 pub(crate) fn matching(tokens: &[Token<'_>]) -> usize {
     let mut depth = 0_usize;
     for (at, token) in tokens.iter().enumerate() {
@@ -161,7 +161,7 @@ pub(crate) fn matching(tokens: &[Token<'_>]) -> usize {
     tokens.len().saturating_sub(1)
 }
 
-/// From a token to the end of the item that begins there: its `;`, or the brace that closes its body.
+/// The index of the last token of the item that starts at the first token: its `;` or its closing brace.
 pub(crate) fn item_end(tokens: &[Token<'_>]) -> usize {
     let mut depth = 0_i32;
     for (at, token) in tokens.iter().enumerate() {
@@ -195,7 +195,7 @@ fn without_tests(code: &str) -> String {
     shipped
 }
 
-/// As many bytes of white space with the same line breaks, so that positions and line numbers stay true.
+/// White space of the same length and with the same line breaks, so that positions and line numbers are preserved.
 fn blanks(piece: &str) -> String {
     piece.bytes().map(|byte| if byte == b'\n' { '\n' } else { ' ' }).collect()
 }
