@@ -1,7 +1,7 @@
 #!/bin/sh
-# soak.sh HOURS [FILE]: half of the time simulated clusters, some of which live for hours, half of it real processes, all of
-# them under faults. Then, in a quarter of an hour more: planted bugs, overload, a minute of each fuzz target. Writes a report.
-# Ends with 0 when all was clean, 1 after an anomaly, 2 when a part proved nothing. `make soak HOURS=8` builds and runs it.
+# soak.sh HOURS [FILE]: runs simulated clusters under faults for half of the time, and real clusters for the other half.
+# The other long tests come on top: property tests with many cases, planted bugs, overload, a minute of each fuzz target.
+# Writes a report. Exits with 0 if all was clean, 1 after an anomaly, 2 if a part proved nothing. `make soak` calls it.
 set -eu
 
 hours="${1:?how many hours}"
@@ -9,7 +9,7 @@ out="${2:-soak.md}"
 bin="${CARGO_TARGET_DIR:-target}/release"
 here=$(dirname "$0")
 minutes=$(awk "BEGIN { print $hours * 30 }")
-# Real clusters begin anew every ten minutes at most, so that many are young and many are not.
+# A real cluster runs for at most ten minutes, so that both new and older clusters are tested.
 runs=$(awk "BEGIN { print int(($minutes + 9.99) / 10) }")
 each=$(awk "BEGIN { print $minutes / $runs }")
 part=$(mktemp)
@@ -34,6 +34,11 @@ note "Simulated clusters that live for hours" "$bin/busbar-sim" --hours 4 --minu
 note "200 short seeds" "$bin/busbar-sim" --seeds 200 --seconds 20 --from 2000
 note "Real processes, 30 kills" "$bin/busbar-chaos" --seed 1 --minutes 1 --kills 30 --faults kill-leader,kill,kill-all,pause,cut
 note "Long tests" cargo nextest run --locked --workspace --profile soak
+seed=$(date +%s)
+note "Property tests, seed $seed" env PROPTEST_RNG_SEED="$seed" sh -ec '
+    PROPTEST_CASES=20000 cargo test --quiet --release --locked -p busbar-client --lib
+    PROPTEST_CASES=3000 cargo test --quiet --release --locked -p busbar-proto -p busbar-machine
+    PROPTEST_CASES=512 cargo test --quiet --release --locked -p busbar-storage -p busbar-broker --lib'
 note "Real processes" "$bin/busbar-chaos" --minutes "$each" --runs "$runs"
 note "Planted bugs" "$here/sim/planted.sh"
 note "Overload" "$bin/busbar-bench" overload
