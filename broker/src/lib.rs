@@ -1,14 +1,18 @@
 //! Busbar's broker: a replicated log in partitions, each its own raft group.
 //!
 //! ```text
-//!   listener ──▶ service ──▶ partition ──▶ raft ──▶ busbar-storage (log engine), peer links
-//!   (gRPC)       (use-cases) groups        (openraft adapter)      ──▶ env (seams)
+//!   listener ──▶ service ─────┬─▶ cluster ──▶ partition ──▶ raft ──▶ busbar-storage (log engine), peer links
+//!   (gRPC)       (handlers)   │   (shared     groups        (openraft adapter)
+//!                controller ──┘    state)     admission              env (injected dependencies)
+//!                (loops)
 //! ```
-//! Imports go downward only. `rocksdb` is named in [`mod@env`] alone, `openraft` in [`mod@raft`] alone, `tonic` in
-//! [`listener`] and `raft::network` alone; `tests/tests/tidy.rs` checks it.
+//! [`node`] wires these together. Imports go downward only. Only [`mod@raft`] names `openraft`, and only [`listener`]
+//! and `raft::network` name `tonic`. `tests/tests/tidy/layers.rs` checks these rules.
 
 pub mod admission;
+pub mod cluster;
 pub mod config;
+mod controller;
 pub mod data_dir;
 pub mod env;
 pub mod groups;

@@ -1,9 +1,11 @@
-//! The publishes of a node's busy streams. What is accepted stands in line for the journal and for the links to the other
-//! nodes, and everybody waits behind it: beyond what keeps those busy, more of it would only make the waiting longer. So
-//! streams that have much under way wait for one another here; whoever has little goes past.
+//! Fair admission of publishes between a node's streams.
 //!
-//! Invariant: a publish counts for less than a second. One that takes longer waits for a replica that is slow or lost, and
-//! stands in nobody's way. If it counted, one such partition would make all streams of the node as slow as itself.
+//! Admitted bytes queue for the journal and the peer links, and every publish waits behind them. Once those are
+//! saturated, admitting more only adds latency. So streams with many bytes in flight wait for each other here, and
+//! light streams bypass the gate.
+//!
+//! Invariant: a publish counts against the budget for less than a second. A slower one is waiting for a slow or lost
+//! replica and delays no other. If it kept counting, one such partition would slow down every stream on the node.
 
 use std::{
     mem,
@@ -16,44 +18,44 @@ use tokio::sync::Semaphore;
 
 use crate::env::Clock;
 
-/// Part of the node's budget that is for them.
-const PART: usize = 8;
-/// A stream has little under way up to so many bytes.
-const LITTLE_BYTES: usize = 128 << 10;
-/// Publishes count until the wave after theirs is over.
-const WAVE: Duration = Duration::from_millis(400);
-/// How long a publish waits at most, in steps: what bounds memory are the budgets behind.
-const STEP: Duration = Duration::from_millis(200);
-const STEPS: u32 = 5;
+/// The budget is the node's byte budget divided by this.
+const BUDGET_DIVISOR: usize = 8;
+/// A stream with at most this many bytes in flight bypasses the gate.
+const LIGHT_STREAM_BYTES: usize = 128 << 10;
+/// The length of a generation. A publish counts until the generation after its own has ended.
+const GENERATION: Duration = Duration::from_millis(400);
+/// A publish waits at most `WAIT_STEPS` times this long and then continues. The later budgets bound memory.
+const WAIT_STEP: Duration = Duration::from_millis(200);
+const WAIT_STEPS: u32 = 5;
 
-/// See the module. Cheap to clone.
+/// A byte budget that only busy streams wait for. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct FairAdmission(Arc<Shared>);
 
 struct Shared {
-    room: Semaphore,
+    budget: Semaphore,
     bytes: usize,
     clock: Arc<dyn Clock>,
-    waves: Mutex<Waves>,
+    generations: Mutex<Generations>,
 }
 
-struct Waves {
-    began: Instant,
-    newest: Arc<Wave>,
-    before: Arc<Wave>,
+struct Generations {
+    started: Instant,
+    current: Arc<Generation>,
+    previous: Arc<Generation>,
 }
 
-/// Bytes of publishes that have come within one moment; `None` once they don't count any more.
-struct Wave(Mutex<Option<usize>>);
+/// The bytes that were admitted in one interval. `None` once they have expired.
+struct Generation(Mutex<Option<usize>>);
 
-/// The place of a publish, until dropped.
-pub(crate) struct Place {
-    crowd: Arc<Shared>,
-    wave: Arc<Wave>,
+/// A publish's share of the budget, returned on drop.
+pub(crate) struct FairPermit {
+    shared: Arc<Shared>,
+    generation: Arc<Generation>,
     bytes: usize,
 }
 
-impl Wave {
+impl Generation {
     fn new() -> Arc<Self> {
         Arc::new(Self(Mutex::new(Some(0))))
     }
@@ -61,62 +63,62 @@ impl Wave {
 
 impl FairAdmission {
     pub(crate) fn new(node_in_flight_bytes: usize, clock: Arc<dyn Clock>) -> Self {
-        let bytes = (node_in_flight_bytes / PART).min(Semaphore::MAX_PERMITS);
-        let waves = Waves { began: clock.now(), newest: Wave::new(), before: Wave::new() };
-        Self(Arc::new(Shared { room: Semaphore::new(bytes), bytes, clock, waves: Mutex::new(waves) }))
+        let bytes = (node_in_flight_bytes / BUDGET_DIVISOR).min(Semaphore::MAX_PERMITS);
+        let generations = Generations { started: clock.now(), current: Generation::new(), previous: Generation::new() };
+        Self(Arc::new(Shared { budget: Semaphore::new(bytes), bytes, clock, generations: Mutex::new(generations) }))
     }
 
-    /// Lets a publish of so many bytes go on, in turn; at once if its stream has little under way.
-    pub(crate) async fn pass(&self, bytes: usize, under_way: usize) -> Option<Place> {
-        if under_way <= LITTLE_BYTES {
+    /// Waits in FIFO order for `bytes` of the budget. Returns `None` at once for a light stream, and after the timeout.
+    pub(crate) async fn admit(&self, bytes: usize, in_flight: usize) -> Option<FairPermit> {
+        if in_flight <= LIGHT_STREAM_BYTES {
             return None;
         }
         let bytes = bytes.min(self.0.bytes);
-        let admitted = self.0.room.acquire_many(u32::try_from(bytes).ok()?);
+        let admitted = self.0.budget.acquire_many(u32::try_from(bytes).ok()?);
         tokio::pin!(admitted);
-        for _ in 0..STEPS {
-            match tokio::time::timeout(STEP, &mut admitted).await {
+        for _ in 0..WAIT_STEPS {
+            match tokio::time::timeout(WAIT_STEP, &mut admitted).await {
                 Ok(permit) => {
                     permit.ok()?.forget();
                     return Some(self.enter(bytes));
                 }
-                // Those that don't count any more make room.
-                Err(_) => drop(self.waves()),
+                // Expire old generations, which frees budget.
+                Err(_) => drop(self.generations()),
             }
         }
         None
     }
 
-    fn enter(&self, bytes: usize) -> Place {
-        let wave = self.waves().newest.clone();
-        let crowd = self.0.clone();
-        match &mut *wave.0.lock() {
+    fn enter(&self, bytes: usize) -> FairPermit {
+        let generation = self.generations().current.clone();
+        let shared = self.0.clone();
+        match &mut *generation.0.lock() {
             Some(held) => *held += bytes,
-            // It was over in this moment.
-            None => crowd.room.add_permits(bytes),
+            // The generation has just expired.
+            None => shared.budget.add_permits(bytes),
         }
-        Place { crowd, wave, bytes }
+        FairPermit { shared, generation, bytes }
     }
 
-    /// The waves as of now.
-    fn waves(&self) -> MutexGuard<'_, Waves> {
-        let mut waves = self.0.waves.lock();
+    /// Locks the generations and rotates them if the current one has ended.
+    fn generations(&self) -> MutexGuard<'_, Generations> {
+        let mut generations = self.0.generations.lock();
         let now = self.0.clock.now();
-        if now.saturating_duration_since(waves.began) >= WAVE {
-            waves.began = now;
-            let last = mem::replace(&mut waves.newest, Wave::new());
-            let over = mem::replace(&mut waves.before, last);
-            self.0.room.add_permits(over.0.lock().take().unwrap_or_default());
+        if now.saturating_duration_since(generations.started) >= GENERATION {
+            generations.started = now;
+            let last = mem::replace(&mut generations.current, Generation::new());
+            let expired = mem::replace(&mut generations.previous, last);
+            self.0.budget.add_permits(expired.0.lock().take().unwrap_or_default());
         }
-        waves
+        generations
     }
 }
 
-impl Drop for Place {
+impl Drop for FairPermit {
     fn drop(&mut self) {
-        if let Some(held) = &mut *self.wave.0.lock() {
+        if let Some(held) = &mut *self.generation.0.lock() {
             *held -= self.bytes;
-            self.crowd.room.add_permits(self.bytes);
+            self.shared.budget.add_permits(self.bytes);
         }
     }
 }
@@ -128,33 +130,33 @@ mod tests {
     use super::*;
     use crate::env::SystemClock;
 
-    fn crowd() -> FairAdmission {
-        FairAdmission::new(PART << 20, Arc::new(SystemClock))
+    fn admission() -> FairAdmission {
+        FairAdmission::new(BUDGET_DIVISOR << 20, Arc::new(SystemClock))
     }
 
     #[tokio::test]
-    async fn streams_with_much_under_way_wait_for_one_another_and_nobody_else_does() {
-        let crowd = crowd();
-        let busy = |bytes| crowd.pass(bytes, 1 << 20);
-        let first = busy(600_000).now_or_never().expect("there is room");
+    async fn only_busy_streams_wait() {
+        let admission = admission();
+        let busy = |bytes| admission.admit(bytes, 1 << 20);
+        let first = busy(600_000).now_or_never().expect("the budget is free");
         assert!(first.is_some() && busy(600_000).now_or_never().is_none());
-        assert_eq!(crowd.pass(1_000, 2_000).now_or_never().map(|place| place.is_none()), Some(true));
-        // More than there is room for at all takes all of it.
+        assert_eq!(admission.admit(1_000, 2_000).now_or_never().map(|permit| permit.is_none()), Some(true));
+        // A publish that is larger than the budget takes all of it.
         let waiting = busy(9 << 20);
         drop(first);
         assert!(waiting.await.is_some());
     }
 
-    /// As when a partition has lost its majority.
+    /// This happens when a partition has lost its quorum.
     #[tokio::test]
-    async fn publishes_that_are_not_answered_do_not_keep_the_others_out() {
-        let crowd = crowd();
-        let stuck = crowd.pass(1 << 20, 1 << 20).await;
-        let next = crowd.pass(1 << 20, 1 << 20).await;
+    async fn stuck_publishes_do_not_block_others() {
+        let admission = admission();
+        let stuck = admission.admit(1 << 20, 1 << 20).await;
+        let next = admission.admit(1 << 20, 1 << 20).await;
         assert!(stuck.is_some() && next.is_some());
         drop(stuck);
-        assert_eq!(crowd.0.room.available_permits(), 0, "its room was given back before");
+        assert_eq!(admission.0.budget.available_permits(), 0, "its bytes were already returned on expiry");
         drop(next);
-        assert_eq!(crowd.0.room.available_permits(), 1 << 20);
+        assert_eq!(admission.0.budget.available_permits(), 1 << 20);
     }
 }

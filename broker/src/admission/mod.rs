@@ -1,6 +1,57 @@
 //! Admission control: the limits that a publish passes before it reaches the disk.
+//!
+//! A publish passes nine gates, in this order. A gate that waits stops the stream from being read, which is the
+//! backpressure. Paths are relative to `broker/src`; sizes of `limits.*` keys are the defaults.
+//!
+//! | gate | file | limit | wait | when it is full |
+//! |---|---|---|---|---|
+//! | 1. HTTP/2 window | `listener/connection/windows.rs` | 64 KiB to 16 MiB a connection, 192 MiB a node | unbounded | the client stops sending |
+//! | 2. partial requests | `listener/connection/tracker/memory.rs` | `limits.unfinished_bytes`, 128 MiB a node | 30 s a message | the slowest senders are disconnected |
+//! | 3. pending responses | `listener/grpc/publish.rs` | 4,096 requests a stream | unbounded | the stream is not read |
+//! | 4. fair admission | `admission/fairness.rs` | 1/8 of gate 6, for streams with over 128 KiB in flight | 1 s | the publish continues without a permit |
+//! | 5. partition budget | `admission/budget.rs` | `limits.partition_in_flight_bytes`, 16 MiB | 5 s; 500 ms without progress; 250 ms to 4 s if other partitions share the stream | `OVERLOADED` |
+//! | 6. node budget | here; acquired in `partition/replica.rs` | `limits.node_in_flight_bytes`, 128 MiB | the rest of gate 5's 5 s | `OVERLOADED` |
+//! | 7. sequencer queue | `partition/replica.rs` | 4,096 publishes a partition | unbounded | the stream is not read |
+//! | 8. entries in flight | `admission/inflight.rs` | 8 a partition; 2 once the node has 64 | until an entry completes | publishes merge into larger entries |
+//! | 9. journal queue | `busbar-storage`, `GroupLog` | `LogOptions::queue_bytes`, 64 MiB | unbounded | the Raft append waits |
+//!
+//! Before gate 5, [`disk_space`] refuses a publish with `DISK_FULL`, without waiting, if the disk is nearly full.
 
 pub(crate) mod budget;
 pub mod disk_space;
 pub(crate) mod fairness;
 pub mod inflight;
+
+use std::sync::Arc;
+
+use busbar_storage::LogEngine;
+use tokio::sync::Semaphore;
+
+use crate::{config::Config, env::Clock};
+use disk_space::DiskSpace;
+use fairness::FairAdmission;
+use inflight::InflightLimiter;
+
+/// The node-wide gates. A node has one `Admission`, which all its listeners and partitions share.
+pub(crate) struct Admission {
+    /// Gate 4.
+    pub(crate) fairness: FairAdmission,
+    /// Gate 6: one permit for each byte.
+    pub(crate) node_budget: Arc<Semaphore>,
+    /// Gate 8.
+    pub(crate) inflight: InflightLimiter,
+    /// Free space on the log's disk.
+    pub(crate) disk: Arc<DiskSpace>,
+}
+
+impl Admission {
+    pub(crate) fn new(config: &Config, engine: LogEngine, clock: Arc<dyn Clock>) -> Self {
+        let bytes = config.limits.node_in_flight_bytes.as_usize();
+        Self {
+            disk: Arc::new(DiskSpace::new(engine, clock.clone())),
+            fairness: FairAdmission::new(bytes, clock),
+            node_budget: Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))),
+            inflight: InflightLimiter::default(),
+        }
+    }
+}

@@ -1,5 +1,5 @@
-//! Founding a cluster. Each of its first nodes may write the catalog's first entry: it is the same, whoever does. A node that joined,
-//! or has heard of its cluster's catalog before, founds none.
+//! Cluster bootstrap. Any initial node may write the catalog's first entry, because all of them write the same one. A
+//! node that joined, or that already knows its cluster's incarnation, never bootstraps.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -7,71 +7,74 @@ use busbar_proto::NodeId;
 use tokio::sync::watch;
 
 use crate::{
+    cluster::LocalNode,
     config::Config,
     raft::{group::GroupError, recovery::rebuild::StoredGroup},
-    service::Broker,
 };
 
-/// Nodes that vote on the catalog from the start.
+/// The maximum number of initial voters of the catalog.
 const CATALOG_VOTERS_MAX: usize = 5;
-/// How long the first node has to found the cluster before the others do.
-const FOUNDING_GRACE: Duration = Duration::from_secs(3);
-/// How long a founder that others have voted for has to send the catalog's first entry.
-const FOUNDED_WITHIN: Duration = Duration::from_secs(60);
-/// How often it is looked for.
-const TICK: Duration = Duration::from_millis(100);
+/// How long the other initial nodes wait for the first one to bootstrap the cluster.
+const BOOTSTRAP_GRACE: Duration = Duration::from_secs(3);
+/// How long a node waits for the catalog's first entry after it has voted for another node.
+const FIRST_ENTRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often it checks for that entry.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Who founds the catalog, if this node may be one of them.
-pub(super) fn founders(config: &Config, node: NodeId) -> Option<BTreeSet<NodeId>> {
+/// The catalog's initial voters, if this node is one of them.
+pub(super) fn initial_voters(config: &Config, node: NodeId) -> Option<BTreeSet<NodeId>> {
     let mut listed: Vec<NodeId> = config.cluster.initial_nodes.iter().map(|listed| NodeId::new(listed.id)).collect();
     listed.sort_unstable();
     listed.truncate(CATALOG_VOTERS_MAX);
-    let founders: BTreeSet<NodeId> = match (listed.is_empty(), config.cluster.join.is_empty()) {
-        (true, true) => BTreeSet::from([node]), // a cluster of its own
+    let initial_voters: BTreeSet<NodeId> = match (listed.is_empty(), config.cluster.join.is_empty()) {
+        (true, true) => BTreeSet::from([node]), // a single-node cluster
         _ => listed.into_iter().collect(),
     };
-    founders.contains(&node).then_some(founders)
+    initial_voters.contains(&node).then_some(initial_voters)
 }
 
-/// Before the catalog is started: founds it where this node has voted for a founder that it has got nothing from. See
-/// [`StoredGroup::found`].
-pub(super) fn found_stored(stored: &StoredGroup, founders: Option<&BTreeSet<NodeId>>) -> Result<(), GroupError> {
-    let Some(founders) = founders else { return Ok(()) };
-    stored.found(&founders.iter().copied().collect::<Vec<_>>())
+/// Initializes the stored catalog if this node has voted for another node and received nothing from it. Runs before the
+/// catalog starts; see [`StoredGroup::found`].
+pub(super) fn initialize_stored(
+    stored: &StoredGroup,
+    initial_voters: Option<&BTreeSet<NodeId>>,
+) -> Result<(), GroupError> {
+    let Some(initial_voters) = initial_voters else { return Ok(()) };
+    stored.found(&initial_voters.iter().copied().collect::<Vec<_>>())
 }
 
-/// Founds the catalog's group: the first of the founders at once, the others when it has not done so in time.
+/// Initializes the catalog's Raft group: at once on the first initial voter, and after a grace period on the others.
 ///
-/// Who has voted for another founder can do so only before its catalog is started. If that founder is lost, the node ends, and founds
-/// the cluster when it is started again: without a catalog it is of no use.
-pub(super) async fn found_cluster(
-    broker: Arc<Broker>,
-    founders: BTreeSet<NodeId>,
+/// A node that has voted for another node can initialize the group only before the group starts. If that other node is
+/// lost, this node exits, since it is useless without a catalog, and bootstraps the cluster at its next start.
+pub(super) async fn bootstrap_cluster(
+    local: Arc<LocalNode>,
+    initial_voters: BTreeSet<NodeId>,
     failed: watch::Sender<Option<String>>,
 ) {
-    let group = broker.cluster().group();
-    if founders.first() != Some(&broker.node()) {
+    let group = local.catalog.group();
+    if initial_voters.first() != Some(&local.id()) {
         let mut leadership = group.watch_leadership();
         let contacted = async { while leadership.current().leader.is_none() && leadership.changed().await {} };
-        let _ = tokio::time::timeout(FOUNDING_GRACE, contacted).await;
+        let _ = tokio::time::timeout(BOOTSTRAP_GRACE, contacted).await;
     }
     if group.is_stopped() {
         return;
     }
     if !group.is_initialized().await
-        && let Err(error) = group.initialize(founders).await
+        && let Err(error) = group.initialize(initial_voters).await
     {
-        tracing::error!(%error, "the cluster could not be founded");
+        tracing::error!(%error, "cluster bootstrap failed");
     }
-    let founded = async {
+    let initialized = async {
         while group.members_entry().is_none() && !group.is_stopped() {
-            tokio::time::sleep(TICK).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
-    if tokio::time::timeout(FOUNDED_WITHIN, founded).await.is_err() {
-        let why =
-            "nothing comes from the node that was to found the cluster: start this one again, and it does so itself";
-        failed.send_replace(Some(why.to_owned()));
+    if tokio::time::timeout(FIRST_ENTRY_TIMEOUT, initialized).await.is_err() {
+        let message = "the node that should bootstrap the cluster does not respond: restart this node, and it \
+                       will bootstrap the cluster itself";
+        failed.send_replace(Some(message.to_owned()));
     }
 }
 
@@ -87,12 +90,12 @@ mod tests {
         node::Node,
     };
 
-    /// It got this node's vote, and was lost before it could send the catalog's first entry.
+    /// The other node got this node's vote and was lost before it sent the catalog's first entry.
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-    async fn who_has_voted_for_a_lost_founder_founds_the_cluster() {
-        let folder = tempfile::tempdir().unwrap();
+    async fn a_node_that_voted_for_a_lost_node_bootstraps_the_cluster() {
+        let dir = tempfile::tempdir().unwrap();
         let mut config = Config::default();
-        config.node.data_dir = folder.path().join("data");
+        config.node.data_dir = dir.path().join("data");
         config.listen.address = HostPort::new("127.0.0.1", 0);
         config.listen.peer_address = HostPort::new("127.0.0.1", 0);
         let options = LogOptions { file_bytes: config.log.journal_file_bytes.get(), ..LogOptions::default() };
@@ -105,9 +108,9 @@ mod tests {
 
         let disk = SystemDisk { open_state: |_| Ok(Arc::new(MemoryState::default())) };
         let node = Node::start(config, Env::system(disk)).await.unwrap();
-        let is_founded =
-            node.broker().cluster().applied(Duration::from_secs(60), |catalog| catalog.incarnation().is_some());
-        assert!(is_founded.await);
+        let is_bootstrapped =
+            node.broker().catalog().wait_until(Duration::from_secs(60), |catalog| catalog.incarnation().is_some());
+        assert!(is_bootstrapped.await);
         node.shutdown().await;
     }
 }

@@ -1,16 +1,16 @@
-//! Compaction on one replica: goes over its sealed segments, decides which batches are superseded as a whole, and has the
-//! log engine rewrite the segments without them. Off the hot path, at a bounded pace, in bounded memory.
+//! Compaction of one replica. It scans the sealed segments, finds batches whose records are all superseded, and has the
+//! log engine rewrite the segments without them. It runs off the hot path, at a bounded rate and in bounded memory.
 //!
 //! ```text
-//!   sealed segments ──▶ keys of as many entries as there is memory for (the candidates)
+//!   sealed segments ──▶ keys of as many entries as fit in memory (the candidates)
 //!                  └──▶ newer records of these keys, up to the end of the sealed segments
 //!                          └▶ each segment with candidates is rewritten; then the next candidates
 //! ```
-//! Each replica does so for itself; what they must agree on is which tombstones may go ([`TombstoneHorizon`]): each tells the
-//! leader what it found, and the leader says in the log what holds for all of them.
+//! Replicas compact independently, but must agree on which tombstones may be removed ([`TombstoneHorizon`]). Each
+//! reports its result to the leader, and the leader writes the horizon that holds for all of them to the log.
 //!
-//! Invariants: only sealed segments are looked at, so committed and durable entries; what is told of a log is told only
-//! after all of it was gone over; a segment with a damaged entry is left as it is, and then nothing is told.
+//! Invariants: only sealed segments are scanned, so only committed and durable entries. A replica reports only after a
+//! complete scan. A segment with a damaged entry is left unchanged, and then the replica reports nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,7 +22,7 @@ use busbar_machine::partition::{
     EntryHead, TombstoneHorizon,
     compaction::{CompactionFilter, Findings, KeyedEntry, NewestKeys},
 };
-use busbar_proto::{LogIndex, NodeId, Offset, Reason, Refusal, peer};
+use busbar_proto::{LogIndex, NodeId, Offset, Reason, Refusal};
 use busbar_storage::{Entry, NewPayload, ReadError, RewriteError, SegmentInfo};
 use bytes::BytesMut;
 use parking_lot::{Mutex, MutexGuard};
@@ -30,43 +30,44 @@ use parking_lot::{Mutex, MutexGuard};
 use super::Replica;
 use crate::raft::{Proposal, adapter::convert, group::Logged};
 
-/// Read at once when keys are looked for.
+/// Bytes per read in the key scan.
 const READ_BYTES: usize = 1 << 20;
 
-/// How a replica is cleaned.
+/// The settings of compaction.
 #[derive(Clone, Copy, Debug)]
-pub struct CleaningOptions {
-    /// Part of the sealed segments that must be new, in percent.
+pub struct CompactionOptions {
+    /// The percentage of sealed bytes that must be uncompacted for a run to start.
     pub dirty_percent: u32,
-    /// Memory for keys.
+    /// Memory for the key map.
     pub memory_bytes: usize,
-    /// Bytes read a second at most when keys are looked for.
+    /// The maximum read rate of the key scan.
     pub bytes_per_second: u64,
-    /// How long a settled tombstone is kept.
+    /// How long a tombstone is kept after the horizon has passed it.
     pub delete_retention_ms: u64,
 }
 
-/// What is known of the cleaning of a replica since the node was started.
+/// A replica's compaction state. It is not persisted.
 #[derive(Debug, Default)]
 pub struct Cleaning {
-    /// How often damaged entries had been replaced by copies that were not compacted here: all else is of that log.
+    /// How many times a repair had replaced entries with copies that were not compacted here. The local results below
+    /// hold only for this count.
     copied: u64,
-    /// The last entry that was gone over.
-    cleaned_to: Option<u64>,
-    /// What holds for this replica; `None` = not known.
-    told: Option<TombstoneHorizon>,
+    /// The last entry that was scanned.
+    compacted_to: Option<u64>,
+    /// This replica's report, if it has one.
+    report: Option<TombstoneHorizon>,
     findings: Findings,
-    /// What holds for the others, as they said, and when: the log index of the members then. A node that was a member
-    /// before and is one again has another copy, of which it has said nothing yet.
-    heard: BTreeMap<NodeId, (LogIndex, TombstoneHorizon)>,
+    /// The reports of the other replicas, each with the log index of the membership at the time. A node that left and
+    /// returned has a new copy, so its old report does not count.
+    peer_reports: BTreeMap<NodeId, (LogIndex, TombstoneHorizon)>,
 }
 
-/// What a cleaning did.
+/// The result of a compaction run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Cleaned {
-    /// Bytes of the segments that were gone over, before.
+pub struct CompactionStats {
+    /// The size of the scanned segments before the run.
     pub bytes_before: u64,
-    /// And now.
+    /// Their size after it.
     pub bytes_after: u64,
     /// Entries that lost a batch.
     pub entries: u64,
@@ -74,145 +75,145 @@ pub struct Cleaned {
     pub passes: u32,
 }
 
-/// Why a replica was not cleaned to the end. What was done until then is sound.
+/// Why a compaction run stopped early. The work that it finished is valid.
 #[derive(Debug, thiserror::Error)]
-pub enum CleaningError {
+pub enum CompactionError {
     /// The log can't be read.
     #[error(transparent)]
     Read(#[from] ReadError),
     /// A segment can't be rewritten.
     #[error(transparent)]
     Rewrite(#[from] RewriteError),
-    /// A stored entry makes no sense.
-    #[error("log entry {0} is not what its summary says")]
+    /// A stored entry is malformed.
+    #[error("log entry {0} does not match its summary")]
     Entry(LogIndex),
 }
 
-/// The part of a log that is cleaned.
-struct Stretch {
+/// The part of a log that a run compacts.
+struct SealedRange {
     segments: Vec<SegmentInfo>,
     first: u64,
     last: u64,
     rejected_entries: Arc<BTreeSet<LogIndex>>,
 }
 
-/// What one pass decides on.
+/// The keys that one pass decides on.
 struct Candidates {
     keys: NewestKeys,
-    /// The entry that the next candidates begin with.
+    /// The first entry of the next pass's candidates.
     to: u64,
-    /// The offset after the last record of the stretch.
+    /// The offset after the last record of the range.
     end: Offset,
 }
 
 impl Replica {
-    /// What is known; nothing but the others' word once the log holds what had been compacted in it.
-    fn cleaning(&self) -> MutexGuard<'_, Cleaning> {
-        let mut cleaning = self.cleaning.lock();
+    /// Locks the state. If a repair has brought compacted data back, only the other replicas' reports are kept.
+    fn compaction_state(&self) -> MutexGuard<'_, Cleaning> {
+        let mut state = self.cleaning.lock();
         let copied = self.group().log().copied();
-        if cleaning.copied != copied {
-            let heard = std::mem::take(&mut cleaning.heard);
-            *cleaning = Cleaning { copied, heard, ..Cleaning::default() };
+        if state.copied != copied {
+            let peer_reports = std::mem::take(&mut state.peer_reports);
+            *state = Cleaning { copied, peer_reports, ..Cleaning::default() };
         }
-        cleaning
+        state
     }
 
-    /// Whether there is so much new in the sealed segments, or something else to be done, that cleaning is worth it.
-    pub async fn needs_cleaning(&self, options: &CleaningOptions, now_ms: i64) -> bool {
-        let Some(stretch) = self.stretch().await else { return false };
-        let cleaning = self.cleaning();
+    /// Whether a run is worthwhile: enough of the sealed segments is new, or tombstones can be removed.
+    pub async fn needs_compaction(&self, options: &CompactionOptions, now_ms: i64) -> bool {
+        let Some(range) = self.sealed_range().await else { return false };
+        let state = self.compaction_state();
         let sum = |segments: &mut dyn Iterator<Item = &SegmentInfo>| segments.map(|segment| segment.bytes).sum::<u64>();
-        let total = sum(&mut stretch.segments.iter());
-        let is_new = |segment: &&SegmentInfo| Some(segment.first_index) > cleaning.cleaned_to;
-        let dirty = sum(&mut stretch.segments.iter().filter(is_new));
+        let total = sum(&mut range.segments.iter());
+        let is_new = |segment: &&SegmentInfo| Some(segment.first_index) > state.compacted_to;
+        let dirty = sum(&mut range.segments.iter().filter(is_new));
         let is_dirty = dirty > 0 && dirty.saturating_mul(100) >= total.saturating_mul(options.dirty_percent.into());
         let machine = self.group().shared().read();
         let settled = machine.settled();
-        let frees = cleaning.findings.is_pending() || cleaning.findings.is_freed_by(settled);
+        let frees = state.findings.is_pending() || state.findings.is_freed_by(settled);
         is_dirty || frees && settled.is_mature(now_ms, options.delete_retention_ms)
     }
 
-    /// Cleans all sealed segments. Cancel safe: what was not done is done the next time.
+    /// Compacts all sealed segments. Cancel safe: the next run does the remaining work.
     ///
     /// # Errors
-    /// [`CleaningError`].
-    pub async fn clean(&self, options: &CleaningOptions, now_ms: i64) -> Result<Cleaned, CleaningError> {
-        let Some(stretch) = self.stretch().await else { return Ok(Cleaned::default()) };
+    /// [`CompactionError`].
+    pub async fn compact(&self, options: &CompactionOptions, now_ms: i64) -> Result<CompactionStats, CompactionError> {
+        let Some(range) = self.sealed_range().await else { return Ok(CompactionStats::default()) };
         let settled = self.group().shared().read().settled().clone();
         let mature = settled.is_mature(now_ms, options.delete_retention_ms);
         let copied = self.group().log().copied();
-        let mut cleaned = Cleaned::default();
+        let mut stats = CompactionStats::default();
         let mut findings = Findings::default();
         let mut damaged = false;
-        let mut from = stretch.first;
+        let mut from = range.first;
         let mut examined = Offset::ZERO;
-        while from <= stretch.last {
-            let Candidates { keys, to, end } = self.candidates(&stretch, from, options).await?;
+        while from <= range.last {
+            let Candidates { keys, to, end } = self.candidates(&range, from, options).await?;
             examined = examined.max(end);
-            let judge = Arc::new(Mutex::new(CompactionFilter::new(keys, settled.clone(), mature, findings)));
-            for segment in stretch.segments.iter().filter(|s| s.last_index >= from && s.first_index < to) {
-                match self.rewrite(segment, from..to, &stretch.rejected_entries, &judge).await {
+            let filter = Arc::new(Mutex::new(CompactionFilter::new(keys, settled.clone(), mature, findings)));
+            for segment in range.segments.iter().filter(|s| s.last_index >= from && s.first_index < to) {
+                match self.rewrite(segment, from..to, &range.rejected_entries, &filter).await {
                     Ok(done) => {
-                        cleaned.bytes_before += done.bytes_before;
-                        cleaned.bytes_after += done.bytes_after;
-                        cleaned.entries += done.entries;
+                        stats.bytes_before += done.bytes_before;
+                        stats.bytes_after += done.bytes_after;
+                        stats.entries += done.entries;
                     }
-                    // Whole again, all of it is gone over anew the next time.
-                    Err(RewriteError::Damaged { .. }) if self.is_mended(segment).await => return Ok(cleaned),
+                    // The segment is repaired. The next run scans everything again.
+                    Err(RewriteError::Damaged { .. }) if self.try_repair(segment).await => return Ok(stats),
                     Err(error @ RewriteError::Damaged { .. }) => {
-                        tracing::error!(%error, "compaction leaves a damaged segment alone until another replica has intact copies");
+                        tracing::error!(%error, "compaction skips a damaged segment until it is repaired");
                         damaged = true;
                     }
-                    // Retention was faster.
+                    // Retention has deleted the segment.
                     Err(RewriteError::Missing { .. }) => {}
                     Err(error) => return Err(error.into()),
                 }
             }
-            findings = std::mem::replace(&mut *judge.lock(), CompactionFilter::idle()).into_findings();
-            cleaned.passes += 1;
+            findings = std::mem::replace(&mut *filter.lock(), CompactionFilter::idle()).into_findings();
+            stats.passes += 1;
             from = to;
         }
         if self.group().log().copied() != copied {
-            return Ok(cleaned); // some of it is not what was gone over
+            return Ok(stats); // a repair replaced entries during the scan
         }
-        let mut cleaning = self.cleaning();
-        cleaning.cleaned_to = Some(stretch.last);
-        cleaning.told = findings.report(examined).filter(|_| !damaged);
-        cleaning.findings = findings;
-        Ok(cleaned)
+        let mut state = self.compaction_state();
+        state.compacted_to = Some(range.last);
+        state.report = findings.report(examined).filter(|_| !damaged);
+        state.findings = findings;
+        Ok(stats)
     }
 
-    async fn is_mended(&self, segment: &SegmentInfo) -> bool {
+    async fn try_repair(&self, segment: &SegmentInfo) -> bool {
         let log = self.group().log();
-        let first = log.state().first.unwrap_or_default(); // the segment may begin before the log
+        let first = log.state().first.unwrap_or_default(); // the segment may start before the log start
         let repaired = log.repair(segment.first_index.max(first)).await;
         repaired.is_ok_and(|repaired| repaired.missing.is_empty())
     }
 
-    /// The sealed segments whose entries are applied here; `None` when there are none.
-    async fn stretch(&self) -> Option<Stretch> {
+    /// The sealed segments whose entries are all applied; `None` if there are none.
+    async fn sealed_range(&self) -> Option<SealedRange> {
         let applied = self.group().shared().applied().at.index.get();
         let is_ready = |segment: &SegmentInfo| segment.sealed && segment.last_index <= applied;
         let segments: Vec<_> = self.group().log().segments().await.into_iter().take_while(is_ready).collect();
         let (first, last) = (segments.first()?.first_index, segments.last()?);
         let first = first.max(self.group().log().state().first?);
         let rejected_entries = self.group().shared().read().rejected_entries().collect();
-        Some(Stretch { first, last: last.last_index, rejected_entries: Arc::new(rejected_entries), segments })
+        Some(SealedRange { first, last: last.last_index, rejected_entries: Arc::new(rejected_entries), segments })
     }
 
-    /// The keys from entry `from` on, as many as there is memory for, each with its newest record in the stretch.
+    /// The keys from entry `from` on that fit in memory, each with its newest record in the range.
     async fn candidates(
         &self,
-        stretch: &Stretch,
+        range: &SealedRange,
         from: u64,
-        options: &CleaningOptions,
-    ) -> Result<Candidates, CleaningError> {
+        options: &CompactionOptions,
+    ) -> Result<Candidates, CompactionError> {
         let mut keys = NewestKeys::within(options.memory_bytes);
         let mut next_candidate = None;
-        // Not the log's mark: void entries leave that too high for a while, and then what comes was not looked at.
+        // Not the log's mark: rejected entries leave it too high for a while, and later records would count as scanned.
         let mut end = Offset::ZERO;
         let mut at = from;
-        while at <= stretch.last {
+        while at <= range.last {
             let (entries, next) = match self.group().read_records(LogIndex::new(at), READ_BYTES).await {
                 Ok(read) => read,
                 Err(ReadError::Purged { first }) if first > at => {
@@ -222,9 +223,9 @@ impl Replica {
                 Err(error) => return Err(error.into()),
             };
             let mut bytes = 0;
-            for entry in entries.iter().take_while(|entry| entry.index.get() <= stretch.last) {
+            for entry in entries.iter().take_while(|entry| entry.index.get() <= range.last) {
                 bytes += entry.head.len() + entry.body.len();
-                if stretch.rejected_entries.contains(&entry.index) {
+                if range.rejected_entries.contains(&entry.index) {
                     continue;
                 }
                 if next_candidate.is_none() && keys.is_full() {
@@ -238,7 +239,7 @@ impl Replica {
             let due = Duration::from_secs_f64(bytes as f64 / options.bytes_per_second.max(1) as f64);
             tokio::time::sleep(due).await;
         }
-        Ok(Candidates { keys, to: next_candidate.unwrap_or(stretch.last + 1), end })
+        Ok(Candidates { keys, to: next_candidate.unwrap_or(range.last + 1), end })
     }
 
     async fn rewrite(
@@ -246,9 +247,9 @@ impl Replica {
         segment: &SegmentInfo,
         candidates: std::ops::Range<u64>,
         rejected_entries: &Arc<BTreeSet<LogIndex>>,
-        judge: &Arc<Mutex<CompactionFilter>>,
+        filter: &Arc<Mutex<CompactionFilter>>,
     ) -> Result<busbar_storage::Rewritten, RewriteError> {
-        let (rejected_entries, judge) = (rejected_entries.clone(), judge.clone());
+        let (rejected_entries, filter) = (rejected_entries.clone(), filter.clone());
         let decide = move |entry: &Entry| {
             let counts = candidates.contains(&entry.index) && convert::is_normal(entry.kind);
             if !counts || rejected_entries.contains(&LogIndex::new(entry.index)) {
@@ -256,10 +257,10 @@ impl Replica {
             }
             let (head, body) = entry.payload.split_at_checked(entry.head_len as usize)?;
             let Ok(head) = EntryHead::decode(head) else {
-                judge.lock().meet_unknown();
+                filter.lock().meet_unknown();
                 return None;
             };
-            let (head, body) = judge.lock().hollow(&head, body)?;
+            let (head, body) = filter.lock().hollow(&head, body)?;
             let head = head.encode();
             let mut payload = BytesMut::with_capacity(head.len() + body.len());
             payload.extend_from_slice(&head);
@@ -270,37 +271,30 @@ impl Replica {
         self.group().log().rewrite_segment(segment.first_index, Box::new(decide)).await
     }
 
-    /// What this replica's leader is to know, if that is another node: who leads, and what holds here.
-    pub fn tombstone_report(&self) -> Option<(NodeId, peer::Cleaned)> {
+    /// The leader and this replica's report for it. `None` on the leader itself, and while either is unknown.
+    pub fn tombstone_report(&self) -> Option<(NodeId, TombstoneHorizon)> {
         let leader = self.group().leadership();
         let leader = leader.leader.filter(|_| !leader.is_self)?;
-        let cleaning = self.cleaning();
-        let TombstoneHorizon { offset, blocked, .. } = cleaning.told.as_ref()?;
-        let told =
-            peer::Cleaned { examined: offset.get(), blocked: blocked.iter().map(|offset| offset.get()).collect() };
-        Some((leader, told))
+        Some((leader, self.compaction_state().report.clone()?))
     }
 
-    /// Another replica has told what holds for it.
-    pub fn record_tombstone_report(&self, node: NodeId, told: peer::Cleaned) {
-        let peer::Cleaned { examined, blocked } = told;
-        let blocked = blocked.into_iter().map(Offset::new).collect();
-        let told = TombstoneHorizon { offset: Offset::new(examined), stamped_ms: 0, blocked };
-        // As one would be agreed on: in order and within its bounds, whatever was sent.
-        if let Some(told) = TombstoneHorizon::agreed([&told], 0) {
+    /// Records another replica's report.
+    pub fn record_tombstone_report(&self, node: NodeId, report: &TombstoneHorizon) {
+        // Normalize it like an agreed horizon, sorted and within bounds, whatever the peer sent.
+        if let Some(report) = TombstoneHorizon::agreed([report], 0) {
             let members_at = self.group().members_at();
-            self.cleaning.lock().heard.insert(node, (members_at, told));
+            self.cleaning.lock().peer_reports.insert(node, (members_at, report));
         }
     }
 
-    /// On the leader: says in the log which tombstones all members are done with, if that is news worth having and what was
-    /// said last is done with.
+    /// On the leader, proposes the horizon that holds for all members, if it frees tombstones and the previous horizon
+    /// has been fully processed.
     ///
     /// # Errors
-    /// As any proposal.
-    pub async fn advance_tombstone_horizon(&self, options: &CleaningOptions, now_ms: i64) -> Result<(), Refusal> {
+    /// The proposal failed.
+    pub async fn advance_tombstone_horizon(&self, options: &CompactionOptions, now_ms: i64) -> Result<(), Refusal> {
         if !self.group().leadership().is_self {
-            self.cleaning.lock().heard.clear();
+            self.cleaning.lock().peer_reports.clear();
             return Ok(());
         }
         let Some(agreed) = self.agreed(options, now_ms) else { return Ok(()) };
@@ -311,29 +305,30 @@ impl Replica {
         proposed.map(drop).map_err(|error| Refusal::new(Reason::NotLeader, error.to_string()))
     }
 
-    fn agreed(&self, options: &CleaningOptions, now_ms: i64) -> Option<TombstoneHorizon> {
+    fn agreed(&self, options: &CompactionOptions, now_ms: i64) -> Option<TombstoneHorizon> {
         let (voters, learners) = self.group().members();
-        let cleaning = self.cleaning();
+        let state = self.compaction_state();
         let (own, members_at) = (self.group().node(), self.group().members_at());
-        let heard = |node: &NodeId| cleaning.heard.get(node).filter(|(at, _)| *at == members_at).map(|(_, told)| told);
-        let told_by = |node: &NodeId| if *node == own { cleaning.told.as_ref() } else { heard(node) };
-        let told: Vec<&TombstoneHorizon> = voters.iter().chain(&learners).map(told_by).collect::<Option<_>>()?;
-        let agreed = TombstoneHorizon::agreed(told, now_ms)?;
+        let peer_report =
+            |node: &NodeId| state.peer_reports.get(node).filter(|(at, _)| *at == members_at).map(|(_, report)| report);
+        let report_of = |node: &NodeId| if *node == own { state.report.as_ref() } else { peer_report(node) };
+        let reports: Vec<&TombstoneHorizon> = voters.iter().chain(&learners).map(report_of).collect::<Option<_>>()?;
+        let agreed = TombstoneHorizon::agreed(reports, now_ms)?;
         let machine = self.group().shared().read();
         let before = machine.settled();
-        let is_news = cleaning.findings.gain_by(&agreed, before);
-        let is_done = before.is_mature(now_ms, options.delete_retention_ms) && !cleaning.findings.is_pending();
-        (is_news && is_done && agreed.offset >= before.offset && agreed.offset <= machine.next_offset())
+        let is_progress = state.findings.gain_by(&agreed, before);
+        let is_done = before.is_mature(now_ms, options.delete_retention_ms) && !state.findings.is_pending();
+        (is_progress && is_done && agreed.offset >= before.offset && agreed.offset <= machine.next_offset())
             .then_some(agreed)
     }
 }
 
-/// The offset after the entry's last record, if it has any.
-fn keyed(entry: &Logged, then: impl FnOnce(&KeyedEntry<'_>)) -> Result<Option<Offset>, CleaningError> {
-    let senseless = || CleaningError::Entry(entry.index);
-    let head = EntryHead::decode(&entry.head).map_err(|_| senseless())?;
+/// Passes the entry's batches to `then`. Returns the offset after its last record, if it has any.
+fn keyed(entry: &Logged, then: impl FnOnce(&KeyedEntry<'_>)) -> Result<Option<Offset>, CompactionError> {
+    let malformed = || CompactionError::Entry(entry.index);
+    let head = EntryHead::decode(&entry.head).map_err(|_| malformed())?;
     if let EntryHead::Batches { batches, .. } = &head {
-        then(&KeyedEntry::new(batches, &entry.body).ok_or_else(senseless)?);
+        then(&KeyedEntry::new(batches, &entry.body).ok_or_else(malformed)?);
     }
     Ok(head.end_offset())
 }

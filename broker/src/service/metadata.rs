@@ -1,68 +1,52 @@
-//! What clients are told of the cluster: nodes, topics, who leads. In protocol-neutral terms it would be a second copy
-//! of the wire structs, so the wire structs it is.
+//! Metadata for clients: nodes, topics and partition leaders, as this node sees them.
 
-use std::collections::BTreeSet;
+use std::{collections::BTreeSet, sync::Arc};
 
-use busbar_machine::catalog::{Catalog, Topic, TopicKind};
-use busbar_proto::v1;
-use bytes::Bytes;
+use busbar_machine::catalog::TopicKind;
+use busbar_proto::{Refusal, v1};
+use tokio::sync::watch;
 
-use super::broker::Broker;
+use super::{context::RequestContext, views};
+use crate::cluster::LocalNode;
 
-impl Broker {
-    /// The cluster as this node sees it. `topics` limits the answer; unknown names are left out, and so are
-    /// the cluster's own topics unless they are named.
-    pub fn metadata(&self, topics: &[String]) -> v1::MetadataResponse {
+/// Responds to metadata requests from this node's state, without calling other nodes.
+pub(crate) struct MetadataHandler {
+    node: Arc<LocalNode>,
+}
+
+impl MetadataHandler {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    /// The cluster as this node sees it, limited to `topics` unless that is empty. Unknown names are left out. Internal
+    /// topics are included only by name.
+    pub(crate) fn get(&self, _context: &RequestContext, topics: &[String]) -> v1::MetadataResponse {
         let wanted: BTreeSet<&str> = topics.iter().map(String::as_str).collect();
-        let version = *self.leaders().watch().borrow();
-        self.cluster().read(|catalog| {
+        let version = *self.node.leaders.watch().borrow();
+        self.node.catalog.read(|catalog| {
             let topics = catalog.topics().filter(|topic| match wanted.is_empty() {
                 true => topic.kind == TopicKind::Records,
                 false => wanted.contains(topic.name.as_str()),
             });
             v1::MetadataResponse {
-                cluster: self.config().cluster.name.clone(),
+                cluster: self.node.config.cluster.name.clone(),
                 version,
-                nodes: self.nodes(catalog),
-                topics: topics.map(|topic| self.topic(catalog, topic)).collect(),
-                answered_by: self.node().get(),
+                nodes: views::nodes(&self.node, catalog),
+                topics: topics.map(|topic| views::topic(&self.node, catalog, topic)).collect(),
+                answered_by: self.node.id().get(),
                 time_ms: 0,
             }
         })
     }
 
-    /// The refusal for a topic that is not there, with the closest name that is.
-    pub fn unknown_topic(&self, name: &str) -> busbar_proto::Refusal {
-        self.cluster().read(|catalog| catalog.unknown_topic(name))
+    /// The error for an unknown topic. It suggests the closest existing name.
+    pub(crate) fn unknown_topic(&self, _context: &RequestContext, name: &str) -> Refusal {
+        self.node.catalog.read(|catalog| catalog.unknown_topic(name))
     }
 
-    pub(super) fn nodes(&self, catalog: &Catalog) -> Vec<v1::Node> {
-        let now = self.clock().now();
-        let node = |node: &busbar_machine::catalog::Node| v1::Node {
-            id: node.id.get(),
-            address: node.address.clone(),
-            alive: node.id == self.node() || self.leaders().is_alive(node.id, now),
-            draining: node.draining,
-        };
-        catalog.nodes().map(node).collect()
-    }
-
-    pub(super) fn topic(&self, catalog: &Catalog, topic: &Topic) -> v1::Topic {
-        let partitions = topic.partitions.iter().filter_map(|group| catalog.partition(*group)).map(|partition| {
-            let leader = self.parts.leaders.leader(partition.group);
-            v1::Partition {
-                partition: partition.partition.get(),
-                leader: leader.map_or(0, |(node, _)| node.get()),
-                epoch: leader.map_or(0, |(_, term)| term.get()),
-                replicas: partition.replicas.iter().map(|node| node.get()).collect(),
-            }
-        });
-        v1::Topic {
-            name: topic.name.as_str().to_owned(),
-            id: Bytes::copy_from_slice(topic.id.as_bytes()),
-            partitions: partitions.collect(),
-            config: Some(topic.config.to_wire()),
-            changes: topic.changes.count(),
-        }
+    /// A version that changes whenever the metadata may have changed.
+    pub(crate) fn watch(&self, _context: &RequestContext) -> watch::Receiver<u64> {
+        self.node.leaders.watch()
     }
 }

@@ -1,52 +1,35 @@
-//! What the broker does for its callers, whatever protocol they speak: publish, read, describe, administer. Owns the
-//! replicas of this node and keeps them as the catalog says.
+//! Request handlers. They do not depend on the client's protocol: a listener translates a request into domain types
+//! and calls a handler with a [`RequestContext`]. Metadata and administrative responses are plain `v1` structs.
 //!
-//! | file | owns |
+//! | file | contents |
 //! |---|---|
-//! | [`cluster`] | the catalog group: proposing commands from any node |
-//! | [`broker`] | the use-cases |
-//! | [`leaders`] | who leads what, gathered from all nodes |
-//! | [`reconcile`] | replicas on this node against the catalog |
-//! | `founding` | new groups: how many at a time, who founds them |
-//! | `revival` | replicas whose raft core has ended |
-//! | [`rebuild`] | checkpoints from peers, where the own one is lost |
-//! | `hosted` | what this node hosts: partitions and shards of consumer groups alike |
-//! | [`groups`] | consumer groups: from any node to the shard that knows, members, coordination |
-//! | [`moves`] | partitions on their way to other nodes; preferred leaders |
-//! | `disks` | disks that are nearly full: who leads instead |
-//! | `former` | what a node still has of a partition that it gets back |
-//! | [`producers`] | producer ids, names of producers, what is stored of one |
-//! | `cleaning` | compaction: which partition is due, what is agreed on tombstones |
-//! | `mending` | damaged entries: mended, looked for, told of |
-//! | [`offline`] | a stopped node's folder, by topic and partition |
-//! | [`upkeep`] | retention, checkpoints, catalog membership |
-//! | [`metadata`], [`describe`] | what clients are told |
-//! | `inspect` | what tests and simulations look into |
+//! | `broker` | [`Broker`]: the handlers of one node |
+//! | `context` | what is known about the caller |
+//! | `validate` | the names and limits that every listener checks while it translates |
+//! | `publish`, `producers` | publishes; producer ids, names and state |
+//! | `fetch` | offset lookups and the read loop of a subscription |
+//! | `groups` | consumer groups |
+//! | `metadata`, `describe` | the cluster as this node sees it; the state of replicas on all nodes |
+//! | `topics`, `cluster_admin` | create, alter and delete topics; move partitions, drain and remove nodes |
+//! | `views`, `replica_states` | the `v1` structs in those responses |
+//! | `peers` | requests from other nodes, except Raft's |
+//! | [`offline`] | read-only access to a stopped node's data directory |
 
-pub mod broker;
-pub mod catalog_machine;
-mod cleaning;
-pub mod cluster;
-pub mod describe;
-mod disks;
-mod former;
-mod founding;
-pub mod groups;
-mod hosted;
-mod inspect;
-pub mod leaders;
-mod mending;
-pub mod metadata;
-pub mod moves;
+mod broker;
+mod cluster_admin;
+mod context;
+mod describe;
+pub(crate) mod fetch;
+pub(crate) mod groups;
+mod metadata;
 pub mod offline;
-pub mod peers;
-pub mod producers;
-pub mod rebuild;
-pub mod reconcile;
-mod revival;
-#[cfg(test)]
-mod tests;
-pub mod upkeep;
+pub(crate) mod peers;
+pub(crate) mod producers;
+mod publish;
+mod replica_states;
+mod topics;
+pub(crate) mod validate;
+pub(crate) mod views;
 
-pub use broker::{Broker, BrokerOptions};
-pub use cluster::Cluster;
+pub use broker::Broker;
+pub use context::{ClientProtocol, RequestContext};

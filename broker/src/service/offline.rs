@@ -1,12 +1,12 @@
-//! The folder of a node that does not run, in the words of its users: which topic, partition and offsets an entry belongs to.
-//! Reads only.
+//! Read-only access to the data directory of a stopped node. It maps log entries to topics, partitions and offsets.
 
 use std::{fmt, ops::Range, path::Path, sync::Arc};
 
-use busbar_machine::{catalog::Catalog, partition::EntryHead};
+use busbar_machine::catalog::Catalog;
 use busbar_proto::{GroupId, LogPosition};
-use busbar_storage::{Entry, InspectedLog, Inspection, OpenError, vfs::real::RealVfs};
+use busbar_storage::{InspectedLog, Inspection, OpenError, vfs::real::RealVfs};
 
+pub use crate::controller::offset_range::Offsets;
 use crate::{
     data_dir::DataDir,
     env::OpenState,
@@ -16,50 +16,28 @@ use crate::{
     },
 };
 
-/// Read at once.
+/// Bytes per read.
 const READ_BYTES: usize = 4 << 20;
 
-/// Offsets from the first one on, up to and without the second; `None` where that can't be told.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Offsets(pub Option<u64>, pub Option<u64>);
-
-impl Offsets {
-    /// Those between two entries. `before` is `None` at the log's beginning, or when it can't be read either.
-    pub(super) fn between(before: Option<&Entry>, after: Option<&Entry>) -> Self {
-        let first = |entry: &Entry| match EntryHead::decode(entry.payload.get(..entry.head_len as usize)?) {
-            Ok(EntryHead::Batches { batches, .. }) => batches.first().map(|batch| batch.base_offset.get()),
-            _ => Some(entry.mark),
-        };
-        Self(before.map(|entry| entry.mark), after.and_then(first))
-    }
-}
-
-impl fmt::Display for Offsets {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let word = |offset: Option<u64>| offset.map_or_else(|| "?".to_owned(), |offset| offset.to_string());
-        write!(f, "offsets {} to {} (exclusive)", word(self.0), word(self.1))
-    }
-}
-
-/// What is wrong in a folder.
+/// One damaged place in a data directory.
 #[derive(Clone, Debug)]
 pub struct Finding {
-    /// Whose log it is.
+    /// The group that a log belongs to.
     pub owner: Owner,
-    /// The entries that can't be read; empty when nothing is lost.
+    /// The unreadable entries; empty if no data is lost.
     pub entries: Range<u64>,
-    /// Their records.
+    /// The offsets of their records.
     pub offsets: Offsets,
     /// File and position.
     pub place: String,
 }
 
-/// Whose log it is.
+/// The group that a log belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
-    /// The raft group.
+    /// The Raft group.
     pub group: GroupId,
-    /// Topic and partition; `None` when the catalog can't tell, and for the catalog itself.
+    /// Topic and partition. `None` for the catalog itself, and if the catalog is unreadable or lacks the group.
     pub partition: Option<(String, u32)>,
 }
 
@@ -73,35 +51,35 @@ impl fmt::Display for Owner {
     }
 }
 
-/// See the module.
+/// The data directory of a stopped node, opened read-only.
 pub struct Offline {
     inspection: Inspection,
     catalog: Option<Catalog>,
 }
 
 impl Offline {
-    /// Opens a node's data folder.
+    /// Opens a node's data directory.
     ///
     /// # Errors
-    /// A node runs on it, there is no log in it, or it is damaged in a way that keeps a node from starting.
+    /// A node is running on it, it has no log, or it has damage that would keep a node from starting.
     pub fn open(data: &Path, open_state: OpenState) -> Result<Self, OpenError> {
         let io = |source| OpenError::Io { action: "open", path: data.to_owned(), source };
         if !data.is_dir() {
             return Err(io(std::io::ErrorKind::NotFound.into()));
         }
         let files = Arc::new(RealVfs::default());
-        let folder = DataDir::open(files.clone(), data).map_err(io)?;
-        let inspection = Inspection::open(files, &folder.log())?;
-        let catalog = catalog(&folder, &inspection, open_state);
+        let dir = DataDir::open(files.clone(), data).map_err(io)?;
+        let inspection = Inspection::open(files, &dir.log())?;
+        let catalog = catalog(&dir, &inspection, open_state);
         Ok(Self { inspection, catalog })
     }
 
-    /// The log folder.
+    /// The inspected log directory.
     pub fn inspection(&self) -> &Inspection {
         &self.inspection
     }
 
-    /// Whose log this is.
+    /// The group, topic and partition of a log.
     pub fn owner(&self, log: &InspectedLog) -> Owner {
         let group = GroupId::new(log.id().0);
         let partition = self.catalog.as_ref().and_then(|catalog| {
@@ -111,7 +89,7 @@ impl Offline {
         Owner { group, partition }
     }
 
-    /// Everything in one log that is not as it was written. Blocks, and reads all of it.
+    /// Finds all damage in one log. Blocks while it reads the whole log.
     pub fn findings(&self, log: &InspectedLog) -> Vec<Finding> {
         let peek = |index: u64| log.read(index, index + 1, 1).ok()?.pop();
         let finding = |corruption: busbar_storage::Corruption| {
@@ -123,13 +101,13 @@ impl Offline {
     }
 }
 
-/// The catalog as far as it can be read: the newest checkpoint, and what was committed since.
-fn catalog(folder: &DataDir, inspection: &Inspection, open_state: OpenState) -> Option<Catalog> {
+/// Rebuilds the catalog from the newest checkpoint and the committed entries after it, if they are readable.
+fn catalog(dir: &DataDir, inspection: &Inspection, open_state: OpenState) -> Option<Catalog> {
     let log = inspection.groups().into_iter().find(|log| log.id().0 == GroupId::CATALOG.get())?;
     let (state, committed) = (log.state(), log.committed()?.index);
     let mut catalog = Catalog::new();
     let mut next = state.first?;
-    if let Ok(store) = open_state(&folder.state()) {
+    if let Ok(store) = open_state(&dir.state()) {
         let newest = checkpoint::newest(&*store, GroupId::CATALOG, state.last.map(|at| at.index));
         if let Some(row) = newest.unwrap_or_default() {
             catalog.restore(&row.state, false).ok()?;

@@ -1,4 +1,4 @@
-//! What other nodes ask of this one beyond raft: forwarded catalog commands, joins, reports of who leads.
+//! Requests from other nodes, except Raft's own: forwarded catalog commands, joins, reports and repair data.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -15,70 +15,73 @@ use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::OnceCell;
 
-use super::broker::Broker;
-use crate::raft::{network::grpc::PeerHooks, recovery::repair};
+use crate::{
+    cluster::LocalNode,
+    controller::{stale_replica, tombstones},
+    raft::{network::grpc::PeerHooks, recovery::repair},
+};
 
-/// How long this node may take to hear that the cluster is founded.
-const FOUNDED_WITHIN: Duration = Duration::from_secs(8);
+/// How long a join waits for the cluster's bootstrap to reach this node.
+const BOOTSTRAP_WAIT: Duration = Duration::from_secs(8);
 
-/// Hands peers' requests to the broker, which is made after the peer listener: until then they are told to retry. Only
-/// the log is there from the start.
-pub struct Hooks {
-    broker: Arc<OnceCell<Arc<Broker>>>,
+/// Handles requests from peers. The peer listener starts before the rest of the node, so until [`PeerHandler::attach`]
+/// only the log is served, and other requests get a retryable error.
+pub(crate) struct PeerHandler {
+    local: Arc<OnceCell<Arc<LocalNode>>>,
     engine: LogEngine,
 }
 
-impl Hooks {
-    /// No broker yet.
-    pub fn new(engine: LogEngine) -> Self {
-        Self { broker: Arc::default(), engine }
+impl PeerHandler {
+    /// A handler that is not attached yet.
+    pub(crate) fn new(engine: LogEngine) -> Self {
+        Self { local: Arc::default(), engine }
     }
 
-    /// From now on requests reach `broker`.
-    pub fn attach(&self, broker: Arc<Broker>) {
-        // Set once, by the node's start.
-        drop(self.broker.set(broker));
+    /// Starts to serve all requests.
+    pub(crate) fn attach(&self, local: Arc<LocalNode>) {
+        // Set once, during the node's start.
+        drop(self.local.set(local));
     }
 }
 
-fn broker(cell: &OnceCell<Arc<Broker>>) -> Result<Arc<Broker>, Refusal> {
+fn attached(cell: &OnceCell<Arc<LocalNode>>) -> Result<Arc<LocalNode>, Refusal> {
     let starting = || Refusal::new(Reason::NoLeader, "the node is starting").retry_after(Duration::from_millis(100));
     cell.get().cloned().ok_or_else(starting)
 }
 
-impl PeerHooks for Hooks {
+impl PeerHooks for PeerHandler {
     fn leaders(&self, node: NodeId, report: LeaderReport) {
-        if let Some(broker) = self.broker.get() {
-            let now = broker.clock().now();
-            // First: as soon as it counts as alive it may be given something to lead.
-            broker.leaders().note_disk(node, now, report.disk_full);
+        if let Some(local) = self.local.get() {
+            let now = local.clock.now();
+            // Record the disk state first: a node may receive leaderships as soon as it counts as alive.
+            local.leaders.record_disk_state(node, now, report.disk_full);
             let groups = report.led.into_iter().map(|led| (GroupId::new(led.group), Term::new(led.term)));
-            broker.leaders().report(node, now, groups);
+            local.leaders.report(node, now, groups);
         }
     }
 
-    fn cleaned(&self, node: NodeId, group: GroupId, told: Cleaned) {
-        if let Some(broker) = self.broker.get() {
-            broker.heard_cleaned(node, group, told);
+    fn cleaned(&self, node: NodeId, group: GroupId, report: Cleaned) {
+        if let Some(local) = self.local.get() {
+            tombstones::receive_report(local, node, group, report);
         }
     }
 
     fn forward(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>> {
-        let cell = self.broker.clone();
-        Box::pin(async move { Ok(broker(&cell)?.cluster().propose(command).await?.encode()) })
+        let cell = self.local.clone();
+        Box::pin(async move { Ok(attached(&cell)?.catalog.propose(command).await?.encode()) })
     }
 
     fn is_removed(&self, node: NodeId) -> bool {
-        self.broker.get().is_some_and(|broker| broker.cluster().read(|catalog| catalog.is_removed(node)))
+        self.local.get().is_some_and(|local| local.catalog.read(|catalog| catalog.is_removed(node)))
     }
 
     fn has_room(&self) -> bool {
-        self.broker.get().is_none_or(|broker| !broker.disk.is_full())
+        self.local.get().is_none_or(|local| !local.admission.disk.is_full())
     }
 
     fn checkpoint(&self, group: GroupId, at: LogIndex) -> BoxFuture<'static, Result<Option<Checkpoint>, Refusal>> {
-        let cell = self.broker.clone();
-        Box::pin(async move { broker(&cell)?.checkpoint_for(group, at).await })
+        let cell = self.local.clone();
+        Box::pin(async move { checkpoint_for(&*attached(&cell)?, group, at).await })
     }
 
     fn entries(&self, request: FetchEntriesRequest) -> BoxFuture<'static, FetchEntriesResponse> {
@@ -87,30 +90,45 @@ impl PeerHooks for Hooks {
     }
 
     fn drop_stale_replica(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>> {
-        let cell = self.broker.clone();
-        Box::pin(async move { broker(&cell)?.drop_stale_replica(request).await })
+        let cell = self.local.clone();
+        Box::pin(async move { stale_replica::drop_stale_replica(attached(&cell)?, request).await })
     }
 
     fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinResponse, Refusal>> {
-        let cell = self.broker.clone();
-        Box::pin(async move { join(&*broker(&cell)?, request).await })
+        let cell = self.local.clone();
+        Box::pin(async move { join(&*attached(&cell)?, request).await })
     }
 }
 
-async fn join(broker: &Broker, request: JoinRequest) -> Result<JoinResponse, Refusal> {
-    let ours = &broker.config().cluster.name;
+/// A checkpoint of a group at or after entry `at`, for a peer that has lost its own.
+async fn checkpoint_for(local: &LocalNode, group: GroupId, at: LogIndex) -> Result<Option<Checkpoint>, Refusal> {
+    let found = match group {
+        GroupId::CATALOG => local.catalog.group().checkpoint_for(at).await,
+        group => {
+            let replica = local.replicas.get(group);
+            match replica {
+                Some(replica) => replica.group().checkpoint_for(at).await,
+                None => Ok(None),
+            }
+        }
+    };
+    found.map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
+}
+
+async fn join(local: &LocalNode, request: JoinRequest) -> Result<JoinResponse, Refusal> {
+    let ours = &local.config.cluster.name;
     if request.cluster != *ours {
         let message =
             format!("this is cluster {ours:?}, not {:?}: check cluster.name and cluster.join", request.cluster);
         return Err(Refusal::new(Reason::WrongCluster, message));
     }
-    // Who joins is told the cluster's incarnation: by that its peers know later that it still has its data.
-    if !broker.cluster().applied(FOUNDED_WITHIN, |catalog| catalog.incarnation().is_some()).await {
-        let message = "the cluster is being founded, as far as this node has heard: try again";
+    // The response carries the cluster's incarnation. Later it proves to peers that the node still has its data.
+    if !local.catalog.wait_until(BOOTSTRAP_WAIT, |catalog| catalog.incarnation().is_some()).await {
+        let message = "this node has not seen the cluster's bootstrap finish yet: try again";
         return Err(Refusal::new(Reason::NoLeader, message));
     }
-    let (voters, learners) = broker.cluster().group().members();
-    let first = broker.config().cluster.initial_nodes.iter().map(|node| NodeId::new(node.id));
+    let (voters, learners) = local.catalog.group().members();
+    let first = local.config.cluster.initial_nodes.iter().map(|node| NodeId::new(node.id));
     let taken: BTreeSet<NodeId> = voters.into_iter().chain(learners).chain(first).collect();
     let command = Command::JoinNode {
         node: (request.node > 0).then(|| NodeId::new(request.node)),
@@ -119,13 +137,15 @@ async fn join(broker: &Broker, request: JoinRequest) -> Result<JoinResponse, Ref
         ticket: (request.ticket > 0).then_some(request.ticket),
         taken: taken.into_iter().collect(),
     };
-    let node = match broker.cluster().submit(command).await? {
+    let node = match local.catalog.submit(command).await? {
         Outcome::NodeRegistered { node } => node,
-        other => return Err(Refusal::new(Reason::Internal, format!("the catalog answered {other:?}"))),
+        other => {
+            return Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}")));
+        }
     };
-    broker.cluster().applied(Duration::from_secs(2), |catalog| catalog.node(node).is_some()).await;
-    let (voters, _) = broker.cluster().group().members();
-    Ok(broker.cluster().read(|catalog| JoinResponse {
+    local.catalog.wait_until(Duration::from_secs(2), |catalog| catalog.node(node).is_some()).await;
+    let (voters, _) = local.catalog.group().members();
+    Ok(local.catalog.read(|catalog| JoinResponse {
         node: node.get(),
         incarnation: catalog.incarnation().unwrap_or_default().to_owned(),
         nodes: catalog

@@ -1,107 +1,110 @@
-//! Who producers are: ids for those without a name, the next epoch for those with one, and what a partition has stored
-//! of one. Ids, and the epochs of names, come from the catalog and are handed out once; a producer without a name decides on
-//! its epochs itself.
+//! Producer identity: ids for unnamed producers, epochs for named ones, and a producer's last stored batch in a
+//! partition.
+//!
+//! The catalog hands out each id, and each epoch of a name, once. An unnamed producer chooses its own epochs.
 
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Catalog, Command, Outcome};
 use busbar_proto::{PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, TopicId};
+use parking_lot::Mutex;
 
-use super::{Broker, Cluster};
-use crate::{
-    partition::{Claims, claims::LastStored},
-    raft::adapter::shared::Shared,
-};
+use super::context::RequestContext;
+use crate::{cluster::LocalNode, partition::claims::LastStored};
 
 /// Producer ids taken from the catalog at a time.
 const PRODUCER_IDS_BLOCK: u32 = 1_000;
-/// How long this node may take to hear of a claim that was answered elsewhere.
-const CLAIM_HEARD_WITHIN: Duration = Duration::from_secs(5);
 
-/// The names of producers as this node's catalog has them.
-pub(super) struct CatalogClaims(Arc<Shared<Catalog>>);
-
-impl CatalogClaims {
-    pub(super) fn of(cluster: &Cluster) -> Arc<Self> {
-        Arc::new(Self(cluster.group().shared().clone()))
-    }
-}
-
-impl Claims for CatalogClaims {
-    fn replaced_by(&self, id: ProducerId, epoch: ProducerEpoch) -> Option<ProducerEpoch> {
-        self.0.read().named_producer(id)?.replaces(id, epoch)
-    }
-}
+/// How long this node waits to apply a claim that another node has acknowledged.
+const CLAIM_APPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An instance of a named producer.
 #[derive(Clone, Debug)]
-pub struct Instance {
+pub(crate) struct ProducerInstance {
     /// The producer's name.
-    pub name: String,
-    /// What the instance drew; 0 = nothing.
-    pub number: u64,
-    /// It has the name, and needs an epoch after this one.
-    pub renews: Option<ProducerEpoch>,
+    pub(crate) name: String,
+    /// The random number that identifies the instance; 0 for none.
+    pub(crate) number: u64,
+    /// Set if the instance already holds the name and needs an epoch after this one.
+    pub(crate) renews: Option<ProducerEpoch>,
 }
 
-impl Broker {
-    /// A producer id nobody else has.
-    pub async fn allocate_producer(&self) -> Result<ProducerId, Refusal> {
+/// Allocates producer ids and epochs, and reports a producer's state in a partition.
+pub(crate) struct ProducerHandler {
+    node: Arc<LocalNode>,
+    /// The unused ids of the block that this node took last.
+    producer_ids: Mutex<std::ops::Range<i64>>,
+}
+
+impl ProducerHandler {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node, producer_ids: Mutex::new(0..0) }
+    }
+
+    /// Allocates a unique producer id.
+    pub(crate) async fn allocate(&self, _context: &RequestContext) -> Result<ProducerId, Refusal> {
         loop {
             if let Some(id) = self.producer_ids.lock().next() {
                 return Ok(ProducerId::new(id));
             }
             let command = Command::AllocateProducerIds { count: PRODUCER_IDS_BLOCK };
-            if let Outcome::ProducerIds { start, count } = self.cluster().submit(command).await? {
-                // Two callers may both have fetched a block: the one overwritten is simply never used.
+            if let Outcome::ProducerIds { start, count } = self.node.catalog.submit(command).await? {
+                // Two callers may each fetch a block. The one that is overwritten is never used.
                 *self.producer_ids.lock() = start.get()..start.get() + i64::from(count);
             }
         }
     }
 
-    /// The id of a name, and an epoch of it that is this instance's alone. Whoever had the name is fenced.
-    pub async fn claim_producer(&self, instance: Instance) -> Result<(ProducerId, ProducerEpoch), Refusal> {
-        let Instance { name, number, renews } = instance;
-        // Run twice, it changes nothing more: the instance is known by its number. One without a number gets the
-        // epoch of the last run, and nobody those before.
-        let command = Command::ClaimProducer { name, instance: number, renews, now_ms: self.clock().unix_ms() };
-        match self.cluster().submit(command).await? {
+    /// Returns the name's id and a new epoch for this instance. The previous holder of the name is fenced.
+    pub(crate) async fn claim(
+        &self,
+        _context: &RequestContext,
+        instance: ProducerInstance,
+    ) -> Result<(ProducerId, ProducerEpoch), Refusal> {
+        let ProducerInstance { name, number, renews } = instance;
+        // The command is idempotent, because the number identifies the instance. An instance without a number gets the
+        // epoch of the last run, and earlier ones stay unused.
+        let command = Command::ClaimProducer { name, instance: number, renews, now_ms: self.node.clock.unix_ms() };
+        match self.node.catalog.submit(command).await? {
             Outcome::ProducerClaimed { id, epoch } => Ok((id, epoch)),
-            other => Err(Refusal::new(Reason::Internal, format!("the catalog answered a claim with {other:?}"))),
+            other => Err(Refusal::new(Reason::Internal, format!("unexpected response to a claim: {other:?}"))),
         }
     }
 
-    /// What a partition has stored of a producer; older epochs of it are fenced there first, for good.
+    /// Fences the producer's older epochs in a partition permanently, then returns its last stored record there.
     ///
     /// # Errors
-    /// As [`crate::partition::Replica::fence`]; [`Reason::FailedPrecondition`] when nobody was given that id, or its name not
-    /// that epoch.
-    pub async fn producer_state(
+    /// As [`crate::partition::Replica::fence`]; [`Reason::FailedPrecondition`] if the id, or this epoch of its name,
+    /// was never allocated.
+    pub(crate) async fn state(
         &self,
+        _context: &RequestContext,
         topic: TopicId,
         partition: PartitionId,
         producer: ProducerId,
         epoch: ProducerEpoch,
     ) -> Result<Option<LastStored>, Refusal> {
-        let replica = self.replica(topic, partition)?;
+        let replica = self.node.replica(topic, partition)?;
         replica.require_leading()?;
-        // From then on what comes under an older epoch of a name is refused before it is ordered, so the fence meets none. Of
-        // a producer without a name it may, where a copy comes late: that entry is void, and what else was in it tried again.
+        // Once the local catalog has the claim, batches with an older epoch of the name are refused before sequencing,
+        // so the fence meets none. For an unnamed producer it may meet a late duplicate: that entry is rejected, and
+        // its other batches are retried.
         let is_known = |catalog: &Catalog| match catalog.named_producer(producer) {
             Some(named) => named.id != producer || named.epoch >= epoch,
             None => producer > ProducerId::new(0) && producer < catalog.next_producer_id(),
         };
-        if !self.cluster().applied(CLAIM_HEARD_WITHIN, is_known).await {
-            let message = format!("nobody was given producer id {producer} with epoch {epoch}: ask for an id first");
+        if !self.node.catalog.wait_until(CLAIM_APPLY_TIMEOUT, is_known).await {
+            let message =
+                format!("producer id {producer} with epoch {epoch} was never allocated: allocate an id first");
             return Err(Refusal::new(Reason::FailedPrecondition, message));
         }
         let named =
             |catalog: &Catalog| catalog.named_producer(producer).and_then(|named| named.replaces(producer, epoch));
-        if let Some(newer) = self.cluster().read(named) {
+        if let Some(newer) = self.node.catalog.read(named) {
             let message =
                 format!("another instance of producer {producer} took over with epoch {newer}: close this one");
             return Err(Refusal::new(Reason::ProducerFenced, message));
         }
-        replica.fence(producer, epoch, self.clock().unix_ms()).await
+        replica.fence(producer, epoch, self.node.clock.unix_ms()).await
     }
 }

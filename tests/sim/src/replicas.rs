@@ -39,7 +39,7 @@ pub fn are_whole(machines: &[Machine], partitions: u32) -> bool {
     let Some(found) = all(machines) else { return false };
     let nodes: Vec<_> = machines.iter().filter_map(Machine::node).collect();
     let is_tidy = nodes.iter().all(|node| {
-        node.broker().cluster().read(|catalog| {
+        node.broker().catalog().read(|catalog| {
             let is_ours = |id| nodes.iter().any(|node| node.id() == id);
             catalog.nodes().all(|known| is_ours(known.id)) && catalog.nodes().len() == nodes.len()
         })

@@ -1,9 +1,9 @@
-//! Who may know whom. Two tables: words and paths that belong to certain folders only, and the broker's modules
-//! from the bottom up. Only code that ships is looked at; tests may reach across.
+//! Dependency rules, in two tables: names that only certain directories may use, and the layers of the broker's
+//! modules. Only shipped code is checked; tests may cross layers.
 
 use crate::source::{Source, Token, Violation, tokens, used_paths};
 
-/// Words or paths, where nothing but the folders named may use them.
+/// Words or paths that may not be used in certain directories.
 struct Rule {
     /// A word (`tonic`) or a path (`Instant::now`).
     names: &'static [&'static str],
@@ -23,7 +23,7 @@ const RULES: &[Rule] = &[
         names: &["rocksdb"],
         within: PRODUCT,
         except: &["broker/rocks/"],
-        why: "the state store is a seam: only its real form knows RocksDB",
+        why: "the state store is injected: only its real implementation uses RocksDB",
     },
     Rule {
         names: &["openraft", "openraft_rt_tokio"],
@@ -36,6 +36,18 @@ const RULES: &[Rule] = &[
         within: PRODUCT,
         except: &["proto/", "client/", "broker/src/listener/", "broker/src/raft/network/"],
         why: "gRPC ends at the listeners and at the peer links",
+    },
+    Rule {
+        names: &["v1", "busbar_proto::peer", "prost"],
+        within: &["broker/machine/src/", "broker/src/partition/"],
+        except: &[],
+        why: "state machines and partitions take domain types: translate generated messages in the caller",
+    },
+    Rule {
+        names: &["crate::raft"],
+        within: &["broker/src/listener/grpc/"],
+        except: &["broker/src/listener/grpc/mod.rs"],
+        why: "client requests reach Raft through the handlers in service; only the peer server uses it directly",
     },
     Rule {
         names: &["busbar_proto", "busbar_machine", "busbar_broker", "busbar_client"],
@@ -70,13 +82,13 @@ const RULES: &[Rule] = &[
         names: &["tokio::spawn", "task::spawn", "tokio::task::spawn"],
         within: &["broker/src/", "broker/storage/src/", "broker/machine/src/"],
         except: &["broker/src/env/task.rs"],
-        why: "a task has a kind and is waited for at shutdown: spawn it through env::task",
+        why: "a task has a name and is awaited at shutdown: spawn it through env::task",
     },
     Rule {
         names: &["Instant::now", "SystemTime::now"],
         within: &["broker/src/"],
         except: &["broker/src/env/"],
-        why: "time comes from the clock handed in, so that a simulation can own it",
+        why: "time comes from the injected clock, so that a simulation can control it",
     },
     Rule {
         names: &["thread::sleep"],
@@ -96,18 +108,18 @@ const RULES: &[Rule] = &[
 const BROKER_LAYERS: &[&[&str]] = &[
     &["util", "env", "config", "data_dir", "telemetry"],
     &["raft", "admission"],
-    &["partition", "groups", "cluster", "catalog"],
+    &["partition", "groups"],
+    &["cluster"],
     &["controller"],
     &["service"],
     &["listener"],
     &["node"],
 ];
 
-/// Uses of a word outside the folders that it belongs to.
+/// Uses of a word outside the directories that may use it.
 pub(crate) fn misplaced_words(source: &Source) -> Vec<Violation> {
     let applies = |rule: &&Rule| {
-        rule.within.iter().any(|folder| source.is_under(folder))
-            && !rule.except.iter().any(|folder| source.is_under(folder))
+        rule.within.iter().any(|dir| source.is_under(dir)) && !rule.except.iter().any(|dir| source.is_under(dir))
     };
     let rules: Vec<_> = RULES.iter().filter(applies).collect();
     let code = source.shipped();
@@ -123,7 +135,7 @@ pub(crate) fn misplaced_words(source: &Source) -> Vec<Violation> {
     found
 }
 
-/// Lines on which `name` occurs as written, or is brought in by a `use` tree.
+/// Lines on which `name` occurs as written, or on which a `use` tree imports it or an item below it.
 fn lines_naming(name: &str, tokens: &[Token<'_>], used: &[(String, usize)]) -> Vec<usize> {
     let mut wanted = Vec::new();
     for word in name.split("::") {
@@ -131,7 +143,8 @@ fn lines_naming(name: &str, tokens: &[Token<'_>], used: &[(String, usize)]) -> V
         wanted.push(word);
     }
     let spelt = tokens.windows(wanted.len()).filter(|window| window.iter().map(|t| t.text).eq(wanted.iter().copied()));
-    let imported = used.iter().filter(|(path, _)| wanted.len() > 1 && path == name).map(|(_, line)| *line);
+    let is_within = |path: &str| path.strip_prefix(name).is_some_and(|rest| rest.is_empty() || rest.starts_with("::"));
+    let imported = used.iter().filter(|(path, _)| wanted.len() > 1 && is_within(path)).map(|(_, line)| *line);
     let mut lines: Vec<_> = spelt.map(|window| window[0].line).chain(imported).collect();
     lines.sort_unstable();
     lines.dedup();
@@ -160,7 +173,7 @@ pub(crate) fn upward_paths(source: &Source) -> Vec<Violation> {
         .collect()
 }
 
-/// Top modules of the own crate that code names, with the line.
+/// The top-level modules of this crate that the code names, each with its line.
 fn crate_modules(tokens: &[Token<'_>]) -> Vec<(String, usize)> {
     let spelt = tokens.windows(3).filter(|window| window[0].text == "crate" && window[1].text == "::");
     let spelt = spelt.map(|window| (window[2].text.to_owned(), window[2].line)).filter(|(word, _)| word != "{");
@@ -187,6 +200,12 @@ mod tests {
             ("broker/src/raft/types.rs", "use openraft::Raft;", 0),
             ("broker/src/raft/group.rs", "fn f() -> tonic::Status {}", 1),
             ("broker/src/raft/network/link.rs", "use tonic::Status;", 0),
+            ("broker/machine/src/a.rs", "use busbar_proto::{Reason, v1};", 1),
+            ("broker/src/partition/a.rs", "use busbar_proto::{Offset, peer};", 1),
+            ("broker/src/partition/a.rs", "use busbar_proto::{Offset, peer::Cleaned};", 1),
+            ("broker/src/partition/a.rs", "fn f(peer: busbar_proto::peer::Cleaned) {}", 1),
+            ("broker/src/partition/a.rs", "let peer = busbar_proto::NodeId::new(1);", 0),
+            ("broker/src/listener/grpc/data.rs", "use crate::{env, raft::Group};", 1),
             ("client/src/pool.rs", "use tonic::Status;", 0),
             ("client/src/pool.rs", "use {a, busbar_broker::Node};", 1),
             ("broker/storage/src/group.rs", "use busbar_proto::Term;", 1),
@@ -215,7 +234,8 @@ mod tests {
             ("broker/src/raft/group.rs", "use crate::{env::Clock, partition::Replica};", 1),
             ("broker/src/raft/group.rs", "fn f(a: crate::node::Node) {}", 1),
             ("broker/src/partition/replica.rs", "use crate::raft::Group;", 0),
-            ("broker/src/partition/replica.rs", "use crate::cluster::Catalog;", 0),
+            ("broker/src/partition/replica.rs", "use crate::cluster::LocalNode;", 1),
+            ("broker/src/controller/moves.rs", "use crate::service::Broker;", 1),
             ("broker/src/node.rs", "use crate::{env, raft, service::*, listener::grpc};", 0),
             ("broker/src/lib.rs", "pub use crate::node::Node;", 0),
             ("broker/src/attic/dust.rs", "", 1),

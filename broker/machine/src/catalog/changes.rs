@@ -1,25 +1,25 @@
-//! Changing a topic's settings while it is in use.
+//! Changes to the settings of an existing topic.
 //!
-//! Invariants: only what a change names is changed, to what a topic could have been created with; a change that comes
-//! again (a retry, a copy that was long on its way) undoes none that was made since. For that each has a number that
-//! its proposer drew, and a topic knows those of the last few.
+//! Invariants: a change affects only the settings that it names, and the result is valid for a new topic too. A
+//! repeated change (a retry or a late duplicate) does not undo a later one: each change has a random number from its
+//! proposer, and a topic remembers the last few.
 
-use busbar_proto::{Reason, Refusal, TopicId, limits, v1};
+use busbar_proto::{Reason, Refusal, TopicId};
 use serde::{Deserialize, Serialize};
 
 use super::{Catalog, Cleanup, Outcome, TopicConfig, refusal};
 
-/// Changes that a topic knows by their number.
-const KNOWN_MAX: usize = 4;
+/// How many change numbers a topic remembers.
+const REMEMBERED_MAX: usize = 4;
 
-/// What is to change of a topic's settings; `None` stays as it is.
+/// A change to a topic's settings. `None` leaves a setting unchanged.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ConfigChange {
-    /// Bytes of a partition that are kept at least; 0 = all.
+    /// The minimum bytes that a partition retains; 0 is unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_bytes: Option<u64>,
-    /// Milliseconds that a record is kept at least; 0 = for ever.
+    /// The minimum time that a record is retained, in milliseconds; 0 is unlimited.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub retention_ms: Option<u64>,
     /// The largest batch, header included.
@@ -28,19 +28,11 @@ pub struct ConfigChange {
 }
 
 impl ConfigChange {
-    /// From the wire. Checked when it is applied.
-    pub fn from_wire(request: &v1::AlterTopicRequest) -> Self {
-        let &v1::AlterTopicRequest { retention_bytes, retention_ms, max_batch_bytes, .. } = request;
-        let or_default = |bytes| if bytes == 0 { limits::BATCH_BYTES_DEFAULT } else { bytes };
-        Self { retention_bytes, retention_ms, max_batch_bytes: max_batch_bytes.map(or_default) }
-    }
-
-    /// The settings that come of it.
-    fn of(self, name: &str, config: TopicConfig) -> Result<TopicConfig, Refusal> {
+    /// The settings after this change.
+    fn apply(self, name: &str, config: TopicConfig) -> Result<TopicConfig, Refusal> {
         if self == Self::default() {
-            let message = format!(
-                "nothing to change of topic '{name}' is named: name retention_bytes, retention_ms or max_batch_bytes"
-            );
+            let message =
+                format!("no change to topic '{name}' was given: set retention_bytes, retention_ms or max_batch_bytes");
             return Err(refusal(Reason::InvalidArgument, message));
         }
         let limit = |changed: Option<u64>, known| changed.map_or(known, |limit| (limit > 0).then_some(limit));
@@ -52,8 +44,8 @@ impl ConfigChange {
         };
         if config.cleanup == Cleanup::Compact && changed.retention() != config.retention() {
             let message = format!(
-                "topic '{name}' keeps the newest record of each key for ever: create one with cleanup both to have a \
-                 retention, too"
+                "topic '{name}' keeps the newest record of each key forever: create a topic with cleanup both to \
+                 also have retention"
             );
             return Err(refusal(Reason::InvalidArgument, message));
         }
@@ -66,14 +58,14 @@ impl ConfigChange {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Changes {
-    /// How many there were.
+    /// The number of changes.
     count: u64,
-    /// Numbers of the last ones, newest first. Invariant: at most `KNOWN_MAX`, and no more than there were.
+    /// The numbers of the latest changes, newest first. Invariant: at most `REMEMBERED_MAX`, and at most `count`.
     last: Vec<u64>,
 }
 
 impl Changes {
-    /// How many there were. Of two descriptions of a topic the one with more is newer.
+    /// The number of changes. Of two descriptions of a topic, the one with the higher count is newer.
     pub fn count(&self) -> u64 {
         self.count
     }
@@ -83,13 +75,13 @@ impl Changes {
     }
 
     pub(super) fn is_sound(&self) -> bool {
-        self.last.len() <= KNOWN_MAX && self.last.len() as u64 <= self.count
+        self.last.len() <= REMEMBERED_MAX && self.last.len() as u64 <= self.count
     }
 
-    fn note(&mut self, number: u64) {
+    fn record(&mut self, number: u64) {
         self.count += 1;
         self.last.insert(0, number);
-        self.last.truncate(KNOWN_MAX);
+        self.last.truncate(REMEMBERED_MAX);
     }
 }
 
@@ -97,19 +89,19 @@ impl Catalog {
     pub(super) fn alter_topic(
         &mut self,
         name: &str,
-        meant: Option<TopicId>,
+        expected_id: Option<TopicId>,
         number: u64,
         change: ConfigChange,
     ) -> Result<Outcome, Refusal> {
-        let topic = self.topic_of_users(name, meant)?;
+        let topic = self.topic_of_users(name, expected_id)?;
         let id = topic.id;
         if topic.changes.last.contains(&number) {
             return Ok(Outcome::TopicAltered { id, changes: topic.changes.count });
         }
-        let config = change.of(name, topic.config)?;
-        let Some(topic) = self.topics.get_mut(&id) else { unreachable!("topic '{name}' was there a moment ago") };
+        let config = change.apply(name, topic.config)?;
+        let Some(topic) = self.topics.get_mut(&id) else { unreachable!("topic '{name}' was just looked up") };
         topic.config = config;
-        topic.changes.note(number);
+        topic.changes.record(number);
         self.version += 1;
         Ok(Outcome::TopicAltered { id, changes: topic.changes.count })
     }

@@ -1,18 +1,21 @@
-//! The control plane's service: translates and hands on.
+//! The `Admin` service: translates requests for the topic, describe and cluster handlers.
 
 use std::sync::Arc;
 
-use busbar_proto::v1::{
-    AlterTopicRequest, AlterTopicResponse, CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest,
-    DeleteTopicResponse, DescribeClusterRequest, DescribeClusterResponse, DescribeReplicasRequest,
-    DescribeReplicasResponse, DescribeTopicRequest, DescribeTopicResponse, DrainNodeRequest, DrainNodeResponse,
-    ListTopicsRequest, ListTopicsResponse, MovePartitionRequest, MovePartitionResponse, RemoveNodeRequest,
-    RemoveNodeResponse, admin_server::Admin,
+use busbar_proto::{
+    NodeId, PartitionId,
+    v1::{
+        AlterTopicRequest, AlterTopicResponse, CreateTopicRequest, CreateTopicResponse, DeleteTopicRequest,
+        DeleteTopicResponse, DescribeClusterRequest, DescribeClusterResponse, DescribeReplicasRequest,
+        DescribeReplicasResponse, DescribeTopicRequest, DescribeTopicResponse, DrainNodeRequest, DrainNodeResponse,
+        ListTopicsRequest, ListTopicsResponse, MovePartitionRequest, MovePartitionResponse, RemoveNodeRequest,
+        RemoveNodeResponse, admin_server::Admin,
+    },
 };
 use tonic::{Request, Response, Status};
 
-use super::data::topic_id;
-use crate::service::Broker;
+use super::convert;
+use crate::service::{Broker, validate};
 
 pub(super) struct AdminService {
     broker: Arc<Broker>,
@@ -30,7 +33,10 @@ impl Admin for AdminService {
         &self,
         request: Request<CreateTopicRequest>,
     ) -> Result<Response<CreateTopicResponse>, Status> {
-        let topic = self.broker.create_topic(request.into_inner()).await?;
+        let (context, request) = convert::split(request);
+        let name = validate::topic_name(&request.name)?;
+        let config = convert::topic_config(request.config.as_ref())?;
+        let topic = self.broker.topics.create(&context, name, request.partitions, config).await?;
         Ok(Response::new(CreateTopicResponse { topic: Some(topic) }))
     }
 
@@ -38,12 +44,15 @@ impl Admin for AdminService {
         &self,
         request: Request<DeleteTopicRequest>,
     ) -> Result<Response<DeleteTopicResponse>, Status> {
-        self.broker.delete_topic(request.into_inner().name).await?;
+        let (context, request) = convert::split(request);
+        self.broker.topics.delete(&context, request.name).await?;
         Ok(Response::new(DeleteTopicResponse {}))
     }
 
     async fn alter_topic(&self, request: Request<AlterTopicRequest>) -> Result<Response<AlterTopicResponse>, Status> {
-        let topic = self.broker.alter_topic(request.into_inner()).await?;
+        let (context, request) = convert::split(request);
+        let change = convert::config_change(&request);
+        let topic = self.broker.topics.alter(&context, request.name, change).await?;
         Ok(Response::new(AlterTopicResponse { topic: Some(topic) }))
     }
 
@@ -51,45 +60,51 @@ impl Admin for AdminService {
         &self,
         request: Request<DescribeTopicRequest>,
     ) -> Result<Response<DescribeTopicResponse>, Status> {
-        Ok(Response::new(self.broker.describe_topic(&request.into_inner().name).await?))
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.describe.topic(&context, &request.name).await?))
     }
 
-    async fn list_topics(&self, _request: Request<ListTopicsRequest>) -> Result<Response<ListTopicsResponse>, Status> {
-        Ok(Response::new(self.broker.list_topics()))
+    async fn list_topics(&self, request: Request<ListTopicsRequest>) -> Result<Response<ListTopicsResponse>, Status> {
+        let (context, _) = convert::split(request);
+        Ok(Response::new(self.broker.topics.list(&context)))
     }
 
     async fn describe_cluster(
         &self,
-        _request: Request<DescribeClusterRequest>,
+        request: Request<DescribeClusterRequest>,
     ) -> Result<Response<DescribeClusterResponse>, Status> {
-        Ok(Response::new(self.broker.describe_cluster().await))
+        let (context, _) = convert::split(request);
+        Ok(Response::new(self.broker.describe.cluster(&context).await))
     }
 
     async fn describe_replicas(
         &self,
         request: Request<DescribeReplicasRequest>,
     ) -> Result<Response<DescribeReplicasResponse>, Status> {
-        let id = request.into_inner().topic_id;
-        let topic = if id.is_empty() { None } else { Some(topic_id(&id)?) };
-        Ok(Response::new(DescribeReplicasResponse { replicas: self.broker.describe_replicas(topic) }))
+        let (context, DescribeReplicasRequest { topic_id: id }) = convert::split(request);
+        let topic = if id.is_empty() { None } else { Some(convert::topic_id(&id)?) };
+        Ok(Response::new(DescribeReplicasResponse { replicas: self.broker.describe.replicas(&context, topic) }))
     }
 
     async fn move_partition(
         &self,
         request: Request<MovePartitionRequest>,
     ) -> Result<Response<MovePartitionResponse>, Status> {
-        let MovePartitionRequest { topic, partition, to } = request.into_inner();
-        self.broker.move_partition(topic, partition, to).await?;
+        let (context, MovePartitionRequest { topic, partition, to }) = convert::split(request);
+        let to = to.into_iter().map(NodeId::new).collect();
+        self.broker.cluster_admin.move_partition(&context, topic, PartitionId::new(partition), to).await?;
         Ok(Response::new(MovePartitionResponse {}))
     }
 
     async fn drain_node(&self, request: Request<DrainNodeRequest>) -> Result<Response<DrainNodeResponse>, Status> {
-        let moves = self.broker.drain_node(request.into_inner().node).await?;
+        let (context, request) = convert::split(request);
+        let moves = self.broker.cluster_admin.drain_node(&context, NodeId::new(request.node)).await?;
         Ok(Response::new(DrainNodeResponse { moves }))
     }
 
     async fn remove_node(&self, request: Request<RemoveNodeRequest>) -> Result<Response<RemoveNodeResponse>, Status> {
-        self.broker.remove_node(request.into_inner().node).await?;
+        let (context, request) = convert::split(request);
+        self.broker.cluster_admin.remove_node(&context, NodeId::new(request.node)).await?;
         Ok(Response::new(RemoveNodeResponse {}))
     }
 }

@@ -1,18 +1,19 @@
-//! The service of consumer groups: translates and hands on. A member's stream is one task that reads what the member says
-//! and pushes what it should hold; while the member does not take what is pushed, nothing more of it is read, and its
-//! session ends by and by.
+//! The `Groups` service: translates requests for the consumer group handlers.
+//!
+//! A member's stream is one task that reads its requests and pushes its assignments. While the member does not receive,
+//! its requests are not read, so its session eventually expires.
 
 use std::{pin::Pin, sync::Arc, time::Duration};
 
 use busbar_proto::{
-    Reason, Refusal,
+    CommitNumber, MemberId, Reason, Refusal,
     v1::{
         CommitRequest, CommitResponse, DeleteGroupRequest, DeleteGroupResponse, DescribeGroupRequest,
         DescribeGroupResponse, FindGroupRequest, FindGroupResponse, ListGroupsRequest, ListGroupsResponse,
-        MemberRequest, MemberResponse, ResetGroupRequest, ResetGroupResponse,
+        MemberRequest, MemberResponse, ResetGroupRequest, ResetGroupResponse, commit_response,
         groups_server::Groups,
         member_request::Action,
-        member_response::{Alive, Event},
+        member_response::{Alive, Event, Joined},
     },
 };
 use futures::Stream;
@@ -20,11 +21,16 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::service::{Broker, groups::member::Membership};
+use super::convert;
+use crate::service::{
+    Broker, RequestContext,
+    groups::{handler::CommitOffsets, membership::Membership},
+    validate,
+};
 
-/// Events between a member and its connection.
+/// Events that may be queued for a member's connection.
 const EVENTS_QUEUED: usize = 4;
-/// How long a new stream may take to say who it is.
+/// How long a new stream may take to send `Join`.
 const JOIN_WAIT: Duration = Duration::from_secs(10);
 
 type Events = mpsc::Sender<Result<MemberResponse, Status>>;
@@ -44,14 +50,17 @@ impl Groups for GroupsService {
     type MemberStream = Pin<Box<dyn Stream<Item = Result<MemberResponse, Status>> + Send>>;
 
     async fn find_group(&self, request: Request<FindGroupRequest>) -> Result<Response<FindGroupResponse>, Status> {
-        Ok(Response::new(self.broker.find_group(&request.into_inner().group).await?))
+        let (context, request) = convert::split(request);
+        let found = self.broker.groups.find_coordinator(&context, &validate::group_name(&request.group)?).await?;
+        let (leader, epoch) = found.leader.map_or((0, 0), |(node, term)| (node.get(), term.get()));
+        Ok(Response::new(FindGroupResponse { shard: found.shard.get(), leader, epoch }))
     }
 
     async fn member(&self, request: Request<Streaming<MemberRequest>>) -> Result<Response<Self::MemberStream>, Status> {
         let (events, stream) = mpsc::channel(EVENTS_QUEUED);
-        let (broker, requests) = (self.broker.clone(), request.into_inner());
+        let (broker, (context, requests)) = (self.broker.clone(), convert::split(request));
         self.broker.tasks().spawn("member stream", async move {
-            if let Err(refusal) = serve(&broker, requests, &events).await {
+            if let Err(refusal) = serve(&broker, &context, requests, &events).await {
                 send(&events, Event::Ended(refusal.to_wire())).await;
             }
         });
@@ -59,23 +68,35 @@ impl Groups for GroupsService {
     }
 
     async fn commit(&self, request: Request<CommitRequest>) -> Result<Response<CommitResponse>, Status> {
-        Ok(Response::new(self.broker.commit_group(request.into_inner()).await?))
+        let (context, request) = convert::split(request);
+        let group = validate::group_name(&request.group)?;
+        // A node that is not the coordinator reports that, even if the entries are invalid.
+        let entries = convert::commit_entries(request.entries)
+            .or_else(|invalid| self.broker.groups.require_coordinator(&context, &group).and(Err(invalid)))?;
+        let (member, number) = (MemberId::new(request.member_id), CommitNumber::new(request.number));
+        let results = self.broker.groups.commit(&context, CommitOffsets { group, member, number, entries }).await?;
+        let results =
+            results.into_iter().map(|result| commit_response::Result { error: result.err().map(|e| e.to_wire()) });
+        Ok(Response::new(CommitResponse { results: results.collect() }))
     }
 
     async fn list_groups(&self, request: Request<ListGroupsRequest>) -> Result<Response<ListGroupsResponse>, Status> {
-        Ok(Response::new(self.broker.list_groups(request.into_inner().direct).await))
+        let (context, request) = convert::split(request);
+        Ok(Response::new(self.broker.group_admin.list(&context, request.direct).await))
     }
 
     async fn describe_group(
         &self,
         request: Request<DescribeGroupRequest>,
     ) -> Result<Response<DescribeGroupResponse>, Status> {
-        let DescribeGroupRequest { group, direct } = request.into_inner();
-        Ok(Response::new(self.broker.describe_group(&group, direct).await?))
+        let (context, DescribeGroupRequest { group, direct }) = convert::split(request);
+        let group = validate::group_name(&group)?;
+        Ok(Response::new(self.broker.group_admin.describe(&context, &group, direct).await?))
     }
 
     async fn reset_group(&self, request: Request<ResetGroupRequest>) -> Result<Response<ResetGroupResponse>, Status> {
-        self.broker.reset_group(request.into_inner()).await?;
+        let (context, request) = convert::split(request);
+        self.broker.group_admin.reset(&context, convert::reset_request(&request)?, request.direct).await?;
         Ok(Response::new(ResetGroupResponse {}))
     }
 
@@ -83,65 +104,78 @@ impl Groups for GroupsService {
         &self,
         request: Request<DeleteGroupRequest>,
     ) -> Result<Response<DeleteGroupResponse>, Status> {
-        let DeleteGroupRequest { group, direct } = request.into_inner();
-        self.broker.delete_group(&group, direct).await?;
+        let (context, DeleteGroupRequest { group, direct }) = convert::split(request);
+        let group = validate::group_name(&group)?;
+        self.broker.group_admin.delete(&context, &group, direct).await?;
         Ok(Response::new(DeleteGroupResponse {}))
     }
 }
 
-/// False when the member is gone.
+/// Returns false if the member has disconnected.
 async fn send(events: &Events, event: Event) -> bool {
     events.send(Ok(MemberResponse { event: Some(event) })).await.is_ok()
 }
 
-/// The next thing that a member says; `None` when its stream has ended.
+/// The member's next request; `None` when its stream has closed.
 async fn next(requests: &mut Streaming<MemberRequest>) -> Result<Option<Action>, Refusal> {
     let Ok(Some(request)) = requests.message().await else { return Ok(None) };
     let empty = || Refusal::new(Reason::InvalidArgument, "a member's request without an action");
     request.action.ok_or_else(empty).map(Some)
 }
 
-async fn serve(broker: &Arc<Broker>, mut requests: Streaming<MemberRequest>, events: &Events) -> Result<(), Refusal> {
-    let late = || Refusal::new(Reason::DeadlineExceeded, "a member's stream opens with Join");
-    let join = match tokio::time::timeout(JOIN_WAIT, next(&mut requests)).await.map_err(|_| late())?? {
+async fn serve(
+    broker: &Broker,
+    context: &RequestContext,
+    mut requests: Streaming<MemberRequest>,
+    events: &Events,
+) -> Result<(), Refusal> {
+    let timed_out = || Refusal::new(Reason::DeadlineExceeded, "a member's stream must start with Join");
+    let join = match tokio::time::timeout(JOIN_WAIT, next(&mut requests)).await.map_err(|_| timed_out())?? {
         Some(Action::Join(join)) => join,
-        Some(_) => return Err(Refusal::new(Reason::InvalidArgument, "a member's stream opens with Join")),
+        Some(_) => return Err(Refusal::new(Reason::InvalidArgument, "a member's stream must start with Join")),
         None => return Ok(()),
     };
-    let mut membership = broker.join_group(join).await?;
-    let mut leadership = membership.leadership();
-    if !send(events, Event::Joined(membership.joined(broker.clock().unix_ms()))).await {
+    let mut membership = broker.groups.join(context, convert::join_request(join)?).await?;
+    let mut coordinator = membership.watch_coordinator();
+    let joined = Joined {
+        member_id: membership.member().get(),
+        session_timeout_ms: membership.session_timeout_ms(),
+        heartbeat_interval_ms: membership.heartbeat_interval_ms(),
+        time_ms: broker.clock().unix_ms(),
+    };
+    if !send(events, Event::Joined(joined)).await {
         return Ok(());
     }
     loop {
         if let Some(assignment) = membership.assignment()?
-            && !send(events, Event::Assignment(assignment)).await
+            && !send(events, Event::Assignment(convert::assignment(assignment))).await
         {
             return Ok(());
         }
         tokio::select! {
             action = next(&mut requests) => match action? {
                 Some(action) => if !handle(broker, &membership, action, events).await? { return Ok(()) },
-                None => return Ok(()), // no farewell: it may come back
+                None => return Ok(()), // the member did not leave, so it may reconnect
             },
             () = membership.changed() => {}
-            alive = leadership.changed() => if !alive {
-                return Err(Refusal::new(Reason::ShuttingDown, "the shard left this node: find it again"));
-            },
+            changed = coordinator.changed() => changed?,
             () = events.closed() => return Ok(()),
         }
     }
 }
 
-/// False when the stream is over.
+/// Returns false if the stream should close.
 async fn handle(broker: &Broker, membership: &Membership, action: Action, events: &Events) -> Result<bool, Refusal> {
     match action {
         Action::Heartbeat(_) => {
-            membership.heard()?;
+            membership.heartbeat()?;
             Ok(send(events, Event::Alive(Alive { time_ms: broker.clock().unix_ms() })).await)
         }
-        Action::Released(released) => membership.release(&released.claims).await.map(|()| true),
+        Action::Released(released) => {
+            membership.heartbeat()?;
+            membership.release(convert::released_claims(&released.claims)?).await.map(|()| true)
+        }
         Action::Leave(_) => membership.leave(broker.clock().unix_ms()).await.map(|()| false),
-        Action::Join(_) => Err(Refusal::new(Reason::InvalidArgument, "a member's stream joins once")),
+        Action::Join(_) => Err(Refusal::new(Reason::InvalidArgument, "a member's stream may send Join only once")),
     }
 }

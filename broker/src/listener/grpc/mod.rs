@@ -1,10 +1,11 @@
 //! `busbar.v1` over gRPC: the servers for clients and for peers, with their limits.
 
 mod admin;
+mod convert;
 mod data;
 mod groups;
 mod publish;
-mod shelf;
+
 mod subscribe;
 pub(crate) mod transport;
 
@@ -29,21 +30,19 @@ use crate::{
     service::Broker,
 };
 
-/// What the other nodes may have open: two links each, and a call now and then.
-const PEER_CAPS: ConnectionLimits =
+/// Limits of the peer port. Each node needs two links and an occasional call.
+const PEER_LIMITS: ConnectionLimits =
     ConnectionLimits { places: 1024, unfinished_bytes: 64 << 20, untaken_bytes: 64 << 20 };
 const PEER_STREAMS_MAX: u32 = 64;
 
-/// Serves clients until the tasks are cancelled.
-pub fn serve_clients(listener: Box<dyn Listener>, broker: Arc<Broker>, tasks: &Tasks) {
-    let limits = &broker.config().limits;
-    let streams_max = limits.streams_per_connection_max;
-    let caps = ConnectionLimits {
-        places: limits.connections_max as usize,
-        unfinished_bytes: limits.unfinished_bytes.as_usize(),
-        untaken_bytes: limits.untaken_bytes.as_usize(),
-    };
-    let tracker = ConnectionTracker::new(caps, broker.clock().clone());
+/// Serves clients until the tasks are cancelled. All client listeners of a node share `tracker`.
+pub(crate) fn serve_clients(
+    listener: Box<dyn Listener>,
+    broker: Arc<Broker>,
+    tracker: Arc<ConnectionTracker>,
+    tasks: &Tasks,
+) {
+    let streams_max = broker.config().limits.streams_per_connection_max;
     let data = BrokerServer::new(data::DataService::new(broker.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
@@ -60,14 +59,14 @@ pub fn serve_clients(listener: Box<dyn Listener>, broker: Arc<Broker>, tasks: &T
         async move {
             match protocol {
                 Protocol::Http2 => transport::connection::serve(connection, routes, streams_max, tasks).await,
-                Protocol::Frames => tracing::debug!("closing a node's link on the clients' port"),
+                Protocol::Frames => tracing::debug!("closing a peer link that connected to the client port"),
             }
         }
     });
 }
 
-/// Serves the other nodes until the tasks are cancelled: links as they are, the rest by gRPC. They share the port, told
-/// apart by their greeting.
+/// Serves the other nodes until the tasks are cancelled. Raft links and gRPC calls share the port and are told apart by
+/// their preface.
 pub fn serve_peers<H: PeerHooks>(
     listener: Box<dyn Listener>,
     peers: PeerServer<H>,
@@ -76,14 +75,14 @@ pub fn serve_peers<H: PeerHooks>(
 ) {
     let routes = Routes::new(PeerService::new(peers.clone())).prepare();
     let inner = tasks.clone();
-    accept::each(listener, ConnectionTracker::new(PEER_CAPS, clock), tasks, move |connection, protocol| {
+    accept::each(listener, ConnectionTracker::new(PEER_LIMITS, clock), tasks, move |connection, protocol| {
         let (routes, tasks, peers) = (routes.clone(), inner.clone(), peers.clone());
         async move {
             if protocol == Protocol::Http2 {
                 return transport::connection::serve(connection, routes, PEER_STREAMS_MAX, tasks).await;
             }
             let tracked = connection.tracked().clone();
-            let _visit = tracked.visit();
+            let _request = tracked.visit();
             tokio::select! {
                 () = peers.serve(connection, || tracked.record_activity()) => {}
                 () = tracked.evicted() => {}

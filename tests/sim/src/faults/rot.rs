@@ -74,7 +74,7 @@ pub(super) fn tear(machine: &Machine, machines: usize, ends: &[(GroupId, u64)], 
 /// Everything that is stored on a node.
 fn logs(node: &Node) -> Vec<GroupLog> {
     let broker = node.broker();
-    let catalog = broker.cluster().group().log().clone();
+    let catalog = broker.catalog().group().log().clone();
     let partitions = broker.partitions().into_iter().map(|replica| replica.group().log().clone());
     let shards = broker.shards().into_iter().map(|shard| shard.group().log().clone());
     partitions.chain(shards).chain([catalog]).collect()

@@ -143,7 +143,7 @@ impl Invariants {
             self.all.iter_mut().try_for_each(|invariant| invariant.node(&seen))?;
             let groups = partitions.iter().map(|replica| handle(replica.group()));
             let groups = groups.chain(shards.iter().map(|shard| handle(shard.group())));
-            for group in groups.chain([handle(node.broker().cluster().group())]) {
+            for group in groups.chain([handle(node.broker().catalog().group())]) {
                 let (leadership, progress) = (group.leadership(), group.progress());
                 let now = (leadership, progress, group.log().durable_index());
                 if self.seen.insert((group.id(), node.id()), now) == Some(now) {

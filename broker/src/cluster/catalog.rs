@@ -1,0 +1,192 @@
+//! This node's replica of the catalog: local reads, and commands that are forwarded to the catalog's leader.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use busbar_machine::catalog::{Catalog, Command, Outcome};
+use busbar_proto::{NodeId, Reason, Refusal};
+use bytes::Bytes;
+
+use crate::{
+    env::Clock,
+    raft::{
+        Applied, Group, Proposal, ProposeError,
+        network::{AddressBook, rpc_client::RpcClient},
+    },
+};
+
+/// How long a command is retried while there is no leader.
+const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// The maximum size of a command. The longest names plus a thousand unreachable nodes take a quarter of it.
+const COMMAND_BYTES_MAX: usize = 64 << 10;
+
+/// The catalog's Raft group and the route to its leader.
+pub struct ReplicatedCatalog {
+    node: NodeId,
+    group: Group<Catalog>,
+    rpc: Arc<RpcClient>,
+    addresses: Arc<AddressBook>,
+    clock: Arc<dyn Clock>,
+}
+
+impl ReplicatedCatalog {
+    /// Wraps a started group.
+    pub fn new(
+        node: NodeId,
+        group: Group<Catalog>,
+        rpc: Arc<RpcClient>,
+        addresses: Arc<AddressBook>,
+        clock: Arc<dyn Clock>,
+    ) -> Self {
+        Self { node, group, rpc, addresses, clock }
+    }
+
+    /// This node's id.
+    pub fn node(&self) -> NodeId {
+        self.node
+    }
+
+    /// The Raft group.
+    pub fn group(&self) -> &Group<Catalog> {
+        &self.group
+    }
+
+    /// Reads the applied catalog.
+    pub fn read<T>(&self, read: impl FnOnce(&Catalog) -> T) -> T {
+        read(&self.group.shared().read())
+    }
+
+    /// Runs a command on the catalog's leader, retrying up to a deadline while there is none. A retried command may run
+    /// twice, so commands are idempotent.
+    pub async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
+        let bytes = command.encode();
+        check_size(&bytes)?;
+        let maybe_applied = AtomicBool::new(false);
+        let attempts = async {
+            loop {
+                let before = maybe_applied.swap(true, Ordering::Relaxed);
+                let refusal = match self.attempt(bytes.clone()).await {
+                    Ok(outcome) => return outcome.into_result(),
+                    Err(refusal) => refusal,
+                };
+                // An earlier attempt may have been applied even if this one was not.
+                maybe_applied.store(before || !refusal.reason.has_no_side_effects(), Ordering::Relaxed);
+                if !refusal.reason.is_retryable() {
+                    return Err(refusal);
+                }
+                tokio::time::sleep(refusal.retry_after.unwrap_or(RETRY_DELAY)).await;
+            }
+        };
+        let outcome = tokio::time::timeout(COMMAND_TIMEOUT, attempts).await;
+        outcome.unwrap_or_else(|_| match maybe_applied.load(Ordering::Relaxed) {
+            // The leader may have the command in its log and may still commit it.
+            true => {
+                let message = "the catalog's leader has had no quorum for 10 s: are most nodes running? \
+                               The change may still be applied, so check before you retry";
+                Err(Refusal::new(Reason::OutcomeUnknown, message))
+            }
+            false => {
+                let message = "the catalog has had no leader for 10 s: is a quorum of the cluster's nodes running?";
+                Err(Refusal::new(Reason::NoLeader, message))
+            }
+        })
+    }
+
+    async fn attempt(&self, command: Bytes) -> Result<Outcome, Refusal> {
+        let leadership = self.group.leadership();
+        match leadership.leader {
+            Some(leader) if leader == self.node => self.propose(command).await,
+            Some(leader) => {
+                let no_address = || Refusal::new(Reason::NoLeader, format!("no address of node {leader} is known"));
+                let address = self.addresses.get(leader).ok_or_else(no_address)?;
+                let outcome = self.rpc.forward(&address, command).await?;
+                Outcome::decode(&outcome).map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
+            }
+            None => Err(Refusal::new(Reason::NoLeader, "the catalog has no leader now").retry_after(RETRY_DELAY)),
+        }
+    }
+
+    /// Proposes an encoded command. Fails unless this node leads the catalog.
+    pub async fn propose(&self, command: Bytes) -> Result<Outcome, Refusal> {
+        check_size(&command)?;
+        let decoded =
+            Command::decode(&command).map_err(|error| Refusal::new(Reason::InvalidArgument, error.to_string()))?;
+        self.check_removal(&decoded)?;
+        let head_len = u32::try_from(command.len())
+            .map_err(|_| Refusal::new(Reason::InvalidArgument, "a catalog command of more than 4 GiB"))?;
+        let proposal = Proposal { mark: 0, time_ms: self.clock.unix_ms(), head_len, payload: command };
+        match self.group.propose(proposal).await {
+            Ok(Applied::Catalog(outcome)) => Ok(outcome),
+            Ok(other) => {
+                Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}")))
+            }
+            Err(ProposeError::NotLeader { leader }) => {
+                Err(Refusal::new(Reason::NotLeader, "this node does not lead the catalog").led_by(leader))
+            }
+            Err(error @ ProposeError::NoQuorum) => {
+                Err(Refusal::new(Reason::NoLeader, error.to_string()).retry_after(RETRY_DELAY))
+            }
+            Err(error @ ProposeError::Unknown) => {
+                Err(Refusal::new(Reason::OutcomeUnknown, error.to_string()).retry_after(RETRY_DELAY))
+            }
+            Err(error @ ProposeError::Stopped(_)) => Err(Refusal::new(Reason::ShuttingDown, error.to_string())),
+        }
+    }
+
+    /// Refuses to remove a voter of the catalog. Peers reject a removed node at once, so the remaining voters might
+    /// have no quorum, not even to change the membership. Only the leader knows the voters for certain.
+    fn check_removal(&self, command: &Command) -> Result<(), Refusal> {
+        let Command::RemoveNode { node } = command else { return Ok(()) };
+        let is_draining = self.read(|catalog| catalog.node(*node).is_some_and(|known| known.draining));
+        if !is_draining || !self.group.leadership().is_self || !self.group.members().0.contains(node) {
+            return Ok(());
+        }
+        let message =
+            format!("node {node} still votes on the catalog: retry when a quorum of the catalog's voters is reachable");
+        Err(Refusal::new(Reason::FailedPrecondition, message))
+    }
+
+    /// Waits until the catalog's Raft core on this node fails, and returns a message for the operator. After that the
+    /// node would miss every change. Cancel safe.
+    pub async fn wait_failed(&self) -> String {
+        let cause = self.group.wait_failed().await;
+        format!("the catalog on this node has failed; restart the node: {cause}")
+    }
+
+    /// Waits until the local catalog has applied everything that was committed before this call. Returns false on
+    /// timeout. As a read barrier it allocates one producer id, which is never used.
+    pub async fn catch_up(&self) -> bool {
+        match self.submit(Command::AllocateProducerIds { count: 1 }).await {
+            Ok(Outcome::ProducerIds { start, .. }) => {
+                self.wait_until(COMMAND_TIMEOUT, |catalog| catalog.next_producer_id() > start).await
+            }
+            _ => false,
+        }
+    }
+
+    /// Waits at most `limit` until the local catalog satisfies `condition`. Cancel safe.
+    pub async fn wait_until(&self, limit: Duration, mut condition: impl FnMut(&Catalog) -> bool) -> bool {
+        let mut watch = self.group.shared().watch();
+        let reached = watch.wait_for(|_| self.read(&mut condition));
+        tokio::time::timeout(limit, reached).await.is_ok_and(|seen| seen.is_ok())
+    }
+}
+
+/// An entry that is too large for the log would stop the group on the leader, and again on the next leader that gets
+/// it.
+fn check_size(command: &Bytes) -> Result<(), Refusal> {
+    if command.len() <= COMMAND_BYTES_MAX {
+        return Ok(());
+    }
+    let message = format!("a catalog command of {} bytes is too large: use shorter names", command.len());
+    Err(Refusal::new(Reason::InvalidArgument, message))
+}
+
+#[cfg(test)]
+mod tests;

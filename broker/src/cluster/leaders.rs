@@ -1,0 +1,214 @@
+//! The leader of each group and the nodes with nearly full disks, from the reports of this node and the others. A
+//! report with a higher term wins. A leader that stops reporting is forgotten.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use busbar_proto::{GroupId, NodeId, Term};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, futures::Notified, watch};
+
+/// A node counts as dead when it has not reported for this long.
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// How long a disk must have had free space before its node receives leadership transfers again.
+const FREE_SPACE_STABLE_AFTER: Duration = Duration::from_secs(60);
+
+/// The leader of each group, and the liveness and disk state of each node.
+pub(crate) struct Leaders {
+    state: Mutex<State>,
+    version: watch::Sender<u64>,
+    report_requested: Notify,
+}
+
+#[derive(Default)]
+struct State {
+    led: BTreeMap<GroupId, (Term, NodeId)>,
+    last_report: BTreeMap<NodeId, Instant>,
+    /// When this node started to expect reports from each node.
+    expected: BTreeMap<NodeId, Instant>,
+    /// Nodes whose disk is nearly full.
+    full: BTreeSet<NodeId>,
+    /// When each node's disk was last nearly full.
+    last_full: BTreeMap<NodeId, Instant>,
+}
+
+impl Default for Leaders {
+    fn default() -> Self {
+        Self { state: Mutex::default(), version: watch::Sender::new(1), report_requested: Notify::new() }
+    }
+}
+
+impl Leaders {
+    /// Records a node's complete list of the groups that it leads.
+    pub(crate) fn report(&self, node: NodeId, now: Instant, groups: impl IntoIterator<Item = (GroupId, Term)>) {
+        let mut state = self.state.lock();
+        let mut changed =
+            state.last_report.insert(node, now).is_none_or(|last| now.duration_since(last) > REPORT_TIMEOUT);
+        let mut reported = BTreeSet::new();
+        for (group, term) in groups {
+            reported.insert(group);
+            let known = state.led.get(&group).copied();
+            if known.is_none_or(|(known_term, leader)| term > known_term || (term == known_term && leader != node)) {
+                state.led.insert(group, (term, node));
+                changed = true;
+            }
+        }
+        let before = state.led.len();
+        state.led.retain(|group, (_, leader)| *leader != node || reported.contains(group));
+        changed |= state.led.len() != before;
+        drop(state);
+        if changed {
+            self.notify_watchers();
+        }
+    }
+
+    /// Forgets the leaderships and disk state of nodes that have stopped reporting. Clients then look the leader up
+    /// again.
+    pub(crate) fn expire(&self, now: Instant) {
+        let mut state = self.state.lock();
+        let State { led, last_report, full, .. } = &mut *state;
+        let before = led.len();
+        let is_alive = |node: &NodeId| {
+            last_report.get(node).is_some_and(|last| now.saturating_duration_since(*last) <= REPORT_TIMEOUT)
+        };
+        led.retain(|_, led| is_alive(&led.1));
+        full.retain(is_alive);
+        let changed = led.len() != before;
+        drop(state);
+        if changed {
+            self.notify_watchers();
+        }
+    }
+
+    /// The leader of a group and its term.
+    pub(crate) fn leader(&self, group: GroupId) -> Option<(NodeId, Term)> {
+        self.state.lock().led.get(&group).map(|&(term, node)| (node, term))
+    }
+
+    /// The groups that a node leads.
+    pub(crate) fn led_by(&self, node: NodeId) -> Vec<GroupId> {
+        self.state.lock().led.iter().filter(|(_, (_, leader))| *leader == node).map(|(group, _)| *group).collect()
+    }
+
+    /// Whether a node has reported recently.
+    pub(crate) fn is_alive(&self, node: NodeId, now: Instant) -> bool {
+        self.state.lock().last_report.get(&node).is_some_and(|last| now.duration_since(*last) <= REPORT_TIMEOUT)
+    }
+
+    /// Records whether a node's disk is nearly full. Returns whether that is a change.
+    pub(crate) fn record_disk_state(&self, node: NodeId, now: Instant, is_full: bool) -> bool {
+        let mut state = self.state.lock();
+        if !is_full {
+            return state.full.remove(&node);
+        }
+        state.last_full.insert(node, now);
+        state.full.insert(node)
+    }
+
+    /// Nodes whose disk is nearly full.
+    pub(crate) fn full_disks(&self) -> BTreeSet<NodeId> {
+        self.state.lock().full.clone()
+    }
+
+    /// Whether a node's disk has had free space long enough for it to receive leaderships. Without this delay they
+    /// would move back and forth while a disk is at its limit.
+    pub(crate) fn has_stable_free_space(&self, node: NodeId, now: Instant) -> bool {
+        let state = self.state.lock();
+        state.last_full.get(&node).is_none_or(|last| now.saturating_duration_since(*last) > FREE_SPACE_STABLE_AFTER)
+    }
+
+    /// Starts to expect reports from these nodes.
+    pub(crate) fn expect(&self, now: Instant, nodes: impl IntoIterator<Item = NodeId>) {
+        let mut state = self.state.lock();
+        for node in nodes {
+            state.expected.entry(node).or_insert(now);
+        }
+    }
+
+    /// Whether a node's report is overdue. A node that this one has only just learned of is neither alive nor silent.
+    pub(crate) fn is_silent(&self, node: NodeId, now: Instant) -> bool {
+        let state = self.state.lock();
+        let since = state.last_report.get(&node).or_else(|| state.expected.get(&node));
+        since.is_some_and(|since| now.duration_since(*since) > REPORT_TIMEOUT)
+    }
+
+    /// Notifies watchers that the client metadata has changed.
+    pub(crate) fn notify_watchers(&self) {
+        self.version.send_modify(|version| *version += 1);
+    }
+
+    /// Watches the metadata version.
+    pub(crate) fn watch(&self) -> watch::Receiver<u64> {
+        self.version.subscribe()
+    }
+
+    /// Asks for an early report from this node, because its leaderships or its disk state changed.
+    pub(crate) fn request_report(&self) {
+        self.report_requested.notify_one();
+    }
+
+    /// Waits for [`Leaders::request_report`].
+    pub(crate) fn report_requested(&self) -> Notified<'_> {
+        self.report_requested.notified()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::{Clock, SystemClock};
+
+    #[test]
+    fn a_higher_term_wins_and_silent_leaders_expire() {
+        let (leaders, now) = (Leaders::default(), SystemClock.now());
+        let (one, two, group) = (NodeId::new(1), NodeId::new(2), GroupId::new(7));
+        leaders.report(one, now, [(group, Term::new(3))]);
+        leaders.report(two, now, [(group, Term::new(2))]);
+        assert_eq!(leaders.leader(group), Some((one, Term::new(3))));
+        leaders.report(two, now, [(group, Term::new(4))]);
+        assert_eq!(leaders.leader(group), Some((two, Term::new(4))));
+        leaders.report(one, now, []);
+        assert_eq!(leaders.leader(group), Some((two, Term::new(4))), "a follower's report changes nothing");
+        let later = now + REPORT_TIMEOUT * 2;
+        leaders.report(one, later, []);
+        leaders.expire(later);
+        assert_eq!(leaders.leader(group), None);
+        assert!(leaders.is_alive(one, later) && !leaders.is_alive(two, later));
+    }
+
+    #[test]
+    fn a_disk_that_was_full_is_trusted_after_a_while() {
+        let (leaders, now, one) = (Leaders::default(), SystemClock.now(), NodeId::new(1));
+        assert!(
+            leaders.has_stable_free_space(one, now) && !leaders.record_disk_state(one, now, false),
+            "that is not a change"
+        );
+        assert!(leaders.record_disk_state(one, now, true) && !leaders.record_disk_state(one, now, true));
+        assert_eq!(leaders.full_disks(), BTreeSet::from([one]));
+        assert!(leaders.record_disk_state(one, now, false) && leaders.full_disks().is_empty());
+        assert!(
+            !leaders.has_stable_free_space(one, now + FREE_SPACE_STABLE_AFTER)
+                && leaders.has_stable_free_space(one, now + FREE_SPACE_STABLE_AFTER * 2)
+        );
+        leaders.report(one, now, []);
+        leaders.record_disk_state(one, now, true);
+        leaders.expire(now + REPORT_TIMEOUT * 2);
+        assert!(leaders.full_disks().is_empty(), "the disk state of a silent node is unknown");
+    }
+
+    #[test]
+    fn a_node_is_silent_only_after_it_had_time_to_report() {
+        let (leaders, now, one) = (Leaders::default(), SystemClock.now(), NodeId::new(1));
+        assert!(!leaders.is_silent(one, now), "no report is expected");
+        leaders.expect(now, [one]);
+        let later = now + REPORT_TIMEOUT * 2;
+        leaders.expect(later, [one]);
+        assert!(!leaders.is_silent(one, now) && !leaders.is_alive(one, now));
+        assert!(leaders.is_silent(one, later), "expecting it again does not restart the timer");
+        leaders.report(one, later, []);
+        assert!(!leaders.is_silent(one, later));
+    }
+}

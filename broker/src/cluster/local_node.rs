@@ -1,0 +1,109 @@
+//! The components of one node that request handlers and controllers share.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_machine::catalog::Catalog;
+use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId};
+use busbar_storage::LogEngine;
+
+use super::{
+    catalog::ReplicatedCatalog,
+    leaders::Leaders,
+    replicas::{LocalReplica, ReplicaTable},
+};
+use crate::{
+    admission::Admission,
+    config::Config,
+    env::{Clock, StateStore, Tasks},
+    partition::Replica,
+    raft::{
+        Registry,
+        network::{AddressBook, Identity, Links, rpc_client::RpcClient},
+    },
+};
+
+/// Handles to this node's components. State that only one handler or controller needs does not belong here.
+pub(crate) struct LocalNode {
+    pub(crate) config: Arc<Config>,
+    pub(crate) identity: Arc<Identity>,
+    pub(crate) advertised: AdvertisedAddresses,
+    pub(crate) clock: Arc<dyn Clock>,
+    pub(crate) tasks: Tasks,
+    pub(crate) engine: LogEngine,
+    /// Stores checkpoints.
+    pub(crate) store: Arc<dyn StateStore>,
+    /// The peer addresses of the other nodes.
+    pub(crate) addresses: Arc<AddressBook>,
+    pub(crate) links: Arc<Links>,
+    pub(crate) rpc: Arc<RpcClient>,
+    /// The running Raft groups, by id.
+    pub(crate) registry: Arc<Registry>,
+    pub(crate) catalog: ReplicatedCatalog,
+    pub(crate) leaders: Leaders,
+    pub(crate) replicas: ReplicaTable,
+    pub(crate) admission: Admission,
+}
+
+/// The addresses that this node tells clients and other nodes to connect to.
+#[derive(Clone)]
+pub(crate) struct AdvertisedAddresses {
+    pub(crate) client: String,
+    pub(crate) peer: String,
+}
+
+impl LocalNode {
+    pub(crate) fn id(&self) -> NodeId {
+        self.identity.node
+    }
+
+    /// This node's replica of a partition.
+    ///
+    /// # Errors
+    /// Unknown topic or partition; [`Reason::NotLeader`], with the leader if it is known, when this node has no
+    /// replica.
+    pub(crate) fn replica(&self, topic: TopicId, partition: PartitionId) -> Result<Arc<Replica>, Refusal> {
+        let group = self.catalog.read(|catalog| group_of(catalog, topic, partition))?;
+        let found = match self.replicas.get(group) {
+            Some(LocalReplica::Partition(replica)) => Some(replica),
+            Some(LocalReplica::Shard(_)) => {
+                let message = format!("topic {topic} is internal: it holds consumer groups, not records");
+                return Err(Refusal::new(Reason::UnknownTopic, message));
+            }
+            None => None,
+        };
+        found.ok_or_else(|| {
+            let leader = self.leaders.leader(group).map(|(node, _)| node).filter(|node| *node != self.id());
+            let message = "this node has no replica of the partition (yet): ask its leader";
+            Refusal::new(Reason::NotLeader, message).led_by(leader).retry_after(Duration::from_millis(50))
+        })
+    }
+
+    /// The nodes that have missed their reports. New replicas are not placed on them.
+    pub(crate) fn unreachable_nodes(&self) -> Vec<NodeId> {
+        let now = self.clock.now();
+        let is_silent = |node: &NodeId| *node != self.id() && self.leaders.is_silent(*node, now);
+        self.catalog.read(|catalog| catalog.nodes().map(|node| node.id).filter(is_silent).collect())
+    }
+
+    /// A group's name for log messages.
+    pub(crate) fn display_name(&self, group: GroupId) -> String {
+        let named = self.catalog.read(|catalog| {
+            let found = catalog.partition(group)?;
+            Some(format!("topic {}, partition {}", catalog.topic_by_id(found.topic)?.name, found.partition))
+        });
+        named.unwrap_or_else(|| if group == GroupId::CATALOG { "the catalog".into() } else { format!("group {group}") })
+    }
+}
+
+/// The Raft group of a partition.
+fn group_of(catalog: &Catalog, topic: TopicId, partition: PartitionId) -> Result<GroupId, Refusal> {
+    let Some(found) = catalog.topic_by_id(topic) else {
+        let message =
+            format!("no topic has the id {topic}: it was deleted, or has only just been created; look it up by name");
+        return Err(Refusal::new(Reason::UnknownTopic, message));
+    };
+    match catalog.partition_of_topic(topic, partition) {
+        Some(partition) => Ok(partition.group),
+        None => Err(Catalog::unknown_partition(found, partition)),
+    }
+}

@@ -1,0 +1,21 @@
+//! This node's view of the cluster: the state that request handlers and controllers share.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `local_node` | the handles to everything below, and to the log, the links and the clock |
+//! | `catalog` | the catalog's Raft group: reads, and commands from any node |
+//! | `catalog_machine` | the catalog as a Raft state machine |
+//! | `leaders` | the leader of each group and the disk state of each node, from node reports |
+//! | `replicas` | the table of replicas on this node |
+//! | `shard_topics` | the topic changes that a consumer group shard must apply |
+
+mod catalog;
+mod catalog_machine;
+pub(crate) mod leaders;
+pub(crate) mod local_node;
+pub(crate) mod replicas;
+pub(crate) mod shard_topics;
+
+pub use catalog::ReplicatedCatalog;
+pub(crate) use local_node::LocalNode;
+pub(crate) use replicas::LocalReplica;

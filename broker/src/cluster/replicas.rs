@@ -1,0 +1,168 @@
+//! The replicas on this node, other than the catalog's: partitions and consumer group shards. Moves, leadership
+//! transfers, reconciliation and checkpoints treat both as a Raft group with an entry in the catalog.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use busbar_machine::catalog::TopicConfig;
+use busbar_proto::{GroupId, Offset, PartitionId, Refusal, TopicId};
+use parking_lot::{Mutex, MutexGuard, RwLock};
+
+use crate::{groups::Shard, partition::Replica, raft::GroupHandle};
+
+/// The replicas on this node, by Raft group.
+#[derive(Default)]
+pub(crate) struct ReplicaTable {
+    open: RwLock<BTreeMap<GroupId, LocalReplica>>,
+    /// Groups that one task is opening, truncating or dropping. No other task may open them meanwhile.
+    reserved: Mutex<BTreeSet<GroupId>>,
+}
+
+impl ReplicaTable {
+    pub(crate) fn get(&self, group: GroupId) -> Option<LocalReplica> {
+        self.open.read().get(&group).cloned()
+    }
+
+    pub(crate) fn all(&self) -> Vec<LocalReplica> {
+        self.open.read().values().cloned().collect()
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.open.read().len()
+    }
+
+    /// The replicas of partitions.
+    pub(crate) fn partitions(&self) -> Vec<Arc<Replica>> {
+        self.all().into_iter().filter_map(LocalReplica::into_partition).collect()
+    }
+
+    /// The replicas of consumer group shards.
+    pub(crate) fn shards(&self) -> Vec<Arc<Shard>> {
+        self.all().into_iter().filter_map(LocalReplica::into_shard).collect()
+    }
+
+    pub(crate) fn shard(&self, group: GroupId) -> Option<Arc<Shard>> {
+        self.get(group)?.into_shard()
+    }
+
+    pub(crate) fn insert(&self, group: GroupId, replica: LocalReplica) {
+        self.open.write().insert(group, replica);
+    }
+
+    pub(crate) fn remove(&self, group: GroupId) -> Option<LocalReplica> {
+        self.open.write().remove(&group)
+    }
+
+    pub(crate) fn remove_if_stopped(&self, group: GroupId) {
+        let mut open = self.open.write();
+        if open.get(&group).is_some_and(|known| known.group().is_stopped()) {
+            open.remove(&group);
+        }
+    }
+
+    /// Reserves a group for the caller. Returns false if another task has reserved it.
+    pub(crate) fn reserve(&self, group: GroupId) -> bool {
+        self.reserved.lock().insert(group)
+    }
+
+    /// Ends a reservation.
+    pub(crate) fn release(&self, group: GroupId) {
+        self.reserved.lock().remove(&group);
+    }
+
+    /// Locks the reservations, to check or reserve many groups atomically.
+    pub(crate) fn reservations(&self) -> MutexGuard<'_, BTreeSet<GroupId>> {
+        self.reserved.lock()
+    }
+}
+
+/// A replica on this node. Cheap to clone.
+#[derive(Clone)]
+pub(crate) enum LocalReplica {
+    /// A replica of a partition.
+    Partition(Arc<Replica>),
+    /// A replica of a consumer group shard.
+    Shard(Arc<Shard>),
+}
+
+impl LocalReplica {
+    pub(crate) fn into_partition(self) -> Option<Arc<Replica>> {
+        match self {
+            Self::Partition(replica) => Some(replica),
+            Self::Shard(_) => None,
+        }
+    }
+    pub(crate) fn into_shard(self) -> Option<Arc<Shard>> {
+        match self {
+            Self::Shard(shard) => Some(shard),
+            Self::Partition(_) => None,
+        }
+    }
+
+    pub(crate) fn group(&self) -> &GroupHandle {
+        match self {
+            Self::Partition(replica) => replica.group(),
+            Self::Shard(shard) => shard.group(),
+        }
+    }
+
+    pub(crate) fn group_id(&self) -> GroupId {
+        self.group().id()
+    }
+
+    pub(crate) fn topic(&self) -> TopicId {
+        match self {
+            Self::Partition(replica) => replica.topic(),
+            Self::Shard(shard) => shard.topic(),
+        }
+    }
+
+    pub(crate) fn partition(&self) -> PartitionId {
+        match self {
+            Self::Partition(replica) => replica.partition(),
+            Self::Shard(shard) => shard.partition(),
+        }
+    }
+
+    /// Whether it syncs before it acknowledges. Shards always do.
+    pub(crate) fn is_fsynced(&self) -> bool {
+        match self {
+            Self::Partition(replica) => replica.is_fsynced(),
+            Self::Shard(_) => true,
+        }
+    }
+
+    /// Applies the topic's configuration if it has changed.
+    pub(crate) fn reconfigure(&self, config: TopicConfig) {
+        match self {
+            Self::Partition(replica) if replica.config() != config => replica.reconfigure(config),
+            Self::Partition(_) | Self::Shard(_) => {}
+        }
+    }
+
+    /// Log start and high watermark; a shard has no records.
+    pub(crate) fn bounds(&self) -> (Offset, Offset) {
+        match self {
+            Self::Partition(replica) => replica.bounds(),
+            Self::Shard(_) => (Offset::ZERO, Offset::ZERO),
+        }
+    }
+
+    /// Succeeds if this replica leads and has applied everything that was committed before its term.
+    pub(crate) fn require_leading(&self) -> Result<(), Refusal> {
+        match self {
+            Self::Partition(replica) => replica.require_leading(),
+            Self::Shard(shard) => shard.require_leading().map(drop),
+        }
+    }
+
+    /// Stops the replica and keeps its log.
+    pub(crate) async fn stop(&self, checkpoint: bool) {
+        match self {
+            Self::Partition(replica) => replica.stop(checkpoint).await,
+            Self::Shard(shard) => shard.stop(checkpoint).await,
+        }
+    }
+}

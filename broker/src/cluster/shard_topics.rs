@@ -1,0 +1,41 @@
+//! The topic changes that a consumer group shard must apply to match the catalog.
+
+use std::collections::BTreeSet;
+
+use busbar_machine::{
+    catalog::{Catalog, TopicKind},
+    group::{GroupShard, SeenTopic, SeenTopics},
+};
+use busbar_proto::{TopicId, TopicName};
+
+/// The changes that a shard must apply for the given topics and for those that it already knows. `None` while the local
+/// catalog is older than the version that the shard has seen.
+pub(crate) fn topic_updates<'a>(
+    catalog: &Catalog,
+    shard: &GroupShard,
+    names: impl IntoIterator<Item = &'a TopicName>,
+    ids: impl IntoIterator<Item = TopicId>,
+) -> Option<SeenTopics> {
+    if catalog.version() < shard.catalog_version() {
+        return None;
+    }
+    let mut seen = SeenTopics { catalog_version: catalog.version(), ..SeenTopics::default() };
+    let known = shard.topics();
+    let named = names.into_iter().filter_map(|name| catalog.topic_by_name(name.as_str())).map(|topic| topic.id);
+    let wanted: BTreeSet<TopicId> = known.keys().copied().chain(named).chain(ids).collect();
+    for id in wanted {
+        let found = catalog.topic_by_id(id).filter(|topic| topic.kind == TopicKind::Records);
+        let partitions = found.and_then(|topic| u32::try_from(topic.partitions.len()).ok());
+        match (found, partitions) {
+            (Some(topic), Some(partitions)) => {
+                let same = known.get(&id).is_some_and(|old| old.name == topic.name && old.partitions == partitions);
+                if !same {
+                    seen.known.push(SeenTopic { id, name: topic.name.clone(), partitions });
+                }
+            }
+            _ if known.contains_key(&id) => seen.gone.push(id),
+            _ => {}
+        }
+    }
+    Some(seen)
+}

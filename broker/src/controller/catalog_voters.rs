@@ -1,0 +1,144 @@
+//! The Raft membership of the catalog: every registered node replicates it, and a few of them vote.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_proto::NodeId;
+
+use super::lag::can_lead;
+use crate::{cluster::LocalNode, raft::group::GroupError};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// The number of catalog voters, if the cluster has enough nodes.
+const CATALOG_VOTERS: usize = 3;
+
+/// Adjusts the catalog's voters and learners while this node leads the catalog.
+pub(crate) struct CatalogVoters {
+    node: Arc<LocalNode>,
+}
+
+impl CatalogVoters {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    /// Checks the membership periodically while this node leads the catalog.
+    pub(crate) async fn run(self) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            if self.node.catalog.group().leadership().is_self
+                && let Err(error) = self.adjust().await
+            {
+                tracing::warn!(%error, "the catalog's membership could not be adjusted; retrying");
+            }
+        }
+    }
+
+    async fn adjust(&self) -> Result<(), GroupError> {
+        let group = self.node.catalog.group();
+        let nodes: BTreeMap<NodeId, bool> =
+            self.node.catalog.read(|catalog| catalog.nodes().map(|node| (node.id, node.draining)).collect());
+        if nodes.is_empty() || !group.may_change_members() {
+            return Ok(()); // no node has registered yet, or a change is in progress
+        }
+        let (voters, learners) = group.members();
+        for node in nodes.keys().filter(|node| !voters.contains(node) && !learners.contains(node)) {
+            tracing::info!(%node, "adding a node to the catalog as a learner");
+            group.add_learner(*node).await?;
+        }
+        let registered: BTreeSet<NodeId> = nodes.keys().copied().collect();
+        // Keep initial voters that have not registered: they still may.
+        let mut wanted: BTreeSet<NodeId> =
+            voters.iter().copied().filter(|node| nodes.get(node).is_none_or(|draining| !draining)).collect();
+        let removed: BTreeSet<NodeId> = self
+            .node
+            .catalog
+            .read(|catalog| voters.iter().chain(&learners).copied().filter(|node| catalog.is_removed(*node)).collect());
+        wanted.retain(|node| !removed.contains(node));
+        let (now, lags) = (self.node.clock.now(), group.lags());
+        // A dead or empty voter could cost the catalog its quorum, for example when a single-node cluster grows.
+        let is_caught_up = |node: &NodeId| lags.iter().any(|lag| lag.node == *node && can_lead(lag));
+        let spare =
+            nodes.iter().filter(|(node, draining)| !**draining && learners.contains(node) && is_caught_up(node));
+        for (node, _) in spare {
+            if wanted.len() < CATALOG_VOTERS {
+                wanted.insert(*node);
+            }
+        }
+        match Step::next(self.node.id(), &voters, wanted, |node| self.node.leaders.is_alive(node, now)) {
+            Step::Transfer(target) => return group.transfer_leader(target).await,
+            Step::Change(wanted) => {
+                tracing::info!(?voters, ?wanted, "changing the catalog's voters");
+                return group.set_voters(wanted).await;
+            }
+            // The previous leader was lost in the middle of a membership change.
+            Step::Keep if group.is_joint_consensus() => return group.set_voters(voters).await,
+            Step::Keep => {}
+        }
+        let gone: BTreeSet<NodeId> =
+            learners.into_iter().filter(|node| removed.contains(node) || !registered.contains(node)).collect();
+        if !gone.is_empty() {
+            group.remove_learners(gone).await?;
+        }
+        Ok(())
+    }
+}
+
+/// The next step of the catalog's leader toward the wanted voters.
+#[derive(Debug, PartialEq, Eq)]
+enum Step {
+    /// Change nothing.
+    Keep,
+    /// The leader must leave the voters, so it first transfers leadership to this node.
+    Transfer(NodeId),
+    /// Change the voters to this set.
+    Change(BTreeSet<NodeId>),
+}
+
+impl Step {
+    /// Only a current voter can be the transfer target: no other node could win the election.
+    fn next(
+        leader: NodeId,
+        voters: &BTreeSet<NodeId>,
+        mut wanted: BTreeSet<NodeId>,
+        is_alive: impl Fn(NodeId) -> bool,
+    ) -> Self {
+        if wanted.is_empty() {
+            return Self::Keep;
+        }
+        if !wanted.contains(&leader) {
+            if let Some(target) = voters.intersection(&wanted).copied().find(|node| is_alive(*node)) {
+                return Self::Transfer(target);
+            }
+            wanted.insert(leader); // until one of the wanted nodes is a voter
+        }
+        if wanted == *voters { Self::Keep } else { Self::Change(wanted) }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_catalog_leader_is_removed_last() {
+        let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect::<BTreeSet<_>>();
+        let is_alive = |node: NodeId| node != NodeId::new(2);
+        for (voters, wanted, want) in [
+            (nodes(&[1, 2, 3]), nodes(&[1, 2, 3]), Step::Keep),
+            (nodes(&[1, 2, 3]), nodes(&[1, 2, 4]), Step::Change(nodes(&[1, 2, 4]))),
+            (nodes(&[1, 2, 3]), nodes(&[2, 3, 4]), Step::Transfer(NodeId::new(3))),
+            (nodes(&[1, 2, 3]), nodes(&[4, 5, 6]), Step::Change(nodes(&[1, 4, 5, 6]))),
+            (nodes(&[1, 4, 5, 6]), nodes(&[4, 5, 6]), Step::Transfer(NodeId::new(4))),
+            (nodes(&[1, 2]), nodes(&[2]), Step::Keep),
+            (nodes(&[1]), nodes(&[]), Step::Keep),
+        ] {
+            let got = Step::next(NodeId::new(1), &voters, wanted.clone(), is_alive);
+            assert_eq!(got, want, "{voters:?} to {wanted:?}");
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Periodic compaction of the partitions that are due.
+//!
+//! Invariant: one partition is compacted at a time, so memory and disk use stay as configured for any number of
+//! partitions. A failed compaction is retried only after a delay, so that a bad disk is not read continuously.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use crate::{
+    cluster::LocalNode,
+    partition::{Replica, cleaner::CompactionOptions},
+};
+
+/// Delay before a failed compaction is retried.
+const RETRY_DELAY: Duration = Duration::from_secs(600);
+
+/// Compacts the partitions on this node that are due, one at a time.
+pub(crate) struct CompactionController {
+    node: Arc<LocalNode>,
+}
+
+impl CompactionController {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    pub(crate) async fn run(self) {
+        let options = compaction_options(&self.node);
+        let mut failed = BTreeMap::new();
+        loop {
+            tokio::time::sleep(Duration::from_millis(self.node.config.compaction.check_interval_ms.get())).await;
+            let now = self.node.clock.now();
+            failed.retain(|_, at| now.duration_since(*at) < RETRY_DELAY);
+            for replica in compacted_replicas(&self.node) {
+                let group = replica.group_id();
+                let now_ms = self.node.clock.unix_ms();
+                if failed.contains_key(&group) || !replica.needs_compaction(&options, now_ms).await {
+                    continue;
+                }
+                match replica.compact(&options, now_ms).await {
+                    Ok(stats) => tracing::info!(%group, ?stats, "compacted"),
+                    Err(error) => {
+                        tracing::warn!(%group, %error, "compaction failed; retrying later");
+                        failed.insert(group, self.node.clock.now());
+                    }
+                }
+            }
+        }
+    }
+}
+
+pub(crate) fn compaction_options(local: &LocalNode) -> CompactionOptions {
+    let config = &local.config.compaction;
+    CompactionOptions {
+        dirty_percent: config.dirty_percent,
+        memory_bytes: config.memory_bytes.as_usize(),
+        bytes_per_second: config.bytes_per_second.get(),
+        delete_retention_ms: config.delete_retention_ms.get(),
+    }
+}
+
+/// The local replicas of compacted topics.
+pub(crate) fn compacted_replicas(local: &LocalNode) -> Vec<Arc<Replica>> {
+    local.replicas.partitions().into_iter().filter(|replica| replica.config().cleanup.compacts()).collect()
+}

@@ -1,0 +1,105 @@
+//! The background work of a shard's leader. It expires member sessions, passes topic changes to the shard, deletes idle
+//! groups, and wakes member streams when an assignment changes.
+//!
+//! Each step reads the applied state and proposes a correction, so a new leader simply continues.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use busbar_machine::group::Command;
+use busbar_proto::{Refusal, Term, TopicName};
+
+use crate::{
+    cluster::{LocalNode, shard_topics::topic_updates},
+    groups::Shard,
+};
+
+/// The state is checked at least this often.
+const TICK: Duration = Duration::from_secs(1);
+/// Delay after a failed proposal.
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Runs the background work of one shard while this node leads it.
+pub(crate) struct GroupCoordinator {
+    node: Arc<LocalNode>,
+}
+
+impl GroupCoordinator {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    /// Coordinates a shard whenever this node leads it, until the shard's group stops.
+    pub(crate) async fn run(self, shard: Arc<Shard>) {
+        let mut leadership = shard.group().watch_leadership();
+        let mut applied = shard.group().shared().watch();
+        loop {
+            if let Ok(term) = shard.require_leading() {
+                self.run_term(&shard, term).await;
+                shard.sessions().lock().clear();
+            }
+            tokio::select! {
+                alive = leadership.changed() => if !alive { return },
+                seen = applied.changed() => if seen.is_err() { return },
+            }
+        }
+    }
+
+    async fn run_term(&self, shard: &Shard, term: Term) {
+        let mut leadership = shard.group().watch_leadership();
+        let mut applied = shard.group().shared().watch();
+        let mut catalog = self.node.catalog.group().shared().watch();
+        let mut synced_version = None;
+        shard.watch_members(self.node.clock.now());
+        while shard.require_leading() == Ok(term) {
+            if shard.publish_changes() {
+                synced_version = None;
+                shard.watch_members(self.node.clock.now());
+            }
+            if let Err(refusal) = self.maintain(shard, &mut synced_version).await {
+                tracing::debug!(shard = %shard.partition(), %refusal, "group coordination failed; retrying");
+                tokio::time::sleep(RETRY_DELAY).await;
+                continue;
+            }
+            let now = self.node.clock.now();
+            let next = shard.sessions().lock().next_end();
+            let wait = next.map_or(TICK, |end| end.saturating_duration_since(now).min(TICK));
+            tokio::select! {
+                alive = leadership.changed() => if !alive { return },
+                seen = applied.changed() => if seen.is_err() { return },
+                seen = catalog.changed() => if seen.is_err() { return },
+                () = tokio::time::sleep(wait) => {}
+            }
+        }
+    }
+
+    /// One round. `synced_version` is the catalog version whose topics the shard already knows.
+    async fn maintain(&self, shard: &Shard, synced_version: &mut Option<u64>) -> Result<(), Refusal> {
+        let version = self.node.catalog.read(|catalog| catalog.version());
+        if *synced_version != Some(version) {
+            let seen = self.node.catalog.read(|catalog| {
+                let machine = shard.read();
+                let members = machine.groups().flat_map(|(_, group)| group.members().values());
+                let names: BTreeSet<&TopicName> = members.flat_map(|member| &member.topics).collect();
+                topic_updates(catalog, &machine, names, [])
+            });
+            if let Some(seen) = seen.filter(|seen| !seen.known.is_empty() || !seen.gone.is_empty()) {
+                shard.propose(&Command::SeeTopics(seen)).await.map(drop)?;
+            }
+            *synced_version = Some(version);
+        }
+        let due = shard.sessions().lock().due(self.node.clock.now());
+        for (group, member, joins) in due {
+            tracing::info!(%group, %member, "a member's session expired; reassigning its partitions");
+            let now_ms = self.node.clock.unix_ms();
+            shard.propose(&Command::Remove { group, member, joins, now_ms }).await.map(drop)?;
+        }
+        let retention_ms = i64::try_from(self.node.config.groups.offsets_retention_ms.get()).unwrap_or(i64::MAX);
+        if retention_ms > 0 {
+            let idle = shard.read().idle_before(self.node.clock.unix_ms().saturating_sub(retention_ms));
+            if let Some(command) = idle {
+                shard.propose(&command).await.map(drop)?;
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,100 @@
+//! Leadership transfers: back to the preferred replica, away from a leader without a checkpoint, and at shutdown.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{GroupId, NodeId};
+
+use super::{
+    disk_pressure::DiskPressure,
+    lag::{can_lead, is_responsive},
+};
+use crate::cluster::{LocalNode, LocalReplica};
+
+/// The maximum number of transfers to preferred leaders in one tick. It prevents a burst of elections after a failure.
+const TRANSFERS_PER_TICK: usize = 4;
+
+/// Transfers leaderships on each tick of the move controller.
+pub(crate) struct LeaderBalancer {
+    node: Arc<LocalNode>,
+    disk_pressure: Arc<DiskPressure>,
+}
+
+impl LeaderBalancer {
+    pub(crate) fn new(node: Arc<LocalNode>, disk_pressure: Arc<DiskPressure>) -> Self {
+        Self { node, disk_pressure }
+    }
+
+    /// Transfers leadership where a follower needs a checkpoint that this node has lost.
+    pub(crate) async fn transfer_on_missing_checkpoint(&self) {
+        for replica in self.node.replicas.all().into_iter().filter(|replica| replica.group().take_checkpoint_miss()) {
+            let (group, now) = (replica.group(), self.node.clock.now());
+            // The next leader may have lost it too. The cooldown keeps leadership from circling quickly.
+            if !group.leadership().is_self || !self.disk_pressure.try_start_transfer(replica.group_id(), now) {
+                continue;
+            }
+            let ((voters, _), lags) = (group.members(), group.lags());
+            let new_leader =
+                lags.iter().find(|lag| voters.contains(&lag.node) && can_lead(lag) && self.node.links.is_up(lag.node));
+            tracing::warn!(group = %replica.group_id(), new_leader = ?new_leader.map(|lag| lag.node),
+                "a follower needs a checkpoint that this node has lost; transferring leadership");
+            if let Some(new_leader) = new_leader
+                && let Err(error) = group.transfer_leader(new_leader.node).await
+            {
+                tracing::debug!(%error, "leadership transfer failed");
+            }
+        }
+    }
+
+    /// Transfers leaderships back to their preferred replicas once those have caught up.
+    pub(crate) async fn restore_preferred_leaders(&self) {
+        // Use this node's last report instead of asking each group. That is safe: a former leader reports no lags.
+        let (led, now) = (self.node.leaders.led_by(self.node.id()), self.node.clock.now());
+        let wanted: Vec<(GroupId, NodeId)> = self.node.catalog.read(|catalog| {
+            let local_partitions = led.iter().filter_map(|group| catalog.partition(*group));
+            let stationary = local_partitions.filter(|partition| partition.moving_to.is_none());
+            stationary.filter_map(|partition| Some((partition.group, *partition.replicas.first()?))).collect()
+        });
+        let misplaced = wanted
+            .into_iter()
+            .filter(|(_, preferred)| *preferred != self.node.id() && self.node.leaders.is_alive(*preferred, now))
+            .filter(|(_, preferred)| {
+                self.node.leaders.has_stable_free_space(*preferred, now) && self.node.links.is_up(*preferred)
+            });
+        let mut transferred = 0;
+        for (group, preferred) in misplaced {
+            if transferred == TRANSFERS_PER_TICK {
+                return;
+            }
+            let Some(replica) = self.node.replicas.get(group) else { continue };
+            let lags = replica.group().lags();
+            // A replica without a log may need a checkpoint that the preferred replica has lost.
+            let all_have_logs = lags.iter().filter(|lag| is_responsive(lag)).all(|lag| lag.has.is_some());
+            if all_have_logs && lags.iter().any(|lag| lag.node == preferred && can_lead(lag)) {
+                transferred += 1;
+                if let Err(error) = replica.group().transfer_leader(preferred).await {
+                    tracing::debug!(%error, "transfer to the preferred leader failed");
+                }
+            }
+        }
+    }
+}
+
+/// Before a shutdown, transfers every leadership to the replica with the least lag, preferring those with free disk
+/// space. Waits briefly for the new leaders.
+pub(crate) async fn transfer_all_leaderships(local: &LocalNode, replicas: &[LocalReplica]) {
+    let (mut transferred, full) = (Vec::new(), local.leaders.full_disks());
+    for replica in replicas.iter().filter(|replica| replica.group().leadership().is_self) {
+        let ((voters, _), lags) = (replica.group().members(), replica.group().lags());
+        let targets = lags.iter().filter(|lag| voters.contains(&lag.node) && is_responsive(lag));
+        let up = targets.filter(|lag| local.links.is_up(lag.node));
+        let Some(best) = up.min_by_key(|lag| (full.contains(&lag.node), lag.entries)) else { continue };
+        if replica.group().transfer_leader(best.node).await.is_ok() {
+            transferred.push(replica.clone());
+        }
+    }
+    let stepped_down = transferred.iter().map(|replica| async {
+        let mut watch = replica.group().watch_leadership();
+        while watch.current().is_self && watch.changed().await {}
+    });
+    let _ = tokio::time::timeout(Duration::from_secs(2), futures::future::join_all(stepped_down)).await;
+}

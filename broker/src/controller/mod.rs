@@ -1,0 +1,95 @@
+//! Background loops that keep this node's replicas in the state that the catalog describes.
+//!
+//! Each loop is a struct with `run()` that owns its state. Shared state is in [`crate::cluster`].
+//!
+//! | loop | job | helpers |
+//! |---|---|---|
+//! | `reconcile` | opens and deletes replicas | `supervisor`, `group_init`, `rebuild`, `removal` |
+//! | `registration` | registers this node in the catalog | |
+//! | `leader_report` | reports this node's leaderships and disk state | |
+//! | `moves` | moves partitions and leaderships | `stale_replica`, `disk_pressure`, `leadership`, `lag` |
+//! | `retention` | advances log starts and purges logs | |
+//! | `compaction` | compacts partitions | |
+//! | `repair` | repairs known damage from other replicas | `supervisor`, `offset_range` |
+//! | `scrub` | searches segments for damage | |
+//! | `tombstones` | advances tombstone horizons | |
+//! | `catalog_voters` | maintains the catalog's Raft membership | |
+//! | `group_coordinator` | expires members and groups; one loop for each shard | |
+
+mod catalog_voters;
+mod compaction;
+mod disk_pressure;
+mod group_coordinator;
+mod group_init;
+mod lag;
+mod leader_report;
+mod leadership;
+mod moves;
+pub(crate) mod offset_range;
+pub(crate) mod rebuild;
+mod reconcile;
+mod registration;
+mod removal;
+mod repair;
+mod retention;
+mod scrub;
+pub(crate) mod stale_replica;
+mod supervisor;
+pub(crate) mod tombstones;
+
+use std::sync::Arc;
+
+use crate::cluster::LocalNode;
+use catalog_voters::CatalogVoters;
+use compaction::CompactionController;
+use disk_pressure::DiskPressure;
+use group_init::InitPermits;
+use leader_report::LeaderReporter;
+use leadership::transfer_all_leaderships;
+use moves::MoveController;
+use reconcile::Reconciler;
+use registration::Registration;
+use repair::RepairController;
+use retention::RetentionController;
+use scrub::Scrubber;
+use supervisor::Supervisor;
+use tombstones::TombstoneController;
+
+/// Starts and stops the controllers of one node.
+pub(crate) struct Controllers {
+    node: Arc<LocalNode>,
+    #[cfg_attr(not(test), expect(dead_code, reason = "tests hold the permits to delay new replicas"))]
+    init_permits: InitPermits,
+}
+
+impl Controllers {
+    /// Spawns every loop. The loops run until the node's tasks are cancelled.
+    pub(crate) fn start(node: Arc<LocalNode>) -> Self {
+        let supervisor = Arc::new(Supervisor::new(node.clone()));
+        let disk_pressure = Arc::new(DiskPressure::new(node.clone()));
+        let init_permits = InitPermits::new();
+        let reconciler = Reconciler::new(node.clone(), supervisor.clone(), disk_pressure.clone(), init_permits.clone());
+        let tasks = &node.tasks;
+        tasks.spawn("reconcile", Arc::new(reconciler).run());
+        tasks.spawn("register", Registration::new(node.clone()).run());
+        tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());
+        tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
+        tasks.spawn("retention", RetentionController::new(node.clone()).run());
+        tasks.spawn("compaction", CompactionController::new(node.clone()).run());
+        tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
+        tasks.spawn("scrub", Scrubber::new(node.clone()).run());
+        tasks.spawn("tombstones", TombstoneController::new(node.clone()).run());
+        tasks.spawn("catalog voters", CatalogVoters::new(node.clone()).run());
+        Self { node, init_permits }
+    }
+
+    /// Transfers this node's leaderships, then stops every replica and the catalog. Not cancel safe.
+    pub(crate) async fn stop_replicas(&self) {
+        let replicas = self.node.replicas.all();
+        transfer_all_leaderships(&self.node, &replicas).await;
+        let stops = replicas.iter().map(|replica| replica.stop(true));
+        futures::future::join_all(stops).await;
+        self.node.catalog.group().checkpoint().await;
+        self.node.catalog.group().stop().await;
+    }
+}

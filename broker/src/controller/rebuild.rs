@@ -1,0 +1,127 @@
+//! Fetches a replica's checkpoint from its peers. With it, losing the state store costs a rebuild but no data, and a
+//! log that is damaged in a part that the peers have purged can be opened again. [`crate::raft::recovery::rebuild`]
+//! decides whether a checkpoint fits.
+
+use busbar_proto::{
+    GroupId, LogIndex, Reason, Refusal,
+    peer::{Checkpoint, FetchEntriesRequest},
+};
+use futures::future::join_all;
+
+use crate::{
+    cluster::LocalNode,
+    raft::{group::GroupError, network::rpc_client::RpcClient, recovery::rebuild::StoredGroup},
+};
+
+/// Moves the log start of a stopped replica to that of another replica. Returns whether the start advanced.
+pub(crate) async fn advance_log_start(local: &LocalNode, group: GroupId) -> bool {
+    let Some(log) = local.engine.find(busbar_storage::GroupId(group.get())) else { return false };
+    let stored = StoredGroup { id: group, log, store: local.store.clone() };
+    for peer in local.addresses.others(local.id()) {
+        match adopt_log_start(local, &stored, &peer).await {
+            Ok(false) => {}
+            Ok(true) => {
+                tracing::warn!(%group, %peer, "part of the log is unreadable; adopted a peer's log start");
+                return true;
+            }
+            Err(refusal) => tracing::debug!(%group, %peer, %refusal, "a peer did not report its log start"),
+        }
+    }
+    false
+}
+
+/// Whether any replica that responds has purged the entry.
+pub(crate) async fn is_purged_elsewhere(local: &LocalNode, group: GroupId, entry: LogIndex) -> bool {
+    let peers = local.addresses.others(local.id());
+    let response = futures::future::join_all(peers.iter().map(|peer| last_purged(local, group, peer))).await;
+    response.into_iter().any(|purged| purged.is_ok_and(|purged| purged >= Some(entry)))
+}
+
+/// The last entry that a peer has purged.
+async fn last_purged(local: &LocalNode, group: GroupId, peer: &str) -> Result<Option<LogIndex>, Refusal> {
+    let hello = Some(local.identity.hello());
+    let request = FetchEntriesRequest { hello, group: group.get(), ..FetchEntriesRequest::default() };
+    let response = local.rpc.fetch_entries(peer, request).await?;
+    Ok(response.first_index.checked_sub(1).map(LogIndex::new))
+}
+
+async fn adopt_log_start(local: &LocalNode, stored: &StoredGroup, peer: &str) -> Result<bool, Refusal> {
+    let Some(purged) = last_purged(local, stored.id, peer).await? else { return Ok(false) };
+    let Some(checkpoint) = local.rpc.fetch_checkpoint(peer, stored.id, purged).await? else {
+        return Ok(false);
+    };
+    let adopted = stored.start_after(purged, checkpoint).await;
+    adopted.map_err(|error| Refusal::new(Reason::Internal, error.to_string()))
+}
+
+/// Fetches a missing checkpoint from `peers`. Returns true if none is missing afterwards.
+///
+/// # Errors
+/// The log or the state store can't be read or written.
+pub(crate) async fn restore_checkpoint(
+    stored: &StoredGroup,
+    peers: &[String],
+    rpc: &RpcClient,
+) -> Result<bool, GroupError> {
+    let Some(from) = stored.missing()? else { return Ok(true) };
+    let group = stored.id;
+    tracing::warn!(%group, %from, "the checkpoint at the log start is missing; asking the other replicas for theirs");
+    for (peer, checkpoint) in fetch_checkpoints(group, from, peers, rpc).await {
+        if stored.adopt(checkpoint).await? {
+            tracing::info!(%group, %peer, "rebuilt the state from another replica's checkpoint");
+            return Ok(true);
+        }
+        tracing::debug!(%group, %peer, "a peer has no checkpoint that fits this log");
+    }
+    Ok(false)
+}
+
+/// Restarts the catalog from a peer's checkpoint beyond the local log, if the local checkpoint is lost and the peers
+/// have moved on. The catalog is only its state, so the skipped entries are not needed. Returns whether it did.
+///
+/// # Errors
+/// The log or the state store can't be read or written.
+pub(crate) async fn skip_ahead(catalog: &StoredGroup, peers: &[String], rpc: &RpcClient) -> Result<bool, GroupError> {
+    let Some(checkpoint) = checkpoint_beyond_log(catalog, peers, rpc).await? else { return Ok(false) };
+    tracing::warn!("this node's catalog state is lost and its log is too old; restoring another node's checkpoint");
+    catalog.skip_to(checkpoint).await
+}
+
+/// A peer's checkpoint beyond the local log, if the checkpoint at the local log start is missing.
+async fn checkpoint_beyond_log(
+    stored: &StoredGroup,
+    peers: &[String],
+    rpc: &RpcClient,
+) -> Result<Option<Checkpoint>, GroupError> {
+    let Some(from) = stored.missing()? else { return Ok(None) };
+    for (_, checkpoint) in fetch_checkpoints(stored.id, from, peers, rpc).await {
+        if stored.is_behind(&checkpoint).await? {
+            return Ok(Some(checkpoint));
+        }
+    }
+    Ok(None)
+}
+
+/// Each peer's oldest checkpoint at or after `from`, nearest first. One after the log start lets this replica run, but
+/// can't seed new replicas.
+async fn fetch_checkpoints<'a>(
+    group: GroupId,
+    from: LogIndex,
+    peers: &'a [String],
+    rpc: &RpcClient,
+) -> Vec<(&'a String, Checkpoint)> {
+    let requests = peers.iter().map(|peer| rpc.fetch_checkpoint(peer, group, from));
+    let mut found = Vec::new();
+    for (peer, response) in peers.iter().zip(join_all(requests).await) {
+        match response {
+            Ok(Some(checkpoint)) => found.push((peer, checkpoint)),
+            Ok(None) => tracing::debug!(%group, %peer, "a peer has no candidate checkpoint"),
+            Err(refusal) => tracing::debug!(%group, %peer, %refusal, "a peer did not respond"),
+        }
+    }
+    found.sort_by_key(|(_, checkpoint)| checkpoint.last.map(|last| last.index));
+    found
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,420 @@
+//! Reconciles the replicas on this node with the catalog: opens those that are missing, and stops and deletes the rest.
+//!
+//! Deleting is the dangerous half: a voter that forgets its log can let a minority's lost history return. The local
+//! catalog may be stale, so a replica is deleted only if the catalog does not assign it here and one of these holds:
+//! - it is open and its topic is deleted;
+//! - the group's own membership agrees, or the state has lasted `ORPHAN_AFTER`, and the catalog's leader confirms it.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use busbar_machine::{
+    catalog::{Catalog, Durability, Partition, TopicConfig, TopicKind},
+    group::GroupShard,
+    partition::PartitionMachine,
+};
+use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, TopicId};
+use futures::{StreamExt as _, stream};
+
+use super::{
+    disk_pressure::DiskPressure,
+    group_coordinator::GroupCoordinator,
+    group_init::{self, InitPermit, InitPermits},
+    rebuild,
+    removal::{remove_log, remove_replica},
+    supervisor::Supervisor,
+};
+use crate::{
+    cluster::{LocalNode, LocalReplica, ReplicatedCatalog},
+    groups::{Shard, ShardOptions},
+    partition::{Claims, Replica, ReplicaOptions},
+    raft::{
+        Group, GroupOptions, RaftTiming,
+        adapter::shared::Shared,
+        group::GroupError,
+        recovery::{rebuild::StoredGroup, replica_tombstone},
+    },
+};
+
+/// How long an unassigned replica is kept if its own membership does not confirm the removal.
+const ORPHAN_AFTER: Duration = Duration::from_secs(30);
+
+/// How often a node logs that it is waiting for the catalog.
+const RECOVERY_LOG_INTERVAL: Duration = Duration::from_secs(5);
+
+/// How many replicas are opened, and how many deleted, concurrently.
+const CONCURRENT_OPENS: usize = 32;
+
+const CONCURRENT_DELETES: usize = 32;
+
+/// Opening at least this many replicas at once is logged.
+const LOGGED_BATCH_MIN: usize = 64;
+
+/// Reconciliation runs at least this often.
+const TICK: Duration = Duration::from_secs(1);
+
+/// A replica that should be on this node.
+#[derive(Clone)]
+struct ReplicaSpec {
+    group: GroupId,
+    topic: TopicId,
+    partition: PartitionId,
+    kind: TopicKind,
+    config: TopicConfig,
+    config_changed: bool,
+    replicas: Vec<NodeId>,
+    /// The group is new, so any node in `replicas` may initialize it.
+    may_initialize: bool,
+}
+
+impl ReplicaSpec {
+    fn of(catalog: &Catalog, partition: &Partition, node: NodeId) -> Option<Self> {
+        let topic = catalog.topic_by_id(partition.topic)?;
+        Some(Self {
+            group: partition.group,
+            topic: partition.topic,
+            partition: partition.partition,
+            kind: topic.kind,
+            config: topic.config,
+            config_changed: topic.changes.count() > 0,
+            may_initialize: partition.has_founders() && partition.replicas.contains(&node),
+            replicas: partition.replicas.clone(),
+        })
+    }
+}
+
+/// Opens the replicas that the catalog assigns to this node and deletes the others.
+pub(crate) struct Reconciler {
+    node: Arc<LocalNode>,
+    supervisor: Arc<Supervisor>,
+    disk_pressure: Arc<DiskPressure>,
+    init_permits: InitPermits,
+}
+
+impl Reconciler {
+    pub(crate) fn new(
+        node: Arc<LocalNode>,
+        supervisor: Arc<Supervisor>,
+        disk_pressure: Arc<DiskPressure>,
+        init_permits: InitPermits,
+    ) -> Self {
+        Self { node, supervisor, disk_pressure, init_permits }
+    }
+
+    pub(crate) async fn run(self: Arc<Self>) {
+        let mut applied = self.node.catalog.group().shared().watch();
+        let mut orphans = BTreeMap::new();
+        // Do not act on old state that is replayed after a restart.
+        loop {
+            // Its addresses are needed, though: after the whole cluster has stopped, a node that joined has no other
+            // way to find its peers. Newer addresses arrive with the catalog.
+            self.learn_addresses();
+            match self.node.catalog.group().recovered(RECOVERY_LOG_INTERVAL).await {
+                Ok(true) => break,
+                Ok(false) => tracing::info!("waiting for the catalog: is a quorum of the cluster's nodes running?"),
+                Err(_) => return, // the node is stopping
+            }
+        }
+        loop {
+            self.reconcile(&mut orphans).await;
+            let _ = tokio::time::timeout(TICK, applied.changed()).await;
+        }
+    }
+
+    async fn reconcile(self: &Arc<Self>, orphans: &mut BTreeMap<GroupId, Instant>) {
+        self.supervisor.check().await;
+        let wanted = self.wanted();
+        self.learn_addresses();
+        let missing = self.reserve_missing(&wanted);
+        if !missing.is_empty() {
+            // Separate tasks, so that a replica with a log never waits behind new ones that need permits.
+            let logs = self.node.engine.groups();
+            let has_log = |spec: &ReplicaSpec| logs.binary_search(&busbar_storage::GroupId(spec.group.get())).is_ok();
+            let (new, others) = missing.into_iter().partition(|spec| spec.may_initialize && !has_log(spec));
+            self.node.tasks.spawn("open replicas", self.clone().open_replicas(others, false));
+            self.node.tasks.spawn("open new replicas", self.clone().open_replicas(new, true));
+        }
+        self.supervisor.retain_failures(|group| wanted.contains_key(group));
+        self.delete_unwanted(&wanted, orphans).await;
+        self.remove_obsolete_tombstones().await;
+    }
+
+    /// Reserves and returns the replicas that are neither open nor reserved. Reconfigures the open ones.
+    fn reserve_missing(&self, wanted: &BTreeMap<GroupId, ReplicaSpec>) -> Vec<ReplicaSpec> {
+        // Hold the lock, so that a replica that opens right now is seen as either reserved or open, and is never opened
+        // twice.
+        let mut reserved = self.node.replicas.reservations();
+        let mut missing = Vec::new();
+        for spec in wanted.values() {
+            let known = self.node.replicas.get(spec.group);
+            match known {
+                Some(replica) => replica.reconfigure(spec.config),
+                None if reserved.insert(spec.group) => missing.push(spec.clone()),
+                None => {}
+            }
+        }
+        missing
+    }
+
+    /// Opens replicas in the background, because a failing open can take seconds.
+    async fn open_replicas(self: Arc<Self>, missing: Vec<ReplicaSpec>, are_new: bool) {
+        if missing.is_empty() {
+            return;
+        }
+        let (started, count) = (self.node.clock.now(), missing.len());
+        let opened = stream::iter(&missing).for_each_concurrent(CONCURRENT_OPENS, |spec| async {
+            match are_new {
+                true => self.open_new(spec.group).await,
+                false => self.try_to_open(spec, None).await,
+            }
+            self.node.replicas.release(spec.group);
+        });
+        opened.await;
+        self.node.leaders.notify_watchers();
+        if count >= LOGGED_BATCH_MIN {
+            let took = self.node.clock.now().saturating_duration_since(started);
+            tracing::info!(count, ?took, "replicas are open");
+        }
+    }
+
+    async fn try_to_open(self: &Arc<Self>, spec: &ReplicaSpec, permit: Option<InitPermit>) {
+        let mut opened = self.open_replica(spec, permit).await;
+        let is_fsynced = spec.config.durability == Durability::Fsync;
+        if opened.is_err() && is_fsynced && rebuild::advance_log_start(&self.node, spec.group).await {
+            opened = self.open_replica(spec, None).await;
+        }
+        self.log_open_result(spec, opened);
+    }
+
+    /// Opens a new replica once it has a permit. Reads the catalog again, as the topic may have been altered or
+    /// deleted.
+    async fn open_new(self: &Arc<Self>, group: GroupId) {
+        let (permit, node) = (self.init_permits.acquire().await, self.node.id());
+        let spec = self.node.catalog.read(|catalog| {
+            let partition = catalog.partition(group).filter(|partition| partition.involves(node))?;
+            ReplicaSpec::of(catalog, partition, node)
+        });
+        if let Some(spec) = spec {
+            self.try_to_open(&spec, Some(permit)).await;
+        }
+    }
+
+    /// Logs each distinct open error once, and the recovery from it.
+    fn log_open_result(&self, spec: &ReplicaSpec, opened: Result<(), GroupError>) {
+        let (group, partition) = (spec.group, spec.partition);
+        let topic =
+            self.node.catalog.read(|catalog| catalog.topic_by_id(spec.topic).map(|topic| topic.name.to_string()));
+        let topic = topic.unwrap_or_default();
+        match opened.map_err(|error| error.to_string()) {
+            Ok(()) if self.supervisor.clear_failure(group) => {
+                tracing::info!(topic, %partition, %group, "a replica that had failed is running again");
+            }
+            Err(error) if self.supervisor.record_failure(group, &error) => {
+                tracing::error!(topic, %partition, %group, error, "a replica can't be opened; retrying");
+            }
+            Ok(()) | Err(_) => {}
+        }
+    }
+
+    fn wanted(&self) -> BTreeMap<GroupId, ReplicaSpec> {
+        let node = self.node.id();
+        self.node.catalog.read(|catalog| {
+            let assigned =
+                catalog.partitions_of_node(node).filter_map(|partition| ReplicaSpec::of(catalog, partition, node));
+            assigned.map(|spec| (spec.group, spec)).collect()
+        })
+    }
+
+    fn learn_addresses(&self) {
+        self.node.catalog.read(|catalog| {
+            for node in catalog.nodes() {
+                self.node.addresses.insert(node.id, node.peer_address.clone());
+            }
+            self.node.identity.set_registered(catalog.nodes().map(|node| node.id).collect());
+            if let Some(incarnation) = catalog.incarnation() {
+                let mut known = self.node.identity.incarnation.write();
+                if known.is_empty() {
+                    *known = incarnation.to_owned();
+                }
+            }
+        });
+    }
+
+    async fn open_replica(self: &Arc<Self>, spec: &ReplicaSpec, permit: Option<InitPermit>) -> Result<(), GroupError> {
+        let failed = |message: String| GroupError { group: spec.group, message };
+        let log = replica_tombstone::open_log(&self.node.engine, &*self.node.store, spec.group);
+        let log = log.map_err(|error| failed(error.to_string()))?;
+        let stored = StoredGroup { id: spec.group, log: log.clone(), store: self.node.store.clone() };
+        stored.repair().await?;
+        rebuild::restore_checkpoint(&stored, &self.node.addresses.others(self.node.id()), &self.node.rpc).await?;
+        if spec.may_initialize {
+            stored.found(&spec.replicas)?;
+        }
+        let tasks = self.node.tasks.child();
+        let options = GroupOptions {
+            id: spec.group,
+            node: self.node.id(),
+            log,
+            store: self.node.store.clone(),
+            links: self.node.links.clone(),
+            registry: self.node.registry.clone(),
+            timing: RaftTiming::of_groups(&self.node.config.raft),
+            tasks: tasks.clone(),
+            lazy: spec.config.durability == Durability::Replicated,
+        };
+        let replica = match spec.kind {
+            TopicKind::Records => LocalReplica::Partition(Replica::start(ReplicaOptions {
+                topic: spec.topic,
+                partition: spec.partition,
+                group: Group::start(options, PartitionMachine::new()).await?,
+                config: spec.config,
+                config_changed: spec.config_changed,
+                disk: self.node.admission.disk.clone(),
+                clock: self.node.clock.clone(),
+                claims: CatalogClaims::of(&self.node.catalog),
+                tasks: tasks.clone(),
+                node_budget: self.node.admission.node_budget.clone(),
+                inflight: self.node.admission.inflight.clone(),
+                partition_bytes: self.node.config.limits.partition_in_flight_bytes.as_usize(),
+            })),
+            TopicKind::Groups => {
+                let shard = Shard::new(ShardOptions {
+                    topic: spec.topic,
+                    partition: spec.partition,
+                    group: Group::start(options, GroupShard::new()).await?,
+                    clock: self.node.clock.clone(),
+                    tasks: tasks.clone(),
+                });
+                tasks.spawn("coordinate groups", GroupCoordinator::new(self.node.clone()).run(shard.clone()));
+                LocalReplica::Shard(shard)
+            }
+        };
+        self.node.replicas.insert(spec.group, replica.clone());
+        if spec.may_initialize {
+            let (this, replica, voters) = (self.clone(), replica.clone(), spec.replicas.clone());
+            tasks.spawn("initialize group", async move {
+                if !group_init::initialize(replica.group(), voters, permit).await {
+                    this.node.tasks.spawn("reopen group", this.supervisor.clone().reopen(replica));
+                }
+            });
+        }
+        tasks.spawn("follow leader", self.clone().watch_leader(replica));
+        Ok(())
+    }
+
+    /// Triggers a leader report as soon as a replica's leader changes.
+    async fn watch_leader(self: Arc<Self>, replica: LocalReplica) {
+        let mut watch = replica.group().watch_leadership();
+        let mut seen = watch.current();
+        let mut leader = seen.leader;
+        while watch.changed().await {
+            let now = watch.current();
+            if (now.leader, now.term) != (seen.leader, seen.term) {
+                if now.is_self {
+                    self.disk_pressure.record_election(replica.group_id(), leader);
+                }
+                (seen, leader) = (now, now.leader.or(leader));
+                self.node.leaders.request_report();
+            }
+        }
+    }
+
+    async fn delete_unwanted(&self, wanted: &BTreeMap<GroupId, ReplicaSpec>, orphans: &mut BTreeMap<GroupId, Instant>) {
+        let now = self.node.clock.now();
+        let has_leader = self.node.catalog.group().leadership().leader.is_some();
+        let mut groups: BTreeSet<GroupId> =
+            self.node.engine.groups().into_iter().map(|group| GroupId::new(group.0)).collect();
+        groups.remove(&GroupId::CATALOG);
+        {
+            let reserved = self.node.replicas.reservations(); // these are checked once they are open
+            groups.retain(|group| !reserved.contains(group));
+        }
+        orphans.retain(|group, _| groups.contains(group) && !wanted.contains_key(group));
+        let (mut to_delete, mut to_confirm) = (Vec::new(), Vec::new());
+        for group in groups.into_iter().filter(|group| !wanted.contains_key(group)) {
+            let since = *orphans.entry(group).or_insert(now);
+            let replica = self.node.replicas.get(group);
+            let is_deleted = self.node.catalog.read(|catalog| catalog.partition(group).is_none());
+            let left = replica.as_ref().is_some_and(|replica| {
+                let (voters, learners) = replica.group().members();
+                !voters.contains(&self.node.id()) && !learners.contains(&self.node.id())
+            });
+            if has_leader && is_deleted && replica.is_some() {
+                to_delete.push(group);
+            } else if has_leader && (now.duration_since(since) > ORPHAN_AFTER || (left && since == now)) {
+                // A replica that has left its group is confirmed at once, but not deleted unconfirmed: its membership
+                // may be as stale as the local catalog, and the partition may be moving back.
+                to_confirm.push(group);
+                orphans.insert(group, now); // if it stays, check again after the same delay
+            }
+        }
+        to_delete.extend(self.still_unwanted(to_confirm).await);
+        for group in &to_delete {
+            orphans.remove(group);
+        }
+        if !to_delete.is_empty() {
+            let deleted =
+                stream::iter(to_delete).for_each_concurrent(CONCURRENT_DELETES, |group| self.delete_replica(group));
+            deleted.await;
+            self.node.leaders.notify_watchers();
+        }
+    }
+
+    /// The groups that an up-to-date catalog does not assign here; none if the catalog can't catch up. A partition may
+    /// have moved back, and its replica may vote again, before the local catalog shows that.
+    async fn still_unwanted(&self, groups: Vec<GroupId>) -> Vec<GroupId> {
+        if groups.is_empty() || !self.node.catalog.catch_up().await {
+            return Vec::new();
+        }
+        let wanted = self.wanted();
+        groups.into_iter().filter(|group| !wanted.contains_key(group)).collect()
+    }
+
+    async fn delete_replica(&self, group: GroupId) {
+        // Check again: this deletion may have waited behind many others, and a replica that moved back may vote again.
+        let is_here = |known: &Partition| known.involves(self.node.id());
+        let known = self.node.catalog.read(|catalog| catalog.partition(group).map(is_here));
+        if known == Some(true) {
+            return;
+        }
+        tracing::info!(%group, "deleting a replica that is not assigned to this node");
+        remove_replica(&self.node, group, known.is_some()).await;
+    }
+
+    /// Removes the replica tombstones ([`replica_tombstone`]) of deleted partitions.
+    async fn remove_obsolete_tombstones(&self) {
+        let is_deleted = |group: &GroupId| self.node.catalog.read(|catalog| catalog.partition(*group).is_none());
+        let left = self.node.engine.left_groups().into_iter().map(|group| GroupId::new(group.0));
+        let mut deleted: Vec<GroupId> = left.filter(is_deleted).collect();
+        // The local catalog may be too old to contain them.
+        let has_leader = || self.node.catalog.group().leadership().leader.is_some();
+        if deleted.is_empty() || !has_leader() || !self.node.catalog.catch_up().await {
+            return;
+        }
+        deleted.retain(is_deleted);
+        let remove = |group| async move {
+            if let Err(error) = remove_log(&self.node, group, false).await {
+                tracing::debug!(%group, %error, "the tombstone of a deleted replica could not be removed yet");
+            }
+        };
+        stream::iter(deleted).for_each_concurrent(CONCURRENT_DELETES, remove).await;
+    }
+}
+
+/// The named producers in this node's catalog.
+struct CatalogClaims(Arc<Shared<Catalog>>);
+
+impl CatalogClaims {
+    fn of(catalog: &ReplicatedCatalog) -> Arc<Self> {
+        Arc::new(Self(catalog.group().shared().clone()))
+    }
+}
+
+impl Claims for CatalogClaims {
+    fn replaced_by(&self, id: ProducerId, epoch: ProducerEpoch) -> Option<ProducerEpoch> {
+        self.0.read().named_producer(id)?.replaces(id, epoch)
+    }
+}

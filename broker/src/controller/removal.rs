@@ -1,0 +1,47 @@
+//! Removal of a replica from this node: its Raft group, its log and its checkpoints.
+
+use std::{io, time::Duration};
+
+use busbar_proto::GroupId;
+
+use crate::{cluster::LocalNode, raft::adapter::checkpoint};
+
+/// How long a replica may take to stop.
+const STOP_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Stops a replica and removes its log and checkpoints. Set `keep_tombstone` if the partition still exists and may
+/// return to this node. Returns whether the log is gone.
+pub(crate) async fn remove_replica(local: &LocalNode, group: GroupId, keep_tombstone: bool) -> bool {
+    let replica = local.replicas.remove(group);
+    // A group that waits for space in a full journal stops only when there is some. Its log is removed by then.
+    if let Some(replica) = &replica
+        && tokio::time::timeout(STOP_TIMEOUT, replica.stop(false)).await.is_err()
+    {
+        tracing::warn!(%group, "a replica did not stop in time; removing its log anyway");
+    }
+    // Remove the log first: a log without its checkpoints could not be opened if the partition returns.
+    match remove_log(local, group, keep_tombstone).await {
+        Err(error) => {
+            tracing::error!(%group, %error, "a deleted replica's log could not be removed; retrying");
+            false
+        }
+        Ok(()) => {
+            let forgotten = match replica {
+                Some(replica) => replica.group().forget_checkpoints().map_err(|error| error.to_string()),
+                // The replica was never opened, because its topic was deleted while this node was down.
+                None => checkpoint::forget_all(&*local.store, group).map_err(|error| error.to_string()),
+            };
+            if let Err(error) = forgotten {
+                tracing::warn!(%group, error, "the checkpoints of a deleted replica could not be removed");
+            }
+            true
+        }
+    }
+}
+
+/// Removes a group's log and waits until that is durable.
+pub(crate) async fn remove_log(local: &LocalNode, group: GroupId, keep_tombstone: bool) -> io::Result<()> {
+    let (engine, id) = (local.engine.clone(), busbar_storage::GroupId(group.get()));
+    let removal = move || if keep_tombstone { engine.leave_group(id) } else { engine.remove_group(id) };
+    local.tasks.spawn_blocking(removal).await.unwrap_or_else(|error| Err(io::Error::other(error)))
+}

@@ -1,0 +1,133 @@
+//! Periodic repair of known damage with copies from other replicas.
+//!
+//! Entries that can't be repaired are logged with topic, partition and offsets, once and again when they change. Every
+//! round retries them.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+
+use busbar_proto::{GroupId, LogIndex, NodeId};
+use busbar_storage::GroupLog;
+
+use super::{lag::is_responsive, offset_range::Offsets, rebuild, supervisor::Supervisor};
+use crate::cluster::LocalNode;
+
+/// Time between two repair rounds.
+const REPAIR_INTERVAL: Duration = Duration::from_secs(5);
+
+/// What is waiting for a leader that can't read part of its log. The same value in two consecutive rounds means that
+/// there is no progress.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Stall {
+    /// Nothing after this entry is committed.
+    Quorum(LogIndex),
+    /// The group makes progress, but this replica does not.
+    Replica { node: NodeId, has: Option<LogIndex> },
+}
+
+/// Repairs known damage and reports entries that no replica can supply.
+pub(crate) struct RepairController {
+    node: Arc<LocalNode>,
+    supervisor: Arc<Supervisor>,
+}
+
+impl RepairController {
+    pub(crate) fn new(node: Arc<LocalNode>, supervisor: Arc<Supervisor>) -> Self {
+        Self { node, supervisor }
+    }
+
+    pub(crate) async fn run(self) {
+        let mut logged: BTreeMap<GroupId, Vec<Range<u64>>> = BTreeMap::new();
+        let mut stalls = BTreeMap::new();
+        loop {
+            tokio::time::sleep(REPAIR_INTERVAL).await;
+            for (group, log) in open_logs(&self.node) {
+                repair_known(group, &log).await;
+                let missing = log.missing();
+                let known = logged.get(&group).map_or(&[][..], Vec::as_slice);
+                if missing != known {
+                    self.log_missing(group, &log, &missing).await;
+                    logged.insert(group, missing.clone());
+                }
+                let stall = self.find_stall(group, &missing).await;
+                let previous = std::mem::replace(stalls.entry(group).or_default(), stall);
+                if stall.is_some() && stall == previous {
+                    self.supervisor.request_step_down(group);
+                }
+            }
+        }
+    }
+
+    /// Finds a stall in a group that this node leads and that has unreadable entries.
+    ///
+    /// openraft's leader sends old entries to a lagging replica, and to find where a follower's log diverges. If it
+    /// can't read them and the others have purged them, it retries forever.
+    async fn find_stall(&self, group: GroupId, missing: &[Range<u64>]) -> Option<Stall> {
+        let replica = self.node.replicas.get(group);
+        let replica = replica.filter(|replica| !missing.is_empty() && replica.is_fsynced())?;
+        if let Some(applied) = replica.group().stalled_at() {
+            return Some(Stall::Quorum(applied));
+        }
+        let last = replica.group().lags().into_iter().filter(is_responsive).min_by_key(|lag| lag.has)?;
+        let purged = replica.group().progress().purged.map(|purged| purged.index);
+        let next = last.has.max(purged).map_or(0, |index| index.next().get());
+        let needed = missing.iter().filter(|lost| next < lost.end).map(|lost| lost.start.max(next)).min()?;
+        // If no replica has purged the entry, no other leader could do better, and this one still accepts records.
+        let is_purged = rebuild::is_purged_elsewhere(&self.node, group, LogIndex::new(needed)).await;
+        is_purged.then_some(Stall::Replica { node: last.node, has: last.has })
+    }
+
+    async fn log_missing(&self, group: GroupId, log: &GroupLog, missing: &[Range<u64>]) {
+        let name = self.node.display_name(group);
+        for entries in missing {
+            let offsets = offsets(log, entries).await;
+            tracing::error!(
+                %group,
+                ?entries,
+                "{name}: {offsets} can't be read on this node, and no reachable replica has an intact copy"
+            );
+        }
+        if missing.is_empty() {
+            tracing::info!(%group, "{name}: all entries are readable again");
+        }
+    }
+}
+
+/// The logs of the catalog and of all open replicas.
+pub(crate) fn open_logs(local: &LocalNode) -> Vec<(GroupId, GroupLog)> {
+    let catalog = (GroupId::CATALOG, local.catalog.group().log().clone());
+    let replicas = local.replicas.all().into_iter().map(|replica| (replica.group_id(), replica.group().log().clone()));
+    std::iter::once(catalog).chain(replicas).collect()
+}
+
+/// Repairs all known damage in a log.
+async fn repair_known(group: GroupId, log: &GroupLog) {
+    let damaged = log.damaged().into_iter().map(|damaged| damaged.at.index..damaged.at.index + 1);
+    let mut known: Vec<Range<u64>> = damaged.chain(log.missing()).collect();
+    known.sort_unstable_by_key(|known| known.start);
+    let mut next = 0;
+    for known in known {
+        next = next.max(known.start);
+        while next < known.end {
+            let checked_to = match log.repair(next).await {
+                Ok(repaired) => repaired.missing.last().map_or(next + repaired.entries, |missing| missing.end),
+                Err(error) => {
+                    tracing::debug!(%group, index = next, %error, "repair failed");
+                    next
+                }
+            };
+            next = checked_to.max(next + 1);
+        }
+    }
+}
+
+/// The offsets of unreadable entries, as far as the neighbouring entries show them.
+async fn offsets(log: &GroupLog, entries: &Range<u64>) -> Offsets {
+    let before = match entries.start.checked_sub(1) {
+        Some(index) => log.peek(index).await,
+        None => None,
+    };
+    Offsets::between(before.as_ref(), log.peek(entries.end).await.as_ref())
+}
+
+#[cfg(test)]
+mod tests;

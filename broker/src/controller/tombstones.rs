@@ -1,0 +1,68 @@
+//! Tombstone horizons of compacted partitions. Each follower reports how far it has compacted, and the leader proposes
+//! the horizon that holds for all replicas.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_machine::partition::TombstoneHorizon;
+use busbar_proto::{
+    GroupId, NodeId, Offset,
+    peer::{Cleaned, frame::Body},
+};
+
+use super::compaction::{compacted_replicas, compaction_options};
+use crate::{
+    cluster::{LocalNode, LocalReplica},
+    raft::network::link::Lane,
+};
+
+/// A proposal waits indefinitely for a quorum. This timeout keeps one partition from blocking the others.
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Sends this node's tombstone reports and advances the horizons of the partitions that it leads.
+pub(crate) struct TombstoneController {
+    node: Arc<LocalNode>,
+}
+
+impl TombstoneController {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    pub(crate) async fn run(self) {
+        let options = compaction_options(&self.node);
+        loop {
+            tokio::time::sleep(Duration::from_millis(self.node.config.compaction.check_interval_ms.get())).await;
+            for replica in compacted_replicas(&self.node) {
+                let group = replica.group_id();
+                if let Some((leader, horizon)) = replica.tombstone_report() {
+                    self.node.links.get(leader, Lane::Control).notify(
+                        group,
+                        0,
+                        Body::Cleaned(report_to_wire(&horizon)),
+                    );
+                }
+                let advanced = replica.advance_tombstone_horizon(&options, self.node.clock.unix_ms());
+                match tokio::time::timeout(PROPOSAL_TIMEOUT, advanced).await {
+                    Ok(Ok(())) => {}
+                    Ok(Err(refusal)) => tracing::debug!(%group, %refusal, "the tombstone horizon was not advanced"),
+                    Err(_) => tracing::debug!(%group, "the tombstone horizon is waiting for a quorum"),
+                }
+            }
+        }
+    }
+}
+
+/// Records the report of node `from` about its replica of a compacted partition.
+pub(crate) fn receive_report(local: &LocalNode, from: NodeId, group: GroupId, report: Cleaned) {
+    if let Some(replica) = local.replicas.get(group).and_then(LocalReplica::into_partition) {
+        let blocked = report.blocked.into_iter().map(Offset::new).collect();
+        replica.record_tombstone_report(
+            from,
+            &TombstoneHorizon { offset: Offset::new(report.examined), stamped_ms: 0, blocked },
+        );
+    }
+}
+
+fn report_to_wire(horizon: &TombstoneHorizon) -> Cleaned {
+    Cleaned { examined: horizon.offset.get(), blocked: horizon.blocked.iter().map(|offset| offset.get()).collect() }
+}

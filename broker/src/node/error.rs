@@ -1,0 +1,48 @@
+//! The errors that keep a node from starting.
+
+use std::io;
+
+use busbar_storage::OpenError;
+
+use crate::{
+    env::{StateError, descriptors::TooFew},
+    raft::group::GroupError,
+};
+
+/// Why a node did not start. Each message says what failed, where, and what to do.
+#[derive(Debug, thiserror::Error)]
+pub enum StartError {
+    /// A file or socket operation failed.
+    #[error("{0}")]
+    Io(#[from] io::Error),
+    /// The log engine did not open.
+    #[error("{0}")]
+    Log(#[from] OpenError),
+    /// The state store did not open.
+    #[error("{0}; the log is not affected: move the `state` folder away and it is rebuilt")]
+    State(#[from] StateError),
+    /// The catalog's Raft group did not start.
+    #[error("{0}")]
+    Group(#[from] GroupError),
+    /// The data directory belongs to another node or cluster.
+    #[error("the data directory {folder} belongs to {found}, but this is {configured}: use another node.data_dir")]
+    WrongDataDir {
+        /// The directory's path.
+        folder: String,
+        /// The node and cluster that own it.
+        found: String,
+        /// The configured node and cluster.
+        configured: String,
+    },
+    /// The process's limit of open files is too low.
+    #[error(transparent)]
+    Descriptors(#[from] TooFew),
+    /// The cluster did not accept this node.
+    #[error("can't join the cluster through {addresses}: {message}")]
+    Join {
+        /// The addresses that were tried.
+        addresses: String,
+        /// The last error.
+        message: String,
+    },
+}

@@ -1,0 +1,186 @@
+//! The steps of a node's start that build one component from the configuration.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::NodeId;
+use busbar_storage::{LogEngine, LogOptions};
+use tokio::sync::watch;
+
+use super::error::StartError;
+use crate::{
+    cluster::local_node::AdvertisedAddresses,
+    config::{Config, HostPort},
+    controller::rebuild,
+    env::{Clock, Net, Tasks, descriptors, net::Listener},
+    listener::connection::{
+        accept,
+        tracker::{ConnectionLimits, ConnectionTracker},
+    },
+    raft::{
+        Registry,
+        failover::{
+            election::{Failover, FailoverOptions},
+            liveness::Liveness,
+        },
+        group::GroupError,
+        hibernation::{Hibernation, HibernationOptions, tick_suppression::suppress_ticks},
+        network::{AddressBook, Identity, Links, rpc_client::RpcClient, server::PeerWatch},
+        recovery::{rebuild::StoredGroup, repair::PeerRepairSource},
+    },
+};
+
+/// How many times, and with what delay, the other nodes are asked for a lost catalog checkpoint.
+const CATALOG_REBUILD_ATTEMPTS: u32 = 30;
+
+const CATALOG_REBUILD_DELAY: Duration = Duration::from_secs(1);
+
+/// The bound ports.
+pub(super) struct Listeners {
+    pub(super) clients: Box<dyn Listener>,
+    pub(super) peers: Box<dyn Listener>,
+    pub(super) advertised: AdvertisedAddresses,
+}
+
+pub(super) fn listen(config: &Config, net: &dyn Net) -> Result<Listeners, StartError> {
+    let listen = &config.listen;
+    let clients = accept::bind(net, &listen.address.to_string(), "clients")?;
+    let peers = accept::bind(net, &listen.peer_address.to_string(), "peers")?;
+    let address_of = |advertised: &Option<HostPort>, listener: &dyn Listener| match advertised {
+        Some(address) => Ok(address.to_string()),
+        None => listener.address(),
+    };
+    let client = address_of(&listen.advertise, &*clients)?;
+    let peer = address_of(&listen.advertise_peer, &*peers)?;
+    Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer } })
+}
+
+pub(super) fn address_book(peers: &[(NodeId, String)]) -> Arc<AddressBook> {
+    let addresses = Arc::new(AddressBook::default());
+    for (node, address) in peers {
+        addresses.insert(*node, address.clone());
+    }
+    addresses
+}
+
+/// The source from which the log engine fetches intact copies of damaged entries.
+pub(super) fn repair_source(
+    identity: &Arc<Identity>,
+    addresses: &Arc<AddressBook>,
+    joined: &[String],
+    rpc: &Arc<RpcClient>,
+) -> Arc<PeerRepairSource> {
+    let (identity, addresses) = (identity.clone(), addresses.clone());
+    Arc::new(PeerRepairSource { identity, addresses, joined: joined.to_vec(), calls: rpc.clone() })
+}
+
+/// The tracker that all client listeners share, so that the connection limits hold for the whole node.
+pub(super) fn client_tracker(config: &Config, clock: Arc<dyn Clock>) -> Arc<ConnectionTracker> {
+    let limits = ConnectionLimits {
+        places: config.limits.connections_max as usize,
+        unfinished_bytes: config.limits.unfinished_bytes.as_usize(),
+        untaken_bytes: config.limits.untaken_bytes.as_usize(),
+    };
+    ConnectionTracker::new(limits, clock)
+}
+
+/// Lowers the connection limit to fit the process's limit of open files. Also returns how many segments may stay open.
+pub(super) fn fit_descriptor_limit(mut config: Config) -> Result<(Arc<Config>, usize), StartError> {
+    let limit = descriptors::raise_limit();
+    let wanted = config.limits.connections_max;
+    let shares = descriptors::share_out(limit, config.log.journal_files_max.into(), wanted as usize)?;
+    let connections = u32::try_from(shares.connections).unwrap_or(wanted);
+    if connections < wanted {
+        tracing::warn!(
+            connections,
+            wanted,
+            open_files = limit,
+            "fewer client connections than limits.connections_max: raise the limit of open files (ulimit -n)"
+        );
+    }
+    config.limits.connections_max = connections;
+    Ok((Arc::new(config), shares.segments))
+}
+
+pub(super) fn log_options(config: &Config, open_segments_max: usize) -> LogOptions {
+    let log = &config.log;
+    LogOptions {
+        file_bytes: log.journal_file_bytes.get(),
+        files_max: log.journal_files_max as usize,
+        segment_bytes: log.segment_bytes.get(),
+        tail_cache_bytes: log.tail_cache_bytes.as_usize(),
+        reserve_disk_bytes: log.reserve_disk_bytes.get(),
+        direct_io: log.direct_io,
+        flush_interval: Duration::from_millis(log.flush_interval_ms.get()),
+        open_segments_max,
+        ..LogOptions::default()
+    }
+}
+
+/// A channel for the node's fatal error. The log engine reports disk failures to it; other components use the sender.
+pub(super) fn watch_fatal(engine: &LogEngine) -> (watch::Sender<Option<String>>, watch::Receiver<Option<String>>) {
+    let (failed, fatal) = watch::channel(None);
+    let log_failed = failed.clone();
+    engine.on_fatal(move |reason: &str| {
+        log_failed.send_replace(Some(reason.to_owned()));
+    });
+    (failed, fatal)
+}
+
+/// Starts node heartbeats, failover, tick suppression and hibernation.
+pub(super) fn watch_peers(
+    config: &Config,
+    node: NodeId,
+    registry: &Arc<Registry>,
+    links: &Arc<Links>,
+    clock: &Arc<dyn Clock>,
+    tasks: &Tasks,
+) -> PeerWatch {
+    let raft = &config.raft;
+    let node_timeout = Duration::from_millis(raft.election_min_ms.get());
+    let liveness = Arc::new(Liveness::new(node_timeout, clock.now()));
+    let (failover, news) = Failover::new(FailoverOptions {
+        node,
+        registry: registry.clone(),
+        liveness: liveness.clone(),
+        links: links.clone(),
+        clock: clock.clone(),
+        beat: Duration::from_millis(raft.heartbeat_ms.get()),
+    });
+    tasks.spawn("node heartbeats", links.clone().send_heartbeats(Duration::from_millis(raft.heartbeat_ms.get())));
+    tasks.spawn("failover", failover.run());
+    let (peers, outbound, time) = (liveness.clone(), links.clone(), clock.clone());
+    // A peer that can't connect to this node sends no heartbeats, but may still respond on this node's link.
+    let is_down = move |peer| peers.is_suspect(peer, time.now()) && !outbound.is_up(peer);
+    tasks.spawn("ticks", suppress_ticks(registry.clone(), is_down));
+    if raft.hibernate_after_ms.get() > 0 {
+        let hibernation = Hibernation::new(HibernationOptions {
+            registry: registry.clone(),
+            links: links.clone(),
+            clock: clock.clone(),
+            after: Duration::from_millis(raft.hibernate_after_ms.get()),
+        });
+        tasks.spawn("hibernation", hibernation.run());
+    }
+    PeerWatch { liveness, news, links: links.clone(), clock: clock.clone() }
+}
+
+/// Fetches from the other nodes what the local catalog lacks: damaged entries, and its checkpoint if the state
+/// directory was lost.
+pub(super) async fn restore_catalog(
+    stored: &StoredGroup,
+    others: &[String],
+    rpc: &RpcClient,
+) -> Result<(), GroupError> {
+    let mut repaired = stored.repair().await;
+    for _ in 0..CATALOG_REBUILD_ATTEMPTS {
+        if repaired.is_ok()
+            && (rebuild::restore_checkpoint(stored, others, rpc).await?
+                || rebuild::skip_ahead(stored, others, rpc).await?)
+        {
+            break;
+        }
+        tokio::time::sleep(CATALOG_REBUILD_DELAY).await;
+        repaired = stored.repair().await;
+    }
+    repaired // if anything else is missing, starting the group reports it
+}

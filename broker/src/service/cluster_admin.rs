@@ -1,0 +1,63 @@
+//! Cluster administration: move partitions, drain nodes and remove nodes.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_machine::catalog::{Command, Outcome};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal};
+
+use super::context::RequestContext;
+use crate::cluster::LocalNode;
+
+/// How long a removal waits for the node to leave the catalog's voters.
+const CATALOG_LEAVE_WAIT: Duration = Duration::from_secs(10);
+
+/// Submits placement changes to the catalog. The controllers carry them out.
+pub(crate) struct ClusterAdminHandler {
+    node: Arc<LocalNode>,
+}
+
+impl ClusterAdminHandler {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    /// Starts to move a partition.
+    pub(crate) async fn move_partition(
+        &self,
+        _context: &RequestContext,
+        topic: String,
+        partition: PartitionId,
+        to: Vec<NodeId>,
+    ) -> Result<(), Refusal> {
+        let command = Command::MovePartition { topic, partition, to };
+        self.node.catalog.submit(command).await.map(drop)
+    }
+
+    /// Starts to move all replicas off a node. Returns the number of moves.
+    pub(crate) async fn drain_node(&self, _context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
+        let command = Command::DrainNode { node, unreachable: self.node.unreachable_nodes() };
+        match self.node.catalog.submit(command).await? {
+            Outcome::DrainStarted { moves } => Ok(moves),
+            other => Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}"))),
+        }
+    }
+
+    /// Removes a node that has no replicas. Peers reject it from then on, so it must first leave the catalog's voters,
+    /// or the rest might have no quorum. A draining node leaves them automatically, and this waits for that.
+    pub(crate) async fn remove_node(&self, _context: &RequestContext, node: NodeId) -> Result<(), Refusal> {
+        let draining = self.node.catalog.read(|catalog| catalog.node(node).is_some_and(|node| node.draining));
+        if draining {
+            let group = self.node.catalog.group();
+            let mut applied = group.shared().watch();
+            let left = applied.wait_for(|_| !group.members().0.contains(&node));
+            let left = tokio::time::timeout(CATALOG_LEAVE_WAIT, left).await;
+            left.map(drop).map_err(|_| {
+                let message = format!(
+                    "node {node} still votes on the catalog: retry when a quorum of the catalog's voters is reachable"
+                );
+                Refusal::new(Reason::FailedPrecondition, message)
+            })?;
+        }
+        self.node.catalog.submit(Command::RemoveNode { node }).await.map(drop)
+    }
+}

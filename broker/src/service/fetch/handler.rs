@@ -1,0 +1,151 @@
+//! The handler of fetch requests: opens readers and owns the node-wide limits of subscriptions.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{Offset, PartitionId, Reason, Refusal, TopicId, filter::Filter};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::{
+    credit::Credit, read_ahead::ReadAheadBuffer, sink::FetchSink, subscription::Subscription, throttle::ReadThrottle,
+};
+use crate::{
+    cluster::LocalNode,
+    partition::{Replica, reader::Reader, sequencer::not_leader},
+    service::RequestContext,
+};
+
+/// The read-ahead buffer is `limits.untaken_bytes` divided by this.
+const READ_AHEAD_DIVISOR: usize = 4;
+
+/// How long buffered data waits for its client.
+const READ_AHEAD_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// The maximum number of subscriptions on a node, over all streams.
+const SUBSCRIPTIONS_MAX: usize = 1 << 17;
+
+/// How long a follower may take to reach a subscription's start offset. It learns the commit index in just over a
+/// second.
+const FOLLOWER_LAG_WAIT: Duration = Duration::from_secs(2);
+
+/// Where a subscription starts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum StartAt {
+    /// The log start.
+    Earliest,
+    /// The high watermark: only new records.
+    Latest,
+    /// The given offset.
+    Offset(Offset),
+    /// The first batch with a record at or after this time (Unix milliseconds), or the high watermark if there is none.
+    Time(i64),
+}
+
+/// What a subscription reads.
+pub(crate) struct FetchRequest {
+    pub(crate) topic: TopicId,
+    pub(crate) partition: PartitionId,
+    pub(crate) from: StartAt,
+    pub(crate) filter: Option<Filter>,
+    /// Whether a follower may serve it.
+    pub(crate) any_replica: bool,
+}
+
+/// The offsets of a partition on its leader.
+pub(crate) struct PartitionOffsets {
+    pub(crate) log_start: Offset,
+    pub(crate) high_watermark: Offset,
+    /// The offset for the requested time, if the request had one.
+    pub(crate) at_time: Option<Offset>,
+}
+
+/// Serves the subscriptions and offset lookups of all listeners.
+pub(crate) struct FetchHandler {
+    node: Arc<LocalNode>,
+    subscriptions: Arc<Semaphore>,
+    throttle: ReadThrottle,
+    read_ahead: ReadAheadBuffer,
+}
+
+impl FetchHandler {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        let read_ahead =
+            ReadAheadBuffer::new(node.config.limits.untaken_bytes.as_usize() / READ_AHEAD_DIVISOR, READ_AHEAD_TIMEOUT);
+        let subscriptions = Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX));
+        Self { throttle: ReadThrottle::new(node.clone()), node, subscriptions, read_ahead }
+    }
+
+    /// Counts a subscription against the node's limit until the permit is dropped.
+    pub(crate) fn admit(&self, _context: &RequestContext) -> Result<OwnedSemaphorePermit, Refusal> {
+        self.subscriptions.clone().try_acquire_owned().map_err(|_| {
+            let message = format!("this node has reached its limit of {SUBSCRIPTIONS_MAX} subscriptions");
+            Refusal::new(Reason::LimitReached, message)
+        })
+    }
+
+    /// Sends a partition's records to `sink` as `credit` allows. Returns `Ok` when the client is gone.
+    pub(crate) async fn subscribe(
+        &self,
+        _context: &RequestContext,
+        request: FetchRequest,
+        credit: &Credit,
+        sink: &impl FetchSink,
+    ) -> Result<(), Refusal> {
+        let FetchRequest { topic, partition, from, filter, any_replica } = request;
+        if let (true, StartAt::Offset(offset)) = (any_replica, from) {
+            let replica = self.node.replica(topic, partition)?;
+            if !replica.group().leadership().is_self {
+                replica.reaches(offset, FOLLOWER_LAG_WAIT).await;
+            }
+        }
+        let (reader, replica) = self.reader(topic, partition, from, any_replica).await?;
+        let Self { node, throttle, read_ahead, .. } = self;
+        let subscription = Subscription { node, throttle, read_ahead, credit, sink };
+        subscription.run(reader.filtered(filter), &replica, any_replica).await
+    }
+
+    /// The bounds of a partition and, for `at_time_ms`, the first offset at or after that time. Only on the leader.
+    pub(crate) async fn offsets(
+        &self,
+        _context: &RequestContext,
+        topic: TopicId,
+        partition: PartitionId,
+        at_time_ms: Option<i64>,
+    ) -> Result<PartitionOffsets, Refusal> {
+        let replica = self.node.replica(topic, partition)?;
+        // A follower that was offline for hours would report the high watermark of that time.
+        replica.require_leading()?;
+        let at_time = match at_time_ms {
+            Some(time_ms) => Some(replica.offset_at(time_ms).await?),
+            None => None,
+        };
+        let (log_start, high_watermark) = replica.bounds();
+        Ok(PartitionOffsets { log_start, high_watermark, at_time })
+    }
+
+    /// Opens a reader of a partition. This node must be the leader unless `any_replica` is set.
+    async fn reader(
+        &self,
+        topic: TopicId,
+        partition: PartitionId,
+        from: StartAt,
+        any_replica: bool,
+    ) -> Result<(Reader, Arc<Replica>), Refusal> {
+        let replica = self.node.replica(topic, partition)?;
+        if !any_replica {
+            replica.require_leading()?;
+        }
+        let (log_start, high_watermark) = replica.bounds();
+        let offset = match from {
+            StartAt::Earliest => log_start,
+            StartAt::Latest => high_watermark,
+            StartAt::Offset(offset) => offset,
+            StartAt::Time(time_ms) => replica.offset_at(time_ms).await?,
+        };
+        let leadership = replica.group().leadership();
+        if offset > high_watermark && !leadership.is_self {
+            // The offset is valid: the client read up to it on another replica, and this one lags.
+            return Err(not_leader(leadership));
+        }
+        Ok((replica.reader(offset)?, replica))
+    }
+}

@@ -1,0 +1,19 @@
+//! Reading records: offset lookups and the read loop of a subscription.
+//!
+//! ```text
+//!   wait for credit, memory and a slot ──▶ read ──▶ events into the sink ──▶ at the high watermark: wait for records
+//! ```
+//! The loop sends while the subscription's credit is positive. A batch is never split, so the last one may overdraw the
+//! credit, which must then rise above zero again. A slow consumer costs its credit, the capacity of its sink and a part
+//! of the read-ahead buffer. Nothing is read for a connection that does not receive.
+
+mod credit;
+mod handler;
+mod read_ahead;
+mod sink;
+mod subscription;
+mod throttle;
+
+pub(crate) use credit::Credit;
+pub(crate) use handler::{FetchHandler, FetchRequest, StartAt};
+pub(crate) use sink::{FetchEvent, FetchSink};

@@ -1,0 +1,42 @@
+//! The interface between the read loop and a listener's transport.
+
+use busbar_proto::Offset;
+use bytes::Bytes;
+
+/// What a subscription reports to its client.
+pub(crate) enum FetchEvent {
+    /// The first event: reading starts at `start_offset`.
+    Opened { start_offset: Offset, log_start: Offset, high_watermark: Offset },
+    /// Consecutive record batches, as stored.
+    Batches { batches: Bytes, high_watermark: Offset },
+    /// The offsets before `next_offset` hold nothing for this client: they are filtered out or compacted away.
+    Skipped { next_offset: Offset, high_watermark: Offset },
+    /// The subscription has reached the high watermark.
+    CaughtUp { high_watermark: Offset },
+}
+
+/// The bounded send queue of one subscription. The read loop takes a slot before it reads. All waits are cancel safe.
+pub(crate) trait FetchSink: Sync {
+    /// Capacity for one event. Dropping it unused frees the capacity.
+    type Slot: Send;
+    /// Accounts for bytes that were read for the connection, until it and the events queued with it are dropped.
+    type Reservation: Send + Sync;
+
+    /// Waits until the node has memory for more responses.
+    fn wait_for_memory(&self) -> impl Future<Output = ()> + Send;
+
+    /// Waits for a slot.
+    fn slot(&self) -> impl Future<Output = Self::Slot> + Send;
+
+    /// Charges the bytes of one read to the connection.
+    fn reserve(&self, bytes: usize) -> Self::Reservation;
+
+    /// Queues an event of `bytes` without waiting. Returns false if the client is gone.
+    fn put(&self, slot: Self::Slot, event: FetchEvent, bytes: usize, reservation: &Self::Reservation) -> bool;
+
+    /// Waits for a slot and queues an event without records. Returns false if the client is gone.
+    fn send(&self, event: FetchEvent) -> impl Future<Output = bool> + Send;
+
+    /// Resolves when the client is gone.
+    fn closed(&self) -> impl Future<Output = ()> + Send;
+}

@@ -1,0 +1,159 @@
+//! The read loop of one subscription.
+
+use std::time::Duration;
+
+use busbar_proto::{Offset, Reason, Refusal, limits};
+
+use super::{
+    credit::Credit,
+    read_ahead::ReadAheadBuffer,
+    sink::{FetchEvent, FetchSink},
+    throttle::{ReadResult, ReadThrottle},
+};
+use crate::{
+    cluster::LocalNode,
+    partition::{
+        Replica,
+        reader::{Reader, Run},
+        sequencer::{no_leader, not_leader},
+    },
+    raft::group::LeadershipWatch,
+};
+
+/// The maximum bytes of one read.
+const READ_BYTES: usize = 1 << 20;
+
+/// How often an idle subscription checks that its replica still receives new records.
+const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+
+/// One open subscription and the node-wide resources that it reads with.
+pub(super) struct Subscription<'a, S> {
+    pub(super) node: &'a LocalNode,
+    pub(super) throttle: &'a ReadThrottle,
+    pub(super) read_ahead: &'a ReadAheadBuffer,
+    pub(super) credit: &'a Credit,
+    pub(super) sink: &'a S,
+}
+
+/// An event to send, its cost in credit, and the offset to rewind to if it is not sent.
+struct Step {
+    event: FetchEvent,
+    bytes: usize,
+    from: Offset,
+}
+
+impl<S: FetchSink> Subscription<'_, S> {
+    /// Sends records until the client is gone or the replica can't serve it.
+    pub(super) async fn run(&self, mut reader: Reader, replica: &Replica, any_replica: bool) -> Result<(), Refusal> {
+        let (log_start, high_watermark) = replica.bounds();
+        let opened = FetchEvent::Opened { start_offset: reader.next_offset(), log_start, high_watermark };
+        if !self.sink.send(opened).await {
+            return Ok(());
+        }
+        let mut leadership = replica.group().watch_leadership();
+        let mut caught_up = false;
+        loop {
+            let now = leadership.current();
+            if !any_replica && !now.is_self {
+                return Err(not_leader(now));
+            }
+            let (bytes, slot) = tokio::select! {
+                ready = self.ready() => ready,
+                alive = leadership.changed() => if alive { continue } else { return Err(replica_stopped()) },
+                () = self.sink.closed() => return Ok(()),
+            };
+            let before = reader.next_offset();
+            let ReadResult { runs, slot, resume_at } =
+                self.throttle.read(&mut reader, bytes.min(READ_BYTES), slot).await?;
+            if reader.next_offset() > before {
+                caught_up = false;
+                if !self.deliver(&mut reader, before, runs, slot).await {
+                    return Ok(());
+                }
+                if let Some(until) = resume_at {
+                    tokio::time::sleep_until(until).await;
+                }
+                continue;
+            }
+            drop(slot);
+            let high_watermark = reader.high_watermark();
+            if !caught_up && !self.sink.send(FetchEvent::CaughtUp { high_watermark }).await {
+                return Ok(());
+            }
+            caught_up = true;
+            tokio::select! {
+                readable = reader.readable() => readable?,
+                alive = leadership.changed() => if !alive { return Err(replica_stopped()) },
+                () = self.sink.closed() => return Ok(()),
+                () = tokio::time::sleep(CONTACT_CHECK_INTERVAL) => require_contact(self.node, &leadership)?,
+            }
+        }
+    }
+
+    /// Waits for credit, node memory and a slot. Cancel safe.
+    async fn ready(&self) -> (usize, S::Slot) {
+        let bytes = self.credit.available().await;
+        self.sink.wait_for_memory().await;
+        (bytes, self.sink.slot().await)
+    }
+
+    /// Sends the runs that were read from `position`, and reports skipped offsets. If an event gets no slot in time,
+    /// the rest is dropped and the reader rewinds. Returns false if the client is gone.
+    async fn deliver(&self, reader: &mut Reader, position: Offset, runs: Vec<Run>, mut slot: Option<S::Slot>) -> bool {
+        let read_bytes: usize = runs.iter().map(|run| run.batches.len()).sum();
+        let reservation = self.sink.reserve(read_bytes);
+        let mut pending = self.read_ahead.pending(read_bytes);
+        for Step { event, bytes, from } in steps(reader, position, runs) {
+            let slot = match slot.take() {
+                Some(slot) => slot,
+                None => match pending.wait_for_slot(self.sink.slot(), self.sink.closed()).await {
+                    Some(slot) => slot,
+                    None => {
+                        reader.rewind(from);
+                        return true;
+                    }
+                },
+            };
+            self.credit.spend(bytes);
+            if !self.sink.put(slot, event, bytes, &reservation) {
+                return false;
+            }
+        }
+        true
+    }
+}
+
+/// The events for the runs that were read from `position`.
+fn steps(reader: &Reader, mut position: Offset, runs: Vec<Run>) -> Vec<Step> {
+    let high_watermark = reader.high_watermark();
+    let skipped = |from: Offset, next: Offset| Step {
+        event: FetchEvent::Skipped { next_offset: next, high_watermark },
+        bytes: limits::PASSED_CREDIT_BYTES,
+        from,
+    };
+    let mut steps = Vec::with_capacity(runs.len() + 1);
+    for Run { first_offset, next_offset, batches } in runs {
+        if first_offset > position {
+            steps.push(skipped(position, first_offset));
+            position = first_offset;
+        }
+        let bytes = batches.len();
+        steps.push(Step { event: FetchEvent::Batches { batches, high_watermark }, bytes, from: position });
+        position = next_offset;
+    }
+    if reader.next_offset() > position {
+        steps.push(skipped(position, reader.next_offset()));
+    }
+    steps
+}
+
+/// A follower without a leader, or a leader without a quorum, receives no new records. Its subscribers should move to
+/// another replica.
+fn require_contact(local: &LocalNode, leadership: &LeadershipWatch) -> Result<(), Refusal> {
+    let is_alive = |node| local.leaders.is_alive(node, local.clock.now());
+    if leadership.receives_records(is_alive) { Ok(()) } else { Err(no_leader()) }
+}
+
+fn replica_stopped() -> Refusal {
+    Refusal::new(Reason::NotLeader, "the partition left this node: look it up again")
+}

@@ -1,0 +1,227 @@
+//! Consumer group administration. Any node accepts these requests and forwards them to the shard's leader. A `direct`
+//! request is never forwarded.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use busbar_machine::group::{Command, ResetEntry};
+use busbar_proto::{GroupId, GroupName, MemberId, NodeId, Reason, Refusal, TopicId, v1};
+use bytes::Bytes;
+use futures::future::join_all;
+
+use super::router::ShardRouter;
+use crate::{
+    cluster::{LocalNode, shard_topics::topic_updates},
+    groups::{Shard, shard::no_leader},
+    service::{RequestContext, replica_states},
+};
+
+const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Above this many topics, one request for all topics is cheaper than one for each.
+const PER_TOPIC_REQUESTS_MAX: usize = 4;
+
+/// A request to set a group's committed offsets.
+pub(crate) struct ResetOffsets {
+    pub(crate) group: GroupName,
+    pub(crate) entries: Vec<ResetEntry>,
+    /// Reset even if the group has members.
+    pub(crate) force: bool,
+}
+
+/// Lists, describes, resets and deletes consumer groups.
+pub(crate) struct GroupAdminHandler {
+    node: Arc<LocalNode>,
+    router: ShardRouter,
+}
+
+impl GroupAdminHandler {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { router: ShardRouter::new(node.clone()), node }
+    }
+
+    /// Lists the groups of all shards or, with `direct`, of the shards that this node leads.
+    pub(crate) async fn list(&self, _context: &RequestContext, direct: bool) -> v1::ListGroupsResponse {
+        let shards = self.node.catalog.read(|catalog| catalog.groups_topic().map(|topic| topic.partitions.clone()));
+        let shards = shards.unwrap_or_default();
+        let mut groups = Vec::new();
+        let mut missing: BTreeMap<u32, GroupId> = (0..).zip(shards).collect();
+        missing.retain(|number, group| {
+            let Some(shard) = self.node.replicas.shard(*group).filter(|shard| shard.require_leading().is_ok()) else {
+                return true;
+            };
+            groups.extend(summaries(*number, &shard));
+            false
+        });
+        if !direct {
+            let leaders: BTreeSet<NodeId> =
+                missing.values().filter_map(|group| Some(self.node.leaders.leader(*group)?.0)).collect();
+            let addresses: Vec<String> = self
+                .node
+                .catalog
+                .read(|catalog| leaders.iter().filter_map(|node| Some(catalog.node(*node)?.address.clone())).collect());
+            let requested = addresses.iter().map(|address| self.node.rpc.list_groups(address, LIST_TIMEOUT));
+            for (address, response) in addresses.iter().zip(join_all(requested).await) {
+                match response {
+                    Ok(response) => {
+                        let responded = |shard: &u32| !response.unanswered_shards.contains(shard);
+                        let listed = response.groups.into_iter().filter(|group| missing.contains_key(&group.shard));
+                        groups.extend(listed);
+                        missing.retain(|shard, _| !responded(shard));
+                    }
+                    Err(refusal) => tracing::debug!(%address, %refusal, "a node did not list its groups"),
+                }
+            }
+        }
+        groups.sort_by(|a, b| a.group.cmp(&b.group));
+        v1::ListGroupsResponse { groups, unanswered_shards: missing.into_keys().collect() }
+    }
+
+    /// Describes a group's members, assignments and committed offsets.
+    pub(crate) async fn describe(
+        &self,
+        _context: &RequestContext,
+        group: &GroupName,
+        direct: bool,
+    ) -> Result<v1::DescribeGroupResponse, Refusal> {
+        let remote_call =
+            |address: String| async move { self.node.rpc.describe_group(&address, group.as_str().to_owned()).await };
+        self.router.at_leader(group, direct, |shard| self.describe_local(shard, group), remote_call).await
+    }
+
+    async fn describe_local(&self, shard: Arc<Shard>, name: &GroupName) -> Result<v1::DescribeGroupResponse, Refusal> {
+        let mut response = self.describe_applied(&shard, name)?;
+        let topics: BTreeSet<TopicId> =
+            response.partitions.iter().filter_map(|partition| TopicId::from_slice(&partition.topic_id)).collect();
+        let requested: Vec<Option<TopicId>> = match topics.len() {
+            0 => Vec::new(),
+            few if few <= PER_TOPIC_REQUESTS_MAX => topics.into_iter().map(Some).collect(),
+            _ => vec![None],
+        };
+        let mut states = BTreeMap::new();
+        for gathered in join_all(requested.into_iter().map(|topic| replica_states::gather(&self.node, topic))).await {
+            states.extend(gathered.states);
+        }
+        for partition in &mut response.partitions {
+            let Some(id) = TopicId::from_slice(&partition.topic_id) else { continue };
+            if let Some(state) = states.get(&(id, partition.partition)).filter(|state| state.is_leader) {
+                partition.log_start = Some(state.log_start);
+                partition.high_watermark = Some(state.high_watermark);
+            }
+        }
+        Ok(response)
+    }
+
+    fn describe_applied(&self, shard: &Shard, name: &GroupName) -> Result<v1::DescribeGroupResponse, Refusal> {
+        let now = self.node.clock.now();
+        let machine = shard.read();
+        let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no consumer group '{name}'"));
+        let group = machine.group(name).ok_or_else(unknown)?;
+        let sessions = shard.sessions().lock();
+        let members = group.members().iter().map(|(id, member)| {
+            let silence = sessions.get(name, *id).map(|session| now.saturating_duration_since(session.heard));
+            v1::describe_group_response::Member {
+                member_id: id.get(),
+                member_name: member.name.clone(),
+                topics: member.topics.iter().map(|topic| topic.as_str().to_owned()).collect(),
+                session_timeout_ms: member.session_timeout_ms,
+                silent_ms: silence.map_or(0, |silent| u64::try_from(silent.as_millis()).unwrap_or(u64::MAX)),
+            }
+        });
+        let partitions = group.partitions().iter().map(|(key, position)| v1::describe_group_response::Partition {
+            topic_id: Bytes::copy_from_slice(key.topic.as_bytes()),
+            topic: machine.topics().get(&key.topic).map_or_else(String::new, |topic| topic.name.as_str().to_owned()),
+            partition: key.partition.get(),
+            member_id: position.holder.map_or(0, MemberId::get),
+            claim: position.claim.get(),
+            committed: position.committed.as_ref().map(|committed| v1::Committed {
+                offset: committed.offset.get(),
+                state: Bytes::new(),
+                record_time_ms: committed.record_time_ms,
+            }),
+            log_start: None,
+            high_watermark: None,
+        });
+        Ok(v1::DescribeGroupResponse {
+            group: name.as_str().to_owned(),
+            shard: shard.partition().get(),
+            leader: self.node.id().get(),
+            generation: group.generation().get(),
+            members: members.collect(),
+            partitions: partitions.collect(),
+        })
+    }
+
+    /// Sets a group's committed offsets. Idempotent.
+    pub(crate) async fn reset(
+        &self,
+        _context: &RequestContext,
+        request: ResetOffsets,
+        direct: bool,
+    ) -> Result<(), Refusal> {
+        let (group, entries, force) = (&request.group, &request.entries, request.force);
+        let local_call = |shard: Arc<Shard>| async move {
+            let ids: BTreeSet<TopicId> = entries.iter().map(|entry| entry.key.topic).collect();
+            let topics = self.node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids));
+            let topics = topics.ok_or_else(no_leader)?;
+            let command = Command::Reset { group: group.clone(), entries: entries.clone(), force, topics };
+            shard.propose(&command).await.map(drop)
+        };
+        let remote_call = |address: String| {
+            let request = forwarded_reset(&request);
+            async move { self.node.rpc.reset_group(&address, request).await }
+        };
+        self.router.at_leader(group, direct, local_call, remote_call).await
+    }
+
+    /// Deletes a group that has no members.
+    pub(crate) async fn delete(
+        &self,
+        _context: &RequestContext,
+        group: &GroupName,
+        direct: bool,
+    ) -> Result<(), Refusal> {
+        let local_call =
+            |shard: Arc<Shard>| async move { shard.propose(&Command::Delete { group: group.clone() }).await.map(drop) };
+        let remote_call =
+            |address: String| async move { self.node.rpc.delete_group(&address, group.as_str().to_owned()).await };
+        self.router.at_leader(group, direct, local_call, remote_call).await
+    }
+}
+
+/// The request that forwards a reset to the shard's leader.
+fn forwarded_reset(request: &ResetOffsets) -> v1::ResetGroupRequest {
+    let entry = |entry: &ResetEntry| v1::reset_group_request::Entry {
+        topic_id: Bytes::copy_from_slice(entry.key.topic.as_bytes()),
+        partition: entry.key.partition.get(),
+        offset: entry.offset.get(),
+    };
+    v1::ResetGroupRequest {
+        group: request.group.as_str().to_owned(),
+        entries: request.entries.iter().map(entry).collect(),
+        force: request.force,
+        direct: true,
+    }
+}
+
+fn summaries(number: u32, shard: &Shard) -> Vec<v1::list_groups_response::Summary> {
+    let machine = shard.read();
+    let topics_of = |group: &busbar_machine::group::Group| {
+        let requested =
+            group.members().values().flat_map(|member| &member.topics).map(|topic| topic.as_str().to_owned());
+        let names = group.partitions().keys().filter_map(|key| machine.topics().get(&key.topic));
+        let topics: BTreeSet<String> = requested.chain(names.map(|topic| topic.name.as_str().to_owned())).collect();
+        topics.into_iter().collect()
+    };
+    let summary = |(name, group): (&GroupName, &busbar_machine::group::Group)| v1::list_groups_response::Summary {
+        group: name.as_str().to_owned(),
+        shard: number,
+        members: u32::try_from(group.members().len()).unwrap_or(u32::MAX),
+        generation: group.generation().get(),
+        topics: topics_of(group),
+    };
+    machine.groups().map(summary).collect()
+}

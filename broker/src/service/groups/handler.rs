@@ -1,0 +1,200 @@
+//! Requests from group members: find the coordinator, join, and commit offsets.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use busbar_machine::{
+    catalog::Catalog,
+    group::{Command, CommitEntry, Join, Outcome, PartitionKey},
+};
+use busbar_proto::{CommitNumber, GroupName, MemberId, NodeId, PartitionId, Reason, Refusal, Term, TopicName, limits};
+use bytes::Bytes;
+use futures::future::join_all;
+
+use super::{
+    membership::Membership,
+    router::{ShardRouter, shard_of},
+};
+use crate::{
+    cluster::{LocalNode, shard_topics::topic_updates},
+    groups::shard::no_leader,
+    service::RequestContext,
+};
+
+/// How long a join waits for its topics to appear in the local catalog. They may have just been created.
+const TOPIC_WAIT: Duration = Duration::from_secs(1);
+
+/// How long a commit waits for the local leader to apply records that the member read from a follower.
+const APPLY_WAIT: Duration = Duration::from_millis(500);
+
+/// A group's shard and, if it is known, the shard's leader and term.
+pub(crate) struct Coordinator {
+    pub(crate) shard: PartitionId,
+    pub(crate) leader: Option<(NodeId, Term)>,
+}
+
+/// A request to join a group, or to resume a membership on a new stream.
+pub(crate) struct JoinGroup {
+    pub(crate) group: GroupName,
+    pub(crate) topics: BTreeSet<TopicName>,
+    /// The id from an earlier join.
+    pub(crate) member: Option<MemberId>,
+    /// The name of a static member; otherwise empty.
+    pub(crate) member_name: String,
+    /// Distinguishes processes that use the same name.
+    pub(crate) instance: Bytes,
+    /// `None` selects `groups.session_timeout_ms`.
+    pub(crate) session_timeout_ms: Option<u64>,
+}
+
+/// A member's request to commit offsets.
+pub(crate) struct CommitOffsets {
+    pub(crate) group: GroupName,
+    pub(crate) member: MemberId,
+    pub(crate) number: CommitNumber,
+    pub(crate) entries: Vec<CommitEntry>,
+}
+
+/// Serves the members of consumer groups.
+pub(crate) struct GroupHandler {
+    node: Arc<LocalNode>,
+    router: ShardRouter,
+}
+
+impl GroupHandler {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { router: ShardRouter::new(node.clone()), node }
+    }
+
+    /// Finds a group's shard and its leader. Creates the shards if there are none.
+    pub(crate) async fn find_coordinator(
+        &self,
+        _context: &RequestContext,
+        name: &GroupName,
+    ) -> Result<Coordinator, Refusal> {
+        self.router.ensure_shards().await?;
+        let (shard, group) = self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(no_leader)?;
+        let led = self.node.leaders.leader(group);
+        if let Some(shard) =
+            self.node.replicas.shard(group).filter(|_| led.is_some_and(|(node, _)| node == self.node.id()))
+        {
+            self.router.require_quorum(&shard)?; // another node may know a newer leader
+        }
+        Ok(Coordinator { shard, leader: led })
+    }
+
+    /// Fails unless this node leads the group's shard.
+    pub(crate) fn require_coordinator(&self, _context: &RequestContext, group: &GroupName) -> Result<(), Refusal> {
+        self.router.led_shard(group).map(drop)
+    }
+
+    /// Adds a member, or resumes its membership on a new stream. Only on the leader of the group's shard.
+    pub(crate) async fn join(&self, _context: &RequestContext, request: JoinGroup) -> Result<Membership, Refusal> {
+        let JoinGroup { group, topics, member, member_name: name, instance, session_timeout_ms } = request;
+        self.router.ensure_shards().await?;
+        let shard = self.router.led_shard(&group)?;
+        match member {
+            None => self.require_topics(&topics).await?,
+            // The join fails without a quorum, but it counts as a heartbeat, so that the member is not expired later.
+            Some(member) => shard.touch(&group, member),
+        }
+        let seen = self.node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), &topics, []));
+        let session_timeout_ms = match session_timeout_ms {
+            None => self.node.config.groups.session_timeout_ms.get(),
+            Some(wanted) => wanted.clamp(limits::SESSION_TIMEOUT_MS_MIN, limits::SESSION_TIMEOUT_MS_MAX),
+        };
+        let is_named = !name.is_empty();
+        let changes = shard.watch_changes();
+        let command = Command::Join(Join {
+            group: group.clone(),
+            member,
+            name,
+            instance: instance.clone(),
+            topics,
+            session_timeout_ms,
+            seen: seen.ok_or_else(no_leader)?,
+        });
+        let (member, joins) = match shard.propose(&command).await? {
+            Outcome::Joined { member, joins } => (member, joins),
+            other => return Err(Refusal::new(Reason::Internal, format!("unexpected response to a join: {other:?}"))),
+        };
+        shard.touch(&group, member);
+        let (router, last_sent) = (self.router.clone(), None);
+        Ok(Membership {
+            router,
+            shard,
+            group,
+            member,
+            joins,
+            instance,
+            is_named,
+            session_timeout_ms,
+            changes,
+            last_sent,
+        })
+    }
+
+    /// Checks that a new member's topics exist, waiting briefly for them.
+    async fn require_topics(&self, topics: &BTreeSet<TopicName>) -> Result<(), Refusal> {
+        let missing = |catalog: &Catalog| {
+            let missing = topics.iter().find(|name| catalog.require_records_topic(name.as_str()).is_err());
+            missing.cloned()
+        };
+        if self.node.catalog.wait_until(TOPIC_WAIT, |catalog| missing(catalog).is_none()).await {
+            return Ok(());
+        }
+        self.node.catalog.read(|catalog| match missing(catalog) {
+            Some(name) => catalog.require_records_topic(name.as_str()).map(drop),
+            None => Ok(()),
+        })
+    }
+
+    /// Commits a member's offsets and returns one result for each entry. Only on the leader of the group's shard.
+    pub(crate) async fn commit(
+        &self,
+        _context: &RequestContext,
+        request: CommitOffsets,
+    ) -> Result<Vec<Result<(), Refusal>>, Refusal> {
+        let CommitOffsets { group, member, number, entries } = request;
+        let shard = self.router.led_shard(&group)?;
+
+        // Check concurrently: each check may wait, and the member's request has a deadline.
+        let checks: Vec<_> = entries.iter().map(|entry| self.check_offset(entry)).collect();
+        let mut results: Vec<Result<(), Refusal>> = join_all(checks).await;
+        let valid = entries.into_iter().zip(&results).filter(|(_, checked)| checked.is_ok());
+        let proposed: Vec<CommitEntry> = valid.map(|(entry, _)| entry).collect();
+        if !proposed.is_empty() {
+            let command = Command::Commit { group: group.clone(), member, number, entries: proposed };
+            let outcomes = match shard.propose(&command).await? {
+                Outcome::Committed(results) => results,
+                other => {
+                    return Err(Refusal::new(Reason::Internal, format!("unexpected response to a commit: {other:?}")));
+                }
+            };
+            let mut outcomes = outcomes.into_iter();
+            for result in results.iter_mut().filter(|result| result.is_ok()) {
+                *result = outcomes.next().unwrap_or(Ok(()));
+            }
+            shard.touch(&group, member);
+        }
+        Ok(results)
+    }
+
+    /// Refuses an offset beyond the high watermark. This is checked only if this node leads the partition.
+    async fn check_offset(&self, entry: &CommitEntry) -> Result<(), Refusal> {
+        let PartitionKey { topic, partition } = entry.held.key;
+        let Ok(replica) = self.node.replica(topic, partition) else { return Ok(()) };
+        let offset = entry.committed.offset;
+        if replica.require_leading().is_err() || offset <= replica.bounds().1 {
+            return Ok(());
+        }
+        // A follower may have applied and served records that the leader has not applied yet.
+        let mut applied = replica.group().shared().watch();
+        let reached = applied.wait_for(|state| state.mark >= offset.get());
+        if tokio::time::timeout(APPLY_WAIT, reached).await.is_ok() || replica.require_leading().is_err() {
+            return Ok(());
+        }
+        let message =
+            format!("offset {offset} is beyond the high watermark {}: no consumer has received it", replica.bounds().1);
+        Err(Refusal::new(Reason::OffsetOutOfRange, message))
+    }
+}

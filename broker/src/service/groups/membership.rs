@@ -1,0 +1,181 @@
+//! One member's session on its coordinator: heartbeats, assignments, releases and leaving.
+//!
+//! Invariant: a membership ends when another stream joins with its id, when its session expires, or when this node
+//! stops leading the shard. The error tells the member which.
+
+use std::sync::Arc;
+
+use busbar_machine::group::{Command, Committed, Held, PartitionKey};
+use busbar_proto::{ClaimId, Generation, GroupName, MemberId, Reason, Refusal};
+use bytes::Bytes;
+use tokio::sync::watch;
+
+use super::router::ShardRouter;
+use crate::{groups::Shard, raft::group::LeadershipWatch};
+
+/// Heartbeats per session timeout.
+const HEARTBEATS_PER_SESSION: u64 = 4;
+
+/// A member's session on one stream.
+pub(crate) struct Membership {
+    pub(super) router: ShardRouter,
+    pub(super) shard: Arc<Shard>,
+    pub(super) group: GroupName,
+    pub(super) member: MemberId,
+    /// The member's join count. A later join on another stream increments it.
+    pub(super) joins: u64,
+    pub(super) instance: Bytes,
+    pub(super) is_named: bool,
+    pub(super) session_timeout_ms: u64,
+    pub(super) changes: watch::Receiver<u64>,
+    pub(super) last_sent: Option<Claims>,
+}
+
+/// The claims that a member should hold, and those that it should release.
+#[derive(PartialEq)]
+pub(super) struct Claims {
+    assigned: Vec<(PartitionKey, ClaimId)>,
+    to_release: Vec<(PartitionKey, ClaimId)>,
+}
+
+/// The partitions that a member should hold, and those that it should release.
+pub(crate) struct Assignment {
+    pub(crate) generation: Generation,
+    pub(crate) partitions: Vec<AssignedPartition>,
+    pub(crate) to_release: Vec<Held>,
+}
+
+/// One partition of an [`Assignment`].
+pub(crate) struct AssignedPartition {
+    pub(crate) held: Held,
+    pub(crate) topic: String,
+    pub(crate) committed: Option<Committed>,
+}
+
+/// Follows the leadership of a member's shard.
+pub(crate) struct CoordinatorWatch(LeadershipWatch);
+
+impl CoordinatorWatch {
+    /// Waits for a change. Fails when this node's replica of the shard has stopped. Cancel safe.
+    pub(crate) async fn changed(&mut self) -> Result<(), Refusal> {
+        match self.0.changed().await {
+            true => Ok(()),
+            false => Err(Refusal::new(Reason::ShuttingDown, "the shard left this node: find it again")),
+        }
+    }
+}
+
+impl Membership {
+    pub(crate) fn member(&self) -> MemberId {
+        self.member
+    }
+
+    pub(crate) fn session_timeout_ms(&self) -> u64 {
+        self.session_timeout_ms
+    }
+
+    pub(crate) fn heartbeat_interval_ms(&self) -> u64 {
+        (self.session_timeout_ms / HEARTBEATS_PER_SESSION).max(1)
+    }
+
+    pub(crate) fn watch_coordinator(&self) -> CoordinatorWatch {
+        CoordinatorWatch(self.shard.group().watch_leadership())
+    }
+
+    /// Waits until any assignment in the shard changes. Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        if self.changes.changed().await.is_err() {
+            std::future::pending().await // the sender lives in the shard, which `self` keeps alive
+        }
+    }
+
+    /// Extends the member's session.
+    ///
+    /// # Errors
+    /// The membership has ended.
+    pub(crate) fn heartbeat(&self) -> Result<(), Refusal> {
+        self.check()?;
+        self.shard.touch(&self.group, self.member);
+        // Without a quorum there may be a newer leader that has reassigned this member's partitions.
+        self.router.require_quorum(&self.shard)
+    }
+
+    fn check(&self) -> Result<(), Refusal> {
+        self.shard.require_leading()?;
+        let machine = self.shard.read();
+        let member = machine.group(&self.group).and_then(|group| group.members().get(&self.member));
+        let (reason, message) = match member {
+            Some(member) if member.joins == self.joins => return Ok(()),
+            Some(member) if member.instance != self.instance => {
+                let message = format!(
+                    "another instance has joined group '{}' as '{}' and replaced this one: stop this instance",
+                    self.group, member.name
+                );
+                (Reason::FencedMember, message)
+            }
+            Some(_) => (Reason::FailedPrecondition, "the member has opened another stream".to_owned()),
+            None => {
+                let message = format!(
+                    "group '{}' has no member {}: its session has expired, join again",
+                    self.group, self.member
+                );
+                (Reason::UnknownMember, message)
+            }
+        };
+        Err(Refusal::new(reason, message))
+    }
+
+    /// The member's assignment, if it differs from the last one sent.
+    ///
+    /// # Errors
+    /// The membership has ended.
+    pub(crate) fn assignment(&mut self) -> Result<Option<Assignment>, Refusal> {
+        self.changes.borrow_and_update();
+        self.check()?;
+        let machine = self.shard.read();
+        let Some(group) = machine.group(&self.group) else { return Ok(None) };
+        let current = Claims {
+            assigned: group.assignment(self.member).map(|(key, position)| (key, position.claim)).collect(),
+            // This includes claims that were assigned and revoked before the member saw them. Only the member can
+            // release them.
+            to_release: group.to_release(self.member).collect(),
+        };
+        if self.last_sent.as_ref() == Some(&current) {
+            return Ok(None);
+        }
+        let partitions = group.assignment(self.member).map(|(key, position)| AssignedPartition {
+            held: Held { key, claim: position.claim },
+            topic: machine.topics().get(&key.topic).map_or_else(String::new, |topic| topic.name.as_str().to_owned()),
+            committed: position.committed.clone(),
+        });
+        let assignment = Assignment {
+            generation: group.generation(),
+            partitions: partitions.collect(),
+            to_release: current.to_release.iter().map(|&(key, claim)| Held { key, claim }).collect(),
+        };
+        drop(machine);
+        self.last_sent = Some(current);
+        Ok(Some(assignment))
+    }
+
+    /// Releases partitions that the member has stopped processing. The caller records a heartbeat first.
+    pub(crate) async fn release(&self, held: Vec<Held>) -> Result<(), Refusal> {
+        if held.is_empty() {
+            return Ok(());
+        }
+        let command = Command::Release { group: self.group.clone(), member: self.member, held };
+        self.shard.propose(&command).await.map(drop)
+    }
+
+    /// Removes the member from its group. A named member keeps its partitions until its session expires.
+    ///
+    /// # Errors
+    /// This node does not lead the shard.
+    pub(crate) async fn leave(&self, now_ms: i64) -> Result<(), Refusal> {
+        if self.is_named {
+            return Ok(());
+        }
+        let (group, member, joins) = (self.group.clone(), self.member, self.joins);
+        self.shard.propose(&Command::Remove { group, member, joins, now_ms }).await.map(drop)
+    }
+}

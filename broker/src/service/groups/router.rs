@@ -1,0 +1,125 @@
+//! Finds the shard of a consumer group and routes calls to the shard's leader.
+
+use std::{future::Future, sync::Arc, time::Duration};
+
+use busbar_machine::catalog::{Catalog, Command as CatalogCommand};
+use busbar_proto::{GroupId, GroupName, PartitionId, Reason, Refusal, TopicId, partition_of_key};
+
+use crate::{
+    cluster::LocalNode,
+    groups::{
+        Shard,
+        shard::{no_leader, not_leader},
+    },
+    raft::group::Leadership,
+};
+
+/// How long a call is retried while the shard has no leader.
+const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+
+const RETRY_DELAY: Duration = Duration::from_millis(100);
+
+/// Maps groups to shards and shards to their leaders. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct ShardRouter {
+    node: Arc<LocalNode>,
+}
+
+impl ShardRouter {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    /// Creates the shards if the cluster has none yet, and waits for their leaders.
+    pub(crate) async fn ensure_shards(&self) -> Result<(), Refusal> {
+        if self.node.catalog.read(|catalog| catalog.groups_topic().is_some()) {
+            return Ok(());
+        }
+        let command = CatalogCommand::CreateGroupShards {
+            id: TopicId::from_bytes(rand::random()),
+            shards: self.node.config.groups.shards,
+            unreachable: self.node.unreachable_nodes(),
+        };
+        let _: busbar_machine::catalog::Outcome = self.node.catalog.submit(command).await?;
+        self.node.catalog.wait_until(CALL_TIMEOUT, |catalog| catalog.groups_topic().is_some()).await;
+        let mut watch = self.node.leaders.watch();
+        let all_led = watch.wait_for(|_| {
+            let shards = self.node.catalog.read(|catalog| catalog.groups_topic().map(|topic| topic.partitions.clone()));
+            shards.is_some_and(|shards| shards.iter().all(|group| self.node.leaders.leader(*group).is_some()))
+        });
+        // After a timeout the caller retries.
+        let _ = tokio::time::timeout(CALL_TIMEOUT, all_led).await;
+        Ok(())
+    }
+
+    /// Fails if this node has lost contact with a quorum of the shard. A Raft leader does not step down for that.
+    pub(crate) fn require_quorum(&self, shard: &Shard) -> Result<(), Refusal> {
+        let is_alive = |node| self.node.leaders.is_alive(node, self.node.clock.now());
+        if shard.group().watch_leadership().receives_records(is_alive) { Ok(()) } else { Err(no_leader()) }
+    }
+
+    /// The shard of a group, if this node leads it.
+    pub(crate) fn led_shard(&self, name: &GroupName) -> Result<Arc<Shard>, Refusal> {
+        let (_, group) = self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(no_leader)?;
+        let Some(shard) = self.node.replicas.shard(group) else {
+            let leader = self.node.leaders.leader(group).map(|(node, _)| node).filter(|node| *node != self.node.id());
+            return Err(match leader {
+                Some(_) => not_leader(Leadership { leader, ..Default::default() }),
+                None => no_leader(),
+            });
+        };
+        shard.require_leading()?;
+        Ok(shard)
+    }
+
+    /// Runs `local_call` if this node leads the group's shard, and otherwise `remote_call` with the leader's client
+    /// address. Retries up to a deadline while there is no leader.
+    pub(crate) async fn at_leader<T, H, E>(
+        &self,
+        name: &GroupName,
+        direct: bool,
+        local_call: impl Fn(Arc<Shard>) -> H,
+        remote_call: impl Fn(String) -> E,
+    ) -> Result<T, Refusal>
+    where
+        H: Future<Output = Result<T, Refusal>>,
+        E: Future<Output = Result<T, Refusal>>,
+    {
+        let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no consumer group '{name}'"));
+        let (_, group) = self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(unknown)?;
+        let deadline = self.node.clock.now() + CALL_TIMEOUT;
+        loop {
+            let refusal = match self.led_shard(name) {
+                Ok(shard) => match local_call(shard).await {
+                    Err(refusal) if refusal.reason.is_retryable() => refusal,
+                    done => return done,
+                },
+                Err(refusal) if direct => return Err(refusal),
+                Err(refusal) => {
+                    let leader = refusal.leader.or(self.node.leaders.leader(group).map(|(node, _)| node));
+                    let leader = leader.filter(|node| *node != self.node.id());
+                    let address = leader
+                        .and_then(|node| self.node.catalog.read(|catalog| Some(catalog.node(node)?.address.clone())));
+                    match address {
+                        Some(address) => match remote_call(address).await {
+                            Err(refusal) if refusal.reason.is_retryable() => refusal,
+                            done => return done,
+                        },
+                        None => refusal,
+                    }
+                }
+            };
+            if direct || self.node.clock.now() + RETRY_DELAY >= deadline {
+                return Err(refusal);
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// The shard of a group. `None` until the shards are created.
+pub(crate) fn shard_of(catalog: &Catalog, name: &GroupName) -> Option<(PartitionId, GroupId)> {
+    let topic = catalog.groups_topic()?;
+    let shard = partition_of_key(name.as_str().as_bytes(), u32::try_from(topic.partitions.len()).ok()?);
+    Some((shard, *topic.partitions.get(usize::try_from(shard.get()).ok()?)?))
+}

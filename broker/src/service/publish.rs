@@ -1,0 +1,45 @@
+//! Publishes: fair admission between streams, then the partition's replica. [`crate::admission`] lists all gates.
+
+use std::sync::Arc;
+
+use busbar_proto::{PartitionId, TopicId};
+
+use super::context::RequestContext;
+use crate::{
+    admission::fairness::FairPermit,
+    cluster::LocalNode,
+    partition::{PublishBatch, PublishResult},
+};
+
+/// Admits batches and passes them to their partitions.
+pub(crate) struct PublishHandler {
+    node: Arc<LocalNode>,
+}
+
+impl PublishHandler {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    /// Waits for fair admission of a batch of `bytes`. `in_flight` counts the stream's unacknowledged bytes, including
+    /// this batch. The caller holds the permit until the publish completes.
+    pub(crate) async fn admit(&self, _context: &RequestContext, bytes: usize, in_flight: usize) -> Option<FairPermit> {
+        self.node.admission.fairness.admit(bytes, in_flight).await
+    }
+
+    /// Stores a batch and calls `respond` once with the result. Waits while the byte budgets are exhausted. Not cancel
+    /// safe.
+    pub(crate) async fn publish(
+        &self,
+        _context: &RequestContext,
+        topic: TopicId,
+        partition: PartitionId,
+        batch: PublishBatch,
+        respond: Box<dyn FnOnce(PublishResult) + Send>,
+    ) {
+        match self.node.replica(topic, partition) {
+            Ok(replica) => replica.publish(batch, respond).await,
+            Err(refusal) => respond(Err(refusal)),
+        }
+    }
+}

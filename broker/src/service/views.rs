@@ -1,0 +1,58 @@
+//! Nodes, topics and topic settings as the `v1` structs that metadata and administrative responses contain. A
+//! protocol-neutral read model would only be a copy of these structs.
+
+use busbar_machine::catalog::{Catalog, Cleanup, Durability, Topic, TopicConfig};
+use busbar_proto::v1;
+use bytes::Bytes;
+
+use crate::cluster::LocalNode;
+
+pub(crate) fn nodes(local: &LocalNode, catalog: &Catalog) -> Vec<v1::Node> {
+    let now = local.clock.now();
+    let node = |node: &busbar_machine::catalog::Node| v1::Node {
+        id: node.id.get(),
+        address: node.address.clone(),
+        alive: node.id == local.id() || local.leaders.is_alive(node.id, now),
+        draining: node.draining,
+    };
+    catalog.nodes().map(node).collect()
+}
+
+pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::Topic {
+    let partitions = topic.partitions.iter().filter_map(|group| catalog.partition(*group)).map(|partition| {
+        let leader = local.leaders.leader(partition.group);
+        v1::Partition {
+            partition: partition.partition.get(),
+            leader: leader.map_or(0, |(node, _)| node.get()),
+            epoch: leader.map_or(0, |(_, term)| term.get()),
+            replicas: partition.replicas.iter().map(|node| node.get()).collect(),
+        }
+    });
+    v1::Topic {
+        name: topic.name.as_str().to_owned(),
+        id: Bytes::copy_from_slice(topic.id.as_bytes()),
+        partitions: partitions.collect(),
+        config: Some(topic_config(&topic.config)),
+        changes: topic.changes.count(),
+    }
+}
+
+pub(crate) fn topic_config(config: &TopicConfig) -> v1::TopicConfig {
+    let durability = match config.durability {
+        Durability::Fsync => v1::Durability::Fsync,
+        Durability::Replicated => v1::Durability::Replicated,
+    };
+    let cleanup = match config.cleanup {
+        Cleanup::Delete => v1::Cleanup::Delete,
+        Cleanup::Compact => v1::Cleanup::Compact,
+        Cleanup::Both => v1::Cleanup::Both,
+    };
+    v1::TopicConfig {
+        replicas: config.replicas,
+        durability: durability.into(),
+        retention_bytes: config.retention_bytes.unwrap_or(0),
+        retention_ms: config.retention_ms.unwrap_or(0),
+        max_batch_bytes: config.max_batch_bytes,
+        cleanup: cleanup.into(),
+    }
+}
