@@ -5,8 +5,8 @@ Made with kafka-python 3.0.12, lz4 4.4.5 and zstandard 0.25.0 on Python 3.11:
     pip install kafka-python==3.0.12 lz4==4.4.5 zstandard==0.25.0
     python tests/golden/make_batches.py
 
-What each batch holds is written once more, by hand, in proto/tests/golden_batches.rs. A committed vector is never
-made anew to please a failing test: it is the format, and the code is wrong.
+proto/tests/proto/golden_batches.rs lists the expected content of each batch independently. Never regenerate a committed
+vector to fix a failing test: the vector defines the format, so the code is wrong.
 """
 
 from pathlib import Path

@@ -1,32 +1,32 @@
-//! Bugs on purpose. Each is one switch at the line that keeps Busbar from having it, and the simulator has to find each
-//! (`busbar-sim --planted NAME`): a test that can't fail proves nothing.
+//! Deliberate bugs that show that the simulator can find real ones (`busbar-sim --planted NAME`). Each is one switch at
+//! the line that prevents the bug.
 //!
-//! Without the feature `armed`, which only the simulator asks for, [`planted`] is the constant `false`. With it, nothing
-//! changes until somebody calls [`choose`].
+//! Only the simulator enables the feature `armed`. Without it, [`planted`] is the constant `false`. With it, nothing
+//! changes until [`choose`] is called.
 
 #[cfg(feature = "armed")]
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 macro_rules! bugs {
     ($($(#[doc = $doc:literal])* $Bug:ident = $name:literal,)*) => {
-        /// A bug that Busbar does not have.
+        /// A bug that can be planted.
         #[derive(Clone, Copy, Debug, PartialEq, Eq)]
         pub enum Bug {
             $($(#[doc = $doc])* $Bug,)*
         }
 
         impl Bug {
-            /// All of them.
+            /// All bugs.
             pub const ALL: &[Self] = &[$(Self::$Bug,)*];
 
-            /// As it is chosen by.
+            /// The name that `--planted` takes.
             pub const fn name(self) -> &'static str {
                 match self {
                     $(Self::$Bug => $name,)*
                 }
             }
 
-            /// What is wrong.
+            /// A one-sentence description.
             pub const fn story(self) -> &'static str {
                 match self {
                     $(Self::$Bug => concat!($($doc,)*).trim_ascii(),)*
@@ -39,31 +39,31 @@ macro_rules! bugs {
 bugs! {
     /// A record is acknowledged before its fsync has returned.
     AckBeforeFsync = "ack-before-fsync",
-    /// A record is acknowledged when its leader has it, without a majority.
+    /// A record is acknowledged when the leader has it, without a quorum.
     AckOnLeader = "ack-on-leader",
-    /// Damage in the middle of the journal is taken for its end, and cut off.
+    /// Damage in the middle of the journal is treated as a torn tail and truncated.
     CutAtDamage = "cut-at-damage",
-    /// Checkpoints leave out what is known of producers.
+    /// Checkpoints omit the producer table.
     ForgetProducers = "forget-producers",
-    /// A batch that is stored already is stored again.
+    /// A duplicate batch is stored again.
     StoreDuplicates = "store-duplicates",
     /// Readers get records that are not committed.
     ReadUncommitted = "read-uncommitted",
-    /// A vote is not written down.
+    /// A vote is not persisted.
     ForgetVote = "forget-vote",
-    /// A node that has lost its data goes on under its old id.
+    /// A node that has lost its data continues under its old id.
     ReuseNodeId = "reuse-node-id",
     /// The log is trimmed before the checkpoint for what remains is stored.
     TrimBeforeCheckpoint = "trim-before-checkpoint",
-    /// A restarted node believes a checkpoint that is newer than its log.
+    /// A restarted node trusts a checkpoint that is newer than its log.
     BelieveCheckpoint = "believe-checkpoint",
-    /// A group's member may commit for a partition that has gone to another.
+    /// A group member can commit for a partition that was reassigned.
     StaleCommit = "stale-commit",
-    /// A journal file is used again before its records are safe in segments.
+    /// A journal file is recycled before its records are durable in segments.
     RecycleEarly = "recycle-early",
 }
 
-/// 0 = none, else the bug's place among all, from 1.
+/// The chosen bug's index plus one, or 0 for none.
 #[cfg(feature = "armed")]
 static CHOSEN: AtomicUsize = AtomicUsize::new(0);
 

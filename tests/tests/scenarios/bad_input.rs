@@ -1,5 +1,5 @@
-//! Whatever comes in: a clear refusal, nothing stored by it, nobody else disturbed. Each case ends with a publish that
-//! must be stored at the very next offset.
+//! Bad input is rejected with a clear error, stores nothing and does not disturb other clients. Each case ends with a
+//! publish that must be stored at the very next offset.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -19,14 +19,14 @@ use busbar_tests::{
 use bytes::Bytes;
 
 const TOPIC: &str = "orders";
-/// Position of the checksum, the magic byte and the record count in a batch.
+/// Byte positions of header fields in a batch.
 const CRC_AT: usize = 17;
 const MAGIC_AT: usize = 16;
 const LENGTH_AT: usize = 8;
 const COUNT_AT: usize = 57;
 
-/// One node with one topic of one partition, and how many records that holds.
-struct Solo {
+/// One node with one single-partition topic, and the number of records stored.
+struct SingleNode {
     cluster: ProcessCluster,
     client: Client,
     address: String,
@@ -34,7 +34,7 @@ struct Solo {
     stored: u64,
 }
 
-impl Solo {
+impl SingleNode {
     async fn start() -> anyhow::Result<Self> {
         let cluster = ProcessCluster::start(1).await?;
         let client = cluster.client().await?;
@@ -44,16 +44,16 @@ impl Solo {
         Ok(Self { cluster, client, address, topic_id, stored: 0 })
     }
 
-    /// The node serves, and nothing was stored since the last time but what the test knows of.
+    /// Checks that the node still serves, and that it has stored nothing since the last check.
     async fn still_serves(&mut self, after: &str) -> anyhow::Result<()> {
-        let batch = wire::batch(&["sound"]);
+        let batch = wire::batch(&["valid"]);
         let stored = wire::store(&self.address, &self.topic_id, 0, batch).await.with_context(|| after.to_owned())?;
         ensure!(stored == (self.stored, false), "after {after}: stored at {stored:?}, not at {}", self.stored);
         self.stored += 1;
         Ok(())
     }
 
-    /// What the broker says to a request for this topic.
+    /// Sends a publish request after applying `change` to it, and returns the broker's error.
     async fn refusal(&self, change: impl FnOnce(&mut v1::PublishRequest)) -> anyhow::Result<v1::Error> {
         let batch = wire::batch(&["one", "two", "three"]);
         let mut request = v1::PublishRequest { topic_id: self.topic_id.clone(), batch, ..Default::default() };
@@ -78,20 +78,20 @@ fn reseal(batch: &mut [u8]) {
 
 type Change = Box<dyn FnOnce(&mut v1::PublishRequest)>;
 
-/// Name, what is done to a sound request, the reason it is refused for, a word of the message.
+/// Each case has a name, a change to a valid request, the expected reason and a part of the expected message.
 fn bad_requests() -> Vec<(&'static str, Change, &'static str, &'static str)> {
     let bytes = |change: fn(&mut Vec<u8>)| -> Change { Box::new(move |request| with_bytes(request, change)) };
     vec![
         ("no batch at all", bytes(Vec::clear), "CORRUPT_BATCH", "61"),
         ("a batch cut off in its header", bytes(|b| b.truncate(40)), "CORRUPT_BATCH", "61"),
         ("a batch cut off in its records", bytes(|b| b.truncate(b.len() - 1)), "CORRUPT_BATCH", ""),
-        ("bytes behind the batch", bytes(|b| b.extend_from_slice(b"xx")), "CORRUPT_BATCH", ""),
+        ("bytes after the batch", bytes(|b| b.extend_from_slice(b"xx")), "CORRUPT_BATCH", ""),
         ("a flipped bit", bytes(|b| *b.last_mut().unwrap_or(&mut 0) ^= 1), "CORRUPT_BATCH", "crc"),
         ("a length beyond the end", bytes(|b| b[LENGTH_AT] = 0x7f), "CORRUPT_BATCH", ""),
         ("a negative length", bytes(|b| b[LENGTH_AT] = 0xff), "CORRUPT_BATCH", ""),
         ("an old magic byte", bytes(|b| b[MAGIC_AT] = 1), "CORRUPT_BATCH", "magic"),
         (
-            "a count that is none of its records",
+            "a wrong record count",
             bytes(|b| {
                 b[COUNT_AT + 3] = 7;
                 reseal(b);
@@ -118,7 +118,7 @@ fn bad_requests() -> Vec<(&'static str, Change, &'static str, &'static str)> {
             "2048",
         ),
         (
-            "a digest that is none",
+            "a malformed digest",
             Box::new(|request| {
                 request.envelope =
                     Some(v1::Envelope { digest: b"\x01\x01\x7f\x03a".to_vec().into(), ..Default::default() })
@@ -131,30 +131,30 @@ fn bad_requests() -> Vec<(&'static str, Change, &'static str, &'static str)> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn bad_batches_are_refused_with_a_reason() -> anyhow::Result<()> {
-    let mut solo = Solo::start().await?;
-    solo.still_serves("the start").await?;
+    let mut single = SingleNode::start().await?;
+    single.still_serves("the start").await?;
     for (name, change, reason, word) in bad_requests() {
-        let error = solo.refusal(change).await.context(name)?;
+        let error = single.refusal(change).await.context(name)?;
         assert_eq!(error.reason, reason, "{name}: {}", error.message);
         assert!(error.message.to_lowercase().contains(word), "{name}: {}", error.message);
-        solo.still_serves(name).await?;
+        single.still_serves(name).await?;
     }
-    // The client knows the limit and does not even send.
-    let producer = solo.client.producer(TOPIC).build().await?;
+    // The client knows the limit and does not send the record.
+    let producer = single.client.producer(TOPIC).build().await?;
     let refused = producer.send(Record::new(vec![0; 70 << 10])).await.map(drop);
     assert!(matches!(refused, Err(SendError::TooLarge { limit: 65_536, .. })), "{refused:?}");
-    solo.still_serves("a record too large").await?;
-    solo.cluster.finish().await
+    single.still_serves("a record too large").await?;
+    single.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_names_and_numbers_are_answered_with_advice() -> anyhow::Result<()> {
+async fn invalid_names_and_numbers_get_helpful_errors() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     let admin = client.admin();
     let plain = TopicOptions::default();
     admin.create_topic(TOPIC, plain).await?;
-    let said = |outcome: Result<(), ClientError>| match outcome {
+    let reason_and_message = |outcome: Result<(), ClientError>| match outcome {
         Err(ClientError::Refused(refusal)) => (Some(refusal.reason), refusal.message),
         other => (None, format!("{other:?}")),
     };
@@ -196,17 +196,17 @@ async fn wrong_names_and_numbers_are_answered_with_advice() -> anyhow::Result<()
         ("drain too far", admin.drain_node(1).await.map(drop), Reason::FailedPrecondition, "add nodes"),
         ("remove early", admin.remove_node(1).await, Reason::FailedPrecondition, "drain"),
     ] {
-        let (found, message) = said(outcome);
+        let (found, message) = reason_and_message(outcome);
         assert_eq!(found, Some(reason), "{what}: {message}");
         assert!(message.contains(word), "{what}: {message}");
     }
-    assert_eq!(admin.list_topics().await?.len(), 1, "nothing was created by what was refused");
+    assert_eq!(admin.list_topics().await?.len(), 1, "rejected requests create nothing");
     let producer = client.producer(TOPIC).build().await?;
     assert_eq!(producer.send(Record::new("v")).await?.await?.offset, 0);
     cluster.finish().await
 }
 
-/// Runs `busbar serve` with these flags; it must end by itself with this code and say these words on stderr.
+/// Runs `busbar serve` with `flags`. It must exit with `code` and print `words` on stderr.
 async fn refuses_to_serve(what: &str, flags: &[&str], code: i32, words: &[&str]) -> anyhow::Result<()> {
     let ran = cli::run(&[&["serve"], flags].concat()).await.with_context(|| what.to_owned())?;
     ensure!(ran.code == Some(code), "{what}: {ran:#?}");
@@ -219,41 +219,41 @@ async fn refuses_to_serve(what: &str, flags: &[&str], code: i32, words: &[&str])
 }
 
 fn text(path: &Path) -> anyhow::Result<String> {
-    path.to_str().map(str::to_owned).context("a folder name that is no UTF-8")
+    path.to_str().map(str::to_owned).context("the path is not UTF-8")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_that_must_not_start_does_not() -> anyhow::Result<()> {
-    let mut solo = Solo::start().await?;
-    solo.still_serves("the start").await?;
-    let node = solo.cluster.node(1)?;
+async fn a_node_does_not_start_on_a_busy_port_or_a_foreign_directory() -> anyhow::Result<()> {
+    let mut single = SingleNode::start().await?;
+    single.still_serves("the start").await?;
+    let node = single.cluster.node(1)?;
     let (config, data, address) = (text(&node.config_file())?, text(&node.data())?, node.address.clone());
     let [free, free_peer] = free_addresses()?;
     let elsewhere = ["--listen.address", &free, "--listen.peer_address", &free_peer];
-    let on_same_folder = [&["--config", &config][..], &elsewhere].concat();
-    refuses_to_serve("the folder is in use", &on_same_folder, 1, &["in use by another process", &data]).await?;
+    let on_same_dir = [&["--config", &config][..], &elsewhere].concat();
+    refuses_to_serve("the directory is in use", &on_same_dir, 1, &["in use by another process", &data]).await?;
     let other = tempfile::tempdir()?;
     let other = text(&other.path().join("data"))?;
     let taken = ["--node.data_dir", &other, "--listen.address", &address, "--listen.peer_address", &free_peer];
     refuses_to_serve("the port is taken", &taken, 1, &[&address, "another process has it"]).await?;
-    solo.still_serves("two intruders").await?;
+    single.still_serves("two failed starts").await?;
 
-    ensure!(solo.cluster.stop(1).await?.success(), "the node did not stop in order");
-    let renamed = [&on_same_folder[..], &["--cluster.name", "another"]].concat();
-    refuses_to_serve("another cluster's folder", &renamed, 1, &[&data, "\"test\"", "\"another\""]).await?;
-    let renumbered = [&on_same_folder[..], &["--node.id", "7"]].concat();
-    refuses_to_serve("another node's folder", &renumbered, 1, &[&data, "node 1", "node 7"]).await?;
-    solo.cluster.restart(1).await?;
-    // Elected first: a publish by hand is not repeated.
-    solo.cluster.leader_of(&solo.client, TOPIC, 0).await?;
-    solo.still_serves("four that were turned away").await?;
-    solo.cluster.finish().await
+    ensure!(single.cluster.stop(1).await?.success(), "the node did not stop cleanly");
+    let renamed = [&on_same_dir[..], &["--cluster.name", "another"]].concat();
+    refuses_to_serve("another cluster's directory", &renamed, 1, &[&data, "\"test\"", "\"another\""]).await?;
+    let renumbered = [&on_same_dir[..], &["--node.id", "7"]].concat();
+    refuses_to_serve("another node's directory", &renumbered, 1, &[&data, "node 1", "node 7"]).await?;
+    single.cluster.restart(1).await?;
+    // Wait for the election: a raw publish is not retried.
+    single.cluster.leader_of(&single.client, TOPIC, 0).await?;
+    single.still_serves("four failed starts").await?;
+    single.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_wrong_configuration_is_refused_by_name() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("node.toml");
+    let dir = tempfile::tempdir()?;
+    let file = dir.path().join("node.toml");
     let path = text(&file)?;
     for (what, content, words) in [
         ("a key", "[log]\nsegment_byte = 4\n", &["log.segment_byte", "log.segment_bytes"][..]),
@@ -261,22 +261,22 @@ async fn a_wrong_configuration_is_refused_by_name() -> anyhow::Result<()> {
         ("a value", "[log]\nsegment_bytes = \"many\"\n", &["log.segment_bytes", "many"]),
         ("too small", "[log]\njournal_file_bytes = \"1KiB\"\n", &["log.journal_file_bytes", "16MiB"]),
         ("no TOML", "[log\n", &["TOML"]),
-        ("two faults", "[log]\na = 1\n[node]\nidd = 1\n", &["log.a", "node.idd", "node.id"]),
+        ("two errors", "[log]\na = 1\n[node]\nidd = 1\n", &["log.a", "node.idd", "node.id"]),
     ] {
         fs::write(&file, content)?;
         let words = [words, &[path.as_str()]].concat();
         refuses_to_serve(what, &["--config", &path], 2, &words).await?;
     }
-    let missing = text(&folder.path().join("missing.toml"))?;
+    let missing = text(&dir.path().join("missing.toml"))?;
     refuses_to_serve("no file", &["--config", &missing], 2, &[&missing]).await?;
     refuses_to_serve("a flag", &["--log.segment_byte", "4MiB"], 2, &["--log.segment_byte", "--log.segment_bytes"]).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn bytes_that_are_no_protocol_disturb_nobody() -> anyhow::Result<()> {
-    let mut solo = Solo::start().await?;
-    solo.still_serves("the start").await?;
-    let peer_address = solo.cluster.node(1)?.peer_address.clone();
+async fn garbage_bytes_do_not_disturb_other_clients() -> anyhow::Result<()> {
+    let mut single = SingleNode::start().await?;
+    single.still_serves("the start").await?;
+    let peer_address = single.cluster.node(1)?.peer_address.clone();
     let tls_hello = [&[0x16, 0x03, 0x01, 0x02, 0x00, 0x01, 0x00, 0x01, 0xfc, 0x03, 0x03][..], &[7; 506]].concat();
     let garbage: Vec<u8> = (0..100_000).map(|_| rand::random()).collect();
     let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
@@ -288,25 +288,25 @@ async fn bytes_that_are_no_protocol_disturb_nobody() -> anyhow::Result<()> {
         ("a preface and garbage", &[&preface[..], &garbage[..5_000]].concat()),
         ("a frame of 16 MiB", &huge_frame),
     ] {
-        for address in [&solo.address, &peer_address] {
+        for address in [&single.address, &peer_address] {
             wire::send_raw(address, bytes).await.with_context(|| format!("{what} to {address}"))?;
         }
-        solo.still_serves(what).await?;
+        single.still_serves(what).await?;
     }
-    ensure!(solo.cluster.node(1)?.log().contains("TLS"), "the log says nothing of TLS on a plain port");
-    let before = solo.cluster.node(1)?.resident_bytes()?;
+    ensure!(single.cluster.node(1)?.log().contains("TLS"), "the log does not mention TLS");
+    let before = single.cluster.node(1)?.resident_bytes()?;
     for path in ["/busbar.v1.Broker/Publish", "/busbar.v1.Broker/Metadata", "/busbar.v1.Admin/CreateTopic"] {
-        let status = wire::declare_message(&solo.address, path, 2 << 30).await.context(path)?;
+        let status = wire::declare_message(&single.address, path, 2 << 30).await.context(path)?;
         assert_eq!(status, tonic::Code::OutOfRange as i32, "{path} with a message of 2 GiB");
-        solo.still_serves(path).await?;
+        single.still_serves(path).await?;
     }
-    let after = solo.cluster.node(1)?.resident_bytes()?;
+    let after = single.cluster.node(1)?.resident_bytes()?;
     ensure!(after < before + (64 << 20), "declaring 2 GiB took {} bytes", after - before);
-    solo.cluster.finish().await
+    single.cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_consumer_that_never_reads_stalls_nobody() -> anyhow::Result<()> {
+async fn a_stalled_consumer_does_not_block_others() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions::default()).await?;
@@ -321,14 +321,14 @@ async fn a_consumer_that_never_reads_stalls_nobody() -> anyhow::Result<()> {
         any_replica: true,
         filter: String::new(),
     };
-    let mut sleepers = Vec::new();
+    let mut subscribers = Vec::new();
     for _ in 0..20 {
-        let mut sleeper = wire::subscribe(&address, open.clone()).await?;
-        ensure!(matches!(sleeper.next().await?, Event::Opened(_)), "the subscription did not open");
-        sleepers.push(sleeper);
+        let mut subscriber = wire::subscribe(&address, open.clone()).await?;
+        ensure!(matches!(subscriber.next().await?, Event::Opened(_)), "the subscription did not open");
+        subscribers.push(subscriber);
     }
     let before = cluster.node(leader)?.resident_bytes()?;
-    // Far more than any buffer on the way could hold for them.
+    // Far more data than the buffers between broker and subscribers can hold.
     let options = LoadOptions { value_bytes: 4_000, burst: 10, ..LoadOptions::default() };
     let mut load = Load::start(&client, TOPIC, options).await?;
     load.acknowledged(8_000, Duration::from_secs(90)).await?;
@@ -336,8 +336,8 @@ async fn a_consumer_that_never_reads_stalls_nobody() -> anyhow::Result<()> {
     let read = read_everything(&client, TOPIC, &mut published).await?;
     verify(&published, &read).map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
     let grown = cluster.node(leader)?.resident_bytes()?.saturating_sub(before);
-    eprintln!("20 sleeping consumers of {} records: the leader grew by {} KiB", published.len(), grown >> 10);
+    eprintln!("20 stalled consumers of {} records: the leader grew by {} KiB", published.len(), grown >> 10);
     ensure!(grown < 256 << 20, "the leader grew by {grown} bytes");
-    drop(sleepers);
+    drop(subscribers);
     cluster.finish().await
 }

@@ -1,10 +1,11 @@
-//! The `busbar` command as scripts use it: what goes in, what comes out (the JSON of `docs/CLI.md`), exit codes.
+//! The `busbar` command as scripts use it: input, output (the JSON of `docs/CLI.md`) and exit codes.
 
-use std::{collections::BTreeSet, fs, net::TcpListener, time::Duration};
+use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context, ensure};
 use busbar_tests::{
     cli::{self, Ran, command, end_of, run, run_with_input},
+    node::{free_address, free_base_port},
     process::ProcessCluster,
     wait::{eventually, within},
 };
@@ -37,7 +38,7 @@ fn assert_keys(value: &Value, want: &[&str]) {
     assert_eq!(keys(value), want.iter().copied().collect(), "{value}");
 }
 
-/// A command against one cluster.
+/// Runs commands against one cluster.
 struct Busbar {
     servers: String,
 }
@@ -97,7 +98,7 @@ async fn topics(busbar: &Busbar) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Only what is named changes, and 0 takes a limit away.
+/// Only the given settings change, and 0 removes a limit.
 async fn settings_change(busbar: &Busbar, mut topic: Value) -> anyhow::Result<()> {
     let bytes = ["topic", "set", "orders", "--retention-bytes", "1000000", "--max-batch-bytes", "2000000"];
     (topic["retention_bytes"], topic["max_batch_bytes"]) = (json!(1_000_000), json!(2_000_000));
@@ -122,7 +123,7 @@ async fn settings_change(busbar: &Busbar, mut topic: Value) -> anyhow::Result<()
 }
 
 async fn records(busbar: &Busbar) -> anyhow::Result<()> {
-    // Arguments, with key and headers; the summary is for people and on stderr.
+    // Values as arguments, with a key and headers. The human-readable summary goes to stderr.
     let published = ["pub", "orders", "--key", "k", "-H", "a=1", "-H", "b=x=y", "first", "second"];
     let ran = busbar.ran(&published).await?.success()?;
     assert!(ran.stdout.is_empty() && ran.stderr.contains("2 records: 2 acks"), "{ran:?}");
@@ -135,17 +136,17 @@ async fn records(busbar: &Busbar) -> anyhow::Result<()> {
     let partition = read[0]["partition"].to_string();
     let from = ["sub", "orders", "--partition", &partition, "--from", "1", "--count", "1"];
     assert_eq!(busbar.text(&from).await?, "second\n");
-    // Lines of stdin and of a file; each command says what became of them.
+    // Values as lines of stdin and of a file. Each command prints a summary.
     let summary = ["records", "acknowledged", "duplicates", "retries", "failed", "seconds"];
     let lines: Vec<String> = (0..500).map(|n| format!("line {n}")).collect();
     let arguments = busbar.arguments(&["pub", "orders", "--compression", "zstd", "-o", "json"]);
     let piped = run_with_input(&arguments, &lines.join("\n")).await?.success()?.json()?;
     assert_keys(&piped, &summary);
     assert_eq!((&piped["records"], &piped["acknowledged"], &piped["failed"]), (&json!(500), &json!(500), &json!(0)));
-    let folder = tempfile::tempdir()?;
-    let file = folder.path().join("lines.txt");
+    let temp = tempfile::tempdir()?;
+    let file = temp.path().join("lines.txt");
     fs::write(&file, "from a file\nand more\n")?;
-    let file = file.to_str().context("a folder name that is no UTF-8")?;
+    let file = file.to_str().context("the path is not UTF-8")?;
     assert_eq!(busbar.json(&["pub", "orders", "--file", file]).await?["acknowledged"], 2);
     let all = busbar.text(&["sub", "orders", "--count", "504"]).await?;
     let read: BTreeSet<&str> = all.lines().collect();
@@ -157,14 +158,14 @@ async fn records(busbar: &Busbar) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn latest_waits_for_what_comes(busbar: &Busbar) -> anyhow::Result<()> {
+async fn latest_reads_only_new_records(busbar: &Busbar) -> anyhow::Result<()> {
     busbar.text(&["topic", "create", "live"]).await?;
     busbar.text(&["pub", "live", "before"]).await?;
     let waiting = ["sub", "live", "--from", "latest", "--count", "1"];
     let child = command(&busbar.arguments(&waiting)).spawn()?;
     let end = end_of(child, "sub --from latest");
     tokio::pin!(end);
-    // Nobody tells when it has subscribed: publish until it has seen one.
+    // The command does not report when it has subscribed, so publish until it has read a record.
     let read = within(LIMIT, "a record from latest", async {
         loop {
             tokio::select! {
@@ -177,7 +178,7 @@ async fn latest_waits_for_what_comes(busbar: &Busbar) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn the_cluster(busbar: &Busbar) -> anyhow::Result<()> {
+async fn cluster_commands(busbar: &Busbar) -> anyhow::Result<()> {
     let status = busbar.json(&["cluster", "status"]).await?;
     let top = ["cluster", "version", "catalog_leader", "nodes", "partitions", "under_replicated", "leaderless"];
     assert_keys(&status, &top);
@@ -201,18 +202,18 @@ async fn the_cluster(busbar: &Busbar) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn commands_do_what_their_page_says() -> anyhow::Result<()> {
+async fn commands_behave_as_documented() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let busbar = Busbar { servers: cluster.servers() };
     topics(&busbar).await.context("topic")?;
     records(&busbar).await.context("pub and sub")?;
-    latest_waits_for_what_comes(&busbar).await.context("sub --from latest")?;
-    the_cluster(&busbar).await.context("cluster")?;
+    latest_reads_only_new_records(&busbar).await.context("sub --from latest")?;
+    cluster_commands(&busbar).await.context("cluster")?;
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn wrong_usage_is_2_and_an_absent_cluster_1() -> anyhow::Result<()> {
+async fn usage_errors_exit_with_2_and_an_unreachable_cluster_with_1() -> anyhow::Result<()> {
     for arguments in [
         &["frobnicate"][..],
         &["topic", "create"],
@@ -228,8 +229,8 @@ async fn wrong_usage_is_2_and_an_absent_cluster_1() -> anyhow::Result<()> {
         assert_eq!(ran.code, Some(2), "{arguments:?}: {ran:?}");
         assert!(!ran.stderr.is_empty() && ran.stdout.is_empty(), "{arguments:?}: {ran:?}");
     }
-    // A port that was free a moment ago.
-    let address = TcpListener::bind("127.0.0.1:0")?.local_addr()?.to_string();
+    // Nothing listens on this address.
+    let address = free_address()?;
     for arguments in [&["topic", "list"][..], &["pub", "t", "x"], &["sub", "t"], &["cluster", "status"], &["health"]] {
         let ran = run(&[arguments, &["--server", &address]].concat()).await?;
         assert_eq!(ran.code, Some(1), "{arguments:?}: {ran:?}");
@@ -238,28 +239,20 @@ async fn wrong_usage_is_2_and_an_absent_cluster_1() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// A range of 110 ports of which the ones that two nodes use are free: `dev up` has peers 100 above clients.
-fn base_port() -> anyhow::Result<u16> {
-    let free = |port: u16| TcpListener::bind(("127.0.0.1", port)).is_ok();
-    let found = (0..200).map(|_| rand::random_range(20_000..31_000));
-    let mut found = found.filter(|&base| [0, 1, 100, 101].into_iter().all(|more| free(base + more)));
-    found.next().context("no free ports")
-}
-
 #[tokio::test(flavor = "multi_thread")]
-async fn a_local_cluster_is_one_command() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let dir = folder.path().join("cluster");
-    let dir = dir.to_str().context("a folder name that is no UTF-8")?;
-    let base = base_port()?.to_string();
+async fn dev_up_runs_a_local_cluster() -> anyhow::Result<()> {
+    let temp = tempfile::tempdir()?;
+    let dir = temp.path().join("cluster");
+    let dir = dir.to_str().context("the path is not UTF-8")?;
+    let base = free_base_port()?.to_string();
     let up = up(dir, &["-n", "2", "--base-port", &base]).await?;
     let outcome = use_local_cluster(dir).await;
-    // Whatever happened: nothing may stay behind.
+    // Stop the cluster even if the checks failed.
     let down = run(&["dev", "down", "--dir", dir, "-o", "json"]).await?.success()?;
     outcome?;
     assert_eq!(down.json()?, json!({ "stopped": true }));
     assert!(end_of(up, "dev up").await?.success().is_ok());
-    let file: Value = serde_json::from_slice(&fs::read(folder.path().join("cluster/cluster.json"))?)?;
+    let file: Value = serde_json::from_slice(&fs::read(temp.path().join("cluster/cluster.json"))?)?;
     assert!(file["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["pid"].is_null())), "{file}");
     Ok(())
 }
@@ -300,7 +293,7 @@ async fn use_local_cluster(dir: &str) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// `dev up` in the folder, and what it prints after it is ready.
+/// Starts `dev up` in `dir` and waits until it is ready.
 async fn up(dir: &str, more: &[&str]) -> anyhow::Result<Child> {
     let mut up = command(&[&["dev", "up", "--dir", dir], more].concat()).spawn()?;
     let stdout = up.stdout.take().context("no stdout")?;
@@ -311,19 +304,19 @@ async fn up(dir: &str, more: &[&str]) -> anyhow::Result<Child> {
                 return Ok(());
             }
         }
-        anyhow::bail!("dev up ended before it was ready")
+        anyhow::bail!("dev up exited before it was ready")
     };
     within(LIMIT, "dev up gets ready", ready).await?;
     Ok(up)
 }
 
-/// A node that the cluster has removed ends for good; the local cluster goes on without it, also the next time.
+/// A removed node exits permanently. The local cluster continues without it, also after a restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_local_cluster_goes_on_without_a_removed_node() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let dir = folder.path().join("cluster");
-    let dir = dir.to_str().context("a folder name that is no UTF-8")?;
-    let base = base_port()?;
+async fn a_local_cluster_continues_without_a_removed_node() -> anyhow::Result<()> {
+    let temp = tempfile::tempdir()?;
+    let dir = temp.path().join("cluster");
+    let dir = dir.to_str().context("the path is not UTF-8")?;
+    let base = free_base_port()?;
     let first = up(dir, &["-n", "2", "--base-port", &base.to_string()]).await?;
     let busbar = Busbar { servers: format!("127.0.0.1:{base}") };
     let state = || async { run(&["dev", "status", "--dir", dir, "-o", "json"]).await?.success()?.json() };
@@ -353,11 +346,11 @@ async fn a_local_cluster_goes_on_without_a_removed_node() -> anyhow::Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ephemeral_cluster_leaves_nothing() -> anyhow::Result<()> {
-    let base = base_port()?.to_string();
+    let base = free_base_port()?.to_string();
     let mut up = command(&["dev", "up", "-n", "2", "--ephemeral", "--base-port", &base, "-o", "json"]).spawn()?;
     let stdout = up.stdout.take().context("no stdout")?;
     let mut lines = BufReader::new(stdout).lines();
-    let ready = async { lines.next_line().await?.context("dev up ended before it was ready") };
+    let ready = async { lines.next_line().await?.context("dev up exited before it was ready") };
     let ready: Value = serde_json::from_str(&within(LIMIT, "dev up gets ready", ready).await?)?;
     assert_keys(&ready, &["ready", "dir", "nodes"]);
     let dir = ready["dir"].as_str().context("no dir")?;

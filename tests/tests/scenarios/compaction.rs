@@ -1,6 +1,7 @@
-//! Compaction with real nodes: a topic of many updates shrinks to about its keys on every replica, whoever is killed
-//! amid it; whoever reads it from the start, anywhere, ends with the newest value of each key; deleted keys vanish from
-//! the disk of every replica and never come back; a replica that comes later has the same.
+//! Compaction on real nodes. A topic with many updates shrinks to about one record per key on every replica, even if a
+//! node is killed during compaction. A consumer that reads any replica from the start ends with the newest value of
+//! each key. Deleted keys disappear from every disk and never return. A replica that is added later has the same
+//! content.
 
 use std::{
     collections::BTreeMap,
@@ -27,11 +28,11 @@ const TOPIC: &str = "states";
 const GROUP: &str = "readers";
 const LIMIT: Duration = Duration::from_secs(120);
 const VALUE_BYTES: usize = 8 << 10;
-/// Updated all the time.
+/// Number of keys that are updated continuously.
 const LIVE: u32 = 64;
-/// Written, and later deleted.
-const GONE: u32 = 40;
-/// What is published in one go.
+/// Number of keys that are written and later deleted.
+const DELETED: u32 = 40;
+/// Bytes published in one round.
 const ROUND_BYTES: usize = 8 << 20;
 
 const SETTINGS: &[(&str, &str)] = &[
@@ -44,7 +45,7 @@ const SETTINGS: &[(&str, &str)] = &[
 
 type Table = BTreeMap<String, String>;
 
-/// What the topic should say.
+/// Publishes updates and tracks the expected content of the topic.
 struct States {
     client: Client,
     filler: Vec<u8>,
@@ -68,7 +69,7 @@ impl States {
         Record::new(value).key(key)
     }
 
-    /// Updates of live keys, drawn at random, with others among them.
+    /// Publishes one round of updates to random live keys, interleaved with `others`.
     async fn publish(&mut self, others: Vec<Record>) -> anyhow::Result<()> {
         let producer = self.client.producer(TOPIC).build().await?;
         let mut others = others.into_iter();
@@ -105,19 +106,19 @@ fn set(table: &mut Table, key: Option<&[u8]>, value: Option<&[u8]>) -> anyhow::R
     Ok(())
 }
 
-fn note(table: &mut Table, record: &ConsumedRecord) -> anyhow::Result<()> {
+fn apply(table: &mut Table, record: &ConsumedRecord) -> anyhow::Result<()> {
     set(table, record.key().map(AsRef::as_ref), (!record.is_null()).then(|| record.value().as_ref()))
 }
 
-/// What a consumer from the start, or from anywhere in what is left, ends with.
+/// Consumes from `at` to the end. Returns the resulting table and the number of records read.
 async fn read(states: &States, from: ReadFrom, at: StartAt) -> anyhow::Result<(Table, u64)> {
     let end = states.end().await?;
     let mut consumer = states.client.consumer(TOPIC).read_from(from).from(at).build().await?;
     let (mut table, mut records) = (Table::new(), 0);
     within(LIMIT, "everything that is left", async {
         loop {
-            let record = consumer.next().await?.context("the consumer has ended")?;
-            note(&mut table, &record)?;
+            let record = consumer.next().await?.context("the consumer was closed")?;
+            apply(&mut table, &record)?;
             records += 1;
             if record.offset() + 1 >= end {
                 return Ok(());
@@ -125,7 +126,7 @@ async fn read(states: &States, from: ReadFrom, at: StartAt) -> anyhow::Result<(T
         }
     })
     .await?;
-    ensure!(consumer.skipped() == 0, "nothing is lost: what is left out is superseded");
+    ensure!(consumer.skipped() == 0, "compacted records were counted as lost");
     Ok((table, records))
 }
 
@@ -133,13 +134,13 @@ async fn read(states: &States, from: ReadFrom, at: StartAt) -> anyhow::Result<(T
 fn segments(cluster: &ProcessCluster, node: u64) -> anyhow::Result<Vec<(PathBuf, u64)>> {
     let groups = cluster.node(node)?.data().join("log").join("groups");
     let mut found = Vec::new();
-    let mut folders = vec![groups];
-    while let Some(folder) = folders.pop() {
-        for entry in std::fs::read_dir(folder)?.flatten() {
+    let mut dirs = vec![groups];
+    while let Some(dir) = dirs.pop() {
+        for entry in std::fs::read_dir(dir)?.flatten() {
             let path = entry.path();
             match path.is_dir() {
-                true => folders.push(path),
-                // Files come and go while we look.
+                true => dirs.push(path),
+                // Files are created and deleted during the listing.
                 false => found.push((path, entry.metadata().map_or(0, |meta| meta.len()))),
             }
         }
@@ -156,24 +157,24 @@ fn segment_bytes(cluster: &ProcessCluster, node: u64) -> anyhow::Result<u64> {
     Ok(logs.map(|(_, bytes)| bytes).sum())
 }
 
-/// Kills a follower while it writes a new segment, and starts it again.
-async fn kill_amid_cleaning(cluster: &mut ProcessCluster, client: &Client) -> anyhow::Result<u64> {
+/// Kills a follower while it rewrites a segment, and restarts it.
+async fn kill_during_compaction(cluster: &mut ProcessCluster, client: &Client) -> anyhow::Result<u64> {
     let leader = cluster.leader_of(client, TOPIC, 0).await?;
     let victim = (1..=3).find(|node| *node != leader).context("no follower")?;
-    let at_work = within(LIMIT, "a cleaning to begin", async {
+    let rewriting = within(LIMIT, "a segment rewrite starts", async {
         while !segments(cluster, victim)?.iter().any(|(path, _)| has_suffix(path, ".log.new")) {
             tokio::task::yield_now().await;
         }
         Ok(())
     });
-    at_work.await?;
+    rewriting.await?;
     cluster.kill(victim).await?;
     cluster.restart(victim).await?;
     cluster.in_sync(client, TOPIC).await?;
     Ok(victim)
 }
 
-/// Until so much is left on each node at most, and no record of a deleted key.
+/// Waits until each node has fewer than `most` bytes of segments.
 async fn shrunk(cluster: &ProcessCluster, states: &States, nodes: &[u64], most: u64) -> anyhow::Result<()> {
     eventually(LIMIT, "every replica has shrunk", || async {
         for &node in nodes {
@@ -185,8 +186,8 @@ async fn shrunk(cluster: &ProcessCluster, states: &States, nodes: &[u64], most: 
     .await
 }
 
-/// The records that a node holds, and what they say.
-async fn held(cluster: &ProcessCluster, states: &States, node: u64) -> anyhow::Result<(Table, Vec<String>)> {
+/// Reads a node's replica. Returns the resulting table and the key of each record.
+async fn replica_content(cluster: &ProcessCluster, states: &States, node: u64) -> anyhow::Result<(Table, Vec<String>)> {
     let id = wire::topic_id(&states.client, TOPIC).await?;
     let stored = wire::replica_bytes(&cluster.node(node)?.address, &id, 0, states.end().await?).await?;
     let (mut table, mut keys) = (Table::new(), Vec::new());
@@ -205,31 +206,31 @@ async fn deleted_keys_vanish(cluster: &ProcessCluster, states: &mut States, node
     for round in 0..60 {
         let mut left = 0;
         for &node in nodes {
-            let (table, keys) = held(cluster, states, node).await?;
-            ensure!(table == states.table, "node {node} says something else");
+            let (table, keys) = replica_content(cluster, states, node).await?;
+            ensure!(table == states.table, "node {node} has a different table");
             left += keys.iter().filter(|key| key.starts_with("gone-")).count();
         }
         eprintln!("round {round}: {left} records of deleted keys are left");
         if left == 0 {
             return Ok(());
         }
-        // A tombstone goes once its segment is closed, all replicas have told, and the time is over: there is nothing to wait
-        // for but that, and more must be published for the segment to close. Not so often that retiring falls behind.
+        // A tombstone is removed when its segment is closed, all replicas have reported, and its retention has passed.
+        // Closing the segment takes more publishes. The delay keeps retirement from falling behind them.
         states.publish(Vec::new()).await?;
         tokio::time::sleep(Duration::from_millis(1_500)).await;
     }
     anyhow::bail!("records of deleted keys are left")
 }
 
-/// A group reads it all; what was left out is done, too.
-async fn a_group_is_at_the_end(states: &States) -> anyhow::Result<()> {
+/// A group reads the whole topic and also commits past the removed records.
+async fn a_group_reaches_the_end(states: &States) -> anyhow::Result<()> {
     let end = states.end().await?;
     let mut consumer = states.client.group(GROUP).topics([TOPIC]).build().await?;
     let mut table = Table::new();
     within(LIMIT, "the group at the end", async {
         loop {
-            let Some(record) = consumer.next().await? else { anyhow::bail!("the group has ended") };
-            note(&mut table, &record)?;
+            let Some(record) = consumer.next().await? else { anyhow::bail!("the consumer was closed") };
+            apply(&mut table, &record)?;
             let offset = record.offset();
             record.ack()?;
             if offset + 1 >= end {
@@ -238,7 +239,7 @@ async fn a_group_is_at_the_end(states: &States) -> anyhow::Result<()> {
         }
     })
     .await?;
-    ensure!(table == states.table, "the group says something else");
+    ensure!(table == states.table, "the group has a different table");
     consumer.close().await?;
     let group = states.client.admin().describe_group(GROUP).await?;
     let committed = group.partitions.iter().find_map(|partition| partition.committed.as_ref());
@@ -246,7 +247,7 @@ async fn a_group_is_at_the_end(states: &States) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// What a producer that knows nothing of compaction would send, and one that says something wrong.
+/// Sends batches with a missing or wrong key digest.
 async fn batches_without_keys_are_refused(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<()> {
     let topic_id = wire::topic_id(client, TOPIC).await?;
     let mut one = KeyDigestBuilder::new();
@@ -254,9 +255,9 @@ async fn batches_without_keys_are_refused(cluster: &ProcessCluster, client: &Cli
     let mut two = one.clone();
     two.push(b"l", false);
     let (one, two) = (one.build(), two.build());
-    for (keys, values, says) in [
+    for (keys, values, expected) in [
         (Bytes::new(), &["v"][..], "each record needs a key"),
-        (two.clone(), &["v"], "the keys of 2 were told"),
+        (two.clone(), &["v"], "has 2 keys for a batch of 1 records"),
         (one.slice(..5), &["v"], "key digest"),
         (one, &["v"], ""),
         (two, &["v", "w"], ""),
@@ -265,10 +266,10 @@ async fn batches_without_keys_are_refused(cluster: &ProcessCluster, client: &Cli
         let (topic_id, batch) = (topic_id.clone(), wire::batch(values));
         let request = v1::PublishRequest { topic_id, batch, envelope, ..Default::default() };
         match wire::publish(&cluster.node(1)?.address, request).await? {
-            Outcome::Acknowledged(_) => ensure!(says.is_empty(), "stored, though it should say {says:?}"),
+            Outcome::Acknowledged(_) => ensure!(expected.is_empty(), "stored, but expected the error {expected:?}"),
             Outcome::Error(error) => {
-                ensure!(error.reason == "INVALID_ARGUMENT" && !says.is_empty(), "{error:?}");
-                ensure!(error.message.contains(says), "{error:?}");
+                ensure!(error.reason == "INVALID_ARGUMENT" && !expected.is_empty(), "{error:?}");
+                ensure!(error.message.contains(expected), "{error:?}");
             }
         }
     }
@@ -278,7 +279,7 @@ async fn batches_without_keys_are_refused(cluster: &ProcessCluster, client: &Cli
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_compacts_and_gives_up_what_is_old() -> anyhow::Result<()> {
+async fn cleanup_both_applies_compaction_and_retention() -> anyhow::Result<()> {
     let settings = [SETTINGS, &[("retention.check_interval_ms", "200")]].concat();
     let cluster = ProcessCluster::start_with(1, &settings).await?;
     let client = cluster.client().await?;
@@ -295,58 +296,64 @@ async fn both_compacts_and_gives_up_what_is_old() -> anyhow::Result<()> {
     for _ in 0..20 {
         states.publish(Vec::new()).await?;
     }
-    eventually(LIMIT, "old records go, and superseded ones", || async {
+    eventually(LIMIT, "retention and compaction have both run", || async {
         let state = partition_state(&client, TOPIC, 0).await?;
         ensure!(state.log_start > 0, "{state:?}");
         ensure!(cluster.node(1)?.log().contains("compacted"), "nothing was compacted");
         Ok(())
     })
     .await?;
-    // Retention goes on while it is read: then it is begun again.
+    // Retention can overtake the read, which then starts again.
     let table = eventually(LIMIT, "reading what is left", || async {
         let start = partition_state(&client, TOPIC, 0).await?.log_start;
         Ok(read(&states, ReadFrom::Leader, StartAt::Offset(start)).await?.0)
     });
-    ensure!(table.await? == states.table, "all of the keys were updated lately");
+    ensure!(table.await? == states.table, "a recently updated key is missing or stale");
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_shrinks_to_its_keys_and_forgets_none() -> anyhow::Result<()> {
+async fn compaction_keeps_the_newest_value_of_every_key() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { cleanup: Cleanup::Compact, ..TopicOptions::default() };
     client.admin().create_topic(TOPIC, options).await?;
     let mut states = States::new(&client);
-    let gone: Vec<Record> = (0..GONE).map(|key| states.update(format!("gone-{key}"))).collect();
+    let gone: Vec<Record> = (0..DELETED).map(|key| states.update(format!("gone-{key}"))).collect();
     states.publish(gone).await?;
     states.publish(Vec::new()).await?;
-    let tombstones = (0..GONE).map(|key| Record::tombstone(format!("gone-{key}"))).collect();
-    (0..GONE).for_each(|key| drop(states.table.remove(&format!("gone-{key}"))));
+    let tombstones = (0..DELETED).map(|key| Record::tombstone(format!("gone-{key}"))).collect();
+    (0..DELETED).for_each(|key| drop(states.table.remove(&format!("gone-{key}"))));
     states.publish(tombstones).await?;
-    // The journals are full, and what leaves them is cleaned.
+    // Fill the journals, so that entries move to segments and are compacted.
     while states.sent_bytes < 9 * ROUND_BYTES {
         states.publish(Vec::new()).await?;
     }
+    let (restarted, mut on_restart) = tokio::sync::oneshot::channel::<()>();
     let publishing = tokio::spawn(async move {
         for _ in 0..3 {
             states.publish(Vec::new()).await?;
         }
+        // A rewrite is short, and a busy machine can miss it. Cause more until one has been interrupted.
+        while tokio::time::timeout(Duration::from_secs(5), &mut on_restart).await.is_err() {
+            states.publish(Vec::new()).await?;
+        }
         anyhow::Ok(states)
     });
-    let victim = kill_amid_cleaning(&mut cluster, &client).await?;
+    let victim = kill_during_compaction(&mut cluster, &client).await?;
+    drop(restarted);
     let mut states = publishing.await??;
     shrunk(&cluster, &states, &[1, 2, 3], 16 << 20).await?;
     for from in [ReadFrom::Leader, ReadFrom::Any] {
         let (table, records) = read(&states, from, StartAt::Earliest).await?;
         ensure!(table == states.table, "read from {from:?}");
         eprintln!("{records} of {} records are left, node {victim} was killed", states.end().await?);
-        // In the midst of what is gone it goes on with what is left.
+        // A read that starts at a removed offset continues with the next remaining record.
         let (table, _) = read(&states, from, StartAt::Offset(3)).await?;
         ensure!(table == states.table, "read from {from:?}, offset 3");
     }
     deleted_keys_vanish(&cluster, &mut states, &[1, 2, 3]).await?;
-    a_group_is_at_the_end(&states).await?;
+    a_group_reaches_the_end(&states).await?;
 
     let fourth = cluster.add_node().await?;
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
@@ -361,22 +368,22 @@ async fn a_topic_shrinks_to_its_keys_and_forgets_none() -> anyhow::Result<()> {
     cluster.in_sync(&client, TOPIC).await?;
     let nodes = [fourth, others[0], others[1]];
     for node in nodes {
-        let (table, _) = held(&cluster, &states, node).await?;
-        ensure!(table == states.table, "node {node} says something else");
+        let (table, _) = replica_content(&cluster, &states, node).await?;
+        ensure!(table == states.table, "node {node} has a different table");
     }
     deleted_keys_vanish(&cluster, &mut states, &nodes).await?;
     cluster.finish().await
 }
 
-/// Its old replica has the records, and ends before the tombstones, which are gone by then.
+/// The node's stale replica has the records but not their tombstones, which the other replicas have already removed.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replica_that_was_away_while_keys_were_deleted_brings_none_back() -> anyhow::Result<()> {
+async fn a_stale_replica_does_not_resurrect_deleted_keys() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(4, SETTINGS).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { cleanup: Cleanup::Compact, ..TopicOptions::default() };
     client.admin().create_topic(TOPIC, options).await?;
     let mut states = States::new(&client);
-    let gone: Vec<Record> = (0..GONE).map(|key| states.update(format!("gone-{key}"))).collect();
+    let gone: Vec<Record> = (0..DELETED).map(|key| states.update(format!("gone-{key}"))).collect();
     states.publish(gone).await?;
     cluster.caught_up(&client, TOPIC).await?;
     let state = partition_state(&client, TOPIC, 0).await?;
@@ -386,17 +393,17 @@ async fn a_replica_that_was_away_while_keys_were_deleted_brings_none_back() -> a
     cluster.kill(away).await?;
     client.admin().move_partition(TOPIC, 0, nodes.clone()).await?;
     moved(&client, &nodes).await?;
-    let tombstones = (0..GONE).map(|key| Record::tombstone(format!("gone-{key}"))).collect();
-    (0..GONE).for_each(|key| drop(states.table.remove(&format!("gone-{key}"))));
+    let tombstones = (0..DELETED).map(|key| Record::tombstone(format!("gone-{key}"))).collect();
+    (0..DELETED).for_each(|key| drop(states.table.remove(&format!("gone-{key}"))));
     states.publish(tombstones).await?;
     deleted_keys_vanish(&cluster, &mut states, &nodes).await?;
 
-    // It hears of the way back only.
+    // The node only learns of the move back to it.
     nodes[2] = away;
     client.admin().move_partition(TOPIC, 0, nodes.clone()).await?;
     cluster.restart(away).await?;
     moved(&client, &nodes).await?;
-    let (table, _) = held(&cluster, &states, away).await?;
+    let (table, _) = replica_content(&cluster, &states, away).await?;
     ensure!(table == states.table, "node {away} has {} keys, not {}", table.len(), states.table.len());
     cluster.finish().await
 }

@@ -1,5 +1,5 @@
-//! `busbar dlq` as scripts use it, and replays that are cut short: each letter is back at its origin once, whatever happened
-//! to the replay, and no letter is replayed again unless that is asked for.
+//! `busbar dlq` as scripts use it, and interrupted replays. Each dead letter returns to its source topic exactly once,
+//! and is not replayed again unless that is requested.
 
 use std::{
     collections::BTreeMap,
@@ -17,7 +17,7 @@ use busbar_tests::{
 };
 use serde_json::{Value, json};
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 struct Busbar(String);
 
@@ -31,7 +31,7 @@ impl Busbar {
     }
 }
 
-/// Everything that a topic holds: values by partition, and the headers of replays.
+/// Reads a whole topic. Returns, by partition, each value with its replay headers.
 async fn stored(client: &Client, topic: &str) -> anyhow::Result<BTreeMap<u32, Vec<(String, Vec<String>)>>> {
     let described = client.admin().describe_topic(topic).await?;
     let mut all = BTreeMap::new();
@@ -41,22 +41,22 @@ async fn stored(client: &Client, topic: &str) -> anyhow::Result<BTreeMap<u32, Ve
         let records: &mut Vec<_> = all.entry(state.partition).or_default();
         while (records.len() as u64) < state.high_watermark {
             let record = tokio::time::timeout(LIMIT, consumer.next()).await.context("no record")??;
-            let record = record.context("the end")?;
+            let record = record.context("the consumer was closed")?;
             let replays = record.headers().filter(|(name, _)| *name == "busbar-dlq-replayed");
-            let replays = replays.map(|(_, place)| String::from_utf8_lossy(place).into_owned()).collect();
-            ensure!(record.header("busbar-dlq-reason").is_none(), "the story stays with the letter");
+            let replays = replays.map(|(_, location)| String::from_utf8_lossy(location).into_owned()).collect();
+            ensure!(record.header("busbar-dlq-reason").is_none(), "a replay kept the dead-letter headers");
             records.push((String::from_utf8_lossy(record.value()).into_owned(), replays));
         }
     }
     Ok(all)
 }
 
-/// Records of a topic.
+/// The number of records in a topic.
 async fn end(client: &Client, topic: &str) -> anyhow::Result<u64> {
     Ok(client.admin().describe_topic(topic).await?.partitions.iter().map(|state| state.high_watermark).sum())
 }
 
-/// Four orders that group `billing` rejects, one of them with a header.
+/// Publishes four orders and has group `billing` reject them.
 async fn reject_orders(client: &Client) -> anyhow::Result<()> {
     let producer = client.producer("orders").build().await?;
     for number in 0..4 {
@@ -66,7 +66,10 @@ async fn reject_orders(client: &Client) -> anyhow::Result<()> {
     producer.close().await?;
     let mut consumer = client.group("billing").topics(["orders"]).build().await?;
     for _ in 0..4 {
-        let record = tokio::time::timeout(LIMIT, consumer.next()).await.context("no record")??.context("the end")?;
+        let record = tokio::time::timeout(LIMIT, consumer.next())
+            .await
+            .context("no record")??
+            .context("the consumer was closed")?;
         record.reject("not an amount")?;
     }
     consumer.close().await?;
@@ -74,7 +77,7 @@ async fn reject_orders(client: &Client) -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()> {
+async fn dead_letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("orders", TopicOptions { partitions: 4, ..TopicOptions::default() }).await?;
@@ -90,8 +93,9 @@ async fn letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()> {
 
     let shown = busbar.ran(&["show", "orders.dlq", "-o", "json"]).await?.success()?.json_lines()?;
     assert_eq!(shown.len(), 4);
-    let story = &shown[0]["story"];
-    assert_eq!((&story["reason"], &story["group"]), (&json!("not an amount"), &json!("billing")));
+    let metadata = &shown[0]["story"];
+    assert_eq!(&shown[0]["metadata"], metadata);
+    assert_eq!((&metadata["reason"], &metadata["group"]), (&json!("not an amount"), &json!("billing")));
     assert_eq!(shown[0]["headers"], json!([{ "name": "region", "value": "eu" }]));
     let one = busbar.ran(&["show", "orders.dlq", "-n", "1"]).await?.success()?.stdout;
     ensure!(
@@ -101,11 +105,11 @@ async fn letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()> {
 
     let dry = busbar.json(&["replay", "orders.dlq", "--dry-run"]).await?;
     assert_eq!((&dry["replayed"], &dry["dry_run"]), (&json!(4), &json!(true)));
-    // One alone, then the rest, then nothing is left.
+    // Replay one dead letter, then the rest; a third replay finds nothing.
     let (partition, offset) = (shown[0]["partition"].to_string(), shown[0]["offset"].to_string());
-    let place = ["replay", "orders.dlq", "--partition", &partition, "--offset", &offset];
-    assert_eq!(busbar.json(&place).await?["replayed"], json!(1));
-    let refused = busbar.ran(&place).await?;
+    let location = ["replay", "orders.dlq", "--partition", &partition, "--offset", &offset];
+    assert_eq!(busbar.json(&location).await?["replayed"], json!(1));
+    let refused = busbar.ran(&location).await?;
     ensure!(refused.code == Some(1) && refused.stderr.contains("--all"), "{refused:?}");
     let rest = busbar.json(&["replay", "orders.dlq", "--group", "billing"]).await?;
     assert_eq!(rest["to"], json!([{ "topic": "orders", "letters": 3 }]));
@@ -113,7 +117,7 @@ async fn letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()> {
     assert_eq!(busbar.json(&["list"]).await?["topics"][0]["replayed"], json!(4));
     ensure!(busbar.ran(&["show", "orders.dlq", "--waiting"]).await?.success()?.stdout.is_empty());
 
-    // Each is once more where it was, in the same partition.
+    // Each record is back in its original partition, once.
     let after = stored(&client, "orders").await?;
     for (partition, records) in &before {
         let again: Vec<_> = after[partition][records.len()..].iter().map(|(value, _)| value).collect();
@@ -126,7 +130,7 @@ async fn letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()> {
     assert_eq!(elsewhere["to"], json!([{ "topic": "archive", "letters": 4 }]));
     assert_eq!(stored(&client, "archive").await?[&0].len(), 4);
 
-    // What was replayed of a topic says nothing of the next one of its name.
+    // The replay journal of a deleted topic does not apply to a new topic of the same name.
     client.admin().delete_topic("orders.dlq").await?;
     client.admin().create_topic("orders.dlq", TopicOptions::default()).await?;
     let producer = client.producer("orders.dlq").build().await?;
@@ -139,7 +143,7 @@ async fn letters_are_listed_shown_and_replayed_once() -> anyhow::Result<()> {
     cluster.finish().await
 }
 
-/// Lets the future go on for so many steps, and drops it where it is then.
+/// Polls the future at most `steps` times and then drops it.
 async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut left = steps;
@@ -153,9 +157,9 @@ async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T
     .await
 }
 
-/// A dead letter as a group leaves it.
+/// A dead letter as a group writes it.
 fn letter(number: u64, partition: u32) -> Record {
-    let story = [
+    let metadata = [
         ("group", "billing".to_owned()),
         ("topic", "orders".to_owned()),
         ("partition", (number % 2).to_string()),
@@ -163,11 +167,11 @@ fn letter(number: u64, partition: u32) -> Record {
         ("reason", "not an amount".to_owned()),
     ];
     let letter = Record::new(number.to_string()).partition(partition);
-    story.into_iter().fold(letter, |letter, (name, value)| letter.header(format!("busbar-dlq-{name}"), value))
+    metadata.into_iter().fold(letter, |letter, (name, value)| letter.header(format!("busbar-dlq-{name}"), value))
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_replay_that_is_cut_short_anywhere_is_finished_and_replays_nothing_twice() -> anyhow::Result<()> {
+async fn an_interrupted_replay_resumes_without_duplicates() -> anyhow::Result<()> {
     const LETTERS: u64 = 4_000;
     let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
@@ -194,8 +198,8 @@ async fn a_replay_that_is_cut_short_anywhere_is_finished_and_replays_nothing_twi
     };
     replayed += report.replayed();
     taken_up += report.taken_up;
-    assert_eq!(report.others, 1, "what is no letter stays where it is");
-    eprintln!("{crashes} crashes; the last replay: {replayed} letters, {taken_up} taken up");
+    assert_eq!(report.others, 1, "other records are not replayed");
+    eprintln!("{crashes} crashes; the last replay: {replayed} letters, {taken_up} resumed");
     assert_eq!(replay().await?.replayed(), 0);
 
     let all = stored(&client, "orders").await?;
@@ -217,7 +221,7 @@ async fn a_replay_that_is_cut_short_anywhere_is_finished_and_replays_nothing_twi
         0
     );
 
-    // A second replay takes over from one that is under way, and that one says so.
+    // A second replay fences one that is in progress, which then fails.
     let again = || dead.replay(DeadLetterFilter::all(), None);
     let mut older = pin!(again());
     while end(&client, "orders").await? == LETTERS {

@@ -1,6 +1,6 @@
-//! The container image and the three nodes of `docker/compose.yaml`: a node is cut off the network under load and comes
-//! back. Skipped, with the reason printed, where no Docker engine answers. Where the engine has no `compose`, the
-//! containers that its file describes are started one by one.
+//! The container image and the three nodes of `docker/compose.yaml`: a node is disconnected under load and reconnected.
+//! The test is skipped, with a message, if no Docker engine responds. If the engine has no `compose`, the containers
+//! are started one by one.
 
 use std::{path::PathBuf, process::Stdio, time::Duration};
 
@@ -25,7 +25,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 const ENGINE_LIMIT: Duration = Duration::from_secs(120);
 const STEADY: u64 = 200;
 
-fn folder() -> PathBuf {
+fn docker_dir() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../docker"))
 }
 
@@ -37,7 +37,7 @@ fn container(node: u64) -> String {
     format!("{PROJECT}-node{node}-1")
 }
 
-/// Runs a command to its end; its stdout, or an error with what it said.
+/// Runs a command and returns its stdout, or an error with its stderr.
 async fn run(command: &mut Command) -> anyhow::Result<String> {
     let what = format!("{:?}", command.as_std());
     let output = within(ENGINE_LIMIT, &what, async { Ok(command.stdin(Stdio::null()).output().await?) }).await?;
@@ -56,15 +56,15 @@ impl Containers {
     async fn up() -> anyhow::Result<Self> {
         remove_all();
         let image = run(Command::new("sh")
-            .arg(folder().join("image.sh"))
+            .arg(docker_dir().join("image.sh"))
             .env("BUSBAR_BINARY", busbar())
             .env("TAG", IMAGE)
             .env_remove("BASE"))
         .await?;
         eprintln!("{image}");
         let containers = Self;
-        let compose = folder().join("compose.yaml");
-        let compose = compose.to_str().context("a folder name that is no UTF-8")?;
+        let compose = docker_dir().join("compose.yaml");
+        let compose = compose.to_str().context("the path is not UTF-8")?;
         match docker(&["compose", "version"]).await {
             Ok(version) => {
                 eprintln!("{version}");
@@ -108,15 +108,16 @@ impl Containers {
         docker(&["network", "connect", "--ip", &address(node), NETWORK, &container(node)]).await.map(drop)
     }
 
-    async fn tell_logs(&self) {
+    async fn print_logs(&self) {
         for node in 1..=3 {
             let logs = Command::new("docker").args(["logs", "--tail", "40", &container(node)]).output().await;
-            let logs = logs.map_or_else(|error| error.to_string(), |told| String::from_utf8_lossy(&told.stderr).into());
+            let logs =
+                logs.map_or_else(|error| error.to_string(), |output| String::from_utf8_lossy(&output.stderr).into());
             eprintln!("---- {} ----\n{logs}", container(node));
         }
     }
 
-    async fn is_healthy(&self, node: u64) -> anyhow::Result<()> {
+    async fn wait_healthy(&self, node: u64) -> anyhow::Result<()> {
         eventually(LIMIT, &format!("node {node} passes its health check"), || async {
             let state = docker(&["inspect", "--format", "{{.State.Health.Status}}", &container(node)]).await?;
             ensure!(state == "healthy", "{state}");
@@ -126,7 +127,7 @@ impl Containers {
     }
 }
 
-/// Removes what this test made, now or in an earlier run that was killed; what is not there is no matter.
+/// Removes everything that this test created, also in an earlier run that was killed. Missing objects are ignored.
 fn remove_all() {
     let quietly = |arguments: &[&str]| {
         let mut command = std::process::Command::new("docker");
@@ -157,15 +158,15 @@ async fn leader(client: &Client) -> anyhow::Result<u64> {
 
 async fn cut_and_heal(containers: &Containers) -> anyhow::Result<()> {
     let servers: Vec<String> = (1..=3).map(|node| format!("{}:7400", address(node))).collect();
-    let client = eventually(LIMIT, "the containers answer", || async {
+    let client = eventually(LIMIT, "the containers respond", || async {
         let client = Client::connect(servers.join(",")).await?;
         let answered = client.admin().describe_cluster().await?.nodes.iter().filter(|node| node.answered).count();
-        ensure!(answered == 3, "{answered} of 3 nodes answer");
+        ensure!(answered == 3, "{answered} of 3 nodes respond");
         Ok(client)
     })
     .await?;
     for node in 1..=3 {
-        containers.is_healthy(node).await?;
+        containers.wait_healthy(node).await?;
     }
     client.admin().create_topic(TOPIC, TopicOptions::default()).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
@@ -194,13 +195,13 @@ async fn cut_and_heal(containers: &Containers) -> anyhow::Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_container_cut_off_the_network_comes_back() -> anyhow::Result<()> {
     if let Err(reason) = docker(&["info"]).await {
-        eprintln!("skipped: no Docker engine answers: {reason:#}");
+        eprintln!("skipped: no Docker engine responds: {reason:#}");
         return Ok(());
     }
     let containers = Containers::up().await?;
     let outcome = cut_and_heal(&containers).await;
     if outcome.is_err() {
-        containers.tell_logs().await;
+        containers.print_logs().await;
     }
     outcome
 }

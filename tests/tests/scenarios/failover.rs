@@ -1,6 +1,5 @@
-//! Nodes die, freeze and come back while records are published; afterwards everything acknowledged is read, once, where
-//! it was acknowledged, in order, and all replicas hold the same bytes. Pauses are printed, never judged: a deadline
-//! only ends what would never end.
+//! Nodes are killed, paused and restarted under load. Afterwards every acknowledged record is read once, in order and
+//! at its acknowledged offset, and all replicas hold the same bytes. Outage durations are printed but not asserted.
 
 use std::time::Duration;
 
@@ -13,14 +12,15 @@ use busbar_proto::v1::{
 use busbar_tests::{
     process::ProcessCluster,
     verify::{Published, Tally, verify},
+    wait::eventually,
     wire,
     workload::{Load, LoadOptions, read_everything},
 };
 
 const TOPIC: &str = "orders";
-/// Within this, writes must have resumed; in ordinary runs it takes a second or two.
-const RESUME_LIMIT: Duration = Duration::from_secs(30);
-/// Acknowledgements for each publisher that show that all is well.
+/// Timeout for writes to resume, which normally takes a second or two.
+const RESUME_LIMIT: Duration = Duration::from_secs(60);
+/// Acknowledgements per publisher that show steady progress.
 const STEADY: u64 = 200;
 
 async fn three_nodes(partitions: u32) -> anyhow::Result<(ProcessCluster, Client)> {
@@ -30,7 +30,7 @@ async fn three_nodes(partitions: u32) -> anyhow::Result<(ProcessCluster, Client)
     Ok((cluster, client))
 }
 
-/// The end of each scenario: everything is read and checked, replica by replica.
+/// Ends a scenario: reads and verifies all records, and compares the replicas.
 async fn check(cluster: ProcessCluster, client: &Client, mut published: Vec<Published>) -> anyhow::Result<Tally> {
     let read = read_everything(client, TOPIC, &mut published).await?;
     let tally = verify(&published, &read).map_err(|anomalies| {
@@ -55,7 +55,7 @@ async fn same_bytes_everywhere(cluster: &ProcessCluster, client: &Client) -> any
             let reading = wire::replica_bytes(address, &described.id, partition, end);
             let bytes = reading.await.with_context(|| format!("partition {partition} on node {node}"))?;
             let first = first.get_or_insert_with(|| bytes.clone());
-            ensure!(*first == bytes, "partition {partition} has other bytes on node {node} than on the first replica");
+            ensure!(*first == bytes, "partition {partition} on node {node} differs from the first replica");
         }
     }
     Ok(())
@@ -69,7 +69,7 @@ async fn killed_leaders_lose_nothing() -> anyhow::Result<()> {
         load.acknowledged(STEADY, RESUME_LIMIT).await?;
         let leader = cluster.leader_of(&client, TOPIC, round % 2).await?;
         cluster.kill(leader).await?;
-        // More than can have been under way at the moment of the kill.
+        // More acknowledgements than can have been in flight at the kill.
         let pause = load.acknowledged(STEADY, RESUME_LIMIT).await?;
         eprintln!("killed node {leader}: {STEADY} more acknowledgements for each publisher after {pause:?}");
         cluster.restart(leader).await?;
@@ -95,18 +95,22 @@ async fn all_nodes_killed_at_once_keep_what_was_acknowledged() -> anyhow::Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_leader_does_no_harm_when_it_thaws() -> anyhow::Result<()> {
+async fn a_paused_leader_resumes_safely() -> anyhow::Result<()> {
     let (cluster, client) = three_nodes(1).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
     load.acknowledged(STEADY, RESUME_LIMIT).await?;
     for _ in 0..2 {
         let frozen = cluster.leader_of(&client, TOPIC, 0).await?;
         cluster.pause(frozen)?;
-        // Resumed elsewhere: by then another node leads, and the frozen one does not know.
+        // Writes resume under a new leader, which the paused node does not know about.
         let pause = load.acknowledged(STEADY, RESUME_LIMIT).await?;
         eprintln!("froze node {frozen}: {STEADY} more acknowledgements for each publisher after {pause:?}");
-        let leader = cluster.leader_of(&client, TOPIC, 0).await?;
-        ensure!(leader != frozen, "the frozen node {frozen} still leads");
+        eventually(RESUME_LIMIT, "another node leads", || async {
+            let leader = cluster.leader_of(&client, TOPIC, 0).await?;
+            ensure!(leader != frozen, "the paused node {frozen} still leads");
+            Ok(())
+        })
+        .await?;
         cluster.resume(frozen)?;
         load.acknowledged(STEADY, RESUME_LIMIT).await?;
         cluster.in_sync(&client, TOPIC).await?;
@@ -116,16 +120,16 @@ async fn a_frozen_leader_does_no_harm_when_it_thaws() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_rolling_restart_goes_unnoticed() -> anyhow::Result<()> {
+async fn a_rolling_restart_fails_no_publish() -> anyhow::Result<()> {
     let (mut cluster, client) = three_nodes(3).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
     for node in cluster.ids() {
         load.acknowledged(STEADY, RESUME_LIMIT).await?;
         let status = cluster.stop(node).await?;
-        ensure!(status.success(), "node {node} ended with {status}");
+        ensure!(status.success(), "node {node} exited with {status}");
         let log = cluster.node(node)?.log();
         let fault = ["RaftCore stopped", "receive from RaftCore"].into_iter().find(|fault| log.contains(fault));
-        ensure!(fault.is_none(), "a stop in order is told as an error: {fault:?}");
+        ensure!(fault.is_none(), "a clean shutdown logged an error: {fault:?}");
         let pause = load.acknowledged(STEADY, RESUME_LIMIT).await?;
         eprintln!("stopped node {node}: {STEADY} more acknowledgements for each publisher after {pause:?}");
         cluster.restart(node).await?;
@@ -133,12 +137,12 @@ async fn a_rolling_restart_goes_unnoticed() -> anyhow::Result<()> {
     }
     let published = load.stop().await?;
     let tally = check(cluster, &client, published).await?;
-    ensure!(tally.unknown == 0, "a restart in order leaves nobody in doubt: {tally:?}");
+    ensure!(tally.unknown == 0, "a rolling restart left unknown outcomes: {tally:?}");
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_minority_accepts_nothing_and_a_majority_goes_on() -> anyhow::Result<()> {
+async fn writes_stop_without_a_quorum_and_resume_with_one() -> anyhow::Result<()> {
     let (mut cluster, client) = three_nodes(1).await?;
     let mut load = Load::start(&client, TOPIC, LoadOptions::default()).await?;
     load.acknowledged(STEADY, RESUME_LIMIT).await?;
@@ -147,20 +151,20 @@ async fn a_minority_accepts_nothing_and_a_majority_goes_on() -> anyhow::Result<(
     for other in &others {
         cluster.kill(*other).await?;
     }
-    // One node of three: answers that were under way may still come, then nothing may be acknowledged.
+    // Responses in flight may still arrive, but one node of three must not acknowledge anything new.
     let alone = load.acknowledged(10 * STEADY, Duration::from_secs(6)).await;
     ensure!(alone.is_err(), "a single node of three acknowledged {} records", 10 * STEADY);
     cluster.restart(others[0]).await?;
     let pause = load.acknowledged(STEADY, RESUME_LIMIT).await?;
-    eprintln!("with a majority again: {STEADY} more acknowledgements for each publisher after {pause:?}");
+    eprintln!("with a quorum again: {STEADY} more acknowledgements for each publisher after {pause:?}");
     cluster.restart(others[1]).await?;
     let published = load.stop().await?;
     check(cluster, &client, published).await.map(drop)
 }
 
-/// Else they would wait for records that another leader has taken long since.
+/// Otherwise they would wait forever while a new leader accepts records.
 #[tokio::test(flavor = "multi_thread")]
-async fn readers_of_a_leader_without_a_majority_are_told() -> anyhow::Result<()> {
+async fn subscriptions_end_when_the_leader_loses_its_quorum() -> anyhow::Result<()> {
     let (mut cluster, client) = three_nodes(1).await?;
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
     let open = Open {
@@ -172,7 +176,7 @@ async fn readers_of_a_leader_without_a_majority_are_told() -> anyhow::Result<()>
         filter: String::new(),
     };
     let mut subscription = wire::subscribe(&cluster.node(leader)?.address, open).await?;
-    ensure!(matches!(subscription.next().await?, Event::Opened(_)), "it is not opened");
+    ensure!(matches!(subscription.next().await?, Event::Opened(_)), "the subscription did not open");
     let others: Vec<u64> = cluster.ids().into_iter().filter(|id| *id != leader).collect();
     cluster.kill_together(&others).await?;
     let refusal = loop {

@@ -1,5 +1,5 @@
-//! Filters and replicas with real nodes: what is selected arrives whatever fails meanwhile, what is not is not even
-//! sent, offsets and lag stay right; reading from any replica reads the same records.
+//! Filters and follower reads on real nodes. Matching records arrive despite failures, other batches are not sent, and
+//! offsets and lag stay correct. Every replica serves the same records.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -15,7 +15,7 @@ use tokio::task::JoinHandle;
 const TOPIC: &str = "orders";
 const LIMIT: Duration = Duration::from_secs(60);
 const EU: &str = "region = 'eu'";
-/// One record in so many is what the filter selects.
+/// The filter matches one record in this many.
 const ONE_IN: u64 = 10;
 
 fn partitions(partitions: u32) -> TopicOptions {
@@ -31,7 +31,7 @@ fn order(number: u64) -> Record {
     Record::new(number.to_string()).key(format!("k{}", number % 7)).header("region", region).header("n", "1")
 }
 
-/// Publishes the orders one by one, so that each batch has one region; ends when told, with how many there are.
+/// Publishes orders one at a time, so that each batch has one region. Runs until `stop` and returns the count.
 fn publish(client: &Client, stop: tokio::sync::watch::Receiver<bool>) -> JoinHandle<anyhow::Result<u64>> {
     let client = client.clone();
     tokio::spawn(async move {
@@ -49,7 +49,7 @@ async fn read_numbers(consumer: &mut Consumer, count: usize) -> anyhow::Result<B
     let mut numbers = BTreeSet::new();
     within(LIMIT, "all that the filter selects", async {
         while numbers.len() < count {
-            let record = consumer.next().await?.context("the consumer has ended")?;
+            let record = consumer.next().await?.context("the consumer was closed")?;
             let number = std::str::from_utf8(record.value())?.parse()?;
             ensure!(numbers.insert(number), "{number} came twice");
         }
@@ -70,27 +70,27 @@ async fn a_filter_selects_across_a_killed_leader() -> anyhow::Result<()> {
     client.admin().create_topic(TOPIC, partitions(2)).await?;
     let (stop, stopped) = tokio::sync::watch::channel(false);
     let publishing = publish(&client, stopped);
-    let mut told = client.consumer(TOPIC).filter(EU).build().await?;
+    let mut by_digest = client.consumer(TOPIC).filter(EU).build().await?;
     let mut anywhere = client.consumer(TOPIC).filter(EU).read_from(ReadFrom::Any).build().await?;
-    // Of this header nothing is told beside the batches.
-    let mut untold = client.consumer(TOPIC).filter("`n` != '1' or region ^= 'e'").build().await?;
-    let mut seen = read_numbers(&mut told, 20).await?;
+    // Header `n` is not in the digest.
+    let mut by_client = client.consumer(TOPIC).filter("`n` != '1' or region ^= 'e'").build().await?;
+    let mut seen = read_numbers(&mut by_digest, 20).await?;
     cluster.kill(cluster.leader_of(&client, TOPIC, 0).await?).await?;
-    seen.append(&mut read_numbers(&mut told, 20).await?);
+    seen.append(&mut read_numbers(&mut by_digest, 20).await?);
     stop.send(true)?;
     let published = publishing.await??;
     let want = wanted(published);
-    seen.append(&mut read_numbers(&mut told, want.len() - seen.len()).await?);
+    seen.append(&mut read_numbers(&mut by_digest, want.len() - seen.len()).await?);
     assert_eq!(seen, want);
     assert_eq!(read_numbers(&mut anywhere, want.len()).await?, want);
-    assert_eq!(read_numbers(&mut untold, want.len()).await?, want);
-    assert_eq!(told.filtered(), 0, "the broker sends no batch in which nothing can match");
-    ensure!(untold.filtered() > 0, "what is not told is decided here");
-    // Everything published is behind the consumers, also what they were never sent.
-    for consumer in [&mut told, &mut anywhere] {
+    assert_eq!(read_numbers(&mut by_client, want.len()).await?, want);
+    assert_eq!(by_digest.filtered(), 0, "the broker sends no batch in which nothing can match");
+    ensure!(by_client.filtered() > 0, "the client must filter on headers outside the digest");
+    // The consumers' positions advance past all records, including those that were never sent.
+    for consumer in [&mut by_digest, &mut anywhere] {
         within(LIMIT, "the end of the partitions", async {
             while consumer.positions().values().sum::<u64>() < published {
-                ensure!(consumer.try_next()?.is_none(), "more than was wanted");
+                ensure!(consumer.try_next()?.is_none(), "an unexpected record");
                 tokio::task::yield_now().await;
             }
             Ok(())
@@ -101,7 +101,7 @@ async fn a_filter_selects_across_a_killed_leader() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_not_selected_is_not_sent() -> anyhow::Result<()> {
+async fn batches_without_a_match_are_not_sent() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { replicas: 1, ..partitions(1) }).await?;
@@ -125,7 +125,7 @@ async fn what_is_not_selected_is_not_sent() -> anyhow::Result<()> {
         match subscription.next().await? {
             Event::Batches(batches) => {
                 for batch in busbar_proto::batch::split(batches.batches) {
-                    offsets.push(batch.map_err(|fault| anyhow::anyhow!("{fault}"))?.0.base_offset.get());
+                    offsets.push(batch.map_err(|error| anyhow::anyhow!("{error}"))?.0.base_offset.get());
                 }
             }
             Event::Passed(over) => passed = over.next_offset,
@@ -135,26 +135,26 @@ async fn what_is_not_selected_is_not_sent() -> anyhow::Result<()> {
         }
     }
     assert_eq!(offsets, [0, ONE_IN, 2 * ONE_IN]);
-    assert_eq!(passed, 3 * ONE_IN, "and the place is known");
-    // A word costs credit, too: who has none is told nothing.
-    let mut poor = wire::subscribe(&address, open("region = 'none'", 1)).await?;
-    ensure!(matches!(poor.next().await?, Event::Opened(_)));
-    ensure!(matches!(poor.next().await?, Event::Passed(_)), "positive credit is enough for one");
+    assert_eq!(passed, 3 * ONE_IN, "the position advances to the end");
+    // A progress event also costs credit, so a subscription without credit gets none.
+    let mut low_credit = wire::subscribe(&address, open("region = 'none'", 1)).await?;
+    ensure!(matches!(low_credit.next().await?, Event::Opened(_)));
+    ensure!(matches!(low_credit.next().await?, Event::Passed(_)), "positive credit is enough for one");
     producer.send(order(1)).await?.await?;
-    let silent = tokio::time::timeout(Duration::from_millis(500), poor.next()).await;
-    ensure!(silent.is_err(), "told without credit: {silent:?}");
+    let silent = tokio::time::timeout(Duration::from_millis(500), low_credit.next()).await;
+    ensure!(silent.is_err(), "sent without credit: {silent:?}");
     let mut broken = wire::subscribe(&address, open("region = eu", 1 << 20)).await?;
     let Event::Ended(error) = broken.next().await? else { anyhow::bail!("a filter without quotes was accepted") };
     assert_eq!(error.reason, "INVALID_ARGUMENT");
     ensure!(error.message.contains("character 10"), "{}", error.message);
     let refused = client.consumer(TOPIC).filter("region = eu").build().await.map(drop);
-    let Err(ClientError::Filter(fault)) = refused else { anyhow::bail!("{refused:?}") };
-    assert_eq!(fault.at(), 9);
+    let Err(ClientError::Filter(error)) = refused else { anyhow::bail!("{refused:?}") };
+    assert_eq!(error.at(), 9);
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_filtered_group_is_done_with_everything() -> anyhow::Result<()> {
+async fn a_filtered_group_commits_past_skipped_records() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, partitions(2)).await?;
@@ -167,16 +167,17 @@ async fn a_filtered_group_is_done_with_everything() -> anyhow::Result<()> {
     let mut consumer = group().build().await?;
     let mut seen = BTreeSet::new();
     while seen.len() < wanted(published).len() {
-        let record = within(LIMIT, "a record", async { consumer.next().await?.context("the end") }).await?;
+        let record =
+            within(LIMIT, "a record", async { consumer.next().await?.context("the consumer was closed") }).await?;
         seen.insert(std::str::from_utf8(record.value())?.parse::<u64>()?);
         record.ack()?;
     }
     assert_eq!(seen, wanted(published));
-    // Lag is nothing: what the filter left out is done. The consumer must be asked for more to know.
+    // Lag reaches zero, because filtered records count as done. The consumer must be polled to make that progress.
     within(LIMIT, "the group at the end", async {
         let mut done = 0;
         while done < published {
-            ensure!(consumer.try_next()?.is_none(), "more than was wanted");
+            ensure!(consumer.try_next()?.is_none(), "an unexpected record");
             let group = client.admin().describe_group("eu").await?;
             let committed = group.partitions.iter().filter_map(|partition| partition.committed.as_ref());
             done = committed.map(|committed| committed.offset).sum();
@@ -186,17 +187,18 @@ async fn a_filtered_group_is_done_with_everything() -> anyhow::Result<()> {
     })
     .await?;
     consumer.close().await?;
-    let mut heir = group().build().await?;
+    let mut successor = group().build().await?;
     producer.send(order(published)).await?.await?;
-    let record = within(LIMIT, "the next record", async { heir.next().await?.context("the end") }).await?;
+    let record =
+        within(LIMIT, "the next record", async { successor.next().await?.context("the consumer was closed") }).await?;
     assert_eq!(record.value().as_ref(), published.to_string().as_bytes());
     record.ack()?;
-    heir.close().await?;
+    successor.close().await?;
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_replica_serves_what_the_leader_would() -> anyhow::Result<()> {
+async fn followers_serve_the_same_records_as_the_leader() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, partitions(1)).await?;
@@ -209,7 +211,7 @@ async fn another_replica_serves_what_the_leader_would() -> anyhow::Result<()> {
     for consumer in &mut consumers {
         read_numbers(consumer, 50).await?;
     }
-    // Some of them read from this one, and from the next: each goes on elsewhere.
+    // Consumers that read from a killed node continue on another replica.
     for victim in [1, 2] {
         cluster.kill(victim).await?;
         for consumer in &mut consumers {

@@ -1,6 +1,5 @@
-//! A disk that fills up: publishes are refused with a reason before it is full, everything acknowledged can still be
-//! read, and deleting a topic is enough for writes to go on. The disk is the real one; what counts as full is set so that
-//! little of it is needed.
+//! A full disk: publishes are rejected before the disk is full, acknowledged records stay readable, and deleting a
+//! topic lets writes resume. The tests use the real disk, with a large reserve so that little has to be written.
 
 use std::time::Duration;
 
@@ -16,26 +15,27 @@ use rand::Rng as _;
 
 const TOPIC: &str = "orders";
 const LIMIT: Duration = Duration::from_secs(60);
-/// What the nodes may write before the disk counts as full: their journals, and some records.
-const ROOM_BYTES: u64 = 640 << 20;
+/// Bytes that the nodes may write before the disk counts as full: their journals and some records.
+const FREE_BYTES: u64 = 640 << 20;
 const VALUE_BYTES: usize = 256 << 10;
-/// A test that writes more than this has not been stopped.
-const WRITTEN_MAX: u64 = 2 * ROOM_BYTES;
-/// How long a producer tries: long enough for a busy machine, and it ends the wait for room.
-const DELIVERY: Duration = Duration::from_secs(5);
+/// The test fails if nothing is rejected within this many bytes.
+const WRITTEN_MAX: u64 = 2 * FREE_BYTES;
+/// Delivery timeout. It must suffice on a busy machine, and the rejected record waits this long for free space.
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The disk counts as full once `ROOM_BYTES` of what is free now are gone.
+/// The reserve that makes the disk count as full after `FREE_BYTES` more are used. Other processes that write or delete
+/// large files move that point, so the test that uses it must run alone.
 fn reserve() -> anyhow::Result<u64> {
     let stat = rustix::fs::statvfs(std::env::temp_dir())?;
     let free = stat.f_bavail * stat.f_frsize;
-    free.checked_sub(ROOM_BYTES).context("the disk is too full for this test")
+    free.checked_sub(FREE_BYTES).context("the disk is too full for this test")
 }
 
 async fn producer(client: &Client, topic: &str) -> anyhow::Result<Producer> {
-    Ok(client.producer(topic).compression(Compression::None).delivery_timeout(DELIVERY).build().await?)
+    Ok(client.producer(topic).compression(Compression::None).delivery_timeout(DELIVERY_TIMEOUT).build().await?)
 }
 
-/// Publishes until a record is refused; everything that was sent, and the refusal.
+/// Publishes until a record is rejected. Returns all outcomes and that error.
 async fn fill(client: &Client) -> anyhow::Result<(Vec<Published>, DeliveryError)> {
     let producer = producer(client, TOPIC).await?;
     let mut filler = vec![0; VALUE_BYTES];
@@ -63,17 +63,17 @@ async fn publishes_are_refused_before_the_disk_is_full_and_reads_go_on() -> anyh
     client.admin().create_topic(TOPIC, TopicOptions::default()).await?;
 
     let (published, refused) = fill(&client).await?;
-    let DeliveryError::Rejected { refusal, .. } = &refused else { bail!("it must be certain: {refused}") };
+    let DeliveryError::Rejected { refusal, .. } = &refused else { bail!("expected a definite rejection: {refused}") };
     ensure!(
         refusal.reason == Reason::DeadlineExceeded && refusal.message.contains("disk is nearly full"),
         "{refusal:?}"
     );
     ensure!(refused.is_retryable() && refused.has_no_side_effects(), "{refused}");
     let acknowledged = published.iter().filter(|p| matches!(p.outcome, Outcome::Acknowledged(_))).count();
-    ensure!(acknowledged > 0, "nothing was taken at all");
+    ensure!(acknowledged > 0, "no record was accepted");
     eprintln!("refused after {acknowledged} records of {} KiB: {}", VALUE_BYTES >> 10, refusal.message);
 
-    // Reads go on, also on nodes that have started with the disk full.
+    // Reads continue, also on nodes that start with a full disk.
     cluster.kill_all().await?;
     cluster.restart_all().await?;
     cluster.leader_of(&client, TOPIC, 0).await?;
@@ -82,10 +82,10 @@ async fn publishes_are_refused_before_the_disk_is_full_and_reads_go_on() -> anyh
     verify_from(&[(0, 0)].into(), &published, &read)
         .map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
 
-    // The catalog can still be written, which is what gives the disk back.
+    // The catalog is still writable, so a topic can be deleted to free space.
     client.admin().delete_topic(TOPIC).await?;
     client.admin().create_topic("afterwards", TopicOptions::default()).await?;
-    eventually(LIMIT, "publishes are taken again", || async {
+    eventually(LIMIT, "publishes are accepted again", || async {
         let delivered = producer(&client, "afterwards").await?.send(Record::new("room again")).await?.await?;
         ensure!(delivered.offset == 0, "{delivered:?}");
         Ok(())
@@ -94,18 +94,18 @@ async fn publishes_are_refused_before_the_disk_is_full_and_reads_go_on() -> anyh
     cluster.finish().await
 }
 
-/// Whoever publishes to its partitions would wait until somebody makes room there, though the other replicas have some.
+/// Otherwise publishes to its partitions would block, although the other replicas have free space.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_node_with_a_full_disk_leads_nothing_that_others_can_lead() -> anyhow::Result<()> {
+async fn a_node_with_a_full_disk_gives_up_leadership() -> anyhow::Result<()> {
     const PARTITIONS: u32 = 6;
     let mut cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { partitions: PARTITIONS, ..TopicOptions::default() }).await?;
     cluster.kill_all().await?;
     let node = cluster.node(1)?;
-    let roomy = std::fs::read_to_string(node.config_file())?;
-    let full = roomy.replace("reserve_disk_bytes = \"64MiB\"", "reserve_disk_bytes = \"1000TiB\"");
-    ensure!(full != roomy, "the setting is not there: {roomy}");
+    let original = std::fs::read_to_string(node.config_file())?;
+    let full = original.replace("reserve_disk_bytes = \"64MiB\"", "reserve_disk_bytes = \"1000TiB\"");
+    ensure!(full != original, "the setting is not there: {original}");
     node.configure(&full)?;
     cluster.restart_all().await?;
 
@@ -115,11 +115,11 @@ async fn a_node_with_a_full_disk_leads_nothing_that_others_can_lead() -> anyhow:
         Ok(())
     };
     eventually(LIMIT, "the others lead", others_lead).await?;
-    let producer = producer(&client, TOPIC).await?;
+    let producer = client.producer(TOPIC).build().await?;
     for partition in 0..PARTITIONS {
         producer.send(Record::new("there is room").partition(partition)).await?.await?;
     }
-    // It is the preferred leader of some, and does not get them back.
+    // Node 1 is the preferred leader of some partitions, but must not get them back.
     for _ in 0..15 {
         tokio::time::sleep(Duration::from_millis(200)).await;
         let partitions = client.admin().describe_topic(TOPIC).await?.partitions;

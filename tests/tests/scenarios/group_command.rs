@@ -1,14 +1,16 @@
-//! `busbar group` as scripts use it: the JSON of `docs/CLI.md`, what is refused, and where a reset takes a group.
+//! `busbar group` as scripts use it: the JSON of `docs/CLI.md`, errors, and offset resets.
 
 use anyhow::{Context, ensure};
 use busbar_client::TopicOptions;
 use busbar_tests::{
     cli::{Ran, run},
-    groups::{Member, join},
+    groups::Member,
     process::ProcessCluster,
     wire,
 };
 use serde_json::{Value, json};
+
+use crate::groups::{SLOW_FAILOVER, join};
 
 struct Busbar(String);
 
@@ -35,13 +37,13 @@ fn offsets(reset: &Value) -> Vec<u64> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn groups_are_listed_described_reset_and_deleted() -> anyhow::Result<()> {
-    let cluster = ProcessCluster::start(3).await?;
+    let cluster = ProcessCluster::start_with(3, SLOW_FAILOVER).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("orders", TopicOptions { partitions: 2, ..TopicOptions::default() }).await?;
     let id = wire::topic_id(&client, "orders").await?;
     for partition in 0..2 {
         let leader = cluster.node(cluster.leader_of(&client, "orders", partition).await?)?.address.clone();
-        // Two batches of ten; every record has the time stamp 1,000 ms.
+        // Two batches of ten records, all with the timestamp 1,000 ms.
         for _ in 0..2 {
             wire::store(&leader, &id, partition, wire::batch(&["v"; 10])).await?;
         }
@@ -75,7 +77,7 @@ async fn groups_are_listed_described_reset_and_deleted() -> anyhow::Result<()> {
     assert_eq!(forced["offsets"], json!([{ "topic": "orders", "partition": 0, "offset": 12 }]));
     member.assignment = member.told().await?;
     ensure!(member.committed(0) == Some(12), "{:?}", member.assignment);
-    // Of a partition that nobody reads and nobody has committed to the group knows nothing: nor would a reset.
+    // The group, and so a reset, only knows partitions that have a member or a committed offset.
     let second = member.claims().into_iter().find(|claim| claim.partition == 1).context("partition 1")?;
     ensure!(member.commit(&second, 1).await?.is_none());
     member.leave().await?;

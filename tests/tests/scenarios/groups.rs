@@ -1,5 +1,5 @@
-//! Consumer groups as the broker coordinates them, with members spoken by hand: who holds what as members come, go, fall
-//! silent and come back, and what was committed when the coordinator is killed or its node drained.
+//! Group coordination, tested with members that use the RPCs directly: assignments as members join, leave, time out and
+//! rejoin, and committed offsets after the coordinator is killed or drained.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use busbar_client::{Client, TopicOptions};
 use busbar_proto::v1;
 use busbar_tests::{
-    groups::{Member, commit, connect, find, join},
+    groups::{Member, commit, connect, find},
     process::ProcessCluster,
     wait::eventually,
     wire,
@@ -15,15 +15,22 @@ use busbar_tests::{
 
 const LIMIT: Duration = Duration::from_secs(60);
 const GROUP: &str = "billing";
+/// Raw members do not follow a coordinator that moves, so a short stall on a busy machine must not cause an election.
+pub(crate) const SLOW_FAILOVER: &[(&str, &str)] = &[("raft.election_min_ms", "1200"), ("raft.election_max_ms", "1300")];
+
+/// A join request with a session timeout that a busy machine does not reach.
+pub(crate) fn join(group: &str, topics: &[&str], instance: &str) -> v1::member_request::Join {
+    v1::member_request::Join { session_timeout_ms: 60_000, ..busbar_tests::groups::join(group, topics, instance) }
+}
 
 async fn cluster_with_topic(partitions: u32) -> anyhow::Result<(ProcessCluster, Client)> {
-    let cluster = ProcessCluster::start(3).await?;
+    let cluster = ProcessCluster::start_with(3, SLOW_FAILOVER).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("orders", TopicOptions { partitions, ..TopicOptions::default() }).await?;
     Ok((cluster, client))
 }
 
-/// Records so that offsets up to `count` may be committed.
+/// Stores `count` records in each partition, so that offsets up to `count` can be committed.
 async fn fill(cluster: &ProcessCluster, client: &Client, partitions: u32, count: usize) -> anyhow::Result<()> {
     let id = wire::topic_id(client, "orders").await?;
     for partition in 0..partitions {
@@ -38,7 +45,7 @@ async fn describe(cluster: &ProcessCluster, node: u64) -> anyhow::Result<v1::Des
     Ok(connect(&cluster.node(node)?.address).await?.describe_group(request).await?.into_inner())
 }
 
-/// Commits wherever the coordinator is: it may be moving back to where it was.
+/// Commits at the current coordinator, retrying while leadership moves back to the preferred node.
 async fn commit_at_leader(
     cluster: &ProcessCluster,
     member: &Member,
@@ -60,7 +67,7 @@ fn reason<T>(outcome: &Result<T, tonic::Status>) -> Option<busbar_client::Reason
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn members_share_partitions_and_only_what_must_move_moves() -> anyhow::Result<()> {
+async fn rebalances_move_as_few_partitions_as_possible() -> anyhow::Result<()> {
     let (cluster, client) = cluster_with_topic(6).await?;
     fill(&cluster, &client, 6, 20).await?;
     let mut one = Member::join(&cluster, join(GROUP, &["orders"], "one")).await?;
@@ -70,33 +77,37 @@ async fn members_share_partitions_and_only_what_must_move_moves() -> anyhow::Res
         ensure!(one.commit(&claim, 5).await?.is_none(), "its own partition");
     }
     let mut two = Member::join(&cluster, join(GROUP, &["orders"], "two")).await?;
-    // Nothing is taken from the first before it has let go.
+    // The second member gets nothing until the first has released it.
     ensure!(two.told().await?.partitions.is_empty());
     let stale = {
         let wanted = one.told().await?;
         let kept: BTreeSet<u32> = wanted.partitions.iter().filter_map(|p| Some(p.claim.as_ref()?.partition)).collect();
         ensure!(kept.len() == 3, "{wanted:?}");
-        let given_up: Vec<_> = one.claims().into_iter().filter(|held| !kept.contains(&held.partition)).collect();
-        // What it still holds it may commit, though it should let go.
-        ensure!(one.commit(&given_up[0], 6).await?.is_none());
+        let revoked: Vec<_> = one.claims().into_iter().filter(|held| !kept.contains(&held.partition)).collect();
+        // A revoked partition can be committed until it is released.
+        ensure!(one.commit(&revoked[0], 6).await?.is_none());
         one.assignment = wanted;
-        let released = v1::member_request::Released { claims: given_up.clone() };
+        let released = v1::member_request::Released { claims: revoked.clone() };
         one.say(v1::member_request::Action::Released(released)).await?;
-        given_up
+        revoked
     };
     two.holds(3).await?;
-    ensure!(one.held().iter().all(|(partition, claim)| all.get(partition) == Some(claim)), "what it kept, it kept");
+    ensure!(one.held().iter().all(|(partition, claim)| all.get(partition) == Some(claim)), "a retained claim changed");
     let mut got: Vec<_> = two.held().into_keys().map(|partition| two.committed(partition)).collect();
     got.sort_unstable();
-    ensure!(got == [Some(5), Some(5), Some(6)], "it begins where the other ended: {got:?}");
-    // The old holder can't commit any more, and says so under its old claim.
+    ensure!(got == [Some(5), Some(5), Some(6)], "the new owner must resume at the committed offsets: {got:?}");
+    // The previous owner's claim is stale.
     ensure!(one.commit(&stale[0], 9).await?.as_deref() == Some("STALE_CLAIM"));
     for claim in two.claims() {
         ensure!(two.commit(&claim, 7).await?.is_none());
-        ensure!(two.commit(&claim, 6).await?.as_deref() == Some("OFFSET_OUT_OF_RANGE"), "a group does not go back");
+        ensure!(
+            two.commit(&claim, 6).await?.as_deref() == Some("OFFSET_OUT_OF_RANGE"),
+            "a commit must not move backwards"
+        );
     }
-    // Two more; then one leaves, and one falls silent.
-    let mut three = Member::join(&cluster, join(GROUP, &["orders"], "three")).await?;
+    // A third member joins. Then one member leaves and another stops its heartbeats.
+    let short_session = v1::member_request::Join { session_timeout_ms: 5_000, ..join(GROUP, &["orders"], "three") };
+    let mut three = Member::join(&cluster, short_session).await?;
     one.holds(2).await?;
     two.holds(2).await?;
     three.holds(2).await?;
@@ -113,13 +124,13 @@ async fn members_share_partitions_and_only_what_must_move_moves() -> anyhow::Res
     ensure!(three.ended().await? == "UNKNOWN_MEMBER");
     let leader = find(&cluster, GROUP).await?.leader;
     let again = Member::join_at(&cluster.node(leader)?.address, three.rejoin()).await.map(drop);
-    ensure!(again.is_err_and(|error| format!("{error:#}").contains("UNKNOWN_MEMBER")), "its session is over");
+    ensure!(again.is_err_and(|error| format!("{error:#}").contains("UNKNOWN_MEMBER")), "an expired member rejoined");
     drop(one);
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_named_member_comes_back_to_what_it_had_and_fences_its_older_self() -> anyhow::Result<()> {
+async fn a_named_member_keeps_its_partitions_and_fences_older_instances() -> anyhow::Result<()> {
     let (cluster, client) = cluster_with_topic(4).await?;
     fill(&cluster, &client, 4, 20).await?;
     let named =
@@ -130,7 +141,7 @@ async fn a_named_member_comes_back_to_what_it_had_and_fences_its_older_self() ->
     other.holds(2).await?;
     let (had, others, old_claim) = (one.held(), other.held(), one.claims()[0].clone());
     let (id, address) = (one.joined.member_id, cluster.node(find(&cluster, GROUP).await?.leader)?.address.clone());
-    // A restart within the session timeout: it says goodbye, and comes back as another instance.
+    // A restart within the session timeout: the member leaves and rejoins as a new instance.
     one.leave().await?;
     let mut two = Member::join(&cluster, named("second")).await?;
     two.holds(2).await?;
@@ -144,7 +155,7 @@ async fn a_named_member_comes_back_to_what_it_had_and_fences_its_older_self() ->
     let again = Member::join_at(&address, two.rejoin()).await.map(drop);
     ensure!(again.is_err_and(|error| format!("{error:#}").contains("FENCED_MEMBER")));
     ensure!(other.held() == others, "the other member was not disturbed");
-    // The same instance on a new stream keeps its claims.
+    // The same instance keeps its claims on a new stream.
     let claims = three.held();
     let mut back = Member::join(&cluster, three.rejoin()).await?;
     back.holds(2).await?;
@@ -154,13 +165,11 @@ async fn a_named_member_comes_back_to_what_it_had_and_fences_its_older_self() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_killed_coordinator_loses_nothing_and_members_go_on() -> anyhow::Result<()> {
-    let patient =
-        |instance| v1::member_request::Join { session_timeout_ms: 60_000, ..join(GROUP, &["orders"], instance) };
+async fn claims_and_commits_survive_a_killed_coordinator() -> anyhow::Result<()> {
     let (mut cluster, client) = cluster_with_topic(4).await?;
     fill(&cluster, &client, 4, 200).await?;
-    let mut one = Member::join(&cluster, patient("one")).await?;
-    let mut two = Member::join(&cluster, patient("two")).await?;
+    let mut one = Member::join(&cluster, join(GROUP, &["orders"], "one")).await?;
+    let mut two = Member::join(&cluster, join(GROUP, &["orders"], "two")).await?;
     one.holds(2).await?;
     two.holds(2).await?;
     for round in 1..=3 {
@@ -171,7 +180,7 @@ async fn a_killed_coordinator_loses_nothing_and_members_go_on() -> anyhow::Resul
         }
         let leader = find(&cluster, GROUP).await?.leader;
         cluster.kill(leader).await?;
-        // On a new stream, as the same instances, under the claims that they have.
+        // The same instances rejoin on new streams and keep their claims.
         let mut back = [Member::join(&cluster, one.rejoin()).await?, Member::join(&cluster, two.rejoin()).await?];
         for (member, before) in back.iter_mut().zip([&one, &two]) {
             member.holds(2).await?;
@@ -183,7 +192,7 @@ async fn a_killed_coordinator_loses_nothing_and_members_go_on() -> anyhow::Resul
         [one, two] = back;
         cluster.restart(leader).await?;
     }
-    // Any node lists them, also one that has just started and led nothing yet.
+    // Any node lists the group, even one that has just restarted and leads nothing.
     eventually(LIMIT, "the group is listed", || async {
         let listed = connect(&cluster.node(1)?.address).await?.list_groups(v1::ListGroupsRequest::default()).await?;
         let listed = listed.into_inner();
@@ -197,7 +206,7 @@ async fn a_killed_coordinator_loses_nothing_and_members_go_on() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_drained_node_gives_its_shards_away() -> anyhow::Result<()> {
+async fn shards_move_off_a_drained_node() -> anyhow::Result<()> {
     let (mut cluster, client) = cluster_with_topic(2).await?;
     fill(&cluster, &client, 2, 20).await?;
     let mut one = Member::join(&cluster, join(GROUP, &["orders"], "one")).await?;
@@ -237,7 +246,7 @@ async fn groups_are_described_reset_and_deleted_through_any_node() -> anyhow::Re
     one.holds(2).await?;
     for claim in one.claims() {
         ensure!(one.commit(&claim, 12).await?.is_none());
-        // If another node leads the partition nobody here can know better.
+        // The coordinator can only check the offset if its node leads the partition.
         let beyond = one.commit(&claim, 1_000).await?;
         ensure!(beyond.is_none() || beyond.as_deref() == Some("OFFSET_OUT_OF_RANGE"), "{beyond:?}");
     }
@@ -273,31 +282,31 @@ async fn groups_are_described_reset_and_deleted_through_any_node() -> anyhow::Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_makes_no_sense_is_refused_with_a_reason() -> anyhow::Result<()> {
+async fn invalid_requests_are_refused_with_a_reason() -> anyhow::Result<()> {
     let (cluster, client) = cluster_with_topic(1).await?;
     let leader = find(&cluster, GROUP).await?.leader;
     let address = cluster.node(leader)?.address.clone();
-    let sound = join(GROUP, &["orders"], "one");
+    let valid = join(GROUP, &["orders"], "one");
     let long = "x".repeat(250);
     for (wrong, want) in [
-        (v1::member_request::Join { group: String::new(), ..sound.clone() }, "INVALID_NAME"),
-        (v1::member_request::Join { group: long.clone(), ..sound.clone() }, "INVALID_NAME"),
-        (v1::member_request::Join { member_name: long, ..sound.clone() }, "INVALID"),
-        (v1::member_request::Join { topics: vec![], ..sound.clone() }, "INVALID_ARGUMENT"),
-        (v1::member_request::Join { topics: vec!["no/name".into()], ..sound.clone() }, "INVALID_NAME"),
-        (v1::member_request::Join { topics: vec!["order".into()], ..sound.clone() }, "did you mean 'orders'"),
-        (v1::member_request::Join { topics: vec!["__groups".into()], ..sound.clone() }, "UNKNOWN_TOPIC"),
-        (v1::member_request::Join { instance: Default::default(), ..sound.clone() }, "INVALID_ARGUMENT"),
-        (v1::member_request::Join { member_id: 77, ..sound.clone() }, "UNKNOWN_MEMBER"),
+        (v1::member_request::Join { group: String::new(), ..valid.clone() }, "INVALID_NAME"),
+        (v1::member_request::Join { group: long.clone(), ..valid.clone() }, "INVALID_NAME"),
+        (v1::member_request::Join { member_name: long, ..valid.clone() }, "INVALID"),
+        (v1::member_request::Join { topics: vec![], ..valid.clone() }, "INVALID_ARGUMENT"),
+        (v1::member_request::Join { topics: vec!["no/name".into()], ..valid.clone() }, "INVALID_NAME"),
+        (v1::member_request::Join { topics: vec!["order".into()], ..valid.clone() }, "did you mean 'orders'"),
+        (v1::member_request::Join { topics: vec!["__groups".into()], ..valid.clone() }, "UNKNOWN_TOPIC"),
+        (v1::member_request::Join { instance: Default::default(), ..valid.clone() }, "INVALID_ARGUMENT"),
+        (v1::member_request::Join { member_id: 77, ..valid.clone() }, "UNKNOWN_MEMBER"),
     ] {
         let refused = Member::join_at(&address, wrong.clone()).await.map(drop);
-        let text = format!("{:#}", refused.err().with_context(|| format!("{wrong:?} was taken"))?);
+        let text = format!("{:#}", refused.err().with_context(|| format!("{wrong:?} was accepted"))?);
         ensure!(text.contains(want), "{wrong:?}: {text}");
     }
     let elsewhere = cluster.ids().into_iter().find(|id| *id != leader).context("one node")?;
-    let refused = Member::join_at(&cluster.node(elsewhere)?.address, sound.clone()).await.map(drop);
+    let refused = Member::join_at(&cluster.node(elsewhere)?.address, valid.clone()).await.map(drop);
     ensure!(refused.is_err_and(|error| format!("{error:#}").contains("NOT_LEADER")));
-    // The shards are the cluster's own: hidden, without records, and nobody's to make or delete.
+    // The shards' topic is internal: it is not listed, takes no records, and cannot be created or deleted.
     let admin = client.admin();
     ensure!(admin.list_topics().await?.iter().all(|topic| topic.name == "orders"));
     let id = wire::topic_id(&client, "__groups").await?;

@@ -1,4 +1,4 @@
-//! `busbar sub --group`: acknowledges what it prints, goes on where it was, runs a command for each record.
+//! `busbar sub --group` acknowledges what it prints, resumes at the committed offset, and can run a command per record.
 
 use std::{process::Stdio, time::Duration};
 
@@ -47,7 +47,7 @@ async fn a_member_of_a_group_on_the_command_line() -> anyhow::Result<()> {
     let mut lines = BufReader::new(child.stdout.as_mut().context("its stdout")?).lines();
     for want in ["e", "f"] {
         let line = within(LIMIT, "a line", async { Ok(lines.next_line().await?) }).await?;
-        ensure!(line.as_deref() == Some(want), "{line:?} in place of {want}");
+        ensure!(line.as_deref() == Some(want), "got {line:?}, expected {want}");
     }
     let pid = child.id().and_then(|id| Pid::from_raw(id as i32)).context("its pid")?;
     kill_process(pid, Signal::TERM)?;
@@ -55,7 +55,7 @@ async fn a_member_of_a_group_on_the_command_line() -> anyhow::Result<()> {
     busbar.text(&["pub", "orders", "g"]).await?;
     assert_eq!(busbar.text(&[&group[..], &["-n", "1"]].concat()).await?, "g\n");
 
-    // Another group begins where it is told, gives each record to a command, and buries what that refuses.
+    // Another group passes each record to a command, and dead-letters the one on which the command fails.
     let command = r#"read -r value; echo "$BUSBAR_TOPIC/$BUSBAR_PARTITION/$BUSBAR_OFFSET $value"; test "$value" != c"#;
     let arguments = ["sub", "orders", "--group", "checks", "--exec", command, "--max-deliveries", "1", "-n", "6"];
     let out = busbar.text(&arguments).await?;
@@ -65,12 +65,13 @@ async fn a_member_of_a_group_on_the_command_line() -> anyhow::Result<()> {
     let letter = busbar.ran(&["sub", "orders.dlq", "-n", "1", "-o", "json"]).await?.success()?.json()?;
     assert_eq!(letter["value"], "c");
     let headers = letter["headers"].as_array().context("headers")?;
-    let told = |name: &str| headers.iter().find(|header| header["name"] == name).map(|header| header["value"].clone());
-    assert_eq!(told("busbar-dlq-offset"), Some("2".into()));
-    let reason = told("busbar-dlq-reason").context("a reason")?;
+    let header_value =
+        |name: &str| headers.iter().find(|header| header["name"] == name).map(|header| header["value"].clone());
+    assert_eq!(header_value("busbar-dlq-offset"), Some("2".into()));
+    let reason = header_value("busbar-dlq-reason").context("a reason")?;
     ensure!(reason.as_str().is_some_and(|reason| reason.contains("exit status: 1")), "{reason}");
 
-    // Faults are told at once, with the option's name.
+    // Invalid options fail at once, and the error names them.
     for (wrong, want) in [
         (&["sub", "orders", "--exec", "true"][..], "--group"),
         (&["sub", "orders", "--group", "a b"][..], "a b"),

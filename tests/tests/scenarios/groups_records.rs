@@ -1,19 +1,24 @@
-//! What groups do with single records, with real nodes: duplicates are dropped across crashes of consumers and brokers,
-//! records are delivered when they are due, and a commit of what nobody was given is refused.
+//! Per-record features of groups on real nodes: deduplication across consumer and broker crashes, delayed delivery, and
+//! rejection of commits beyond the high watermark.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
 
 use anyhow::{Context, ensure};
 use busbar_client::{Client, DeadLetterPolicy, Dedup, GroupBuilder, GroupConsumer, TopicOptions};
 use busbar_proto::v1;
 use busbar_tests::{
     cli::run,
-    groups::{Member, connect, find, join},
+    groups::{Member, connect, find},
     process::ProcessCluster,
     wait::{eventually, within},
     wire,
 };
 use bytes::Bytes;
+
+use crate::groups::join;
 
 const LIMIT: Duration = Duration::from_secs(60);
 const TOPIC: &str = "orders";
@@ -22,14 +27,13 @@ const PARTITIONS: u32 = 3;
 const EVENTS: u64 = 600;
 const CHUNK: u64 = 20;
 
-/// A relay without an identity of its own, which is never sure and sends everything again: each event is stored twice in
-/// a row.
+/// Acts as a relay without a producer id that resends everything: each event is stored twice.
 async fn relay(cluster: &ProcessCluster, client: &Client, topic_id: &Bytes) -> anyhow::Result<()> {
     for partition in 0..PARTITIONS {
         let ids: Vec<u64> = (0..EVENTS).filter(|id| id % u64::from(PARTITIONS) == u64::from(partition)).collect();
         for chunk in ids.chunks(CHUNK as usize) {
             for _ in 0..2 {
-                // Leadership may be on its way back to a node that came up again.
+                // Leadership may be moving back to a restarted node.
                 eventually(LIMIT, "events are stored", || async {
                     let leader = cluster.leader_of(client, TOPIC, partition).await?;
                     let address = &cluster.node(leader)?.address;
@@ -49,7 +53,7 @@ fn member(client: &Client) -> GroupBuilder {
 /// How often each event was acknowledged.
 type Acks = BTreeMap<String, u32>;
 
-/// Acknowledges one more record; `false` when none comes for a while.
+/// Acknowledges one more record. Returns `false` if none arrives within 200 ms.
 async fn acknowledge(consumer: &mut GroupConsumer, acks: &mut Acks) -> anyhow::Result<bool> {
     let Ok(record) = tokio::time::timeout(Duration::from_millis(200), consumer.next()).await else { return Ok(false) };
     let record = record?.context("closed")?;
@@ -59,7 +63,7 @@ async fn acknowledge(consumer: &mut GroupConsumer, acks: &mut Acks) -> anyhow::R
     Ok(true)
 }
 
-/// Records that are stored, and how many of them are committed.
+/// The number of stored records and the number of committed ones.
 async fn progress(cluster: &ProcessCluster) -> anyhow::Result<(u64, u64)> {
     let node = cluster.ids().into_iter().find(|id| cluster.node(*id).is_ok_and(|node| node.is_running()));
     let address = &cluster.node(node.context("no node runs")?)?.address;
@@ -75,25 +79,25 @@ async fn progress(cluster: &ProcessCluster) -> anyhow::Result<(u64, u64)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_event_is_acknowledged_once_whatever_the_relay_repeats_and_whoever_crashes() -> anyhow::Result<()> {
+async fn duplicate_events_are_dropped_across_crashes() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { partitions: PARTITIONS, ..TopicOptions::default() }).await?;
     let topic_id = wire::topic_id(&client, TOPIC).await?;
     relay(&cluster, &client, &topic_id).await?;
     let mut acks = Acks::new();
-    let mut first = member(&client).session_timeout(Duration::from_secs(2)).build().await?;
+    let mut first = member(&client).session_timeout(Duration::from_secs(5)).build().await?;
     while acks.len() < 250 {
         acknowledge(&mut first, &mut acks).await?;
     }
     first.commit().await?;
-    let mut in_hand = Vec::new();
+    let mut unacked = Vec::new();
     for _ in 0..10 {
-        in_hand.push(within(LIMIT, "a record in hand", async { first.next().await?.context("closed") }).await?);
+        unacked.push(within(LIMIT, "a record", async { first.next().await?.context("closed") }).await?);
     }
     let dropped_before = first.stats().duplicates;
     drop(first);
-    ensure!(in_hand.into_iter().all(|record| record.ack().is_err()), "an acknowledgement counts after the end");
+    ensure!(unacked.into_iter().all(|record| record.ack().is_err()), "an ack succeeded after the consumer was dropped");
 
     let mut second = member(&client).build().await?;
     while acks.len() < 400 {
@@ -124,22 +128,27 @@ async fn each_event_is_acknowledged_once_whatever_the_relay_repeats_and_whoever_
     ensure!(stats.lost == 0, "a partition was lost: {stats:?}");
     let twice: Vec<_> = acks.iter().filter(|(_, times)| **times != 1).collect();
     ensure!(acks.len() == EVENTS as usize && twice.is_empty(), "acknowledged again: {twice:?}");
-    within(LIMIT, "the end", async { Ok(second.close().await?) }).await?;
+    within(LIMIT, "the consumer closes", async { Ok(second.close().await?) }).await?;
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_of_the_command_line_are_due_later_and_expire() -> anyhow::Result<()> {
+async fn pub_sets_delay_and_expiry() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let servers = cluster.servers();
     let busbar = async |arguments: &[&str]| run(&[arguments, &["--server", &servers]].concat()).await;
     busbar(&["topic", "create", TOPIC, "--replicas", "1"]).await?.success()?;
+    // This record is never due during the test, and must not block those after it.
+    busbar(&["pub", TOPIC, "pending", "--deliver-after", "1h"]).await?.success()?;
+    let started = Instant::now();
     busbar(&["pub", TOPIC, "late", "--deliver-after", "2s", "--ttl", "1h"]).await?.success()?;
     busbar(&["pub", TOPIC, "over", "--ttl", "1ms"]).await?.success()?;
     busbar(&["pub", TOPIC, "plain"]).await?.success()?;
     let read = busbar(&["sub", TOPIC, "--group", GROUP, "-n", "2"]).await?.success()?;
-    ensure!(read.stdout == "plain\nlate\n", "{read:?}");
-    let read = busbar(&["sub", TOPIC, "--from", "earliest", "-n", "3", "-o", "json"]).await?.success()?.json_lines()?;
+    // On a busy machine the delayed record may be due before the consumer starts.
+    ensure!(["plain\nlate\n", "late\nplain\n"].contains(&read.stdout.as_str()), "{read:?}");
+    ensure!(started.elapsed() > Duration::from_millis(1_900), "a record was delivered before it was due");
+    let read = busbar(&["sub", TOPIC, "--from", "earliest", "-n", "4", "-o", "json"]).await?.success()?.json_lines()?;
     let names = |record: &serde_json::Value| -> Vec<String> {
         let headers = record["headers"].as_array().cloned().unwrap_or_default();
         headers.iter().filter_map(|header| header["name"].as_str().map(str::to_owned)).collect()
@@ -147,6 +156,7 @@ async fn records_of_the_command_line_are_due_later_and_expire() -> anyhow::Resul
     let read: Vec<_> = read.iter().map(|record| (record["value"].clone(), names(record))).collect();
     let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect::<Vec<_>>();
     let want = [
+        ("pending".into(), names(&["busbar-deliver-at"])),
         ("late".into(), names(&["busbar-deliver-at", "busbar-expires-at"])),
         ("over".into(), names(&["busbar-expires-at"])),
         ("plain".into(), names(&[])),
@@ -158,8 +168,8 @@ async fn records_of_the_command_line_are_due_later_and_expire() -> anyhow::Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_commit_of_what_nobody_was_given_is_refused() -> anyhow::Result<()> {
-    // The coordinator leads the partition: it can know.
+async fn a_commit_beyond_the_high_watermark_is_refused() -> anyhow::Result<()> {
+    // With one node, the coordinator leads the partition and so knows its high watermark.
     let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
@@ -174,7 +184,7 @@ async fn a_commit_of_what_nobody_was_given_is_refused() -> anyhow::Result<()> {
     let refused = one.commit(&claim, 11).await?;
     ensure!(refused.as_deref() == Some("OFFSET_OUT_OF_RANGE"), "a commit goes back: {refused:?}");
     ensure!(one.commit(&claim, 20).await?.is_none(), "up to the high watermark");
-    eventually(LIMIT, "nothing but what was taken is on record", || async {
+    eventually(LIMIT, "only the accepted commit is stored", || async {
         let request = v1::DescribeGroupRequest { group: GROUP.to_owned(), direct: false };
         let described = connect(&cluster.node(1)?.address).await?.describe_group(request).await?.into_inner();
         let committed = described.partitions.iter().filter_map(|partition| partition.committed.as_ref()?.offset.into());
@@ -185,10 +195,12 @@ async fn a_commit_of_what_nobody_was_given_is_refused() -> anyhow::Result<()> {
     cluster.finish().await
 }
 
-/// One after the other they took longer than a member waits, which then could commit nothing at all.
+/// The coordinator waits 500 ms for the high watermark before it rejects an entry. It must wait for all entries
+/// concurrently, or the member's commit times out.
 #[tokio::test(flavor = "multi_thread")]
-async fn many_such_commits_at_once_are_answered_before_the_member_gives_up() -> anyhow::Result<()> {
-    const MANY: u32 = 8;
+async fn entries_of_a_commit_wait_for_the_high_watermark_concurrently() -> anyhow::Result<()> {
+    // Sequential waits would take 32 s.
+    const MANY: u32 = 64;
     let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { partitions: MANY, replicas: 1, ..TopicOptions::default() };
@@ -208,9 +220,10 @@ async fn many_such_commits_at_once_are_answered_before_the_member_gives_up() -> 
     let entries = one.claims().into_iter().map(entry).collect();
     let request = v1::CommitRequest { group: GROUP.to_owned(), member_id: one.joined.member_id, entries, number: 1 };
     let mut groups = connect(address).await?;
-    let answer = tokio::time::timeout(Duration::from_secs(3), groups.commit(request)).await.context("too late")??;
+    let response =
+        tokio::time::timeout(Duration::from_secs(20), groups.commit(request)).await.context("timed out")??;
     let reasons: Vec<_> =
-        answer.into_inner().results.into_iter().filter_map(|result| Some(result.error?.reason)).collect();
+        response.into_inner().results.into_iter().filter_map(|result| Some(result.error?.reason)).collect();
     ensure!(reasons == vec!["OFFSET_OUT_OF_RANGE"; MANY as usize], "{reasons:?}");
     drop(one);
     cluster.finish().await

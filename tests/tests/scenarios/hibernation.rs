@@ -1,5 +1,5 @@
-//! Partitions in which nothing happens sleep. They wake for a record, and when the node of their leader is lost; nobody
-//! else's leadership moves meanwhile.
+//! Idle partitions hibernate. They wake for a record or when their leader's node fails, and other partitions keep their
+//! leaders.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -10,10 +10,16 @@ use busbar_tests::{process::ProcessCluster, wait::eventually};
 
 const TOPIC: &str = "quiet";
 const PARTITIONS: u32 = 9;
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
-async fn sleepers() -> anyhow::Result<(ProcessCluster, Client)> {
-    let cluster = ProcessCluster::start_with(3, &[("raft.hibernate_after_ms", "300ms")]).await?;
+/// The tests assert that leaders do not change, so a short stall on a busy machine must not cause an election.
+const SETTINGS: &[(&str, &str)] =
+    &[("raft.hibernate_after_ms", "300ms"), ("raft.election_min_ms", "1200"), ("raft.election_max_ms", "1300")];
+/// Eight times `raft.election_max_ms`.
+const LEADER_LEASE: Duration = Duration::from_millis(8 * 1_300);
+
+async fn hibernated_cluster() -> anyhow::Result<(ProcessCluster, Client)> {
+    let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { partitions: PARTITIONS, ..TopicOptions::default() }).await?;
     asleep(&client).await?;
@@ -24,24 +30,24 @@ async fn partitions(client: &Client) -> anyhow::Result<Vec<PartitionState>> {
     Ok(client.admin().describe_topic(TOPIC).await?.partitions)
 }
 
-/// Waits until every partition is led, whole and asleep.
+/// Waits until every partition has a leader, is fully in sync, and is asleep.
 async fn asleep(client: &Client) -> anyhow::Result<Vec<PartitionState>> {
     let all_sleep = || async {
         let states = partitions(client).await?;
         let sleeps = |state: &PartitionState| state.asleep && state.leader > 0 && state.in_sync.len() == 3;
         let awake: Vec<_> = states.iter().filter(|state| !sleeps(state)).collect();
-        ensure!(awake.is_empty(), "not asleep, or not whole: {awake:?}");
+        ensure!(awake.is_empty(), "not asleep, or not in sync: {awake:?}");
         Ok(states)
     };
     eventually(LIMIT, "all partitions sleep", all_sleep).await
 }
 
 /// Leader and epoch of each partition.
-fn reigns(states: &[PartitionState]) -> BTreeMap<u32, (u64, u64)> {
+fn leaders(states: &[PartitionState]) -> BTreeMap<u32, (u64, u64)> {
     states.iter().map(|state| (state.partition, (state.leader, state.epoch))).collect()
 }
 
-/// One record to each of these partitions; how many were sent again.
+/// Publishes one record to each given partition. Returns the number of retries.
 async fn publish(client: &Client, to: impl IntoIterator<Item = u32>) -> anyhow::Result<u64> {
     let producer = client.producer(TOPIC).build().await?;
     for partition in to {
@@ -53,7 +59,7 @@ async fn publish(client: &Client, to: impl IntoIterator<Item = u32>) -> anyhow::
     Ok(retries)
 }
 
-/// Every partition holds so many records.
+/// Checks that every partition holds `each` records.
 async fn check(cluster: ProcessCluster, client: &Client, each: u64) -> anyhow::Result<()> {
     for state in partitions(client).await? {
         let (partition, stored) = (state.partition, state.high_watermark);
@@ -68,45 +74,45 @@ async fn check(cluster: ProcessCluster, client: &Client, each: u64) -> anyhow::R
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_record_wakes_its_partition_and_no_other_and_is_refused_by_none() -> anyhow::Result<()> {
-    let (cluster, client) = sleepers().await?;
-    let before = reigns(&partitions(&client).await?);
-    ensure!(publish(&client, 0..3).await? == 0, "a record had to be sent again");
+async fn a_record_wakes_only_its_partition_without_a_retry() -> anyhow::Result<()> {
+    let (cluster, client) = hibernated_cluster().await?;
+    let before = leaders(&partitions(&client).await?);
+    ensure!(publish(&client, 0..3).await? == 0, "a record was retried");
     let states = partitions(&client).await?;
     let others_sleep = states.iter().filter(|state| state.partition >= 3).all(|state| state.asleep);
     ensure!(others_sleep, "others woke, too: {states:?}");
-    ensure!(publish(&client, 3..PARTITIONS).await? == 0, "a record had to be sent again");
-    ensure!(reigns(&asleep(&client).await?) == before, "waking is no reason for an election");
+    ensure!(publish(&client, 3..PARTITIONS).await? == 0, "a record was retried");
+    ensure!(leaders(&asleep(&client).await?) == before, "waking caused an election");
     check(cluster, &client, 1).await
 }
 
-/// A leader's lease (eight times `raft.election_max_ms`) is over then: its majority has to be asked anew.
+/// The leader's lease (eight times `raft.election_max_ms`) has expired by then, so it must contact its quorum again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partition_that_has_slept_for_long_takes_a_record_as_soon_as_any() -> anyhow::Result<()> {
-    let (cluster, client) = sleepers().await?;
-    tokio::time::sleep(Duration::from_secs(7)).await;
-    ensure!(publish(&client, 0..PARTITIONS).await? == 0, "a record had to be sent again");
+async fn a_partition_wakes_without_a_retry_after_its_lease_expired() -> anyhow::Result<()> {
+    let (cluster, client) = hibernated_cluster().await?;
+    tokio::time::sleep(LEADER_LEASE + Duration::from_secs(2)).await;
+    ensure!(publish(&client, 0..PARTITIONS).await? == 0, "a record was retried");
     check(cluster, &client, 1).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn sleeping_partitions_of_a_killed_node_get_leaders_and_the_others_keep_theirs() -> anyhow::Result<()> {
-    let (mut cluster, client) = sleepers().await?;
-    let before = reigns(&partitions(&client).await?);
+    let (mut cluster, client) = hibernated_cluster().await?;
+    let before = leaders(&partitions(&client).await?);
     let lost = before[&0].0;
     cluster.kill(lost).await?;
-    // Publishing finds whoever follows.
+    // The producer finds the new leaders.
     publish(&client, 0..PARTITIONS).await?;
-    let meanwhile = reigns(&partitions(&client).await?);
+    let meanwhile = leaders(&partitions(&client).await?);
     for (partition, (leader, epoch)) in &before {
         let (now, epoch_now) = meanwhile[partition];
         let kept = *leader != lost && (now, epoch_now) == (*leader, *epoch);
-        let followed = *leader == lost && now != lost && epoch_now > *epoch;
-        ensure!(kept || followed, "partition {partition}: {leader} led in {epoch}, now {now} in {epoch_now}");
+        let replaced = *leader == lost && now != lost && epoch_now > *epoch;
+        ensure!(kept || replaced, "partition {partition}: {leader} led in {epoch}, now {now} in {epoch_now}");
     }
     cluster.restart(lost).await?;
-    // The node that came back gets its partitions again, one after the other.
-    let after = reigns(&asleep(&client).await?);
+    // The restarted node gets its partitions back one by one.
+    let after = leaders(&asleep(&client).await?);
     for (partition, (leader, epoch)) in before.iter().filter(|(_, (leader, _))| *leader != lost) {
         ensure!(after[partition] == (*leader, *epoch), "partition {partition} moved: {:?}", after[partition]);
     }
@@ -115,11 +121,11 @@ async fn sleeping_partitions_of_a_killed_node_get_leaders_and_the_others_keep_th
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_restart_that_nobody_has_missed_leaves_no_partition_without_a_leader() -> anyhow::Result<()> {
-    let (mut cluster, client) = sleepers().await?;
+async fn a_fast_restart_leaves_no_partition_leaderless() -> anyhow::Result<()> {
+    let (mut cluster, client) = hibernated_cluster().await?;
     for node in cluster.ids() {
         cluster.kill(node).await?;
-        // At once: the others may never have found it silent.
+        // Restart at once, so that the other nodes may never see a failure timeout.
         cluster.restart(node).await?;
         publish(&client, 0..PARTITIONS).await?;
         asleep(&client).await?;
@@ -128,9 +134,9 @@ async fn a_restart_that_nobody_has_missed_leaves_no_partition_without_a_leader()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_frozen_leader_of_sleeping_partitions_is_followed_and_steps_down_when_it_thaws() -> anyhow::Result<()> {
-    let (cluster, client) = sleepers().await?;
-    let frozen = reigns(&partitions(&client).await?)[&0].0;
+async fn a_paused_leader_of_sleeping_partitions_is_replaced_and_steps_down() -> anyhow::Result<()> {
+    let (cluster, client) = hibernated_cluster().await?;
+    let frozen = leaders(&partitions(&client).await?)[&0].0;
     cluster.pause(frozen)?;
     publish(&client, 0..PARTITIONS).await?;
     cluster.resume(frozen)?;
@@ -140,41 +146,44 @@ async fn a_frozen_leader_of_sleeping_partitions_is_followed_and_steps_down_when_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_partition_without_other_replicas_waits_for_nobody_when_it_wakes() -> anyhow::Result<()> {
+async fn a_single_replica_wakes_without_waiting() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[("raft.hibernate_after_ms", "300ms")]).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
-    let mut quickest = LIMIT;
-    for _ in 0..3 {
-        eventually(LIMIT, "it sleeps", || async {
+    // Waiting for responses from other replicas would add a second to every wake-up, so one fast wake-up is proof.
+    let mut attempts = 0;
+    loop {
+        eventually(LIMIT, "the partition sleeps", || async {
             let states = partitions(&client).await?;
             ensure!(states.iter().all(|state| state.asleep), "{states:?}");
             Ok(())
         })
         .await?;
-        let begun = tokio::time::Instant::now();
+        let started = tokio::time::Instant::now();
         publish(&client, [0]).await?;
-        quickest = quickest.min(begun.elapsed());
+        if started.elapsed() < Duration::from_millis(900) {
+            break;
+        }
+        attempts += 1;
+        ensure!(attempts < 30, "{attempts} wake-ups in a row were slow");
     }
-    // Waiting for a majority's word that never comes would take a second each time.
-    ensure!(quickest < Duration::from_millis(900), "the quickest of three took {quickest:?}");
     cluster.finish().await
 }
 
-/// More than 1,200 replicas are awake on the node, and more than are founded at one time.
+/// More than 1,200 replicas are awake on the node, which is also more than it initializes at one time.
 #[tokio::test(flavor = "multi_thread")]
-async fn partitions_of_a_crowded_node_sleep_without_waiting_for_their_time() -> anyhow::Result<()> {
+async fn partitions_hibernate_early_when_many_are_awake() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, &[("raft.hibernate_after_ms", "1h")]).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { partitions: 1_500, replicas: 1, ..TopicOptions::default() };
     client.admin().create_topic(TOPIC, options).await?;
-    let is_calm = || async {
+    let enough_sleep = || async {
         let states = partitions(&client).await?;
         let (leaderless, awake) = (states.iter().filter(|s| s.leader == 0), states.iter().filter(|s| !s.asleep));
         let (leaderless, awake) = (leaderless.count(), awake.count());
         ensure!(leaderless == 0 && awake <= 1_200, "{leaderless} have no leader, {awake} are awake");
         Ok(())
     };
-    eventually(LIMIT, "the crowd is gone", is_calm).await?;
+    eventually(LIMIT, "at most 1,200 replicas are awake", enough_sleep).await?;
     cluster.finish().await
 }

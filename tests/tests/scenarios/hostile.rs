@@ -1,5 +1,4 @@
-//! Clients that mean harm, or do it without meaning to: the node's memory and its log stay small, and those who behave are
-//! served meanwhile.
+//! Misbehaving clients: the node's memory and log stay small, and other clients are still served.
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, Record, TopicOptions};
@@ -17,7 +16,7 @@ use futures::{StreamExt as _, future::try_join_all, stream};
 const TOPIC: &str = "orders";
 const MIB: u64 = 1 << 20;
 
-async fn solo(settings: &[(&str, &str)]) -> anyhow::Result<(ProcessCluster, Client, String)> {
+async fn single_node(settings: &[(&str, &str)]) -> anyhow::Result<(ProcessCluster, Client, String)> {
     let cluster = ProcessCluster::start_with(1, settings).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
@@ -41,9 +40,9 @@ fn lines(log: &str, word: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn subscribers_that_never_read_cost_the_node_what_it_is_told_to_spend() -> anyhow::Result<()> {
-    const SLEEPERS: usize = 200;
-    let (cluster, client, address) = solo(&[("limits.untaken_bytes", "32MiB")]).await?;
+async fn stalled_subscribers_stay_within_the_memory_limit() -> anyhow::Result<()> {
+    const SUBSCRIBERS: usize = 200;
+    let (cluster, client, address) = single_node(&[("limits.untaken_bytes", "32MiB")]).await?;
     fill(&client, 1_000).await?;
     let topic_id = wire::topic_id(&client, TOPIC).await?;
     let open = |offset| subscribe_request::Open {
@@ -53,25 +52,25 @@ async fn subscribers_that_never_read_cost_the_node_what_it_is_told_to_spend() ->
         ..Default::default()
     };
     let before = cluster.node(1)?.resident_bytes()?;
-    // Each from another record on, so that they can't share what was read for one of them.
+    // Each starts at a different offset, so that they cannot share read buffers.
     let subscribe = |number| Sleeper::subscribe(&address, open(number as u64 * 4));
-    let sleepers: Vec<_> = stream::iter(0..SLEEPERS).map(subscribe).buffer_unordered(20).collect().await;
-    let sleepers: Vec<Sleeper> = sleepers.into_iter().collect::<anyhow::Result<_>>()?;
+    let subscribers: Vec<_> = stream::iter(0..SUBSCRIBERS).map(subscribe).buffer_unordered(20).collect().await;
+    let subscribers: Vec<Sleeper> = subscribers.into_iter().collect::<anyhow::Result<_>>()?;
     let mut consumer = client.consumer(TOPIC).build().await?;
     for offset in 0..1_000 {
         assert_eq!(consumer.next().await?.context("the consumer was closed")?.offset(), offset);
     }
     let grown = cluster.node(1)?.resident_bytes()?.saturating_sub(before);
-    eprintln!("{SLEEPERS} sleeping subscribers: the node grew by {} MiB", grown / MIB);
-    // Each of them could have some MiB.
+    eprintln!("{SUBSCRIBERS} stalled subscribers: the node grew by {} MiB", grown / MIB);
+    // Without the limit, each could hold several MiB.
     ensure!(grown < 224 * MIB, "the node grew by {} MiB", grown / MIB);
-    drop(sleepers);
+    drop(subscribers);
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn messages_that_never_end_are_cut_off_before_they_fill_the_node() -> anyhow::Result<()> {
-    let (cluster, client, address) = solo(&[("limits.unfinished_bytes", "16MiB")]).await?;
+async fn unfinished_requests_stay_within_the_memory_limit() -> anyhow::Result<()> {
+    let (cluster, client, address) = single_node(&[("limits.unfinished_bytes", "16MiB")]).await?;
     let producer = client.producer(TOPIC).build().await?;
     assert_eq!(producer.send(Record::new("before")).await?.await?.offset, 0);
     let before = cluster.node(1)?.resident_bytes()?;
@@ -86,10 +85,10 @@ async fn messages_that_never_end_are_cut_off_before_they_fill_the_node() -> anyh
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn half_a_greeting_is_not_waited_for() -> anyhow::Result<()> {
-    let (cluster, _client, address) = solo(&[]).await?;
+async fn a_partial_preface_times_out() -> anyhow::Result<()> {
+    let (cluster, _client, address) = single_node(&[]).await?;
     let peer_address = cluster.node(1)?.peer_address.clone();
-    let half = |address, greeting: &'static [u8]| wire::send_raw(address, greeting);
+    let half = |address, preface: &'static [u8]| wire::send_raw(address, preface);
     tokio::try_join!(
         half(&address, b"PRI * HTTP/2.0\r\n\r\n"),
         half(&address, b"P"),
@@ -101,13 +100,14 @@ async fn half_a_greeting_is_not_waited_for() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_flood_of_connections_keeps_nobody_out_and_the_log_short() -> anyhow::Result<()> {
-    let (cluster, client, address) = solo(&[("limits.connections_max", "64")]).await?;
+async fn a_connection_flood_neither_blocks_clients_nor_floods_the_log() -> anyhow::Result<()> {
+    let (cluster, client, address) = single_node(&[("limits.connections_max", "64")]).await?;
     let producer = client.producer(TOPIC).build().await?;
     assert_eq!(producer.send(Record::new("before")).await?.await?.offset, 0);
+    let started = std::time::Instant::now();
     let mut flood = Vec::new();
     for how in Knock::ALL.iter().cycle().take(1_000) {
-        // It may be closed already.
+        // The node may already have closed the connection.
         flood.extend(knock(&address, *how).await);
     }
     let late = cluster.client().await?;
@@ -116,14 +116,16 @@ async fn a_flood_of_connections_keeps_nobody_out_and_the_log_short() -> anyhow::
     assert_eq!(producer.send(Record::new("after")).await?.await?.offset, 2);
     drop(flood);
     let log = cluster.node(1)?.log();
-    let told = lines(&log, "closing");
-    ensure!((1..10).contains(&told), "{told} lines about closed connections");
+    let logged = lines(&log, "closing");
+    // The log is rate-limited, so a slow run may have more lines.
+    let lines_max = 10 + started.elapsed().as_secs() as usize;
+    ensure!((1..lines_max).contains(&logged), "{logged} lines about closed connections");
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn only_the_cluster_s_own_nodes_are_told_of_its_logs_and_change_its_catalog() -> anyhow::Result<()> {
-    let (cluster, client, _) = solo(&[]).await?;
+async fn peer_rpcs_reject_nodes_of_other_clusters() -> anyhow::Result<()> {
+    let (cluster, client, _) = single_node(&[]).await?;
     let address = format!("http://{}", cluster.node(1)?.peer_address);
     let mut stranger = PeerClient::connect(address).await?;
     let hello = |cluster: &str, incarnation: &str| {

@@ -1,4 +1,4 @@
-//! Whoever asks for as much as may be, or for more: clear errors, nothing lost, the others are served.
+//! Requests at and beyond the limits: errors are clear, nothing is lost, and other clients are served.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,7 +16,10 @@ use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 const TOPIC: &str = "orders";
 const BATCH_LIMIT: u32 = 64 << 10;
 
-async fn solo(settings: &[(&str, &str)], options: TopicOptions) -> anyhow::Result<(ProcessCluster, Client, String)> {
+async fn single_node(
+    settings: &[(&str, &str)],
+    options: TopicOptions,
+) -> anyhow::Result<(ProcessCluster, Client, String)> {
     let cluster = ProcessCluster::start_with(1, settings).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, options).await?;
@@ -32,20 +35,20 @@ fn single() -> TopicOptions {
 fn longest_value(batch_bytes: usize) -> usize {
     let size = |length: usize| wire::batch(&["x".repeat(length).as_str()]).len();
     let overhead = size(batch_bytes / 2) - batch_bytes / 2;
-    // A length's own number may take another byte.
+    // A length's varint may take one more byte.
     (batch_bytes - overhead - 4..batch_bytes).rev().find(|&length| size(length) == batch_bytes).unwrap_or(0)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_of_exactly_the_limit_is_stored_and_one_byte_more_is_not() -> anyhow::Result<()> {
-    let (cluster, client, address) = solo(&[], single()).await?;
+    let (cluster, client, address) = single_node(&[], single()).await?;
     let longest = longest_value(BATCH_LIMIT as usize);
     ensure!(longest > 0, "no value makes a batch of exactly {BATCH_LIMIT} bytes");
     let producer = client.producer(TOPIC).build().await?;
     assert_eq!(producer.send(Record::new(vec![b'x'; longest])).await?.await?.offset, 0);
     let refused = producer.send(Record::new(vec![b'x'; longest + 1])).await;
     assert!(matches!(refused, Err(SendError::TooLarge { .. })), "{refused:?}");
-    // Past the client's own check.
+    // Bypass the client's own check.
     let topic_id = wire::topic_id(&client, TOPIC).await?;
     let over = wire::batch(&["x".repeat(longest + 1).as_str()]);
     assert_eq!(over.len(), BATCH_LIMIT as usize + 1);
@@ -68,20 +71,20 @@ async fn a_record_of_exactly_the_limit_is_stored_and_one_byte_more_is_not() -> a
 async fn the_largest_batch_fits_into_the_smallest_budget() -> anyhow::Result<()> {
     let largest = busbar_proto::limits::BATCH_BYTES_MAX;
     let options = TopicOptions { max_batch_bytes: Some(largest), ..single() };
-    let (cluster, client, _) = solo(&[("limits.partition_in_flight_bytes", "8MiB")], options).await?;
-    // Numbers that tell a length have as many bytes for half of it.
+    let (cluster, client, _) = single_node(&[("limits.partition_in_flight_bytes", "8MiB")], options).await?;
+    // The length varints have the same size for half the value.
     let half = largest as usize / 2;
     let overhead = wire::batch(&["x".repeat(half).as_str()]).len() - half;
     let producer = client.producer(TOPIC).build().await?;
-    // What is told beside it comes on top.
+    // The envelope comes on top of the batch size.
     let delivered = producer.send(Record::new(vec![b'x'; largest as usize - overhead])).await?.await?;
     assert_eq!((delivered.offset, delivered.report.attempt_count()), (0, 1), "{}", delivered.report);
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_byte_of_credit_is_one_batch_and_then_nothing_until_it_is_paid() -> anyhow::Result<()> {
-    let (cluster, client, address) = solo(&[], single()).await?;
+async fn one_byte_of_credit_allows_exactly_one_batch() -> anyhow::Result<()> {
+    let (cluster, client, address) = single_node(&[], single()).await?;
     let topic_id = wire::topic_id(&client, TOPIC).await?;
     let mut bytes = 0;
     for number in 0..3u64 {
@@ -95,14 +98,14 @@ async fn one_byte_of_credit_is_one_batch_and_then_nothing_until_it_is_paid() -> 
     ensure!(matches!(subscription.next().await?, Event::Opened(_)));
     let first = subscription.next().await?;
     ensure!(matches!(&first, Event::Batches(batches) if batches.batches.len() == bytes), "{first:?}");
-    // The debt is the batch less one byte: paid but for one byte it is still a debt.
+    // Credit is now one byte minus the batch size. This grant brings it to zero, which is not enough.
     subscription.grant(bytes as u64 - 1).await?;
     let early = tokio::time::timeout(Duration::from_millis(200), subscription.next()).await;
     ensure!(early.is_err(), "sent without credit: {early:?}");
     subscription.grant(1).await?;
     let second = subscription.next().await?;
     ensure!(matches!(&second, Event::Batches(batches) if batches.batches.len() == bytes), "{second:?}");
-    // A client with as little reads everything, batch by batch.
+    // A consumer with one byte of credit reads everything, batch by batch.
     let mut consumer = client.consumer(TOPIC).credit_bytes(1).from(StartAt::Earliest).build().await?;
     for offset in 0..3 {
         assert_eq!(consumer.next().await?.context("the consumer was closed")?.offset(), offset);
@@ -112,21 +115,20 @@ async fn one_byte_of_credit_is_one_batch_and_then_nothing_until_it_is_paid() -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn one_client_may_have_more_streams_than_fit_on_a_connection() -> anyhow::Result<()> {
-    let (cluster, client, _) = solo(&[("limits.streams_per_connection_max", "80")], single()).await?;
+    let (cluster, client, _) = single_node(&[("limits.streams_per_connection_max", "80")], single()).await?;
     let (mut producers, mut members) = (Vec::new(), Vec::new());
     for offset in 0..100 {
         let producer = client.producer(TOPIC).build().await?;
         assert_eq!(producer.send(Record::new("x")).await?.await?.offset, offset);
         producers.push(producer);
-        // Built once it is let in.
+        // `build` returns once the member has joined.
         members.push(client.group("many").topics([TOPIC]).dead_letter(DeadLetterPolicy::Off).build().await?);
     }
     drop((producers, members));
     cluster.finish().await
 }
 
-/// So many connections of which half say nothing and half have greeted as HTTP/2 does; fewer where this process may not
-/// have as many.
+/// Opens `wanted` connections, or as many as this process may. Half send nothing and half send the HTTP/2 preface.
 async fn idle_connections(address: &str, wanted: usize) -> anyhow::Result<Vec<TcpStream>> {
     let mut limit = getrlimit(Resource::Nofile);
     limit.current = limit.maximum;
@@ -137,9 +139,9 @@ async fn idle_connections(address: &str, wanted: usize) -> anyhow::Result<Vec<Tc
     let connect = |number: usize| async move {
         let mut stream = TcpStream::connect(address).await?;
         if number.is_multiple_of(2) {
-            // Preface and empty settings. The node may close it at once when it has too many.
-            let greeting = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
-            drop(stream.write_all(greeting).await);
+            // Preface and empty settings. A node at its connection limit may close the connection at once.
+            let preface = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\x00\x00\x00\x04\x00\x00\x00\x00\x00";
+            drop(stream.write_all(preface).await);
         }
         anyhow::Ok(stream)
     };
@@ -148,8 +150,8 @@ async fn idle_connections(address: &str, wanted: usize) -> anyhow::Result<Vec<Tc
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn five_thousand_idle_connections_cost_little_and_disturb_nobody_who_is_there() -> anyhow::Result<()> {
-    let (cluster, client, address) = solo(&[], single()).await?;
+async fn five_thousand_idle_connections_use_little_memory_and_disturb_no_client() -> anyhow::Result<()> {
+    let (cluster, client, address) = single_node(&[], single()).await?;
     let producer = client.producer(TOPIC).build().await?;
     assert_eq!(producer.send(Record::new("before")).await?.await?.offset, 0);
     let before = cluster.node(1)?.resident_bytes()?;
@@ -161,7 +163,7 @@ async fn five_thousand_idle_connections_cost_little_and_disturb_nobody_who_is_th
     eprintln!("{} idle connections: the node grew by {} KiB", idle.len(), grown >> 10);
     ensure!(grown < 256 << 20, "the node grew by {grown} bytes");
     drop(idle);
-    // Their places are free again.
+    // The connection slots are free again.
     let late = cluster.client().await?;
     let mut consumer = late.consumer(TOPIC).build().await?;
     for offset in 0..=200 {
@@ -170,16 +172,16 @@ async fn five_thousand_idle_connections_cost_little_and_disturb_nobody_who_is_th
     cluster.finish().await
 }
 
-/// Each test is a process of its own: the nodes inherit its limit.
+/// nextest runs each test in its own process, and the nodes inherit that process's limit.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<()> {
     let mut limit = getrlimit(Resource::Nofile);
     (limit.current, limit.maximum) = (Some(1_024), Some(1_024));
     setrlimit(Resource::Nofile, limit)?;
     let options = TopicOptions { partitions: 300, ..single() };
-    let (cluster, client, address) = solo(&[("log.segment_bytes", "1MiB")], options).await?;
-    ensure!(cluster.node(1)?.log().contains("raise the limit of open files"), "nothing says that there are few");
-    // More than the journal holds, so that each partition has segments.
+    let (cluster, client, address) = single_node(&[("log.segment_bytes", "1MiB")], options).await?;
+    ensure!(cluster.node(1)?.log().contains("raise the limit of open files"), "the low limit is not logged");
+    // More data than the journal holds, so that each partition has segments.
     let producer = client.producer(TOPIC).build().await?;
     let count = 300 * 40;
     let mut deliveries = Vec::new();
@@ -191,7 +193,7 @@ async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<
         let delivered = delivery.await?;
         ensure!(stored.insert((delivered.partition, delivered.offset)), "an offset was given twice");
     }
-    // Fewer than this process may open, more than the node has places for.
+    // Below this process's limit of open files, but above the node's connection limit.
     let idle = idle_connections(&address, 700).await?;
     let mut consumer = client.consumer(TOPIC).build().await?;
     for _ in 0..count {
@@ -203,20 +205,20 @@ async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_hundred_thousand_topics_at_once_end_at_the_limit() -> anyhow::Result<()> {
-    const ASKED: usize = 100_000;
-    let room = 200;
-    let (cluster, client, _) = solo(&[("limits.replicas_max", "201")], single()).await?;
+async fn a_hundred_thousand_topic_creations_stop_at_the_replica_limit() -> anyhow::Result<()> {
+    const REQUESTS: usize = 100_000;
+    let capacity = 200;
+    let (cluster, client, _) = single_node(&[("limits.replicas_max", "201")], single()).await?;
     let before = cluster.node(1)?.resident_bytes()?;
     let create = |number: usize| {
         let admin = client.admin();
         async move { (number, admin.create_topic(format!("topic-{number}"), single()).await) }
     };
-    let mut answers = stream::iter(0..ASKED).map(create).buffer_unordered(2_000);
+    let mut responses = stream::iter(0..REQUESTS).map(create).buffer_unordered(2_000);
     let mut created = BTreeSet::new();
     let mut refused = 0;
-    while let Some((number, answer)) = answers.next().await {
-        match answer {
+    while let Some((number, response)) = responses.next().await {
+        match response {
             Ok(_) => drop(created.insert(format!("topic-{number}"))),
             Err(ClientError::Refused(refusal)) => {
                 assert_eq!(refusal.reason, Reason::LimitReached, "{refusal}");
@@ -226,10 +228,14 @@ async fn a_hundred_thousand_topics_at_once_end_at_the_limit() -> anyhow::Result<
         }
     }
     eprintln!("{} created, {refused} refused", created.len());
-    ensure!(created.len() == room && refused == ASKED - room, "{} created, {refused} refused", created.len());
+    ensure!(
+        created.len() == capacity && refused == REQUESTS - capacity,
+        "{} created, {refused} refused",
+        created.len()
+    );
     let listed = client.admin().list_topics().await?.into_iter().map(|topic| topic.name).collect::<BTreeSet<_>>();
     created.insert(TOPIC.to_owned());
-    assert_eq!(listed, created, "what was refused does not exist, what was not does");
+    assert_eq!(listed, created, "exactly the accepted topics exist");
     let grown = cluster.node(1)?.resident_bytes()?.saturating_sub(before);
     eprintln!("the node grew by {} KiB", grown >> 10);
     ensure!(grown < 256 << 20, "the node grew by {grown} bytes");

@@ -1,5 +1,5 @@
-//! Nodes come and go while records are published: a fourth joins, takes over a partition, another is drained and removed
-//! for good. Nothing is lost, and no id is used again.
+//! Membership changes under load: a fourth node joins and takes over a partition, and another is drained and removed.
+//! No record is lost and no node id is reused.
 
 use std::time::Duration;
 
@@ -54,12 +54,12 @@ async fn nodes_join_take_over_and_leave_under_load() -> anyhow::Result<()> {
     let fourth = cluster.add_node().await?;
     ensure!(fourth == 4, "the first node that joins is number 4, not {fourth}");
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
-    // Away from its leader, which is the hard case.
+    // Move the partition away from its leader, which is the hard case.
     let mut target: Vec<u64> = (1..=4).filter(|node| *node != leader).collect();
     admin.move_partition(TOPIC, 0, target.clone()).await?;
     placed(&client, 0, &target).await?;
     load.acknowledged(STEADY, LIMIT).await?;
-    // And back again, with the leader named first.
+    // Move it back, with the old leader listed first.
     target = vec![leader, 4, (1..4).find(|node| *node != leader).unwrap_or(1)];
     admin.move_partition(TOPIC, 0, target.clone()).await?;
     target.sort_unstable();
@@ -71,17 +71,17 @@ async fn nodes_join_take_over_and_leave_under_load() -> anyhow::Result<()> {
     drained(&client, 2).await?;
     load.acknowledged(STEADY, LIMIT).await?;
     admin.remove_node(2).await?;
-    // Its process is told, and ends by itself.
+    // The process is notified and exits.
     let (status, log) = cluster.ends(2).await?;
     ensure!(!status.success() && log.contains("node 2 was removed from the cluster"), "{status}: {log}");
     load.acknowledged(STEADY, LIMIT).await?;
 
-    // With its old folder it may not come back: what it holds and has voted for is of a past that nobody knows.
+    // It cannot rejoin with its old directory: the cluster no longer accounts for its log and votes.
     let (status, log) = cluster.restart_in_vain(2).await?;
     ensure!(!status.success() && log.contains("node 2 was removed from the cluster"), "{status}: {log}");
 
     let fifth = cluster.add_node().await?;
-    ensure!(fifth == 5, "node id 2 is gone for good, the next is 5, not {fifth}");
+    ensure!(fifth == 5, "node id 2 must not be reused: expected 5, not {fifth}");
     assert_eq!(reason(admin.drain_node(2).await.map(drop)), Some(Reason::UnknownNode));
 
     let mut published = load.stop().await?;
@@ -93,8 +93,8 @@ async fn nodes_join_take_over_and_leave_under_load() -> anyhow::Result<()> {
     cluster.finish().await
 }
 
-/// Its old votes and acknowledgements are forgotten: as the same voter it could help to elect a leader that lacks what it
-/// had acknowledged.
+/// It has forgotten its votes and acknowledgements. As the same voter it could help elect a leader that lacks entries
+/// it had acknowledged.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_that_has_lost_its_data_is_refused_under_its_old_id() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
@@ -110,7 +110,7 @@ async fn a_node_that_has_lost_its_data_is_refused_under_its_old_id() -> anyhow::
         let (status, log) = cluster.restart_in_vain(node).await?;
         ensure!(!status.success() && log.contains("its data folder is a new one"), "{status}: {log}");
         load.acknowledged(STEADY, LIMIT).await?;
-        // With its own folder it is welcome.
+        // It can rejoin with its original directory.
         std::fs::remove_dir_all(&data)?;
         std::fs::rename(&aside, &data)?;
         cluster.restart(node).await?;
@@ -123,7 +123,7 @@ async fn a_node_that_has_lost_its_data_is_refused_under_its_old_id() -> anyhow::
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_one_grows_and_the_founder_leaves() -> anyhow::Result<()> {
+async fn a_single_node_cluster_grows_and_the_initial_node_leaves() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
     let admin = client.admin();
@@ -143,7 +143,7 @@ async fn a_cluster_of_one_grows_and_the_founder_leaves() -> anyhow::Result<()> {
     admin.drain_node(1).await?;
     drained(&client, 1).await?;
     admin.remove_node(1).await?;
-    // It voted on the catalog alone once: the cluster must be able to do without it.
+    // Node 1 was the catalog's only voter at first. The cluster must work without it.
     eventually(LIMIT, "another node leads the catalog", || async {
         let leader = Client::connect(cluster.node(2)?.address.clone()).await?.admin().describe_cluster().await?;
         ensure!(leader.catalog_leader > 1, "it is led by {}", leader.catalog_leader);
@@ -155,12 +155,12 @@ async fn a_cluster_of_one_grows_and_the_founder_leaves() -> anyhow::Result<()> {
     admin
         .create_topic("afterwards", TopicOptions::default())
         .await
-        .context("the catalog goes on without its founder")?;
-    // None of those left is in anybody's configuration: they must find each other by what they have stored.
+        .context("the catalog works without the initial node")?;
+    // No remaining node is in another's configuration, so they must find each other from their stored state.
     cluster.kill_all().await?;
     cluster.restart_together(&[2, 3, 4]).await?;
     load.acknowledged(STEADY, LIMIT).await.context("after all were killed and started again")?;
-    // Nor is the founder's new start without an end, which knows them only that way, too.
+    // The initial node also knows them only from its stored state. It must learn of its removal and exit.
     let (status, log) = cluster.restart_in_vain(1).await?;
     ensure!(!status.success() && log.contains("node 1 was removed from the cluster"), "{status}: {log}");
     let mut published = load.stop().await?;

@@ -1,5 +1,5 @@
-//! Producers with a name on a cluster of real processes: two instances of one name, a restart after a kill, leaders that
-//! are killed in between. Nothing is stored twice by an application that asks where it was, and the older instance ends.
+//! Named producers on real nodes: two instances of one name, restarts, and killed leaders. An application that resumes
+//! from its last stored record stores nothing twice, and the older instance is fenced.
 
 use std::{process::Stdio, time::Duration};
 
@@ -16,7 +16,7 @@ use tokio::io::AsyncWriteExt as _;
 
 const TOPIC: &str = "orders";
 const NAME: &str = "relay-1";
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 async fn three_nodes(partitions: u32) -> anyhow::Result<(ProcessCluster, Client)> {
     let cluster = ProcessCluster::start(3).await?;
@@ -29,12 +29,12 @@ async fn relay(client: &Client) -> anyhow::Result<Producer> {
     Ok(client.producer(TOPIC).name(NAME).batch_bytes(1024).build().await?)
 }
 
-/// Row `number` of an outbox, which lives in one partition.
+/// Row `number` of an outbox, addressed to one partition.
 fn row(number: u64, partition: u32) -> Record {
     Record::new(format!("row {number}")).partition(partition).header("row", number.to_string())
 }
 
-/// The rows that a partition holds.
+/// Reads `count` row numbers from a partition, starting at offset `from`.
 async fn rows(client: &Client, partition: u32, from: u64, count: usize) -> anyhow::Result<Vec<u64>> {
     let mut consumer = client.consumer(TOPIC).partitions([partition]).from(StartAt::Offset(from)).build().await?;
     let mut rows = Vec::new();
@@ -47,7 +47,7 @@ async fn rows(client: &Client, partition: u32, from: u64, count: usize) -> anyho
     Ok(rows)
 }
 
-/// Where a relay that begins goes on: the row after the last one stored.
+/// The row at which a new relay resumes: the one after the last stored row.
 async fn next_row(client: &Client, relay: &Producer, partition: u32) -> anyhow::Result<u64> {
     let Some(last) = relay.last_stored(partition).await? else { return Ok(0) };
     Ok(rows(client, partition, last.offset, 1).await?[0] + 1)
@@ -60,16 +60,16 @@ async fn end(client: &Client, partition: u32) -> anyhow::Result<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_older_instance_ends_wherever_it_writes() -> anyhow::Result<()> {
+async fn the_older_instance_is_fenced_on_every_partition() -> anyhow::Result<()> {
     let (cluster, client) = three_nodes(3).await?;
     let older = relay(&client).await?;
     for partition in 0..3 {
         older.send(row(0, partition)).await?.await?;
     }
     let newer = relay(&client).await?;
-    // It has written nowhere, nor asked anything: each leader refuses the older one once it has heard of the claim.
+    // The newer instance has sent nothing yet. Each leader rejects the older one as soon as it learns of the claim.
     for partition in 0..3 {
-        let heard = eventually(LIMIT, "the older instance is fenced", || async {
+        let fenced = eventually(LIMIT, "the older instance is fenced", || async {
             match older.send(row(1, partition)).await {
                 Err(SendError::Fenced { refusal }) => Ok(refusal),
                 Err(other) => Err(other.into()),
@@ -79,7 +79,7 @@ async fn the_older_instance_ends_wherever_it_writes() -> anyhow::Result<()> {
                 },
             }
         });
-        let refusal = heard.await?;
+        let refusal = fenced.await?;
         ensure!(refusal.reason == Reason::ProducerFenced, "{refusal:?}");
     }
     for partition in 0..3 {
@@ -96,7 +96,7 @@ async fn a_relay_that_is_killed_again_and_again_stores_each_row_once() -> anyhow
     let (mut cluster, client) = three_nodes(2).await?;
     let mut instances = Vec::new();
     for round in 0..6_u64 {
-        // As after a crash: nothing is known but the outbox. The one before still lives, and still sends.
+        // As after a crash, the new instance only knows the outbox. The previous instance is still sending.
         let relay = relay(&client).await?;
         for partition in 0..2 {
             let next = next_row(&client, &relay, partition).await?;
@@ -125,8 +125,8 @@ async fn a_relay_that_is_killed_again_and_again_stores_each_row_once() -> anyhow
         let wrong = rows.iter().zip(0..ROWS).find(|&(&row, number)| row != number);
         ensure!(rows.len() as u64 == ROWS && wrong.is_none(), "partition {partition}: {} rows, {wrong:?}", rows.len());
     }
-    for former in instances {
-        drop(former);
+    for instance in instances {
+        drop(instance);
     }
     relay.close().await?;
     cluster.finish().await
@@ -143,8 +143,8 @@ async fn a_fence_outlives_its_leader() -> anyhow::Result<()> {
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
     cluster.kill(leader).await?;
     let late = older.send(row(1, 0)).await?.await;
-    // What was sent on the connection that died with the leader may have been stored there, for all the client can tell:
-    // then it says so, and the fence is the last thing that it heard.
+    // The client cannot tell whether the killed leader stored the record. It may therefore report an unknown outcome,
+    // with the fence as the last error.
     let fenced = match &late {
         Err(DeliveryError::Fenced { refusal, .. } | DeliveryError::Unknown { last: refusal, .. }) => refusal.reason,
         other => anyhow::bail!("{other:?}"),
@@ -157,7 +157,7 @@ async fn a_fence_outlives_its_leader() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_that_make_no_sense_are_refused() -> anyhow::Result<()> {
+async fn invalid_requests_are_refused() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
     client.admin().create_topic(TOPIC, TopicOptions { partitions: 1, replicas: 1, ..TopicOptions::default() }).await?;
@@ -202,7 +202,7 @@ async fn requests_that_make_no_sense_are_refused() -> anyhow::Result<()> {
         ensure!(refusal.reason == want, "{request:?}: {refusal:?}");
     }
     ensure!(broker.producer_state(state(0, first.producer_id, 1)).await?.into_inner().last.is_none());
-    // One without a name begins anew when it likes: nothing of before is stored then.
+    // An unnamed producer may bump its epoch at any time, and has no stored record in the new epoch.
     let plain = broker.allocate_producer(claim("", 0, None)).await?.into_inner();
     ensure!(broker.producer_state(state(0, plain.producer_id, 1)).await?.into_inner().last.is_none());
     cluster.finish().await

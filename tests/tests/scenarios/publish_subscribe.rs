@@ -1,5 +1,4 @@
-//! The ordinary life of topics and records on three nodes: create, describe, publish in every form, read from every
-//! place, delete.
+//! Normal use of topics and records: create, describe, publish in every form, read from every start position, delete.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -16,10 +15,10 @@ use busbar_tests::{
     workload::{publish_each, read_everything},
 };
 
-const LIMIT: Duration = Duration::from_secs(30);
+const LIMIT: Duration = Duration::from_secs(60);
 
 async fn next(consumer: &mut Consumer) -> anyhow::Result<ConsumedRecord> {
-    within(LIMIT, "the next record", async { consumer.next().await?.context("the consumer has ended") }).await
+    within(LIMIT, "the next record", async { consumer.next().await?.context("the consumer was closed") }).await
 }
 
 async fn take(consumer: &mut Consumer, count: usize) -> anyhow::Result<Vec<ConsumedRecord>> {
@@ -34,12 +33,12 @@ fn partitions(count: u32) -> TopicOptions {
     TopicOptions { partitions: count, ..TopicOptions::default() }
 }
 
-async fn each_compression_arrives(client: &Client) -> anyhow::Result<()> {
+async fn every_compression_round_trips(client: &Client) -> anyhow::Result<()> {
     client.admin().create_topic("compressed", partitions(2)).await?;
     let mut published = Vec::new();
     for (number, compression) in [Compression::None, Compression::Lz4, Compression::Zstd].into_iter().enumerate() {
         let producer = client.producer("compressed").compression(compression).build().await?;
-        // The value repeats itself, so that every codec has something to save.
+        // The filler is repetitive, so that every codec can compress it.
         let records = (0..50).map(|n| match n % 3 {
             0 => Record::default(),
             1 => Record::default().key(format!("k{n}")),
@@ -54,7 +53,7 @@ async fn each_compression_arrives(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn a_record_comes_back_as_it_was(client: &Client) -> anyhow::Result<()> {
+async fn records_round_trip(client: &Client) -> anyhow::Result<()> {
     client.admin().create_topic("forms", partitions(3)).await?;
     let producer = client.producer("forms").build().await?;
     let full = Record::new(vec![0, 159, 146, 150])
@@ -85,29 +84,29 @@ async fn a_record_comes_back_as_it_was(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn reading_begins_where_it_is_told(client: &Client) -> anyhow::Result<()> {
-    client.admin().create_topic("places", partitions(1)).await?;
-    let producer = client.producer("places").build().await?;
+async fn consumers_start_at_the_requested_position(client: &Client) -> anyhow::Result<()> {
+    client.admin().create_topic("positions", partitions(1)).await?;
+    let producer = client.producer("positions").build().await?;
     for n in 0..10 {
         producer.send(Record::new(format!("{n}"))).await?.await?;
     }
     for (from, want) in [(StartAt::Earliest, 0), (StartAt::Offset(4), 4), (StartAt::Offset(9), 9)] {
-        let mut consumer = client.consumer("places").from(from).build().await?;
+        let mut consumer = client.consumer("positions").from(from).build().await?;
         let read = take(&mut consumer, 10 - want).await?;
         let offsets: Vec<_> = read.iter().map(ConsumedRecord::offset).collect();
         assert_eq!(offsets, (want as u64..10).collect::<Vec<_>>(), "{from:?}");
         assert_eq!(consumer.positions(), BTreeMap::from([(0, 10)]));
         assert_eq!(consumer.try_next()?.map(|record| record.offset()), None);
     }
-    // What is published after `Latest` is ready is read, and nothing else.
-    let mut latest = client.consumer("places").from(StartAt::Latest).build().await?;
-    let mut at_end = client.consumer("places").from(StartAt::Offset(10)).build().await?;
+    // A consumer from `Latest` reads exactly what is published after it is built.
+    let mut latest = client.consumer("positions").from(StartAt::Latest).build().await?;
+    let mut at_end = client.consumer("positions").from(StartAt::Offset(10)).build().await?;
     producer.send(Record::new("10")).await?.await?;
     for consumer in [&mut latest, &mut at_end] {
         let read = next(consumer).await?;
         assert_eq!((read.offset(), read.value().as_ref()), (10, b"10".as_ref()));
     }
-    let mut beyond = client.consumer("places").from(StartAt::Offset(1_000)).on_loss(OnLoss::Fail).build().await?;
+    let mut beyond = client.consumer("positions").from(StartAt::Offset(1_000)).on_loss(OnLoss::Fail).build().await?;
     let refused = within(LIMIT, "a refusal", async { Ok(beyond.next().await) }).await?;
     let text = refused.map(drop).err().context("offset 1000 was read")?.to_string();
     assert!(text.contains("OFFSET_OUT_OF_RANGE") && text.contains("1000"), "{text}");
@@ -115,32 +114,32 @@ async fn reading_begins_where_it_is_told(client: &Client) -> anyhow::Result<()> 
     Ok(())
 }
 
-/// Any other replica may lag behind: a group that begins at the end would begin where that was once.
-async fn only_the_leader_tells_where_a_partition_ends(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<()> {
+/// A follower may lag, so a group that starts at its end offset would start too early.
+async fn only_the_leader_reports_the_end_offset(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<()> {
     client.admin().create_topic("ends", partitions(1)).await?;
     let producer = client.producer("ends").build().await?;
     producer.send(Record::new("v")).await?.await?;
     producer.close().await?;
     let topic_id = wire::topic_id(client, "ends").await?;
-    eventually(LIMIT, "one node tells the end", || async {
-        let mut told = Vec::new();
+    eventually(LIMIT, "exactly one node reports the end offset", || async {
+        let mut reported = Vec::new();
         for node in cluster.ids() {
             let request = v1::OffsetsRequest { topic_id: topic_id.clone(), partition: 0, at_time_ms: None };
             match wire::connect(&cluster.node(node)?.address).await?.offsets(request).await {
-                Ok(bounds) => told.push(bounds.into_inner().high_watermark),
+                Ok(bounds) => reported.push(bounds.into_inner().high_watermark),
                 Err(status) => {
                     let reason = Refusal::from_status(&status).map(|refusal| refusal.reason);
                     anyhow::ensure!(reason == Some(Reason::NotLeader), "{status}");
                 }
             }
         }
-        anyhow::ensure!(told == [1], "ends that were told: {told:?}");
+        anyhow::ensure!(reported == [1], "reported end offsets: {reported:?}");
         Ok(())
     })
     .await
 }
 
-async fn description_tells_all(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<()> {
+async fn describe_reports_settings_and_state(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<()> {
     let options = TopicOptions {
         partitions: 4,
         replicas: 2,
@@ -161,7 +160,12 @@ async fn description_tells_all(cluster: &ProcessCluster, client: &Client) -> any
     assert_eq!(described.partitions.iter().map(|state| state.partition).collect::<Vec<_>>(), [0, 1, 2, 3]);
     cluster.in_sync(client, "described").await?;
     let producer = client.producer("described").build().await?;
-    let keyless = producer.send(Record::new("v").partition(2)).await.map(drop).err().context("no key was asked for")?;
+    let keyless = producer
+        .send(Record::new("v").partition(2))
+        .await
+        .map(drop)
+        .err()
+        .context("a record without a key was accepted")?;
     assert!(keyless.to_string().contains("needs a key"), "{keyless}");
     let stored = producer.send(Record::new("v").key("k").partition(2)).await?.await?;
     assert_eq!(stored.offset, 0);
@@ -177,10 +181,10 @@ async fn description_tells_all(cluster: &ProcessCluster, client: &Client) -> any
     Ok(())
 }
 
-async fn topics_come_and_go(client: &Client) -> anyhow::Result<()> {
+async fn topics_are_deleted_and_recreated(client: &Client) -> anyhow::Result<()> {
     let admin = client.admin();
     let first = admin.create_topic("passing", partitions(1)).await?;
-    // Closed, but kept: whoever still holds on to the old topic must not be in the way of its namesake.
+    // The producer is closed but not dropped: a handle to the old topic must not interfere with the new one.
     let old = client.producer("passing").build().await?;
     old.send(Record::new("old")).await?.await?;
     old.close().await?;
@@ -192,7 +196,7 @@ async fn topics_come_and_go(client: &Client) -> anyhow::Result<()> {
         Ok(())
     })
     .await?;
-    // A namesake is another topic: nothing of the old one is in it.
+    // A new topic of the same name has none of the old records.
     let second = admin.create_topic("passing", partitions(1)).await?;
     assert_ne!(first.id, second.id);
     let producer = client.producer("passing").build().await?;
@@ -220,23 +224,23 @@ async fn two_topics_stay_apart(client: &Client) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// One cluster for all of it: each part has topics of its own.
+/// The parts share one cluster, and each uses its own topics.
 #[tokio::test(flavor = "multi_thread")]
-async fn the_ordinary_life_of_topics_and_records() -> anyhow::Result<()> {
+async fn topics_and_records_work_end_to_end() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
-    each_compression_arrives(&client).await.context("compression")?;
-    a_record_comes_back_as_it_was(&client).await.context("forms")?;
-    reading_begins_where_it_is_told(&client).await.context("places")?;
-    only_the_leader_tells_where_a_partition_ends(&cluster, &client).await.context("ends")?;
-    description_tells_all(&cluster, &client).await.context("description")?;
-    topics_come_and_go(&client).await.context("topics")?;
+    every_compression_round_trips(&client).await.context("compression")?;
+    records_round_trip(&client).await.context("forms")?;
+    consumers_start_at_the_requested_position(&client).await.context("positions")?;
+    only_the_leader_reports_the_end_offset(&cluster, &client).await.context("ends")?;
+    describe_reports_settings_and_state(&cluster, &client).await.context("description")?;
+    topics_are_deleted_and_recreated(&client).await.context("topics")?;
     two_topics_stay_apart(&client).await.context("two topics")?;
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_of_one_serves_and_remembers() -> anyhow::Result<()> {
+async fn a_single_node_keeps_its_records_across_a_restart() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
     let client = cluster.client().await?;
     let alone = TopicOptions { replicas: 1, partitions: 3, ..TopicOptions::default() };

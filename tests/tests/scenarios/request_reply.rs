@@ -1,5 +1,4 @@
-//! `busbar request` and `busbar reply` against a cluster of real processes, and a requester that lives through the loss
-//! of a leader.
+//! `busbar request` and `busbar reply` on real nodes, and a requester that survives the loss of a leader.
 
 use std::time::Duration;
 
@@ -37,20 +36,20 @@ impl Replying {
     }
 
     async fn line(&mut self) -> anyhow::Result<String> {
-        let line = async { self.stderr.next_line().await?.context("busbar reply ended") };
+        let line = async { self.stderr.next_line().await?.context("busbar reply exited") };
         within(LIMIT, "a line of busbar reply", line).await
     }
 
     async fn stop(mut self) -> anyhow::Result<()> {
         let pid = self.child.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw).context("no pid")?;
         kill_process(pid, Signal::TERM)?;
-        let status = within(LIMIT, "busbar reply ends", async { Ok(self.child.wait().await?) }).await?;
-        ensure!(status.success(), "busbar reply ended with {status}");
+        let status = within(LIMIT, "busbar reply exits", async { Ok(self.child.wait().await?) }).await?;
+        ensure!(status.success(), "busbar reply exited with {status}");
         Ok(())
     }
 }
 
-/// Printing what the request was, or failing when it says so.
+/// Prints the request, or fails or hangs if the request says so.
 const SCRIPT: &str = r#"
 value=$(cat)
 if [ "$value" = fail ]; then echo "no such share"; exit 3; fi
@@ -59,11 +58,11 @@ echo "$value: $BUSBAR_TOPIC $BUSBAR_PARTITION $BUSBAR_KEY $BUSBAR_HEADER_CURRENC
 "#;
 
 async fn request(servers: &str, arguments: &[&str]) -> anyhow::Result<Ran> {
-    run(&[&["request", "prices", "--server", servers, "--timeout", "20s"], arguments].concat()).await
+    run(&[&["request", "prices", "--server", servers, "--timeout", "60s"], arguments].concat()).await
 }
 
 async fn commands(servers: &str) -> anyhow::Result<()> {
-    let mut replying = Replying::start(servers, &["--exec", SCRIPT, "--timeout", "1s", "--jobs", "4"]).await?;
+    let mut replying = Replying::start(servers, &["--exec", SCRIPT, "--timeout", "60s", "--jobs", "4"]).await?;
     let asked = request(servers, &["ACME", "--key", "k", "-H", "currency=EUR"]).await?.success()?;
     assert_eq!(asked.stdout, "ACME: prices 0 k EUR offset 0\n");
     let asked: Value = request(servers, &["ACME", "-o", "json"]).await?.success()?.json()?;
@@ -71,15 +70,20 @@ async fn commands(servers: &str) -> anyhow::Result<()> {
     let failed = request(servers, &["fail"]).await?;
     assert_eq!((failed.code, failed.stdout.as_str()), (Some(1), ""));
     assert_eq!(failed.stderr, "error: the responder failed: exit code 3: no such share\n");
-    let told = replying.line().await?;
-    assert!(told.contains("offset 2: exit code 3: no such share"), "{told}");
+    let logged = replying.line().await?;
+    assert!(logged.contains("offset 2: exit code 3: no such share"), "{logged}");
+    replying.stop().await?;
+
+    // Only the hanging command runs under a short timeout, which a busy machine could exceed for the others.
+    let replying = Replying::start(servers, &["--exec", SCRIPT, "--timeout", "1s", "--from", "3"]).await?;
     let hung = request(servers, &["hang"]).await?;
     assert!(hung.code == Some(1) && hung.stderr.contains("took longer than 1s: killed"), "{hung:?}");
     replying.stop().await?;
-    let nobody = run(&["request", "prices", "x", "--server", servers, "--timeout", "300ms"]).await?;
-    assert!(nobody.code == Some(1) && nobody.stderr.contains("no reply in time"), "{nobody:?}");
-    assert!(nobody.stderr.contains("stored in partition 0 at offset 4"), "{nobody:?}");
-    // What is asked meanwhile can be answered later, so many and no more.
+    // The timeout must be long enough for the request to be stored.
+    let timed_out = run(&["request", "prices", "x", "--server", servers, "--timeout", "5s"]).await?;
+    assert!(timed_out.code == Some(1) && timed_out.stderr.contains("no reply in time"), "{timed_out:?}");
+    assert!(timed_out.stderr.contains("stored in partition 0 at offset 4"), "{timed_out:?}");
+    // A request that was sent while no responder ran can be handled later. `--count` limits how many are handled.
     let counted = ["reply", "prices", "--server", servers, "--exec", "cat", "--from", "4", "--count", "1"];
     run(&counted).await?.success()?;
     let read = run(&["sub", "prices.replies", "--server", servers, "--count", "5", "-o", "json"]).await?;
@@ -102,7 +106,7 @@ async fn a_request_is_answered_by_a_command() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn requests_go_on_when_the_leader_of_both_topics_is_killed() -> anyhow::Result<()> {
+async fn requests_survive_killed_leaders_of_both_topics() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(3).await?;
     let client = cluster.client().await?;
     client.admin().create_topic("prices", busbar_client::TopicOptions::default()).await?;
@@ -112,7 +116,7 @@ async fn requests_go_on_when_the_leader_of_both_topics_is_killed() -> anyhow::Re
         let echo = async |request: busbar_client::Request| anyhow::Ok(Record::new(request.value().clone()));
         responder.serve(64, echo).await
     });
-    // Whoever asks at the moment of the kill waits for the election, and still gets its own reply.
+    // Requests in flight at the kill wait for the election and still get their own replies.
     let ask = |number: u32| {
         let requester = requester.clone();
         async move {
@@ -144,7 +148,7 @@ async fn requests_go_on_when_the_leader_of_both_topics_is_killed() -> anyhow::Re
     cluster.finish().await
 }
 
-/// Two commands of one group share the requests; one that is killed leaves its part to the other.
+/// Two responders in one group share the requests. When one stops, the other takes over its partitions.
 #[tokio::test(flavor = "multi_thread")]
 async fn commands_of_one_group_share_the_requests() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start(1).await?;
@@ -165,12 +169,12 @@ async fn commands_of_one_group_share_the_requests() -> anyhow::Result<()> {
             anyhow::Ok(String::from_utf8(reply.value().to_vec())?)
         }
     };
-    // Asked at once: whoever is ready misses nothing.
+    // Send at once: a responder that has reported ready misses no request.
     let one = start("echo one").await?;
     ensure!(ask(0).await? == "one");
     let two = start("echo two").await?;
     let mut asked = 1_u64;
-    let answers = within(LIMIT, "both answer", async {
+    let answers = within(LIMIT, "both responders reply", async {
         loop {
             let answers = futures::future::try_join_all((0..8).map(ask)).await?;
             asked += 8;

@@ -1,5 +1,5 @@
-//! Old records go, as whole segments: the log start moves on every replica, the disk is given back, a restart remembers,
-//! and a producer whose records are gone is still recognised.
+//! Retention deletes whole segments: the log start advances on every replica, disk space is freed, both survive a
+//! restart, and a producer whose records are deleted is still deduplicated.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -17,10 +17,10 @@ use rand::Rng as _;
 const TOPIC: &str = "events";
 const LIMIT: Duration = Duration::from_secs(60);
 const RETAINED_BYTES: u64 = 4 << 20;
-/// All journal files of the harness, which come on top of what is retained; the ring may borrow two more.
+/// The harness's four journal files, plus the two that the ring may borrow.
 const JOURNAL_BYTES: u64 = 6 * (16 << 20);
-/// How far the purge may lag behind the log start: checkpoints are half a segment of growth apart, or as far as one
-/// apply goes, which on a busy machine is some megabytes, and one has to lie below it.
+/// How far the purge may lag behind the log start. It needs a checkpoint below the log start, and checkpoints are half
+/// a segment or one apply batch apart, which is several megabytes on a busy machine.
 const CHECKPOINT_LAG_BYTES: u64 = 16 << 20;
 /// RocksDB's files, indexes and a segment that is still being written.
 const SLACK_BYTES: u64 = 24 << 20;
@@ -28,7 +28,7 @@ const VALUE_BYTES: usize = 16 << 10;
 
 const SETTINGS: &[(&str, &str)] = &[("log.segment_bytes", "1MiB"), ("retention.check_interval_ms", "200")];
 
-/// Publishes values of 16 KiB that don't compress, and notes each.
+/// Publishes incompressible values of 16 KiB and returns their outcomes.
 async fn fill(client: &Client, producer: u32, bytes: usize) -> anyhow::Result<Vec<Published>> {
     let publisher = client.producer(TOPIC).compression(Compression::None).build().await?;
     let mut filler = vec![0; VALUE_BYTES];
@@ -56,8 +56,7 @@ async fn log_start_above(client: &Client, offset: u64) -> anyhow::Result<u64> {
     .await
 }
 
-/// Everything from the log start on is there, and nothing is missing in between. Reading begins again when retention
-/// overtakes it.
+/// Checks that all records from the log start on are present. The read starts again if retention overtakes it.
 async fn check(client: &Client, published: &mut Vec<Published>) -> anyhow::Result<u64> {
     let ends = mark_ends(client, TOPIC, published).await?;
     let read = eventually(LIMIT, "reading from the log start to the end", || {
@@ -68,37 +67,37 @@ async fn check(client: &Client, published: &mut Vec<Published>) -> anyhow::Resul
     let starts = BTreeMap::from([(0, start)]);
     verify_from(&starts, published, &read)
         .map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;
-    let told = partition_state(client, TOPIC, 0).await?.log_start;
-    ensure!(start <= told, "record {start} is the first, though the log starts at {told}");
+    let log_start = partition_state(client, TOPIC, 0).await?.log_start;
+    ensure!(start <= log_start, "record {start} is the first, though the log starts at {log_start}");
     Ok(start)
 }
 
-async fn too_early_is_told(client: &Client) -> anyhow::Result<()> {
+async fn check_read_below_log_start(client: &Client) -> anyhow::Result<()> {
     let mut strict = client.consumer(TOPIC).from(StartAt::Offset(0)).on_loss(OnLoss::Fail).build().await?;
     let refused = within(LIMIT, "a refusal", async { Ok(strict.next().await) }).await?;
     let text = refused.map(drop).err().context("offset 0 was read")?.to_string();
     ensure!(text.contains("OFFSET_OUT_OF_RANGE"), "{text}");
-    // The default goes on where the log starts, and counts.
+    // By default the consumer continues at the log start and counts the skipped records.
     let mut lenient = client.consumer(TOPIC).from(StartAt::Offset(0)).build().await?;
     let record = within(LIMIT, "the first record left", async { Ok(lenient.next().await?) }).await?;
-    let offset = record.context("the consumer has ended")?.offset();
+    let offset = record.context("the consumer was closed")?.offset();
     ensure!(offset > 0 && lenient.skipped() == offset, "skipped {}, not {offset}", lenient.skipped());
     Ok(())
 }
 
-async fn gives_disk_back(cluster: &ProcessCluster, id: u64) -> anyhow::Result<()> {
+async fn wait_for_freed_space(cluster: &ProcessCluster, id: u64) -> anyhow::Result<()> {
     let node = cluster.node(id)?;
-    eventually(LIMIT, &format!("node {id} gives disk space back"), || async {
+    eventually(LIMIT, &format!("node {id} frees disk space"), || async {
         let bytes = node.disk_bytes();
         let bound = RETAINED_BYTES + JOURNAL_BYTES + CHECKPOINT_LAG_BYTES + SLACK_BYTES;
-        ensure!(bytes < bound, "{} MiB are taken", bytes >> 20);
+        ensure!(bytes < bound, "{} MiB are in use", bytes >> 20);
         Ok(())
     })
     .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn old_records_go_on_every_replica_and_a_restart_remembers() -> anyhow::Result<()> {
+async fn retention_applies_to_every_replica_and_survives_a_restart() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { retention_bytes: Some(RETAINED_BYTES), ..TopicOptions::default() };
@@ -106,13 +105,13 @@ async fn old_records_go_on_every_replica_and_a_restart_remembers() -> anyhow::Re
     let mut published = fill(&client, 0, 96 << 20).await?;
     let start = log_start_above(&client, 0).await?;
     eprintln!("96 MiB published: the log starts at {start} of {}", published.len());
-    too_early_is_told(&client).await?;
+    check_read_below_log_start(&client).await?;
     check(&client, &mut published).await?;
-    // Together far more than the bound below.
+    // The total is now far above the disk bound checked below.
     published.extend(fill(&client, 1, 96 << 20).await?);
     log_start_above(&client, start).await?;
     for id in cluster.ids() {
-        gives_disk_back(&cluster, id).await?;
+        wait_for_freed_space(&cluster, id).await?;
         let resident = cluster.node(id)?.resident_bytes()?;
         eprintln!("node {id}: {} MiB of disk, {} MiB of memory", cluster.node(id)?.disk_bytes() >> 20, resident >> 20);
     }
@@ -122,11 +121,11 @@ async fn old_records_go_on_every_replica_and_a_restart_remembers() -> anyhow::Re
     cluster.leader_of(&client, TOPIC, 0).await?;
     let after = check(&client, &mut published).await?;
     ensure!(after >= before, "the log start went back from {before} to {after}");
-    too_early_is_told(&client).await?;
+    check_read_below_log_start(&client).await?;
     cluster.finish().await
 }
 
-/// A follower that is there but never answers: openraft alone would keep everything for it, for ever.
+/// A follower is connected but never responds. By itself, openraft would keep the whole log for it forever.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_frozen_follower_does_not_hold_retention_up() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
@@ -139,26 +138,26 @@ async fn a_frozen_follower_does_not_hold_retention_up() -> anyhow::Result<()> {
     let frozen = cluster.ids().into_iter().find(|id| *id != leader).context("there is a follower")?;
     cluster.pause(frozen)?;
     published.extend(fill(&client, 1, 160 << 20).await?);
-    gives_disk_back(&cluster, leader).await?;
+    wait_for_freed_space(&cluster, leader).await?;
     cluster.resume(frozen)?;
-    // What it missed is gone: it gets the checkpoint at the log's start, and the log from there.
+    // The entries that it missed are deleted, so it receives the checkpoint at the log start and the log from there.
     cluster.in_sync(&client, TOPIC).await?;
-    gives_disk_back(&cluster, frozen).await?;
+    wait_for_freed_space(&cluster, frozen).await?;
     check(&client, &mut published).await?;
     cluster.finish().await
 }
 
-/// The log's start has moved, and the state that belongs to it is deleted with the state folder: another replica's
-/// takes its place, and the replica counts again.
+/// The log start has advanced, and its checkpoint is deleted with the state directory. The replica fetches a checkpoint
+/// from another replica and counts towards the quorum again.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_lost_state_folder_costs_a_rebuild() -> anyhow::Result<()> {
+async fn a_lost_state_directory_is_rebuilt() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { retention_bytes: Some(RETAINED_BYTES), ..TopicOptions::default() };
     client.admin().create_topic(TOPIC, options).await?;
     let mut published = fill(&client, 0, 160 << 20).await?;
     for id in cluster.ids() {
-        gives_disk_back(&cluster, id).await?;
+        wait_for_freed_space(&cluster, id).await?;
     }
     let leader = cluster.leader_of(&client, TOPIC, 0).await?;
     let broken = cluster.ids().into_iter().find(|id| *id != leader).context("there is a follower")?;
@@ -166,7 +165,7 @@ async fn a_lost_state_folder_costs_a_rebuild() -> anyhow::Result<()> {
     std::fs::remove_dir_all(cluster.node(broken)?.data().join("state"))?;
     cluster.restart(broken).await?;
     cluster.in_sync(&client, TOPIC).await?;
-    // Without it there is no majority now.
+    // From here on, the quorum needs the rebuilt replica.
     cluster.kill(leader).await?;
     cluster.leader_of(&client, TOPIC, 0).await?;
     published.extend(fill(&client, 1, 1 << 20).await?);
@@ -194,7 +193,7 @@ async fn a_producer_is_known_after_its_records_are_gone() -> anyhow::Result<()> 
     ensure!(store(2).await? == (2, false), "the second batch");
     fill(&client, 1, 96 << 20).await?;
     log_start_above(&client, 4).await?;
-    ensure!(store(2).await? == (2, true), "a batch that is gone is still a duplicate, with its offset");
+    ensure!(store(2).await? == (2, true), "a deleted batch is still a duplicate, with its offset");
     cluster.kill(1).await?;
     cluster.restart(1).await?;
     cluster.leader_of(&client, TOPIC, 0).await?;
@@ -207,9 +206,9 @@ async fn a_producer_is_known_after_its_records_are_gone() -> anyhow::Result<()> 
     cluster.finish().await
 }
 
-/// A topic that was to keep everything, and batches small, is told otherwise while it is used; no node is restarted.
+/// A topic with unlimited retention and a small batch limit is altered while in use, without a restart.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_topic_in_use_takes_other_settings() -> anyhow::Result<()> {
+async fn a_topic_is_altered_while_in_use() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
     let admin = client.admin();
@@ -217,21 +216,21 @@ async fn a_topic_in_use_takes_other_settings() -> anyhow::Result<()> {
     admin.create_topic(TOPIC, options).await?;
     let mut published = fill(&client, 0, 96 << 20).await?;
     let before = partition_state(&client, TOPIC, 0).await?;
-    ensure!(before.log_start == 0, "records went that were to stay: {before:?}");
+    ensure!(before.log_start == 0, "records were deleted without a retention limit: {before:?}");
     let keep = TopicChanges { retention_bytes: Some(RETAINED_BYTES), ..TopicChanges::default() };
     let config = admin.alter_topic(TOPIC, keep).await?.config.context("no settings")?;
     ensure!((config.retention_bytes, config.max_batch_bytes) == (RETAINED_BYTES, 256 << 10), "{config:?}");
     log_start_above(&client, 0).await?;
     check(&client, &mut published).await?;
 
-    // This producer was there before the limit was changed.
+    // This producer is built before the limit changes.
     let producer = client.producer(TOPIC).build().await?;
     let large = || Record::new(vec![b'x'; 1 << 20]);
     let refused = producer.send(large()).await.map(drop);
     ensure!(matches!(refused, Err(SendError::TooLarge { .. })), "{refused:?}");
     let larger = TopicChanges { max_batch_bytes: Some(2 << 20), ..TopicChanges::default() };
     admin.alter_topic(TOPIC, larger).await?;
-    let sent = eventually(LIMIT, "a larger record is taken", || async { Ok(producer.send(large()).await?) }).await?;
+    let sent = eventually(LIMIT, "a larger record is accepted", || async { Ok(producer.send(large()).await?) }).await?;
     let delivered = sent.await?;
     let mut consumer = client.consumer(TOPIC).from(StartAt::Offset(delivered.offset)).build().await?;
     let read = within(LIMIT, "the larger record", async { Ok(consumer.next().await?) }).await?;
@@ -241,7 +240,7 @@ async fn a_topic_in_use_takes_other_settings() -> anyhow::Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn records_that_are_too_old_go_and_young_ones_stay() -> anyhow::Result<()> {
+async fn retention_by_age_deletes_only_old_records() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let client = cluster.client().await?;
     let hour = TopicOptions { replicas: 1, retention_ms: Some(3_600_000), ..TopicOptions::default() };
@@ -257,11 +256,14 @@ async fn records_that_are_too_old_go_and_young_ones_stay() -> anyhow::Result<()>
     for delivery in deliveries {
         delivery.await?;
     }
-    // Both topics' records are pushed out of the journal by what follows.
+    // The following records push those of both topics out of the journal.
     let mut published = fill(&client, 0, 96 << 20).await?;
     log_start_above(&client, 0).await?;
     check(&client, &mut published).await?;
-    ensure!(partition_state(&client, "young", 0).await?.log_start == 0, "records of an hour's retention went");
+    ensure!(
+        partition_state(&client, "young", 0).await?.log_start == 0,
+        "records were deleted before their retention passed"
+    );
     publisher.close().await?;
     cluster.finish().await
 }
