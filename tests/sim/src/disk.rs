@@ -1,5 +1,5 @@
-//! A node's disk: files that forget what was not synced, and a store of its state. The log engine's work is done by the
-//! world between two steps ([`NodeDisk::work`]), as long after it was asked for as this disk takes.
+//! A node's simulated disk: files that lose unsynced data in a crash, and the state store. The simulation drives the
+//! log engine through [`NodeDisk::work`], delayed by the disk's latency.
 
 use std::{ops::RangeInclusive, path::Path, sync::Arc, time::Duration};
 
@@ -14,91 +14,90 @@ use busbar_storage::{
 };
 use parking_lot::Mutex;
 
-use crate::{dice::Dice, os, trace::Trace};
+use crate::{os, rng::SimRng, trace::Trace};
 
-/// Files small enough that a short run goes round the ring, closes segments and takes checkpoints.
+/// Files are small, so that a short run wraps the journal, closes segments and takes checkpoints.
 const JOURNAL_FILE_BYTES: u64 = 256 << 10;
 const JOURNAL_FILES_MAX: usize = 4;
 const SEGMENT_BYTES: u64 = 64 << 10;
-/// Of nodes on which journal files may become segments as they are.
+/// For nodes on which journal files can be promoted to segments.
 const LONG_SEGMENT_BYTES: u64 = JOURNAL_FILE_BYTES;
-/// What is older is read from the disk, where it may not be as it was.
+/// The cache is small, so that older entries are read from the disk, where they may be damaged.
 pub(crate) const TAIL_CACHE_BYTES: usize = 128 << 10;
-/// Below this much free disk publishes are refused.
+/// Publishes are rejected below this much free space.
 const RESERVE_BYTES: u64 = 512 << 10;
-/// So many more recorded changes, and those are forgotten that are durable.
+/// Durable changes are dropped from the file system's recording after this many new changes.
 const SETTLE_EVERY: usize = 64;
-/// What the engine does without being asked, such as emptying journal files, is looked after this often; ever more rarely,
-/// up to the second, when there was nothing to do.
-const UPKEEP_EVERY: Duration = Duration::from_millis(20);
-const UPKEEP_RARELY: Duration = Duration::from_secs(1);
+/// Interval of background work such as retiring journal files. It doubles, up to the maximum, while the engine is idle.
+const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(20);
+const MAINTENANCE_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// See the module. Survives the node's crashes.
+/// The disk of one machine. It survives the node's crashes.
 pub struct NodeDisk(Mutex<State>);
 
 struct State {
     segment_bytes: u64,
     files: SimVfs,
-    state: Arc<Shelf>,
+    state: Arc<SimStateStore>,
     engine: Option<LogEngine>,
-    dice: Dice,
+    rng: SimRng,
     trace: Trace,
-    /// What a sync takes, in milliseconds.
+    /// The range of the sync latency, in milliseconds.
     sync_ms: (u64, u64),
     busy_until: Duration,
     worked_at: Duration,
-    /// From then until it looks for more.
-    rest: Duration,
-    /// Recorded changes when those that are durable are forgotten next.
+    /// The delay from `worked_at` to the next background work.
+    maintenance_delay: Duration,
+    /// The length of the recording at which durable changes are dropped next.
     settle_from: usize,
-    /// What the trace was told of the engine last: bytes written, syncs, bytes moved.
-    told: [u64; 3],
+    /// The engine's counters as last traced: bytes written, syncs, bytes retired.
+    counters: [u64; 3],
 }
 
-/// The state store: what it takes is durable at once, whatever the log has got of it.
+/// The state store. Writes are durable at once, even if the log lags behind them.
 #[derive(Default)]
-struct Shelf {
-    kept: MemoryState,
-    /// When it was given something last.
+struct SimStateStore {
+    inner: MemoryState,
+    /// The time of the last write.
     stored_at: Mutex<Option<Duration>>,
 }
 
 impl NodeDisk {
-    /// An empty disk; with long segments or short ones.
-    pub fn new(dice: Dice, trace: Trace, is_long: bool) -> Arc<Self> {
+    /// Creates an empty disk, with long or short segments.
+    pub fn new(rng: SimRng, trace: Trace, is_long: bool) -> Arc<Self> {
         Arc::new(Self(Mutex::new(State {
             segment_bytes: if is_long { LONG_SEGMENT_BYTES } else { SEGMENT_BYTES },
             files: recorded(SimVfs::new()),
             state: Arc::default(),
             engine: None,
-            dice,
+            rng,
             trace,
             sync_ms: (0, 2),
             busy_until: Duration::ZERO,
             worked_at: Duration::ZERO,
-            rest: UPKEEP_EVERY,
+            maintenance_delay: MAINTENANCE_INTERVAL,
             settle_from: SETTLE_EVERY,
-            told: [0; 3],
+            counters: [0; 3],
         })))
     }
 
-    /// Its files, to do harm to them.
+    /// The file system, for fault injection.
     pub fn sim_files(&self) -> SimVfs {
         self.0.lock().files.clone()
     }
 
-    /// What a sync takes from now on: milliseconds, from and below.
+    /// Sets the sync latency to a half-open range of milliseconds.
     pub fn set_sync_ms(&self, sync_ms: (u64, u64)) {
         self.0.lock().sync_ms = sync_ms;
     }
 
-    /// Leaves this much room on the disk, or as much as anybody wants.
-    pub fn set_room(&self, bytes: Option<u64>) {
+    /// Limits the free space to `bytes`. `None` removes the limit.
+    pub fn set_free_space(&self, bytes: Option<u64>) {
         let files = self.sim_files();
         files.set_capacity(bytes.map(|bytes| files.used_bytes() + bytes));
     }
 
-    /// The log engine that runs on it. Gone with the node's process.
+    /// The open log engine, while the node's process exists.
     pub fn engine(&self) -> Option<LogEngine> {
         self.0.lock().engine.clone()
     }
@@ -111,7 +110,7 @@ impl NodeDisk {
             if state.next_work().is_none_or(|at| at > now) {
                 return;
             }
-            state.busy_until = now + state.dice.ms(state.sync_ms.0..state.sync_ms.1);
+            state.busy_until = now + state.rng.ms(state.sync_ms.0..state.sync_ms.1);
             state.worked_at = now;
             state.engine.clone()
         };
@@ -123,44 +122,45 @@ impl NodeDisk {
             state.files.settle();
             state.settle_from = state.files.trace_len() + SETTLE_EVERY;
         }
-        let told = [stats.journal_bytes, stats.syncs, stats.retired_bytes];
-        let has_worked = std::mem::replace(&mut state.told, told) != told;
-        state.rest = if has_worked { UPKEEP_EVERY } else { (state.rest * 2).min(UPKEEP_RARELY) };
+        let counters = [stats.journal_bytes, stats.syncs, stats.retired_bytes];
+        let has_worked = std::mem::replace(&mut state.counters, counters) != counters;
+        state.maintenance_delay =
+            if has_worked { MAINTENANCE_INTERVAL } else { (state.maintenance_delay * 2).min(MAINTENANCE_INTERVAL_MAX) };
         if has_worked {
-            state.trace.note(&[2, told[0], told[1], told[2]]);
+            state.trace.note(&[2, counters[0], counters[1], counters[2]]);
         }
     }
 
-    /// When [`NodeDisk::work`] has something to do next. `None` = never, as nothing runs on it.
+    /// When [`NodeDisk::work`] is due next. `None` if no engine is open.
     pub fn next_work(&self) -> Option<Duration> {
         self.0.lock().next_work()
     }
 
-    /// What is found after the node has ended now: `loss` says what became of bytes that were not synced. What was queued
-    /// for the disk may have got there, or a part of it, and nobody has heard of it. Call inside the node's runtime.
+    /// Crashes the disk. `loss` decides the fate of unsynced bytes. A random prefix of the queued writes reaches the
+    /// disk without being acknowledged. Call inside the node's runtime.
     pub fn crash(&self, loss: Loss) {
         let engine = self.engine();
         let before = self.sim_files().trace_len();
         engine.iter().for_each(LogEngine::drive_due);
         let state = &mut *self.0.lock();
-        let changes = state.dice.within(before as u64..state.files.trace_len() as u64 + 1) as usize;
+        let changes = state.rng.within(before as u64..state.files.trace_len() as u64 + 1) as usize;
         state.files = recorded(state.files.crashed_at(changes, loss));
         state.engine = None;
         state.busy_until = Duration::ZERO;
         state.settle_from = SETTLE_EVERY;
     }
 
-    /// When something was put into the state store last: a checkpoint, as a rule.
+    /// The time of the last write to the state store, which is usually a checkpoint.
     pub fn stored_at(&self) -> Option<Duration> {
         *self.0.lock().state.stored_at.lock()
     }
 
-    /// The state store is lost with all that is in it.
+    /// Empties the state store.
     pub fn lose_state(&self) {
         self.0.lock().state = Arc::default();
     }
 
-    /// Everything is lost: another disk, an empty one, is in its place.
+    /// Replaces the disk with an empty one.
     pub fn lose_all(&self) {
         let state = &mut *self.0.lock();
         (state.files, state.state) = (recorded(SimVfs::new()), Arc::default());
@@ -173,8 +173,12 @@ impl State {
         if engine.queue_bytes() > 0 {
             return Some(self.busy_until);
         }
-        let rest = if self.rest > UPKEEP_EVERY && engine.has_jobs() { UPKEEP_EVERY } else { self.rest };
-        Some(self.busy_until.max(self.worked_at + rest))
+        let maintenance_delay = if self.maintenance_delay > MAINTENANCE_INTERVAL && engine.has_jobs() {
+            MAINTENANCE_INTERVAL
+        } else {
+            self.maintenance_delay
+        };
+        Some(self.busy_until.max(self.worked_at + maintenance_delay))
     }
 }
 
@@ -188,7 +192,7 @@ impl Disk for NodeDisk {
         Arc::new(self.sim_files())
     }
 
-    fn open_log(&self, folder: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
+    fn open_log(&self, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError> {
         let options = LogOptions {
             file_bytes: JOURNAL_FILE_BYTES,
             files_min: 2,
@@ -199,9 +203,9 @@ impl Disk for NodeDisk {
             drive: Threading::Manual,
             ..options
         };
-        let (engine, report) = LogEngine::open(self.files(), folder, options)?;
+        let (engine, report) = LogEngine::open(self.files(), dir, options)?;
         let state = &mut *self.0.lock();
-        (state.engine, state.rest) = (Some(engine.clone()), UPKEEP_EVERY);
+        (state.engine, state.maintenance_delay) = (Some(engine.clone()), MAINTENANCE_INTERVAL);
         Ok((engine, report))
     }
 
@@ -210,21 +214,21 @@ impl Disk for NodeDisk {
     }
 }
 
-impl StateStore for Shelf {
+impl StateStore for SimStateStore {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        self.kept.get(key)
+        self.inner.get(key)
     }
 
     fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StateError> {
         *self.stored_at.lock() = Some(os::elapsed());
-        self.kept.put(key, value)
+        self.inner.put(key, value)
     }
 
     fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
-        self.kept.delete_range(range)
+        self.inner.delete_range(range)
     }
 
     fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError> {
-        self.kept.scan(range)
+        self.inner.scan(range)
     }
 }

@@ -1,30 +1,30 @@
-//! What the clients saw, in the order in which it happened. The checker hears of it at once and keeps what it needs, so that
-//! a run may last for hours.
+//! The clients' operations, in order. Events are streamed to the checker, which keeps only what it needs, so that a run
+//! can last for hours.
 
 use std::sync::Arc;
 
 use busbar_checker::{Checker, Event, Kind, Op, Report};
 use parking_lot::Mutex;
 
-use crate::{os, trace::Trace, workload::Bench};
+use crate::{os, trace::Trace, workload::Workload};
 
-/// See the module. Clones are the same history.
+/// A shared handle to the history of a run.
 #[derive(Clone, Debug)]
 pub struct History {
-    told: Arc<Mutex<Told>>,
+    state: Arc<Mutex<State>>,
     trace: Trace,
 }
 
 #[derive(Debug, Default)]
-struct Told {
+struct State {
     checker: Checker,
-    /// Not told yet: what has happened since the first poll of which nobody has said what was committed then.
+    /// Events held back since the first poll that has no high watermark yet.
     waiting: Vec<Event>,
-    /// Those polls: place and partition.
+    /// Those polls: index in `waiting`, and partition.
     unmarked: Vec<(usize, u32)>,
 }
 
-impl Told {
+impl State {
     fn note(&mut self, event: Event) {
         if self.unmarked.is_empty() {
             self.checker.observe(&event);
@@ -35,15 +35,15 @@ impl Told {
 }
 
 impl History {
-    /// Nothing has happened.
+    /// Creates an empty history.
     pub fn new(trace: Trace) -> Self {
-        Self { told: Arc::default(), trace }
+        Self { state: Arc::default(), trace }
     }
 
-    /// Notes what happens now.
+    /// Records an event at the current time.
     pub fn note(&self, process: u32, kind: Kind, op: Op) {
         let event = self.event(process, kind, op);
-        self.told.lock().note(event);
+        self.state.lock().note(event);
     }
 
     fn event(&self, process: u32, kind: Kind, op: Op) -> Event {
@@ -57,34 +57,34 @@ impl History {
         Event { time: os::elapsed().as_nanos() as u64, process, kind, op }
     }
 
-    /// Notes that a reader gets a record now.
+    /// Records that a reader has received a record.
     pub fn note_poll(&self, process: u32, partition: u32, offset: u64, value: u64) {
-        let (key, records) = (Bench::key(partition), vec![(offset, value)]);
+        let (key, records) = (Workload::key(partition), vec![(offset, value)]);
         let event = self.event(process, Kind::Ok, Op::Poll { key, records, watermark: None });
-        let told = &mut *self.told.lock();
-        told.unmarked.push((told.waiting.len(), partition));
-        told.waiting.push(event);
+        let state = &mut *self.state.lock();
+        state.unmarked.push((state.waiting.len(), partition));
+        state.waiting.push(event);
     }
 
-    /// Whether somebody has read something since the last [`Self::mark_polls`].
+    /// Whether a record has been read since the last [`Self::mark_polls`].
     pub fn is_unmarked(&self) -> bool {
-        !self.told.lock().unmarked.is_empty()
+        !self.state.lock().unmarked.is_empty()
     }
 
-    /// Notes up to where the partitions were committed when the latest records came.
+    /// Attaches the partitions' high watermarks to the latest polls.
     pub fn mark_polls(&self, committed: impl Fn(u32) -> u64) {
-        let told = &mut *self.told.lock();
-        for (at, partition) in told.unmarked.drain(..) {
-            if let Some(Op::Poll { watermark, .. }) = told.waiting.get_mut(at).map(|event| &mut event.op) {
+        let state = &mut *self.state.lock();
+        for (at, partition) in state.unmarked.drain(..) {
+            if let Some(Op::Poll { watermark, .. }) = state.waiting.get_mut(at).map(|event| &mut event.op) {
                 *watermark = Some(committed(partition));
             }
         }
-        told.waiting.drain(..).for_each(|event| told.checker.observe(&event));
+        state.waiting.drain(..).for_each(|event| state.checker.observe(&event));
     }
 
-    /// What all of it proves; then nothing has happened.
-    pub fn judge(&self) -> Report {
-        let Told { mut checker, waiting, .. } = std::mem::take(&mut *self.told.lock());
+    /// Returns the checker's report and empties the history.
+    pub fn finish(&self) -> Report {
+        let State { mut checker, waiting, .. } = std::mem::take(&mut *self.state.lock());
         waiting.iter().for_each(|event| checker.observe(event));
         checker.finish()
     }

@@ -1,24 +1,25 @@
-//! Busbar in simulation: the real brokers and the real clients, in one thread, where time, chance, disks and the network
-//! belong to a seed. The same seed does the same, bit for bit; `docs/SIMULATION.md` says how to use it.
+//! Deterministic simulation of Busbar: the real brokers and clients run in one thread, and a seed controls time,
+//! randomness, disks and the network. The same seed gives the same run, bit for bit. See `docs/SIMULATION.md` for
+//! usage.
 //!
 //! ```text
-//!   campaign ─▶ a process for each seed ─▶ run: world + workload + faults ─▶ invariants while it runs, checker at its end
+//!   campaign ─▶ one process per seed ─▶ run: world + workload + faults ─▶ invariants during it, checker at its end
 //!
-//!   world ── machine (tasks of its own; a crash drops them) ── disk (loses what was not synced)
-//!        └── net (delays, cuts, breaks)                └── os (time and chance of the C library)
+//!   world ── machine (owns its tasks; a crash drops them) ── disk (loses unsynced data)
+//!        └── net (delays, cuts, resets)               └── os (the C library's clock and randomness)
 //! ```
 
 pub mod campaign;
-pub mod dice;
 pub mod disk;
 pub mod faults;
+pub mod fork_server;
 pub mod history;
 pub mod invariants;
 pub mod machine;
 pub mod net;
-pub mod nursery;
 pub mod os;
 pub mod replicas;
+pub mod rng;
 pub mod rounds;
 pub mod run;
 pub mod summary;

@@ -1,4 +1,4 @@
-//! One broker on a machine of its own: all of its tasks are held together, so that a crash is to drop them.
+//! One broker on a simulated machine. The machine owns all of the broker's tasks, so a crash simply drops them.
 
 use std::{
     path::PathBuf,
@@ -18,62 +18,62 @@ use tokio::{sync::oneshot, task::JoinHandle, time::Instant};
 
 use crate::{
     disk::NodeDisk,
-    net::{Network, Place},
+    net::{MachineId, Network},
     os,
     tasks::Tasks,
 };
 
-/// Said by a process that was told to stop, and did.
-const STOPPED: &str = "stopped in order";
+/// The exit reason after a requested stop.
+const STOPPED: &str = "stopped cleanly";
 
-/// A node and what it runs on.
+/// A simulated machine and the node on it.
 pub struct Machine {
-    /// Its number. The first node that runs on it has the same id.
-    pub place: Place,
-    /// Survives its crashes.
+    /// The machine's number, which is also the id of the first node on it.
+    pub machine_id: MachineId,
+    /// The disk, which survives crashes.
     pub disk: Arc<NodeDisk>,
     config: Config,
     network: Network,
     clock: Arc<MachineClock>,
     process: Option<Process>,
-    /// Not scheduled before.
+    /// The process is paused until this time.
     frozen_until: Duration,
-    /// When its disk has something to do next, as of its last step: nobody else gives it work.
+    /// When the disk has work next, as of the last step. Only this machine's steps give it work.
     disk_due: Option<Duration>,
-    /// How many nodes had this place before.
-    forerunners: u32,
-    /// Its node has lost all of its data, and does not know it.
-    is_bare: bool,
+    /// The number of earlier nodes on this machine.
+    predecessors: u32,
+    /// The node has lost all its data but is still configured with its old id.
+    has_lost_data: bool,
 }
 
 struct Process {
     tasks: Tasks,
-    life: Arc<Mutex<Life>>,
-    /// Of the node, once it runs.
+    state: Arc<Mutex<ProcessState>>,
+    /// The node's id, once it runs.
     id: Arc<OnceLock<NodeId>>,
     stop: Option<oneshot::Sender<()>>,
 }
 
-/// How often a broker does what it does by the clock.
+/// The intervals of a broker's periodic jobs.
 #[derive(Clone, Copy, Debug)]
-pub struct Housekeeping {
-    /// Looks whether old records can go.
+pub struct JobIntervals {
+    /// The interval between retention checks.
     pub retention: Duration,
-    /// Goes over everything that is stored.
+    /// The interval between scrubs.
     pub scrub: Duration,
 }
 
-/// How far a node has come.
+/// The state of a node's process.
 #[derive(Default)]
-enum Life {
+enum ProcessState {
     #[default]
     Starting,
     Running(Arc<Node>),
-    /// The process has ended by itself, and says why.
+    /// The process has exited, for this reason.
     Ended(String),
 }
 
-/// The machine's clocks: simulated time, and a calendar that somebody may have set wrong.
+/// The machine's clocks: simulated monotonic time, and a wall clock that may be skewed.
 #[derive(Default)]
 struct MachineClock {
     ahead_ms: Mutex<i64>,
@@ -90,9 +90,9 @@ impl Clock for MachineClock {
     }
 }
 
-/// Where the first node at a place is found by clients and peers.
-fn addresses(place: Place) -> [HostPort; 2] {
-    addresses_of(&format!("node-{}", place.0))
+/// The client and peer addresses of a machine's first node.
+fn addresses(machine_id: MachineId) -> [HostPort; 2] {
+    addresses_of(&format!("node-{}", machine_id.0))
 }
 
 fn addresses_of(host: &str) -> [HostPort; 2] {
@@ -100,30 +100,30 @@ fn addresses_of(host: &str) -> [HostPort; 2] {
 }
 
 impl Machine {
-    /// A machine that is switched off, one of `cluster`.
+    /// Creates one machine of `cluster`, switched off.
     pub fn new(
-        place: Place,
-        cluster: &[Place],
-        housekeeping: Housekeeping,
+        machine_id: MachineId,
+        cluster: &[MachineId],
+        job_intervals: JobIntervals,
         disk: Arc<NodeDisk>,
         network: Network,
     ) -> Self {
-        let listed = cluster.iter().map(|place| {
-            let [address, peer_address] = addresses(*place);
-            InitialNode { id: place.0.into(), address, peer_address }
+        let listed = cluster.iter().map(|machine_id| {
+            let [address, peer_address] = addresses(*machine_id);
+            InitialNode { id: machine_id.0.into(), address, peer_address }
         });
         let mut config = Config::default();
-        config.node.id = Some(place.0.into());
+        config.node.id = Some(machine_id.0.into());
         config.node.data_dir = PathBuf::from("/data");
         config.cluster.initial_nodes = listed.collect();
-        [config.listen.address, config.listen.peer_address] = addresses(place);
+        [config.listen.address, config.listen.peer_address] = addresses(machine_id);
         config.groups.shards = 1;
-        config.retention.check_interval_ms = Millis::new(housekeeping.retention.as_millis() as u64);
-        config.scrub.every_ms = Millis::new(housekeeping.scrub.as_millis() as u64);
-        // Also when calendars skip a week.
+        config.retention.check_interval_ms = Millis::new(job_intervals.retention.as_millis() as u64);
+        config.scrub.every_ms = Millis::new(job_intervals.scrub.as_millis() as u64);
+        // Keep committed offsets even when wall clocks skip a week.
         config.groups.offsets_retention_ms = Millis::new(0);
         Self {
-            place,
+            machine_id,
             disk,
             config,
             network,
@@ -131,17 +131,17 @@ impl Machine {
             process: None,
             frozen_until: Duration::ZERO,
             disk_due: None,
-            forerunners: 0,
-            is_bare: false,
+            predecessors: 0,
+            has_lost_data: false,
         }
     }
 
-    /// Where clients find its node.
+    /// The node's client address.
     pub fn address(&self) -> &HostPort {
         &self.config.listen.address
     }
 
-    /// Where other nodes find its node.
+    /// The node's peer address.
     pub fn peer_address(&self) -> &HostPort {
         &self.config.listen.peer_address
     }
@@ -151,11 +151,11 @@ impl Machine {
         let env = Env {
             clock: self.clock.clone(),
             disk: self.disk.clone(),
-            net: Arc::new(self.network.plug(self.place)),
+            net: Arc::new(self.network.interface(self.machine_id)),
             blocking: Blocking::Inline,
         };
-        let (tasks, life) = (Tasks::default(), Arc::new(Mutex::new(Life::Starting)));
-        let (config, told) = (self.config.clone(), life.clone());
+        let (tasks, state) = (Tasks::default(), Arc::new(Mutex::new(ProcessState::Starting)));
+        let (config, shared_state) = (self.config.clone(), state.clone());
         let id: Arc<OnceLock<NodeId>> = Arc::default();
         let named = id.clone();
         let (stop, stopped) = oneshot::channel();
@@ -164,44 +164,44 @@ impl Machine {
                 Err(error) => error.to_string(),
                 Ok(node) => {
                     named.get_or_init(|| node.id());
-                    live(node, &told, stopped).await
+                    run_node(node, &shared_state, stopped).await
                 }
             };
-            *told.lock() = Life::Ended(reason);
+            *shared_state.lock() = ProcessState::Ended(reason);
         });
-        self.process = Some(Process { tasks, life, id, stop: Some(stop) });
+        self.process = Some(Process { tasks, state, id, stop: Some(stop) });
     }
 
     /// Asks the node to stop, as a service manager does.
     pub fn stop(&mut self) {
         let stop = self.process.as_mut().and_then(|process| process.stop.take());
-        // A process that has just ended does not listen.
+        // A process that has just exited has dropped the receiver.
         let _ = stop.map(|stop| stop.send(()));
     }
 
-    /// Lets a task run as a part of the process; it ends with it.
+    /// Spawns a task in the node's process. It is dropped with the process.
     pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> Option<JoinHandle<T>> {
         self.process.as_ref().map(|process| process.tasks.spawn(task))
     }
 
-    /// Whether its node has lost all of its data, and does not know it.
-    pub fn is_bare(&self) -> bool {
-        self.is_bare
+    /// Whether the node has lost all its data but is still configured with its old id.
+    pub fn has_lost_data(&self) -> bool {
+        self.has_lost_data
     }
 
-    /// Takes the data of a node that does not run: the next one starts with an empty disk.
+    /// Empties the disk of a stopped node.
     pub fn lose_disk(&mut self) {
         self.disk.lose_all();
-        // One that has joined under no id of its own joins again, as another node.
-        self.is_bare = self.config.node.id.is_some();
+        // A node without a configured id joins again as a new node.
+        self.has_lost_data = self.config.node.id.is_some();
     }
 
-    /// Makes the next start that of a new node, which has another name and joins the cluster through these.
-    pub fn begin_anew(&mut self, join: Vec<HostPort>) {
-        self.forerunners += 1;
-        self.is_bare = false;
+    /// Makes the next start a new node, with a new host name, that joins the cluster through `join`.
+    pub fn replace_node(&mut self, join: Vec<HostPort>) {
+        self.predecessors += 1;
+        self.has_lost_data = false;
         self.disk.lose_all();
-        let host = format!("node-{}-{}", self.place.0, self.forerunners);
+        let host = format!("node-{}-{}", self.machine_id.0, self.predecessors);
         [self.config.listen.address, self.config.listen.peer_address] = addresses_of(&host);
         self.config.node.id = None;
         self.config.cluster.initial_nodes.clear();
@@ -210,26 +210,26 @@ impl Machine {
 
     /// The node, while it runs.
     pub fn node(&self) -> Option<Arc<Node>> {
-        match &*self.process.as_ref()?.life.lock() {
-            Life::Running(node) => Some(node.clone()),
-            Life::Starting | Life::Ended(_) => None,
+        match &*self.process.as_ref()?.state.lock() {
+            ProcessState::Running(node) => Some(node.clone()),
+            ProcessState::Starting | ProcessState::Ended(_) => None,
         }
     }
 
-    /// The node that runs in the process or has run in it: one that stops, or has just ended, still has its log open.
+    /// The id of the process's node, even while it stops or after it has exited: its log is still open then.
     pub fn last_node(&self) -> Option<NodeId> {
         self.process.as_ref()?.id.get().copied()
     }
 
-    /// Why the process has ended by itself, if it has.
+    /// The exit reason, if the process has exited.
     pub fn ended(&self) -> Option<String> {
-        match &*self.process.as_ref()?.life.lock() {
-            Life::Ended(reason) => Some(reason.clone()),
-            Life::Starting | Life::Running(_) => None,
+        match &*self.process.as_ref()?.state.lock() {
+            ProcessState::Ended(reason) => Some(reason.clone()),
+            ProcessState::Starting | ProcessState::Running(_) => None,
         }
     }
 
-    /// Whether there is a process, dead or alive.
+    /// Whether a process exists, running or exited.
     pub fn is_on(&self) -> bool {
         self.process.is_some()
     }
@@ -241,56 +241,56 @@ impl Machine {
         led.map(|replica| replica.partition().get()).collect()
     }
 
-    /// Ends the process at once, wherever it is.
+    /// Kills the process immediately.
     pub fn crash(&mut self, loss: Loss) {
         let Some(process) = self.process.take() else { return };
         {
             let _inside = process.tasks.enter();
-            // First what is found later: what the tasks do while they are dropped has never happened.
+            // Crash the disk first, so that writes made while the tasks are dropped have no effect.
             self.disk.crash(loss);
-            drop(std::mem::take(&mut *process.life.lock()));
+            drop(std::mem::take(&mut *process.state.lock()));
         }
         drop(process.tasks);
     }
 
-    /// Does not let the process run for a while, as SIGSTOP does, or a machine that swaps.
+    /// Pauses the process, like SIGSTOP or heavy swapping.
     pub fn freeze(&mut self, how_long: Duration) {
         self.frozen_until = os::elapsed() + how_long;
     }
 
-    /// Sets the calendar this much ahead of the right time.
+    /// Sets the wall clock's offset from the true time.
     pub fn set_clock(&self, ahead_ms: i64) {
         *self.clock.ahead_ms.lock() = ahead_ms;
     }
 
-    /// When something happens here next, right after a step, as long as nobody does anything to it.
+    /// The time of the machine's next event, absent outside influence. Valid right after a step.
     pub fn due(&self) -> Option<Duration> {
         let process = self.process.as_ref();
         let work = process.and_then(|process| earliest(process.tasks.due(), self.disk_due));
-        earliest(work.map(|at| at.max(self.frozen_until)), self.network.next_arrival(self.place))
+        earliest(work.map(|at| at.max(self.frozen_until)), self.network.next_arrival(self.machine_id))
     }
 
-    /// Takes what has arrived, then does the disk's work and the node's, as far as they are due.
+    /// Delivers network events, then does the disk's and the node's work, if any is due.
     pub fn step(&mut self) {
         let now = os::elapsed();
         self.disk_due = self.disk.next_work();
         if self.due().is_none_or(|due| due > now) {
             return;
         }
-        let Self { place, network, disk, process, frozen_until, .. } = self;
+        let Self { machine_id, network, disk, process, frozen_until, .. } = self;
         match process {
             Some(Process { tasks, .. }) if *frozen_until <= now => tasks.run(|| {
-                network.deliver(*place);
+                network.deliver(*machine_id);
                 disk.work();
             }),
-            // Whoever has sent it hears whether anybody is there for it.
-            _ => network.deliver(*place),
+            // Deliver anyway, so that senders to a dead process get a reset.
+            _ => network.deliver(*machine_id),
         }
         self.disk_due = self.disk.next_work();
     }
 }
 
-/// The earlier of two times, either of which may never come.
+/// The earlier of two times, where `None` means never.
 pub fn earliest(one: Option<Duration>, other: Option<Duration>) -> Option<Duration> {
     match (one, other) {
         (Some(one), Some(other)) => Some(one.min(other)),
@@ -298,17 +298,17 @@ pub fn earliest(one: Option<Duration>, other: Option<Duration>) -> Option<Durati
     }
 }
 
-/// A node's life, until it ends by itself or is told to stop. Why it is over.
-async fn live(node: Node, told: &Mutex<Life>, stopped: oneshot::Receiver<()>) -> String {
+/// Runs a node until it fails or is asked to stop. Returns the exit reason.
+async fn run_node(node: Node, shared_state: &Mutex<ProcessState>, stopped: oneshot::Receiver<()>) -> String {
     let node = Arc::new(node);
-    *told.lock() = Life::Running(node.clone());
+    *shared_state.lock() = ProcessState::Running(node.clone());
     tokio::select! {
         biased;
         reason = node.wait_fatal() => return reason,
         Ok(()) = stopped => {}
     }
-    *told.lock() = Life::Starting;
-    // Nobody else holds it between two steps.
+    *shared_state.lock() = ProcessState::Starting;
+    // No other reference exists between two steps.
     if let Some(node) = Arc::into_inner(node) {
         node.shutdown().await;
     }

@@ -1,5 +1,5 @@
-//! `busbar-sim`: runs seeds and says what came of them. Ends with 0 when all were clean, 1 after an anomaly, 2 when a run
-//! proves nothing.
+//! `busbar-sim` runs seeds and reports the results. It exits with 0 if all were clean, 1 after an anomaly, and 2 if a
+//! run was inconclusive.
 
 use std::{
     fs::File,
@@ -12,8 +12,8 @@ use anyhow::Context;
 use busbar_planted::Bug;
 use busbar_sim::{
     campaign::{Campaign, only, shrink},
-    dice::Dice,
-    nursery,
+    fork_server,
+    rng::SimRng,
     rounds::Length,
     run::{Options, run},
     summary::Summary,
@@ -23,39 +23,39 @@ use clap::Parser;
 use tracing_subscriber::EnvFilter;
 use twox_hash::XxHash3_128;
 
-/// How many brokers seeds have: more cost more, and find less.
+/// Cluster sizes to draw from. Larger clusters cost more and find less.
 const NODES: [u8; 6] = [3, 3, 3, 3, 4, 5];
-/// Milliseconds between two records of a producer, below: some are busy, most are not. Each record costs time.
+/// Choices for the longest delay between a producer's records. Most runs are not busy, because records cost time.
 const PAUSE_MS: [u64; 4] = [100, 300, 300, 1_500];
-/// So many seeds have a topic whose old records go.
+/// The share of seeds whose topic has a retention limit.
 const RETENTION_PERCENT: u64 = 30;
 const RETENTION_BYTES: u64 = 200_000;
-/// All of those that take hours, also by age, in minutes: else they would need more and more memory.
+/// Long runs always have retention, by size and by age, to bound their memory.
 const LONG_RETENTION_BYTES: u64 = 1_000_000;
 const LONG_RETENTION_MINUTES: [u64; 3] = [5, 15, 40];
-/// Records that a plain consumer reads, from and below; and where each has to read some thousand before it is at the end.
+/// The range of records that a plain consumer reads. In long runs it needs thousands to reach the end.
 const CONSUMER_RECORDS: (u64, u64) = (200, 2_000);
 const LONG_CONSUMER_RECORDS: (u64, u64) = (5_000, 20_000);
 
-/// Runs brokers and clients in simulation, under seeds that repeat bit for bit
+/// Runs brokers and clients in a deterministic simulation
 #[derive(Parser)]
 struct Args {
-    /// Run this seed alone and tell its story
+    /// Run only this seed and print its timeline
     #[arg(long)]
     seed: Option<u64>,
-    /// Run so many seeds
+    /// Number of seeds to run
     #[arg(long, conflicts_with = "seed")]
     seeds: Option<u64>,
-    /// The first of them
+    /// First seed
     #[arg(long, default_value_t = 1)]
     from: u64,
-    /// Begin no seed after so many minutes
+    /// Start no seed after this many minutes
     #[arg(long, conflicts_with = "seed")]
     minutes: Option<f64>,
-    /// Processes at one time; as many as there are cores if not set
+    /// Number of concurrent processes [default: number of cores]
     #[arg(long)]
     jobs: Option<usize>,
-    /// Do not look for the faults that a failing seed does without
+    /// Do not shrink a failing seed's faults to those that it needs
     #[arg(long, conflicts_with = "seed")]
     no_shrink: bool,
     #[command(flatten)]
@@ -66,9 +66,9 @@ struct Args {
     /// Print one line of JSON for each seed
     #[arg(long, hide = true)]
     json: bool,
-    /// Run what is asked for on the standard input
-    #[arg(long, hide = true)]
-    nursery: bool,
+    /// Act as a fork server for the runs requested on standard input
+    #[arg(long = "nursery", hide = true)]
+    fork_server: bool,
 }
 
 /// What a run depends on besides its seed.
@@ -77,19 +77,19 @@ struct RunArgs {
     /// Simulated seconds with faults
     #[arg(long, default_value_t = 30)]
     seconds: u64,
-    /// Simulated hours instead, in which a cluster rests for minutes between bursts of traffic and faults
+    /// Simulated hours instead, with minutes of idle time between bursts of traffic and faults
     #[arg(long, conflicts_with = "seconds", value_parser = clap::value_parser!(u64).range(1..))]
     hours: Option<u64>,
-    /// Brokers; 3 to 5, as the seed says, if not set
+    /// Number of brokers [default: 3 to 5, by seed]
     #[arg(long, value_parser = clap::value_parser!(u8).range(3..=9))]
     nodes: Option<u8>,
-    /// Of the plan's faults only those with these numbers, or `none`
+    /// Inject only the planned faults with these numbers, or `none`
     #[arg(long, value_parser = numbers)]
     only: Option<Only>,
-    /// Milliseconds between two records of a producer, at most; as the seed says if not set
+    /// Longest delay between two records of a producer, in milliseconds [default: by seed]
     #[arg(long, value_parser = clap::value_parser!(u64).range(6..))]
     pause_ms: Option<u64>,
-    /// Run with this bug on purpose; with --seeds, until it is found
+    /// Run with this bug planted; with --seeds, stop when it is found
     #[arg(long, value_parser = bug_named)]
     planted: Option<Bug>,
 }
@@ -100,7 +100,7 @@ struct Only(Vec<usize>);
 
 fn numbers(text: &str) -> Result<Only, String> {
     let list = text.split(',').filter(|number| *number != "none").map(str::parse);
-    list.collect::<Result<_, _>>().map(Only).map_err(|_| "numbers are expected, with commas between them".to_owned())
+    list.collect::<Result<_, _>>().map(Only).map_err(|_| "expected a comma-separated list of numbers".to_owned())
 }
 
 fn bug_named(name: &str) -> Result<Bug, String> {
@@ -110,21 +110,21 @@ fn bug_named(name: &str) -> Result<Bug, String> {
 
 impl RunArgs {
     fn options(&self, seed: u64) -> Options {
-        let mut dice = Dice::new(seed ^ 0xc0f);
-        let nodes = *dice.pick(&NODES);
+        let mut rng = SimRng::new(seed ^ 0xc0f);
+        let nodes = *rng.pick(&NODES);
         let mut load = Load {
             partitions: 2,
             producers: 2,
             consumers: 1,
             members: 2,
-            pause_ms: (5, self.pause_ms.unwrap_or(*dice.pick(&PAUSE_MS))),
-            retention_bytes: dice.percent(RETENTION_PERCENT).then_some(RETENTION_BYTES),
+            pause_ms: (5, self.pause_ms.unwrap_or(*rng.pick(&PAUSE_MS))),
+            retention_bytes: rng.percent(RETENTION_PERCENT).then_some(RETENTION_BYTES),
             retention_ms: None,
             consumer_records: CONSUMER_RECORDS,
         };
         if self.hours.is_some() {
             load.retention_bytes = Some(LONG_RETENTION_BYTES);
-            load.retention_ms = Some(*dice.pick(&LONG_RETENTION_MINUTES) * 60_000);
+            load.retention_ms = Some(*rng.pick(&LONG_RETENTION_MINUTES) * 60_000);
             load.consumer_records = LONG_CONSUMER_RECORDS;
         }
         let only = self.only.clone().map(|Only(numbers)| numbers);
@@ -135,7 +135,7 @@ impl RunArgs {
         Options { seed, nodes: self.nodes.unwrap_or(nodes), length, only, load }
     }
 
-    /// The same as arguments.
+    /// These options as command-line arguments.
     fn repeated(&self) -> Vec<String> {
         let length = self.hours.map_or(format!("--seconds={}", self.seconds), |hours| format!("--hours={hours}"));
         let mut arguments = vec![length];
@@ -151,10 +151,10 @@ fn main() -> anyhow::Result<ExitCode> {
     let mut args = Args::parse();
     let logged = EnvFilter::try_from_env("BUSBAR_LOG").unwrap_or_else(|_| EnvFilter::new("off"));
     tracing_subscriber::fmt().with_env_filter(logged).with_writer(std::io::stderr).without_time().init();
-    end_on_panic();
-    if args.nursery {
-        let Some(ordered) = nursery::serve()? else { return Ok(ExitCode::SUCCESS) };
-        args = Args::parse_from(std::iter::once(String::new()).chain(ordered));
+    exit_on_panic();
+    if args.fork_server {
+        let Some(requested) = fork_server::serve()? else { return Ok(ExitCode::SUCCESS) };
+        args = Args::parse_from(std::iter::once(String::new()).chain(requested));
     }
     if args.list_planted {
         Bug::ALL.iter().for_each(|bug| println!("{:24}{}", bug.name(), bug.story()));
@@ -176,11 +176,11 @@ fn main() -> anyhow::Result<ExitCode> {
 /// The commit of the checkout that this was built in.
 fn commit() -> String {
     let git = Command::new("git").args(["-C", env!("CARGO_MANIFEST_DIR"), "describe", "--always", "--dirty"]).output();
-    let told = git.ok().filter(|output| output.status.success()).map(|output| output.stdout);
-    told.map_or_else(|| "unknown".to_owned(), |name| String::from_utf8_lossy(&name).trim().to_owned())
+    let stdout = git.ok().filter(|output| output.status.success()).map(|output| output.stdout);
+    stdout.map_or_else(|| "unknown".to_owned(), |name| String::from_utf8_lossy(&name).trim().to_owned())
 }
 
-/// A seed repeats with the same program only: this tells programs apart.
+/// A hash of this executable. A seed only repeats with the same one.
 fn program_hash() -> std::io::Result<String> {
     let (mut program, mut part, mut hash) = (File::open(std::env::current_exe()?)?, Vec::new(), 0);
     while program.by_ref().take(1 << 20).read_to_end(&mut part)? > 0 {
@@ -190,13 +190,13 @@ fn program_hash() -> std::io::Result<String> {
     Ok(format!("{hash:032x}"))
 }
 
-/// A panic in any task is a broken invariant, as in the broker itself: the run ends there, as an anomaly.
-fn end_on_panic() {
+/// As in the broker, a panic in any task is a violated invariant: it ends the run as an anomaly.
+fn exit_on_panic() {
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
         eprintln!("after {:?} of simulated time:", busbar_sim::os::elapsed());
         report(panic);
-        #[expect(clippy::disallowed_methods, reason = "the tasks beside it must not run on")]
+        #[expect(clippy::disallowed_methods, reason = "the other tasks must not keep running")]
         std::process::exit(1);
     }));
 }
@@ -224,14 +224,14 @@ fn many(args: &Args) -> anyhow::Result<u8> {
         until_first: args.run.planted.is_some(),
         arguments: arguments.clone(),
     };
-    let told = |summary: &Summary| {
+    let report_failure = |summary: &Summary| {
         if summary.exit_code != 0 {
             let found: Vec<&str> = summary.anomalies.keys().map(String::as_str).collect();
             eprintln!("seed {}: {}", summary.seed, if found.is_empty() { "void".to_owned() } else { found.join(", ") });
         }
     };
     let began = Instant::now();
-    let done = campaign.run(told).context("a run can't be started")?;
+    let done = campaign.run(report_failure).context("a run can't be started")?;
     let took = began.elapsed().as_secs_f64();
     if args.json {
         for summary in &done {
@@ -242,7 +242,7 @@ fn many(args: &Args) -> anyhow::Result<u8> {
     done.iter().for_each(|summary| total.add(summary));
     if let Some(failed) = done.iter().find(|summary| summary.exit_code == 1) {
         let mut replay = arguments.clone();
-        // A run that panicked has not told its plan.
+        // A run that panicked has not reported its plan.
         if !args.no_shrink && failed.planned > 0 {
             replay.push(only(&shrink(failed, &arguments)?));
         }
@@ -251,7 +251,7 @@ fn many(args: &Args) -> anyhow::Result<u8> {
     }
     println!("seeds        {} from {} with {}", done.len(), args.from, arguments.join(" "));
     println!("build        commit {}, program {}", commit(), program_hash()?);
-    println!("took         {:.1} minutes, {:.0} times as fast as time goes by", took / 60.0, total.seconds / took);
+    println!("took         {:.1} minutes, {:.0} times real time", took / 60.0, total.seconds / took);
     println!("{total}");
     Ok(total.exit_code)
 }

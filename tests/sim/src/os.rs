@@ -1,12 +1,11 @@
-//! Time and chance as the operating system gives them, in the hands of a simulation. The only module with `unsafe` code.
+//! Replaces the operating system's time and randomness with simulated ones. This is the only module with `unsafe` code.
 //!
-//! Libraries ask the C library: `HashMap` for the keys of its hashes, tokio for the order in which `select!` looks at its
-//! branches and for news from outside, `Instant::now` for the time. So this program brings its own `getrandom`,
-//! `clock_gettime` and `epoll_wait`, which the linker prefers to the C library's. On a thread that has called [`begin`] they
-//! answer from the seed and the simulated time, and there is no news, ever; on all others they answer as always.
-//! Here is `fork`, too.
+//! Dependencies call the C library directly: `HashMap` for its hash keys, tokio for the branch order of `select!` and
+//! for I/O events, and `Instant::now` for the time. This program therefore defines its own `getrandom`, `clock_gettime`
+//! and `epoll_wait`, which the linker prefers. On a thread that has called [`begin`] they use the seed and the
+//! simulated time, and never report an I/O event. On other threads they behave normally. The module also wraps `fork`.
 
-#![expect(unsafe_code, reason = "the C library's own functions have its signatures")]
+#![expect(unsafe_code, reason = "overrides functions of the C library")]
 
 use std::{
     cell::Cell,
@@ -25,46 +24,46 @@ use rustix::{
     time::{ClockId, Timespec, clock_gettime as system_clock},
 };
 
-use crate::dice::Dice;
+use crate::rng::SimRng;
 
-/// What the calendar says when a simulation begins: 2026-01-01.
+/// The wall-clock time at the start of a simulation: 2026-01-01.
 const CALENDAR_START_S: i64 = 1_767_225_600;
-/// The monotonic clock then: a machine that has run for a while.
+/// The monotonic clock at the start, as on a machine that has been up for a while.
 const UPTIME_START: Duration = Duration::from_secs(1_000_000);
-/// Who asks so often what time it is waits for a microsecond to pass, and would wait for ever.
-const IMPATIENT_AFTER: u32 = 100_000;
+/// After this many clock reads without progress the caller is busy-waiting, so time advances by a microsecond.
+const BUSY_WAIT_READS: u32 = 100_000;
 
 thread_local! {
-    static DICE: Cell<Option<Dice>> = const { Cell::new(None) };
+    static RNG: Cell<Option<SimRng>> = const { Cell::new(None) };
     static ELAPSED: Cell<Option<Duration>> = const { Cell::new(None) };
-    /// How often somebody has asked what time it is, since time has passed.
-    static ASKED: Cell<u32> = const { Cell::new(0) };
-    /// What calendars are ahead of that.
+    /// The number of clock reads since time last advanced.
+    static CLOCK_READS: Cell<u32> = const { Cell::new(0) };
+    /// How far wall clocks have skipped ahead.
     static SKIPPED: Cell<Duration> = const { Cell::new(Duration::ZERO) };
-    /// How many milliseconds whoever asked for news last would have waited for them; less than 0: for ever.
-    static PATIENCE_MS: Cell<c_int> = const { Cell::new(0) };
+    /// The timeout of the last `epoll_wait`, in milliseconds. Negative means infinite.
+    static EPOLL_TIMEOUT_MS: Cell<c_int> = const { Cell::new(0) };
 }
 
-/// Puts this thread under a seed, at simulated time zero.
+/// Makes this thread simulated, with `seed` and at time zero.
 ///
 /// # Panics
-/// When the linker has taken the C library's functions after all: nothing would repeat then.
+/// If the linker has chosen the C library's functions, which would make runs nondeterministic.
 pub fn begin(seed: u64) {
-    DICE.set(Some(Dice::new(seed)));
+    RNG.set(Some(SimRng::new(seed)));
     ELAPSED.set(Some(Duration::ZERO));
     let (now, first) = (Instant::now(), rand::random::<u64>());
     let calendar = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     assert!(calendar.as_secs() as i64 == CALENDAR_START_S, "the system's clock is not the simulation's");
     assert!(now.elapsed() == Duration::ZERO, "time passes by itself");
-    let used = DICE.take().is_some_and(|dice| dice != Dice::new(seed));
+    let used = RNG.take().is_some_and(|rng| rng != SimRng::new(seed));
     assert!(used, "random numbers such as {first} are not the simulation's");
-    DICE.set(Some(Dice::new(seed ^ first)));
+    RNG.set(Some(SimRng::new(seed ^ first)));
 }
 
 /// Sets how much simulated time has passed on this thread.
 pub fn set_elapsed(elapsed: Duration) {
     ELAPSED.set(Some(elapsed));
-    ASKED.set(0);
+    CLOCK_READS.set(0);
 }
 
 /// How much simulated time has passed on this thread.
@@ -72,14 +71,14 @@ pub fn elapsed() -> Duration {
     ELAPSED.get().unwrap_or_default()
 }
 
-/// Turns all calendars on by so many days, and no other clock.
+/// Advances all wall clocks, but not the monotonic clock.
 pub fn skip_days(days: u32) {
     SKIPPED.set(SKIPPED.get() + Duration::from_secs(24 * 3600) * days);
 }
 
-/// How long whoever asked for news last on this thread would have waited for them; `None` = for ever.
-pub fn patience() -> Option<Duration> {
-    u64::try_from(PATIENCE_MS.get()).ok().map(Duration::from_millis)
+/// The timeout of this thread's last `epoll_wait`. `None` means infinite.
+pub fn epoll_timeout() -> Option<Duration> {
+    u64::try_from(EPOLL_TIMEOUT_MS.get()).ok().map(Duration::from_millis)
 }
 
 unsafe extern "C" {
@@ -87,26 +86,26 @@ unsafe extern "C" {
     fn c_fork() -> c_int;
 }
 
-/// Goes on as two processes. This one hears which the other is; the copy hears `None`.
+/// Forks. Returns the child's pid in the parent and `None` in the child.
 ///
 /// # Errors
-/// The system has no room for another process.
+/// The system cannot create another process.
 ///
 /// # Panics
-/// When this process has other threads: the copy would wait for what they hold.
+/// If this process has other threads, whose locks the child could wait for forever.
 pub fn fork() -> io::Result<Option<Pid>> {
-    assert_eq!(std::fs::read_dir("/proc/self/task")?.count(), 1, "only a process with one thread can be copied");
-    // SAFETY: no other thread holds anything that the copy could need.
+    assert_eq!(std::fs::read_dir("/proc/self/task")?.count(), 1, "only a process with one thread can fork");
+    // SAFETY: there is no other thread that could hold a lock that the child needs.
     match unsafe { c_fork() } {
         -1 => Err(io::Error::last_os_error()),
         copy => Ok(Pid::from_raw(copy)),
     }
 }
 
-/// The C library's function, for this program.
+/// Overrides the C library's function.
 ///
 /// # Safety
-/// As documented there: `buffer` is valid for writes of `len` bytes.
+/// `buffer` must be valid for writes of `len` bytes.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, flags: c_uint) -> isize {
     if len == 0 {
@@ -114,12 +113,12 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, flags: c_uint) -> is
     }
     // SAFETY: the caller's promise; bytes that may not be initialised are written, never read.
     let buffer = unsafe { slice::from_raw_parts_mut(buffer.cast::<MaybeUninit<u8>>(), len) };
-    match DICE.take() {
-        Some(mut dice) => {
+    match RNG.take() {
+        Some(mut rng) => {
             for byte in buffer {
-                byte.write(dice.draw() as u8);
+                byte.write(rng.draw() as u8);
             }
-            DICE.set(Some(dice));
+            RNG.set(Some(rng));
             isize::try_from(len).unwrap_or(isize::MAX)
         }
         None => match system_random(buffer, GetRandomFlags::from_bits_retain(flags)) {
@@ -129,24 +128,24 @@ unsafe extern "C" fn getrandom(buffer: *mut u8, len: usize, flags: c_uint) -> is
     }
 }
 
-/// How much simulated time has passed, for a program that asks.
-fn asked() -> Option<Duration> {
+/// The simulated time for a clock read. It also detects busy-waiting.
+fn read_clock() -> Option<Duration> {
     let elapsed = ELAPSED.get()?;
-    ASKED.set(ASKED.get() + 1);
-    if ASKED.get() >= IMPATIENT_AFTER {
+    CLOCK_READS.set(CLOCK_READS.get() + 1);
+    if CLOCK_READS.get() >= BUSY_WAIT_READS {
         set_elapsed(elapsed + Duration::from_micros(1));
     }
     Some(elapsed)
 }
 
-/// The C library's function, for this program.
+/// Overrides the C library's function.
 ///
 /// # Safety
-/// As documented there: `time` is valid for a write of a `timespec`.
+/// `time` must be valid for a write of a `timespec`.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
     let Ok(clock) = ClockId::try_from(clock) else { return -1 };
-    let now = match (asked(), clock) {
+    let now = match (read_clock(), clock) {
         (Some(elapsed), ClockId::Realtime | ClockId::RealtimeCoarse) => {
             let passed = elapsed + SKIPPED.get();
             Timespec { tv_sec: CALENDAR_START_S + passed.as_secs() as i64, tv_nsec: passed.subsec_nanos().into() }
@@ -162,19 +161,19 @@ unsafe extern "C" fn clock_gettime(clock: c_int, time: *mut Timespec) -> c_int {
     0
 }
 
-/// The C library's function, for this program.
+/// Overrides the C library's function.
 ///
 /// # Safety
-/// As documented there: `events` is valid for writes of `events_max` events, and `epoll` is open.
+/// `events` must be valid for writes of `events_max` events, and `epoll` must be open.
 #[unsafe(no_mangle)]
 unsafe extern "C" fn epoll_wait(
     epoll: c_int,
     events: *mut epoll::Event,
     events_max: c_int,
-    patience_ms: c_int,
+    timeout_ms: c_int,
 ) -> c_int {
     if ELAPSED.get().is_some() {
-        PATIENCE_MS.set(patience_ms);
+        EPOLL_TIMEOUT_MS.set(timeout_ms);
         return 0;
     }
     let events_max = usize::try_from(events_max).unwrap_or_default();
@@ -182,12 +181,12 @@ unsafe extern "C" fn epoll_wait(
     let events = unsafe { slice::from_raw_parts_mut(events.cast::<MaybeUninit<epoll::Event>>(), events_max) };
     // SAFETY: the caller's promise.
     let epoll = unsafe { BorrowedFd::borrow_raw(epoll) };
-    let patience = u32::try_from(patience_ms).ok().map(|patience_ms| Timespec {
-        tv_sec: (patience_ms / 1_000).into(),
-        tv_nsec: (patience_ms % 1_000 * 1_000_000).into(),
+    let epoll_timeout = u32::try_from(timeout_ms).ok().map(|timeout_ms| Timespec {
+        tv_sec: (timeout_ms / 1_000).into(),
+        tv_nsec: (timeout_ms % 1_000 * 1_000_000).into(),
     });
-    // Interrupted: no news, and whoever wants some asks again.
-    epoll::wait(epoll, events, patience.as_ref()).map_or(0, |(ready, _)| ready.len() as c_int)
+    // An interrupted wait reports no events, and the caller retries.
+    epoll::wait(epoll, events, epoll_timeout.as_ref()).map_or(0, |(ready, _)| ready.len() as c_int)
 }
 
 #[cfg(test)]
@@ -197,7 +196,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seed_owns_time_and_chance_of_its_thread_and_of_no_other() {
+    fn a_seed_controls_time_and_randomness_of_its_thread_only() {
         let draw = |seed| {
             let drawn = thread::spawn(move || {
                 begin(seed);

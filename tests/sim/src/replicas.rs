@@ -1,4 +1,4 @@
-//! The replicas of the topic's partitions, each seen by itself: who leads, how far each is, and what bytes each one holds.
+//! Inspects the replicas of the topic directly: their leaders, positions and content.
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
@@ -12,7 +12,7 @@ use twox_hash::XxHash3_128;
 use crate::{
     history::History,
     machine::Machine,
-    workload::{Bench, REPLICAS},
+    workload::{REPLICAS, Workload},
 };
 
 /// Bytes read at once.
@@ -25,7 +25,7 @@ type Replicas = Vec<(u64, Arc<Replica>)>;
 fn all(machines: &[Machine]) -> Option<BTreeMap<u32, Replicas>> {
     let mut found: BTreeMap<u32, Replicas> = BTreeMap::new();
     for machine in machines {
-        let node = machine.node().filter(|_| !machine.is_bare())?;
+        let node = machine.node().filter(|_| !machine.has_lost_data())?;
         for replica in node.broker().partitions() {
             found.entry(replica.partition().get()).or_default().push((node.id().get(), replica));
         }
@@ -33,12 +33,12 @@ fn all(machines: &[Machine]) -> Option<BTreeMap<u32, Replicas>> {
     Some(found)
 }
 
-/// Whether the cluster is as it should be: every node runs, nobody else is one, nothing is on the move, and each partition
-/// has all of its replicas and a leader that all of them know.
-pub fn are_whole(machines: &[Machine], partitions: u32) -> bool {
+/// Whether the cluster is healthy: every node runs, the catalog lists no other node, no move is in progress, and each
+/// partition has all its replicas and a leader that they agree on.
+pub fn are_healthy(machines: &[Machine], partitions: u32) -> bool {
     let Some(found) = all(machines) else { return false };
     let nodes: Vec<_> = machines.iter().filter_map(Machine::node).collect();
-    let is_tidy = nodes.iter().all(|node| {
+    let has_exact_nodes = nodes.iter().all(|node| {
         node.broker().catalog().read(|catalog| {
             let is_ours = |id| nodes.iter().any(|node| node.id() == id);
             catalog.nodes().all(|known| is_ours(known.id)) && catalog.nodes().len() == nodes.len()
@@ -53,7 +53,7 @@ pub fn are_whole(machines: &[Machine], partitions: u32) -> bool {
         });
         first.is_some() && leaders.all(|leader| leader == first) && replicas.len() == REPLICAS && held
     };
-    is_tidy && found.len() == partitions as usize && found.values().all(has_leader)
+    has_exact_nodes && found.len() == partitions as usize && found.values().all(has_leader)
 }
 
 fn sorted(replicas: &[(u64, Arc<Replica>)]) -> Vec<u64> {
@@ -63,22 +63,22 @@ fn sorted(replicas: &[(u64, Arc<Replica>)]) -> Vec<u64> {
 }
 
 /// Whether all replicas of a partition begin and end at the same offsets.
-pub fn are_level(machines: &[Machine]) -> bool {
+pub fn are_caught_up(machines: &[Machine]) -> bool {
     let bounds = |(_, replica): &(u64, Arc<Replica>)| replica.bounds();
     all(machines).is_some_and(|found| {
         found.values().all(|replicas| replicas.windows(2).all(|pair| bounds(&pair[0]) == bounds(&pair[1])))
     })
 }
 
-/// How things stand, for a person.
+/// Describes the cluster's state for a failure report.
 pub fn describe(machines: &[Machine]) -> String {
     let mut text = String::new();
     for machine in machines {
         let Some(node) = machine.node() else {
-            let _ = write!(text, "\n  machine {}: no node runs", machine.place.0);
+            let _ = write!(text, "\n  machine {}: no node runs", machine.machine_id.0);
             continue;
         };
-        let _ = write!(text, "\n  machine {}, node {}:", machine.place.0, node.id());
+        let _ = write!(text, "\n  machine {}, node {}:", machine.machine_id.0, node.id());
         for replica in node.broker().partitions() {
             let leader = replica.group().leadership();
             let leads = leader.leader.map_or_else(|| "nobody".to_owned(), |leader| leader.to_string());
@@ -90,19 +90,18 @@ pub fn describe(machines: &[Machine]) -> String {
     text
 }
 
-/// Where the records of each partition begin that retention has left.
+/// Records each partition's log start in the history.
 pub fn note_log_starts(machines: &[Machine], history: &History) {
     for (partition, replicas) in all(machines).unwrap_or_default() {
         let offset = replicas.iter().map(|(_, replica)| replica.bounds().0.get()).max().unwrap_or_default();
-        history.note(0, Kind::Ok, Op::Trimmed { key: Bench::key(partition), offset });
+        history.note(0, Kind::Ok, Op::Trimmed { key: Workload::key(partition), offset });
     }
 }
 
-/// Whether all replicas of a partition know the same of its producers: what one has from a checkpoint, another has applied
-/// entry by entry.
+/// Checks that all replicas of a partition have the same producer table, whether from a checkpoint or from the log.
 ///
 /// # Errors
-/// Two do not.
+/// Two replicas differ.
 pub fn compare_producers(machines: &[Machine]) -> Result<(), String> {
     for (partition, replicas) in all(machines).unwrap_or_default() {
         for pair in replicas.windows(2) {
@@ -119,39 +118,38 @@ pub fn compare_producers(machines: &[Machine]) -> Result<(), String> {
 /// What a replica holds: the last offset of each entry with records, and a hash over its bytes.
 pub type Content = Vec<(u64, u64)>;
 
-/// Reads everything that a node's replicas hold, as a task of that node: each partition with its content.
+/// Reads the content of all replicas of a node. Must run as a task of that node.
 ///
 /// # Errors
-/// A replica can't read what it holds.
+/// A replica cannot read its log.
 pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32, Content)>, String> {
     let mut held = Vec::new();
     for replica in replicas {
         let partition = replica.partition().get();
-        let failed = |error: String| format!("{} on node {node}: {error}", Bench::key(partition));
+        let failed = |error: String| format!("{} on node {node}: {error}", Workload::key(partition));
         check_start(&replica).await.map_err(failed)?;
         held.push((partition, hashed(&replica).await.map_err(|error| failed(error.to_string()))?));
     }
     Ok(held)
 }
 
-/// Whether each entry is the same wherever it is held.
+/// Checks that each entry is the same on all replicas.
 ///
 /// # Errors
-/// One is not.
+/// An entry differs.
 pub fn compare_content(held: &[(u32, Content)]) -> Result<(), String> {
     let mut known = BTreeMap::new();
     for (partition, content) in held {
         for (offset, hash) in content {
             if known.insert((partition, offset), hash).is_some_and(|other| other != hash) {
-                return Err(format!("replicas of {} differ at offset {offset}", Bench::key(*partition)));
+                return Err(format!("replicas of {} differ at offset {offset}", Workload::key(*partition)));
             }
         }
     }
     Ok(())
 }
 
-/// Whoever reads from the log's start on gets the record that stands there: nothing is gone that retention has left. From
-/// outside such a replica looks whole, as long as it does not lead.
+/// Checks that the record at the log start is readable. Clients cannot see such a gap on a replica that does not lead.
 async fn check_start(replica: &Arc<Replica>) -> Result<(), String> {
     loop {
         let (start, end) = replica.bounds();
@@ -163,7 +161,7 @@ async fn check_start(replica: &Arc<Replica>) -> Result<(), String> {
             Err(refusal) => Err(refusal),
         };
         if replica.bounds().0 != start {
-            continue; // retention was here meanwhile
+            continue; // retention advanced the log start meanwhile
         }
         return match read.map_err(|refusal| refusal.to_string())?.first() {
             Some(run) if run.first_offset <= start => Ok(()),
@@ -177,13 +175,13 @@ async fn check_start(replica: &Arc<Replica>) -> Result<(), String> {
 async fn hashed(replica: &Replica) -> Result<Content, busbar_storage::ReadError> {
     let log = replica.group().log();
     let end = log.state().last.map_or(0, |last| last.index + 1);
-    // What lies before the log start may be gone everywhere else: of what is damaged there no copy will come, nor need it.
+    // Skip entries before the log start. Other replicas may have deleted them, so damage there is never repaired.
     let first = replica.first_needed().await?;
     let (mut from, mut mark, mut found) = (first.map_or(end, LogIndex::get), None, Vec::new());
     while from < end {
         for entry in log.read(from, end, READ_BYTES, ReadMode::Full).await? {
             from = entry.index + 1;
-            // Whether the first entry has records shows only in the one before it.
+            // Only the previous entry's mark shows whether an entry has records, so the first entry is skipped.
             if mark.is_some_and(|mark| entry.mark > mark) {
                 found.push((entry.mark - 1, XxHash3_128::oneshot(&entry.payload) as u64));
             }
@@ -193,24 +191,24 @@ async fn hashed(replica: &Replica) -> Result<Content, busbar_storage::ReadError>
     Ok(found)
 }
 
-/// Up to where partitions are committed, as far as any node knows or has ever known. A reader may get that and no more.
+/// The highest high watermark that any node has ever known for each partition. No reader may get records beyond it.
 #[derive(Default)]
 pub struct Watermarks {
-    /// Of each replica that there is.
+    /// The applied state of each existing replica.
     known: Vec<(u32, watch::Receiver<AppliedState>, *const Replica)>,
-    /// Of those that are gone.
+    /// The last values of replicas that are gone.
     past: BTreeMap<u32, u64>,
 }
 
 impl Watermarks {
-    /// Takes note of new replicas, and of what those knew last that are gone.
-    pub fn meet(&mut self, machines: &[Machine]) {
+    /// Starts to track new replicas, and saves the last value of those that are gone.
+    pub fn update(&mut self, machines: &[Machine]) {
         let Self { known, past } = self;
-        known.retain(|(partition, told, _)| {
-            let is_there = told.has_changed().is_ok();
+        known.retain(|(partition, applied, _)| {
+            let is_there = applied.has_changed().is_ok();
             if !is_there {
                 let last = past.entry(*partition).or_default();
-                *last = told.borrow().mark.max(*last);
+                *last = applied.borrow().mark.max(*last);
             }
             is_there
         });
@@ -226,7 +224,7 @@ impl Watermarks {
 
     /// The offset after a partition's last committed record.
     pub fn of(&self, partition: u32) -> u64 {
-        let marks = self.known.iter().filter(|(of, ..)| *of == partition).map(|(_, told, _)| told.borrow().mark);
+        let marks = self.known.iter().filter(|(of, ..)| *of == partition).map(|(_, applied, _)| applied.borrow().mark);
         marks.chain(self.past.get(&partition).copied()).max().unwrap_or(0)
     }
 }

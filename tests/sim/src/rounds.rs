@@ -1,77 +1,77 @@
-//! What a run consists of. A short one is trouble, once. A long one goes on for hours, in which a cluster that rests for
-//! minutes has trouble for seconds, again and again: what only time brings happens then, and what comes of it is seen.
+//! The rounds of a run. A short run has one fault phase. A long run lasts for hours and alternates minutes of idle time
+//! with seconds of faults, which exercises behaviour that depends on elapsed time.
 //!
 //! ```text
-//!   rest: nobody sends ─▶ trouble ─▶ healing ─▶ a look at everything ─▶ rest ─▶ trouble ─▶ ...
+//!   idle ─▶ faults ─▶ healing ─▶ verification ─▶ idle ─▶ faults ─▶ ...
 //! ```
 
 use std::{ops::Range, time::Duration};
 
 use crate::{
-    dice::Dice,
-    faults::{Character, Fault},
-    machine::Housekeeping,
+    faults::{Fault, FaultProfile},
+    machine::JobIntervals,
+    rng::SimRng,
 };
 
-/// How long trouble lasts in a long run.
-const TROUBLE_MS: Range<u64> = 8_000..40_000;
-/// Of a hundred times so many there is traffic meanwhile; else a cluster that sleeps is met.
+/// The length of a fault phase in a long run.
+const FAULT_PHASE_MS: Range<u64> = 8_000..40_000;
+/// The share of fault phases with traffic. The others hit a hibernating cluster.
 const BUSY_PERCENT: u64 = 80;
-/// How long a cluster rests.
-const REST_MS: Range<u64> = 60_000..480_000;
-/// So many times in a hundred it is longer.
-const LONG_REST_PERCENT: u64 = 10;
-const LONG_REST_MS: Range<u64> = 900_000..2_400_000;
-/// And so many times its calendars say afterwards that it was more than a week: long enough for all that is forgotten by age.
-const HOLIDAY_PERCENT: u64 = 8;
-const HOLIDAY_DAYS: u32 = 8;
+/// The length of an idle phase.
+const IDLE_MS: Range<u64> = 60_000..480_000;
+/// The share of long idle phases.
+const LONG_IDLE_PERCENT: u64 = 10;
+const LONG_IDLE_MS: Range<u64> = 900_000..2_400_000;
+/// The share of idle phases after which wall clocks skip more than a week, which exceeds every age limit.
+const CLOCK_SKIP_PERCENT: u64 = 8;
+const CLOCK_SKIP_DAYS: u32 = 8;
 
-/// See the module.
+/// An idle phase followed by a fault phase.
 pub struct Round {
-    /// Before anything else nothing happens for so long.
-    pub rest: Duration,
-    /// And so many days more by the calendar.
-    pub holiday: u32,
-    /// Then there is trouble.
-    pub trouble: Duration,
-    /// What goes wrong in it.
+    /// The length of the idle phase.
+    pub idle: Duration,
+    /// The days that wall clocks skip after it.
+    pub skipped_days: u32,
+    /// The length of the fault phase.
+    pub fault_phase: Duration,
+    /// The faults to inject.
     pub plan: Vec<Fault>,
-    /// Records are sent meanwhile.
+    /// Whether records are sent during the fault phase.
     pub is_busy: bool,
 }
 
 /// How long a run is.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Length {
-    /// Trouble for so long.
+    /// One fault phase of this length.
     Short(Duration),
-    /// Rest and trouble for so long.
+    /// Idle and fault phases of this total length.
     Long(Duration),
 }
 
 impl Length {
-    /// What happens by the clock happens within a run.
-    pub fn housekeeping(self) -> Housekeeping {
+    /// Intervals that are short enough for periodic jobs to happen within the run.
+    pub fn job_intervals(self) -> JobIntervals {
         let (retention, scrub) = match self {
             Self::Short(_) => (1, 5),
             Self::Long(_) => (10, 600),
         };
-        Housekeeping { retention: Duration::from_secs(retention), scrub: Duration::from_secs(scrub) }
+        JobIntervals { retention: Duration::from_secs(retention), scrub: Duration::from_secs(scrub) }
     }
 
-    /// The rounds of a run, one at least.
-    pub fn rounds(self, dice: &mut Dice, character: &Character) -> Vec<Round> {
+    /// Draws the rounds of a run. There is at least one.
+    pub fn rounds(self, rng: &mut SimRng, profile: &FaultProfile) -> Vec<Round> {
         let mut rounds = Vec::new();
         match self {
-            Self::Short(trouble) => {
-                let plan = character.plan(dice, trouble);
-                rounds.push(Round { rest: Duration::ZERO, holiday: 0, trouble, plan, is_busy: true });
+            Self::Short(fault_phase) => {
+                let plan = profile.plan(rng, fault_phase);
+                rounds.push(Round { idle: Duration::ZERO, skipped_days: 0, fault_phase, plan, is_busy: true });
             }
             Self::Long(all) => {
                 let mut filled = Duration::ZERO;
                 while rounds.is_empty() || filled < all {
-                    let round = Round::draw(dice, character);
-                    filled += round.rest + round.trouble;
+                    let round = Round::draw(rng, profile);
+                    filled += round.idle + round.fault_phase;
                     rounds.push(round);
                 }
             }
@@ -81,12 +81,12 @@ impl Length {
 }
 
 impl Round {
-    fn draw(dice: &mut Dice, character: &Character) -> Self {
-        let rest_ms = if dice.percent(LONG_REST_PERCENT) { LONG_REST_MS } else { REST_MS };
-        let (rest, trouble) = (dice.ms(rest_ms), dice.ms(TROUBLE_MS));
-        let holiday = if dice.percent(HOLIDAY_PERCENT) { HOLIDAY_DAYS } else { 0 };
-        let is_busy = dice.percent(BUSY_PERCENT);
-        Self { rest, holiday, trouble, plan: character.plan(dice, trouble), is_busy }
+    fn draw(rng: &mut SimRng, profile: &FaultProfile) -> Self {
+        let idle_ms = if rng.percent(LONG_IDLE_PERCENT) { LONG_IDLE_MS } else { IDLE_MS };
+        let (idle, fault_phase) = (rng.ms(idle_ms), rng.ms(FAULT_PHASE_MS));
+        let skipped_days = if rng.percent(CLOCK_SKIP_PERCENT) { CLOCK_SKIP_DAYS } else { 0 };
+        let is_busy = rng.percent(BUSY_PERCENT);
+        Self { idle, skipped_days, fault_phase, plan: profile.plan(rng, fault_phase), is_busy }
     }
 }
 
@@ -96,12 +96,12 @@ mod tests {
 
     #[test]
     fn hours_are_filled_and_mostly_quiet() {
-        let mut dice = Dice::new(7);
-        let (character, hours) = (Character::draw(&mut dice, 3, 2), Duration::from_secs(100 * 3600));
-        let rounds = Length::Long(hours).rounds(&mut dice, &character);
-        let trouble: Duration = rounds.iter().map(|round| round.trouble).sum();
-        let rest: Duration = rounds.iter().map(|round| round.rest).sum();
-        assert!(rest + trouble >= hours && rest > trouble * 10, "{rest:?} of rest, {trouble:?} of trouble");
-        assert!(rounds.iter().any(|round| round.holiday > 0) && rounds.iter().any(|round| !round.is_busy));
+        let mut rng = SimRng::new(7);
+        let (profile, hours) = (FaultProfile::draw(&mut rng, 3, 2), Duration::from_secs(100 * 3600));
+        let rounds = Length::Long(hours).rounds(&mut rng, &profile);
+        let fault_phase: Duration = rounds.iter().map(|round| round.fault_phase).sum();
+        let idle: Duration = rounds.iter().map(|round| round.idle).sum();
+        assert!(idle + fault_phase >= hours && idle > fault_phase * 10, "{idle:?} idle, {fault_phase:?} of faults");
+        assert!(rounds.iter().any(|round| round.skipped_days > 0) && rounds.iter().any(|round| !round.is_busy));
     }
 }

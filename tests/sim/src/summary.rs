@@ -1,24 +1,24 @@
-//! What is left of a run: enough to print it, to add it to others, and to run it again.
+//! The summary of a run: enough to print it, aggregate it and replay it.
 
 use std::{collections::BTreeMap, fmt};
 
 use serde::{Deserialize, Serialize};
 
-use crate::run::{Broken, Options, Outcome};
+use crate::run::{Failure, Options, Outcome};
 
-/// Lines of the timeline that are shown of a run that failed.
+/// The number of timeline lines shown for a failed run.
 const LINES_SHOWN: usize = 60;
 
-/// See the module.
+/// The result of one run, or the sum of several. The field names are JSON keys.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub struct Summary {
     /// The seed.
     pub seed: u64,
     /// 0 clean, 1 anomalies, 2 void.
     pub exit_code: u8,
-    /// Two runs with the same did the same.
+    /// The trace hash. Runs with equal hashes behaved identically.
     pub trace: String,
-    /// Records whose sender was told that they are stored.
+    /// The number of acknowledged records.
     pub acknowledged: u64,
     /// Simulated time.
     pub seconds: f64,
@@ -26,27 +26,27 @@ pub struct Summary {
     pub faults: BTreeMap<String, u64>,
     /// How many faults the plan has.
     pub planned: usize,
-    /// How long partitions accepted nothing after a fault had taken their leader.
+    /// How long partitions accepted no record after a fault hit their leader.
     pub unavailable_ms: Vec<f64>,
     /// Anomalies by class; an invariant is a class of its own.
     pub anomalies: BTreeMap<String, u64>,
-    /// Why it is no success, in words.
+    /// A description of the failure.
     pub story: String,
 }
 
 impl Summary {
-    /// Of a run that has ended.
+    /// Summarizes a finished run.
     pub fn new(options: &Options, outcome: &Outcome) -> Self {
         let report = &outcome.report;
         let mut anomalies: BTreeMap<String, u64> =
             report.findings.counts.iter().map(|(class, count)| (class.name().to_owned(), *count)).collect();
-        let broken = match &outcome.broken {
-            Some(Broken::Invariant(text)) => Some(("invariant", text)),
-            Some(Broken::Liveness(text)) => Some(("liveness", text)),
-            Some(Broken::Unfinished(text)) => Some(("unfinished", text)),
+        let failure = match &outcome.failure {
+            Some(Failure::Invariant(text)) => Some(("invariant", text)),
+            Some(Failure::Liveness(text)) => Some(("liveness", text)),
+            Some(Failure::Unfinished(text)) => Some(("unfinished", text)),
             None => None,
         };
-        if let Some((class, _)) = broken {
+        if let Some((class, _)) = failure {
             *anomalies.entry(class.to_owned()).or_default() += 1;
         }
         let exit_code = outcome.exit_code();

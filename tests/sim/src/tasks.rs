@@ -1,10 +1,10 @@
-//! All tasks of a machine, run by hand: until each of them waits for something, and no further.
+//! A machine's tokio runtime, driven manually until all of its tasks are blocked.
 //!
-//! When no task can go on, tokio asks the system for news, and says how long it would wait for them: until its next timer is
-//! due. In a simulation that question comes to [`os`], where there are no news and nobody waits. So the world knows when each
-//! machine has something to do by itself, and leaves it alone until then.
+//! When no task is ready, tokio calls `epoll_wait` with the time to its next timer as the timeout. In a simulation that
+//! call goes to [`os`], which records the timeout and returns at once. The simulation thus knows when each machine has
+//! work next, and skips the machine until then.
 //!
-//! Invariant: no time passes while tasks run, but for those that do nothing else than to wait for that.
+//! Invariant: no time passes while tasks run, unless a task busy-waits on the clock.
 
 use std::{
     cell::Cell,
@@ -21,11 +21,11 @@ use tokio::{
 use crate::os;
 
 thread_local! {
-    /// Ends the [`Tasks::run`] that goes on.
+    /// Ends the current [`Tasks::run`].
     static END: Cell<Option<Waker>> = const { Cell::new(None) };
 }
 
-/// See the module. They belong to the thread that has made them; dropped, each ends at whatever it was awaiting.
+/// The tasks of one machine. They belong to the creating thread, and dropping this cancels them.
 pub struct Tasks {
     runtime: Runtime,
     metrics: RuntimeMetrics,
@@ -34,43 +34,43 @@ pub struct Tasks {
 }
 
 impl Default for Tasks {
-    /// None yet.
+    /// Creates a runtime without tasks.
     fn default() -> Self {
         let built = Builder::new_current_thread()
             .enable_all()
-            .on_thread_unpark(on_news)
-            .on_thread_start(|| panic!("something blocks, on a thread that no seed controls"))
+            .on_thread_unpark(on_unpark)
+            .on_thread_start(|| panic!("a blocking task started a thread outside the simulation"))
             .build();
         let runtime = built.unwrap_or_else(|error| panic!("no runtime: {error}"));
         Self { metrics: runtime.metrics(), runtime, timer: None }
     }
 }
 
-/// tokio has asked for news. With a timer that was due it goes on by itself; else there is nothing left to do.
-fn on_news() {
-    if os::patience() != Some(Duration::ZERO) {
+/// Called after `epoll_wait`. With a zero timeout tokio still has work; otherwise all tasks are blocked.
+fn on_unpark() {
+    if os::epoll_timeout() != Some(Duration::ZERO) {
         END.take().into_iter().for_each(Waker::wake);
     }
 }
 
 impl Tasks {
-    /// One more.
+    /// Spawns a task.
     pub fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) -> JoinHandle<T> {
         self.runtime.spawn(task)
     }
 
-    /// What is done until this is dropped is done in their place.
+    /// Enters the runtime's context until the guard is dropped.
     pub fn enter(&self) -> EnterGuard<'_> {
         self.runtime.enter()
     }
 
-    /// When one of them can go on, as long as nothing comes from outside. `None` = never.
+    /// When a task is ready next, absent outside events. `None` means never.
     pub fn due(&self) -> Option<Duration> {
         let is_woken = self.metrics.global_queue_depth() > 0;
         if is_woken { Some(Duration::ZERO) } else { self.timer }
     }
 
-    /// Does `first` in their place, then lets them run until all of them wait.
+    /// Calls `first` in the runtime's context, then runs the tasks until all are blocked.
     pub fn run(&mut self, first: impl FnOnce()) {
         let mut first = Some(first);
         self.runtime.block_on(poll_fn(|cx| match first.take() {
@@ -81,7 +81,7 @@ impl Tasks {
             }
             None => Poll::Ready(()),
         }));
-        self.timer = os::patience().map(|patience| os::elapsed() + patience);
+        self.timer = os::epoll_timeout().map(|epoll_timeout| os::elapsed() + epoll_timeout);
     }
 }
 
@@ -96,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    /// On a thread of its own: that one belongs to a seed from then on.
+    /// Runs the test on its own thread, because a thread stays simulated once it is.
     fn simulated(test: impl FnOnce() + Send + 'static) {
         let ran = thread::spawn(move || {
             os::begin(1);
@@ -105,51 +105,51 @@ mod tests {
         ran.join().expect("no panic");
     }
 
-    fn all(told: &Receiver<u32>) -> Vec<u32> {
-        told.try_iter().collect()
+    fn all(receiver: &Receiver<u32>) -> Vec<u32> {
+        receiver.try_iter().collect()
     }
 
     #[test]
-    fn it_is_known_when_the_next_timer_is_due() {
+    fn due_reports_the_next_timer() {
         simulated(|| {
-            let (mut tasks, (tell, told)) = (Tasks::default(), channel());
+            let (mut tasks, (sender, receiver)) = (Tasks::default(), channel());
             for ms in [300, 5, 7_000] {
-                let tell = tell.clone();
+                let sender = sender.clone();
                 tasks.spawn(async move {
                     sleep(Duration::from_millis(ms)).await;
-                    tell.send(ms as u32).expect("somebody listens");
+                    sender.send(ms as u32).expect("the receiver exists");
                 });
             }
             assert_eq!(tasks.due(), Some(Duration::ZERO), "new tasks wait to be run");
-            let (mut seen, mut looks) = (Vec::new(), 0);
+            let (mut seen, mut wake_ups) = (Vec::new(), 0);
             loop {
                 tasks.run(|| {});
-                seen.extend(all(&told).into_iter().map(|ms| (ms, os::elapsed().as_millis() as u32)));
+                seen.extend(all(&receiver).into_iter().map(|ms| (ms, os::elapsed().as_millis() as u32)));
                 let Some(due) = tasks.due() else { break };
                 assert!(due > os::elapsed(), "nothing is left that could be done now");
                 os::set_elapsed(due);
-                looks += 1;
+                wake_ups += 1;
             }
             assert_eq!(seen, [(5, 5), (300, 300), (7_000, 7_000)]);
-            assert!(looks < 12, "{looks} looks for three timers");
+            assert!(wake_ups < 12, "{wake_ups} wake-ups for three timers");
         });
     }
 
     #[test]
-    fn what_comes_from_outside_is_work() {
+    fn an_outside_wake_makes_a_task_due() {
         simulated(|| {
-            let (mut tasks, (tell, told)) = (Tasks::default(), channel());
+            let (mut tasks, (sender, receiver)) = (Tasks::default(), channel());
             let (wake, woken) = oneshot::channel::<()>();
             tasks.spawn(async move {
-                woken.await.expect("it is told");
-                tell.send(1).expect("somebody listens");
+                woken.await.expect("the sender exists");
+                sender.send(1).expect("the receiver exists");
             });
             tasks.run(|| {});
-            assert_eq!((tasks.due(), all(&told)), (None, vec![]));
+            assert_eq!((tasks.due(), all(&receiver)), (None, vec![]));
             wake.send(()).expect("it waits");
             assert_eq!(tasks.due(), Some(Duration::ZERO));
             tasks.run(|| {});
-            assert_eq!((tasks.due(), all(&told)), (None, vec![1]));
+            assert_eq!((tasks.due(), all(&receiver)), (None, vec![1]));
         });
     }
 }

@@ -1,18 +1,18 @@
-//! What a person reads when a run has failed: the few things that mattered, in order, with their time.
+//! A human-readable log of a run's main events, shown when the run fails.
 
 use std::{fmt, time::Duration};
 
 use crate::os;
 
-/// Lines that are kept; the first ones go.
+/// The most lines kept. The oldest are dropped.
 const LINES_MAX: usize = 2_000;
 
-/// See the module.
+/// Lines with their simulated times.
 #[derive(Debug, Default)]
 pub struct Timeline(std::collections::VecDeque<(Duration, String)>);
 
 impl Timeline {
-    /// Notes what happens now.
+    /// Appends a line at the current time.
     pub fn note(&mut self, text: impl Into<String>) {
         if self.0.len() == LINES_MAX {
             self.0.pop_front();

@@ -1,5 +1,5 @@
-//! The trace of a run as one number: every delivery, every write to a disk, every event of the history is mixed in. Two
-//! runs with the same number did the same, and those with different ones did not.
+//! A hash over every network delivery, disk write and history event of a run. Two runs behaved identically exactly if
+//! their hashes are equal.
 
 use std::sync::{
     Arc,
@@ -8,25 +8,25 @@ use std::sync::{
 
 use crate::os;
 
-/// See the module. Clones are the same trace.
+/// A shared handle to the trace of a run.
 #[derive(Clone, Debug, Default)]
 pub struct Trace(Arc<Numbers>);
 
 #[derive(Debug, Default)]
 struct Numbers {
     hash: AtomicU64,
-    deeds: AtomicU64,
+    changes: AtomicU64,
 }
 
 impl Trace {
-    /// Mixes in something that happened now.
+    /// Mixes in an event at the current time, and counts it as a change.
     pub fn note(&self, numbers: &[u64]) {
-        self.hear(numbers);
-        self.0.deeds.store(self.deeds() + 1, Ordering::Relaxed);
+        self.note_delivery(numbers);
+        self.0.changes.store(self.changes() + 1, Ordering::Relaxed);
     }
 
-    /// Mixes in that somebody heard something now, which by itself changes nothing that lasts.
-    pub fn hear(&self, numbers: &[u64]) {
+    /// Mixes in a network delivery, which by itself changes no lasting state.
+    pub fn note_delivery(&self, numbers: &[u64]) {
         let now = os::elapsed().as_nanos() as u64;
         let mixed = numbers.iter().fold(self.hash() ^ now, |hash, number| {
             (hash ^ number).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29)
@@ -39,8 +39,8 @@ impl Trace {
         self.0.hash.load(Ordering::Relaxed)
     }
 
-    /// How much has happened, besides what was only heard.
-    pub fn deeds(&self) -> u64 {
-        self.0.deeds.load(Ordering::Relaxed)
+    /// The number of events other than network deliveries.
+    pub fn changes(&self) -> u64 {
+        self.0.changes.load(Ordering::Relaxed)
     }
 }

@@ -1,39 +1,38 @@
-//! The whole world in one thread: machines, the network between them, and time.
+//! The simulated world in one thread: machines, the network and time.
 //!
 //! ```text
-//!   step:  each machine that has something to do: what arrives, its disk, its tasks ─▶ the clients ─▶ time leaps
-//!                                                                                      to when anybody has something to do
+//!   step: each machine with work (deliveries, disk, tasks) ─▶ the clients ─▶ time jumps to the next event
 //! ```
-//! Nothing happens between two steps, so nothing is missed by a leap, however long it is: a cluster that rests costs what it
-//! does, not how long it lasts.
+//! Nothing happens between two steps, so a jump of any length misses nothing. An idle cluster costs only the work that
+//! it does.
 //!
-//! Invariant: what happens depends on the seed and on nothing else.
+//! Invariant: the run depends only on the seed.
 
 use std::time::Duration;
 
 use crate::{
-    dice::Dice,
     disk::NodeDisk,
-    machine::{Housekeeping, Machine, earliest},
-    net::{CLIENTS, Network, Place},
+    machine::{JobIntervals, Machine, earliest},
+    net::{CLIENTS, MachineId, Network},
     os,
+    rng::SimRng,
     tasks::Tasks,
     trace::Trace,
 };
 
-/// How far time moves at once, at least, in milliseconds: what happens closer together happens at once, and no machine sees
-/// what another did then. Runs in which it is further are the faster ones.
+/// Choices for the minimum time step, in milliseconds. Events within one step are simultaneous, and machines do not see
+/// each other's. Larger steps make a run faster.
 const SHORTEST_MS: [u64; 4] = [1, 1, 2, 4];
 
-/// See the module.
+/// All machines, the clients' runtime and the network.
 pub struct World {
-    /// Between the machines.
+    /// The network between the machines.
     pub network: Network,
     /// The brokers' machines.
     pub machines: Vec<Machine>,
     /// Where clients run.
     pub clients: Tasks,
-    /// What has happened, as one number.
+    /// The run's trace hash.
     pub trace: Trace,
     /// One of [`SHORTEST_MS`].
     shortest: Duration,
@@ -42,38 +41,38 @@ pub struct World {
 }
 
 impl World {
-    /// A world of `nodes` brokers that are switched off. Puts this thread under the seed.
-    pub fn new(seed: u64, nodes: u8, housekeeping: Housekeeping) -> Self {
+    /// Creates `nodes` machines, switched off, and makes this thread simulated.
+    pub fn new(seed: u64, nodes: u8, job_intervals: JobIntervals) -> Self {
         os::begin(seed);
-        let (mut dice, trace) = (Dice::new(seed), Trace::default());
-        let network = Network::new(dice.split(), trace.clone());
-        let places: Vec<Place> = (1..=nodes).map(Place).collect();
-        let machine = |place: &Place| {
-            let disk = NodeDisk::new(dice.split(), trace.clone(), place.0.is_multiple_of(2));
-            Machine::new(*place, &places, housekeeping, disk, network.clone())
+        let (mut rng, trace) = (SimRng::new(seed), Trace::default());
+        let network = Network::new(rng.split(), trace.clone());
+        let machine_ids: Vec<MachineId> = (1..=nodes).map(MachineId).collect();
+        let machine = |machine_id: &MachineId| {
+            let disk = NodeDisk::new(rng.split(), trace.clone(), machine_id.0.is_multiple_of(2));
+            Machine::new(*machine_id, &machine_ids, job_intervals, disk, network.clone())
         };
-        let machines = places.iter().map(machine).collect();
-        let shortest = Duration::from_millis(*dice.pick(&SHORTEST_MS));
+        let machines = machine_ids.iter().map(machine).collect();
+        let shortest = Duration::from_millis(*rng.pick(&SHORTEST_MS));
         Self { network, machines, clients: Tasks::default(), trace, shortest, stepped_at: Duration::ZERO }
     }
 
-    /// Time since the beginning.
+    /// The time since the start.
     pub fn now(&self) -> Duration {
         os::elapsed()
     }
 
-    /// Since then nothing has happened but what was done to the world.
+    /// The time of the last step. Only injected faults have changed the world since.
     pub fn stepped_at(&self) -> Duration {
         self.stepped_at
     }
 
     /// The machine of a node.
-    pub fn machine(&mut self, place: Place) -> &mut Machine {
-        assert!(place != CLIENTS, "no broker runs there");
-        &mut self.machines[usize::from(place.0) - 1]
+    pub fn machine(&mut self, machine_id: MachineId) -> &mut Machine {
+        assert!(machine_id != CLIENTS, "the clients' machine has no broker");
+        &mut self.machines[usize::from(machine_id.0) - 1]
     }
 
-    /// Lets everybody do what is due, and time pass until there is more to do; until `latest` at most.
+    /// Runs all work that is due, then advances time to the next event, or to `latest` if that is earlier.
     pub fn step(&mut self, latest: Duration) {
         let now = os::elapsed();
         self.machines.iter_mut().for_each(Machine::step);

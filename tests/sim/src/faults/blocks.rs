@@ -1,64 +1,64 @@
-//! Blocks that a disk keeps badly: it never wrote them, or in the wrong place, or does not read them as they are.
+//! Block faults: lost writes, misdirected writes, wrong reads and unreadable blocks.
 //!
-//! A block holds parts of several entries, whosever they are. So this happens at the weak place only, and each entry is
-//! intact elsewhere. And it happens to files that are closed: behind the journal's last frames nothing tells yet what stood
-//! there, and a node that is killed then does not start again. Nor does it while the disk can't read the block that the journal
-//! goes on in, which may be one of a closed file that is used again: so those of the journal come back.
+//! A block holds parts of several entries of any group. These faults therefore only hit the run's weak machine, so that
+//! each entry stays intact elsewhere. They only hit closed files: nothing records yet what the journal's last frames
+//! held, so a node that loses them and is killed does not start again. A node also cannot start while the journal's
+//! next block is unreadable, which may be in a recycled closed file. Unreadable journal blocks therefore recover.
 
 use std::path::Path;
 
 use busbar_storage::sim::{Loss, SimVfs, entries::closed};
 
-use crate::dice::Dice;
+use crate::rng::SimRng;
 
 const BLOCK: usize = 4096;
-/// Blocks that are met at one time, at most.
+/// The most blocks that one fault hits.
 const BLOCKS: u64 = 3;
 
-/// What is wrong with a block.
+/// The kinds of block fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Corruption {
-    /// A write never got there: it holds what stood there before.
+pub enum BlockFault {
+    /// A write was lost: the block keeps its previous content.
     Stale,
-    /// It was written in the place of another one, and is not in its own.
+    /// The block was written over another block instead of at its own position.
     Misdirected,
-    /// Reads give what stood there before, for a while.
+    /// Reads temporarily return the previous content.
     Misread,
-    /// It can't be read: in the journal for a while, in a segment until it is written.
+    /// Reads fail: temporarily in the journal, and until the next write in a segment.
     Unreadable,
 }
 
-impl Corruption {
-    /// All of them.
+impl BlockFault {
+    /// All kinds.
     pub(super) const ALL: [Self; 4] = [Self::Stale, Self::Misdirected, Self::Misread, Self::Unreadable];
 }
 
-/// Spoils some blocks of a log's files; false when none of them is closed.
-pub(super) fn spoil(files: &SimVfs, corruption: Corruption, dice: &mut Dice) -> bool {
+/// Damages some blocks of closed log files. Returns false if no file is closed.
+pub(super) fn corrupt(files: &SimVfs, block_fault: BlockFault, rng: &mut SimRng) -> bool {
     let paths = closed(&files.crashed_at(files.trace_len(), Loss::All));
     if paths.is_empty() {
         return false;
     }
-    for _ in 0..dice.within(1..BLOCKS + 1) {
-        let path = dice.pick(&paths);
+    for _ in 0..rng.within(1..BLOCKS + 1) {
+        let path = rng.pick(&paths);
         let content = files.content(path).unwrap_or_default();
-        let block = dice.within(0..content.len().div_ceil(BLOCK).max(1) as u64);
+        let block = rng.within(0..content.len().div_ceil(BLOCK).max(1) as u64);
         let at = block * BLOCK as u64;
-        match corruption {
-            Corruption::Stale => files.damage(path, at, former(files, path, block)),
-            Corruption::Misdirected => {
-                let (other, there) = (dice.pick(&paths), block_of(&content, block));
-                files.damage(path, at, former(files, path, block));
-                files.damage(other, dice.within(0..block + 1) * BLOCK as u64, there);
+        match block_fault {
+            BlockFault::Stale => files.damage(path, at, previous_content(files, path, block)),
+            BlockFault::Misdirected => {
+                let (other, there) = (rng.pick(&paths), block_of(&content, block));
+                files.damage(path, at, previous_content(files, path, block));
+                files.damage(other, rng.within(0..block + 1) * BLOCK as u64, there);
             }
-            Corruption::Misread => files.misread_block(path, block, former(files, path, block)),
-            Corruption::Unreadable => files.lose_block(path, block),
+            BlockFault::Misread => files.misread_block(path, block, previous_content(files, path, block)),
+            BlockFault::Unreadable => files.lose_block(path, block),
         }
     }
     true
 }
 
-/// Ends what does not last.
+/// Clears the temporary faults.
 pub(super) fn repair(files: &SimVfs) {
     files.read_well();
     files.paths().iter().filter(|path| is_journal(path)).for_each(|path| files.find_blocks(path));
@@ -72,9 +72,9 @@ fn block_of(content: &[u8], block: u64) -> Vec<u8> {
     content.chunks(BLOCK).nth(block as usize).map_or_else(|| vec![0; BLOCK], <[u8]>::to_vec)
 }
 
-/// What stood in a block before: nothing in a segment; in a journal file what an earlier use has left, which looks like what
-/// another file has there.
-fn former(files: &SimVfs, path: &Path, block: u64) -> Vec<u8> {
+/// A block's previous content: zeros in a segment. A recycled journal file has old frames, for which the same block of
+/// another journal file stands in.
+fn previous_content(files: &SimVfs, path: &Path, block: u64) -> Vec<u8> {
     let other = files.paths().into_iter().find(|other| is_journal(path) && is_journal(other) && other != path);
     block_of(&other.and_then(|other| files.content(&other)).unwrap_or_default(), block)
 }

@@ -1,91 +1,91 @@
-//! What goes wrong, and when. A plan is drawn from the seed before anything runs, so that single faults can be left out of
-//! it while the others stay the same.
+//! Faults and their schedule. The plan is drawn from the seed before the run starts, so that single faults can be
+//! removed without changing the others.
 //!
-//! Invariant: what loses or damages data for good never meets more than a minority of an entry's copies. So disks are lost,
-//! or keep blocks badly, at one and the same place within a run, and rot meets each entry at one place only; everywhere else
-//! Busbar would have to invent what is gone.
+//! Invariant: permanent loss or damage never hits more than a minority of an entry's copies, since no system could
+//! recover from that. Lost disks and block faults hit the same machine throughout a run, and bit rot hits each entry on
+//! only one machine.
 
 mod blocks;
+mod injector;
 mod plan;
 mod rot;
-mod trouble;
 
 use std::{fmt, time::Duration};
 
-pub use self::{blocks::Corruption, plan::Character, trouble::Trouble};
-use crate::{net::Place, world::World};
+pub use self::{blocks::BlockFault, injector::FaultInjector, plan::FaultProfile};
+use crate::{net::MachineId, world::World};
 
-/// One thing that goes wrong for a while.
+/// One scheduled fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Fault {
-    /// Since the beginning of the trouble.
+    /// The start, relative to the start of the fault phase.
     pub at: Duration,
-    /// Until it is over.
+    /// The duration.
     pub lasts: Duration,
-    /// What it is.
+    /// The kind of fault.
     pub kind: Kind,
 }
 
-/// Whom it meets.
+/// The nodes that a fault hits.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Victim {
-    /// That node.
-    Node(Place),
-    /// Whoever leads most partitions then.
+    /// The node on one machine.
+    Node(MachineId),
+    /// The node that leads the most partitions at that time.
     Leader,
     /// Every node.
     All,
 }
 
-/// See each.
+/// The kinds of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// The process is killed: what it wrote stays.
+    /// The process is killed. Its writes survive.
     Kill(Victim),
-    /// The power fails: what was not synced is gone, or half of it.
+    /// The power fails. Unsynced writes are lost completely or in part.
     PowerLoss(Victim),
-    /// The power fails, and takes pieces with it of what was synced a moment before.
-    Wreck(Victim),
-    /// The power fails when the node has just stored a checkpoint: that may speak of more than its log has got.
-    AtCheckpoint(Place),
-    /// The process does not run.
+    /// The power fails and also damages recently synced data.
+    DamagingPowerLoss(Victim),
+    /// The power fails just after a checkpoint is stored, which may then be ahead of the durable log.
+    AtCheckpoint(MachineId),
+    /// The process is paused.
     Freeze(Victim),
-    /// Nothing gets from the first to the second, nor back if `true`.
-    Cut(Place, Place, bool),
-    /// Nobody but its clients reaches the node.
-    Isolate(Place),
-    /// Everything between two machines is late, some of it very.
-    Storm(Place, Place),
-    /// The way from the first to the second is narrow.
-    Drip(Place, Place),
+    /// The link from the first machine to the second is cut; in both directions if `true`.
+    Cut(MachineId, MachineId, bool),
+    /// Only clients can reach the node.
+    Isolate(MachineId),
+    /// High latency and packet loss between two machines.
+    LossyLink(MachineId, MachineId),
+    /// Low bandwidth from the first machine to the second.
+    SlowLink(MachineId, MachineId),
     /// All connections between two machines break.
-    Reset(Place, Place),
-    /// Syncs take long.
-    SlowDisk(Place),
-    /// A sync fails: the process must end.
-    SyncError(Place),
-    /// The disk has room for so many more bytes.
-    FullDisk(Place, u64),
-    /// The calendar jumps by so many milliseconds.
-    Clock(Place, i64),
+    Reset(MachineId, MachineId),
+    /// Syncs are slow.
+    SlowDisk(MachineId),
+    /// Syncs fail, so the process must exit.
+    SyncError(MachineId),
+    /// The disk has only this many bytes free.
+    FullDisk(MachineId, u64),
+    /// The wall clock jumps by this many milliseconds.
+    Clock(MachineId, i64),
     /// The state store is lost while the node is down.
-    LostState(Place),
-    /// The disk is lost with all that is on it, and the node comes back with an empty one.
-    LostDisk(Place),
-    /// Some of what the node has stored is not what it wrote any more.
-    Rot(Place),
-    /// Some blocks of what the node has stored are not as it wrote them.
-    Block(Place, Corruption),
-    /// Nothing can be read from the disk.
-    ReadErrors(Place),
-    /// The node is stopped and started, as when a version is rolled out.
-    Restart(Place),
-    /// A partition gets other replicas, or another order of them.
+    LostState(MachineId),
+    /// The node restarts with an empty disk.
+    LostDisk(MachineId),
+    /// Some stored entries are corrupted.
+    Rot(MachineId),
+    /// Some stored blocks are faulty.
+    Block(MachineId, BlockFault),
+    /// All disk reads fail.
+    ReadErrors(MachineId),
+    /// The node is stopped and started, as in a rolling upgrade.
+    Restart(MachineId),
+    /// A partition's replicas are moved or reordered.
     Move(u32),
 }
 
 impl Kind {
-    /// As it is counted.
+    /// The name in reports.
     pub fn name(self) -> &'static str {
         match self {
             Self::Kill(Victim::All) => "kill all",
@@ -93,14 +93,14 @@ impl Kind {
             Self::Kill(Victim::Node(_)) => "kill",
             Self::PowerLoss(Victim::All) => "power loss of all",
             Self::PowerLoss(_) => "power loss",
-            Self::Wreck(_) => "damaging power loss",
+            Self::DamagingPowerLoss(_) => "damaging power loss",
             Self::AtCheckpoint(_) => "power loss at a checkpoint",
             Self::Freeze(_) => "freeze",
             Self::Cut(.., true) => "cut",
             Self::Cut(.., false) => "one-way cut",
             Self::Isolate(_) => "isolate",
-            Self::Storm(..) => "storm",
-            Self::Drip(..) => "drip",
+            Self::LossyLink(..) => "storm",
+            Self::SlowLink(..) => "drip",
             Self::Reset(..) => "reset",
             Self::SlowDisk(_) => "slow disk",
             Self::SyncError(_) => "sync error",
@@ -109,38 +109,39 @@ impl Kind {
             Self::LostState(_) => "lost state store",
             Self::LostDisk(_) => "lost disk",
             Self::Rot(_) => "rot",
-            Self::Block(_, Corruption::Stale) => "stale block",
-            Self::Block(_, Corruption::Misdirected) => "misdirected write",
-            Self::Block(_, Corruption::Misread) => "wrong reads",
-            Self::Block(_, Corruption::Unreadable) => "unreadable block",
+            Self::Block(_, BlockFault::Stale) => "stale block",
+            Self::Block(_, BlockFault::Misdirected) => "misdirected write",
+            Self::Block(_, BlockFault::Misread) => "wrong reads",
+            Self::Block(_, BlockFault::Unreadable) => "unreadable block",
             Self::ReadErrors(_) => "read errors",
             Self::Restart(_) => "rolling restart",
             Self::Move(_) => "move",
         }
     }
 
-    /// The node whose disk does not do what it should, but for a while.
-    fn ails(self) -> Option<Place> {
+    /// The machine whose disk misbehaves while its node keeps running.
+    fn failing_disk(self) -> Option<MachineId> {
         match self {
-            Self::FullDisk(place, _) | Self::Rot(place) | Self::Block(place, _) | Self::ReadErrors(place) => {
-                Some(place)
-            }
+            Self::FullDisk(machine_id, _)
+            | Self::Rot(machine_id)
+            | Self::Block(machine_id, _)
+            | Self::ReadErrors(machine_id) => Some(machine_id),
             _ => None,
         }
     }
 
-    /// Whether stored bytes are not what they were afterwards.
-    pub fn spoils(self) -> bool {
-        matches!(self, Self::Rot(_) | Self::Wreck(_) | Self::Block(..))
+    /// Whether the fault corrupts stored bytes.
+    pub fn corrupts(self) -> bool {
+        matches!(self, Self::Rot(_) | Self::DamagingPowerLoss(_) | Self::Block(..))
     }
 
-    /// Whether the process ends with it, wherever it is.
+    /// Whether the fault ends the process abruptly.
     fn is_crash(self) -> bool {
         matches!(
             self,
             Self::Kill(_)
                 | Self::PowerLoss(_)
-                | Self::Wreck(_)
+                | Self::DamagingPowerLoss(_)
                 | Self::AtCheckpoint(_)
                 | Self::LostState(_)
                 | Self::LostDisk(_)
@@ -154,10 +155,10 @@ impl Kind {
 }
 
 impl Fault {
-    /// Whether it happens now, once its time has come: some wait for a moment that is worse than others.
+    /// Whether a fault whose start time has passed should fire now. Some wait for the worst moment.
     pub fn is_due(&self, world: &World) -> bool {
-        let Kind::AtCheckpoint(place) = self.kind else { return true };
-        let disk = world.machines.iter().find(|machine| machine.place == place).map(|machine| &machine.disk);
+        let Kind::AtCheckpoint(machine_id) = self.kind else { return true };
+        let disk = world.machines.iter().find(|machine| machine.machine_id == machine_id).map(|machine| &machine.disk);
         disk.and_then(|disk| disk.stored_at()).is_some_and(|at| at >= world.stepped_at())
     }
 }

@@ -1,18 +1,18 @@
-//! A node keeps no more entries in memory than its tail cache may hold, besides those that wait for the disk. From the log
+//! A node keeps no more entries in memory than its tail cache allows, plus those queued for the disk. Source: the log
 //! engine's `cache.rs`.
 
-use super::{Invariant, SeenNode};
+use super::{Invariant, NodeView};
 use crate::disk::TAIL_CACHE_BYTES;
 
 pub(super) struct CacheWithinBudget;
 
 impl Invariant for CacheWithinBudget {
-    fn node(&mut self, seen: &SeenNode<'_>) -> Result<(), String> {
+    fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
         let stats = seen.machine.disk.engine().map(|engine| engine.stats()).unwrap_or_default();
         let (node, cached, queued) = (seen.node.id(), stats.cache_bytes, stats.queue_bytes);
         if cached <= TAIL_CACHE_BYTES as u64 + queued {
             return Ok(());
         }
-        Err(format!("node {node} has {cached} bytes of entries in memory, and only {queued} wait for the disk"))
+        Err(format!("node {node} has {cached} bytes of entries in memory, and only {queued} are queued for the disk"))
     }
 }

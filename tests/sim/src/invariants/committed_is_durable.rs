@@ -1,38 +1,38 @@
-//! What is committed is durable on two nodes at least, and a node that has it on its disk keeps it. Each topic here has
-//! three replicas and fsync: what an acknowledgement promises.
+//! A committed entry is durable on at least two nodes, and a node never loses one that it has on disk. This is what an
+//! acknowledgement promises, since the simulated topic has three replicas and fsync durability.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_proto::{GroupId, LogIndex, NodeId};
 use busbar_storage::LogEngine;
 
-use super::{GroupOnNode, Invariant, Seen};
+use super::{GroupOnNode, GroupView, Invariant};
 use crate::workload::REPLICAS;
 
-/// One group, everywhere.
+/// One group across all nodes.
 #[derive(Default)]
 struct Known {
-    /// Committed up to here, as far as any node has known.
+    /// The highest commit index that any node has known.
     committed: u64,
-    /// What was found durable last, by node.
+    /// The last durable index seen on each node.
     durable: BTreeMap<NodeId, u64>,
-    /// Voters, and when they were agreed on.
+    /// The voters, and the index of their membership entry.
     voters: Option<(LogIndex, BTreeSet<NodeId>)>,
-    /// These, and learners.
+    /// Voters and learners.
     members: BTreeSet<NodeId>,
-    /// Committed up to here when it was last looked at.
-    judged: u64,
+    /// The commit index at the last check.
+    checked: u64,
 }
 
 #[derive(Default)]
 pub(super) struct CommittedIsDurable {
     groups: BTreeMap<GroupId, Known>,
-    /// What each node must still have.
+    /// The last index that each node must keep.
     kept: BTreeMap<GroupOnNode, u64>,
 }
 
 impl Invariant for CommittedIsDurable {
-    fn group(&mut self, seen: &Seen<'_>) -> Result<(), String> {
+    fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
         let (id, node, log) = (seen.group.id(), seen.node, seen.group.log());
         let known = self.groups.entry(id).or_default();
         let agreed_at = seen.group.members_at();
@@ -47,7 +47,7 @@ impl Invariant for CommittedIsDurable {
         let durable = log.durable_index().unwrap_or(0).max(at(seen.progress.purged));
         known.durable.insert(node, durable);
         if known.voters.is_some() && !known.members.contains(&node) {
-            return Ok(()); // whoever has left may forget everything, and comes back with nothing
+            return Ok(()); // a removed member may delete its log, and rejoins empty
         }
         let kept = self.kept.entry((id, node)).or_default();
         let last = log.state().last.map_or(0, |last| last.index).max(at(seen.progress.purged));
@@ -56,12 +56,13 @@ impl Invariant for CommittedIsDurable {
                 "node {node} had stored entry {kept} of group {id}, which is committed, and ends at {last}"
             ));
         }
-        // As far as the node itself knows it as committed: what others have committed there may be another entry.
+        // Only up to the node's own commit index: beyond it, the node may hold a different entry from the committed
+        // one.
         *kept = (*kept).max(durable.min(at(seen.progress.committed)));
         Ok(())
     }
 
-    /// It may have acknowledged an entry, and been over before anybody looked.
+    /// A node may acknowledge an entry and exit before the next check.
     fn logs(&mut self, node: NodeId, logs: &LogEngine) {
         for (id, known) in &mut self.groups {
             let log = logs.find(busbar_storage::GroupId(id.get()));
@@ -75,10 +76,10 @@ impl Invariant for CommittedIsDurable {
     fn world(&mut self) -> Result<(), String> {
         for (id, known) in &mut self.groups {
             let is_replicated = known.voters.as_ref().is_some_and(|(_, voters)| voters.len() >= REPLICAS);
-            if known.committed == known.judged || !is_replicated {
+            if known.committed == known.checked || !is_replicated {
                 continue;
             }
-            known.judged = known.committed;
+            known.checked = known.committed;
             let holders = known.durable.values().filter(|durable| **durable >= known.committed).count();
             if holders < 2 {
                 let (at, durable) = (known.committed, &known.durable);

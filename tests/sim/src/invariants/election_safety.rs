@@ -1,16 +1,16 @@
-//! Election safety: at most one leader in a term. From the raft paper, figure 3.
+//! Election safety: a term has at most one leader. From the Raft paper, figure 3.
 
 use std::collections::BTreeMap;
 
 use busbar_proto::{GroupId, NodeId, Term};
 
-use super::{Invariant, Seen};
+use super::{GroupView, Invariant};
 
 #[derive(Default)]
 pub(super) struct ElectionSafety(BTreeMap<(GroupId, Term), NodeId>);
 
 impl Invariant for ElectionSafety {
-    fn group(&mut self, seen: &Seen<'_>) -> Result<(), String> {
+    fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
         let (group, leadership) = (seen.group.id(), seen.leadership);
         if !leadership.is_self {
             return Ok(());

@@ -1,7 +1,7 @@
-//! Log matching: a term and an index name one entry, behind one other entry, on whichever node and whether it is committed
-//! or not. By induction two logs that share an entry are equal up to it. From the raft paper, figure 3.
+//! Log matching: a term and an index identify one entry and its predecessor, on every node and whether committed or
+//! not. By induction, two logs that share an entry are equal up to it. From the Raft paper, figure 3.
 //!
-//! Entries are seen while they are in memory: to read a disk would change what happens.
+//! Only cached entries are checked, because disk reads would change the run.
 
 use std::collections::BTreeMap;
 
@@ -9,21 +9,21 @@ use busbar_proto::GroupId;
 use busbar_storage::{Entry, ReadMode};
 use twox_hash::XxHash3_128;
 
-use super::{GroupOnNode, Invariant, Seen, forget_oldest};
+use super::{GroupOnNode, GroupView, Invariant, forget_oldest};
 
 #[derive(Default)]
 pub(super) struct LogMatching {
     groups: BTreeMap<GroupId, Entries>,
-    /// Committed there at the last look: what lies before can't have been replaced since.
-    settled: BTreeMap<GroupOnNode, u64>,
+    /// The commit index at the last check. Earlier entries cannot have been replaced since.
+    checked_up_to: BTreeMap<GroupOnNode, u64>,
 }
 
-/// By index and term: a hash of the payload, and the term of the entry before once that has been seen.
+/// By index and term: a hash of the payload and, once seen, the term of the previous entry.
 #[derive(Default)]
 struct Entries(BTreeMap<(u64, u64), (u128, Option<u64>)>);
 
 impl Entries {
-    /// Takes note of entries that follow each other in one log; the first that is not as it was seen elsewhere.
+    /// Records consecutive entries of one log. Returns the first that differs from what was seen before.
     fn mismatch<'a>(&mut self, run: &'a [Entry]) -> Option<&'a Entry> {
         forget_oldest(&mut self.0);
         let mut before = None;
@@ -36,15 +36,15 @@ impl Entries {
 }
 
 impl Invariant for LogMatching {
-    fn group(&mut self, seen: &Seen<'_>) -> Result<(), String> {
+    fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
         let (group, node, log) = (seen.group.id(), seen.node, seen.group.log());
         let committed = seen.progress.committed.map_or(0, |at| at.index.get());
-        let from = self.settled.insert((group, node), committed).unwrap_or(0);
+        let from = self.checked_up_to.insert((group, node), committed).unwrap_or(0);
         let end = log.state().last.map_or(0, |last| last.index + 1);
         let run = (from..end).find_map(|from| log.try_read_cached(from, end, usize::MAX, ReadMode::Full));
         match self.groups.entry(group).or_default().mismatch(&run.unwrap_or_default()) {
             Some(Entry { term, index, .. }) => {
-                Err(format!("group {group} on node {node} has another log up to entry {index} of term {term}"))
+                Err(format!("group {group} on node {node} has a different log up to entry {index} of term {term}"))
             }
             None => Ok(()),
         }
@@ -56,7 +56,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_entry_has_one_content_and_one_past() {
+    fn an_entry_has_one_payload_and_one_predecessor() {
         let log = |entries: [(u64, &'static str); 2]| -> Vec<Entry> {
             let entry = |(index, (term, text)): (u64, (u64, &'static str))| Entry {
                 term,

@@ -1,18 +1,18 @@
-//! What must hold in every moment, looked at from outside of the nodes. One file each; each says where it comes from. An
-//! invariant remembers what it has seen, so that it also finds what two nodes do one after the other.
+//! Invariants that are checked from outside the nodes during a run. Each has its own file, which names its source. An
+//! invariant remembers what it has seen, so it also finds conflicts between nodes at different times.
 
 mod cache_within_budget;
 mod committed_is_durable;
-mod committed_stays;
 mod election_safety;
-mod groups_go_forward;
 mod leader_completeness;
 mod log_matching;
-mod no_damage_by_itself;
+mod monotonic_commits;
+mod monotonic_terms;
+mod monotonic_watermarks;
+mod no_spontaneous_damage;
 mod order_of_positions;
 mod producers_as_replayed;
-mod terms_go_forward;
-mod watermarks_go_forward;
+mod state_machine_safety;
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -25,77 +25,77 @@ use busbar_broker::{
 use busbar_proto::{GroupId, NodeId};
 use busbar_storage::LogEngine;
 
-use crate::{machine::Machine, net::Place};
+use crate::{machine::Machine, net::MachineId};
 
-/// Entries of a group that an invariant remembers.
+/// The number of entries per group that an invariant remembers.
 const REMEMBERED: usize = 10_000;
 
-/// One raft group on one node, now.
-pub struct Seen<'a> {
+/// The current state of one Raft group on one node.
+pub struct GroupView<'a> {
     /// The node.
     pub node: NodeId,
     /// Its group.
     pub group: &'a GroupHandle,
-    /// Whom it takes for the leader.
+    /// The node's view of the leadership.
     pub leadership: Leadership,
-    /// How far it is.
+    /// Its log positions.
     pub progress: Progress,
 }
 
-/// One node, now.
-pub struct SeenNode<'a> {
-    /// What it runs on.
+/// The current state of one node.
+pub struct NodeView<'a> {
+    /// The machine that it runs on.
     pub machine: &'a Machine,
-    /// It.
+    /// The node.
     pub node: &'a Node,
-    /// How often a node has been started there: what it only had in memory may be less afterwards.
+    /// The number of node starts on this machine. In-memory state may go backwards across a restart.
     pub run: u32,
     /// Its replicas of partitions.
     pub partitions: &'a [Arc<Replica>],
-    /// Its replicas of shards of consumer groups.
+    /// Its replicas of consumer group shards.
     pub shards: &'a [Arc<Shard>],
 }
 
-/// Something that always holds.
+/// A property that must always hold.
 pub trait Invariant {
-    /// Looks at one group on one node.
+    /// Checks one group on one node.
     ///
     /// # Errors
-    /// It does not hold; how one sees that.
-    fn group(&mut self, _: &Seen<'_>) -> Result<(), String> {
+    /// A description of the violation.
+    fn group(&mut self, _: &GroupView<'_>) -> Result<(), String> {
         Ok(())
     }
 
-    /// Looks at a node as a whole.
+    /// Checks a node as a whole.
     ///
     /// # Errors
-    /// It does not hold; how one sees that.
-    fn node(&mut self, _: &SeenNode<'_>) -> Result<(), String> {
+    /// A description of the violation.
+    fn node(&mut self, _: &NodeView<'_>) -> Result<(), String> {
         Ok(())
     }
 
-    /// Looks at the logs of a node that stops, or has just ended: what it has stored since it was seen last counts.
+    /// Observes the logs of a node that is stopping or has just exited, so that its last writes are counted.
     fn logs(&mut self, _: NodeId, _: &LogEngine) {}
 
-    /// Looks at all that was seen, when every node has been looked at.
+    /// Checks properties across nodes, after every node has been observed.
     ///
     /// # Errors
-    /// It does not hold; how one sees that.
+    /// A description of the violation.
     fn world(&mut self) -> Result<(), String> {
         Ok(())
     }
 }
 
-/// All of them.
+/// The set of all invariants.
 pub struct Invariants {
     all: Vec<Box<dyn Invariant>>,
-    runs: BTreeMap<Place, (u32, std::sync::Weak<Node>)>,
-    /// Each group on each node as it was seen last: what has not changed still holds.
+    runs: BTreeMap<MachineId, (u32, std::sync::Weak<Node>)>,
+    /// The last seen state of each group on each node. An unchanged group is not checked again.
     seen: BTreeMap<GroupOnNode, (Leadership, Progress, Option<u64>)>,
 }
 
 impl Invariants {
-    /// For a run in which stored bytes rot, or do not.
+    /// Creates the set. `may_rot` says whether the run corrupts stored bytes.
     pub fn new(may_rot: bool) -> Self {
         let all: Vec<Box<dyn Invariant>> = vec![
             Box::new(election_safety::ElectionSafety::default()),
@@ -103,21 +103,21 @@ impl Invariants {
             Box::new(leader_completeness::LeaderCompleteness::default()),
             Box::new(producers_as_replayed::ProducersAsReplayed::default()),
             Box::new(cache_within_budget::CacheWithinBudget),
-            Box::new(terms_go_forward::TermsGoForward::default()),
+            Box::new(monotonic_terms::MonotonicTerms::default()),
             Box::new(order_of_positions::OrderOfPositions),
-            Box::new(committed_stays::CommittedStays::default()),
+            Box::new(state_machine_safety::StateMachineSafety::default()),
             Box::new(committed_is_durable::CommittedIsDurable::default()),
-            Box::new(no_damage_by_itself::NoDamageByItself(may_rot)),
-            Box::new(watermarks_go_forward::WatermarksGoForward::default()),
-            Box::new(groups_go_forward::GroupsGoForward::default()),
+            Box::new(no_spontaneous_damage::NoSpontaneousDamage(may_rot)),
+            Box::new(monotonic_watermarks::MonotonicWatermarks::default()),
+            Box::new(monotonic_commits::MonotonicCommits::default()),
         ];
         Self { all, runs: BTreeMap::new(), seen: BTreeMap::new() }
     }
 
-    /// Looks at everything that runs.
+    /// Checks all running nodes.
     ///
     /// # Errors
-    /// The first that does not hold.
+    /// The first violation.
     pub fn check(&mut self, machines: &[Machine]) -> Result<(), String> {
         for machine in machines {
             let Some(node) = machine.node() else {
@@ -127,19 +127,19 @@ impl Invariants {
                 continue;
             };
             let (partitions, shards) = (node.broker().partitions(), node.broker().shards());
-            if machine.is_bare() {
-                // Its old name stands for votes and acknowledgements that it knows nothing of.
+            if machine.has_lost_data() {
+                // Its old id stands for votes and acknowledgements that it has forgotten.
                 if partitions.is_empty() {
                     continue;
                 }
-                return Err(format!("node {} has lost its data, and takes part under its old id", node.id()));
+                return Err(format!("node {} has lost its data, but participates under its old id", node.id()));
             }
-            let (run, last) = self.runs.entry(machine.place).or_default();
+            let (run, last) = self.runs.entry(machine.machine_id).or_default();
             if !last.upgrade().is_some_and(|last| Arc::ptr_eq(&last, &node)) {
                 (*run, *last) = (*run + 1, Arc::downgrade(&node));
             }
             let (partitions, shards) = (&*partitions, &*shards);
-            let seen = SeenNode { machine, node: &node, run: *run, partitions, shards };
+            let seen = NodeView { machine, node: &node, run: *run, partitions, shards };
             self.all.iter_mut().try_for_each(|invariant| invariant.node(&seen))?;
             let groups = partitions.iter().map(|replica| handle(replica.group()));
             let groups = groups.chain(shards.iter().map(|shard| handle(shard.group())));
@@ -149,7 +149,7 @@ impl Invariants {
                 if self.seen.insert((group.id(), node.id()), now) == Some(now) {
                     continue;
                 }
-                let seen = Seen { node: node.id(), group, leadership, progress };
+                let seen = GroupView { node: node.id(), group, leadership, progress };
                 self.all.iter_mut().try_for_each(|invariant| invariant.group(&seen))?;
             }
         }
@@ -157,17 +157,17 @@ impl Invariants {
     }
 }
 
-/// Keeps what is known of a group's entries from growing with the hours.
+/// Bounds an invariant's memory in long runs.
 fn forget_oldest<K: Ord, V>(known: &mut BTreeMap<K, V>) {
     while known.len() > REMEMBERED {
         known.pop_first();
     }
 }
 
-/// A group without its machine.
+/// Coerces a group to its handle, which erases the state machine's type.
 fn handle(group: &GroupHandle) -> &GroupHandle {
     group
 }
 
-/// Of a group on a node.
+/// The key of one replica.
 type GroupOnNode = (GroupId, NodeId);

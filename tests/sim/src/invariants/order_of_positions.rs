@@ -1,12 +1,12 @@
-//! purged <= checkpoint <= applied <= committed, and what is committed stands in the log. What openraft relies on: an entry
-//! is removed only when a checkpoint holds what came of it.
+//! purged <= checkpoint <= applied <= committed <= last. openraft relies on this: an entry is only purged once a
+//! checkpoint covers it.
 
-use super::{Invariant, Seen};
+use super::{GroupView, Invariant};
 
 pub(super) struct OrderOfPositions;
 
 impl Invariant for OrderOfPositions {
-    fn group(&mut self, seen: &Seen<'_>) -> Result<(), String> {
+    fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
         let at = seen.progress;
         let in_order = at.purged <= at.checkpoint && at.checkpoint <= at.applied && at.applied <= at.committed;
         let in_log = at.committed <= at.last;

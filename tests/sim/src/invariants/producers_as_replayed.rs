@@ -1,8 +1,8 @@
-//! What a replica knows of producers is what a replay of the log gives, whatever restarts and checkpoints it has been through:
-//! a retry is told from a new batch by that alone.
+//! A replica's producer table equals the result of replaying the log, across restarts and checkpoints. Deduplication
+//! depends on that table alone.
 //!
-//! The replay takes entries from the memory of the replica that is furthest, as to read a disk would change what happens. Where
-//! that has them on its disk only, the replay goes on from its state, and the others are held to that.
+//! The replay reads cached entries of the most advanced replica, because disk reads would change the run. If an entry
+//! is not cached, the replay adopts that replica's state, and the other replicas are compared with it.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use busbar_proto::{GroupId, LogIndex, LogPosition, ProducerId};
 use busbar_storage::ReadMode;
 use futures::FutureExt as _;
 
-use super::{Invariant, SeenNode, forget_oldest};
+use super::{Invariant, NodeView, forget_oldest};
 
 #[derive(Default)]
 pub(super) struct ProducersAsReplayed(BTreeMap<GroupId, Replay>);
@@ -20,7 +20,7 @@ pub(super) struct ProducersAsReplayed(BTreeMap<GroupId, Replay>);
 #[derive(Default)]
 struct Replay {
     machine: PartitionMachine,
-    /// Its producers as of each entry.
+    /// The producer table after each entry.
     tables: BTreeMap<LogIndex, Vec<(ProducerId, Producer)>>,
 }
 
@@ -29,7 +29,7 @@ fn table(machine: &PartitionMachine) -> impl Iterator<Item = (ProducerId, Produc
 }
 
 impl Replay {
-    /// Goes on as far as a replica is, whose state is `applied`.
+    /// Replays up to the position of a replica whose state is `applied`.
     fn follow(&mut self, replica: &Replica, applied: &PartitionMachine) {
         while self.machine.applied() < applied.applied() {
             if self.apply_next(replica).is_none() {
@@ -53,7 +53,7 @@ impl Replay {
 }
 
 impl Invariant for ProducersAsReplayed {
-    fn node(&mut self, seen: &SeenNode<'_>) -> Result<(), String> {
+    fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
         for replica in seen.partitions {
             let (group, applied) = (replica.group_id(), replica.group().shared().read());
             let Some(at) = applied.applied() else { continue };
@@ -61,7 +61,9 @@ impl Invariant for ProducersAsReplayed {
             replay.follow(replica, &applied);
             if replay.tables.get(&at.index).is_some_and(|replayed| !table(&applied).eq(replayed.iter().copied())) {
                 let node = seen.node.id();
-                return Err(format!("group {group} on node {node} has other producers than a replay up to {at} gives"));
+                return Err(format!(
+                    "group {group} on node {node} has a producer table that differs from a replay up to {at}"
+                ));
             }
         }
         Ok(())

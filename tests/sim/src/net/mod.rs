@@ -1,16 +1,15 @@
-//! The simulated network: streams of bytes between machines, with TCP's promises and no others. What arrives does so in
-//! order and once, or the connection breaks; when, and whether at all, is up to the seed and the [`Weather`] between two
-//! machines.
+//! The simulated network: byte streams between machines, with exactly TCP's guarantees. Bytes arrive once and in order,
+//! or the connection breaks. The seed and the [`LinkConditions`] decide when they arrive.
 //!
 //! ```text
-//!   write ─▶ Wire: sent ── delay, loss (= delay), narrow pipe ──▶ arrived ─▶ read        one wire a direction
+//!   write ─▶ Wire: sent ── delay, loss (= delay), bandwidth ──▶ arrived ─▶ read        one wire per direction
 //!                    └── cut: held until it heals
 //! ```
-//! Invariant: bytes move in [`Network::deliver`] only, and never in the moment in which they were sent: a machine does not
-//! see what another did in the same step.
+//! Invariant: bytes only arrive in [`Network::deliver`], and never at the instant at which they were sent. A machine
+//! does not see what another did in the same step.
 
+mod conditions;
 mod socket;
-mod weather;
 mod wire;
 
 use std::{
@@ -31,223 +30,223 @@ use busbar_client::env::{Connection, Dialer, Dialing};
 use futures::future::BoxFuture;
 use parking_lot::Mutex;
 
-pub use self::weather::Weather;
+pub use self::conditions::LinkConditions;
 use self::{
     socket::{Acceptor, Socket},
-    wire::{Event, FailoverEvents, Wire, WireId},
+    wire::{Event, Packet, Wire, WireId},
 };
-use crate::{dice::Dice, os, trace::Trace};
+use crate::{os, rng::SimRng, trace::Trace};
 
-/// A machine.
+/// Identifies a machine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Place(pub u8);
+pub struct MachineId(pub u8);
 
-/// Where all clients are, but for some.
-pub const CLIENTS: Place = Place(0);
-/// Clients with a machine of their own, which can be cut off one by one. They run together with all others.
-pub const LONE_CLIENTS: Range<u8> = 100..200;
+/// The machine of most clients.
+pub const CLIENTS: MachineId = MachineId(0);
+/// Machines for clients that can be disconnected individually. They share the runtime of all other clients.
+pub const SEPARATE_CLIENTS: Range<u8> = 100..200;
 
-/// What is sent arrives this much later at least.
-const SOONEST: Duration = Duration::from_millis(1);
-/// Between two attempts to reach a machine that does not answer.
-const KNOCK_AGAIN: Duration = Duration::from_millis(500);
+/// The minimum latency.
+const LATENCY_MIN: Duration = Duration::from_millis(1);
+/// The delay between attempts to connect to an unreachable machine.
+const CONNECT_RETRY: Duration = Duration::from_millis(500);
 
-/// The whole network. Clones are the same one.
+/// A shared handle to the whole network.
 #[derive(Clone)]
-pub struct Network(Arc<Mutex<State>>, Arc<PublishDecoder>);
+pub struct Network(Arc<Mutex<State>>, Arc<Arrivals>);
 
-/// When something arrives at each place next, in nanoseconds: everybody asks for that at every step.
-struct PublishDecoder([AtomicU64; PLACES]);
+/// The next arrival time at each machine, in nanoseconds. It is outside the lock because every step reads it.
+struct Arrivals([AtomicU64; MACHINE_IDS]);
 
-/// As many as there can be.
-const PLACES: usize = 1 << u8::BITS;
-/// Nothing is under way.
+/// The number of possible machine ids.
+const MACHINE_IDS: usize = 1 << u8::BITS;
+/// Nothing is in flight.
 const NEVER: u64 = u64::MAX;
 
 struct State {
-    dice: Dice,
+    rng: SimRng,
     trace: Trace,
-    weather: BTreeMap<(Place, Place), Weather>,
-    /// Machines without power: they neither say nor hear anything.
-    dark: BTreeSet<Place>,
-    /// Machines whose cable is out.
-    cut_off: BTreeSet<Place>,
-    /// Who has ever listened on an address.
-    owners: BTreeMap<String, Place>,
+    conditions: BTreeMap<(MachineId, MachineId), LinkConditions>,
+    /// Machines without power, which neither send nor receive.
+    powered_off: BTreeSet<MachineId>,
+    /// Machines that are unplugged from the network.
+    cut_off: BTreeSet<MachineId>,
+    /// The machine that last listened on each address.
+    owners: BTreeMap<String, MachineId>,
     listening: BTreeMap<String, Listening>,
     wires: BTreeMap<WireId, Wire>,
     next_wire: WireId,
     next_event: u64,
-    /// By those who will hear of it.
-    under_way: Vec<BinaryHeap<Reverse<Event>>>,
-    /// The first of each.
-    arrivals: Arc<PublishDecoder>,
-    /// What met a cut, in its order.
+    /// Events in flight, by receiving machine.
+    in_flight: Vec<BinaryHeap<Reverse<Event>>>,
+    /// The earliest time in each of those queues.
+    arrivals: Arc<Arrivals>,
+    /// Events held at a cut link, in order.
     held: Vec<Event>,
 }
 
 #[derive(Default)]
 struct Listening {
-    incoming: VecDeque<(Socket, Place)>,
+    incoming: VecDeque<(Socket, MachineId)>,
     waiting: Option<Waker>,
 }
 
-/// What one machine sees of the network.
+/// One machine's interface to the network.
 #[derive(Clone)]
-pub struct Plug {
+pub struct Interface {
     network: Network,
-    place: Place,
+    machine_id: MachineId,
 }
 
 impl Network {
-    /// A quiet one.
-    pub fn new(dice: Dice, trace: Trace) -> Self {
-        let arrivals = Arc::new(PublishDecoder([const { AtomicU64::new(NEVER) }; PLACES]));
+    /// Creates a network without faults.
+    pub fn new(rng: SimRng, trace: Trace) -> Self {
+        let arrivals = Arc::new(Arrivals([const { AtomicU64::new(NEVER) }; MACHINE_IDS]));
         let state = State {
-            dice,
+            rng,
             trace,
-            weather: BTreeMap::new(),
-            dark: BTreeSet::new(),
+            conditions: BTreeMap::new(),
+            powered_off: BTreeSet::new(),
             cut_off: BTreeSet::new(),
             owners: BTreeMap::new(),
             listening: BTreeMap::new(),
             wires: BTreeMap::new(),
             next_wire: 0,
             next_event: 0,
-            under_way: (0..PLACES).map(|_| BinaryHeap::new()).collect(),
+            in_flight: (0..MACHINE_IDS).map(|_| BinaryHeap::new()).collect(),
             arrivals: arrivals.clone(),
             held: Vec::new(),
         };
         Self(Arc::new(Mutex::new(state)), arrivals)
     }
 
-    /// The network as `place` sees it.
-    pub fn plug(&self, place: Place) -> Plug {
-        Plug { network: self.clone(), place }
+    /// The network interface of a machine.
+    pub fn interface(&self, machine_id: MachineId) -> Interface {
+        Interface { network: self.clone(), machine_id }
     }
 
-    /// Sets the weather on the way from one machine to another, in this direction.
-    pub fn set_weather(&self, from: Place, to: Place, weather: Weather) {
+    /// Sets the conditions of the link from one machine to another, in that direction only.
+    pub fn set_conditions(&self, from: MachineId, to: MachineId, conditions: LinkConditions) {
         let mut state = self.0.lock();
-        state.weather.insert((from, to), weather);
+        state.conditions.insert((from, to), conditions);
         state.release();
     }
 
-    /// Fair weather everywhere.
+    /// Restores the default conditions on all links.
     pub fn heal(&self) {
         let mut state = self.0.lock();
-        state.weather.clear();
+        state.conditions.clear();
         state.release();
     }
 
-    /// Pulls a machine's cable out, or puts it in again. Connections do not notice, and what was said meanwhile arrives.
-    pub fn cut_off(&self, place: Place, is_out: bool) {
+    /// Unplugs or reconnects a machine. Connections stay open, and data sent meanwhile arrives afterwards.
+    pub fn cut_off(&self, machine_id: MachineId, is_out: bool) {
         let mut state = self.0.lock();
         if is_out {
-            state.cut_off.insert(place);
-        } else if state.cut_off.remove(&place) {
+            state.cut_off.insert(machine_id);
+        } else if state.cut_off.remove(&machine_id) {
             state.release();
         }
     }
 
-    /// Takes a machine's power: nobody hears that it is gone.
-    pub fn cut_power(&self, place: Place) {
+    /// Cuts a machine's power. Its peers are not notified.
+    pub fn cut_power(&self, machine_id: MachineId) {
         let mut state = self.0.lock();
-        state.dark.insert(place);
-        let gone = state.wires.values_mut().filter(|wire| wire.from == place || wire.to == place);
+        state.powered_off.insert(machine_id);
+        let gone = state.wires.values_mut().filter(|wire| wire.from == machine_id || wire.to == machine_id);
         gone.for_each(|wire| wire.is_forgotten = true);
     }
 
-    /// Gives a machine its power back. Whoever says something to it on an old connection learns that there is none.
-    pub fn restore_power(&self, place: Place) {
+    /// Restores a machine's power. Data sent on one of its old connections causes a reset.
+    pub fn restore_power(&self, machine_id: MachineId) {
         let mut state = self.0.lock();
-        state.dark.remove(&place);
+        state.powered_off.remove(&machine_id);
         state.release();
     }
 
-    /// Breaks every connection between two machines, as a firewall that has lost its table does.
-    pub fn reset(&self, a: Place, b: Place) {
+    /// Resets every connection between two machines, like a firewall that has lost its state.
+    pub fn reset(&self, a: MachineId, b: MachineId) {
         let mut state = self.0.lock();
         let between = |wire: &Wire| (wire.from, wire.to) == (a, b) || (wire.from, wire.to) == (b, a);
         let broken: Vec<_> = state.wires.iter().filter(|(_, wire)| between(wire)).map(|(id, _)| *id).collect();
-        broken.into_iter().for_each(|id| state.break_off(id));
+        broken.into_iter().for_each(|id| state.break_connection(id));
     }
 
-    /// When something arrives at a machine next, if anything is under way.
-    pub fn next_arrival(&self, place: Place) -> Option<Duration> {
-        self.1.next(place)
+    /// The time of the next arrival at a machine, if anything is in flight.
+    pub fn next_arrival(&self, machine_id: MachineId) -> Option<Duration> {
+        self.1.next(machine_id)
     }
 
-    /// Hands over everything that is due there. [`CLIENTS`] are all clients.
-    pub fn deliver(&self, place: Place) {
+    /// Delivers all events that are due at a machine. [`CLIENTS`] covers all clients.
+    pub fn deliver(&self, machine_id: MachineId) {
         let now = os::elapsed();
-        if self.next_arrival(place).is_none_or(|due| due > now) {
+        if self.next_arrival(machine_id).is_none_or(|due| due > now) {
             return;
         }
         let mut state = self.0.lock();
-        while let Some(event) = state.next_due(place, now) {
+        while let Some(event) = state.next_due(machine_id, now) {
             state.arrive(event);
         }
     }
 }
 
-impl PublishDecoder {
-    fn next(&self, place: Place) -> Option<Duration> {
-        let due = self.0[usize::from(place.0)].load(Ordering::Relaxed);
+impl Arrivals {
+    fn next(&self, machine_id: MachineId) -> Option<Duration> {
+        let due = self.0[usize::from(machine_id.0)].load(Ordering::Relaxed);
         (due != NEVER).then(|| Duration::from_nanos(due))
     }
 
-    fn note(&self, place: Place, next: Option<&Reverse<Event>>) {
+    fn note(&self, machine_id: MachineId, next: Option<&Reverse<Event>>) {
         let due = next.map_or(NEVER, |Reverse(event)| event.due.as_nanos() as u64);
-        self.0[usize::from(place.0)].store(due, Ordering::Relaxed);
+        self.0[usize::from(machine_id.0)].store(due, Ordering::Relaxed);
     }
 }
 
-impl Place {
-    /// Where its programs run.
+impl MachineId {
+    /// The machine whose runtime runs this machine's tasks.
     fn host(self) -> Self {
-        if LONE_CLIENTS.contains(&self.0) { CLIENTS } else { self }
+        if SEPARATE_CLIENTS.contains(&self.0) { CLIENTS } else { self }
     }
 }
 
 impl State {
-    fn weather(&self, from: Place, to: Place) -> Weather {
-        self.weather.get(&(from, to)).copied().unwrap_or_default()
+    fn conditions(&self, from: MachineId, to: MachineId) -> LinkConditions {
+        self.conditions.get(&(from, to)).copied().unwrap_or_default()
     }
 
-    fn is_cut(&self, from: Place, to: Place) -> bool {
-        let is_mute = |place| self.dark.contains(place) || self.cut_off.contains(place);
-        self.weather(from, to).is_cut || is_mute(&from) || is_mute(&to)
+    fn is_cut(&self, from: MachineId, to: MachineId) -> bool {
+        let is_offline = |machine_id| self.powered_off.contains(machine_id) || self.cut_off.contains(machine_id);
+        self.conditions(from, to).is_cut || is_offline(&from) || is_offline(&to)
     }
 
-    fn next_due(&mut self, place: Place, now: Duration) -> Option<Event> {
-        let under_way = &mut self.under_way[usize::from(place.0)];
-        under_way.peek().filter(|Reverse(event)| event.due <= now)?;
-        let event = under_way.pop().map(|Reverse(event)| event);
-        self.arrivals.note(place, under_way.peek());
+    fn next_due(&mut self, machine_id: MachineId, now: Duration) -> Option<Event> {
+        let in_flight = &mut self.in_flight[usize::from(machine_id.0)];
+        in_flight.peek().filter(|Reverse(event)| event.due <= now)?;
+        let event = in_flight.pop().map(|Reverse(event)| event);
+        self.arrivals.note(machine_id, in_flight.peek());
         event
     }
 
-    /// Lets news arrive at the other end of a wire, there at `due`.
-    fn set_out(&mut self, to: Place, due: Duration, wire: WireId, news: FailoverEvents) {
+    /// Schedules a packet to arrive at the other end of a wire at `due`.
+    fn schedule(&mut self, to: MachineId, due: Duration, wire: WireId, packet: Packet) {
         self.next_event += 1;
-        let event = Event { due, order: self.next_event, wire, news };
+        let event = Event { due, order: self.next_event, wire, packet };
         let host = to.host();
-        let under_way = &mut self.under_way[usize::from(host.0)];
-        under_way.push(Reverse(event));
-        self.arrivals.note(host, under_way.peek());
+        let in_flight = &mut self.in_flight[usize::from(host.0)];
+        in_flight.push(Reverse(event));
+        self.arrivals.note(host, in_flight.peek());
     }
 
-    /// Sends news along a wire: in order, after what the weather costs.
-    fn send(&mut self, id: WireId, news: FailoverEvents) {
+    /// Sends a packet on a wire. It arrives in order, after the link's delay.
+    fn send(&mut self, id: WireId, packet: Packet) {
         let Some(wire) = self.wires.get(&id) else { return };
         let (from, to, last_due) = (wire.from, wire.to, wire.last_due);
-        let delay = self.weather(from, to).delay(&mut self.dice, news.bytes());
-        let due = (os::elapsed() + delay.max(SOONEST)).max(last_due);
+        let delay = self.conditions(from, to).delay(&mut self.rng, packet.bytes());
+        let due = (os::elapsed() + delay.max(LATENCY_MIN)).max(last_due);
         if let Some(wire) = self.wires.get_mut(&id) {
             wire.last_due = due;
         }
-        self.set_out(to, due, id, news);
+        self.schedule(to, due, id, packet);
     }
 
     fn arrive(&mut self, event: Event) {
@@ -256,22 +255,22 @@ impl State {
         if self.is_cut(from, to) {
             return self.held.push(event);
         }
-        self.trace.hear(&[1, from.0.into(), to.0.into(), event.news.bytes() as u64]);
-        let is_taken = self.wires.get_mut(&event.wire).is_some_and(|wire| wire.take(event.news));
+        self.trace.note_delivery(&[1, from.0.into(), to.0.into(), event.packet.bytes() as u64]);
+        let is_taken = self.wires.get_mut(&event.wire).is_some_and(|wire| wire.take(event.packet));
         if !is_taken {
-            // Nobody is there for it: the machine says so.
-            self.break_off(event.wire);
-            self.break_off(back);
+            // The receiver is gone, so its machine resets the connection.
+            self.break_connection(event.wire);
+            self.break_connection(back);
         }
     }
 
-    fn break_off(&mut self, id: WireId) {
+    fn break_connection(&mut self, id: WireId) {
         if let Some(wire) = self.wires.get_mut(&id) {
-            wire.break_off();
+            wire.break_connection();
         }
     }
 
-    /// Sends on what was held, as far as nothing holds it any more; a cut further on holds it again.
+    /// Resends held events whose link is restored. A later cut holds them again.
     fn release(&mut self) {
         let (now, held) = (os::elapsed(), std::mem::take(&mut self.held));
         for event in held {
@@ -281,17 +280,17 @@ impl State {
                 self.held.push(event);
                 continue;
             }
-            let due = now + self.dice.ms(1..KNOCK_AGAIN.as_millis() as u64);
+            let due = now + self.rng.ms(1..CONNECT_RETRY.as_millis() as u64);
             if let Some(wire) = self.wires.get_mut(&event.wire) {
                 wire.last_due = due.max(wire.last_due);
                 let due = wire.last_due;
-                self.set_out(to, due, event.wire, event.news);
+                self.schedule(to, due, event.wire, event.packet);
             }
         }
     }
 
-    /// One attempt to connect; `None` = no answer.
-    fn connect(&mut self, network: &Network, from: Place, address: &str) -> Option<io::Result<Socket>> {
+    /// Makes one attempt to connect. Returns `None` if there is no response.
+    fn connect(&mut self, network: &Network, from: MachineId, address: &str) -> Option<io::Result<Socket>> {
         let refused = || Some(Err(io::Error::from(io::ErrorKind::ConnectionRefused)));
         let Some(to) = self.owners.get(address).copied() else { return refused() };
         if self.is_cut(from, to) || self.is_cut(to, from) {
@@ -308,39 +307,39 @@ impl State {
     }
 }
 
-impl Plug {
+impl Interface {
     async fn connect(self, address: String) -> io::Result<Socket> {
-        let Self { network, place } = self;
+        let Self { network, machine_id } = self;
         loop {
             let there = {
                 let mut state = network.0.lock();
-                let to = state.owners.get(&address).copied().unwrap_or(place);
-                let weather = state.weather(place, to);
-                weather.delay(&mut state.dice, 0)
+                let to = state.owners.get(&address).copied().unwrap_or(machine_id);
+                let conditions = state.conditions(machine_id, to);
+                conditions.delay(&mut state.rng, 0)
             };
             tokio::time::sleep(there).await;
-            let answer = network.0.lock().connect(&network, place, &address);
+            let answer = network.0.lock().connect(&network, machine_id, &address);
             match answer {
                 Some(socket) => return socket,
-                None => tokio::time::sleep(KNOCK_AGAIN).await,
+                None => tokio::time::sleep(CONNECT_RETRY).await,
             }
         }
     }
 }
 
-impl std::fmt::Debug for Plug {
+impl std::fmt::Debug for Interface {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Plug({})", self.place.0)
+        write!(f, "Interface({})", self.machine_id.0)
     }
 }
 
-impl Net for Plug {
+impl Net for Interface {
     fn listen(&self, address: &str) -> io::Result<Box<dyn Listener>> {
         let mut state = self.network.0.lock();
         if state.listening.contains_key(address) {
             return Err(io::Error::from(io::ErrorKind::AddrInUse));
         }
-        state.owners.insert(address.to_owned(), self.place);
+        state.owners.insert(address.to_owned(), self.machine_id);
         state.listening.insert(address.to_owned(), Listening::default());
         Ok(Box::new(Acceptor::new(self.network.clone(), address.to_owned())))
     }
@@ -351,7 +350,7 @@ impl Net for Plug {
     }
 }
 
-impl Dialer for Plug {
+impl Dialer for Interface {
     fn dial(&self, address: &str) -> Dialing {
         let socket = self.clone().connect(address.to_owned());
         Box::pin(async { Ok(Box::new(socket.await?) as Box<dyn Connection>) })

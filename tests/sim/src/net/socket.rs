@@ -1,4 +1,4 @@
-//! The two ends of a connection as programs see them, and the listener that hands out one of them.
+//! Simulated sockets and listeners.
 
 use std::{
     future::poll_fn,
@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{
     Network,
-    wire::{FailoverEvents, WINDOW_BYTES, WireId},
+    wire::{Packet, WINDOW_BYTES, WireId},
 };
 
 /// One end of a connection.
@@ -34,20 +34,20 @@ impl Socket {
         let Some(wire) = state.wires.get_mut(&self.outgoing).filter(|wire| !wire.is_broken) else {
             return Poll::Ready(Err(io::Error::from(io::ErrorKind::BrokenPipe)));
         };
-        let room = WINDOW_BYTES.saturating_sub(wire.bytes);
-        if room == 0 {
+        let free = WINDOW_BYTES.saturating_sub(wire.bytes);
+        if free == 0 {
             wire.writer = Some(cx.waker().clone());
             return Poll::Pending;
         }
-        let mut taken = BytesMut::with_capacity(slices.iter().map(|slice| slice.len()).sum::<usize>().min(room));
+        let mut taken = BytesMut::with_capacity(slices.iter().map(|slice| slice.len()).sum::<usize>().min(free));
         for slice in slices {
-            let left = room - taken.len();
+            let left = free - taken.len();
             taken.extend_from_slice(&slice[..slice.len().min(left)]);
         }
         let bytes = taken.len();
         wire.bytes += bytes;
         if bytes > 0 {
-            state.send(self.outgoing, FailoverEvents::Data(taken.freeze()));
+            state.send(self.outgoing, Packet::Data(taken.freeze()));
         }
         Poll::Ready(Ok(bytes))
     }
@@ -107,7 +107,7 @@ impl AsyncWrite for Socket {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.network.0.lock().send(self.outgoing, FailoverEvents::End);
+        self.network.0.lock().send(self.outgoing, Packet::End);
         Poll::Ready(Ok(()))
     }
 }
@@ -115,12 +115,12 @@ impl AsyncWrite for Socket {
 impl Drop for Socket {
     fn drop(&mut self) {
         let mut state = self.network.0.lock();
-        state.send(self.outgoing, FailoverEvents::End);
+        state.send(self.outgoing, Packet::End);
         let unread = state.wires.get_mut(&self.incoming).map(|wire| {
-            wire.is_deserted = true;
+            wire.is_reader_dropped = true;
             std::mem::take(&mut wire.arrived)
         });
-        if state.wires.get(&self.outgoing).is_none_or(|wire| wire.is_deserted) {
+        if state.wires.get(&self.outgoing).is_none_or(|wire| wire.is_reader_dropped) {
             state.wires.remove(&self.outgoing);
             state.wires.remove(&self.incoming);
         }
@@ -128,7 +128,7 @@ impl Drop for Socket {
     }
 }
 
-/// Hands out the far ends of connections.
+/// A listener, which returns the server ends of new connections.
 pub(super) struct Acceptor {
     network: Network,
     address: String,
@@ -162,7 +162,7 @@ impl Listener for Acceptor {
 
 impl Drop for Acceptor {
     fn drop(&mut self) {
-        // Dropped behind the lock: sockets take it, too.
+        // Drop the pending sockets after releasing the lock, which they also take.
         let left = self.network.0.lock().listening.remove(&self.address);
         drop(left);
     }

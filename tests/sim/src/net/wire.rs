@@ -1,25 +1,25 @@
-//! One direction of a connection: what has arrived and was not read, and who waits for what.
+//! One direction of a connection: unread data and waiting tasks.
 
 use std::{cmp::Ordering, collections::VecDeque, task::Waker, time::Duration};
 
 use bytes::Bytes;
 
-use super::Place;
+use super::MachineId;
 
 pub(super) type WireId = u64;
 
-/// Bytes that were written and not read: more wait at the writer.
+/// The most bytes that can be written but unread. Further writes block.
 pub(super) const WINDOW_BYTES: usize = 1 << 20;
 
-/// What travels.
+/// What a wire carries.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum FailoverEvents {
+pub(super) enum Packet {
     Data(Bytes),
-    /// The writer has said all it had to say.
+    /// The writer has closed its side.
     End,
 }
 
-impl FailoverEvents {
+impl Packet {
     pub(super) fn bytes(&self) -> usize {
         match self {
             Self::Data(bytes) => bytes.len(),
@@ -28,13 +28,13 @@ impl FailoverEvents {
     }
 }
 
-/// News on their way; the earliest first, those of one moment in the order in which they were sent.
+/// A packet in flight. Events are ordered by arrival time, then by send order.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Event {
     pub(super) due: Duration,
     pub(super) order: u64,
     pub(super) wire: WireId,
-    pub(super) news: FailoverEvents,
+    pub(super) packet: Packet,
 }
 
 impl Ord for Event {
@@ -49,11 +49,11 @@ impl PartialOrd for Event {
     }
 }
 
-/// See the module.
+/// The state of one direction of a connection.
 #[derive(Debug)]
 pub(super) struct Wire {
-    pub(super) from: Place,
-    pub(super) to: Place,
+    pub(super) from: MachineId,
+    pub(super) to: MachineId,
     /// The other direction.
     pub(super) back: WireId,
     pub(super) arrived: VecDeque<Bytes>,
@@ -63,15 +63,15 @@ pub(super) struct Wire {
     pub(super) is_ended: bool,
     pub(super) is_broken: bool,
     /// The reading end was dropped.
-    pub(super) is_deserted: bool,
-    /// One of the machines has lost its power meanwhile and knows of no such connection.
+    pub(super) is_reader_dropped: bool,
+    /// One of the machines has lost power and so does not know this connection.
     pub(super) is_forgotten: bool,
     pub(super) reader: Option<Waker>,
     pub(super) writer: Option<Waker>,
 }
 
 impl Wire {
-    pub(super) fn new(from: Place, to: Place, back: WireId) -> Self {
+    pub(super) fn new(from: MachineId, to: MachineId, back: WireId) -> Self {
         Self {
             from,
             to,
@@ -81,26 +81,26 @@ impl Wire {
             last_due: Duration::ZERO,
             is_ended: false,
             is_broken: false,
-            is_deserted: false,
+            is_reader_dropped: false,
             is_forgotten: false,
             reader: None,
             writer: None,
         }
     }
 
-    /// False when nobody is there for it.
-    pub(super) fn take(&mut self, news: FailoverEvents) -> bool {
-        match news {
+    /// Receives a packet. Returns false if the receiver is gone.
+    pub(super) fn take(&mut self, packet: Packet) -> bool {
+        match packet {
             _ if self.is_forgotten => return false,
-            FailoverEvents::Data(_) if self.is_deserted => return false,
-            FailoverEvents::Data(bytes) => self.arrived.push_back(bytes),
-            FailoverEvents::End => self.is_ended = true,
+            Packet::Data(_) if self.is_reader_dropped => return false,
+            Packet::Data(bytes) => self.arrived.push_back(bytes),
+            Packet::End => self.is_ended = true,
         }
         self.reader.take().into_iter().for_each(Waker::wake);
         true
     }
 
-    pub(super) fn break_off(&mut self) {
+    pub(super) fn break_connection(&mut self) {
         self.is_broken = true;
         self.reader.take().into_iter().for_each(Waker::wake);
         self.writer.take().into_iter().for_each(Waker::wake);

@@ -1,5 +1,5 @@
-//! What clients do while the world goes wrong: publish, read, read in groups; all of it through the real client, and all
-//! of it noted in the history. And what their operators do: partitions are moved, lost nodes are replaced.
+//! The workload: producers, consumers and group members that use the real client and record their operations in the
+//! history, and an operator that moves partitions and removes lost nodes.
 
 mod consumer;
 mod final_read;
@@ -28,102 +28,103 @@ use tokio_util::sync::CancellationToken;
 
 pub use self::{final_read::read_all, progress::Progress};
 use crate::{
-    dice::Dice,
     history::History,
     machine::Machine,
-    net::{CLIENTS, Network, Place},
+    net::{CLIENTS, MachineId, Network},
+    rng::SimRng,
 };
 
-/// The topic that everything happens in.
+/// The workload's only topic.
 pub const TOPIC: &str = "events";
 /// Replicas of each partition.
 pub const REPLICAS: usize = 3;
 
-/// How much of what there is.
+/// The parameters of the workload.
 #[derive(Clone, Copy, Debug)]
 pub struct Load {
     /// Partitions of the topic.
     pub partitions: u32,
-    /// Producers, each with several records under way.
+    /// Producers, each with several records in flight.
     pub producers: u32,
     /// Plain consumers of the whole topic.
     pub consumers: u32,
     /// Members of one consumer group.
     pub members: u32,
-    /// Milliseconds between two records of a producer, from and below.
+    /// The delay between two records of a producer, as a half-open range of milliseconds.
     pub pause_ms: (u64, u64),
-    /// What a partition keeps; `None` = everything.
+    /// Retention by size. `None` is unlimited.
     pub retention_bytes: Option<u64>,
-    /// And for how long, in milliseconds; `None` = for ever.
+    /// Retention by age. `None` is unlimited.
     pub retention_ms: Option<u64>,
-    /// Records that a plain consumer reads before the next one begins at the start, from and below. With less than there are
-    /// none would ever come to the end.
+    /// The half-open range of records that a plain consumer reads before it is replaced. It must allow for the whole
+    /// topic, or no consumer reaches the end.
     pub consumer_records: (u64, u64),
 }
 
-/// The cluster as it should be, for whoever looks after it.
+/// The intended cluster membership, for the operator.
 #[derive(Debug, Default)]
-struct Roster {
-    /// Where clients look for it.
+struct ClusterView {
+    /// The client addresses.
     servers: String,
-    /// Its nodes; `None` while one of them does not run.
+    /// The node ids. `None` while a node is not running.
     nodes: Option<BTreeSet<u64>>,
 }
 
-/// What all clients share.
+/// The state that all clients share.
 #[derive(Clone)]
-pub struct Bench {
-    /// What they saw.
+pub struct Workload {
+    /// The clients' operations.
     pub history: History,
-    /// How much of what.
+    /// The parameters.
     pub load: Load,
-    /// What was sent, and taken.
+    /// What was sent and acknowledged.
     pub progress: Arc<Progress>,
-    /// Set when no new record will ever be sent.
+    /// Cancelled when no more records will be sent.
     pub stop: CancellationToken,
-    /// Whether records are sent now.
+    /// Whether producers may send now.
     open: watch::Sender<bool>,
     network: Network,
-    roster: Arc<Mutex<Roster>>,
-    dice: Arc<Mutex<Dice>>,
+    cluster_view: Arc<Mutex<ClusterView>>,
+    rng: Arc<Mutex<SimRng>>,
     processes: Arc<AtomicU32>,
-    unanswered: Arc<AtomicU64>,
+    in_flight: Arc<AtomicU64>,
 }
 
-impl Bench {
-    /// Clients of a cluster that have not begun.
-    pub fn new(history: History, load: Load, network: Network, machines: &[Machine], dice: Dice) -> Self {
-        let bench = Self {
+impl Workload {
+    /// Creates the workload without starting it.
+    pub fn new(history: History, load: Load, network: Network, machines: &[Machine], rng: SimRng) -> Self {
+        let workload = Self {
             history,
             load,
             progress: Arc::new(Progress::new(load.partitions)),
             stop: CancellationToken::new(),
             open: watch::Sender::new(false),
             network,
-            roster: Arc::default(),
-            dice: Arc::new(Mutex::new(dice)),
+            cluster_view: Arc::default(),
+            rng: Arc::new(Mutex::new(rng)),
             processes: Arc::default(),
-            unanswered: Arc::default(),
+            in_flight: Arc::default(),
         };
-        bench.tell(machines);
-        bench
+        workload.update_nodes(machines);
+        workload
     }
 
-    /// Tells which nodes there are, and where.
-    pub fn tell(&self, machines: &[Machine]) {
+    /// Updates the node ids and addresses.
+    pub fn update_nodes(&self, machines: &[Machine]) {
         let servers: Vec<String> = machines.iter().map(|machine| machine.address().to_string()).collect();
-        let id = |machine: &Machine| machine.node().filter(|_| !machine.is_bare()).map(|node| node.id().get());
-        *self.roster.lock() = Roster { servers: servers.join(","), nodes: machines.iter().map(id).collect() };
+        let id = |machine: &Machine| machine.node().filter(|_| !machine.has_lost_data()).map(|node| node.id().get());
+        *self.cluster_view.lock() =
+            ClusterView { servers: servers.join(","), nodes: machines.iter().map(id).collect() };
     }
 
-    /// Lets producers send, or has them wait.
+    /// Resumes or pauses the producers.
     pub fn open(&self, is_open: bool) {
         self.open.send_replace(is_open);
     }
 
-    /// Records whose fate is not known yet.
-    pub fn unanswered(&self) -> u64 {
-        self.unanswered.load(Ordering::Relaxed)
+    /// The number of records without an outcome yet.
+    pub fn in_flight(&self) -> u64 {
+        self.in_flight.load(Ordering::Relaxed)
     }
 
     /// A partition of the topic, as the history names it.
@@ -137,37 +138,38 @@ impl Bench {
         self.processes.fetch_add(1, Ordering::Relaxed)
     }
 
-    fn dice(&self) -> Dice {
-        self.dice.lock().split()
+    fn rng(&self) -> SimRng {
+        self.rng.lock().split()
     }
 
-    /// A new client where all are, which tries until it has reached the cluster.
+    /// Connects a new client on the shared machine, retrying until it succeeds.
     async fn client(&self) -> Client {
         self.client_at(CLIENTS).await
     }
 
-    async fn client_at(&self, place: Place) -> Client {
-        let mut dice = self.dice();
+    async fn client_at(&self, machine_id: MachineId) -> Client {
+        let mut rng = self.rng();
         loop {
-            let entropy = Arc::new(SeededEntropy::new(dice.draw()));
-            let env = Env::new(Arc::new(SystemClock), entropy).with_dialer(Arc::new(self.network.plug(place)));
-            let servers = self.roster.lock().servers.clone();
+            let entropy = Arc::new(SeededEntropy::new(rng.draw()));
+            let env =
+                Env::new(Arc::new(SystemClock), entropy).with_dialer(Arc::new(self.network.interface(machine_id)));
+            let servers = self.cluster_view.lock().servers.clone();
             match Client::builder().servers(&*servers).env(env).build().await {
                 Ok(client) => return client,
                 Err(error) => tracing::debug!(%error, "a client can't connect yet"),
             }
-            tokio::time::sleep(dice.ms(50..500)).await;
+            tokio::time::sleep(rng.ms(50..500)).await;
         }
     }
 
-    /// Makes the topic, as soon as there are enough nodes for it, then starts everybody.
+    /// Creates the topic once there are enough nodes, then starts all clients.
     pub async fn begin(self) {
         let client = self.client().await;
         let Load { partitions, retention_bytes, retention_ms, .. } = self.load;
         let replicas = REPLICAS as u32;
         let options = TopicOptions { partitions, retention_bytes, retention_ms, replicas, ..TopicOptions::default() };
         while let Err(error) = client.admin().create_topic(TOPIC, options).await {
-            tracing::debug!(%error, "the topic can't be made yet");
+            tracing::debug!(%error, "the topic can't be created yet");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         for _ in 0..self.load.producers {
@@ -185,5 +187,5 @@ impl Bench {
 /// The number in a record's value.
 fn number_in(value: &[u8]) -> u64 {
     let text = std::str::from_utf8(value).ok().and_then(|text| text.split(' ').next());
-    text.and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("a record that nobody has sent: {value:?}"))
+    text.and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("a record that was never sent: {value:?}"))
 }

@@ -1,5 +1,5 @@
-//! An idempotent producer that sends numbers to partitions of its choice, several at a time. Now and then it is replaced
-//! by a new one, as when a service restarts.
+//! An idempotent producer that sends numbered records to random partitions, several at a time. It is periodically
+//! replaced, as when a service restarts.
 
 use std::sync::{Arc, atomic::Ordering};
 
@@ -7,82 +7,83 @@ use busbar_checker::{Kind, Op};
 use busbar_client::{Delivery, Producer, Record};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{Bench, TOPIC};
-use crate::dice::Dice;
+use super::{TOPIC, Workload};
+use crate::rng::SimRng;
 
-/// Records of one producer before the next one takes its place.
+/// The records that a producer sends before it is replaced.
 const LIFETIME_RECORDS: std::ops::Range<u64> = 50..500;
-/// Bytes of filler in a record, below; and in some, which make logs grow.
+/// Upper bounds of a record's filler. The large records make the logs grow.
 const FILLER_BYTES: u64 = 600;
 const LARGE_FILLER_BYTES: u64 = 16 << 10;
 const LARGE_PERCENT: u64 = 15;
-/// Bytes that a producer has under way: what gathers in an outage has to fit into the small journal files here.
+/// The most bytes in flight per producer. The backlog of an outage must fit into the small journal files.
 const WINDOW_BYTES: usize = 48 << 10;
 
-pub(super) async fn run(bench: Bench) {
-    let mut dice = bench.dice();
-    let (client, window) = (bench.client().await, Arc::new(Semaphore::new(WINDOW_BYTES)));
-    while !bench.stop.is_cancelled() {
+pub(super) async fn run(workload: Workload) {
+    let mut rng = workload.rng();
+    let (client, window) = (workload.client().await, Arc::new(Semaphore::new(WINDOW_BYTES)));
+    while !workload.stop.is_cancelled() {
         match client.producer(TOPIC).build().await {
-            Ok(producer) => live(&bench, &mut dice, &producer, &window).await,
-            Err(_) => tokio::time::sleep(dice.ms(50..500)).await,
+            Ok(producer) => live(&workload, &mut rng, &producer, &window).await,
+            Err(_) => tokio::time::sleep(rng.ms(50..500)).await,
         }
     }
 }
 
-async fn live(bench: &Bench, dice: &mut Dice, producer: &Producer, window: &Arc<Semaphore>) {
-    let process = bench.next_process();
-    for _ in 0..dice.within(LIFETIME_RECORDS) {
-        let pause = dice.ms(bench.load.pause_ms.0..bench.load.pause_ms.1);
-        let filler_max = if dice.percent(LARGE_PERCENT) { LARGE_FILLER_BYTES } else { FILLER_BYTES };
-        let filler_bytes = dice.within(0..filler_max);
+async fn live(workload: &Workload, rng: &mut SimRng, producer: &Producer, window: &Arc<Semaphore>) {
+    let process = workload.next_process();
+    for _ in 0..rng.within(LIFETIME_RECORDS) {
+        let pause = rng.ms(workload.load.pause_ms.0..workload.load.pause_ms.1);
+        let filler_max = if rng.percent(LARGE_PERCENT) { LARGE_FILLER_BYTES } else { FILLER_BYTES };
+        let filler_bytes = rng.within(0..filler_max);
         let ready = async {
             tokio::time::sleep(pause).await;
-            let room = window.clone().acquire_many_owned(filler_bytes as u32).await;
-            drop(bench.open.subscribe().wait_for(|is_open| *is_open).await);
-            room
+            let permit = window.clone().acquire_many_owned(filler_bytes as u32).await;
+            drop(workload.open.subscribe().wait_for(|is_open| *is_open).await);
+            permit
         };
-        let Some(Ok(room)) = bench.stop.run_until_cancelled(ready).await else { return };
-        let partition = dice.within(0..bench.load.partitions.into()) as u32;
-        let value = bench.progress.next_value();
+        let Some(Ok(permit)) = workload.stop.run_until_cancelled(ready).await else { return };
+        let partition = rng.within(0..workload.load.partitions.into()) as u32;
+        let value = workload.progress.next_value();
         let record = Record::new(format!("{value} {}", ".".repeat(filler_bytes as usize))).partition(partition);
-        let told =
-            |kind, offset| bench.history.note(process, kind, Op::Send { key: Bench::key(partition), value, offset });
-        told(Kind::Invoke, None);
-        bench.unanswered.fetch_add(1, Ordering::Relaxed);
+        let note = |kind, offset| {
+            workload.history.note(process, kind, Op::Send { key: Workload::key(partition), value, offset })
+        };
+        note(Kind::Invoke, None);
+        workload.in_flight.fetch_add(1, Ordering::Relaxed);
         match producer.send(record).await {
             Ok(delivery) => {
-                drop(tokio::spawn(settle(bench.clone(), process, partition, value, delivery, room)));
+                drop(tokio::spawn(settle(workload.clone(), process, partition, value, delivery, permit)));
             }
             Err(error) => {
-                tracing::debug!(%error, "a record was not taken");
-                told(Kind::Fail, None);
-                bench.unanswered.fetch_sub(1, Ordering::Relaxed);
+                tracing::debug!(%error, "a record was not accepted");
+                note(Kind::Fail, None);
+                workload.in_flight.fetch_sub(1, Ordering::Relaxed);
             }
         }
     }
-    if dice.percent(50) {
+    if rng.percent(50) {
         drop(producer.close().await);
     }
 }
 
 async fn settle(
-    bench: Bench,
+    workload: Workload,
     process: u32,
     partition: u32,
     value: u64,
     delivery: Delivery,
-    room: OwnedSemaphorePermit,
+    permit: OwnedSemaphorePermit,
 ) {
     let (kind, offset) = match delivery.await {
         Ok(delivered) => {
-            bench.progress.acknowledge(partition, value);
+            workload.progress.acknowledge(partition, value);
             (Kind::Ok, Some(delivered.offset))
         }
         Err(error) if error.has_no_side_effects() => (Kind::Fail, None),
         Err(_) => (Kind::Info, None),
     };
-    drop(room);
-    bench.history.note(process, kind, Op::Send { key: Bench::key(partition), value, offset });
-    bench.unanswered.fetch_sub(1, Ordering::Relaxed);
+    drop(permit);
+    workload.history.note(process, kind, Op::Send { key: Workload::key(partition), value, offset });
+    workload.in_flight.fetch_sub(1, Ordering::Relaxed);
 }

@@ -1,9 +1,9 @@
-//! Numbers the records that are sent, and knows the latest that each partition has acknowledged. That tells whether the
-//! cluster is live; whether it is right is for the checker to say.
+//! Numbers the records and tracks the latest acknowledged one per partition. This decides liveness; the checker decides
+//! safety.
 
 use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
 
-/// See the module.
+/// Counters of sent and acknowledged records.
 #[derive(Debug)]
 pub struct Progress {
     sent: AtomicU64,
@@ -29,8 +29,8 @@ impl Progress {
         self.sent.load(Relaxed)
     }
 
-    /// Whether every partition has acknowledged a record that came after the first `sent`. An older one proves nothing: its
-    /// answer may only have been late.
+    /// Whether every partition has acknowledged a record sent after the first `sent`. An older record proves nothing,
+    /// because its response may just have been late.
     pub fn is_everywhere_past(&self, sent: u64) -> bool {
         self.reached.iter().all(|reached| reached.load(Relaxed) > sent)
     }
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neither_a_busy_neighbour_nor_a_late_answer_hides_a_stuck_partition() {
+    fn a_stuck_partition_is_not_hidden_by_other_partitions_or_late_responses() {
         let progress = Progress::new(2);
         let (old, healed) = (progress.next_value(), progress.sent());
         let new = progress.next_value();

@@ -1,18 +1,18 @@
-//! While a node runs, the high watermark and the log start of its partitions never fall: a reader that was told of an
-//! offset finds it again.
+//! While a node runs, the high watermark and the log start of its partitions never decrease, so a reader can rely on an
+//! offset that it was given.
 
 use std::collections::BTreeMap;
 
 use busbar_proto::{GroupId, NodeId, Offset};
 
-use super::{Invariant, SeenNode};
+use super::{Invariant, NodeView};
 
 #[derive(Default)]
-pub(super) struct WatermarksGoForward(BTreeMap<(GroupId, NodeId, u32), (Offset, Offset)>);
+pub(super) struct MonotonicWatermarks(BTreeMap<(GroupId, NodeId, u32), (Offset, Offset)>);
 
-impl Invariant for WatermarksGoForward {
-    fn node(&mut self, seen: &SeenNode<'_>) -> Result<(), String> {
-        // One that was moved away and comes back in the same run begins anew.
+impl Invariant for MonotonicWatermarks {
+    fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
+        // A replica that is moved away and back without a restart starts from scratch.
         let is_here = |group: &GroupId| seen.partitions.iter().any(|replica| replica.group_id() == *group);
         self.0.retain(|(group, node, run), _| *node != seen.node.id() || (*run == seen.run && is_here(group)));
         for replica in seen.partitions {

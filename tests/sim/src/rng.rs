@@ -1,18 +1,18 @@
-//! Chance from a seed (SplitMix64), the same on every machine and for ever.
+//! A seeded random number generator (SplitMix64), whose output is the same on every machine and in every version.
 
 use std::{ops::Range, time::Duration};
 
-/// A sequence of numbers.
+/// The generator's state.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Dice(u64);
+pub struct SimRng(u64);
 
-impl Dice {
-    /// The sequence of a seed.
+impl SimRng {
+    /// Creates a generator from a seed.
     pub const fn new(seed: u64) -> Self {
         Self(seed)
     }
 
-    /// A sequence of its own for one purpose: it does not shift when another purpose draws more.
+    /// Derives an independent generator, so that draws for one purpose do not shift those for another.
     pub fn split(&mut self) -> Self {
         Self(self.draw())
     }
@@ -26,29 +26,29 @@ impl Dice {
         z ^ (z >> 31)
     }
 
-    /// A number of the range.
+    /// A number in the range.
     ///
     /// # Panics
-    /// When the range is empty.
+    /// If the range is empty.
     pub fn within(&mut self, range: Range<u64>) -> u64 {
         assert!(!range.is_empty(), "nothing to choose from");
         range.start + self.draw() % (range.end - range.start)
     }
 
-    /// A duration of the range, in milliseconds.
+    /// A duration in a range of milliseconds.
     pub fn ms(&mut self, range: Range<u64>) -> Duration {
         Duration::from_millis(self.within(range))
     }
 
-    /// True this many times in a hundred.
+    /// True with this probability, in percent.
     pub fn percent(&mut self, percent: u64) -> bool {
         self.within(0..100) < percent
     }
 
-    /// One of them.
+    /// A random element.
     ///
     /// # Panics
-    /// When there is none.
+    /// If the slice is empty.
     pub fn pick<'a, T>(&mut self, among: &'a [T]) -> &'a T {
         &among[self.within(0..among.len() as u64) as usize]
     }
