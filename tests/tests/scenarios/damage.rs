@@ -65,7 +65,7 @@ async fn a_damaged_node_is_repaired_from_other_replicas() -> anyhow::Result<()> 
     cluster.restart(leader).await?;
     check_intact(&cluster, &client, published).await?;
     let log = cluster.node(leader)?.log();
-    ensure!(log.contains("damaged entries are whole again"), "the repair is not logged");
+    ensure!(log.contains("repaired damaged entries with copies"), "the repair is not logged");
     cluster.finish().await
 }
 
@@ -78,7 +78,7 @@ async fn a_node_with_wiped_journal_ranges_rejoins() -> anyhow::Result<()> {
     ensure!(wipe_journal(cluster.node(leader)?, 300 << 10)? >= 3, "the journal is empty");
     cluster.restart(leader).await?;
     check_intact(&cluster, &client, published).await?;
-    ensure!(cluster.node(leader)?.log().contains("damaged entries are whole again"), "the repair is not logged");
+    ensure!(cluster.node(leader)?.log().contains("repaired damaged entries with copies"), "the repair is not logged");
     cluster.finish().await
 }
 
@@ -184,7 +184,8 @@ async fn a_record_without_an_intact_copy_is_reported_and_never_skipped() -> anyh
     let refused = wire::replica_bytes(&cluster.node(leader)?.address, &topic, 0, RECORDS).await;
     let refused = refused.err().context("a lost record was skipped")?.to_string();
     ensure!(refused.contains("STORAGE_CORRUPT"), "{refused}");
-    let expected = format!("topic {TOPIC}, partition 0: offsets {LOST} to {} (exclusive) can't be read here", LOST + 1);
+    let expected =
+        format!("topic {TOPIC}, partition 0: offsets {LOST} to {} (exclusive) can't be read on this node", LOST + 1);
     eventually(LIMIT, "the loss is logged", || async {
         ensure!(cluster.node(leader)?.log().contains(&expected), "not yet");
         Ok(())
