@@ -1,6 +1,6 @@
 #!/bin/sh
 # soak.sh HOURS [FILE]: runs simulated clusters under faults for half of the time, and real clusters for the other half.
-# The other long tests come on top: property tests with many cases, planted bugs, overload, a minute of each fuzz target.
+# It also runs property tests with many cases, planted bugs, overload, and a minute of each fuzz target.
 # Writes a report. Exits with 0 if all was clean, 1 after an anomaly, 2 if a part proved nothing. `make soak` calls it.
 set -eu
 

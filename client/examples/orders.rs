@@ -58,7 +58,7 @@ fn reject(order: Received) -> Result<(), SettleError> {
 /// Stands for a call to a service that uses (partition, offset) as an idempotency key.
 async fn pay(order: &Received, amount: f64) -> Result<(), std::io::Error> {
     tokio::time::sleep(Duration::from_millis(20)).await;
-    let customer = order.key().map_or("nobody".into(), |key| String::from_utf8_lossy(key));
+    let customer = order.key().map_or("unknown".into(), |key| String::from_utf8_lossy(key));
     println!("{customer} pays {amount:.2} for {}/{}", order.partition(), order.offset());
     Ok(())
 }

@@ -169,7 +169,7 @@ impl ClientBuilder {
         let send = |channel| async { pool::broker(channel).metadata(v1::MetadataRequest::default()).await };
         let sent_at = cluster.env.now();
         let metadata = cluster.call(call, send).await?;
-        cluster.told_time(metadata.time_ms, cluster.env.now().saturating_duration_since(sent_at));
+        cluster.observe_broker_time(metadata.time_ms, cluster.env.now().saturating_duration_since(sent_at));
         cluster.learn(&metadata.nodes);
         Ok(Client { cluster })
     }

@@ -70,7 +70,7 @@ impl Times {
     }
 
     /// Whether the record has expired, or will have by the time it is due.
-    pub(crate) fn is_over(&self, now_ms: i64) -> bool {
+    pub(crate) fn is_expired(&self, now_ms: i64) -> bool {
         let earliest_ms = self.due_ms.map_or(now_ms, |due_ms| due_ms.max(now_ms));
         self.expires_ms.is_some_and(|expires_ms| expires_ms <= earliest_ms)
     }
@@ -130,7 +130,7 @@ mod tests {
             (times(Some(6), Some(6)), 1, true, true),
             (times(Some(2), Some(6)), 6, false, true),
         ] {
-            assert_eq!((times.is_early(now_ms), times.is_over(now_ms)), (early, over), "{times:?} at {now_ms}");
+            assert_eq!((times.is_early(now_ms), times.is_expired(now_ms)), (early, over), "{times:?} at {now_ms}");
         }
     }
 

@@ -14,7 +14,7 @@ from pathlib import Path
 from kafka.record.default_records import DefaultRecordBatchBuilder
 
 NONE, GZIP, LZ4, ZSTD = 0, 1, 3, 4
-FOLDER = Path(__file__).parent / "batches"
+DIRECTORY = Path(__file__).parent / "batches"
 PLAIN = [
     # timestamp (ms), key, value, headers
     (1_700_000_000_000, b"order-1", b"created", [("traceparent", b"00-ab-01"), ("retry", b"")]),
@@ -43,11 +43,11 @@ def write(name, records, codec, producer=(-1, -1, -1), transactional=False):
         assert builder.append(offset, timestamp, key, value, headers) is not None
     batch = bytes(builder.build())
     lines = [batch[at : at + 32].hex() for at in range(0, len(batch), 32)]
-    (FOLDER / f"{name}.hex").write_text("\n".join(lines) + "\n")
+    (DIRECTORY / f"{name}.hex").write_text("\n".join(lines) + "\n")
 
 
 if __name__ == "__main__":
-    FOLDER.mkdir(exist_ok=True)
+    DIRECTORY.mkdir(exist_ok=True)
     write("plain", PLAIN, NONE)
     write("idempotent", WRITABLE, NONE, producer=(4_000_000_001, 12, 2_147_483_647))
     write("lz4", MANY, LZ4)

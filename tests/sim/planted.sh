@@ -1,6 +1,6 @@
 #!/bin/sh
-# Plants each bug in turn and prints, as a Markdown table, how many seeds it took to find it: from three first seeds, and their
-# median. Ends with 1 when one was not found within SEEDS (300).
+# Plants each bug in turn and prints, as a Markdown table, how many seeds it took to find it: from three first seeds,
+# and their median. Ends with 1 when one was not found within SEEDS (300).
 #   tests/sim/planted.sh [SEEDS]
 set -eu
 

@@ -19,7 +19,7 @@ const COMMAND_LIMIT: Duration = Duration::from_secs(90);
 
 /// The result of a command.
 #[derive(Clone, Debug)]
-pub struct Ran {
+pub struct CommandOutput {
     /// The exit code, or `None` if a signal killed the command.
     pub code: Option<i32>,
     /// The captured stdout.
@@ -28,7 +28,7 @@ pub struct Ran {
     pub stderr: String,
 }
 
-impl Ran {
+impl CommandOutput {
     fn new(output: Output) -> Self {
         let text = |bytes: Vec<u8>| String::from_utf8_lossy(&bytes).into_owned();
         Self { code: output.status.code(), stdout: text(output.stdout), stderr: text(output.stderr) }
@@ -74,20 +74,20 @@ pub fn command(arguments: &[&str]) -> Command {
 ///
 /// # Errors
 /// The command can't start or does not exit.
-pub async fn run(arguments: &[&str]) -> anyhow::Result<Ran> {
-    end_of(command(arguments).spawn()?, &arguments.join(" ")).await
+pub async fn run(arguments: &[&str]) -> anyhow::Result<CommandOutput> {
+    wait_for_output(command(arguments).spawn()?, &arguments.join(" ")).await
 }
 
 /// Runs the command with `input` on its stdin.
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_with_input(arguments: &[&str], input: &str) -> anyhow::Result<Ran> {
+pub async fn run_with_input(arguments: &[&str], input: &str) -> anyhow::Result<CommandOutput> {
     let mut child = command(arguments).stdin(Stdio::piped()).spawn()?;
     let mut stdin = child.stdin.take().context("no stdin")?;
     let input = input.to_owned();
     let writing = tokio::spawn(async move { stdin.write_all(input.as_bytes()).await });
-    let ran = end_of(child, &arguments.join(" ")).await?;
+    let ran = wait_for_output(child, &arguments.join(" ")).await?;
     // A command may exit without reading all its input. Only its exit code matters then.
     drop(writing.await?);
     Ok(ran)
@@ -97,6 +97,7 @@ pub async fn run_with_input(arguments: &[&str], input: &str) -> anyhow::Result<R
 ///
 /// # Errors
 /// The wait times out.
-pub async fn end_of(child: Child, name: &str) -> anyhow::Result<Ran> {
-    within(COMMAND_LIMIT, &format!("busbar {name}"), async { Ok(Ran::new(child.wait_with_output().await?)) }).await
+pub async fn wait_for_output(child: Child, name: &str) -> anyhow::Result<CommandOutput> {
+    within(COMMAND_LIMIT, &format!("busbar {name}"), async { Ok(CommandOutput::new(child.wait_with_output().await?)) })
+        .await
 }

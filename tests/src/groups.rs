@@ -139,12 +139,12 @@ impl Member {
     /// # Errors
     /// The membership ends (the error text starts with the reason code), or no event arrives.
     pub async fn reassigned(&mut self) -> anyhow::Result<()> {
-        let assignment = self.told().await?;
+        let assignment = self.next_assignment().await?;
         let kept: Vec<&Claim> = assignment.partitions.iter().filter_map(|given| given.claim.as_ref()).collect();
         let revoked: Vec<Claim> = self.claims().into_iter().filter(|held| !kept.contains(&held)).collect();
         self.assignment = assignment;
         if !revoked.is_empty() {
-            self.say(Action::Released(Released { claims: revoked })).await?;
+            self.send(Action::Released(Released { claims: revoked })).await?;
         }
         Ok(())
     }
@@ -153,7 +153,7 @@ impl Member {
     ///
     /// # Errors
     /// As [`Self::reassigned`].
-    pub async fn told(&mut self) -> anyhow::Result<Assignment> {
+    pub async fn next_assignment(&mut self) -> anyhow::Result<Assignment> {
         loop {
             match next(&mut self.events).await? {
                 Event::Assignment(assignment) => return Ok(assignment),
@@ -217,7 +217,7 @@ impl Member {
     ///
     /// # Errors
     /// The stream is closed.
-    pub async fn say(&self, action: Action) -> anyhow::Result<()> {
+    pub async fn send(&self, action: Action) -> anyhow::Result<()> {
         self.requests.send(v1::MemberRequest { action: Some(action) }).await.context("the member's stream is closed")
     }
 
@@ -227,7 +227,7 @@ impl Member {
     /// The stream breaks.
     pub async fn leave(mut self) -> anyhow::Result<()> {
         self.silence();
-        self.say(Action::Leave(Leave {})).await?;
+        self.send(Action::Leave(Leave {})).await?;
         within(LIMIT, "the stream of a member that left ends", async {
             while self.events.message().await?.is_some() {}
             Ok(())

@@ -19,9 +19,9 @@ const CONNECT_LIMIT: Duration = Duration::from_secs(20);
 
 /// A subscriber with unlimited credit that never reads. It disconnects when dropped.
 #[derive(Debug)]
-pub struct Sleeper(JoinHandle<()>);
+pub struct StalledSubscriber(JoinHandle<()>);
 
-impl Sleeper {
+impl StalledSubscriber {
     /// Opens the subscription and leaves its responses unread.
     ///
     /// # Errors
@@ -45,7 +45,7 @@ impl Sleeper {
     }
 }
 
-impl Drop for Sleeper {
+impl Drop for StalledSubscriber {
     fn drop(&mut self) {
         self.0.abort();
     }
@@ -53,7 +53,7 @@ impl Drop for Sleeper {
 
 /// What an idle connection sends after connecting. None of these sends a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Knock {
+pub enum IdleHandshake {
     /// Nothing.
     Silent,
     /// Half of the HTTP/2 preface.
@@ -64,7 +64,7 @@ pub enum Knock {
     Tls,
 }
 
-impl Knock {
+impl IdleHandshake {
     /// All kinds.
     pub const ALL: [Self; 4] = [Self::Silent, Self::Half, Self::Whole, Self::Tls];
 
@@ -83,7 +83,7 @@ impl Knock {
 ///
 /// # Errors
 /// The node refuses the connection or closes it immediately.
-pub async fn knock(address: &str, how: Knock) -> std::io::Result<TcpStream> {
+pub async fn connect_idle(address: &str, how: IdleHandshake) -> std::io::Result<TcpStream> {
     let mut stream = TcpStream::connect(address).await?;
     stream.write_all(how.bytes()).await?;
     Ok(stream)

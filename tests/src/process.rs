@@ -203,16 +203,16 @@ impl ProcessCluster {
     ///
     /// # Errors
     /// The node is already running, or does not exit.
-    pub async fn restart_in_vain(&mut self, id: u64) -> anyhow::Result<(ExitStatus, String)> {
+    pub async fn restart_expecting_exit(&mut self, id: u64) -> anyhow::Result<(ExitStatus, String)> {
         self.node_mut(id)?.spawn()?;
-        self.ends(id).await
+        self.wait_for_exit(id).await
     }
 
     /// Waits for a node to exit by itself. Returns the exit status and the end of its log.
     ///
     /// # Errors
     /// The node is not running, or does not exit.
-    pub async fn ends(&mut self, id: u64) -> anyhow::Result<(ExitStatus, String)> {
+    pub async fn wait_for_exit(&mut self, id: u64) -> anyhow::Result<(ExitStatus, String)> {
         let node = self.node_mut(id)?;
         let status = node.wait().await?;
         Ok((status, node.log_tail()))

@@ -81,7 +81,7 @@ pub struct Published {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ReadRecord {
     /// Where it was read.
-    pub place: Position,
+    pub position: Position,
     /// The record, or `None` if the value is not in the test's format.
     pub id: Option<RecordId>,
 }
@@ -111,14 +111,16 @@ impl fmt::Display for Anomaly {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |positions: &[Position]| positions.iter().map(Position::to_string).collect::<Vec<_>>().join(", ");
         match self {
-            Self::Lost(id, place) => write!(f, "{id} was acknowledged at {place} but never read"),
+            Self::Lost(id, position) => write!(f, "{id} was acknowledged at {position} but never read"),
             Self::Misplaced(id, at, found) => write!(f, "{id} was acknowledged at {at} but read at {}", list(found)),
             Self::Duplicated(id, found) => write!(f, "{id} was read more than once: at {}", list(found)),
-            Self::RejectedButRead(id, place) => write!(f, "{id} was rejected but read at {place}"),
-            Self::Foreign(place) => write!(f, "the record at {place} was never published"),
-            Self::Shared(place, first, second) => write!(f, "{first} and {second} were both acknowledged at {place}"),
-            Self::Reordered(place, earlier, later) => write!(f, "{earlier} was read at {place}, after {later}"),
-            Self::OffsetJump(place, expected) => write!(f, "offset {expected} was expected, {place} was read"),
+            Self::RejectedButRead(id, position) => write!(f, "{id} was rejected but read at {position}"),
+            Self::Foreign(position) => write!(f, "the record at {position} was never published"),
+            Self::Shared(position, first, second) => {
+                write!(f, "{first} and {second} were both acknowledged at {position}")
+            }
+            Self::Reordered(position, earlier, later) => write!(f, "{earlier} was read at {position}, after {later}"),
+            Self::OffsetJump(position, expected) => write!(f, "offset {expected} was expected, {position} was read"),
         }
     }
 }
@@ -158,7 +160,7 @@ pub fn verify_from(
     let mut positions: HashMap<RecordId, Vec<Position>> = HashMap::new();
     for record in read {
         if let Some(id) = record.id {
-            positions.entry(id).or_default().push(record.place);
+            positions.entry(id).or_default().push(record.position);
         }
     }
     let start = |partition| starts.get(&partition).copied().unwrap_or(0);
@@ -198,7 +200,7 @@ fn check_outcomes(
             }
             Outcome::Rejected(_) => {
                 tally.rejected += 1;
-                anomalies.extend(found.first().map(|place| Anomaly::RejectedButRead(*id, *place)));
+                anomalies.extend(found.first().map(|position| Anomaly::RejectedButRead(*id, *position)));
             }
             Outcome::Unknown(_) => {
                 tally.unknown += 1;
@@ -219,20 +221,20 @@ fn check_reading(
     let known: std::collections::HashSet<RecordId> = published.iter().map(|published| published.id).collect();
     let mut next: BTreeMap<u32, u64> = BTreeMap::new();
     let mut last: HashMap<(u32, u32), RecordId> = HashMap::new();
-    for ReadRecord { place, id } in read {
-        let expected = next.entry(place.partition).or_insert_with(|| start(place.partition));
-        if place.offset != *expected {
-            anomalies.push(Anomaly::OffsetJump(*place, *expected));
+    for ReadRecord { position, id } in read {
+        let expected = next.entry(position.partition).or_insert_with(|| start(position.partition));
+        if position.offset != *expected {
+            anomalies.push(Anomaly::OffsetJump(*position, *expected));
         }
-        *expected = place.offset + 1;
+        *expected = position.offset + 1;
         let Some(id) = id.filter(|id| known.contains(id)) else {
-            anomalies.push(Anomaly::Foreign(*place));
+            anomalies.push(Anomaly::Foreign(*position));
             continue;
         };
-        let before = last.insert((place.partition, id.producer), id);
+        let before = last.insert((position.partition, id.producer), id);
         // Equal numbers are a duplicate, which the caller reports.
         if let Some(before) = before.filter(|before| before.number > id.number) {
-            anomalies.push(Anomaly::Reordered(*place, id, before));
+            anomalies.push(Anomaly::Reordered(*position, id, before));
         }
     }
 }
@@ -254,7 +256,7 @@ mod tests {
     }
 
     fn read(offset: u64, number: u64) -> ReadRecord {
-        ReadRecord { place: at(offset), id: Some(id(number)) }
+        ReadRecord { position: at(offset), id: Some(id(number)) }
     }
 
     fn three() -> Vec<Published> {
@@ -299,7 +301,7 @@ mod tests {
             ),
             (
                 "an unpublished value",
-                vec![read(0, 0), read(1, 1), read(2, 2), read(3, 9), ReadRecord { place: at(4), id: None }],
+                vec![read(0, 0), read(1, 1), read(2, 2), read(3, 9), ReadRecord { position: at(4), id: None }],
                 vec![Anomaly::Foreign(at(3)), Anomaly::Foreign(at(4))],
             ),
         ] {
@@ -318,16 +320,16 @@ mod tests {
 
     #[test]
     fn order_counts_within_a_partition_and_producer_only() {
-        let place = |partition, offset| Position { partition, offset };
-        let record = |producer, number, place| {
+        let position = |partition, offset| Position { partition, offset };
+        let record = |producer, number, position| {
             let id = RecordId { producer, number };
-            (Published { id, outcome: Outcome::Acknowledged(place) }, ReadRecord { place, id: Some(id) })
+            (Published { id, outcome: Outcome::Acknowledged(position) }, ReadRecord { position, id: Some(id) })
         };
         let (published, read): (Vec<_>, Vec<_>) = [
-            record(1, 5, place(0, 0)),
-            record(2, 0, place(0, 1)),
-            record(1, 4, place(1, 0)),
-            record(1, 6, place(0, 2)),
+            record(1, 5, position(0, 0)),
+            record(2, 0, position(0, 1)),
+            record(1, 4, position(1, 0)),
+            record(1, 6, position(0, 2)),
         ]
         .into_iter()
         .unzip();

@@ -228,8 +228,8 @@ pub async fn mark_ends(
         let number = published.iter().filter(|published| published.id.producer == MARKER).count() as u64;
         let id = RecordId { producer: MARKER, number };
         let delivered = producer.send(Record::new(id.to_string()).partition(partition)).await?.await?;
-        let place = Position { partition: delivered.partition, offset: delivered.offset };
-        published.push(Published { id, outcome: Outcome::Acknowledged(place) });
+        let position = Position { partition: delivered.partition, offset: delivered.offset };
+        published.push(Published { id, outcome: Outcome::Acknowledged(position) });
         ends.insert(partition, delivered.offset + 1);
     }
     producer.close().await?;
@@ -262,10 +262,10 @@ pub async fn read_until(
         let mut consumer = builder.build().await?;
         while !open.is_empty() {
             let record = consumer.next().await?.context("the consumer was closed")?;
-            let place = Position { partition: record.partition(), offset: record.offset() };
-            read.push(ReadRecord { place, id: RecordId::parse(record.value()) });
-            if open.get(&place.partition).is_some_and(|end| place.offset + 1 >= *end) {
-                open.remove(&place.partition);
+            let position = Position { partition: record.partition(), offset: record.offset() };
+            read.push(ReadRecord { position, id: RecordId::parse(record.value()) });
+            if open.get(&position.partition).is_some_and(|end| position.offset + 1 >= *end) {
+                open.remove(&position.partition);
             }
         }
         Ok(())

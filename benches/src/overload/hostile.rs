@@ -6,7 +6,7 @@ use std::{collections::VecDeque, time::Duration};
 use anyhow::Context as _;
 use busbar_client::Client;
 use busbar_proto::v1::{subscribe_request::Open, subscribe_request::open::From};
-use busbar_tests::hostile::{Knock, Sleeper, drip, knock};
+use busbar_tests::hostile::{IdleHandshake, StalledSubscriber, connect_idle, drip};
 use futures::{StreamExt as _, TryStreamExt as _, stream};
 use tokio::{net::TcpStream, task::JoinSet, time::interval};
 
@@ -32,7 +32,7 @@ pub(super) struct HostileCounts {
 
 /// The running misbehaving clients.
 pub(super) struct HostileClients {
-    _sleepers: Vec<Sleeper>,
+    _sleepers: Vec<StalledSubscriber>,
     _others: JoinSet<()>,
 }
 
@@ -59,7 +59,7 @@ impl HostileClients {
                 filter: String::new(),
             };
             let address = &nodes[number as usize % nodes.len()];
-            async move { Sleeper::subscribe(address, open).await }
+            async move { StalledSubscriber::subscribe(address, open).await }
         };
         let sleepers = stream::iter(0..u32::from(counts.sleepers))
             .map(subscribe)
@@ -88,10 +88,10 @@ impl HostileClients {
 async fn flood(nodes: Vec<String>, per_second: u32) {
     let mut held: VecDeque<TcpStream> = VecDeque::new();
     let mut ticks = interval(Duration::from_secs(1) / per_second);
-    for (number, how) in Knock::ALL.iter().cycle().enumerate() {
+    for (number, how) in IdleHandshake::ALL.iter().cycle().enumerate() {
         ticks.tick().await;
         // A refused connection is expected.
-        held.extend(knock(&nodes[number / Knock::ALL.len() % nodes.len()], *how).await);
+        held.extend(connect_idle(&nodes[number / IdleHandshake::ALL.len() % nodes.len()], *how).await);
         if held.len() > HELD_MAX {
             held.pop_front();
         }

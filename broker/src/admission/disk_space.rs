@@ -84,7 +84,7 @@ mod tests {
     #[test]
     fn a_full_disk_and_freed_space_are_detected_within_one_interval() {
         let files = SimVfs::new();
-        let options = LogOptions { file_bytes: 1 << 20, drive: Threading::Manual, ..LogOptions::default() };
+        let options = LogOptions { file_bytes: 1 << 20, threading: Threading::Manual, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(files.clone()), Path::new("/log"), options).unwrap();
         let clock = Arc::new(ManualClock(Mutex::new(Instant::now())));
         let disk = DiskSpace::new(engine.clone(), clock.clone());

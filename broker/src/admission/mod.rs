@@ -3,17 +3,29 @@
 //! A publish passes nine gates, in this order. A gate that waits stops the stream from being read, which is the
 //! backpressure. Paths are relative to `broker/src`; sizes of `limits.*` keys are the defaults.
 //!
-//! | gate | file | limit | wait | when it is full |
-//! |---|---|---|---|---|
-//! | 1. HTTP/2 window | `listener/connection/windows.rs` | 64 KiB to 16 MiB a connection, 192 MiB a node | unbounded | the client stops sending |
-//! | 2. partial requests | `listener/connection/tracker/memory.rs` | `limits.unfinished_bytes`, 128 MiB a node | 30 s a message | the slowest senders are disconnected |
-//! | 3. pending responses | `listener/grpc/publish.rs` | 4,096 requests a stream | unbounded | the stream is not read |
-//! | 4. fair admission | `admission/fairness.rs` | 1/8 of gate 6, for streams with over 128 KiB in flight | 1 s | the publish continues without a permit |
-//! | 5. partition budget | `admission/budget.rs` | `limits.partition_in_flight_bytes`, 16 MiB | 5 s; 500 ms without progress; 250 ms to 4 s if other partitions share the stream | `OVERLOADED` |
-//! | 6. node budget | here; acquired in `partition/replica.rs` | `limits.node_in_flight_bytes`, 128 MiB | the rest of gate 5's 5 s | `OVERLOADED` |
-//! | 7. sequencer queue | `partition/replica.rs` | 4,096 publishes a partition | unbounded | the stream is not read |
-//! | 8. entries in flight | `admission/inflight.rs` | 8 a partition; 2 once the node has 64 | until an entry completes | publishes merge into larger entries |
-//! | 9. journal queue | `busbar-storage`, `GroupLog` | `LogOptions::queue_bytes`, 64 MiB | unbounded | the Raft append waits |
+//! | gate | file | limit |
+//! |---|---|---|
+//! | 1. HTTP/2 window | `listener/connection/windows.rs` | 64 KiB to 16 MiB a connection, 192 MiB a node |
+//! | 2. partial requests | `listener/connection/tracker/memory.rs` | `limits.unfinished_bytes`, 128 MiB a node |
+//! | 3. pending responses | `listener/grpc/publish.rs` | 4,096 requests a stream |
+//! | 4. fair admission | `admission/fairness.rs` | 1/8 of gate 6, for streams with over 128 KiB in flight |
+//! | 5. partition budget | `admission/budget.rs` | `limits.partition_in_flight_bytes`, 16 MiB |
+//! | 6. node budget | here; acquired in `partition/replica.rs` | `limits.node_in_flight_bytes`, 128 MiB |
+//! | 7. sequencer queue | `partition/replica.rs` | 4,096 publishes a partition |
+//! | 8. entries in flight | `admission/inflight.rs` | 8 a partition; 2 once the node has 64 |
+//! | 9. journal queue | `busbar-storage`, `GroupLog` | `LogOptions::queue_bytes`, 64 MiB |
+//!
+//! | gate | wait | when it is full |
+//! |---|---|---|
+//! | 1 | unbounded | the client stops sending |
+//! | 2 | 30 s a message | the slowest senders are disconnected |
+//! | 3 | unbounded | the stream is not read |
+//! | 4 | 1 s | the publish continues without a permit |
+//! | 5 | 5 s; 500 ms without progress; 250 ms to 4 s if other partitions share the stream | `OVERLOADED` |
+//! | 6 | the rest of gate 5's 5 s | `OVERLOADED` |
+//! | 7 | unbounded | the stream is not read |
+//! | 8 | until an entry completes | publishes merge into larger entries |
+//! | 9 | unbounded | the Raft append waits |
 //!
 //! Before gate 5, [`disk_space`] refuses a publish with `DISK_FULL`, without waiting, if the disk is nearly full.
 

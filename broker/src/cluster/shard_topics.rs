@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use busbar_machine::{
     catalog::{Catalog, TopicKind},
-    group::{GroupShard, SeenTopic, SeenTopics},
+    group::{GroupShard, TopicInfo, TopicView},
 };
 use busbar_proto::{TopicId, TopicName};
 
@@ -15,11 +15,11 @@ pub(crate) fn topic_updates<'a>(
     shard: &GroupShard,
     names: impl IntoIterator<Item = &'a TopicName>,
     ids: impl IntoIterator<Item = TopicId>,
-) -> Option<SeenTopics> {
+) -> Option<TopicView> {
     if catalog.version() < shard.catalog_version() {
         return None;
     }
-    let mut seen = SeenTopics { catalog_version: catalog.version(), ..SeenTopics::default() };
+    let mut seen = TopicView { catalog_version: catalog.version(), ..TopicView::default() };
     let known = shard.topics();
     let named = names.into_iter().filter_map(|name| catalog.topic_by_name(name.as_str())).map(|topic| topic.id);
     let wanted: BTreeSet<TopicId> = known.keys().copied().chain(named).chain(ids).collect();
@@ -30,7 +30,7 @@ pub(crate) fn topic_updates<'a>(
             (Some(topic), Some(partitions)) => {
                 let same = known.get(&id).is_some_and(|old| old.name == topic.name && old.partitions == partitions);
                 if !same {
-                    seen.known.push(SeenTopic { id, name: topic.name.clone(), partitions });
+                    seen.known.push(TopicInfo { id, name: topic.name.clone(), partitions });
                 }
             }
             _ if known.contains_key(&id) => seen.gone.push(id),

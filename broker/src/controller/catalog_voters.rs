@@ -9,7 +9,7 @@ use std::{
 use busbar_proto::NodeId;
 
 use super::lag::can_lead;
-use crate::{cluster::LocalNode, raft::group::GroupError};
+use crate::{cluster::LocalNode, raft::GroupError};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 

@@ -7,7 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use crate::{
     cluster::LocalNode,
-    partition::{Replica, cleaner::CompactionOptions},
+    partition::{Replica, compactor::CompactionOptions},
 };
 
 /// Delay before a failed compaction is retried.
@@ -33,10 +33,10 @@ impl CompactionController {
             for replica in compacted_replicas(&self.node) {
                 let group = replica.group_id();
                 let now_ms = self.node.clock.unix_ms();
-                if failed.contains_key(&group) || !replica.needs_compaction(&options, now_ms).await {
+                if failed.contains_key(&group) || !replica.compactor().needs_compaction(&options, now_ms).await {
                     continue;
                 }
-                match replica.compact(&options, now_ms).await {
+                match replica.compactor().compact(&options, now_ms).await {
                     Ok(stats) => tracing::info!(%group, ?stats, "compacted"),
                     Err(error) => {
                         tracing::warn!(%group, %error, "compaction failed; retrying later");

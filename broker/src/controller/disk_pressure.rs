@@ -153,7 +153,7 @@ impl DiskPressure {
         for replica in self.node.replicas.partitions() {
             let leads = !full.is_empty() && replica.group().leadership().is_self;
             let action = if leads { self.action(&replica, &full, now) } else { Action::Keep };
-            replica.note_short_of_disks(action == Action::Refuse);
+            replica.set_quorum_disk_low(action == Action::Refuse);
             if let Action::Transfer(new_leader) = action {
                 leaving.push((replica, new_leader));
             }

@@ -61,7 +61,7 @@ impl GroupCoordinator {
                 continue;
             }
             let now = self.node.clock.now();
-            let next = shard.sessions().lock().next_end();
+            let next = shard.sessions().lock().next_expiry();
             let wait = next.map_or(TICK, |end| end.saturating_duration_since(now).min(TICK));
             tokio::select! {
                 alive = leadership.changed() => if !alive { return },
@@ -83,7 +83,7 @@ impl GroupCoordinator {
                 topic_updates(catalog, &machine, names, [])
             });
             if let Some(seen) = seen.filter(|seen| !seen.known.is_empty() || !seen.gone.is_empty()) {
-                shard.propose(&Command::SeeTopics(seen)).await.map(drop)?;
+                shard.propose(&Command::UpdateTopics(seen)).await.map(drop)?;
             }
             *synced_version = Some(version);
         }

@@ -2,7 +2,7 @@
 
 use busbar_proto::LogIndex;
 
-use crate::{cluster::leaders::REPORT_TIMEOUT, raft::group::Lag};
+use crate::{cluster::leaders::REPORT_TIMEOUT, raft::Lag};
 
 /// A replica may become the leader only if it is at most this many entries behind.
 const LAG_MAX: u64 = 64;
@@ -10,17 +10,17 @@ const LAG_MAX: u64 = 64;
 /// Whether the replica has responded recently. A live node is not enough: it may have thousands of other replicas to
 /// open first, or fail to open this one.
 pub(crate) fn is_responsive(lag: &Lag) -> bool {
-    lag.silent.is_some_and(|silent| silent <= REPORT_TIMEOUT)
+    lag.since_response.is_some_and(|since_response| since_response <= REPORT_TIMEOUT)
 }
 
 /// Whether a replica is caught up enough to lead.
 pub(crate) fn can_lead(lag: &Lag) -> bool {
-    lag.has.is_some() && lag.entries <= LAG_MAX && is_responsive(lag)
+    lag.matched.is_some() && lag.entries <= LAG_MAX && is_responsive(lag)
 }
 
 /// Whether a replica may become a voter: it has the log up to `end` and responds.
 pub(crate) fn can_vote(lag: &Lag, end: Option<LogIndex>) -> bool {
-    lag.has >= end && is_responsive(lag)
+    lag.matched >= end && is_responsive(lag)
 }
 
 #[cfg(test)]
@@ -36,7 +36,7 @@ mod tests {
     #[test]
     fn an_empty_or_unresponsive_replica_neither_votes_nor_leads() {
         let end = Some(LogIndex::new(20));
-        for (has, entries, silent_ms, votes, leads, what) in [
+        for (matched, entries, since_response_ms, votes, leads, what) in [
             (Some(20), 0, Some(100), true, true, "has everything"),
             (Some(22), 3, Some(100), true, true, "lacks only newer entries"),
             (Some(19), 1, Some(100), false, true, "is a moment behind"),
@@ -45,8 +45,8 @@ mod tests {
             (None, 21, Some(100), false, false, "is new, and the whole log is shorter than the allowed lag"),
             (None, 21, None, false, false, "is not open yet, on a live node"),
         ] {
-            let silent = silent_ms.map(Duration::from_millis);
-            let lag = Lag { node: NodeId::new(4), has: has.map(LogIndex::new), entries, silent };
+            let since_response = since_response_ms.map(Duration::from_millis);
+            let lag = Lag { node: NodeId::new(4), matched: matched.map(LogIndex::new), entries, since_response };
             assert_eq!((can_vote(&lag, end), can_lead(&lag)), (votes, leads), "a replica that {what}");
         }
     }

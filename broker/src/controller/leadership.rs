@@ -68,7 +68,7 @@ impl LeaderBalancer {
             let Some(replica) = self.node.replicas.get(group) else { continue };
             let lags = replica.group().lags();
             // A replica without a log may need a checkpoint that the preferred replica has lost.
-            let all_have_logs = lags.iter().filter(|lag| is_responsive(lag)).all(|lag| lag.has.is_some());
+            let all_have_logs = lags.iter().filter(|lag| is_responsive(lag)).all(|lag| lag.matched.is_some());
             if all_have_logs && lags.iter().any(|lag| lag.node == preferred && can_lead(lag)) {
                 transferred += 1;
                 if let Err(error) = replica.group().transfer_leader(preferred).await {

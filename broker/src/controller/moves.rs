@@ -24,7 +24,7 @@ use super::{
 };
 use crate::{
     cluster::{LocalNode, LocalReplica},
-    raft::group::{GroupError, GroupHandle},
+    raft::{GroupError, GroupHandle},
 };
 
 const TICK: Duration = Duration::from_millis(300);

@@ -10,7 +10,7 @@ use futures::future::join_all;
 
 use crate::{
     cluster::LocalNode,
-    raft::{group::GroupError, network::rpc_client::RpcClient, recovery::rebuild::StoredGroup},
+    raft::{GroupError, network::rpc_client::RpcClient, recovery::rebuild::StoredGroup},
 };
 
 /// Moves the log start of a stopped replica to that of another replica. Returns whether the start advanced.
@@ -63,7 +63,7 @@ pub(crate) async fn restore_checkpoint(
     peers: &[String],
     rpc: &RpcClient,
 ) -> Result<bool, GroupError> {
-    let Some(from) = stored.missing()? else { return Ok(true) };
+    let Some(from) = stored.missing_checkpoint()? else { return Ok(true) };
     let group = stored.id;
     tracing::warn!(%group, %from, "the checkpoint at the log start is missing; asking the other replicas for theirs");
     for (peer, checkpoint) in fetch_checkpoints(group, from, peers, rpc).await {
@@ -93,7 +93,7 @@ async fn checkpoint_beyond_log(
     peers: &[String],
     rpc: &RpcClient,
 ) -> Result<Option<Checkpoint>, GroupError> {
-    let Some(from) = stored.missing()? else { return Ok(None) };
+    let Some(from) = stored.missing_checkpoint()? else { return Ok(None) };
     for (_, checkpoint) in fetch_checkpoints(stored.id, from, peers, rpc).await {
         if stored.is_behind(&checkpoint).await? {
             return Ok(Some(checkpoint));

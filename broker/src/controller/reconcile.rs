@@ -32,9 +32,8 @@ use crate::{
     groups::{Shard, ShardOptions},
     partition::{Claims, Replica, ReplicaOptions},
     raft::{
-        Group, GroupOptions, RaftTiming,
+        Group, GroupError, GroupOptions, RaftTiming,
         adapter::shared::Shared,
-        group::GroupError,
         recovery::{rebuild::StoredGroup, replica_tombstone},
     },
 };
@@ -80,7 +79,7 @@ impl ReplicaSpec {
             kind: topic.kind,
             config: topic.config,
             config_changed: topic.changes.count() > 0,
-            may_initialize: partition.has_founders() && partition.replicas.contains(&node),
+            may_initialize: partition.has_initial_replicas() && partition.replicas.contains(&node),
             replicas: partition.replicas.clone(),
         })
     }
@@ -112,7 +111,7 @@ impl Reconciler {
             // Its addresses are needed, though: after the whole cluster has stopped, a node that joined has no other
             // way to find its peers. Newer addresses arrive with the catalog.
             self.learn_addresses();
-            match self.node.catalog.group().recovered(RECOVERY_LOG_INTERVAL).await {
+            match self.node.catalog.group().wait_recovered(RECOVERY_LOG_INTERVAL).await {
                 Ok(true) => break,
                 Ok(false) => tracing::info!("waiting for the catalog: is a quorum of the cluster's nodes running?"),
                 Err(_) => return, // the node is stopping
@@ -251,7 +250,7 @@ impl Reconciler {
         stored.repair().await?;
         rebuild::restore_checkpoint(&stored, &self.node.addresses.others(self.node.id()), &self.node.rpc).await?;
         if spec.may_initialize {
-            stored.found(&spec.replicas)?;
+            stored.write_initial_entry(&spec.replicas)?;
         }
         let tasks = self.node.tasks.child();
         let options = GroupOptions {

@@ -37,7 +37,7 @@ impl Registration {
             };
             let done = async {
                 let _: Outcome = self.node.catalog.submit(init).await?;
-                self.node.identity.remembered().await;
+                self.node.identity.wait_persisted().await;
                 self.node.catalog.submit(register).await
             };
             match done.await {

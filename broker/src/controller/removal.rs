@@ -27,9 +27,9 @@ pub(crate) async fn remove_replica(local: &LocalNode, group: GroupId, keep_tombs
         }
         Ok(()) => {
             let forgotten = match replica {
-                Some(replica) => replica.group().forget_checkpoints().map_err(|error| error.to_string()),
+                Some(replica) => replica.group().delete_checkpoints().map_err(|error| error.to_string()),
                 // The replica was never opened, because its topic was deleted while this node was down.
-                None => checkpoint::forget_all(&*local.store, group).map_err(|error| error.to_string()),
+                None => checkpoint::delete_all(&*local.store, group).map_err(|error| error.to_string()),
             };
             if let Err(error) = forgotten {
                 tracing::warn!(%group, error, "the checkpoints of a deleted replica could not be removed");

@@ -21,7 +21,7 @@ enum Stall {
     /// Nothing after this entry is committed.
     Quorum(LogIndex),
     /// The group makes progress, but this replica does not.
-    Replica { node: NodeId, has: Option<LogIndex> },
+    Replica { node: NodeId, matched: Option<LogIndex> },
 }
 
 /// Repairs known damage and reports entries that no replica can supply.
@@ -67,13 +67,13 @@ impl RepairController {
         if let Some(applied) = replica.group().stalled_at() {
             return Some(Stall::Quorum(applied));
         }
-        let last = replica.group().lags().into_iter().filter(is_responsive).min_by_key(|lag| lag.has)?;
+        let last = replica.group().lags().into_iter().filter(is_responsive).min_by_key(|lag| lag.matched)?;
         let purged = replica.group().progress().purged.map(|purged| purged.index);
-        let next = last.has.max(purged).map_or(0, |index| index.next().get());
+        let next = last.matched.max(purged).map_or(0, |index| index.next().get());
         let needed = missing.iter().filter(|lost| next < lost.end).map(|lost| lost.start.max(next)).min()?;
         // If no replica has purged the entry, no other leader could do better, and this one still accepts records.
         let is_purged = rebuild::is_purged_elsewhere(&self.node, group, LogIndex::new(needed)).await;
-        is_purged.then_some(Stall::Replica { node: last.node, has: last.has })
+        is_purged.then_some(Stall::Replica { node: last.node, matched: last.matched })
     }
 
     async fn log_missing(&self, group: GroupId, log: &GroupLog, missing: &[Range<u64>]) {

@@ -56,7 +56,7 @@ impl RetentionController {
     async fn trim(&self, replica: &Replica) -> Result<(), String> {
         let now_ms = self.node.clock.unix_ms();
         if replica.group().leadership().is_self
-            && let Some(start) = replica.new_log_start(now_ms).await
+            && let Some(start) = replica.retention().new_log_start(replica.config(), now_ms).await
         {
             replica.trim(start).await.map_err(|error| error.to_string())?;
         }
@@ -64,7 +64,7 @@ impl RetentionController {
         let applied = replica.group().shared().applied().at.index;
         let (log_start, _) = replica.bounds();
         if log_start > Offset::ZERO {
-            let first = replica.first_needed().await.map_err(|error| error.to_string())?;
+            let first = replica.retention().first_needed().await.map_err(|error| error.to_string())?;
             if let Some(covered) = purgeable(applied, first) {
                 replica.group().allow_purge_to(covered).await.map_err(|error| error.to_string())?;
             }

@@ -48,7 +48,7 @@ impl Scrubber {
             }
             let PassStats { bytes, repaired, missing } = pass;
             let took = self.node.clock.now().saturating_duration_since(started);
-            tracing::info!(bytes, repaired, missing, ?took, "all segments were gone over");
+            tracing::info!(bytes, repaired, missing, ?took, "scrub finished");
             tokio::time::sleep(interval.saturating_sub(took)).await;
         }
     }

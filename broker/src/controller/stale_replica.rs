@@ -72,7 +72,7 @@ pub(crate) async fn drop_stale_replica(local: Arc<LocalNode>, request: DropForme
 
 /// Whether the node would initialize the group if it had no log for it.
 fn would_initialize(local: &LocalNode, group: GroupId, node: NodeId) -> bool {
-    let initializes = |known: &Partition| known.has_founders() && known.replicas.contains(&node);
+    let initializes = |known: &Partition| known.has_initial_replicas() && known.replicas.contains(&node);
     local.catalog.read(|catalog| catalog.partition(group).is_some_and(initializes))
 }
 
@@ -113,7 +113,7 @@ mod tests {
 
     #[test]
     fn only_a_log_from_before_the_last_membership_change_is_stale() {
-        let options = LogOptions { file_bytes: 1 << 20, drive: Threading::Manual, ..LogOptions::default() };
+        let options = LogOptions { file_bytes: 1 << 20, threading: Threading::Manual, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
         let log = engine.group(busbar_storage::GroupId(7)).unwrap();
         let is_stale = |term, (members_term, index)| {

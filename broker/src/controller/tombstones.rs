@@ -34,14 +34,14 @@ impl TombstoneController {
             tokio::time::sleep(Duration::from_millis(self.node.config.compaction.check_interval_ms.get())).await;
             for replica in compacted_replicas(&self.node) {
                 let group = replica.group_id();
-                if let Some((leader, horizon)) = replica.tombstone_report() {
+                if let Some((leader, horizon)) = replica.compactor().tombstone_report() {
                     self.node.links.get(leader, Lane::Control).notify(
                         group,
                         0,
                         Body::Cleaned(report_to_wire(&horizon)),
                     );
                 }
-                let advanced = replica.advance_tombstone_horizon(&options, self.node.clock.unix_ms());
+                let advanced = replica.compactor().advance_tombstone_horizon(&options, self.node.clock.unix_ms());
                 match tokio::time::timeout(PROPOSAL_TIMEOUT, advanced).await {
                     Ok(Ok(())) => {}
                     Ok(Err(refusal)) => tracing::debug!(%group, %refusal, "the tombstone horizon was not advanced"),
@@ -56,7 +56,7 @@ impl TombstoneController {
 pub(crate) fn receive_report(local: &LocalNode, from: NodeId, group: GroupId, report: Cleaned) {
     if let Some(replica) = local.replicas.get(group).and_then(LocalReplica::into_partition) {
         let blocked = report.blocked.into_iter().map(Offset::new).collect();
-        replica.record_tombstone_report(
+        replica.compactor().record_tombstone_report(
             from,
             &TombstoneHorizon { offset: Offset::new(report.examined), stamped_ms: 0, blocked },
         );

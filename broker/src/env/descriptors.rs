@@ -38,7 +38,7 @@ pub struct Shares {
 /// The limit is too low even for a node without clients.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the limit of {limit} open files is too low, a node needs {needed}: raise the limit (ulimit -n, LimitNOFILE)")]
-pub struct TooFew {
+pub struct LimitTooLow {
     /// The process's limit.
     pub limit: u64,
     /// The minimum that a node needs.
@@ -48,14 +48,14 @@ pub struct TooFew {
 /// Divides `limit` between a journal of `journal_files` files, the state store, segments and connections.
 ///
 /// # Errors
-/// [`TooFew`].
-pub fn share_out(limit: Option<u64>, journal_files: u64, connections_wanted: usize) -> Result<Shares, TooFew> {
+/// [`LimitTooLow`].
+pub fn allocate(limit: Option<u64>, journal_files: u64, connections_wanted: usize) -> Result<Shares, LimitTooLow> {
     // With direct I/O, each journal file is open twice.
     let fixed = 2 * (journal_files + 1) + STATE_FILES + OTHERS;
     let needed = fixed + SEGMENTS_MIN + CONNECTIONS_MIN;
     let limit = limit.unwrap_or(u64::MAX);
     if limit < needed {
-        return Err(TooFew { limit, needed });
+        return Err(LimitTooLow { limit, needed });
     }
     let rest = limit - fixed;
     let segments = (rest / 4).clamp(SEGMENTS_MIN, SEGMENTS_MAX);
@@ -69,13 +69,13 @@ mod tests {
 
     #[test]
     fn every_use_gets_its_share() {
-        let shares = |limit| share_out(limit, 8, 4096);
+        let shares = |limit| allocate(limit, 8, 4096);
         assert_eq!(shares(None), Ok(Shares { connections: 4096, segments: 256 }));
         assert_eq!(shares(Some(1 << 20)), Ok(Shares { connections: 4096, segments: 256 }));
         let few = shares(Some(1024)).expect("enough to start");
         assert_eq!(few, Shares { connections: 575, segments: 191 });
         assert!(2 * 9 + STATE_FILES + OTHERS + few.connections as u64 + few.segments as u64 <= 1024);
         assert_eq!(shares(Some(290)), Ok(Shares { connections: 16, segments: 16 }));
-        assert_eq!(shares(Some(289)), Err(TooFew { limit: 289, needed: 290 }));
+        assert_eq!(shares(Some(289)), Err(LimitTooLow { limit: 289, needed: 290 }));
     }
 }

@@ -71,7 +71,7 @@ impl StateStore for MemoryState {
 
 /// Fault injection for tests.
 #[cfg(test)]
-pub(crate) mod brittle {
+pub(crate) mod faulty {
     use std::sync::{
         atomic::{AtomicBool, Ordering},
         mpsc,
@@ -101,7 +101,7 @@ pub(crate) mod brittle {
         }
 
         /// Whether that scan has started.
-        pub(crate) fn is_waited_for(&self) -> bool {
+        pub(crate) fn is_scan_started(&self) -> bool {
             self.stall.lock().is_none()
         }
     }

@@ -18,12 +18,12 @@ pub struct Session {
     /// How long the member may be silent.
     pub timeout: Duration,
     /// When the member last sent a message.
-    pub heard: Instant,
+    pub last_seen: Instant,
 }
 
 impl Session {
     fn expires_at(&self) -> Instant {
-        self.heard + self.timeout
+        self.last_seen + self.timeout
     }
 }
 
@@ -43,8 +43,9 @@ impl Sessions {
         let mut before = std::mem::take(&mut self.by_member);
         for (group, member, joins, timeout) in members {
             let key = (group, member);
-            let heard = before.remove(&key).filter(|session| session.joins == joins).map_or(now, |known| known.heard);
-            self.by_member.insert(key, Session { joins, timeout, heard });
+            let last_seen =
+                before.remove(&key).filter(|session| session.joins == joins).map_or(now, |known| known.last_seen);
+            self.by_member.insert(key, Session { joins, timeout, last_seen });
         }
     }
 
@@ -56,7 +57,7 @@ impl Sessions {
     /// Records a message from the member.
     pub fn touch(&mut self, group: &GroupName, member: MemberId, now: Instant) {
         if let Some(session) = self.by_member.get_mut(&(group.clone(), member)) {
-            session.heard = session.heard.max(now);
+            session.last_seen = session.last_seen.max(now);
         }
     }
 
@@ -72,7 +73,7 @@ impl Sessions {
     }
 
     /// When the next session expires, unless its member sends a message first.
-    pub fn next_end(&self) -> Option<Instant> {
+    pub fn next_expiry(&self) -> Option<Instant> {
         self.by_member.values().map(Session::expires_at).min()
     }
 }
@@ -90,14 +91,14 @@ mod tests {
         let mut sessions = Sessions::default();
         let both = [(group.clone(), one, 1, second * 10), (group.clone(), two, 1, second * 5)];
         sessions.set_members(start, both.clone());
-        assert_eq!(sessions.next_end(), Some(start + second * 5));
+        assert_eq!(sessions.next_expiry(), Some(start + second * 5));
         sessions.touch(&group, two, start + second * 4);
         assert!(sessions.due(start + second * 8).is_empty());
         assert_eq!(sessions.due(start + second * 9), [(group.clone(), two, 1)]);
         sessions.set_members(start + second * 9, both);
         assert_eq!(sessions.due(start + second * 9).len(), 1, "updating the members is not a heartbeat");
         sessions.set_members(start + second * 9, [(group.clone(), two, 2, second * 5)]);
-        assert_eq!(sessions.next_end(), Some(start + second * 14), "a rejoined member starts a new session");
+        assert_eq!(sessions.next_expiry(), Some(start + second * 14), "a rejoined member starts a new session");
         assert!(sessions.get(&group, one).is_none(), "a removed member has no session");
     }
 }

@@ -14,10 +14,7 @@ use tokio::sync::watch;
 use super::Sessions;
 use crate::{
     env::{Clock, Tasks},
-    raft::{
-        Applied, Group, Proposal, ProposeError,
-        group::{GroupError, Leadership},
-    },
+    raft::{Applied, Group, GroupError, Leadership, Proposal, ProposeError},
 };
 
 /// Entries kept for lagging replicas. A replica that lags further receives a checkpoint.

@@ -9,7 +9,7 @@ use tokio::sync::watch;
 use crate::{
     cluster::LocalNode,
     config::Config,
-    raft::{group::GroupError, recovery::rebuild::StoredGroup},
+    raft::{GroupError, recovery::rebuild::StoredGroup},
 };
 
 /// The maximum number of initial voters of the catalog.
@@ -40,7 +40,7 @@ pub(super) fn initialize_stored(
     initial_voters: Option<&BTreeSet<NodeId>>,
 ) -> Result<(), GroupError> {
     let Some(initial_voters) = initial_voters else { return Ok(()) };
-    stored.found(&initial_voters.iter().copied().collect::<Vec<_>>())
+    stored.write_initial_entry(&initial_voters.iter().copied().collect::<Vec<_>>())
 }
 
 /// Initializes the catalog's Raft group: at once on the first initial voter, and after a grace period on the others.

@@ -5,8 +5,8 @@ use std::io;
 use busbar_storage::OpenError;
 
 use crate::{
-    env::{StateError, descriptors::TooFew},
-    raft::group::GroupError,
+    env::{StateError, descriptors::LimitTooLow},
+    raft::GroupError,
 };
 
 /// Why a node did not start. Each message says what failed, where, and what to do.
@@ -36,7 +36,7 @@ pub enum StartError {
     },
     /// The process's limit of open files is too low.
     #[error(transparent)]
-    Descriptors(#[from] TooFew),
+    Descriptors(#[from] LimitTooLow),
     /// The cluster did not accept this node.
     #[error("can't join the cluster through {addresses}: {message}")]
     Join {

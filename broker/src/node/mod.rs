@@ -66,10 +66,10 @@ impl Node {
         let lost = failed.clone();
         store.on_lost(Box::new(move |reason: &str| drop(lost.send_replace(Some(reason.to_owned())))));
         let identity = Arc::new(membership.identity(&config));
-        rpc.introduce(identity.clone());
+        rpc.set_identity(identity.clone());
         let addresses = wiring::address_book(&membership.peers);
-        let joined: Vec<String> = config.cluster.join.iter().map(ToString::to_string).collect();
-        engine.set_repair_source(wiring::repair_source(&identity, &addresses, &joined, &rpc));
+        let seed_addresses: Vec<String> = config.cluster.join.iter().map(ToString::to_string).collect();
+        engine.set_repair_source(wiring::repair_source(&identity, &addresses, &seed_addresses, &rpc));
         let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
         let links = Arc::new(Links::new(identity.clone(), addresses.clone(), net, tasks.child(), reply_deadline));
         let registry = Arc::new(Registry::default());
@@ -79,7 +79,7 @@ impl Node {
         grpc::serve_peers(listeners.peers, peers, clock.clone(), &tasks);
         let log = engine.group(busbar_storage::GroupId(GroupId::CATALOG.get()))?;
         let stored = StoredGroup { id: GroupId::CATALOG, log: log.clone(), store: store.clone() };
-        let others: Vec<String> = addresses.others(membership.node).into_iter().chain(joined).collect();
+        let others: Vec<String> = addresses.others(membership.node).into_iter().chain(seed_addresses).collect();
         wiring::restore_catalog(&stored, &others, &rpc).await?;
         initialize_stored(&stored, membership.initial_voters.as_ref())?;
         let options = GroupOptions {
@@ -128,7 +128,7 @@ impl Node {
         local.tasks.spawn("persist incarnation", join::persist_incarnation(local.clone(), dir));
         let controllers = Controllers::start(local.clone());
         let broker = Arc::new(Broker::new(local.clone()));
-        let tracker = wiring::client_tracker(&local.config, local.clock.clone());
+        let tracker = wiring::start_client_tracker(&local.config, local.clock.clone(), &local.tasks);
         grpc::serve_clients(clients, broker.clone(), tracker, &local.tasks);
         Self { local, broker, controllers, fatal }
     }

@@ -17,12 +17,11 @@ use crate::{
         tracker::{ConnectionLimits, ConnectionTracker},
     },
     raft::{
-        Registry,
+        GroupError, Registry,
         failover::{
             election::{Failover, FailoverOptions},
             liveness::Liveness,
         },
-        group::GroupError,
         hibernation::{Hibernation, HibernationOptions, tick_suppression::suppress_ticks},
         network::{AddressBook, Identity, Links, rpc_client::RpcClient, server::PeerWatch},
         recovery::{rebuild::StoredGroup, repair::PeerRepairSource},
@@ -66,28 +65,28 @@ pub(super) fn address_book(peers: &[(NodeId, String)]) -> Arc<AddressBook> {
 pub(super) fn repair_source(
     identity: &Arc<Identity>,
     addresses: &Arc<AddressBook>,
-    joined: &[String],
+    seed_addresses: &[String],
     rpc: &Arc<RpcClient>,
 ) -> Arc<PeerRepairSource> {
     let (identity, addresses) = (identity.clone(), addresses.clone());
-    Arc::new(PeerRepairSource { identity, addresses, joined: joined.to_vec(), calls: rpc.clone() })
+    Arc::new(PeerRepairSource { identity, addresses, seed_addresses: seed_addresses.to_vec(), rpc: rpc.clone() })
 }
 
-/// The tracker that all client listeners share, so that the connection limits hold for the whole node.
-pub(super) fn client_tracker(config: &Config, clock: Arc<dyn Clock>) -> Arc<ConnectionTracker> {
+/// Starts the tracker that all client listeners share, so that the connection limits hold for the whole node.
+pub(super) fn start_client_tracker(config: &Config, clock: Arc<dyn Clock>, tasks: &Tasks) -> Arc<ConnectionTracker> {
     let limits = ConnectionLimits {
-        places: config.limits.connections_max as usize,
+        connections_max: config.limits.connections_max as usize,
         unfinished_bytes: config.limits.unfinished_bytes.as_usize(),
         untaken_bytes: config.limits.untaken_bytes.as_usize(),
     };
-    ConnectionTracker::new(limits, clock)
+    ConnectionTracker::start(limits, clock, tasks)
 }
 
 /// Lowers the connection limit to fit the process's limit of open files. Also returns how many segments may stay open.
 pub(super) fn fit_descriptor_limit(mut config: Config) -> Result<(Arc<Config>, usize), StartError> {
     let limit = descriptors::raise_limit();
     let wanted = config.limits.connections_max;
-    let shares = descriptors::share_out(limit, config.log.journal_files_max.into(), wanted as usize)?;
+    let shares = descriptors::allocate(limit, config.log.journal_files_max.into(), wanted as usize)?;
     let connections = u32::try_from(shares.connections).unwrap_or(wanted);
     if connections < wanted {
         tracing::warn!(
@@ -138,13 +137,13 @@ pub(super) fn watch_peers(
     let raft = &config.raft;
     let node_timeout = Duration::from_millis(raft.election_min_ms.get());
     let liveness = Arc::new(Liveness::new(node_timeout, clock.now()));
-    let (failover, news) = Failover::new(FailoverOptions {
+    let (failover, events) = Failover::new(FailoverOptions {
         node,
         registry: registry.clone(),
         liveness: liveness.clone(),
         links: links.clone(),
         clock: clock.clone(),
-        beat: Duration::from_millis(raft.heartbeat_ms.get()),
+        heartbeat_interval: Duration::from_millis(raft.heartbeat_ms.get()),
     });
     tasks.spawn("node heartbeats", links.clone().send_heartbeats(Duration::from_millis(raft.heartbeat_ms.get())));
     tasks.spawn("failover", failover.run());
@@ -161,7 +160,7 @@ pub(super) fn watch_peers(
         });
         tasks.spawn("hibernation", hibernation.run());
     }
-    PeerWatch { liveness, news, links: links.clone(), clock: clock.clone() }
+    PeerWatch { liveness, events, links: links.clone(), clock: clock.clone() }
 }
 
 /// Fetches from the other nodes what the local catalog lacks: damaged entries, and its checkpoint if the state

@@ -59,7 +59,7 @@ impl State {
 impl CatchUpThrottle {
     /// Records a catch-up read of `bytes` that lasted `took` and finished at `now`. Returns how long the reader should
     /// wait before its next read. `written` is the total of record bytes published since the node started.
-    pub fn rest(&self, now: Instant, took: Duration, bytes: u64, written: u64) -> Duration {
+    pub fn delay_after_read(&self, now: Instant, took: Duration, bytes: u64, written: u64) -> Duration {
         let mut state = self.0.lock();
         state.note(now, written);
         let is_live = state.written_at.is_some_and(|at| now.saturating_duration_since(at) < LIVE_FOR);
@@ -88,17 +88,20 @@ mod tests {
     #[test]
     fn reads_are_not_delayed_without_publishes() {
         let (throttle, zero) = (CatchUpThrottle::default(), Instant::now());
-        assert_eq!(throttle.rest(zero, READ, MIB, 0), Duration::ZERO);
-        assert!(throttle.rest(zero, READ, MIB, 7) > Duration::ZERO);
-        assert!(throttle.rest(zero + LIVE_FOR / 2, READ, MIB, 7) > Duration::ZERO, "a recent publish counts as live");
-        assert_eq!(throttle.rest(zero + LIVE_FOR, READ, MIB, 7), Duration::ZERO);
+        assert_eq!(throttle.delay_after_read(zero, READ, MIB, 0), Duration::ZERO);
+        assert!(throttle.delay_after_read(zero, READ, MIB, 7) > Duration::ZERO);
+        assert!(
+            throttle.delay_after_read(zero + LIVE_FOR / 2, READ, MIB, 7) > Duration::ZERO,
+            "a recent publish counts as live"
+        );
+        assert_eq!(throttle.delay_after_read(zero + LIVE_FOR, READ, MIB, 7), Duration::ZERO);
     }
 
     /// Models a thousand partitions whose reads are slow because they all run at once.
     #[test]
     fn the_delay_is_capped() {
         let (throttle, zero) = (CatchUpThrottle::default(), Instant::now());
-        let delays = (1..=1_000).map(|written| throttle.rest(zero + READ, READ * 20, MIB, written));
+        let delays = (1..=1_000).map(|written| throttle.delay_after_read(zero + READ, READ * 20, MIB, written));
         assert_eq!(delays.max(), Some(DELAY_MAX));
     }
 
@@ -108,7 +111,7 @@ mod tests {
         let written = |now: Instant| written_per_ms * (now - zero).as_millis() as u64;
         // The rate is known from the second sample on.
         for at in [zero, zero + LIVE_FOR] {
-            throttle.rest(at, Duration::ZERO, 0, written(at));
+            throttle.delay_after_read(at, Duration::ZERO, 0, written(at));
         }
         let begin = zero + LIVE_FOR;
         let mut next = vec![begin; readers];
@@ -120,7 +123,7 @@ mod tests {
                 return reads;
             }
             reads += 1;
-            next[reader] = now + throttle.rest(now, READ, MIB, written(now));
+            next[reader] = now + throttle.delay_after_read(now, READ, MIB, written(now));
         }
     }
 

@@ -1,5 +1,5 @@
-//! The partitions on this node. Each has a [`Replica`] with a [`sequencer`] (the only writer), [`reader`]s and a
-//! [`cleaner`] for compaction.
+//! The partitions on this node. Each has a [`Replica`] with a [`sequencer`] (the only writer), [`reader`]s, a
+//! [`compactor`] and [`retention`].
 //!
 //! ```text
 //!   publish ─▶ admission ─▶ queue ─▶ sequencer ─▶ Raft group ─▶ applied ─▶ responses, high watermark
@@ -8,8 +8,9 @@
 
 pub mod catch_up;
 pub mod claims;
-pub mod cleaner;
+pub mod compactor;
 pub mod machine;
+mod offsets;
 pub mod reader;
 pub mod replica;
 pub mod retention;

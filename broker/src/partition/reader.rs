@@ -15,8 +15,8 @@ use busbar_proto::{
 use busbar_storage::ReadError;
 use bytes::Bytes;
 
-use super::Replica;
-use crate::raft::{AppliedState, ReaderGuard, group::Logged};
+use super::{Replica, offsets};
+use crate::raft::{AppliedState, ReaderGuard, group::StoredEntry};
 
 /// Batches are returned in runs of about this size, so that a client that stops reading holds little memory.
 const RUN_BYTES: usize = 256 << 10;
@@ -162,7 +162,8 @@ impl Reader {
     }
 
     async fn find(&self) -> Result<LogIndex, Refusal> {
-        let found = self.replica.entry_at(self.next_offset).await.map_err(|error| unreadable(&error))?;
+        let found =
+            offsets::entry_at(self.replica.group(), self.next_offset).await.map_err(|error| unreadable(&error))?;
         found.ok_or_else(|| {
             let wanted = self.next_offset;
             Refusal::new(Reason::Internal, format!("offset {wanted} is below the high watermark but not in the log"))
@@ -170,7 +171,7 @@ impl Reader {
     }
 
     /// Appends the matching batches of `entry` from `next_offset` on to `runs`, and moves `next_offset` past the entry.
-    fn collect_runs(&self, entry: &Logged, next_offset: &mut Offset, runs: &mut Vec<Run>) -> Result<(), Refusal> {
+    fn collect_runs(&self, entry: &StoredEntry, next_offset: &mut Offset, runs: &mut Vec<Run>) -> Result<(), Refusal> {
         let corrupt = |what: &str| Refusal::new(Reason::StorageCorrupt, format!("log entry {}: {what}", entry.index));
         let head = EntryHead::decode(&entry.head).map_err(|error| corrupt(&error.to_string()))?;
         if head.body_bytes() != entry.body.len() as u64 {

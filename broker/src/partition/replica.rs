@@ -17,18 +17,20 @@ use busbar_machine::{
 };
 use busbar_proto::{
     GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
-    batch::{BatchHeader, Pieces},
+    batch::{BatchHeader, ChunkedBatch},
     compaction::KeyDigest,
     limits,
 };
 use bytes::Bytes;
-use parking_lot::{Mutex, RwLock};
+use parking_lot::RwLock;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
     Claims,
-    cleaner::Cleaning,
+    compactor::Compactor,
+    offsets,
     reader::{Reader, out_of_range},
+    retention::Retention,
     sequencer::{Publish, PublishResult, SequencerTask, no_leader, not_leader},
     settings::Settings,
 };
@@ -81,7 +83,7 @@ pub struct ReplicaOptions {
 /// A batch that a client wants to publish.
 pub struct PublishBatch {
     /// The whole batch, not verified.
-    pub batch: Pieces,
+    pub batch: ChunkedBatch,
     /// The producer's digest of the record headers; valid or empty.
     pub digest: Bytes,
     /// The producer's digest of the record keys; valid or empty.
@@ -98,9 +100,8 @@ pub struct Replica {
     partition: PartitionId,
     group: Arc<Group<PartitionMachine>>,
     settings: RwLock<Settings>,
-    pub(super) cleaning: Mutex<Cleaning>,
-    /// Cache for retention: the last index of the segment checked most recently, and its append time.
-    pub(super) append_time_cache: Mutex<Option<(u64, i64)>>,
+    compactor: Compactor,
+    retention: Retention,
     disk: Arc<DiskSpace>,
     /// Whether too few replicas have free disk space.
     is_quorum_disk_low: AtomicBool,
@@ -123,13 +124,14 @@ impl Replica {
         // The largest batch must fit together with its envelope, or it would never be admitted.
         let budget = ByteBudget::new(partition_bytes + ENVELOPE_BYTES_MAX, clock.clone());
         let settings = RwLock::new(Settings::new(config, config_changed, clock.now()));
+        let (compactor, retention) = (Compactor::new(group.clone()), Retention::new(group.clone()));
         Arc::new(Self {
             topic,
             partition,
             group,
             settings,
-            cleaning: Mutex::default(),
-            append_time_cache: Mutex::default(),
+            compactor,
+            retention,
             disk,
             is_quorum_disk_low: AtomicBool::new(false),
             clock,
@@ -160,6 +162,16 @@ impl Replica {
         self.group.id()
     }
 
+    /// The replica's compactor.
+    pub fn compactor(&self) -> &Compactor {
+        &self.compactor
+    }
+
+    /// The replica's retention.
+    pub fn retention(&self) -> &Retention {
+        &self.retention
+    }
+
     /// The topic's configuration.
     pub fn config(&self) -> TopicConfig {
         self.settings.read().config()
@@ -172,8 +184,7 @@ impl Replica {
 
     /// Log start and high watermark.
     pub fn bounds(&self) -> (Offset, Offset) {
-        let machine = self.group.shared().read();
-        (machine.log_start(), machine.high_watermark())
+        offsets::bounds(&self.group)
     }
 
     /// Verifies a batch, waits for admission and queues it. `respond` is called exactly once, also on refusal. Not
@@ -229,11 +240,11 @@ impl Replica {
     }
 
     /// Records whether too few replicas have free disk space. The leader refuses publishes in that case.
-    pub fn note_short_of_disks(&self, is_short: bool) {
-        self.is_quorum_disk_low.store(is_short, Relaxed);
+    pub fn set_quorum_disk_low(&self, is_low: bool) {
+        self.is_quorum_disk_low.store(is_low, Relaxed);
     }
 
-    fn check(&self, batch: &Pieces) -> Result<BatchHeader, Refusal> {
+    fn check(&self, batch: &ChunkedBatch) -> Result<BatchHeader, Refusal> {
         self.check_disk()?;
         let limit = self.settings.read().batch_bytes_max(|| self.clock.now()) as usize;
         if batch.len() > limit {
@@ -279,7 +290,7 @@ impl Replica {
 
     /// Waits at most `timeout` for the high watermark to reach `offset`. A follower can be slightly behind the replica
     /// that a consumer last read from. Cancel safe.
-    pub async fn reaches(&self, offset: Offset, timeout: Duration) {
+    pub async fn wait_for_offset(&self, offset: Offset, timeout: Duration) {
         let (mut applied, _guard) = (self.group.shared().watch(), self.group.register_reader());
         // On a timeout or a stop, the caller's next request reports the error.
         let _ = tokio::time::timeout(timeout, applied.wait_for(|state| state.mark >= offset.get())).await;

@@ -9,31 +9,45 @@
 //! can be anything. Imported history must not expire at once, and one wrong clock must not keep all later records
 //! forever.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use busbar_machine::{
-    partition::EntryHead,
+    catalog::TopicConfig,
+    partition::{EntryHead, PartitionMachine},
     retention::{self, Segment},
 };
 use busbar_proto::{LogIndex, Offset};
 use busbar_storage::{ReadError, SegmentInfo};
+use parking_lot::Mutex;
 
-use super::Replica;
+use super::offsets::{bounds, entry_at, stored_from};
+use crate::raft::Group;
 
 /// Time limit for reading append times. If many segments have expired, the next retention pass removes the rest.
 const APPEND_TIME_TIMEOUT: Duration = Duration::from_secs(2);
 /// The append time of a segment without records.
 const NO_RECORDS: i64 = i64::MIN;
 
-impl Replica {
+/// Finds what retention can remove from one replica's log.
+pub struct Retention {
+    group: Arc<Group<PartitionMachine>>,
+    /// The last index of the segment checked most recently, and its append time.
+    append_time_cache: Mutex<Option<(u64, i64)>>,
+}
+
+impl Retention {
+    pub(super) fn new(group: Arc<Group<PartitionMachine>>) -> Self {
+        Self { group, append_time_cache: Mutex::default() }
+    }
+
     /// The new log start, or `None` if there is nothing to remove.
-    pub async fn new_log_start(&self, now_ms: i64) -> Option<Offset> {
-        let limits = self.config().retention();
+    pub async fn new_log_start(&self, config: TopicConfig, now_ms: i64) -> Option<Offset> {
+        let limits = config.retention();
         if limits.bytes.is_none() && limits.ms.is_none() {
             return None;
         }
-        let log = self.group().log();
-        let (log_start, _) = self.bounds();
+        let log = self.group.log();
+        let (log_start, _) = bounds(&self.group);
         let found = log.segments().await;
         let mut segments: Vec<Segment> = found.iter().map(segment).collect();
         if let Some(keep_ms) = limits.ms {
@@ -46,7 +60,7 @@ impl Replica {
         }
         let mark = retention::new_log_start(log_start, &segments, log.size_bytes(), now_ms, limits)?;
         let last = found.iter().find(|segment| segment.last_mark >= mark.get())?.last_index;
-        let start = match self.stored_from(LogIndex::new(last + 1)).await {
+        let start = match stored_from(&self.group, LogIndex::new(last + 1)).await {
             Ok(start) => start,
             Err(ReadError::Io { .. }) => return None, // may be transient: the next pass retries
             // Damage must not block retention: fall back to the mark, provided it can't be too high.
@@ -57,7 +71,7 @@ impl Replica {
     }
 
     fn has_rejected_before(&self, index: u64) -> bool {
-        self.group().shared().read().rejected_entries().any(|rejected| rejected.get() < index)
+        self.group.shared().read().rejected_entries().any(|rejected| rejected.get() < index)
     }
 
     /// Sets the append time of each sealed segment, up to the first unexpired one; later segments are younger. An
@@ -87,7 +101,7 @@ impl Replica {
         }
         let mut appended_ms = NO_RECORDS;
         for index in (segment.first_index..=segment.last_index).rev() {
-            let head = self.group().head_at(LogIndex::new(index)).await.ok()?;
+            let head = self.group.head_at(LogIndex::new(index)).await.ok()?;
             if let Some(Ok(EntryHead::Batches { stamped_ms, .. })) = head.as_deref().map(EntryHead::decode) {
                 appended_ms = stamped_ms;
                 break;
@@ -100,64 +114,22 @@ impl Replica {
     /// The first log entry that may hold a record at or after the log start, or `None`. All earlier entries can be
     /// purged.
     pub async fn first_needed(&self) -> Result<Option<LogIndex>, ReadError> {
-        let (log_start, high_watermark) = self.bounds();
-        let log = self.group().log();
-        let Some(mut first) = self.entry_at(log_start).await?.map(LogIndex::get) else { return Ok(None) };
+        let (log_start, high_watermark) = bounds(&self.group);
+        let log = self.group.log();
+        let Some(mut first) = entry_at(&self.group, log_start).await?.map(LogIndex::get) else { return Ok(None) };
         if log.state().last_mark > Some(high_watermark.get()) {
             // Marks may be too high. The first offset after a segment shows whether all its records are below the log
             // start.
             let known = first;
             let behind = log.segments().await.into_iter().skip_while(|segment| segment.last_index < known);
             for segment in behind.take_while(|segment| segment.sealed) {
-                if self.stored_from(LogIndex::new(segment.last_index + 1)).await? > log_start {
+                if stored_from(&self.group, LogIndex::new(segment.last_index + 1)).await? > log_start {
                     break;
                 }
                 first = first.max(segment.last_index + 1);
             }
         }
         Ok(Some(LogIndex::new(first)))
-    }
-
-    /// The first log entry that may hold the record at `offset` or a later one, or `None`.
-    ///
-    /// Earlier damage is not an error if it can't contain `offset` or anything later. Such damage may never be
-    /// repaired, because retention removes the other copies. Offsets have no gaps, so the first record after the damage
-    /// decides.
-    pub(super) async fn entry_at(&self, offset: Offset) -> Result<Option<LogIndex>, ReadError> {
-        let log = self.group().log();
-        let damage = match log.find_mark(offset.get()).await {
-            Err(damage @ ReadError::Corrupt { .. }) => damage,
-            found => return Ok(found?.map(LogIndex::new)),
-        };
-        let Some(behind) = log.find_mark_past_damage(offset.get()).await?.map(LogIndex::new) else {
-            return Err(damage);
-        };
-        match self.stored_from(behind).await {
-            Ok(first) if first <= offset => Ok(Some(behind)),
-            _ => Err(damage),
-        }
-    }
-
-    /// The offset of the first record in or after a log entry; the high watermark if there is none.
-    pub(super) async fn stored_from(&self, mut from: LogIndex) -> Result<Offset, ReadError> {
-        loop {
-            // Read this before the log, so that a record appended in between is not skipped.
-            let end = self.bounds().1;
-            // Read one entry at a time; the first one is usually enough.
-            let (entries, next) = self.group().read_records(from, 1).await?;
-            let stored = entries.iter().filter(|entry| !self.group().shared().read().is_rejected(entry.index));
-            let mut offsets = stored.filter_map(|entry| match EntryHead::decode(&entry.head) {
-                Ok(EntryHead::Batches { batches, .. }) => batches.first().map(|batch| batch.base_offset),
-                _ => None,
-            });
-            if let Some(offset) = offsets.next() {
-                return Ok(offset);
-            }
-            if next <= from {
-                return Ok(end);
-            }
-            from = next;
-        }
     }
 }
 

@@ -17,7 +17,7 @@ use busbar_machine::partition::{Admission, Applied as PartitionApplied, Envelope
 use busbar_planted::{Bug, planted};
 use busbar_proto::{
     Offset, ProducerEpoch, Reason, Refusal,
-    batch::{self, BatchHeader, Pieces},
+    batch::{self, BatchHeader, ChunkedBatch},
     limits,
 };
 use bytes::{BufMut as _, Bytes, BytesMut};
@@ -27,10 +27,7 @@ use super::Claims;
 use crate::{
     admission::inflight::{InflightLimiter, InflightPermit},
     env::{Clock, Tasks, clock::deadline_after},
-    raft::{
-        Applied, Group, Proposal, ProposeError, Proposed,
-        group::{Leadership, LeadershipWatch},
-    },
+    raft::{Applied, Group, Leadership, LeadershipWatch, Proposal, ProposeError, Proposed},
     util::channel::Receiver,
 };
 
@@ -54,7 +51,7 @@ pub struct Publish {
     /// The verified header.
     pub header: BatchHeader,
     /// The whole batch.
-    pub batch: Pieces,
+    pub batch: ChunkedBatch,
     /// The producer's digest of the record headers, stored after the batches; valid or empty.
     pub digest: Bytes,
     /// The producer's digest of the record keys, stored after the header digests; valid or empty.
@@ -76,7 +73,7 @@ struct Waiter {
 /// A batch of the entry being assembled.
 struct Accepted {
     base_offset: Offset,
-    batch: Pieces,
+    batch: ChunkedBatch,
     digest: Bytes,
     keys: Bytes,
 }

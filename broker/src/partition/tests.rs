@@ -22,7 +22,9 @@ use busbar_storage::{
 use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 
-use super::{Claims, InflightLimiter, PublishBatch, PublishResult, Replica, ReplicaOptions, Stored};
+use super::{
+    Claims, InflightLimiter, PublishBatch, PublishResult, Replica, ReplicaOptions, Stored, offsets::stored_from,
+};
 use crate::{
     admission::disk_space::DiskSpace,
     env::{Clock as _, SystemClock, Tasks, Tcp, state::MemoryState},
@@ -59,7 +61,7 @@ impl World {
     /// Like [`Self::start`], with the given journal file size.
     async fn with_journal(config: TopicConfig, file_bytes: u64) -> Self {
         let small = LogOptions { file_bytes, files_max: 4, segment_bytes: 64 << 10, ..LogOptions::default() };
-        let options = LogOptions { drive: Threading::Manual, ..small };
+        let options = LogOptions { threading: Threading::Manual, ..small };
         let files = SimVfs::new();
         let (engine, _) = LogEngine::open(Arc::new(files.clone()), Path::new("/log"), options).unwrap();
         let tasks = Tasks::new();
@@ -146,7 +148,7 @@ impl World {
         let payload = Bytes::from([&head[..], &batch[..]].concat());
         let (time_ms, head_len) = (header.max_timestamp_ms, head.len() as u32);
         let applied = self.driven(group.propose(Proposal { mark: 901, time_ms, head_len, payload })).await.unwrap();
-        assert!(matches!(applied, Applied::Partition(partition::Applied::Voided(_))), "{applied:?}");
+        assert!(matches!(applied, Applied::Partition(partition::Applied::Rejected(_))), "{applied:?}");
         group.shared().applied().at.index.get()
     }
 
@@ -256,10 +258,10 @@ async fn retention_keeps_records_stored_after_a_rejected_entry() {
     };
     // Each later entry holds one record.
     let want = Offset::new(segment.last_index - rejected);
-    assert_eq!(world.replica.new_log_start(0).await, Some(want));
+    assert_eq!(world.replica.retention().new_log_start(world.replica.config(), 0).await, Some(want));
     // The segment can be purged although its marks are above the log start.
     world.driven(world.replica.trim(want)).await.unwrap();
-    assert_eq!(world.replica.first_needed().await.unwrap(), Some(LogIndex::new(segment.last_index + 1)));
+    assert_eq!(world.replica.retention().first_needed().await.unwrap(), Some(LogIndex::new(segment.last_index + 1)));
     world.stop().await;
 }
 
@@ -279,11 +281,14 @@ async fn retention_uses_append_time_and_ignores_record_timestamps() {
         let segments = log.oldest_segments();
         size = size.or(Some(log.size_bytes() - segments[0].bytes));
         let closed = segments.iter().rfind(|segment| segment.sealed).unwrap();
-        let all = world.replica.stored_from(LogIndex::new(closed.last_index + 1)).await.unwrap();
+        let all = stored_from(world.replica.group(), LogIndex::new(closed.last_index + 1)).await.unwrap();
         let now_ms = SystemClock.unix_ms();
-        let start = world.replica.new_log_start(now_ms).await;
+        let start = world.replica.retention().new_log_start(world.replica.config(), now_ms).await;
         assert!(start.is_some() == has_size && start < Some(all), "{start:?} of {all}");
-        assert_eq!(world.replica.new_log_start(now_ms + 2 * HOUR_MS as i64).await, Some(all));
+        assert_eq!(
+            world.replica.retention().new_log_start(world.replica.config(), now_ms + 2 * HOUR_MS as i64).await,
+            Some(all)
+        );
         world.stop().await;
     }
 }
@@ -337,7 +342,7 @@ async fn damage_below_the_log_start_blocks_nothing() {
     let hole = &stored[4];
     world.files.damage(&segment, hole.payload.start - 40, vec![0xFF; 20]);
     let hole = LogIndex::new(hole.index);
-    let first_behind = world.replica.stored_from(hole.next()).await.unwrap();
+    let first_behind = stored_from(world.replica.group(), hole.next()).await.unwrap();
 
     let below = Offset::new(first_behind.get() - 1);
     let read = world.replica.reader(below).unwrap().next(1).await;
@@ -345,7 +350,7 @@ async fn damage_below_the_log_start_blocks_nothing() {
     for behind in 0..2 {
         let start = Offset::new(first_behind.get() + behind);
         world.driven(world.replica.trim(start)).await.unwrap();
-        let first = world.replica.first_needed().await.unwrap();
+        let first = world.replica.retention().first_needed().await.unwrap();
         assert_eq!(first, Some(LogIndex::new(hole.get() + 1 + behind)));
         let runs = world.replica.reader(start).unwrap().next(1).await.unwrap();
         assert_eq!(runs[0].first_offset, start);

@@ -24,17 +24,13 @@ use super::{
     },
     control::RaftControl,
     core_handle::CoreHandle,
+    handle::GroupHandle,
+    leadership::LeadershipWatch,
     machine::Machine,
     network::{Links, client::NetworkFactory},
     recovery::fatal::FailureReason,
     registry::Registry,
-    types::RaftTiming,
-};
-pub use super::{
-    handle::{GroupHandle, Lag, Progress},
-    leadership::{Leadership, LeadershipWatch},
-    proposal::{ProposeError, Proposed},
-    types::GroupError,
+    types::{GroupError, RaftTiming},
 };
 use crate::env::{StateStore, Tasks};
 
@@ -65,7 +61,7 @@ pub struct GroupOptions {
 
 /// One entry with records, as stored.
 #[derive(Clone, Debug)]
-pub struct Logged {
+pub struct StoredEntry {
     /// The entry's index.
     pub index: LogIndex,
     /// The entry's summary.
@@ -157,7 +153,11 @@ impl<M: Machine> Group<M> {
 
     /// Reads the applied entries with records, starting at `from`, up to `max_bytes` but at least one entry. Also
     /// returns the index at which to continue. Cancel safe.
-    pub async fn read_records(&self, from: LogIndex, max_bytes: usize) -> Result<(Vec<Logged>, LogIndex), ReadError> {
+    pub async fn read_records(
+        &self,
+        from: LogIndex,
+        max_bytes: usize,
+    ) -> Result<(Vec<StoredEntry>, LogIndex), ReadError> {
         self.read_records_to(from, self.shared.applied().at.index.next(), max_bytes).await
     }
 
@@ -167,7 +167,7 @@ impl<M: Machine> Group<M> {
         from: LogIndex,
         mut end: LogIndex,
         max_bytes: usize,
-    ) -> Result<(Vec<Logged>, LogIndex), ReadError> {
+    ) -> Result<(Vec<StoredEntry>, LogIndex), ReadError> {
         if planted(Bug::ReadUncommitted) {
             end = end.max(LogIndex::new(self.log().state().last.map_or(0, |last| last.index + 1)));
         }
@@ -181,7 +181,7 @@ impl<M: Machine> Group<M> {
             let is_normal = convert::is_normal(entry.kind) && entry.head_len as usize <= body.len();
             is_normal.then(|| {
                 let head = body.split_to(entry.head_len as usize);
-                Logged { index: LogIndex::new(entry.index), head, body }
+                StoredEntry { index: LogIndex::new(entry.index), head, body }
             })
         });
         Ok((records.collect(), next))

@@ -18,13 +18,12 @@ use openraft::{
 };
 use tokio_util::sync::CancellationToken;
 
-pub use super::leadership::Leadership;
 use super::{
     adapter::{checkpoint, checkpoint_set::Checkpoints, convert, read_retry::ReadRetry, shared::Applier},
     control::RaftControl,
     core_handle::RaftHandle,
     follower_reads::ReaderGuard,
-    leadership::LeadershipWatch,
+    leadership::{Leadership, LeadershipWatch},
     machine::Applied,
     network::Links,
     proposal::{ProposeError, Proposed},
@@ -49,12 +48,12 @@ pub struct Lag {
     /// The replica.
     pub node: NodeId,
     /// The last entry that the replica is known to have. `None` if this leader knows of none.
-    pub has: Option<LogIndex>,
+    pub matched: Option<LogIndex>,
     /// The number of entries that the replica is not known to have.
     pub entries: u64,
     /// The time since its last response in this group, or zero while the group sleeps. `None` if it has never responded
     /// to this leader.
-    pub silent: Option<Duration>,
+    pub since_response: Option<Duration>,
 }
 
 /// The progress of a group on this node. Invariant: each position is at least the one listed before it.
@@ -193,7 +192,7 @@ impl GroupHandle {
         let last = metrics.last_log_index.map_or(0, |index| index + 1);
         let acked = metrics.heartbeat.unwrap_or_default();
         let asleep = self.control.ticks.is_asleep();
-        let silent = |node: &u64| match acked.get(node).copied().flatten() {
+        let since_response = |node: &u64| match acked.get(node).copied().flatten() {
             // The replica was caught up when the group fell asleep, and its node is still watched.
             Some(_) if asleep => Some(Duration::ZERO),
             acked => acked.map(|at| at.into_inner().elapsed()),
@@ -201,9 +200,14 @@ impl GroupHandle {
         let others = metrics.replication.unwrap_or_default().into_iter().filter(|(node, _)| *node != self.node.get());
         others
             .map(|(node, matched)| {
-                let has = matched.map(|id| id.index());
-                let entries = last.saturating_sub(has.map_or(0, |index| index + 1));
-                Lag { node: NodeId::new(node), has: has.map(LogIndex::new), entries, silent: silent(&node) }
+                let matched = matched.map(|id| id.index());
+                let entries = last.saturating_sub(matched.map_or(0, |index| index + 1));
+                Lag {
+                    node: NodeId::new(node),
+                    matched: matched.map(LogIndex::new),
+                    entries,
+                    since_response: since_response(&node),
+                }
             })
             .collect()
     }
@@ -337,13 +341,13 @@ impl GroupHandle {
     }
 
     /// Deletes the group's checkpoints. Call it after [`GroupHandle::stop`], when the log is removed too.
-    pub fn forget_checkpoints(&self) -> Result<(), GroupError> {
-        checkpoint::forget_all(&*self.store, self.id).map_err(|error| self.failed(&error))
+    pub fn delete_checkpoints(&self) -> Result<(), GroupError> {
+        checkpoint::delete_all(&*self.store, self.id).map_err(|error| self.failed(&error))
     }
 
     /// Waits up to `limit` until this node has applied everything that was committed when it started. Returns false on
     /// a timeout, and an error if the group has stopped.
-    pub async fn recovered(&self, limit: Duration) -> Result<bool, GroupError> {
+    pub async fn wait_recovered(&self, limit: Duration) -> Result<bool, GroupError> {
         match self.raft.wait_for_recovery(Some(limit)).await {
             Ok(_) => Ok(true),
             Err(WaitError::Timeout(..)) => Ok(false),

@@ -13,7 +13,7 @@ pub struct MachineError(pub String);
 #[derive(Clone, Debug, PartialEq)]
 pub enum Applied {
     /// A blank or membership entry.
-    Nothing,
+    NoChange,
     /// A partition's entry.
     Partition(partition::Applied),
     /// A catalog command.

@@ -32,7 +32,7 @@ mod workarounds;
 pub use adapter::shared::{AppliedState, Shared};
 pub use follower_reads::ReaderGuard;
 pub use group::{Group, GroupOptions};
-pub use handle::GroupHandle;
+pub use handle::{GroupHandle, Lag, Progress};
 pub use leadership::{Leadership, LeadershipWatch};
 pub use machine::{Applied, Machine};
 pub use proposal::{ProposeError, Proposed};

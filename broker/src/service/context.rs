@@ -1,5 +1,7 @@
 //! What a handler knows about the caller of a request.
 
+use std::sync::Arc;
+
 /// The protocol in which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -13,4 +15,6 @@ pub enum ClientProtocol {
 pub struct RequestContext {
     /// The protocol in which the request arrived.
     pub protocol: ClientProtocol,
+    /// The caller's address, as the listener saw it; `None` if the request did not arrive on a connection.
+    pub remote_address: Option<Arc<str>>,
 }

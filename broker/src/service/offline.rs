@@ -95,7 +95,7 @@ impl Offline {
         let finding = |corruption: busbar_storage::Corruption| {
             let before = corruption.entries.start.checked_sub(1).and_then(peek);
             let offsets = Offsets::between(before.as_ref(), peek(corruption.entries.end).as_ref());
-            Finding { owner: self.owner(log), entries: corruption.entries, offsets, place: corruption.place }
+            Finding { owner: self.owner(log), entries: corruption.entries, offsets, place: corruption.location }
         };
         log.corruptions().into_iter().map(finding).collect()
     }

@@ -18,7 +18,7 @@ use tokio::sync::OnceCell;
 use crate::{
     cluster::LocalNode,
     controller::{stale_replica, tombstones},
-    raft::{network::grpc::PeerHooks, recovery::repair},
+    raft::{network::PeerHooks, recovery::repair},
 };
 
 /// How long a join waits for the cluster's bootstrap to reach this node.
@@ -60,7 +60,7 @@ impl PeerHooks for PeerHandler {
         }
     }
 
-    fn cleaned(&self, node: NodeId, group: GroupId, report: Cleaned) {
+    fn compaction_progress(&self, node: NodeId, group: GroupId, report: Cleaned) {
         if let Some(local) = self.local.get() {
             tombstones::receive_report(local, node, group, report);
         }
@@ -75,7 +75,7 @@ impl PeerHooks for PeerHandler {
         self.local.get().is_some_and(|local| local.catalog.read(|catalog| catalog.is_removed(node)))
     }
 
-    fn has_room(&self) -> bool {
+    fn has_disk_space(&self) -> bool {
         self.local.get().is_none_or(|local| !local.admission.disk.is_full())
     }
 
@@ -86,7 +86,7 @@ impl PeerHooks for PeerHandler {
 
     fn entries(&self, request: FetchEntriesRequest) -> BoxFuture<'static, FetchEntriesResponse> {
         let engine = self.engine.clone();
-        Box::pin(async move { repair::answer(&engine, request).await })
+        Box::pin(async move { repair::serve_fetch(&engine, request).await })
     }
 
     fn drop_stale_replica(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>> {

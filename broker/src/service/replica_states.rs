@@ -11,7 +11,7 @@ use futures::future::join_all;
 
 use crate::{
     cluster::{LocalNode, LocalReplica, leaders::REPORT_TIMEOUT},
-    raft::group::Lag,
+    raft::Lag,
 };
 
 /// A replica is in sync when it is at most this many Raft entries behind its leader.
@@ -45,7 +45,7 @@ fn replica_state(local: &LocalNode, replica: &LocalReplica) -> v1::ReplicaState 
     let (log_start, high_watermark) = replica.bounds();
     let lags = if is_leader { replica.group().lags() } else { Vec::new() };
     // A live node is not enough: its replica may have failed to open.
-    let is_responsive = |lag: &&Lag| lag.silent.is_some_and(|silent| silent <= REPORT_TIMEOUT);
+    let is_responsive = |lag: &&Lag| lag.since_response.is_some_and(|since_response| since_response <= REPORT_TIMEOUT);
     let near = lags.iter().filter(|lag| lag.entries <= IN_SYNC_ENTRIES && local.leaders.is_alive(lag.node, now));
     let near = near.filter(is_responsive);
     let in_sync: BTreeSet<u64> = near.map(|lag| lag.node.get()).chain([local.id().get()]).collect();

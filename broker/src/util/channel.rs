@@ -40,16 +40,16 @@ impl<T> fmt::Debug for Closed<T> {
 
 /// Why [`Receiver::try_recv`] returned no message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Nothing {
+pub enum TryRecvError {
     /// Nothing is queued now.
     Empty,
     /// The queue is empty and no message can arrive any more.
-    Ended,
+    Disconnected,
 }
 
 /// Why [`Sender::try_send`] failed. Holds the unsent message.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Unsent<T> {
+pub enum TrySendError<T> {
     /// The channel is full.
     Full(T),
     /// The receiver is closed or dropped.
@@ -105,15 +105,15 @@ impl<T> Shared<T> {
         Ok(())
     }
 
-    fn pop(&self) -> Result<T, Nothing> {
+    fn pop(&self) -> Result<T, TryRecvError> {
         let mut state = self.state.lock();
         self.pop_from(&mut state)
     }
 
-    fn pop_from(&self, state: &mut State<T>) -> Result<T, Nothing> {
+    fn pop_from(&self, state: &mut State<T>) -> Result<T, TryRecvError> {
         let Some(message) = state.queue.pop_front() else {
             let ended = state.senders == 0 || state.is_closed;
-            return Err(if ended { Nothing::Ended } else { Nothing::Empty });
+            return Err(if ended { TryRecvError::Disconnected } else { TryRecvError::Empty });
         };
         if state.queue.is_empty() && state.queue.capacity() > CAPACITY_KEPT {
             state.queue.shrink_to(CAPACITY_KEPT / 4);
@@ -126,8 +126,8 @@ impl<T> Shared<T> {
         let mut state = self.state.lock();
         match self.pop_from(&mut state) {
             Ok(message) => Poll::Ready(Some(message)),
-            Err(Nothing::Ended) => Poll::Ready(None),
-            Err(Nothing::Empty) => {
+            Err(TryRecvError::Disconnected) => Poll::Ready(None),
+            Err(TryRecvError::Empty) => {
                 if !state.waiting.as_ref().is_some_and(|waker| waker.will_wake(context.waker())) {
                     state.waiting = Some(context.waker().clone());
                 }
@@ -155,15 +155,15 @@ impl<T> Sender<T> {
     /// Queues a message if a slot is free now.
     ///
     /// # Errors
-    /// [`Unsent`].
-    pub fn try_send(&self, message: T) -> Result<(), Unsent<T>> {
+    /// [`TrySendError`].
+    pub fn try_send(&self, message: T) -> Result<(), TrySendError<T>> {
         match self.0.slots.try_acquire() {
             Ok(slot) => {
                 slot.forget();
-                self.0.push(message).map_err(|Closed(message)| Unsent::Closed(message))
+                self.0.push(message).map_err(|Closed(message)| TrySendError::Closed(message))
             }
-            Err(tokio::sync::TryAcquireError::NoPermits) => Err(Unsent::Full(message)),
-            Err(tokio::sync::TryAcquireError::Closed) => Err(Unsent::Closed(message)),
+            Err(tokio::sync::TryAcquireError::NoPermits) => Err(TrySendError::Full(message)),
+            Err(tokio::sync::TryAcquireError::Closed) => Err(TrySendError::Closed(message)),
         }
     }
 
@@ -232,8 +232,8 @@ impl<T> Receiver<T> {
     /// The next message if one is queued.
     ///
     /// # Errors
-    /// [`Nothing`].
-    pub fn try_recv(&mut self) -> Result<T, Nothing> {
+    /// [`TryRecvError`].
+    pub fn try_recv(&mut self) -> Result<T, TryRecvError> {
         self.0.pop()
     }
 
@@ -293,11 +293,11 @@ mod tests {
     async fn a_full_channel_blocks_send_and_fails_try_send() {
         let (sender, mut receiver) = channel(1);
         sender.send(1).await.expect("a free slot");
-        assert!(matches!(sender.try_send(2), Err(Unsent::Full(2))));
+        assert!(matches!(sender.try_send(2), Err(TrySendError::Full(2))));
         let waits = tokio::time::timeout(Duration::from_millis(20), sender.send(3)).await;
         assert!(waits.is_err(), "no slot is free");
         assert_eq!(receiver.recv().await, Some(1));
-        assert_eq!(receiver.try_recv(), Err(Nothing::Empty), "a cancelled send has queued nothing");
+        assert_eq!(receiver.try_recv(), Err(TryRecvError::Empty), "a cancelled send has queued nothing");
         sender.send(4).await.expect("a free slot");
         assert_eq!(receiver.try_recv(), Ok(4));
     }
@@ -319,7 +319,7 @@ mod tests {
         sender.send(1).await.expect("open");
         receiver.close();
         assert!(sender.is_closed() && sender.send(2).await.is_err());
-        assert_eq!((receiver.try_recv(), receiver.try_recv()), (Ok(1), Err(Nothing::Ended)));
+        assert_eq!((receiver.try_recv(), receiver.try_recv()), (Ok(1), Err(TryRecvError::Disconnected)));
         assert_eq!(receiver.recv().await, None);
     }
 

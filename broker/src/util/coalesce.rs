@@ -20,27 +20,27 @@ pub struct WriteCoalescer(Option<Instant>);
 
 impl WriteCoalescer {
     /// Call before a write. Under load, yields so that other tasks can add to it. Cancel safe.
-    pub async fn form(&self) {
+    pub async fn yield_under_load(&self) {
         if self.0.is_some_and(|sent| sent.elapsed() < BUSY_GAP) {
             tokio::task::yield_now().await;
         }
     }
 
     /// Records that the queue was drained.
-    pub fn note_sent(&mut self) {
+    pub fn record_drained(&mut self) {
         self.0 = Some(deadline_after(Duration::ZERO));
     }
 }
 
 /// Turns a receiver into a stream whose items are coalesced under load.
-pub fn in_convoy<T: Send>(received: Receiver<T>) -> impl Stream<Item = T> + Send {
+pub fn coalesced<T: Send>(received: Receiver<T>) -> impl Stream<Item = T> + Send {
     stream::unfold((received, WriteCoalescer::default()), |(mut received, mut coalescer)| async move {
         let next = match received.recv().now_or_never() {
             Some(next) => next,
             None => {
-                coalescer.note_sent();
+                coalescer.record_drained();
                 let next = received.recv().await;
-                coalescer.form().await;
+                coalescer.yield_under_load().await;
                 next
             }
         };
@@ -65,10 +65,10 @@ mod tests {
         let ran = Arc::new(AtomicBool::new(false));
         let runs = ran.clone();
         tokio::spawn(async move { runs.store(true, Ordering::Relaxed) });
-        WriteCoalescer::default().form().await;
+        WriteCoalescer::default().yield_under_load().await;
         assert!(!ran.load(Ordering::Relaxed), "an idle writer does not yield");
         // A time in the future counts as recent, however slow the machine is.
-        WriteCoalescer(Some(deadline_after(Duration::from_secs(60)))).form().await;
+        WriteCoalescer(Some(deadline_after(Duration::from_secs(60)))).yield_under_load().await;
         assert!(ran.load(Ordering::Relaxed));
     }
 
@@ -80,6 +80,6 @@ mod tests {
                 sender.send(number).await.expect("the receiver is open");
             }
         });
-        assert!(in_convoy(received).collect::<Vec<_>>().await.into_iter().eq(0..1_000));
+        assert!(coalesced(received).collect::<Vec<_>>().await.into_iter().eq(0..1_000));
     }
 }

@@ -101,13 +101,13 @@ impl LogEngine {
         if let Some(active) = &found.active {
             ring.set_active(Arc::clone(&active.file), active.pos);
         }
-        let (drive, opened) = (options.drive, found.opened.saturating_add(1));
+        let (threading, opened) = (options.threading, found.opened.saturating_add(1));
         let core = Arc::new(Core::new(vfs, dir, options, ring, &found.written));
         core.restore(found.groups, &found.written);
         let known = (found.written, found.next_superblock);
         let mut writer = Writer::new(Arc::clone(&core), found.active, found.generation, opened, known);
         writer.begin().map_err(OpenError::io("write the journal in", &journal))?;
-        let workers = start(&core, writer, drive).map_err(OpenError::io("start threads for", dir))?;
+        let workers = start(&core, writer, threading).map_err(OpenError::io("start threads for", dir))?;
         let owner = Owner { core, workers: Mutex::new(workers), lock: Mutex::new(Some(lock)) };
         Ok((LogEngine { owner: Arc::new(owner) }, found.report))
     }
@@ -207,7 +207,7 @@ impl LogEngine {
         }
         group.changed.notify_waiters();
         let closed = || io::Error::new(io::ErrorKind::BrokenPipe, "the log engine closed during the removal");
-        if core.options.drive == Threading::Manual {
+        if core.options.threading == Threading::Manual {
             self.drive();
             let full =
                 || io::Error::new(io::ErrorKind::WouldBlock, "the removal is queued: the journal has no free space");
@@ -320,9 +320,9 @@ fn orphans(dir: &Path, names: &[String], written: &Snapshot) -> Vec<PathBuf> {
     names.iter().filter(|name| !known(name)).map(|name| dir.join(name)).collect()
 }
 
-fn start(core: &Arc<Core>, writer: Writer, drive: Threading) -> io::Result<Workers> {
+fn start(core: &Arc<Core>, writer: Writer, threading: Threading) -> io::Result<Workers> {
     let maintenance = Maintenance::new(Arc::clone(core));
-    if drive == Threading::Manual {
+    if threading == Threading::Manual {
         return Ok(Workers::Manual(Box::new((writer, maintenance))));
     }
     let journal = std::thread::Builder::new().name("log-journal".to_owned()).spawn(move || writer.run())?;

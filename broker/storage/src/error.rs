@@ -16,20 +16,22 @@ pub enum OpenError {
     #[error("{} is in use by another process: stop it, or give this node its own data directory", .0.display())]
     Locked(PathBuf),
     /// Data that was durable is damaged. Nothing on disk was changed.
-    #[error("{place} is damaged: {detail}; keep the directory for inspection and let the node rebuild from its peers")]
+    #[error(
+        "{location} is damaged: {detail}; keep the directory for inspection and let the node rebuild from its peers"
+    )]
     Corrupt {
         /// File and position.
-        place: String,
+        location: String,
         /// What was expected there.
         detail: String,
     },
     /// A file has an unknown format version.
     #[error(
-        "{place} has format version {found}, this binary reads {known}: use the binary that wrote it, or a newer one"
+        "{location} has format version {found}, this binary reads {known}: use the binary that wrote it, or a newer one"
     )]
     Version {
         /// File.
-        place: String,
+        location: String,
         /// Version found.
         found: u32,
         /// Version that this binary supports.
@@ -157,14 +159,14 @@ pub enum ReadError {
         next: u64,
     },
     /// Stored bytes fail their checksum. The entry is never served; it must come from a peer.
-    #[error("group {group}: entry {index} is damaged at {place}; it must be repaired from another replica")]
+    #[error("group {group}: entry {index} is damaged at {location}; it must be repaired from another replica")]
     Corrupt {
         /// Group.
         group: GroupId,
         /// First index that cannot be read.
         index: u64,
         /// File and position.
-        place: String,
+        location: String,
     },
     /// The group was removed, or the engine was stopped.
     #[error("the log of group {group} is unavailable: {why}")]
@@ -221,12 +223,12 @@ pub enum RewriteError {
         first: u64,
     },
     /// Stored bytes fail their checksum, so they are not copied.
-    #[error("group {group}: the segment is damaged at {place} and was not rewritten")]
+    #[error("group {group}: the segment is damaged at {location} and was not rewritten")]
     Damaged {
         /// Group.
         group: GroupId,
         /// File and position.
-        place: String,
+        location: String,
     },
     /// An entry's new payload is too large for the journal, or its head is longer than the payload.
     #[error("group {group}: the new payload of entry {index} ({bytes} bytes) is too large, or shorter than its head")]

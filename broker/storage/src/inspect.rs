@@ -29,7 +29,7 @@ pub struct Corruption {
     /// The unreadable entries. Empty if no entry is affected.
     pub entries: Range<u64>,
     /// File and position.
-    pub place: String,
+    pub location: String,
 }
 
 /// A log directory opened for inspection.
@@ -52,7 +52,7 @@ impl Inspection {
         let Some(lock) = lock else { return Err(OpenError::Locked(dir.to_owned())) };
         let vfs: Arc<dyn Vfs> = Arc::new(ReadOnlyVfs(vfs));
         let has_segments = vfs.list(&dir.join("groups")).is_ok_and(|names| !names.is_empty());
-        let options = LogOptions { drive: Threading::Manual, ..LogOptions::default() };
+        let options = LogOptions { threading: Threading::Manual, ..LogOptions::default() };
         let found = recover(&*vfs, &journal, options.file_bytes, has_segments)?;
         let ring = Ring::new(found.sealed, found.spares, found.next_slot);
         if let Some(active) = &found.active {
@@ -126,15 +126,15 @@ impl InspectedLog {
         let mut corruptions = Vec::new();
         let view = match segment_view(core, group) {
             Ok(found) => found,
-            Err(error) => return vec![Corruption { entries: 0..0, place: error.to_string() }],
+            Err(error) => return vec![Corruption { entries: 0..0, location: error.to_string() }],
         };
         for at in 0..=view.segments.len() {
             match gap_before(core, group, &view, at) {
                 Ok(Some(gap)) => {
-                    corruptions.push(Corruption { entries: gap, place: format!("{}", group.segments.dir.display()) })
+                    corruptions.push(Corruption { entries: gap, location: format!("{}", group.segments.dir.display()) })
                 }
                 Ok(None) => {}
-                Err(error) => corruptions.push(Corruption { entries: 0..0, place: error.to_string() }),
+                Err(error) => corruptions.push(Corruption { entries: 0..0, location: error.to_string() }),
             }
             let Some(segment) = view.segments.get(at) else { break };
             // A segment that is entirely unreadable is reported as a gap.
@@ -142,13 +142,13 @@ impl InspectedLog {
                 Ok(()) | Err(SegmentError::Damaged(_)) => {}
                 Err(error) => {
                     let error = corrupt(group, segment.first, error);
-                    corruptions.push(Corruption { entries: 0..0, place: error.to_string() });
+                    corruptions.push(Corruption { entries: 0..0, location: error.to_string() });
                 }
             }
         }
         for damaged in self.0.damaged() {
             let index = damaged.at.index;
-            corruptions.push(Corruption { entries: index..index + 1, place: "the journal".to_owned() });
+            corruptions.push(Corruption { entries: index..index + 1, location: "the journal".to_owned() });
         }
         corruptions
     }
@@ -162,9 +162,9 @@ impl InspectedLog {
         let core = &self.0.core;
         let end = segment.end(&core.store)?;
         let file = core.vfs.open(&segment.path, Open::Existing)?;
-        let place = |pos: u64| format!("{} at byte {pos}", segment.path.display());
+        let location = |pos: u64| format!("{} at byte {pos}", segment.path.display());
         for damage in verify_header_and_footer(segment, &*file, &end, sealed)? {
-            corruptions.push(Corruption { entries: 0..0, place: place(damage.at.pos) });
+            corruptions.push(Corruption { entries: 0..0, location: location(damage.at.pos) });
         }
         let mut at = segment.start();
         while at.pos < end.bytes {
@@ -175,7 +175,7 @@ impl InspectedLog {
                     Loss::Known(_) | Loss::Footer(_) => 0..0,
                     _ => damage.missing_entries().map_or(0..0, |(indexes, _)| indexes),
                 };
-                corruptions.push(Corruption { entries, place: place(damage.at.pos) });
+                corruptions.push(Corruption { entries, location: location(damage.at.pos) });
             }
         }
         Ok(())

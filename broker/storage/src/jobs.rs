@@ -13,7 +13,7 @@ use crate::error::RewriteError;
 use crate::group::Group;
 use crate::hard_state::SegmentEnd;
 use crate::segment::file::Segment;
-use crate::types::{Entry, RewriteFn, Rewritten};
+use crate::types::{Entry, RewriteFn, RewriteReport};
 
 /// A maintenance task that does not concern the ring.
 #[derive(Debug)]
@@ -60,11 +60,11 @@ pub(crate) struct RewriteRequest {
     /// Replacements for unreadable entries.
     pub(crate) copies: BTreeMap<u64, Entry>,
     /// `None` for a copy out of a shared file, which no caller waits for.
-    pub(crate) reply: Option<oneshot::Sender<Result<Rewritten, RewriteError>>>,
+    pub(crate) reply: Option<oneshot::Sender<Result<RewriteReport, RewriteError>>>,
 }
 
 impl RewriteRequest {
-    pub(crate) fn finish(self, result: Result<Rewritten, RewriteError>) {
+    pub(crate) fn finish(self, result: Result<RewriteReport, RewriteError>) {
         match (self.reply, result) {
             (Some(reply), result) => drop(reply.send(result)),
             (None, Err(error)) => tracing::debug!(%error, "cannot copy a segment out of its shared journal file"),

@@ -67,5 +67,5 @@ pub use replica_tombstone::ReplicaTombstone;
 pub use shared::FatalHook;
 pub use types::{
     EngineStats, Entry, FlushCallback, GroupId, LogState, NewPayload, Position, ReadMode, RepairData, RepairRequest,
-    RepairSource, RewriteFn, Rewritten, SegmentInfo, Vote,
+    RepairSource, RewriteFn, RewriteReport, SegmentInfo, Vote,
 };

@@ -17,7 +17,7 @@ use crate::jobs::RewriteRequest;
 use crate::journal::queue::{Op, Pending};
 use crate::segment::directory;
 use crate::shared::Core;
-use crate::types::{Entry, FlushCallback, GroupId, LogState, Position, RewriteFn, Rewritten, SegmentInfo, Vote};
+use crate::types::{Entry, FlushCallback, GroupId, LogState, Position, RewriteFn, RewriteReport, SegmentInfo, Vote};
 
 /// The log of one group. Clones are the same log.
 #[derive(Clone)]
@@ -65,12 +65,13 @@ impl GroupLog {
     }
 
     /// Waits asynchronously until fewer than `queue_bytes` are queued, or the engine closes. Cancel safe.
-    pub async fn room(&self) {
+    pub async fn wait_for_capacity(&self) {
         self.core.queue.wait_for_capacity().await;
     }
 
     /// Like [`GroupLog::append`] (or [`GroupLog::append_lazy`] if `lazy`), but never waits. Call it right after
-    /// [`GroupLog::room`] returns. Waiters are admitted one at a time, so the cap is exceeded by about one append.
+    /// [`GroupLog::wait_for_capacity`] returns. Waiters are admitted one at a time, so the cap is exceeded by about one
+    /// append.
     ///
     /// # Errors
     /// As [`GroupLog::append`], but never [`AppendError::Overloaded`].
@@ -288,7 +289,7 @@ impl GroupLog {
     ///
     /// # Errors
     /// [`RewriteError`]; the segment is unchanged.
-    pub async fn rewrite_segment(&self, first_index: u64, decide: RewriteFn) -> Result<Rewritten, RewriteError> {
+    pub async fn rewrite_segment(&self, first_index: u64, decide: RewriteFn) -> Result<RewriteReport, RewriteError> {
         self.rewrite_with(first_index, decide, BTreeMap::new()).await
     }
 
@@ -299,7 +300,7 @@ impl GroupLog {
         first: u64,
         decide: RewriteFn,
         copies: BTreeMap<u64, Entry>,
-    ) -> Result<Rewritten, RewriteError> {
+    ) -> Result<RewriteReport, RewriteError> {
         let (reply, result) = oneshot::channel();
         self.core.rewrites.push(RewriteRequest {
             group: Arc::clone(&self.group),

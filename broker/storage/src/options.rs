@@ -55,7 +55,7 @@ pub struct LogOptions {
     /// Maximum number of open segments, each with one file descriptor. Default 256, at least 1.
     pub open_segments_max: usize,
     /// How the workers are run. Default [`Threading::Threads`].
-    pub drive: Threading,
+    pub threading: Threading,
 }
 
 impl Default for LogOptions {
@@ -78,7 +78,7 @@ impl Default for LogOptions {
             promote_files: true,
             retire_duty_percent: 30,
             open_segments_max: 256,
-            drive: Threading::Threads,
+            threading: Threading::Threads,
         }
     }
 }

@@ -54,8 +54,8 @@ fn plan(core: &Core, group: &Group, range: ReadRange) -> Result<Plan, ReadError>
     }
     if range.from >= inner.slots.base {
         if inner.slots.get(range.from).is_some_and(Slot::is_lost) {
-            let place = "an unknown location (no journal file holds it)".to_owned();
-            return Err(ReadError::Corrupt { group: group.id, index: range.from, place });
+            let location = "an unknown location (no journal file holds it)".to_owned();
+            return Err(ReadError::Corrupt { group: group.id, index: range.from, location });
         }
         let to = range.to.min(inner.cache_base());
         return Ok(Run::plan(core, &inner, range.from, to, disk_bytes(range)).map_or(Plan::Moved, Plan::Journal));
@@ -217,8 +217,8 @@ impl GroupLog {
                 return Err(ReadError::Purged { first: inner.hard.first });
             }
             if inner.unknown_term.contains(&index) {
-                let place = "an unknown location (no journal file holds it)".to_owned();
-                return Err(ReadError::Corrupt { group: self.id(), index, place });
+                let location = "an unknown location (no journal file holds it)".to_owned();
+                return Err(ReadError::Corrupt { group: self.id(), index, location });
             }
             inner.term_at(index)
         };
@@ -240,7 +240,7 @@ impl GroupLog {
         &self,
         read: impl FnOnce() -> Result<T, ReadError> + Send + 'static,
     ) -> Result<T, ReadError> {
-        if self.core.options.drive == Threading::Manual {
+        if self.core.options.threading == Threading::Manual {
             return read();
         }
         match tokio::runtime::Handle::try_current() {
@@ -274,9 +274,9 @@ fn read_disk(core: &Arc<Core>, group: &Arc<Group>, range: ReadRange) -> Result<V
             Err(RunError::Bad(index)) => {
                 let here = (run.file.generation, run.slots[0].pos());
                 if failed == Some(here) {
-                    let place = format!("journal generation {} at byte {}", here.0, here.1);
+                    let location = format!("journal generation {} at byte {}", here.0, here.1);
                     group.inner.lock().damaged.insert(index);
-                    return Err(ReadError::Corrupt { group: group.id, index, place });
+                    return Err(ReadError::Corrupt { group: group.id, index, location });
                 }
                 failed = Some(here);
             }

@@ -147,7 +147,7 @@ impl Core {
     pub(crate) fn pace_after(&self, took: Duration, bytes: u64) {
         let can_wait = |job: &Job| matches!(job, Job::ReclaimSharedFiles);
         let urgent = self.ring.is_stopping() || self.ring.is_urgent() || !self.jobs.lock().iter().all(can_wait);
-        if urgent || self.options.drive == Threading::Manual {
+        if urgent || self.options.threading == Threading::Manual {
             return;
         }
         let duty = self.options.retire_duty_percent;

@@ -138,7 +138,7 @@ pub type RewriteFn = Box<dyn FnMut(&Entry) -> Option<NewPayload> + Send>;
 
 /// The result of a segment rewrite.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Rewritten {
+pub struct RewriteReport {
     /// Number of entries with a new payload. If zero, the segment was not changed.
     pub entries: u64,
     /// Bytes on disk before.
@@ -211,5 +211,5 @@ pub struct RepairData {
 /// Fetches copies of entries from the other replicas.
 pub trait RepairSource: Send + Sync + 'static {
     /// Sends the request to all other replicas. Resolves within a few seconds, with the responses received by then.
-    fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>>;
+    fn fetch(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>>;
 }

@@ -34,7 +34,7 @@ pub enum ClientError {
     Refused(Refusal),
     /// No broker responded.
     #[error(
-        "no broker answered at {}: {source}; start one with `busbar dev up` or give the right --server",
+        "no broker responded at {}: {source}; start one with `busbar dev up` or give the right --server",
         join(.addresses)
     )]
     Unreachable {
@@ -186,7 +186,7 @@ mod tests {
         let source = TransportError { text: "connection refused".into(), connected: false };
         assert_eq!(
             ClientError::Unreachable { addresses: vec![address], source }.to_string(),
-            "no broker answered at 127.0.0.1:7400: connection refused; start one with `busbar dev up` or give the right --server"
+            "no broker responded at 127.0.0.1:7400: connection refused; start one with `busbar dev up` or give the right --server"
         );
     }
 

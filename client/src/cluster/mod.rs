@@ -145,7 +145,7 @@ impl Cluster {
     }
 
     /// Records a broker's time from a response that took `round_trip`. 0 means that the broker sent none.
-    pub(crate) fn told_time(&self, broker_ms: i64, round_trip: Duration) {
+    pub(crate) fn observe_broker_time(&self, broker_ms: i64, round_trip: Duration) {
         let mut clock = self.clock.lock();
         if broker_ms > 0 && clock.observe(broker_ms, self.env.now(), self.env.unix_ms(), round_trip) {
             let ahead_ms = clock.ahead_ms();

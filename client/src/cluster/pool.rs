@@ -70,13 +70,13 @@ impl Lane {
 }
 
 /// A stream's permit on its connection, held for the life of the stream.
-pub(crate) type Place = Arc<Channel>;
+pub(crate) type StreamPermit = Arc<Channel>;
 
 /// The connections to one address.
 #[derive(Default)]
 struct Connections {
     /// Kept with or without streams. Short calls use it.
-    first: Option<Place>,
+    first: Option<StreamPermit>,
     /// Each is kept as long as it has a stream.
     more: Vec<Weak<Channel>>,
 }
@@ -99,22 +99,27 @@ impl Pool {
     }
 
     /// The same for a stream, with its permit.
-    pub(crate) fn stream(&self, address: &Address) -> Result<(Channel, Place), ClientError> {
+    pub(crate) fn stream(&self, address: &Address) -> Result<(Channel, StreamPermit), ClientError> {
         self.connection(address, Lane::Data, STREAMS_MAX)
     }
 
     /// As [`Self::channel`], for metadata: the connection breaks soon after its node stops responding.
-    pub(crate) fn news_channel(&self, address: &Address) -> Result<Channel, ClientError> {
+    pub(crate) fn metadata_channel(&self, address: &Address) -> Result<Channel, ClientError> {
         self.connection(address, Lane::Metadata, usize::MAX).map(|(channel, _)| channel)
     }
 
     /// The same for a stream, with its permit.
-    pub(crate) fn news_stream(&self, address: &Address) -> Result<(Channel, Place), ClientError> {
+    pub(crate) fn metadata_stream(&self, address: &Address) -> Result<(Channel, StreamPermit), ClientError> {
         self.connection(address, Lane::Metadata, STREAMS_MAX)
     }
 
     /// The first connection with fewer than `streams` streams, and a permit on it.
-    fn connection(&self, address: &Address, lane: Lane, streams: usize) -> Result<(Channel, Place), ClientError> {
+    fn connection(
+        &self,
+        address: &Address,
+        lane: Lane,
+        streams: usize,
+    ) -> Result<(Channel, StreamPermit), ClientError> {
         let mut all = self.connections.lock();
         let connections = all.entry((address.clone(), lane)).or_default();
         connections.more.retain(|permit| permit.strong_count() > 0);
@@ -192,7 +197,7 @@ mod tests {
         let pool = Pool::new(Duration::from_secs(1), None);
         let address: Address = "127.0.0.1:1".parse().expect("an address");
         let open = || pool.stream(&address).expect("connected when used").1;
-        let mut first: Vec<Place> = (0..STREAMS_MAX).map(|_| open()).collect();
+        let mut first: Vec<StreamPermit> = (0..STREAMS_MAX).map(|_| open()).collect();
         assert!(first.iter().all(|permit| Arc::ptr_eq(permit, &first[0])));
         let more = [open(), open()];
         assert!(Arc::ptr_eq(&more[0], &more[1]) && !Arc::ptr_eq(&more[0], &first[0]));

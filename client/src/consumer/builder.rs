@@ -139,7 +139,7 @@ impl ConsumerBuilder {
         });
         let tasks = cluster.tasks.child();
         let core = Core::new(cluster, topic, tasks, Arc::default(), selection, subscriptions);
-        core.tasks.spawn(Kind::ConsumerUpkeep, core.clone().upkeep());
+        core.tasks.spawn(Kind::ConsumerMaintenance, core.clone().run_maintenance());
         let consumer = Consumer { core, items: VecDeque::new(), reading: None, filtered: 0, since_ms };
         consumer.wait_for_ends().await?;
         Ok(consumer)

@@ -220,7 +220,7 @@ impl Core {
 
     /// Puts an error into the inbox for the application.
     fn report_error(&self, subscription: &Subscription, error: ConsumeError) {
-        self.inbox.put([Item::Fault(subscription.partition(), subscription.assignment_epoch(), error)]);
+        self.inbox.put([Item::Error(subscription.partition(), subscription.assignment_epoch(), error)]);
     }
 
     fn stream_to(self: &Arc<Self>, node: NodeId) -> Arc<SubscribeStream> {
@@ -425,7 +425,7 @@ impl Core {
     }
 
     /// The maintenance task. It sweeps on timers and on metadata changes.
-    pub(crate) async fn upkeep(self: Arc<Self>) {
+    pub(crate) async fn run_maintenance(self: Arc<Self>) {
         let mut metadata = self.topic.subscribe();
         loop {
             if self.topic.view().gone && self.registry.read().subscriptions.is_empty() {

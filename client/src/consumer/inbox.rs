@@ -20,7 +20,7 @@ use crate::{
 #[derive(Debug)]
 pub(crate) enum Item {
     Batch(FetchedBatch),
-    Fault(PartitionId, AssignmentEpoch, ConsumeError),
+    Error(PartitionId, AssignmentEpoch, ConsumeError),
 }
 
 #[derive(Debug, Default)]
@@ -83,6 +83,6 @@ impl Inbox {
 pub(crate) fn first_offsets(items: &VecDeque<Item>) -> impl Iterator<Item = (PartitionId, Offset)> {
     items.iter().rev().filter_map(|item| match item {
         Item::Batch(fetched) if fetched.batch.is_some() => Some((fetched.partition, fetched.from)),
-        Item::Batch(_) | Item::Fault(..) => None,
+        Item::Batch(_) | Item::Error(..) => None,
     })
 }

@@ -111,7 +111,7 @@ impl Consumer {
             }
             match self.items.pop_front() {
                 Some(Item::Batch(fetched)) => self.open(fetched)?,
-                Some(Item::Fault(partition, _, fault)) => {
+                Some(Item::Error(partition, _, fault)) => {
                     self.core.resume(partition);
                     return Err(fault);
                 }
@@ -135,7 +135,7 @@ impl Consumer {
             }
             match self.items.pop_front() {
                 Some(Item::Batch(fetched)) => self.open(fetched)?,
-                Some(Item::Fault(partition, _, fault)) => {
+                Some(Item::Error(partition, _, fault)) => {
                     self.core.resume(partition);
                     return Err(fault);
                 }

@@ -220,8 +220,8 @@ impl GroupBuilder {
         let member = Member::new(cluster, options, dlq);
         let consumer = GroupConsumer::new(member.clone());
         member.tasks.spawn(Kind::GroupSession, Session::new(member.clone()).run());
-        member.tasks.spawn(Kind::GroupUpkeep, Committer::new(member.clone()).run());
-        member.tasks.spawn(Kind::Undertaker, DlqTask::new(member.clone()).run());
+        member.tasks.spawn(Kind::GroupCommitter, Committer::new(member.clone()).run());
+        member.tasks.spawn(Kind::DeadLetterTask, DlqTask::new(member.clone()).run());
         let joined = consumer.wait_until(|| member.membership.lock().member_id > 0);
         match tokio::time::timeout(timeout, joined).await {
             Ok(joined) => joined?,

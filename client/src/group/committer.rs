@@ -190,7 +190,7 @@ impl Committer {
         address: &Address,
         request: v1::CommitRequest,
     ) -> Result<v1::CommitResponse, Result<Refusal, String>> {
-        let channel = self.member.cluster.pool.news_channel(address).map_err(|error| Err(error.to_string()))?;
+        let channel = self.member.cluster.pool.metadata_channel(address).map_err(|error| Err(error.to_string()))?;
         let mut groups = pool::groups(channel);
         match tokio::time::timeout(COMMIT_TIMEOUT, groups.commit(request)).await {
             Ok(Ok(response)) => Ok(response.into_inner()),

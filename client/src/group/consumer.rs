@@ -370,7 +370,7 @@ impl GroupConsumer {
                         owned.put(fetched);
                     }
                 }
-                Item::Fault(_, assignment_epoch, error) => {
+                Item::Error(_, assignment_epoch, error) => {
                     match self.member.partition(assignment_epoch).is_some_and(|owned| owned.resume()) {
                         true => return Err(error.into()),
                         false => tracing::debug!(%error, "ignoring an error of a partition that is being removed"),

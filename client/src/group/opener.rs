@@ -134,7 +134,7 @@ impl PartitionOpener {
         let (tasks, inbox) = (self.member.tasks.clone(), self.member.inbox.clone());
         let core =
             Core::new(self.member.cluster.clone(), topic, tasks, inbox, self.member.options.selection.clone(), []);
-        self.member.tasks.spawn(Kind::ConsumerUpkeep, core.clone().upkeep());
+        self.member.tasks.spawn(Kind::ConsumerMaintenance, core.clone().run_maintenance());
         cores.insert(assigned.claim.topic, core.clone());
         Ok(core)
     }

@@ -33,7 +33,7 @@ use crate::{
     cluster::{
         Call, Repeat,
         address::Address,
-        pool::{self, Place},
+        pool::{self, StreamPermit},
     },
     error::{ClientError, TransportError},
 };
@@ -75,7 +75,7 @@ struct Stream {
     /// The send times of the join and the heartbeats that have no response yet. Each gets one response.
     in_flight: VecDeque<Instant>,
     joined: bool,
-    _stream_slot: Place,
+    _stream_slot: StreamPermit,
 }
 
 /// Maintains a member's stream to its coordinator.
@@ -186,7 +186,7 @@ impl Session {
     }
 
     async fn open_stream(&self, address: &Address) -> Result<Stream, StreamEnd> {
-        let (channel, stream_slot) = self.member.cluster.pool.news_stream(address).map_err(StreamEnd::of_error)?;
+        let (channel, stream_slot) = self.member.cluster.pool.metadata_stream(address).map_err(StreamEnd::of_error)?;
         let in_flight = VecDeque::from([self.member.cluster.env.now()]);
         let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         let stuck = |_| StreamEnd::lost("the request queue of a new stream is full".to_owned());
@@ -293,7 +293,7 @@ impl Session {
     fn record_response(&self, stream: &mut Stream, time_ms: i64) -> Instant {
         let sent_at = stream.in_flight.pop_front().unwrap_or(stream.received_at);
         if time_ms > 0 {
-            self.member.cluster.told_time(time_ms, stream.received_at.saturating_duration_since(sent_at));
+            self.member.cluster.observe_broker_time(time_ms, stream.received_at.saturating_duration_since(sent_at));
             self.member.inbox.wake();
         }
         sent_at

@@ -1,13 +1,18 @@
 //! The codec for `Committed.state`: what a consumer group stores for a partition beside its committed offset.
 //!
 //! ```text
-//!  version u8 = 1 | mark | count, (gap, length)*  done | count, (gap, deliveries*2 + out, first_ms, wait_ms)*  past
-//!  version u8 = 2 | the same | count, (u64, little-endian)*  seen, oldest first
+//!  version 1:  u8 = 1 | delivered_up_to | done | history
+//!  version 2:  u8 = 2 | delivered_up_to | done | history | seen
+//!
+//!  done:       count, (gap, length)*
+//!  history:    count, (gap, deliveries*2 + in_flight, first_ms, wait_ms)*
+//!  seen:       count, (u64, little-endian)*, oldest first
 //! ```
 //! Version 2 is written only if `seen` is not empty, so members that know only version 1 can read all other states.
-//! Numbers are LEB128. `mark` and the gaps are relative to the committed offset or to the end of the previous entry.
-//! Any unfinished record below `mark` may have been delivered when the state was written. `past` has the delivery
-//! history of some of those records. `seen` has the identities of the most recently acknowledged records.
+//! Numbers are LEB128. `delivered_up_to` and the gaps are relative to the committed offset or to the end of the
+//! previous entry. Any unfinished record below `delivered_up_to` may have been delivered when the state was written.
+//! `history` has the delivery history of some of those records. `seen` has the identities of the most recently
+//! acknowledged records.
 //!
 //! Invariants: decoding never panics and never allocates by a declared length. A state round-trips, except that the
 //! oldest of `seen` are dropped to fit into [`STATE_BYTES_MAX`].
@@ -30,7 +35,7 @@ pub(crate) const STATE_BYTES_MAX: usize = limits::COMMIT_STATE_BYTES_MAX;
 const NUMBER_BYTES_MAX: usize = varint::I64_BYTES_MAX;
 /// Size of a record identity.
 const ID_BYTES: usize = size_of::<u64>();
-/// Maximum size of a `past` entry without its gap: delivery count, first delivery time, delay.
+/// Maximum size of a `history` entry without its gap: delivery count, first delivery time, delay.
 const PAST_BYTES_MAX: usize = 5 + NUMBER_BYTES_MAX + 6;
 /// Maximum redelivery delay. In milliseconds it fits a 6-byte varint.
 pub(crate) const WAIT_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
@@ -39,11 +44,11 @@ const _: () = assert!(WAIT_MAX.as_millis() < 1 << 42);
 
 /// The delivery history of an unfinished record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Past {
+pub(crate) struct DeliveryHistory {
     /// Number of deliveries.
     pub(crate) deliveries: u32,
     /// Whether the last delivery was still in flight.
-    pub(crate) out: bool,
+    pub(crate) in_flight: bool,
     /// Time of the first delivery, in milliseconds since the Unix epoch.
     pub(crate) first_ms: i64,
     /// Remaining delay until the next delivery.
@@ -56,8 +61,8 @@ pub(crate) struct State {
     /// Finished records beyond the committed offset.
     pub(crate) done: Ranges,
     /// Unfinished records below this offset may have been delivered. Never below the committed offset.
-    pub(crate) mark: Offset,
-    pub(crate) past: BTreeMap<Offset, Past>,
+    pub(crate) delivered_up_to: Offset,
+    pub(crate) history: BTreeMap<Offset, DeliveryHistory>,
     /// Identities of the most recently acknowledged records, oldest first.
     pub(crate) seen: Vec<u64>,
 }
@@ -76,19 +81,19 @@ pub(crate) enum StateError {
 impl State {
     /// The state of a partition without history.
     pub(crate) fn fresh(offset: Offset) -> Self {
-        Self { mark: offset, ..Self::default() }
+        Self { delivered_up_to: offset, ..Self::default() }
     }
 
     /// Upper bound on the encoded size of that many ranges, histories and identities within `span` offsets.
-    pub(crate) fn bytes_max(ranges: usize, pasts: usize, span: u64, ids: usize) -> usize {
+    pub(crate) fn bytes_max(ranges: usize, histories: usize, span: u64, ids: usize) -> usize {
         let number = varint::unsigned_bytes(span);
-        1 + 4 * NUMBER_BYTES_MAX + ranges * 2 * number + pasts * (number + PAST_BYTES_MAX) + ids * ID_BYTES
+        1 + 4 * NUMBER_BYTES_MAX + ranges * 2 * number + histories * (number + PAST_BYTES_MAX) + ids * ID_BYTES
     }
 
     pub(crate) fn encode(&self, offset: Offset) -> Bytes {
-        let Self { done, mark, past, seen } = self;
+        let Self { done, delivered_up_to, history, seen } = self;
         let mut out = vec![if seen.is_empty() { VERSION } else { VERSION_WITH_SEEN }];
-        put_unsigned(&mut out, mark.distance_from(offset));
+        put_unsigned(&mut out, delivered_up_to.distance_from(offset));
         put_unsigned(&mut out, done.count() as u64);
         let mut at = offset;
         for (start, end) in done.iter() {
@@ -96,13 +101,13 @@ impl State {
             put_unsigned(&mut out, end.distance_from(start));
             at = end;
         }
-        put_unsigned(&mut out, past.len() as u64);
+        put_unsigned(&mut out, history.len() as u64);
         let mut at = offset;
-        for (&offset, past) in past {
+        for (&offset, history) in history {
             put_unsigned(&mut out, offset.distance_from(at));
-            put_unsigned(&mut out, u64::from(past.deliveries) << 1 | u64::from(past.out));
-            put_unsigned(&mut out, past.first_ms.max(0) as u64);
-            put_unsigned(&mut out, past.wait.min(WAIT_MAX).as_millis() as u64);
+            put_unsigned(&mut out, u64::from(history.deliveries) << 1 | u64::from(history.in_flight));
+            put_unsigned(&mut out, history.first_ms.max(0) as u64);
+            put_unsigned(&mut out, history.wait.min(WAIT_MAX).as_millis() as u64);
             at = offset;
         }
         if !seen.is_empty() {
@@ -121,7 +126,7 @@ impl State {
             return Err(StateError::Version(version));
         }
         let from = &mut rest;
-        let mut state = Self { mark: checked_advance(offset, get(from)?)?, ..Self::default() };
+        let mut state = Self { delivered_up_to: checked_advance(offset, get(from)?)?, ..Self::default() };
         let mut at = offset;
         for _ in 0..get(from)? {
             let start = checked_advance(at, get(from)?)?;
@@ -136,13 +141,13 @@ impl State {
         for _ in 0..get(from)? {
             let offset = checked_advance(at, get(from)?)?;
             let raw = get(from)?;
-            let past = Past {
+            let history = DeliveryHistory {
                 deliveries: u32::try_from(raw >> 1).map_err(|_| StateError::Range)?,
-                out: raw & 1 == 1,
+                in_flight: raw & 1 == 1,
                 first_ms: i64::try_from(get(from)?).map_err(|_| StateError::Range)?,
                 wait: Duration::from_millis(get(from)?).min(WAIT_MAX),
             };
-            state.past.insert(offset, past);
+            state.history.insert(offset, history);
             at = offset;
         }
         if version == VERSION_WITH_SEEN {
@@ -177,36 +182,41 @@ mod tests {
 
     use super::*;
 
-    fn past() -> impl Strategy<Value = Past> {
+    fn history() -> impl Strategy<Value = DeliveryHistory> {
         (any::<u32>(), any::<bool>(), 0..i64::MAX, 0..WAIT_MAX.as_millis() as u64).prop_map(
-            |(deliveries, out, first_ms, wait)| Past { deliveries, out, first_ms, wait: Duration::from_millis(wait) },
+            |(deliveries, in_flight, first_ms, wait)| DeliveryHistory {
+                deliveries,
+                in_flight,
+                first_ms,
+                wait: Duration::from_millis(wait),
+            },
         )
     }
 
     fn states() -> impl Strategy<Value = (Offset, State)> {
         let base = prop_oneof![0_u64..1000, (1_u64 << 62)..(1 << 63)];
         let done = prop::collection::vec((1_u64..5000, 1_u64..5000), 0..50);
-        let pasts = prop::collection::btree_map(0_u64..100_000, past(), 0..50);
+        let histories = prop::collection::btree_map(0_u64..100_000, history(), 0..50);
         let seen = prop::collection::vec(any::<u64>(), 0..50);
-        (base, done, pasts, 0_u64..100_000, seen).prop_map(|(base, ranges, pasts, mark, seen)| {
+        (base, done, histories, 0_u64..100_000, seen).prop_map(|(base, ranges, histories, delivered_up_to, seen)| {
             let offset = Offset::new(base);
             let (mut done, mut at) = (Ranges::default(), offset);
             for (gap, length) in ranges {
                 done.insert(at.advance(gap), at.advance(gap + length));
                 at = at.advance(gap + length);
             }
-            let past = pasts.into_iter().map(|(at, past)| (offset.advance(at), past)).collect();
-            (offset, State { done, mark: offset.advance(mark), past, seen })
+            let history = histories.into_iter().map(|(at, history)| (offset.advance(at), history)).collect();
+            (offset, State { done, delivered_up_to: offset.advance(delivered_up_to), history, seen })
         })
     }
 
     #[test]
     fn encoding_is_stable() {
         let offset = Offset::new(1000);
-        let mut state = State { mark: Offset::new(1300), ..State::default() };
+        let mut state = State { delivered_up_to: Offset::new(1300), ..State::default() };
         state.done.insert(Offset::new(1001), Offset::new(1003));
         let wait = Duration::from_millis(5);
-        state.past.insert(offset, Past { deliveries: 3, out: true, first_ms: 1, wait });
+        state.history.insert(offset, DeliveryHistory { deliveries: 3, in_flight: true, first_ms: 1, wait });
         assert_eq!(state.encode(offset)[..], [1, 0xac, 2, 1, 1, 2, 1, 0, 7, 1, 5]);
         state.seen = vec![0x0102_0304_0506_0708];
         let with_seen = [2, 0xac, 2, 1, 1, 2, 1, 0, 7, 1, 5, 1, 8, 7, 6, 5, 4, 3, 2, 1];
@@ -235,9 +245,10 @@ mod tests {
         #[test]
         fn round_trips_within_its_size_bound((offset, state) in states()) {
             let bytes = state.encode(offset);
-            let ends = state.done.iter().map(|(_, end)| end).chain(state.past.keys().copied());
-            let span = ends.chain([state.mark]).max().expect("a mark").distance_from(offset);
-            prop_assert!(bytes.len() <= State::bytes_max(state.done.count(), state.past.len(), span, state.seen.len()));
+            let ends = state.done.iter().map(|(_, end)| end).chain(state.history.keys().copied());
+            let span = ends.chain([state.delivered_up_to]).max().expect("an offset").distance_from(offset);
+            let bytes_max = State::bytes_max(state.done.count(), state.history.len(), span, state.seen.len());
+            prop_assert!(bytes.len() <= bytes_max);
             prop_assert_eq!(State::decode(offset, &bytes), Ok(state));
         }
 

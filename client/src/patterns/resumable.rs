@@ -173,7 +173,7 @@ impl ResumableProducer {
         // A compacted topic allows few records per batch, and a topic's size limit may have been lowered. Records that
         // need several batches are sent one batch at a time, because a batch stored after a failed one would hide the
         // gap. Nothing is in flight now, so the new limit applies to everything that follows.
-        let batch_bytes = self.producer.follow_limit().min(BATCH_BYTES);
+        let batch_bytes = self.producer.refresh_batch_limit().min(BATCH_BYTES);
         let records_max = match self.is_compacted() {
             true => limits::COMPACTED_BATCH_RECORDS_MAX as usize,
             false => usize::MAX,
@@ -193,7 +193,7 @@ impl ResumableProducer {
         let mut deliveries = Vec::with_capacity(records.len());
         let mut refused = None;
         for (index, record) in records.iter().enumerate() {
-            match self.producer.send_as_it_is(record).await {
+            match self.producer.send_untraced(record).await {
                 Ok(delivery) => deliveries.push(delivery),
                 Err(error) => {
                     refused = Some((index, Undelivered::Refused(error)));
@@ -214,8 +214,8 @@ impl ResumableProducer {
     /// # Errors
     /// As [`Self::deliver`].
     pub(crate) async fn deliver_one(&self, record: &Record) -> Result<u64, Undelivered> {
-        self.producer.follow_limit();
-        let delivery = self.producer.send_as_it_is(record).await.map_err(Undelivered::Refused)?;
+        self.producer.refresh_batch_limit();
+        let delivery = self.producer.send_untraced(record).await.map_err(Undelivered::Refused)?;
         let _ = self.producer.flush().await;
         let delivered = delivery.await.map_err(|error| Undelivered::Failed(Box::new(error)))?;
         Ok(delivered.offset)

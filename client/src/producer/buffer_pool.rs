@@ -43,12 +43,12 @@ pub(super) struct WaitQueue {
 /// A position in a wait queue; released on drop.
 #[derive(Debug)]
 pub(super) struct Waiter<'a> {
-    line: &'a WaitQueue,
+    wait_queue: &'a WaitQueue,
 }
 
 impl Drop for Waiter<'_> {
     fn drop(&mut self) {
-        self.line.waiting.fetch_sub(1, Ordering::Release);
+        self.wait_queue.waiting.fetch_sub(1, Ordering::Release);
     }
 }
 
@@ -61,14 +61,14 @@ impl WaitQueue {
     /// Joins the queue at the back.
     pub(super) fn join(&self) -> Waiter<'_> {
         self.waiting.fetch_add(1, Ordering::AcqRel);
-        Waiter { line: self }
+        Waiter { wait_queue: self }
     }
 }
 
 impl<'a> Waiter<'a> {
     /// Waits until this waiter is at the front. Cancel safe: dropping the future gives up the position.
-    pub(super) async fn first(&self) -> MutexGuard<'a, ()> {
-        self.line.first.lock().await
+    pub(super) async fn wait_for_front(&self) -> MutexGuard<'a, ()> {
+        self.wait_queue.first.lock().await
     }
 }
 
@@ -98,16 +98,16 @@ impl BufferPool {
     }
 
     /// The wait queue of a partition, or of records that may go to any.
-    pub(super) fn line(&self, partition: Option<PartitionId>) -> &WaitQueue {
+    pub(super) fn wait_queue(&self, partition: Option<PartitionId>) -> &WaitQueue {
         let last = self.wait_queues.len() - 1;
         &self.wait_queues[partition.map_or(last, |partition| (partition.get() as usize).min(last))]
     }
 
     /// Whether `bytes` are probably available for a partition, or for any. Only [`Self::reserve`] is certain.
-    pub(super) fn seems_open(&self, partition: Option<PartitionId>, bytes: usize) -> bool {
-        let stuck = |line: &WaitQueue| line.stuck.load(Ordering::Acquire);
+    pub(super) fn may_have_capacity(&self, partition: Option<PartitionId>, bytes: usize) -> bool {
+        let stuck = |wait_queue: &WaitQueue| wait_queue.stuck.load(Ordering::Acquire);
         let all_stuck = match partition {
-            Some(_) => stuck(self.line(partition)),
+            Some(_) => stuck(self.wait_queue(partition)),
             None => self.wait_queues.split_last().is_some_and(|(_, wait_queues)| wait_queues.iter().all(stuck)),
         };
         !all_stuck || self.fits(self.parked.load(Ordering::Acquire), bytes)
@@ -133,7 +133,7 @@ impl BufferPool {
         } else if before > now {
             self.parked.fetch_sub(before - now, Ordering::AcqRel);
         }
-        let was_stuck = self.line(Some(partition)).stuck.swap(stuck_with.is_some(), Ordering::AcqRel);
+        let was_stuck = self.wait_queue(Some(partition)).stuck.swap(stuck_with.is_some(), Ordering::AcqRel);
         if before > now || (was_stuck && stuck_with.is_none()) {
             self.changed.notify_waiters();
         }
@@ -170,15 +170,15 @@ mod tests {
         let buffer = BufferPool::new(3, 1000, 500);
         let (mut first, mut second) = (0, 0);
         buffer.recount(P0, &mut first, Some(300));
-        assert!(buffer.seems_open(Some(P0), 200) && !buffer.seems_open(Some(P0), 201));
-        assert!(buffer.seems_open(Some(P1), 900) && buffer.seems_open(None, 900));
+        assert!(buffer.may_have_capacity(Some(P0), 200) && !buffer.may_have_capacity(Some(P0), 201));
+        assert!(buffer.may_have_capacity(Some(P1), 900) && buffer.may_have_capacity(None, 900));
         buffer.recount(P1, &mut second, Some(0));
-        assert!(!buffer.seems_open(Some(P1), 201), "together");
+        assert!(!buffer.may_have_capacity(Some(P1), 201), "together");
         assert!(buffer.reserve(200) && !buffer.reserve(1));
         second += 200;
         assert_eq!(buffer.parked(), 500);
         buffer.recount(P1, &mut second, None);
-        assert!(buffer.seems_open(Some(P1), 900) && buffer.reserve(200) && buffer.parked() == 500);
+        assert!(buffer.may_have_capacity(Some(P1), 900) && buffer.reserve(200) && buffer.parked() == 500);
     }
 
     #[test]
@@ -194,25 +194,25 @@ mod tests {
         let buffer = BufferPool::new(2, 1000, 100);
         let (mut first, mut second) = (0, 0);
         buffer.recount(P0, &mut first, Some(100));
-        assert!(buffer.seems_open(None, 1));
+        assert!(buffer.may_have_capacity(None, 1));
         buffer.recount(P1, &mut second, Some(0));
-        assert!(!buffer.seems_open(None, 1));
+        assert!(!buffer.may_have_capacity(None, 1));
     }
 
     #[tokio::test]
     async fn waiters_proceed_in_order_and_leave_when_dropped() {
-        let line = WaitQueue::default();
-        let (first, second, third) = (line.join(), line.join(), line.join());
-        let front = first.first().await;
-        let (mut dropped, mut waits) = (Box::pin(second.first()), Box::pin(third.first()));
+        let wait_queue = WaitQueue::default();
+        let (first, second, third) = (wait_queue.join(), wait_queue.join(), wait_queue.join());
+        let front = first.wait_for_front().await;
+        let (mut dropped, mut waits) = (Box::pin(second.wait_for_front()), Box::pin(third.wait_for_front()));
         assert!(futures::poll!(&mut dropped).is_pending() && futures::poll!(&mut waits).is_pending());
         drop(front);
         assert!(futures::poll!(&mut waits).is_pending(), "the second is before it");
         drop(dropped);
-        assert!(futures::poll!(&mut waits).is_ready() && line.has_waiters());
+        assert!(futures::poll!(&mut waits).is_ready() && wait_queue.has_waiters());
         drop(waits);
         drop((first, second, third));
-        assert!(!line.has_waiters());
+        assert!(!wait_queue.has_waiters());
     }
 
     proptest! {

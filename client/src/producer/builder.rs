@@ -117,8 +117,8 @@ impl ProducerBuilder {
         self
     }
 
-    /// Adopts a change of the topic's batch limit only in [`Producer::follow_limit`]. For callers that depend on which
-    /// records share a batch.
+    /// Adopts a change of the topic's batch limit only in [`Producer::refresh_batch_limit`]. For callers that depend on
+    /// which records share a batch.
     pub(crate) fn steady(mut self) -> Self {
         self.steady = true;
         self

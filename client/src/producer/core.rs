@@ -59,7 +59,7 @@ pub(crate) struct CoreOptions {
     pub(crate) batch_bytes: usize,
     /// The topic's batch limit when the producer starts.
     pub(crate) batch_bytes_max: usize,
-    /// The limit is updated only by an explicit call of [`Core::follow_limit`].
+    /// The limit is updated only by an explicit call of [`Core::refresh_batch_limit`].
     pub(crate) steady: bool,
     pub(crate) health_policy: HealthPolicy,
     /// Each record needs a key.
@@ -133,7 +133,7 @@ impl Core {
     }
 
     /// Adopts the topic's current batch limit and returns it.
-    pub(crate) fn follow_limit(&self) -> usize {
+    pub(crate) fn refresh_batch_limit(&self) -> usize {
         let limit = self.topic.view().batch_bytes_max;
         if self.batch_bytes_max.swap(limit, Ordering::Relaxed) != limit {
             let now = self.cluster.env.now();
@@ -318,7 +318,7 @@ impl Core {
             return self.abort_for_deleted_topic();
         }
         if !self.options.steady {
-            self.follow_limit();
+            self.refresh_batch_limit();
         }
         for queue in &self.queues {
             let mut finished = Vec::new();

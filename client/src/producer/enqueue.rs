@@ -65,7 +65,8 @@ impl Enqueue<'_> {
     /// Accepts the record if there is buffer space now.
     pub(super) fn try_run(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
         let required = self.required_partition()?;
-        if self.core.buffer.line(required).has_waiters() || !self.core.buffer.seems_open(required, held_bytes as usize)
+        if self.core.buffer.wait_queue(required).has_waiters()
+            || !self.core.buffer.may_have_capacity(required, held_bytes as usize)
         {
             return if self.core.buffer.space.is_closed() { Err(self.core.identity.closed_error()) } else { Ok(None) };
         }
@@ -78,11 +79,11 @@ impl Enqueue<'_> {
 
     async fn wait_and_append(&self, held_bytes: u32) -> Result<Delivery, SendError> {
         let required = self.required_partition()?;
-        let line = self.core.buffer.line(required);
-        if !line.has_waiters() && self.core.buffer.seems_open(required, held_bytes as usize) {
+        let wait_queue = self.core.buffer.wait_queue(required);
+        if !wait_queue.has_waiters() && self.core.buffer.may_have_capacity(required, held_bytes as usize) {
             // The buffer is full. All callers wait on the semaphore in order, whatever their partition.
             let space = self.space(held_bytes).await?;
-            if !line.has_waiters()
+            if !wait_queue.has_waiters()
                 && let Some(delivery) = self.append_with_permit(required, space)?
             {
                 return Ok(delivery);
@@ -93,15 +94,15 @@ impl Enqueue<'_> {
 
     /// Waits behind the earlier callers of a stuck partition.
     async fn wait_in_order(&self, required: Option<PartitionId>, held_bytes: u32) -> Result<Delivery, SendError> {
-        let waiter = self.core.buffer.line(required).join();
-        let _front = waiter.first().await;
+        let waiter = self.core.buffer.wait_queue(required).join();
+        let _front = waiter.wait_for_front().await;
         loop {
             let change = self.core.buffer.change();
             tokio::pin!(change);
             // From here on, no change is missed.
             change.as_mut().enable();
             self.check_open()?;
-            if self.core.buffer.seems_open(required, held_bytes as usize) {
+            if self.core.buffer.may_have_capacity(required, held_bytes as usize) {
                 let space = self.space(held_bytes).await?;
                 if let Some(delivery) = self.append_with_permit(required, space)? {
                     return Ok(delivery);

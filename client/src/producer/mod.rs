@@ -104,7 +104,7 @@ impl Producer {
     /// The record will never be stored.
     pub async fn send(&self, record: impl Into<Record>) -> Result<Delivery, SendError> {
         let mut record = record.into();
-        record.note_times(|| self.handle.core.cluster.time_ms_unless_wrong());
+        record.write_schedule_headers(|| self.handle.core.cluster.time_ms_unless_wrong());
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
         let span = SendSpan::begin(self.topic(), &mut record);
         let accepted = self.accept(&record).await;
@@ -121,7 +121,7 @@ impl Producer {
     }
 
     /// As [`Self::send`], but returns `None` if the record's deadline passed while it waited for buffer space.
-    pub(crate) async fn send_in_time(&self, mut record: Record) -> Result<Option<Delivery>, SendError> {
+    pub(crate) async fn send_before_deadline(&self, mut record: Record) -> Result<Option<Delivery>, SendError> {
         let span = SendSpan::begin(self.topic(), &mut record);
         match self.accept(&record).await {
             Ok(Some(delivery)) => Ok(Some(delivery.traced(span))),
@@ -143,7 +143,7 @@ impl Producer {
     pub fn try_send(&self, record: impl Into<Record>) -> Result<Delivery, TrySendError> {
         let mut record = record.into();
         let as_given = (record.headers.len(), record.deliver_at, record.expires_at);
-        record.note_times(|| self.handle.core.cluster.time_ms_unless_wrong());
+        record.write_schedule_headers(|| self.handle.core.cluster.time_ms_unless_wrong());
         let span = SendSpan::begin(self.topic(), &mut record);
         let held_bytes = self.held_bytes(&record);
         match held_bytes.and_then(|held_bytes| self.enqueue(&record).try_run(held_bytes)) {
@@ -256,12 +256,12 @@ impl Producer {
     }
 
     /// Adopts the topic's current batch limit and returns it. A steady producer adopts it only here.
-    pub(crate) fn follow_limit(&self) -> usize {
-        self.handle.core.follow_limit()
+    pub(crate) fn refresh_batch_limit(&self) -> usize {
+        self.handle.core.refresh_batch_limit()
     }
 
     /// As [`Self::send`], but without a span, so the record is not modified.
-    pub(crate) async fn send_as_it_is(&self, record: &Record) -> Result<Delivery, SendError> {
+    pub(crate) async fn send_untraced(&self, record: &Record) -> Result<Delivery, SendError> {
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
         let accepted = self.accept(record).await?;
         accepted.map_or_else(|| self.enqueue(record).expired_before_enqueue(begun), Ok)

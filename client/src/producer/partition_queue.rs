@@ -412,7 +412,7 @@ impl PartitionQueue {
             (None, None) => "the producer's buffer is full".to_owned(),
         };
         let message =
-            format!("partition {partition} of {topic:?}: no room for the record before its own deadline: {why}");
+            format!("partition {partition} of {topic:?}: no buffer space for the record before its deadline: {why}");
         let refusal = Refusal::new(Reason::DeadlineExceeded, message);
         let report = AttemptLog::new(begun).failed(self.report_context(clock));
         let (completion, outcome) = (Arc::default(), Err(DeliveryError::Rejected { refusal, report }));

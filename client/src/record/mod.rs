@@ -154,7 +154,7 @@ impl Record {
     }
 
     /// Converts `deliver_at` and `expires_at` into headers, relative to now, and clears both fields.
-    pub(crate) fn note_times(&mut self, now_ms: impl FnOnce() -> i64) {
+    pub(crate) fn write_schedule_headers(&mut self, now_ms: impl FnOnce() -> i64) {
         if self.deliver_at.is_none() && self.expires_at.is_none() {
             return;
         }

@@ -20,23 +20,23 @@ pub(crate) enum Kind {
     /// One Subscribe stream to one node.
     SubscribeStream,
     /// A consumer's timers.
-    ConsumerUpkeep,
+    ConsumerMaintenance,
     /// Fetches the bounds of a partition.
     Bounds,
     /// A group member's stream to its coordinator.
     GroupSession,
     /// A group member's commits and revocations.
-    GroupUpkeep,
+    GroupCommitter,
     /// Opens the partitions that were assigned to a group member.
     GroupOpening,
     /// Stores a group's dead letters.
-    Undertaker,
+    DeadLetterTask,
     /// Reads a requester's replies.
     Replies,
     /// Settles a group's request once the outcome of its reply is known.
     SettleRequest,
     /// Delivers the last replies of a producer that is evicted for another.
-    ReplyProducerEnd,
+    ReplyProducerClose,
 }
 
 /// The tasks of one owner. Clones share them.

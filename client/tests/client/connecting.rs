@@ -21,7 +21,7 @@ async fn an_unreachable_broker_gives_an_error_with_address_and_advice() {
     let error = Client::connect(free.as_str()).await.expect_err("no server listens");
     assert!(matches!(error, ClientError::Unreachable { .. }), "{error:?}");
     let text = error.to_string();
-    assert!(text.starts_with(&format!("no broker answered at {free}: connection refused")), "{text}");
+    assert!(text.starts_with(&format!("no broker responded at {free}: connection refused")), "{text}");
     assert!(text.contains("busbar dev up"), "{text}");
     assert!(error.is_retryable() && error.has_no_side_effects());
 }
@@ -42,7 +42,7 @@ async fn a_connection_that_breaks_during_a_call_is_reopened() {
             tokio::spawn(async move { copy_bidirectional(&mut client, &mut node).await });
         }
     });
-    let client = soon("connect", Client::connect(address)).await.expect("it answers the second time");
+    let client = soon("connect", Client::connect(address)).await.expect("it responds the second time");
     assert!(client.admin().list_topics().await.expect("a list").is_empty());
     relaying.abort();
 }
@@ -57,7 +57,7 @@ async fn a_bad_address_is_refused_before_anything_is_sent() {
 async fn one_of_the_servers_is_enough() {
     let mut cluster = Cluster::start(2).await;
     cluster.kill(1).await;
-    let client = soon("connect", Client::connect(cluster.servers())).await.expect("node 2 answers");
+    let client = soon("connect", Client::connect(cluster.servers())).await.expect("node 2 responds");
     assert!(client.admin().list_topics().await.expect("a list").is_empty());
 }
 
@@ -77,7 +77,7 @@ async fn silent_servers_do_not_cost_a_timeout_each() {
             std::sync::Arc::new(busbar_client::env::SeededEntropy::new(seed)),
         );
         let builder = Client::builder().servers(servers.join(",")).request_timeout(Duration::from_secs(4)).env(env);
-        let client = soon("connect", builder.build()).await.expect("one of them answers");
+        let client = soon("connect", builder.build()).await.expect("one of them responds");
         assert!(client.admin().list_topics().await.expect("a list").is_empty());
     }
 }
@@ -113,7 +113,7 @@ async fn an_unknown_topic_is_refused_with_the_brokers_advice() {
 async fn learned_nodes_outlive_the_bootstrap_list() {
     let mut cluster = Cluster::start(2).await;
     cluster.create("t", 2);
-    let client = Client::connect(cluster.address(1)).await.expect("node 1 answers");
+    let client = Client::connect(cluster.address(1)).await.expect("node 1 responds");
     cluster.kill(1).await;
     cluster.lead(0, 2);
     let producer = soon("build", client.producer("t").build()).await.expect("node 2 knows the topic");

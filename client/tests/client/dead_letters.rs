@@ -75,13 +75,13 @@ async fn an_oversized_dead_letter_is_stored_with_parts_omitted() {
     until("commit", &cluster, |cluster| committed(cluster, 0) == Some(1)).await;
     let mut letters = client.dead_letters("t.dlq").read(DeadLetterFilter::pending()).await.expect("letters");
     let letter = soon("the letter", letters.next()).await.expect("readable").expect("there is one");
-    let told = |name: &str| {
-        let bytes = letter.header(&format!("busbar-dlq-{name}-bytes")).expect("told");
+    let header = |name: &str| {
+        let bytes = letter.header(&format!("busbar-dlq-{name}-bytes")).expect("the header is present");
         String::from_utf8_lossy(bytes).parse::<usize>().expect("a number")
     };
     assert_eq!((letter.key(), letter.header("h"), &*letter.metadata().reason), (None, None, "no use"));
-    assert_eq!((told("value"), told("key")), (0, 5000));
-    assert!(told("headers") > 5000 && letter.metadata().left_out_bytes.is_some(), "it can't be replayed");
+    assert_eq!((header("value"), header("key")), (0, 5000));
+    assert!(header("headers") > 5000 && letter.metadata().left_out_bytes.is_some(), "it can't be replayed");
 }
 
 /// A compacted topic refuses keyless records, so without a generated key the dead letter would be retried forever.

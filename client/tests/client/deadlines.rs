@@ -42,7 +42,7 @@ async fn a_deadline_propagates_from_a_request_to_the_responders_records() {
     let requester = client.requester("t").build().await.expect("a requester");
     let mut responder = client.responder("t").build().await.expect("a responder");
     let orders = client.producer("orders").build().await.expect("a producer");
-    let answer = async {
+    let respond = async {
         let request = responder.next().await.expect("readable").expect("not closed");
         let order = Record::new("order").context_of(&request);
         orders.send(order).await.expect("accepted").await.expect("in time");
@@ -68,7 +68,7 @@ async fn a_deadline_propagates_from_a_request_to_the_responders_records() {
         assert!(matches!(error, RequestError::Deadline(_)), "{error}");
         asked
     };
-    let (deadline, asked) = soon("both", async { tokio::join!(answer, ask) }).await;
+    let (deadline, asked) = soon("both", async { tokio::join!(respond, ask) }).await;
     assert!(deadline < asked + Duration::from_secs(10), "the earlier one travels");
     let mut consumer = client.consumer("orders").from(StartAt::Earliest).build().await.expect("a consumer");
     let first = soon("next", consumer.next()).await.expect("readable").expect("not closed");

@@ -238,8 +238,8 @@ async fn a_retry_that_executes_late_is_neither_duplicated_nor_reordered() {
     // One attempt for each other record, plus the copies. Each reports its deadline before it is stored or refused.
     let attempts = 3 + error.report().attempt_count() as usize;
     let carried_out = cluster.shared.until(|state| {
-        let told = state.topics["t"].partitions[0].deadlines.len();
-        (told >= attempts).then_some(())
+        let received = state.topics["t"].partitions[0].deadlines.len();
+        (received >= attempts).then_some(())
     });
     soon("the copies", carried_out).await;
     let stored = cluster.values(0);

@@ -36,8 +36,8 @@ impl Worker {
         let builder = client.group(GROUP).topics(["t"]).commit_interval(short).dead_letter(DeadLetterPolicy::Off);
         let builder = builder.backoff(short, short).max_deliveries(0).window_records(50);
         let consumer = soon("join", builder.build()).await.expect("a member");
-        let (stop, told) = watch::channel(false);
-        Self { stop, task: tokio::spawn(work(consumer, acks.clone(), told, SeededEntropy::new(seed))) }
+        let (stop, stopped) = watch::channel(false);
+        Self { stop, task: tokio::spawn(work(consumer, acks.clone(), stopped, SeededEntropy::new(seed))) }
     }
 
     async fn end(self) {
@@ -46,7 +46,7 @@ impl Worker {
     }
 }
 
-async fn work(mut consumer: GroupConsumer, acks: Acks, mut told: watch::Receiver<bool>, random: SeededEntropy) {
+async fn work(mut consumer: GroupConsumer, acks: Acks, mut stopped: watch::Receiver<bool>, random: SeededEntropy) {
     let mut kept = Vec::new();
     loop {
         let record = tokio::select! {
@@ -55,7 +55,7 @@ async fn work(mut consumer: GroupConsumer, acks: Acks, mut told: watch::Receiver
                 kept.drain(..).for_each(|record| acknowledge(record, &acks));
                 continue;
             }
-            _ = told.wait_for(|stop| *stop) => break,
+            _ = stopped.wait_for(|stop| *stop) => break,
         };
         match random.next_u64() % 20 {
             0 => drop(record),

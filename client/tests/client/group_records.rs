@@ -149,7 +149,7 @@ async fn a_released_partition_is_not_reopened_under_the_same_claim() {
     assert!(first.claim_of("t", 3).is_some_and(|claim| claim > former));
 }
 
-/// A join that timed out may be accepted after the next one. The newer stream is then told that another exists.
+/// A join that timed out may be accepted after the next one. The newer stream is then reported as replaced.
 #[tokio::test]
 async fn a_member_rejoins_when_its_own_older_join_supersedes_it() {
     let (cluster, client) = Cluster::with_topic(1).await;

@@ -130,9 +130,9 @@ async fn an_expired_record_can_become_a_dead_letter_that_does_not_expire() {
     let builder = client.group("rejected").topics(["t.dlq"]).dead_letter(DeadLetterPolicy::Off);
     let letter = next(&mut joined(builder).await).await;
     assert_eq!((letter.value().as_ref(), letter.expires_at_ms()), (&b"a"[..], None));
-    let told = |name: &str| letter.header(name).map(|value| String::from_utf8_lossy(value).into_owned());
-    assert_eq!(told("busbar-dlq-reason").as_deref(), Some("it has expired"));
-    assert!(told("busbar-dlq-expires-at").is_some());
+    let header = |name: &str| letter.header(name).map(|value| String::from_utf8_lossy(value).into_owned());
+    assert_eq!(header("busbar-dlq-reason").as_deref(), Some("it has expired"));
+    assert!(header("busbar-dlq-expires-at").is_some());
 }
 
 #[tokio::test]

@@ -146,7 +146,7 @@ async fn rejected_and_repeatedly_failing_records_become_dead_letters() {
     for _ in 0..2 {
         let letter = soon("letter", letters.next()).await.expect("no error").expect("not closed");
         let tell = |name: &str| {
-            let value = letter.header(&format!("busbar-dlq-{name}")).expect("told");
+            let value = letter.header(&format!("busbar-dlq-{name}")).expect("the header is present");
             String::from_utf8(value.to_vec()).expect("text")
         };
         assert_eq!((tell("topic"), tell("partition"), tell("group")), ("t".into(), "0".into(), GROUP.into()));

@@ -125,7 +125,7 @@ async fn a_record_waits_for_buffer_space_only_until_its_own_deadline() {
         matches!(&error, DeliveryError::Rejected { refusal, .. } if refusal.reason == Reason::DeadlineExceeded),
         "{error}"
     );
-    assert!(error.to_string().contains("no room for the record before its own deadline"), "{error}");
+    assert!(error.to_string().contains("no buffer space for the record before its deadline"), "{error}");
     assert_eq!(error.report().attempt_count(), 0);
 }
 

@@ -59,7 +59,7 @@ async fn each_caller_gets_its_own_reply_whatever_the_order() {
         };
         join_all((0..400).map(ask)).await
     };
-    let answered = async {
+    let responded = async {
         let mut waiting = Vec::new();
         for _ in 0..400 {
             waiting.push(next(&mut responder).await);
@@ -68,7 +68,7 @@ async fn each_caller_gets_its_own_reply_whatever_the_order() {
             let _delivery = request.reply(format!("re: {}", text(&request))).await.expect("accepted");
         }
     };
-    let (replies, ()) = soon("all replies", async { tokio::join!(asked, answered) }).await;
+    let (replies, ()) = soon("all replies", async { tokio::join!(asked, responded) }).await;
     for (number, reply) in replies.into_iter().enumerate() {
         assert_eq!(text(&reply.expect("a reply")), format!("re: {number}"));
     }
@@ -85,9 +85,9 @@ async fn each_caller_gets_its_own_reply_whatever_the_order() {
 #[tokio::test]
 async fn a_request_survives_the_loss_of_the_leaders_of_both_topics() {
     let (mut cluster, client) = Cluster::with_topic(1).await;
-    cluster.create("answers", 1);
+    cluster.create("replies", 1);
     let mut responder = responder(&client).await;
-    let requester = client.requester("t").reply_topic("answers").build().await.expect("a requester");
+    let requester = client.requester("t").reply_topic("replies").build().await.expect("a requester");
     let asked = async {
         let ask = |number: usize| {
             let requester = &requester;
@@ -130,13 +130,13 @@ async fn late_repeated_and_foreign_replies_are_counted_and_dropped() {
     assert!(late.reply_before().is_some());
     let _delivery = late.reply("at last").await.expect("accepted");
     // Send replies to a request that already has one, and to requests that were never made.
-    let answer = async {
+    let respond = async {
         let request = next(&mut responder).await;
         for _ in 0..2 {
             request.reply("here").await.expect("accepted").await.expect("stored");
         }
     };
-    let (reply, ()) = tokio::join!(requester.request("again", LONG), answer);
+    let (reply, ()) = tokio::join!(requester.request("again", LONG), respond);
     assert_eq!(text(&reply.expect("a reply")), "here");
     let (topic, partition) = requester.reply_address();
     let producer = client.producer(topic).build().await.expect("a producer");
@@ -176,11 +176,11 @@ async fn a_failure_reply_reaches_the_caller_as_an_error() {
     let (cluster, client) = Cluster::with_topic(1).await;
     let mut responder = responder(&client).await;
     let requester = requester(&client).await;
-    let answer = async {
+    let respond = async {
         let request = next(&mut responder).await;
         let _delivery = request.fail(&"no ".repeat(1000)).await.expect("accepted");
     };
-    let (reply, ()) = tokio::join!(requester.request("?", LONG), answer);
+    let (reply, ()) = tokio::join!(requester.request("?", LONG), respond);
     match reply {
         Err(RequestError::Failed { message, reply }) => {
             assert!(message.starts_with("no no ") && message.len() == 1024, "{message}");
@@ -221,20 +221,20 @@ async fn a_request_that_is_certainly_not_stored_fails_at_once() {
     // The request is stored but not acknowledged. Its reply still counts.
     cluster.edit(0, |partition| partition.publish_faults.push_back(PublishFault::Hang { stored: true }));
     let mut responder = responder(&client).await;
-    let answer = async { next(&mut responder).await.reply("seen").await.map(drop) };
-    let (reply, answered) = tokio::join!(requester.request("y", LONG), answer);
-    answered.expect("accepted");
+    let respond = async { next(&mut responder).await.reply("seen").await.map(drop) };
+    let (reply, responded) = tokio::join!(requester.request("y", LONG), respond);
+    responded.expect("accepted");
     assert_eq!(text(&reply.expect("a reply")), "seen");
 }
 
 #[tokio::test]
 async fn deleting_the_reply_topic_stops_the_requester_with_the_reason() {
     let (cluster, client) = Cluster::with_topic(1).await;
-    cluster.create("answers", 1);
-    let requester = client.requester("t").reply_topic("answers").build().await.expect("a requester");
+    cluster.create("replies", 1);
+    let requester = client.requester("t").reply_topic("replies").build().await.expect("a requester");
     let gone = async {
         until("it waits", || requester.stats().waiting == 1).await;
-        cluster.edit_all(|state| state.topics.remove("answers"));
+        cluster.edit_all(|state| state.topics.remove("replies"));
     };
     let (reply, ()) = soon("the outcome", async { tokio::join!(requester.request("x", LONG), gone) }).await;
     assert!(matches!(reply, Err(RequestError::RepliesLost(_))), "{reply:?}");

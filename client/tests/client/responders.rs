@@ -15,7 +15,7 @@ use crate::{
 const LONG: Duration = Duration::from_secs(15);
 
 async fn responder(client: &Client) -> Responder {
-    let group = client.responder("t").group_with("answering", |group| {
+    let group = client.responder("t").group_with("responders", |group| {
         group.backoff(Duration::from_millis(20), Duration::from_millis(100)).commit_interval(Duration::from_millis(10))
     });
     soon("a responder", group.build()).await.expect("a responder")
@@ -113,7 +113,7 @@ async fn a_request_without_a_stored_reply_is_delivered_again() {
     let mut responder = responder(&client).await;
     let requester = requester(&client).await;
     let asked = requester.request("x", LONG);
-    let answered = async {
+    let responded = async {
         // The request is dropped without a reply.
         let dropped = next(&mut responder).await;
         assert_eq!(dropped.attempt(), 1);
@@ -137,7 +137,7 @@ async fn a_request_without_a_stored_reply_is_delivered_again() {
         drop(third.reply("here").await.expect("accepted"));
         third
     };
-    let (reply, third) = soon("a reply", async { tokio::join!(asked, answered) }).await;
+    let (reply, third) = soon("a reply", async { tokio::join!(asked, responded) }).await;
     assert_eq!(&reply.expect("a reply").value()[..], b"here");
     until("it is acknowledged", || group_stats(&responder).acked == 1).await;
     let stats = group_stats(&responder);
@@ -160,7 +160,7 @@ async fn a_request_that_cannot_be_replied_to_is_not_redelivered() {
     until("it is given up", || group_stats(&responder).dropped == 1).await;
     let stats = group_stats(&responder);
     assert_eq!((responder.not_asked(), stats.acked, stats.rejected), (1, 1, 1), "{stats:?}");
-    let partitions = client.responder("t").group("answering").partitions([0]).build().await;
+    let partitions = client.responder("t").group("responders").partitions([0]).build().await;
     assert!(matches!(partitions, Err(ClientError::InvalidOption { option: "partitions", .. })), "{partitions:?}");
 }
 
@@ -201,5 +201,5 @@ async fn building_a_responder_waits_until_its_start_offsets_are_committed() {
     assert!(early.is_err(), "nothing can be committed yet");
     cluster.edit_all(|state| state.coordinator.refuse_with = None);
     let _responder = building.await;
-    assert_eq!(cluster.edit_all(|state| state.group("answering").committed.len()), 1);
+    assert_eq!(cluster.edit_all(|state| state.group("responders").committed.len()), 1);
 }

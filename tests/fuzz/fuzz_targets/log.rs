@@ -34,7 +34,7 @@ fn options() -> LogOptions {
         tail_cache_bytes: 4 << 10,
         retire_step_bytes: 8 << 10,
         append_wait: Duration::ZERO,
-        drive: Threading::Manual,
+        threading: Threading::Manual,
         ..LogOptions::default()
     }
 }

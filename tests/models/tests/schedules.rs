@@ -24,5 +24,5 @@ models! {
     queue_admits_every_waiter = queues::every_waiter_is_admitted;
     queue_without_a_writer_releases_its_waiters = queues::waiters_are_released_when_the_writer_exits;
     cache_counts_what_it_holds = caches::the_byte_count_matches_the_entries;
-    buffer_pool_admits_every_waiter = buffer_pools::records_of_a_stalled_partition_are_admitted_in_turn;
+    buffer_pool_admits_every_waiter = buffer_pools::records_of_a_stalled_partition_are_admitted_in_order;
 }

@@ -200,7 +200,7 @@ impl Disk for NodeDisk {
             segment_bytes: self.0.lock().segment_bytes,
             tail_cache_bytes: TAIL_CACHE_BYTES,
             reserve_disk_bytes: RESERVE_BYTES,
-            drive: Threading::Manual,
+            threading: Threading::Manual,
             ..options
         };
         let (engine, report) = LogEngine::open(self.files(), dir, options)?;

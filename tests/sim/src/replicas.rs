@@ -81,7 +81,7 @@ pub fn describe(machines: &[Machine]) -> String {
         let _ = write!(text, "\n  machine {}, node {}:", machine.machine_id.0, node.id());
         for replica in node.broker().partitions() {
             let leader = replica.group().leadership();
-            let leads = leader.leader.map_or_else(|| "nobody".to_owned(), |leader| leader.to_string());
+            let leads = leader.leader.map_or_else(|| "no node".to_owned(), |leader| leader.to_string());
             let (members, end) = (replica.group().members(), replica.bounds().1);
             let _ =
                 write!(text, " [{} to {end} led by {leads} in {} of {members:?}]", replica.partition(), leader.term);
@@ -176,7 +176,7 @@ async fn hashed(replica: &Replica) -> Result<Content, busbar_storage::ReadError>
     let log = replica.group().log();
     let end = log.state().last.map_or(0, |last| last.index + 1);
     // Skip entries before the log start. Other replicas may have deleted them, so damage there is never repaired.
-    let first = replica.first_needed().await?;
+    let first = replica.retention().first_needed().await?;
     let (mut from, mut mark, mut found) = (first.map_or(end, LogIndex::get), None, Vec::new());
     while from < end {
         for entry in log.read(from, end, READ_BYTES, ReadMode::Full).await? {

@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, fs, time::Duration};
 
 use anyhow::{Context, ensure};
 use busbar_tests::{
-    cli::{self, Ran, command, end_of, run, run_with_input},
+    cli::{self, CommandOutput, command, run, run_with_input, wait_for_output},
     node::{free_address, free_base_port},
     process::ProcessCluster,
     wait::{eventually, within},
@@ -48,7 +48,7 @@ impl Busbar {
         [arguments, &["--server", &self.servers]].concat()
     }
 
-    async fn ran(&self, arguments: &[&str]) -> anyhow::Result<Ran> {
+    async fn ran(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
         run(&self.arguments(arguments)).await
     }
 
@@ -163,7 +163,7 @@ async fn latest_reads_only_new_records(busbar: &Busbar) -> anyhow::Result<()> {
     busbar.text(&["pub", "live", "before"]).await?;
     let waiting = ["sub", "live", "--from", "latest", "--count", "1"];
     let child = command(&busbar.arguments(&waiting)).spawn()?;
-    let end = end_of(child, "sub --from latest");
+    let end = wait_for_output(child, "sub --from latest");
     tokio::pin!(end);
     // The command does not report when it has subscribed, so publish until it has read a record.
     let read = within(LIMIT, "a record from latest", async {
@@ -251,7 +251,7 @@ async fn dev_up_runs_a_local_cluster() -> anyhow::Result<()> {
     let down = run(&["dev", "down", "--dir", dir, "-o", "json"]).await?.success()?;
     outcome?;
     assert_eq!(down.json()?, json!({ "stopped": true }));
-    assert!(end_of(up, "dev up").await?.success().is_ok());
+    assert!(wait_for_output(up, "dev up").await?.success().is_ok());
     let file: Value = serde_json::from_slice(&fs::read(temp.path().join("cluster/cluster.json"))?)?;
     assert!(file["nodes"].as_array().is_some_and(|nodes| nodes.iter().all(|node| node["pid"].is_null())), "{file}");
     Ok(())
@@ -332,13 +332,13 @@ async fn a_local_cluster_continues_without_a_removed_node() -> anyhow::Result<()
     };
     let removed = removed.await;
     run(&["dev", "down", "--dir", dir]).await?.success()?;
-    end_of(first, "dev up").await?.success()?;
+    wait_for_output(first, "dev up").await?.success()?;
     removed?;
     let second = up(dir, &[]).await;
     let state = state().await;
     let again = run(&["dev", "start", "2", "--dir", dir]).await?;
     run(&["dev", "down", "--dir", dir]).await?.success()?;
-    end_of(second?, "dev up").await?.success()?;
+    wait_for_output(second?, "dev up").await?.success()?;
     ensure!(state?["nodes"][0]["state"] == "running");
     ensure!(again.code == Some(1) && again.stderr.contains("was removed"), "{again:?}");
     Ok(())
@@ -357,7 +357,7 @@ async fn an_ephemeral_cluster_leaves_nothing() -> anyhow::Result<()> {
     assert!(fs::exists(format!("{dir}/cluster.json"))?);
     let pid = up.id().and_then(|id| i32::try_from(id).ok()).and_then(Pid::from_raw).context("no pid")?;
     kill_process(pid, Signal::INT)?;
-    cli::end_of(up, "dev up").await?.success()?;
+    cli::wait_for_output(up, "dev up").await?.success()?;
     assert!(!fs::exists(dir)?, "{dir} is still there");
     for node in ready["nodes"].as_array().context("no nodes")? {
         let pid = node["pid"].as_u64().context("no pid")?;

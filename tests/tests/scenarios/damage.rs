@@ -107,7 +107,7 @@ fn run(arguments: &[&std::ffi::OsStr]) -> anyhow::Result<(bool, String)> {
 
 /// The number of scrubs that a node has completed, including those before restarts.
 fn scrub_count(node: &ServerNode) -> usize {
-    node.log().matches("all segments were gone over").count()
+    node.log().matches("scrub finished").count()
 }
 
 /// `busbar log verify` lists the damage in a stopped node's directory, and `dump` shows the intact entries. The running

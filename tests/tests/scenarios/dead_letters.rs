@@ -12,7 +12,7 @@ use std::{
 use anyhow::{Context, ensure};
 use busbar_client::{Client, DeadLetterError, DeadLetterFilter, Record, StartAt, TopicOptions};
 use busbar_tests::{
-    cli::{Ran, run},
+    cli::{CommandOutput, run},
     process::ProcessCluster,
 };
 use serde_json::{Value, json};
@@ -22,7 +22,7 @@ const LIMIT: Duration = Duration::from_secs(60);
 struct Busbar(String);
 
 impl Busbar {
-    async fn ran(&self, arguments: &[&str]) -> anyhow::Result<Ran> {
+    async fn ran(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
         run(&[&["dlq"], arguments, &["--server", &self.0]].concat()).await
     }
 

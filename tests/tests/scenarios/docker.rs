@@ -160,8 +160,8 @@ async fn cut_and_heal(containers: &Containers) -> anyhow::Result<()> {
     let servers: Vec<String> = (1..=3).map(|node| format!("{}:7400", address(node))).collect();
     let client = eventually(LIMIT, "the containers respond", || async {
         let client = Client::connect(servers.join(",")).await?;
-        let answered = client.admin().describe_cluster().await?.nodes.iter().filter(|node| node.answered).count();
-        ensure!(answered == 3, "{answered} of 3 nodes respond");
+        let responding = client.admin().describe_cluster().await?.nodes.iter().filter(|node| node.answered).count();
+        ensure!(responding == 3, "{responding} of 3 nodes respond");
         Ok(client)
     })
     .await?;

@@ -3,7 +3,7 @@
 use anyhow::{Context, ensure};
 use busbar_client::TopicOptions;
 use busbar_tests::{
-    cli::{Ran, run},
+    cli::{CommandOutput, run},
     groups::Member,
     process::ProcessCluster,
     wire,
@@ -15,7 +15,7 @@ use crate::groups::{SLOW_FAILOVER, join};
 struct Busbar(String);
 
 impl Busbar {
-    async fn ran(&self, arguments: &[&str]) -> anyhow::Result<Ran> {
+    async fn ran(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
         run(&[&["group"], arguments, &["--server", &self.0]].concat()).await
     }
 
@@ -75,7 +75,7 @@ async fn groups_are_listed_described_reset_and_deleted() -> anyhow::Result<()> {
     busbar.refused(&["delete", "billing"], "GROUP_ACTIVE").await?;
     let forced = busbar.json(&["reset", "billing", "--to", "12", "--partition", "0", "--force"]).await?;
     assert_eq!(forced["offsets"], json!([{ "topic": "orders", "partition": 0, "offset": 12 }]));
-    member.assignment = member.told().await?;
+    member.assignment = member.next_assignment().await?;
     ensure!(member.committed(0) == Some(12), "{:?}", member.assignment);
     // The group, and so a reset, only knows partitions that have a member or a committed offset.
     let second = member.claims().into_iter().find(|claim| claim.partition == 1).context("partition 1")?;

@@ -78,9 +78,9 @@ async fn rebalances_move_as_few_partitions_as_possible() -> anyhow::Result<()> {
     }
     let mut two = Member::join(&cluster, join(GROUP, &["orders"], "two")).await?;
     // The second member gets nothing until the first has released it.
-    ensure!(two.told().await?.partitions.is_empty());
+    ensure!(two.next_assignment().await?.partitions.is_empty());
     let stale = {
-        let wanted = one.told().await?;
+        let wanted = one.next_assignment().await?;
         let kept: BTreeSet<u32> = wanted.partitions.iter().filter_map(|p| Some(p.claim.as_ref()?.partition)).collect();
         ensure!(kept.len() == 3, "{wanted:?}");
         let revoked: Vec<_> = one.claims().into_iter().filter(|held| !kept.contains(&held.partition)).collect();
@@ -88,7 +88,7 @@ async fn rebalances_move_as_few_partitions_as_possible() -> anyhow::Result<()> {
         ensure!(one.commit(&revoked[0], 6).await?.is_none());
         one.assignment = wanted;
         let released = v1::member_request::Released { claims: revoked.clone() };
-        one.say(v1::member_request::Action::Released(released)).await?;
+        one.send(v1::member_request::Action::Released(released)).await?;
         revoked
     };
     two.holds(3).await?;
@@ -231,7 +231,7 @@ async fn shards_move_off_a_drained_node() -> anyhow::Result<()> {
     back.holds(2).await?;
     ensure!(back.held() == one.held() && back.committed(0) == Some(8));
     drop((one, back));
-    cluster.ends(leader).await?;
+    cluster.wait_for_exit(leader).await?;
     cluster.finish().await
 }
 
@@ -270,7 +270,7 @@ async fn groups_are_described_reset_and_deleted_through_any_node() -> anyhow::Re
     }
     let before = one.claims();
     groups.reset_group(reset(true)).await?;
-    one.assignment = one.told().await?;
+    one.assignment = one.next_assignment().await?;
     ensure!(one.held().len() == 2 && one.committed(0) == Some(3), "{:?}", one.assignment);
     for old in before.iter().filter(|claim| claim.partition == 0) {
         ensure!(one.commit(old, 13).await?.as_deref() == Some("STALE_CLAIM"), "its claim is gone");

@@ -4,7 +4,7 @@ use std::{process::Stdio, time::Duration};
 
 use anyhow::{Context, ensure};
 use busbar_tests::{
-    cli::{Ran, command, end_of, run},
+    cli::{CommandOutput, command, run, wait_for_output},
     process::ProcessCluster,
     wait::within,
 };
@@ -22,7 +22,7 @@ impl Busbar {
         [arguments, &["--server", &self.servers]].concat()
     }
 
-    async fn ran(&self, arguments: &[&str]) -> anyhow::Result<Ran> {
+    async fn ran(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
         run(&self.arguments(arguments)).await
     }
 
@@ -51,7 +51,7 @@ async fn a_member_of_a_group_on_the_command_line() -> anyhow::Result<()> {
     }
     let pid = child.id().and_then(|id| Pid::from_raw(id as i32)).context("its pid")?;
     kill_process(pid, Signal::TERM)?;
-    end_of(child, "sub").await?.success()?;
+    wait_for_output(child, "sub").await?.success()?;
     busbar.text(&["pub", "orders", "g"]).await?;
     assert_eq!(busbar.text(&[&group[..], &["-n", "1"]].concat()).await?, "g\n");
 

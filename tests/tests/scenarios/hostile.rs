@@ -7,7 +7,7 @@ use busbar_proto::{
     v1::{subscribe_request, subscribe_request::open::From},
 };
 use busbar_tests::{
-    hostile::{Knock, Sleeper, knock, never_finish},
+    hostile::{IdleHandshake, StalledSubscriber, connect_idle, never_finish},
     process::ProcessCluster,
     wire,
 };
@@ -53,9 +53,9 @@ async fn stalled_subscribers_stay_within_the_memory_limit() -> anyhow::Result<()
     };
     let before = cluster.node(1)?.resident_bytes()?;
     // Each starts at a different offset, so that they cannot share read buffers.
-    let subscribe = |number| Sleeper::subscribe(&address, open(number as u64 * 4));
+    let subscribe = |number| StalledSubscriber::subscribe(&address, open(number as u64 * 4));
     let subscribers: Vec<_> = stream::iter(0..SUBSCRIBERS).map(subscribe).buffer_unordered(20).collect().await;
-    let subscribers: Vec<Sleeper> = subscribers.into_iter().collect::<anyhow::Result<_>>()?;
+    let subscribers: Vec<StalledSubscriber> = subscribers.into_iter().collect::<anyhow::Result<_>>()?;
     let mut consumer = client.consumer(TOPIC).build().await?;
     for offset in 0..1_000 {
         assert_eq!(consumer.next().await?.context("the consumer was closed")?.offset(), offset);
@@ -106,9 +106,9 @@ async fn a_connection_flood_neither_blocks_clients_nor_floods_the_log() -> anyho
     assert_eq!(producer.send(Record::new("before")).await?.await?.offset, 0);
     let started = std::time::Instant::now();
     let mut flood = Vec::new();
-    for how in Knock::ALL.iter().cycle().take(1_000) {
+    for how in IdleHandshake::ALL.iter().cycle().take(1_000) {
         // The node may already have closed the connection.
-        flood.extend(knock(&address, *how).await);
+        flood.extend(connect_idle(&address, *how).await);
     }
     let late = cluster.client().await?;
     let late = late.producer(TOPIC).build().await?;

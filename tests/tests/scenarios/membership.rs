@@ -72,12 +72,12 @@ async fn nodes_join_take_over_and_leave_under_load() -> anyhow::Result<()> {
     load.acknowledged(STEADY, LIMIT).await?;
     admin.remove_node(2).await?;
     // The process is notified and exits.
-    let (status, log) = cluster.ends(2).await?;
+    let (status, log) = cluster.wait_for_exit(2).await?;
     ensure!(!status.success() && log.contains("node 2 was removed from the cluster"), "{status}: {log}");
     load.acknowledged(STEADY, LIMIT).await?;
 
     // It cannot rejoin with its old directory: the cluster no longer accounts for its log and votes.
-    let (status, log) = cluster.restart_in_vain(2).await?;
+    let (status, log) = cluster.restart_expecting_exit(2).await?;
     ensure!(!status.success() && log.contains("node 2 was removed from the cluster"), "{status}: {log}");
 
     let fifth = cluster.add_node().await?;
@@ -107,8 +107,8 @@ async fn a_node_that_has_lost_its_data_is_refused_under_its_old_id() -> anyhow::
         let data = cluster.node(node)?.data();
         let aside = data.with_extension("aside");
         std::fs::rename(&data, &aside)?;
-        let (status, log) = cluster.restart_in_vain(node).await?;
-        ensure!(!status.success() && log.contains("its data folder is a new one"), "{status}: {log}");
+        let (status, log) = cluster.restart_expecting_exit(node).await?;
+        ensure!(!status.success() && log.contains("its data directory is new"), "{status}: {log}");
         load.acknowledged(STEADY, LIMIT).await?;
         // It can rejoin with its original directory.
         std::fs::remove_dir_all(&data)?;
@@ -161,7 +161,7 @@ async fn a_single_node_cluster_grows_and_the_initial_node_leaves() -> anyhow::Re
     cluster.restart_together(&[2, 3, 4]).await?;
     load.acknowledged(STEADY, LIMIT).await.context("after all were killed and started again")?;
     // The initial node also knows them only from its stored state. It must learn of its removal and exit.
-    let (status, log) = cluster.restart_in_vain(1).await?;
+    let (status, log) = cluster.restart_expecting_exit(1).await?;
     ensure!(!status.success() && log.contains("node 1 was removed from the cluster"), "{status}: {log}");
     let mut published = load.stop().await?;
     let read = read_everything(&client, TOPIC, &mut published).await?;

@@ -7,7 +7,7 @@ use anyhow::{Context, ensure};
 use busbar_client::{Client, DeliveryError, Producer, Record, SendError, StartAt, TopicOptions};
 use busbar_proto::{Reason, Refusal, v1};
 use busbar_tests::{
-    cli::{command, end_of, run},
+    cli::{command, run, wait_for_output},
     process::ProcessCluster,
     wait::eventually,
     wire,
@@ -226,7 +226,7 @@ async fn on_the_command_line_the_older_instance_fails() -> anyhow::Result<()> {
     run(&[&arguments[..], &["second"]].concat()).await?.success()?;
     lines.write_all(b"third\n").await?;
     drop(lines);
-    let ended = end_of(older, "pub of the older instance").await?;
+    let ended = wait_for_output(older, "pub of the older instance").await?;
     ensure!(ended.code == Some(1) && ended.stderr.contains("1 failed"), "{ended:?}");
     ensure!(end(&client, 0).await? == 2, "the third record is not stored");
     let wrong = run(&["pub", TOPIC, "x", "--server", &servers, "--producer-name", "no name"]).await?;

@@ -5,7 +5,7 @@ use std::time::Duration;
 use anyhow::{Context, ensure};
 use busbar_client::{Record, RequestError};
 use busbar_tests::{
-    cli::{Ran, command, run},
+    cli::{CommandOutput, command, run},
     process::ProcessCluster,
     wait::within,
 };
@@ -57,7 +57,7 @@ if [ "$value" = hang ]; then sleep 1000; fi
 echo "$value: $BUSBAR_TOPIC $BUSBAR_PARTITION $BUSBAR_KEY $BUSBAR_HEADER_CURRENCY offset $BUSBAR_OFFSET"
 "#;
 
-async fn request(servers: &str, arguments: &[&str]) -> anyhow::Result<Ran> {
+async fn request(servers: &str, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
     run(&[&["request", "prices", "--server", servers, "--timeout", "60s"], arguments].concat()).await
 }
 
@@ -112,7 +112,7 @@ async fn requests_survive_killed_leaders_of_both_topics() -> anyhow::Result<()> 
     client.admin().create_topic("prices", busbar_client::TopicOptions::default()).await?;
     let requester = client.requester("prices").build().await?;
     let mut responder = client.responder("prices").build().await?;
-    let answering = tokio::spawn(async move {
+    let responding = tokio::spawn(async move {
         let echo = async |request: busbar_client::Request| anyhow::Ok(Record::new(request.value().clone()));
         responder.serve(64, echo).await
     });
@@ -143,7 +143,7 @@ async fn requests_survive_killed_leaders_of_both_topics() -> anyhow::Result<()> 
     ensure!(stats.replies == 400 && stats.waiting == 0, "{stats:?}");
     let late = requester.request("x", Duration::from_millis(1)).await;
     ensure!(!matches!(late, Err(RequestError::Closed)), "{late:?}");
-    answering.abort();
+    responding.abort();
     cluster.restart_all().await?;
     cluster.finish().await
 }
@@ -174,19 +174,19 @@ async fn commands_of_one_group_share_the_requests() -> anyhow::Result<()> {
     ensure!(ask(0).await? == "one");
     let two = start("echo two").await?;
     let mut asked = 1_u64;
-    let answers = within(LIMIT, "both responders reply", async {
+    let replies = within(LIMIT, "both responders reply", async {
         loop {
-            let answers = futures::future::try_join_all((0..8).map(ask)).await?;
+            let replies = futures::future::try_join_all((0..8).map(ask)).await?;
             asked += 8;
-            if ["one", "two"].iter().all(|word| answers.iter().any(|answer| answer == word)) {
-                return Ok(answers);
+            if ["one", "two"].iter().all(|word| replies.iter().any(|reply| reply == word)) {
+                return Ok(replies);
             }
         }
     });
-    ensure!(answers.await?.len() == 8);
+    ensure!(replies.await?.len() == 8);
     one.stop().await?;
     let alone = futures::future::try_join_all((0..8).map(ask)).await?;
-    ensure!(alone.iter().all(|answer| answer == "two"), "{alone:?}");
+    ensure!(alone.iter().all(|reply| reply == "two"), "{alone:?}");
     two.stop().await?;
     let stats = requester.stats();
     ensure!((stats.replies, stats.late) == (asked + 8, 0), "{stats:?}");

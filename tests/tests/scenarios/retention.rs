@@ -63,7 +63,7 @@ async fn check(client: &Client, published: &mut Vec<Published>) -> anyhow::Resul
         read_until(client, TOPIC, StartAt::Earliest, &ends)
     })
     .await?;
-    let start = read.first().context("nothing is left")?.place.offset;
+    let start = read.first().context("nothing is left")?.position.offset;
     let starts = BTreeMap::from([(0, start)]);
     verify_from(&starts, published, &read)
         .map_err(|found| anyhow::anyhow!("{} anomalies: {:#?}", found.len(), found.first()))?;

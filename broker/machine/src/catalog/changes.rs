@@ -74,7 +74,7 @@ impl Changes {
         self.count == 0
     }
 
-    pub(super) fn is_sound(&self) -> bool {
+    pub(super) fn is_valid(&self) -> bool {
         self.last.len() <= REMEMBERED_MAX && self.last.len() as u64 <= self.count
     }
 
@@ -93,7 +93,7 @@ impl Catalog {
         number: u64,
         change: ConfigChange,
     ) -> Result<Outcome, Refusal> {
-        let topic = self.topic_of_users(name, expected_id)?;
+        let topic = self.require_user_topic(name, expected_id)?;
         let id = topic.id;
         if topic.changes.last.contains(&number) {
             return Ok(Outcome::TopicAltered { id, changes: topic.changes.count });

@@ -137,7 +137,7 @@ impl Partition {
 
     /// Whether `replicas` is certainly the initial placement, whose nodes initialize the Raft group. They must do so
     /// even if the first move is already recorded or was redirected, because a move needs a running group.
-    pub fn has_founders(&self) -> bool {
+    pub fn has_initial_replicas(&self) -> bool {
         self.first_move_turned || self.move_id == u64::from(self.moving_to.is_some())
     }
 

@@ -66,7 +66,7 @@ impl Catalog {
             unreachable!("the caller checked that the group exists")
         };
         assert!(!to.is_empty(), "group {group} can't move to no node");
-        partition.first_move_turned = partition.moving_to.is_some() && partition.has_founders();
+        partition.first_move_turned = partition.moving_to.is_some() && partition.has_initial_replicas();
         let Partition { replicas, moving_to, move_id, abandoned, .. } = partition;
         abandoned.extend(moving_to.take().into_iter().flatten());
         abandoned.retain(|node| !replicas.contains(node) && !to.contains(node));

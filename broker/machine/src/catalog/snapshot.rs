@@ -144,7 +144,7 @@ impl Catalog {
         for TopicEntry { id, name, kind, config, changes } in snapshot.topics {
             ensure(catalog.topic_ids.insert(name.clone(), id).is_none(), "topic name", &name)?;
             ensure(config.replicas > 0 && config.validate().is_ok(), "configuration of topic", &name)?;
-            ensure(changes.is_sound(), "changes of topic", &name)?;
+            ensure(changes.is_valid(), "changes of topic", &name)?;
             let before = catalog.topics.insert(id, Topic { id, name, kind, config, changes, partitions: Vec::new() });
             ensure(before.is_none(), "topic id", id)?;
         }

@@ -104,7 +104,7 @@ impl Catalog {
         if let Some(id) = deleted.filter(|_| self.topic_by_name(name).is_none()) {
             return Ok(Outcome::TopicDeleted { id });
         }
-        let id = self.topic_of_users(name, expected)?.id;
+        let id = self.require_user_topic(name, expected)?.id;
         if let Some(topic) = self.topics.remove(&id) {
             self.topic_ids.remove(&topic.name);
             for group in &topic.partitions {
@@ -121,7 +121,7 @@ impl Catalog {
 
     /// Looks up the user topic to delete or alter. `expected` keeps a retried or delayed command from affecting a newer
     /// topic with the same name.
-    pub(super) fn topic_of_users(&self, name: &str, expected: Option<TopicId>) -> Result<&Topic, Refusal> {
+    pub(super) fn require_user_topic(&self, name: &str, expected: Option<TopicId>) -> Result<&Topic, Refusal> {
         let topic = self.require_topic(name)?;
         if topic.kind != TopicKind::Records {
             let message =

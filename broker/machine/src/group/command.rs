@@ -36,23 +36,23 @@ pub struct Join {
     /// The session timeout in milliseconds.
     pub session_timeout_ms: u64,
     /// The proposer's view of those topics.
-    pub seen: SeenTopics,
+    pub seen: TopicView,
 }
 
 /// The proposer's view of topics in the catalog.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct SeenTopics {
+pub struct TopicView {
     /// The catalog's version.
     pub catalog_version: u64,
     /// New or changed topics.
-    pub known: Vec<SeenTopic>,
+    pub known: Vec<TopicInfo>,
     /// Deleted topics.
     pub gone: Vec<TopicId>,
 }
 
-/// One topic of a [`SeenTopics`].
+/// One topic of a [`TopicView`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct SeenTopic {
+pub struct TopicInfo {
     /// The topic's id.
     pub id: TopicId,
     /// Its name.
@@ -63,7 +63,7 @@ pub struct SeenTopic {
 
 /// A member's claim on a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Held {
+pub struct HeldClaim {
     /// The partition.
     pub key: PartitionKey,
     /// The claim's id.
@@ -74,7 +74,7 @@ pub struct Held {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CommitEntry {
     /// The partition and the member's claim on it.
-    pub held: Held,
+    pub held: HeldClaim,
     /// The position to commit.
     pub committed: Committed,
 }
@@ -111,7 +111,7 @@ pub enum Command {
         /// The member.
         member: MemberId,
         /// The partitions.
-        held: Vec<Held>,
+        held: Vec<HeldClaim>,
     },
     /// A member commits offsets.
     Commit {
@@ -133,7 +133,7 @@ pub enum Command {
         /// Reset even if the group has members. They lose their claims.
         force: bool,
         /// The proposer's view of the entries' topics.
-        topics: SeenTopics,
+        topics: TopicView,
     },
     /// Deletes a group.
     Delete {
@@ -141,7 +141,7 @@ pub enum Command {
         group: GroupName,
     },
     /// Topics have changed.
-    SeeTopics(SeenTopics),
+    UpdateTopics(TopicView),
     /// Deletes groups that have long had no member.
     RemoveIdle {
         /// The cutoff for the last member's departure, in milliseconds since the Unix epoch.
@@ -192,7 +192,7 @@ impl Command {
                 put_seen(&mut out, topics);
             }
             Self::Delete { group } => begin(&mut out, 6, group),
-            Self::SeeTopics(seen) => {
+            Self::UpdateTopics(seen) => {
                 out.put_u8(7);
                 put_seen(&mut out, seen);
             }
@@ -234,7 +234,7 @@ impl Command {
                 Self::Reset { group, entries, force: reader.flag("force")?, topics: seen(&mut reader)? }
             }
             6 => Self::Delete { group: group(&mut reader)? },
-            7 => Self::SeeTopics(seen(&mut reader)?),
+            7 => Self::UpdateTopics(seen(&mut reader)?),
             8 => Self::RemoveIdle { before_ms: reader.signed("time")? },
             9 => commit(&mut reader, true)?,
             other => return Err(reader.invalid("kind", other)),
@@ -308,10 +308,10 @@ pub(super) fn names(reader: &mut Reader<'_>) -> Result<BTreeSet<TopicName>, Deco
     Ok(names)
 }
 
-fn put_seen(out: &mut BytesMut, seen: &SeenTopics) {
+fn put_seen(out: &mut BytesMut, seen: &TopicView) {
     put_unsigned(out, seen.catalog_version);
     put_unsigned(out, seen.known.len() as u64);
-    for SeenTopic { id, name, partitions } in &seen.known {
+    for TopicInfo { id, name, partitions } in &seen.known {
         out.put_slice(id.as_bytes());
         put_bytes(out, name.as_str().as_bytes());
         put_unsigned(out, (*partitions).into());
@@ -320,11 +320,11 @@ fn put_seen(out: &mut BytesMut, seen: &SeenTopics) {
     seen.gone.iter().for_each(|id| out.put_slice(id.as_bytes()));
 }
 
-fn seen(reader: &mut Reader<'_>) -> Result<SeenTopics, DecodeError> {
+fn seen(reader: &mut Reader<'_>) -> Result<TopicView, DecodeError> {
     let catalog_version = reader.unsigned("catalog version")?;
     let count = reader.count("topics", 19)?;
     let topic = |_| {
-        Ok(SeenTopic {
+        Ok(TopicInfo {
             id: TopicId::from_bytes(reader.array("topic id")?),
             name: reader.text("topic", NAME_BYTES_MAX)?,
             partitions: reader.narrow("partitions")?,
@@ -333,7 +333,7 @@ fn seen(reader: &mut Reader<'_>) -> Result<SeenTopics, DecodeError> {
     let known = (0..count).map(topic).collect::<Result<_, DecodeError>>()?;
     let count = reader.count("deleted topics", 16)?;
     let gone = (0..count).map(|_| reader.array("topic id").map(TopicId::from_bytes)).collect::<Result<_, _>>()?;
-    Ok(SeenTopics { catalog_version, known, gone })
+    Ok(TopicView { catalog_version, known, gone })
 }
 
 pub(super) fn put_key(out: &mut BytesMut, key: &PartitionKey) {
@@ -346,13 +346,13 @@ pub(super) fn key(reader: &mut Reader<'_>) -> Result<PartitionKey, DecodeError> 
     Ok(PartitionKey { topic, partition: PartitionId::new(reader.narrow("partition")?) })
 }
 
-fn put_held(out: &mut BytesMut, held: &Held) {
+fn put_held(out: &mut BytesMut, held: &HeldClaim) {
     put_key(out, &held.key);
     put_unsigned(out, held.claim.get());
 }
 
-fn held(reader: &mut Reader<'_>) -> Result<Held, DecodeError> {
-    Ok(Held { key: key(reader)?, claim: ClaimId::new(reader.unsigned("claim")?) })
+fn held(reader: &mut Reader<'_>) -> Result<HeldClaim, DecodeError> {
+    Ok(HeldClaim { key: key(reader)?, claim: ClaimId::new(reader.unsigned("claim")?) })
 }
 
 pub(super) fn put_committed(out: &mut BytesMut, committed: &Committed) {

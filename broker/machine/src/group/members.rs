@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicName, limits};
 
 use super::{
-    Group, GroupShard, Held, Join, Member, Outcome, PartitionKey, refusal,
+    Group, GroupShard, HeldClaim, Join, Member, Outcome, PartitionKey, refusal,
     state::{GROUP_BYTES, POSITION_BYTES},
 };
 
@@ -70,10 +70,15 @@ impl GroupShard {
         Ok(Outcome::Removed)
     }
 
-    pub(super) fn release(&mut self, name: &GroupName, member: MemberId, held: &[Held]) -> Result<Outcome, Refusal> {
+    pub(super) fn release(
+        &mut self,
+        name: &GroupName,
+        member: MemberId,
+        held: &[HeldClaim],
+    ) -> Result<Outcome, Refusal> {
         self.require_member(name, member)?;
         self.change(name, |group, _| {
-            let is_held = |held: &&Held| group.holds(member, held);
+            let is_held = |held: &&HeldClaim| group.holds(member, held);
             let keys: Vec<PartitionKey> = held.iter().filter(is_held).map(|held| held.key).collect();
             group.free(&keys);
         });
@@ -176,7 +181,7 @@ impl Group {
     }
 
     /// Whether the member holds the partition under this claim.
-    pub(super) fn holds(&self, member: MemberId, held: &Held) -> bool {
+    pub(super) fn holds(&self, member: MemberId, held: &HeldClaim) -> bool {
         let position = self.partitions.get(&held.key);
         position.is_some_and(|position| position.holder == Some(member) && position.claim == held.claim)
     }

@@ -29,7 +29,7 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{ClaimId, GroupName, MemberId, Reason, Refusal, TopicId, limits};
 
-pub use command::{Command, CommitEntry, Held, Join, ResetEntry, SeenTopic, SeenTopics};
+pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, TopicInfo, TopicView};
 pub use state::{Committed, Group, Member, PartitionKey, Position};
 pub use topics::Topic;
 
@@ -121,7 +121,7 @@ impl GroupShard {
             Command::Commit { group, member, number, entries } => self.commit(&group, member, number, entries),
             Command::Reset { group, entries, force, topics } => self.reset(&group, &entries, force, &topics),
             Command::Delete { group } => self.delete(&group),
-            Command::SeeTopics(topics) => self.update_topics(&topics),
+            Command::UpdateTopics(topics) => self.update_topics(&topics),
             Command::RemoveIdle { before_ms } => Ok(self.remove_idle(before_ms)),
         };
         result.unwrap_or_else(Outcome::Refused)

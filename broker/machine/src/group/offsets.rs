@@ -4,7 +4,7 @@ use busbar_planted::{Bug, planted};
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, Reason, Refusal, limits};
 
 use super::{
-    Command, CommitEntry, Committed, GroupShard, Outcome, PartitionKey, ResetEntry, SeenTopics, refusal,
+    Command, CommitEntry, Committed, GroupShard, Outcome, PartitionKey, ResetEntry, TopicView, refusal,
     state::POSITION_BYTES,
 };
 
@@ -70,7 +70,7 @@ impl GroupShard {
         name: &GroupName,
         entries: &[ResetEntry],
         force: bool,
-        seen: &SeenTopics,
+        seen: &TopicView,
     ) -> Result<Outcome, Refusal> {
         self.check_view(seen)?;
         let group = self.require(name)?;
@@ -100,7 +100,7 @@ impl GroupShard {
         Ok(Outcome::Reset)
     }
 
-    fn check_target(&self, entry: &ResetEntry, seen: &SeenTopics) -> Result<(), Refusal> {
+    fn check_target(&self, entry: &ResetEntry, seen: &TopicView) -> Result<(), Refusal> {
         let PartitionKey { topic, partition } = entry.key;
         let updated = seen.known.iter().find(|known| known.id == topic).map(|known| known.partitions);
         let known = updated.or_else(|| self.topics.get(&topic).map(|known| known.partitions));

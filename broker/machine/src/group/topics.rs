@@ -3,7 +3,7 @@
 
 use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName};
 
-use super::{GroupShard, Outcome, command::SeenTopics, refusal};
+use super::{GroupShard, Outcome, command::TopicView, refusal};
 
 /// A topic as the catalog has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -24,14 +24,14 @@ impl Topic {
 }
 
 impl GroupShard {
-    pub(super) fn update_topics(&mut self, seen: &SeenTopics) -> Result<Outcome, Refusal> {
+    pub(super) fn update_topics(&mut self, seen: &TopicView) -> Result<Outcome, Refusal> {
         self.check_view(seen)?;
         self.apply_view(seen);
         self.remove_unused_topics();
         Ok(Outcome::TopicsUpdated)
     }
 
-    pub(super) fn check_view(&self, seen: &SeenTopics) -> Result<(), Refusal> {
+    pub(super) fn check_view(&self, seen: &TopicView) -> Result<(), Refusal> {
         if seen.catalog_version >= self.catalog_version {
             return Ok(());
         }
@@ -43,7 +43,7 @@ impl GroupShard {
     }
 
     /// Applies a validated view and rebalances the affected groups.
-    pub(super) fn apply_view(&mut self, seen: &SeenTopics) {
+    pub(super) fn apply_view(&mut self, seen: &TopicView) {
         self.catalog_version = seen.catalog_version;
         let mut touched: Vec<(TopicId, TopicName)> = Vec::new();
         // Names are unique, so an older topic with the same name was deleted.

@@ -68,14 +68,14 @@ impl NewestKeys {
     }
 
     /// Adds the keys of a candidate. Call in log order.
-    pub fn note(&mut self, entry: &KeyedEntry<'_>) {
+    pub fn insert(&mut self, entry: &KeyedEntry<'_>) {
         for (offset, Keyed { hash, tombstone }) in entry.records() {
             self.newest.insert(hash, Newest { offset, tombstone });
         }
     }
 
     /// Updates known keys from an entry after the candidates. Call in log order.
-    pub fn follow(&mut self, entry: &KeyedEntry<'_>) {
+    pub fn update(&mut self, entry: &KeyedEntry<'_>) {
         for (offset, Keyed { hash, tombstone }) in entry.records() {
             if let Some(newest) = self.newest.get_mut(&hash) {
                 *newest = Newest { offset, tombstone };
@@ -144,12 +144,12 @@ impl Findings {
     }
 
     /// Whether `agreed` covers a local tombstone that `before` does not.
-    pub fn gain_by(&self, agreed: &TombstoneHorizon, before: &TombstoneHorizon) -> bool {
+    pub fn covers_more(&self, agreed: &TombstoneHorizon, before: &TombstoneHorizon) -> bool {
         self.uncovered.iter().any(|&tombstone| agreed.covers(tombstone) && !before.covers(tombstone))
     }
 
     /// Whether `horizon` covers a tombstone that was not covered during the scan.
-    pub fn is_freed_by(&self, horizon: &TombstoneHorizon) -> bool {
+    pub fn is_covered_by(&self, horizon: &TombstoneHorizon) -> bool {
         self.uncovered.iter().any(|&tombstone| horizon.covers(tombstone))
     }
 
@@ -186,7 +186,7 @@ impl CompactionFilter {
     }
 
     /// Records a candidate that can't be decoded, so its keys are unknown.
-    pub fn meet_unknown(&mut self) {
+    pub fn mark_unknown(&mut self) {
         self.findings.unknown = true;
     }
 
@@ -197,7 +197,7 @@ impl CompactionFilter {
 
     /// Returns the entry without its removable batches; `None` if all batches stay. Do not pass rejected entries: their
     /// content is ignored and left unchanged.
-    pub fn hollow(&mut self, head: &EntryHead, body: &[u8]) -> Option<(EntryHead, Bytes)> {
+    pub fn compact(&mut self, head: &EntryHead, body: &[u8]) -> Option<(EntryHead, Bytes)> {
         let EntryHead::Batches { epoch, stamped_ms, batches } = head else { return None };
         let Some(entry) = KeyedEntry::new(batches, body) else {
             self.findings.unknown = true;

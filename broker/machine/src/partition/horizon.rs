@@ -36,12 +36,12 @@ impl TombstoneHorizon {
     }
 
     /// Whether the delete retention time has passed since the horizon was proposed.
-    pub fn is_mature(&self, now_ms: i64, delete_retention_ms: u64) -> bool {
+    pub fn retention_passed(&self, now_ms: i64, delete_retention_ms: u64) -> bool {
         i128::from(now_ms) - i128::from(self.stamped_ms) >= i128::from(delete_retention_ms)
     }
 
     /// Merges the replicas' reports into the horizon that holds for all of them; `None` without reports.
-    pub fn agreed<'a>(reports: impl IntoIterator<Item = &'a TombstoneHorizon>, stamped_ms: i64) -> Option<Self> {
+    pub fn merge<'a>(reports: impl IntoIterator<Item = &'a TombstoneHorizon>, stamped_ms: i64) -> Option<Self> {
         let mut reports = reports.into_iter();
         let mut all = reports.next()?.clone();
         for one in reports {

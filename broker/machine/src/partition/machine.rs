@@ -34,7 +34,7 @@ pub enum Applied {
     },
     /// The entry is rejected and none of it is stored. If the leader proposed it, its speculation has failed and it
     /// must create a new [`super::Sequencer`].
-    Voided(RejectReason),
+    Rejected(RejectReason),
     /// The log start moved.
     Trimmed {
         /// The first offset that stays.
@@ -54,7 +54,7 @@ pub enum Applied {
     },
     /// The entry had no effect: it has no batch, trims to an offset outside the log, sets a redundant fence, or has an
     /// outdated tombstone horizon.
-    Nothing,
+    NoChange,
 }
 
 /// Why an entry is rejected at apply time.
@@ -222,13 +222,13 @@ impl PartitionMachine {
     }
 
     /// The current tombstone horizon.
-    pub fn settled(&self) -> &TombstoneHorizon {
+    pub fn tombstone_horizon(&self) -> &TombstoneHorizon {
         &self.horizon
     }
 
     fn set_horizon(&mut self, horizon: &TombstoneHorizon) -> Applied {
         if horizon.offset < self.horizon.offset || horizon.offset > self.next_offset {
-            return Applied::Nothing;
+            return Applied::NoChange;
         }
         self.horizon = horizon.clone();
         Applied::TombstoneHorizon { offset: horizon.offset }
@@ -237,13 +237,13 @@ impl PartitionMachine {
     fn fence(&mut self, producer: ProducerId, epoch: ProducerEpoch, stamped_ms: i64) -> Applied {
         match self.producers.fence(producer, epoch, stamped_ms) {
             true => Applied::Fenced { producer, epoch },
-            false => Applied::Nothing,
+            false => Applied::NoChange,
         }
     }
 
     fn store(&mut self, at: LogPosition, epoch: Term, stamped_ms: i64, batches: &[BatchSummary]) -> Applied {
         if batches.is_empty() {
-            return Applied::Nothing;
+            return Applied::NoChange;
         }
         match self.check(at, epoch, batches) {
             Ok((draft, next_offset)) => {
@@ -254,7 +254,7 @@ impl PartitionMachine {
             }
             Err(reason) => {
                 self.rejected_entries.insert(at.index);
-                Applied::Voided(reason)
+                Applied::Rejected(reason)
             }
         }
     }
@@ -285,7 +285,7 @@ impl PartitionMachine {
 
     fn trim(&mut self, log_start: Offset) -> Applied {
         if log_start <= self.log_start || log_start > self.next_offset {
-            return Applied::Nothing;
+            return Applied::NoChange;
         }
         self.log_start = log_start;
         Applied::Trimmed { log_start }

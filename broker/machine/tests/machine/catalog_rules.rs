@@ -348,8 +348,8 @@ fn a_joining_node_gets_an_unused_id() {
     // Nodes 1 to 3 vote on the catalog, and none of them has registered yet.
     assert_eq!(catalog.apply(join(None, 1)), registered(4));
     let (address, peer_address) = ("a:1".to_owned(), "a:2".to_owned());
-    let founder = Command::RegisterNode { node: Some(NodeId::new(3)), address, peer_address };
-    assert_eq!(catalog.apply(founder), registered(3));
+    let initial_node = Command::RegisterNode { node: Some(NodeId::new(3)), address, peer_address };
+    assert_eq!(catalog.apply(initial_node), registered(3));
     assert_eq!(catalog.apply(join(Some(7), 2)), registered(7));
     assert_eq!(catalog.apply(join(None, 3)), registered(8));
     let before = catalog.clone();
@@ -403,11 +403,11 @@ fn a_redirected_move_keeps_its_old_target_involved_until_it_completes() {
     let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect::<Vec<_>>();
     let to =
         |ids: &[u64]| Command::MovePartition { topic: "orders".into(), partition: PartitionId::new(0), to: nodes(ids) };
-    assert!(catalog.partition(group).unwrap().has_founders());
+    assert!(catalog.partition(group).unwrap().has_initial_replicas());
     assert_eq!(catalog.apply(to(&[2, 3, 4])), Outcome::MoveStarted { group, move_id: 1 });
-    assert!(catalog.partition(group).unwrap().has_founders(), "no other nodes would initialize the group");
+    assert!(catalog.partition(group).unwrap().has_initial_replicas(), "no other nodes would initialize the group");
     assert_eq!(catalog.apply(to(&[2, 3, 5])), Outcome::MoveStarted { group, move_id: 2 });
-    assert!(catalog.partition(group).unwrap().has_founders(), "the first move was never carried out");
+    assert!(catalog.partition(group).unwrap().has_initial_replicas(), "the first move was never carried out");
     let node = NodeId::new(4);
     assert!(catalog.partition(group).unwrap().involves(node), "it may vote there already");
     assert_eq!(catalog.apply(Command::DrainNode { node, unreachable: vec![] }), Outcome::DrainStarted { moves: 0 });
@@ -419,11 +419,11 @@ fn a_redirected_move_keeps_its_old_target_involved_until_it_completes() {
     assert_eq!(catalog.partition(group).unwrap().replicas, nodes(&[1, 2, 3]));
     assert_eq!(catalog.apply(finish(2, &[2, 3, 5])), Outcome::MoveFinished { group });
     let partition = catalog.partition(group).unwrap();
-    assert!(partition.replicas == nodes(&[2, 3, 5]) && !partition.involves(node) && !partition.has_founders());
+    assert!(partition.replicas == nodes(&[2, 3, 5]) && !partition.involves(node) && !partition.has_initial_replicas());
     assert_eq!(catalog.apply(Command::RemoveNode { node }), Outcome::NodeRemoved { node });
     // The current replicas are not the initial ones, whatever happens to later moves.
     let _ = (catalog.apply(to(&[1, 2, 3])), catalog.apply(to(&[1, 2, 5])));
-    assert!(!catalog.partition(group).unwrap().has_founders());
+    assert!(!catalog.partition(group).unwrap().has_initial_replicas());
 }
 
 fn alter(name: &str, expected: Option<u8>, number: u64, change: ConfigChange) -> Command {

@@ -97,25 +97,25 @@ impl Replica {
 
     /// Follows the broker's steps: read a chunk of candidates, scan the newer entries, then filter.
     fn compact(&mut self, end: usize, keys: usize, crash: Option<usize>, now_ms: i64) {
-        let horizon = self.machine.settled().clone();
-        let retention_passed = horizon.is_mature(now_ms, RETENTION_MS);
+        let horizon = self.machine.tombstone_horizon().clone();
+        let retention_passed = horizon.retention_passed(now_ms, RETENTION_MS);
         let mut findings = Findings::default();
         let (mut from, mut left) = (0, crash.unwrap_or(usize::MAX));
         while from < end {
             let mut newest = NewestKeys::within(keys * 56);
             let mut to = from;
             while to < end && !newest.is_full() {
-                keyed(&self.entries[to], |entry| newest.note(entry));
+                keyed(&self.entries[to], |entry| newest.insert(entry));
                 to += 1;
             }
-            self.entries[to..end].iter().for_each(|entry| keyed(entry, |entry| newest.follow(entry)));
+            self.entries[to..end].iter().for_each(|entry| keyed(entry, |entry| newest.update(entry)));
             let mut filter = CompactionFilter::new(newest, horizon.clone(), retention_passed, findings);
             for entry in &mut self.entries[from..to] {
                 if left == 0 {
                     return;
                 }
                 left -= 1;
-                if let Some((head, body)) = filter.hollow(&entry.head, &entry.body) {
+                if let Some((head, body)) = filter.compact(&entry.head, &entry.body) {
                     assert_eq!(head.body_bytes(), body.len() as u64);
                     *entry = Entry { head, body };
                 }
@@ -182,10 +182,10 @@ impl World {
         else {
             return;
         };
-        let Some(agreed) = TombstoneHorizon::agreed(report, self.now_ms) else { return };
+        let Some(agreed) = TombstoneHorizon::merge(report, self.now_ms) else { return };
         let leader = &self.replicas[0];
-        let before = leader.machine.settled();
-        if leader.findings.gain_by(&agreed, before) && before.is_mature(self.now_ms, RETENTION_MS) {
+        let before = leader.machine.tombstone_horizon();
+        if leader.findings.covers_more(&agreed, before) && before.retention_passed(self.now_ms, RETENTION_MS) {
             self.append(Entry { head: EntryHead::TombstoneHorizon(agreed), body: Bytes::new() });
         }
     }
@@ -363,5 +363,5 @@ fn a_deleted_key_is_eventually_removed() {
     world.end();
     let kept: Vec<u64> = world.replicas[1].entries.iter().flat_map(offsets).collect();
     assert_eq!(kept, [5], "only the newest value of key 2");
-    assert_eq!(world.whole.settled().offset, Offset::new(7));
+    assert_eq!(world.whole.tombstone_horizon().offset, Offset::new(7));
 }

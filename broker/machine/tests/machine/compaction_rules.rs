@@ -38,7 +38,7 @@ fn log(entries: &[&[&str]]) -> Vec<(EntryHead, Vec<u8>)> {
 
 fn filter_for(log: &[(EntryHead, Vec<u8>)], horizon: TombstoneHorizon, retention_passed: bool) -> CompactionFilter {
     let mut keys = NewestKeys::within(1 << 20);
-    log.iter().for_each(|(head, body)| keys.note(&KeyedEntry::new(batches(head), body).unwrap()));
+    log.iter().for_each(|(head, body)| keys.insert(&KeyedEntry::new(batches(head), body).unwrap()));
     CompactionFilter::new(keys, horizon, retention_passed, Findings::default())
 }
 
@@ -51,7 +51,7 @@ fn horizon(offset: u64, blocked: &[u64]) -> TombstoneHorizon {
 fn left(log: &[(EntryHead, Vec<u8>)], filter: &mut CompactionFilter) -> Vec<u64> {
     let mut left = Vec::new();
     for (head, body) in log {
-        let new = filter.hollow(head, body);
+        let new = filter.compact(head, body);
         let head = new.as_ref().map_or(head, |(head, _)| head);
         left.extend(batches(head).iter().filter(|batch| !batch.is_compacted()).map(|batch| batch.base_offset.get()));
     }
@@ -99,7 +99,7 @@ fn removal_rules() {
 fn only_the_bytes_of_removed_batches_leave_the_body() {
     let log = log(&[&["a", "b", "c"], &["b", "d"]]);
     let mut filter = filter_for(&log, TombstoneHorizon::default(), false);
-    let (head, body) = filter.hollow(&log[0].0, &log[0].1).unwrap();
+    let (head, body) = filter.compact(&log[0].0, &log[0].1).unwrap();
     let compacted: Vec<bool> = batches(&head).iter().map(BatchSummary::is_compacted).collect();
     assert_eq!(compacted, [false, true, false]);
     let whole = &log[0].1;
@@ -108,8 +108,8 @@ fn only_the_bytes_of_removed_batches_leave_the_body() {
     assert_eq!((&body[..], head.body_bytes()), (&want[..], want.len() as u64));
     assert_eq!(EntryHead::decode(&head.encode()), Ok(head.clone()));
     // A second pass ignores compacted placeholders.
-    assert_eq!(filter.hollow(&head, &body), None);
-    assert!(filter.hollow(&log[1].0, &log[1].1).is_none());
+    assert_eq!(filter.compact(&head, &body), None);
+    assert!(filter.compact(&log[1].0, &log[1].1).is_none());
 }
 
 #[test]
@@ -122,7 +122,7 @@ fn unknown_keys_keep_their_batch_and_every_tombstone() {
     assert_eq!(left(&mismatched, &mut filter), [0, 2]);
     assert_eq!(filter.into_findings().report(Offset::new(3)), None);
     let mut filter = CompactionFilter::idle();
-    filter.meet_unknown();
+    filter.mark_unknown();
     assert_eq!(filter.into_findings().report(Offset::new(3)), None);
     assert!(KeyedEntry::new(&[], b"more than there should be").is_none());
 }
@@ -151,10 +151,10 @@ fn too_many_blocked_tombstones_truncate_the_report() {
 
 #[test]
 fn the_merged_horizon_holds_for_every_report() {
-    assert_eq!(TombstoneHorizon::agreed([], 5), None);
-    let agreed = TombstoneHorizon::agreed([&horizon(10, &[3, 7]), &horizon(8, &[2, 3]), &horizon(20, &[15])], 5);
+    assert_eq!(TombstoneHorizon::merge([], 5), None);
+    let agreed = TombstoneHorizon::merge([&horizon(10, &[3, 7]), &horizon(8, &[2, 3]), &horizon(20, &[15])], 5);
     assert_eq!(agreed, Some(TombstoneHorizon { stamped_ms: 5, ..horizon(8, &[2, 3, 7]) }));
-    let retention_passed = |now_ms, keep_ms| agreed.as_ref().unwrap().is_mature(now_ms, keep_ms);
+    let retention_passed = |now_ms, keep_ms| agreed.as_ref().unwrap().retention_passed(now_ms, keep_ms);
     assert!(
         retention_passed(15, 10)
             && !retention_passed(14, 10)

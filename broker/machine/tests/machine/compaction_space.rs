@@ -58,10 +58,10 @@ fn left(updates: &[u32], batch_records: usize) -> f64 {
     let mut newest = NewestKeys::within(64 << 20);
     for (head, body) in &entries {
         let EntryHead::Batches { batches, .. } = head else { unreachable!() };
-        newest.note(&KeyedEntry::new(batches, body).unwrap());
+        newest.insert(&KeyedEntry::new(batches, body).unwrap());
     }
     let mut filter = CompactionFilter::new(newest, TombstoneHorizon::default(), false, Findings::default());
-    let kept = entries.iter().filter(|(head, body)| filter.hollow(head, body).is_none()).count();
+    let kept = entries.iter().filter(|(head, body)| filter.compact(head, body).is_none()).count();
     let keys: BTreeSet<u32> = updates.iter().copied().collect();
     (kept * batch_records) as f64 / keys.len() as f64
 }

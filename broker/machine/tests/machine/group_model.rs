@@ -3,7 +3,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_machine::group::{
-    Command, CommitEntry, Committed, GroupShard, Held, Join, Outcome, PartitionKey, ResetEntry, SeenTopic, SeenTopics,
+    Command, CommitEntry, Committed, GroupShard, HeldClaim, Join, Outcome, PartitionKey, ResetEntry, TopicInfo,
+    TopicView,
 };
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, Reason, TopicId, limits};
 use bytes::Bytes;
@@ -70,11 +71,11 @@ fn topic_id(number: u8) -> TopicId {
     TopicId::from_bytes([number; 16])
 }
 
-fn seen(catalog_version: u64, present: u8) -> SeenTopics {
-    let mut seen = SeenTopics { catalog_version, ..SeenTopics::default() };
+fn seen(catalog_version: u64, present: u8) -> TopicView {
+    let mut seen = TopicView { catalog_version, ..TopicView::default() };
     for (at, (name, id, partitions)) in TOPICS.into_iter().enumerate() {
         match present & (1 << at) != 0 {
-            true => seen.known.push(SeenTopic { id: topic_id(id), name: name.parse().unwrap(), partitions }),
+            true => seen.known.push(TopicInfo { id: topic_id(id), name: name.parse().unwrap(), partitions }),
             false => seen.gone.push(topic_id(id)),
         }
     }
@@ -88,12 +89,12 @@ fn members(shard: &GroupShard) -> Vec<(GroupName, MemberId)> {
 }
 
 /// Every claim: group, member, partition and claim id.
-fn held(shard: &GroupShard) -> Vec<(GroupName, MemberId, Held)> {
+fn held(shard: &GroupShard) -> Vec<(GroupName, MemberId, HeldClaim)> {
     let mut all = Vec::new();
     for (name, group) in shard.groups() {
         for (key, position) in group.partitions() {
             if let Some(holder) = position.holder {
-                all.push((name.clone(), holder, Held { key: *key, claim: position.claim }));
+                all.push((name.clone(), holder, HeldClaim { key: *key, claim: position.claim }));
             }
         }
     }
@@ -141,7 +142,7 @@ impl World {
                 Command::Remove { group, member, joins: if current { joins } else { joins - 1 }, now_ms: self.now_ms }
             }
             Step::Release(which, polite) => {
-                let unwanted = |(group, member, held): &(GroupName, MemberId, Held)| {
+                let unwanted = |(group, member, held): &(GroupName, MemberId, HeldClaim)| {
                     shard.group(group).unwrap().partitions().get(&held.key).unwrap().target != Some(*member)
                 };
                 let all: Vec<_> = held(shard).into_iter().filter(|entry| !polite || unwanted(entry)).collect();
@@ -168,7 +169,7 @@ impl World {
                 if version >= shard.catalog_version() {
                     self.present = present;
                 }
-                Command::SeeTopics(seen(version, present))
+                Command::UpdateTopics(seen(version, present))
             }
             Step::Idle(before_ms) => Command::RemoveIdle { before_ms },
         })
@@ -415,7 +416,7 @@ fn a_shard_fits_into_one_message() {
     }
     let (name, member, _) = held(&world.shard).pop().unwrap();
     let known = world.shard.group(&name).unwrap().members()[&member].clone();
-    let seen = SeenTopics { catalog_version: world.shard.catalog_version(), known: Vec::new(), gone: Vec::new() };
+    let seen = TopicView { catalog_version: world.shard.catalog_version(), known: Vec::new(), gone: Vec::new() };
     let join = |member, instance| {
         let (group, name, topics) = (name.clone(), known.name.clone(), known.topics.clone());
         let session_timeout_ms = known.session_timeout_ms;

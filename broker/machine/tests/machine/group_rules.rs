@@ -1,7 +1,8 @@
 //! Table and scenario tests for the consumer group rules that the random model does not check.
 
 use busbar_machine::group::{
-    Command, CommitEntry, Committed, GroupShard, Held, Join, Outcome, PartitionKey, ResetEntry, SeenTopic, SeenTopics,
+    Command, CommitEntry, Committed, GroupShard, HeldClaim, Join, Outcome, PartitionKey, ResetEntry, TopicInfo,
+    TopicView,
 };
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, Reason, Refusal, TopicId};
 use bytes::Bytes;
@@ -12,9 +13,9 @@ fn billing() -> GroupName {
     "billing".parse().unwrap()
 }
 
-fn orders(catalog_version: u64, partitions: u32) -> SeenTopics {
-    let known = vec![SeenTopic { id: ORDERS, name: "orders".parse().unwrap(), partitions }];
-    SeenTopics { catalog_version, known, gone: vec![] }
+fn orders(catalog_version: u64, partitions: u32) -> TopicView {
+    let known = vec![TopicInfo { id: ORDERS, name: "orders".parse().unwrap(), partitions }];
+    TopicView { catalog_version, known, gone: vec![] }
 }
 
 fn join(name: &str, instance: &str) -> Join {
@@ -40,12 +41,12 @@ fn refused(outcome: Outcome) -> Refusal {
     outcome.into_result().unwrap_err()
 }
 
-fn held(shard: &GroupShard, member: MemberId) -> Vec<Held> {
+fn held(shard: &GroupShard, member: MemberId) -> Vec<HeldClaim> {
     let held = shard.group(&billing()).unwrap().assignment(member);
-    held.map(|(key, position)| Held { key, claim: position.claim }).collect()
+    held.map(|(key, position)| HeldClaim { key, claim: position.claim }).collect()
 }
 
-fn commit(shard: &mut GroupShard, member: MemberId, held: Held, offset: u64) -> Option<Reason> {
+fn commit(shard: &mut GroupShard, member: MemberId, held: HeldClaim, offset: u64) -> Option<Reason> {
     commit_numbered(shard, member, held, (0, offset, "s"))
 }
 
@@ -53,7 +54,7 @@ fn commit(shard: &mut GroupShard, member: MemberId, held: Held, offset: u64) -> 
 fn commit_numbered(
     shard: &mut GroupShard,
     member: MemberId,
-    held: Held,
+    held: HeldClaim,
     (number, offset, state): (u64, u64, &'static str),
 ) -> Option<Reason> {
     let committed =
@@ -184,18 +185,19 @@ fn an_older_catalog_view_deletes_no_topic() {
     let (member, _) = joined(&mut shard, join("", "one"));
     let at = held(&shard, member)[0];
     assert_eq!(commit(&mut shard, member, at, 10), None);
-    let gone = |catalog_version| Command::SeeTopics(SeenTopics { catalog_version, known: vec![], gone: vec![ORDERS] });
+    let gone =
+        |catalog_version| Command::UpdateTopics(TopicView { catalog_version, known: vec![], gone: vec![ORDERS] });
     assert_eq!(refused(shard.apply(gone(4))).reason, Reason::NoLeader);
     assert_eq!(commit(&mut shard, member, at, 11), None);
     // A later topic with the same name is a different topic and inherits nothing.
-    let renewed = SeenTopic { id: TopicId::from_bytes([8; 16]), name: "orders".parse().unwrap(), partitions: 2 };
-    let seen = SeenTopics { catalog_version: 6, known: vec![renewed], gone: vec![] };
-    assert_eq!(shard.apply(Command::SeeTopics(seen)), Outcome::TopicsUpdated);
+    let renewed = TopicInfo { id: TopicId::from_bytes([8; 16]), name: "orders".parse().unwrap(), partitions: 2 };
+    let seen = TopicView { catalog_version: 6, known: vec![renewed], gone: vec![] };
+    assert_eq!(shard.apply(Command::UpdateTopics(seen)), Outcome::TopicsUpdated);
     assert_eq!(commit(&mut shard, member, at, 12), Some(Reason::StaleClaim));
     assert_eq!(held(&shard, member).len(), 2);
     assert!(shard.group(&billing()).unwrap().partitions().values().all(|position| position.committed.is_none()));
     assert_eq!(
-        shard.apply(Command::SeeTopics(SeenTopics { catalog_version: 7, ..orders(7, 4) })),
+        shard.apply(Command::UpdateTopics(TopicView { catalog_version: 7, ..orders(7, 4) })),
         Outcome::TopicsUpdated
     );
     assert_eq!(held(&shard, member).len(), 4, "and back again");
@@ -206,7 +208,8 @@ fn an_older_catalog_view_deletes_no_topic() {
 fn stored_bytes_stay_readable() {
     let mut shard = GroupShard::new();
     let (member, _) = joined(&mut shard, Join { seen: orders(5, 1), ..join("m", "one") });
-    let held = Held { key: PartitionKey { topic: ORDERS, partition: PartitionId::new(0) }, claim: ClaimId::new(1) };
+    let held =
+        HeldClaim { key: PartitionKey { topic: ORDERS, partition: PartitionId::new(0) }, claim: ClaimId::new(1) };
     let committed = Committed { offset: Offset::new(300), state: Bytes::from_static(b"s"), record_time_ms: 9 };
     let (number, entries) = (CommitNumber::new(0), vec![CommitEntry { held, committed }]);
     let command = Command::Commit { group: billing(), member, number, entries };

@@ -287,7 +287,7 @@ impl World {
         let before = self.machine.clone();
         let applied = self.machine.apply(at, &head);
         assert_eq!(self.twin.apply(at, &compacted(&head)), applied);
-        assert_eq!(self.machine.is_rejected(at.index), matches!(applied, Applied::Voided(_)));
+        assert_eq!(self.machine.is_rejected(at.index), matches!(applied, Applied::Rejected(_)));
         match applied {
             Applied::Stored { base_offset, next_offset, .. } => {
                 assert_eq!(base_offset.get() as usize, self.stored.len(), "offsets are dense");
@@ -298,7 +298,7 @@ impl World {
                     _ => self.sequencer = None,
                 }
             }
-            Applied::Voided(_) => {
+            Applied::Rejected(_) => {
                 self.voided += 1;
                 self.sequencer = None;
                 assert_eq!(self.machine.next_offset(), before.next_offset());
@@ -309,7 +309,7 @@ impl World {
             }
             Applied::Trimmed { log_start } => assert!(log_start > before.log_start()),
             Applied::TombstoneHorizon { .. } => unreachable!("none was proposed"),
-            Applied::Nothing => assert_eq!(self.machine.log_start(), before.log_start()),
+            Applied::NoChange => assert_eq!(self.machine.log_start(), before.log_start()),
         }
         assert!(self.machine.log_start() <= self.machine.next_offset());
         self.last_applied = Some(head);

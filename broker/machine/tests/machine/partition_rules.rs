@@ -118,13 +118,13 @@ fn a_fence_holds_on_every_replica_until_the_new_epoch_writes() {
         |epoch| EntryHead::Fence { producer: ProducerId::new(7), epoch: ProducerEpoch::new(epoch), stamped_ms: 9 };
     for (epoch, want) in [(2, false), (3, false), (5, true), (5, false), (4, false)] {
         let fenced = Applied::Fenced { producer: ProducerId::new(7), epoch: ProducerEpoch::new(epoch) };
-        let want = if want { fenced } else { Applied::Nothing };
+        let want = if want { fenced } else { Applied::NoChange };
         assert_eq!(machine.apply(log.next(TERM), &fence(epoch)), want, "{epoch}");
     }
     assert_eq!(machine.oldest_epoch(ProducerId::new(7)), Some(ProducerEpoch::new(5)));
     // The leader accepted a batch before it saw the fence: the entry is rejected, and the next sequencer sees it.
     let late = machine.apply(log.next(TERM), &batches(0, &[(Sent::new(7, 3, 2, 1), 2)]));
-    assert!(matches!(late, Applied::Voided(_)), "{late:?}");
+    assert!(matches!(late, Applied::Rejected(_)), "{late:?}");
     let mut next = Sequencer::new(&machine, Term::new(TERM));
     for (sent, want) in [
         (Sent::new(7, 3, 2, 1), Some(Reason::ProducerFenced)),
@@ -211,7 +211,7 @@ fn an_entry_is_stored_or_rejected_as_a_whole() {
         let before = machine.clone();
         let at = log.next(TERM);
         match machine.apply(at, &entry) {
-            Applied::Voided(reason) => assert_eq!(want.unwrap_or(reason), reason, "{name}"),
+            Applied::Rejected(reason) => assert_eq!(want.unwrap_or(reason), reason, "{name}"),
             other => panic!("{name}: {other:?}"),
         }
         assert!(machine.is_rejected(at.index) && !machine.is_rejected(LogIndex::new(1)), "{name}");
@@ -229,7 +229,7 @@ fn trims_move_forward_within_the_log() {
     let _ = machine.apply(log.next(TERM), &batches(0, &[(Sent::anonymous(10), 0)]));
     for (log_start, want) in [(0, None), (4, Some(4)), (4, None), (3, None), (11, None), (10, Some(10))] {
         let applied = machine.apply(log.next(TERM), &EntryHead::Trim { log_start: Offset::new(log_start) });
-        let want = want.map(|at| Applied::Trimmed { log_start: Offset::new(at) }).unwrap_or(Applied::Nothing);
+        let want = want.map(|at| Applied::Trimmed { log_start: Offset::new(at) }).unwrap_or(Applied::NoChange);
         assert_eq!(applied, want, "{log_start}");
     }
     assert_eq!((machine.log_start(), machine.high_watermark()), (Offset::new(10), Offset::new(10)));

@@ -87,11 +87,11 @@ impl Trace {
                 self.sequencer.as_mut().unwrap().committed(at, next_offset);
                 format!("{at} stored {base_offset}..{next_offset} in {batches} batches")
             }
-            Applied::Voided(reason) => format!("{at} rejected: {reason}"),
+            Applied::Rejected(reason) => format!("{at} rejected: {reason}"),
             Applied::Trimmed { log_start } => format!("{at} log starts at {log_start}"),
             Applied::Fenced { producer, epoch } => format!("{at} producer {producer} is fenced below epoch {epoch}"),
             Applied::TombstoneHorizon { offset } => format!("{at} tombstone horizon at {offset}"),
-            Applied::Nothing => format!("{at} nothing"),
+            Applied::NoChange => format!("{at} nothing"),
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 
-use busbar_storage::sim::entries::{Standing, closed, entries};
+use busbar_storage::sim::entries::{EntryLocation, closed, entries};
 
 use crate::node::tests::{TestCluster, wait_for_leadership};
 
@@ -20,7 +20,7 @@ fn damage(cluster: &TestCluster, node: usize) {
     let files = &cluster.disks[node].files;
     let corrupt = |path: &Path| {
         let stored = entries(path, &files.content(path).unwrap_or_default());
-        let is_own = |entry: &&Standing| entry.group.0 == replica.group().id().get() && !entry.payload.is_empty();
+        let is_own = |entry: &&EntryLocation| entry.group.0 == replica.group().id().get() && !entry.payload.is_empty();
         stored.iter().filter(is_own).map(|entry| files.flip_bit(path, entry.payload.start, 0)).count()
     };
     let count: usize = closed(files).iter().map(|path| corrupt(path)).sum();

@@ -6,7 +6,7 @@ use busbar_proto::{Offset, TopicId};
 
 use super::*;
 use crate::{
-    env::{Clock as _, SystemClock, state::brittle::FaultyState},
+    env::{Clock as _, SystemClock, state::faulty::FaultyState},
     node::{
         Node,
         tests::{self as shared, ANY_PORTS, TIMEOUT, TOPIC, TestDisk, create},
@@ -58,7 +58,7 @@ async fn a_slow_open_does_not_delay_other_replicas() {
         publish(broker, TOPIC).await;
         let slow = state.stall_once();
         create(broker, SLOW).await;
-        while !state.is_waited_for() {
+        while !state.is_scan_started() {
             tokio::task::yield_now().await;
         }
         create(broker, OTHER).await;

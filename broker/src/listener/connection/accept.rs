@@ -67,14 +67,13 @@ impl Connection {
 }
 
 /// Accepts connections as long as the node runs. Each connection with a valid preface is served in its own task.
-pub(crate) fn each<F: Future<Output = ()> + Send + 'static>(
+pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
     mut listener: Box<dyn Listener>,
     tracker: Arc<ConnectionTracker>,
     tasks: &Tasks,
-    serve: impl Fn(Connection, Protocol) -> F + Clone + Send + Sync + 'static,
+    handler: impl Fn(Connection, Protocol) -> F + Clone + Send + Sync + 'static,
 ) {
     let inner = tasks.clone();
-    tasks.spawn("connection eviction", tracker.clone().run_eviction());
     tasks.spawn("accept", async move {
         let rejections = Arc::new(RejectionLog::default());
         loop {
@@ -94,7 +93,7 @@ pub(crate) fn each<F: Future<Output = ()> + Send + 'static>(
                 }
                 continue;
             };
-            let (serve, rejections, tracker) = (serve.clone(), rejections.clone(), tracker.clone());
+            let (handler, rejections, tracker) = (handler.clone(), rejections.clone(), tracker.clone());
             inner.spawn("connection", async move {
                 let tracked = permit.tracked().clone();
                 let detected = tokio::select! {
@@ -102,7 +101,7 @@ pub(crate) fn each<F: Future<Output = ()> + Send + 'static>(
                     () = tracked.evicted() => return,
                 };
                 match detected {
-                    Ok(Ok((connection, protocol))) => serve(connection, protocol).await,
+                    Ok(Ok((connection, protocol))) => handler(connection, protocol).await,
                     Ok(Err(reason)) => rejections.log(&reason, &peer, tracker.clock().now()),
                     Err(_) => tracing::debug!(%peer, "closing a connection that sent no preface in time"),
                 }

@@ -1,8 +1,10 @@
 //! Translation between `busbar.v1` messages and the domain types of [`crate::service`].
 
+use std::sync::Arc;
+
 use busbar_machine::{
     catalog::{Cleanup, ConfigChange, Durability, TopicConfig},
-    group::{CommitEntry, Committed, Held, PartitionKey, ResetEntry},
+    group::{CommitEntry, Committed, HeldClaim, PartitionKey, ResetEntry},
 };
 use busbar_proto::{
     ClaimId, MemberId, Offset, PartitionId, ProducerEpoch, Reason, Refusal, TopicId,
@@ -17,16 +19,20 @@ use busbar_proto::{
 use bytes::Bytes;
 use tonic::Request;
 
-use crate::service::{
-    ClientProtocol, RequestContext,
-    fetch::{FetchEvent, FetchRequest, StartAt},
-    groups::{admin::ResetOffsets, handler::JoinGroup, membership::Assignment},
-    validate,
+use crate::{
+    listener::connection::tracker::TrackedConnection,
+    service::{
+        ClientProtocol, RequestContext,
+        fetch::{FetchEvent, FetchRequest, StartAt},
+        groups::{admin::ResetOffsets, handler::JoinGroup, membership::Assignment},
+        validate,
+    },
 };
 
 /// Splits a call into the caller's context and its message.
 pub(super) fn split<T>(request: Request<T>) -> (RequestContext, T) {
-    (RequestContext { protocol: ClientProtocol::Grpc }, request.into_inner())
+    let remote_address = request.extensions().get::<Arc<TrackedConnection>>().map(|tracked| tracked.peer().clone());
+    (RequestContext { protocol: ClientProtocol::Grpc, remote_address }, request.into_inner())
 }
 
 /// Decodes a topic id.
@@ -150,17 +156,17 @@ pub(super) fn assignment(assignment: Assignment) -> member_response::Assignment 
     }
 }
 
-fn claim(held: &Held) -> v1::Claim {
+fn claim(held: &HeldClaim) -> v1::Claim {
     let topic_id = Bytes::copy_from_slice(held.key.topic.as_bytes());
     v1::Claim { topic_id, partition: held.key.partition.get(), claim: held.claim.get() }
 }
 
-fn held(claim: &v1::Claim) -> Result<Held, Refusal> {
+fn held(claim: &v1::Claim) -> Result<HeldClaim, Refusal> {
     let key = PartitionKey { topic: topic_id(&claim.topic_id)?, partition: PartitionId::new(claim.partition) };
-    Ok(Held { key, claim: ClaimId::new(claim.claim) })
+    Ok(HeldClaim { key, claim: ClaimId::new(claim.claim) })
 }
 
-pub(super) fn released_claims(claims: &[v1::Claim]) -> Result<Vec<Held>, Refusal> {
+pub(super) fn released_claims(claims: &[v1::Claim]) -> Result<Vec<HeldClaim>, Refusal> {
     validate::release_size(claims.len())?;
     claims.iter().map(held).collect()
 }

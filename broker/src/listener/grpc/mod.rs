@@ -23,16 +23,13 @@ use super::connection::{
 };
 use crate::{
     env::{Clock, Tasks, net::Listener},
-    raft::network::{
-        grpc::{PeerHooks, PeerService},
-        server::PeerServer,
-    },
+    raft::network::{PeerHooks, grpc::PeerService, server::PeerServer},
     service::Broker,
 };
 
 /// Limits of the peer port. Each node needs two links and an occasional call.
 const PEER_LIMITS: ConnectionLimits =
-    ConnectionLimits { places: 1024, unfinished_bytes: 64 << 20, untaken_bytes: 64 << 20 };
+    ConnectionLimits { connections_max: 1024, unfinished_bytes: 64 << 20, untaken_bytes: 64 << 20 };
 const PEER_STREAMS_MAX: u32 = 64;
 
 /// Serves clients until the tasks are cancelled. All client listeners of a node share `tracker`.
@@ -54,7 +51,7 @@ pub(crate) fn serve_clients(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let routes = Routes::new(data).add_service(groups).add_service(admin).prepare();
     let inner = tasks.clone();
-    accept::each(listener, tracker, tasks, move |connection, protocol| {
+    accept::serve(listener, tracker, tasks, move |connection, protocol| {
         let (routes, tasks) = (routes.clone(), inner.clone());
         async move {
             match protocol {
@@ -65,8 +62,8 @@ pub(crate) fn serve_clients(
     });
 }
 
-/// Serves the other nodes until the tasks are cancelled. Raft links and gRPC calls share the port and are told apart by
-/// their preface.
+/// Serves the other nodes until the tasks are cancelled. Raft links and gRPC calls share the port; the preface
+/// distinguishes them.
 pub fn serve_peers<H: PeerHooks>(
     listener: Box<dyn Listener>,
     peers: PeerServer<H>,
@@ -75,14 +72,15 @@ pub fn serve_peers<H: PeerHooks>(
 ) {
     let routes = Routes::new(PeerService::new(peers.clone())).prepare();
     let inner = tasks.clone();
-    accept::each(listener, ConnectionTracker::new(PEER_LIMITS, clock), tasks, move |connection, protocol| {
+    let tracker = ConnectionTracker::start(PEER_LIMITS, clock, tasks);
+    accept::serve(listener, tracker, tasks, move |connection, protocol| {
         let (routes, tasks, peers) = (routes.clone(), inner.clone(), peers.clone());
         async move {
             if protocol == Protocol::Http2 {
                 return transport::connection::serve(connection, routes, PEER_STREAMS_MAX, tasks).await;
             }
             let tracked = connection.tracked().clone();
-            let _request = tracked.visit();
+            let _permit = tracked.try_start_request();
             tokio::select! {
                 () = peers.serve(connection, || tracked.record_activity()) => {}
                 () = tracked.evicted() => {}

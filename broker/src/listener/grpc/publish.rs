@@ -23,13 +23,13 @@ use tonic::Status;
 
 use super::{
     convert,
-    transport::publish_decoder::{Arrival, PublishDecoder},
+    transport::publish_decoder::{DecodedPublish, PublishDecoder},
 };
 use crate::{
-    listener::connection::tracker::{TrackedConnection, Wait},
+    listener::connection::tracker::{PoolKind, TrackedConnection},
     partition::{PublishBatch, PublishResult},
     service::{Broker, RequestContext, validate},
-    util::coalesce::in_convoy,
+    util::coalesce::coalesced,
 };
 
 const PENDING_RESPONSES_MAX: usize = 4096;
@@ -80,21 +80,21 @@ pub(super) fn run(
             let respond = Box::new(move |result: PublishResult| {
                 in_flight.fetch_sub(bytes, Ordering::Relaxed);
                 drop(fair_permit);
-                let reservation = connection.hold(Wait::Untaken, RESPONSE_BYTES);
+                let reservation = connection.reserve(PoolKind::Untaken, RESPONSE_BYTES);
                 // The queue has a slot for each response, so this fails only if the client has disconnected.
                 drop(responses.try_send((Ok(response(correlation, result)), Some((permit, reservation)))));
             });
             handle(&broker, &context, &mut targets, arrival, respond).await;
         }
     });
-    in_convoy(receiver).map(|(response, _permit)| response)
+    coalesced(receiver).map(|(response, _permit)| response)
 }
 
 async fn handle(
     broker: &Broker,
     context: &RequestContext,
     targets: &mut StreamTargets,
-    Arrival { request, batch }: Arrival,
+    DecodedPublish { request, batch }: DecodedPublish,
     respond: Box<dyn FnOnce(PublishResult) + Send>,
 ) {
     let PublishRequest { topic_id: id, partition, envelope, deadline_unix_ms, .. } = request;

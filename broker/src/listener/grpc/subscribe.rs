@@ -22,7 +22,7 @@ use super::{
     transport::queue::{Demand, Queue, Slot},
 };
 use crate::{
-    listener::connection::tracker::{Reservation, TrackedConnection, Wait},
+    listener::connection::tracker::{PoolKind, Reservation, TrackedConnection},
     service::{
         Broker, RequestContext,
         fetch::{Credit, FetchEvent, FetchSink},
@@ -53,7 +53,7 @@ impl FetchSink for QueueSink {
     type Reservation = Arc<Reservation>;
 
     fn wait_for_memory(&self) -> impl Future<Output = ()> + Send {
-        self.connection.room()
+        self.connection.wait_for_memory()
     }
 
     fn slot(&self) -> impl Future<Output = Slot> + Send {
@@ -61,7 +61,7 @@ impl FetchSink for QueueSink {
     }
 
     fn reserve(&self, bytes: usize) -> Arc<Reservation> {
-        Arc::new(self.connection.hold(Wait::Untaken, bytes))
+        Arc::new(self.connection.reserve(PoolKind::Untaken, bytes))
     }
 
     fn put(&self, slot: Slot, event: FetchEvent, bytes: usize, reservation: &Arc<Reservation>) -> bool {
@@ -69,7 +69,7 @@ impl FetchSink for QueueSink {
     }
 
     fn send(&self, event: FetchEvent) -> impl Future<Output = bool> + Send {
-        self.queue.tell(self.id, convert::fetch_event(event))
+        self.queue.send(self.id, convert::fetch_event(event))
     }
 
     fn closed(&self) -> impl Future<Output = ()> + Send {
@@ -96,7 +96,7 @@ pub(super) fn run(
                         let sink = QueueSink { id, queue: queue.clone(), connection: connection.clone() };
                         drop(open.insert(id, start(broker.clone(), context.clone(), wanted, sink, permit)));
                     }
-                    Err(refusal) => drop(queue.tell(id, Event::Ended(refusal.to_wire())).await),
+                    Err(refusal) => drop(queue.send(id, Event::Ended(refusal.to_wire())).await),
                 },
                 Some(Action::Credit(bytes)) => {
                     if let Some(subscription) = open.get(&id) {
@@ -106,7 +106,7 @@ pub(super) fn run(
                 Some(Action::Close(_)) => drop(open.remove(&id)),
                 None => {
                     let refusal = Refusal::new(Reason::InvalidArgument, "a subscribe request without an action");
-                    queue.tell(id, Event::Ended(refusal.to_wire())).await;
+                    queue.send(id, Event::Ended(refusal.to_wire())).await;
                 }
             }
         }
@@ -155,7 +155,7 @@ fn start(
         // Close it first: the client may reuse the id as soon as it receives the error.
         closed.cancel();
         if let Some(Err(refusal)) = served {
-            sink.queue.tell(sink.id, Event::Ended(refusal.to_wire())).await;
+            sink.queue.send(sink.id, Event::Ended(refusal.to_wire())).await;
         }
         drop(permit);
     });

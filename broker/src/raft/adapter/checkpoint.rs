@@ -175,7 +175,7 @@ pub(crate) fn delete(store: &dyn StateStore, group: GroupId, index: u64) -> Resu
 }
 
 /// Deletes every checkpoint of a group.
-pub(crate) fn forget_all(store: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
+pub(crate) fn delete_all(store: &dyn StateStore, group: GroupId) -> Result<(), StateError> {
     store.delete_range(key_range(group))
 }
 

@@ -221,7 +221,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         I::IntoIter: OptionalSend,
     {
         // Wait if the disk is slow or full. An error here would stop the group's core permanently.
-        self.log.room().await;
+        self.log.wait_for_capacity().await;
         // Only openraft's core task appends: nothing races between this load and the store below.
         let mut mark = self.mark.load(Ordering::Acquire);
         let entries: Vec<_> = entries
@@ -265,7 +265,7 @@ mod tests {
     /// briefly.
     #[tokio::test]
     async fn a_deposed_leader_reads_no_entries_where_its_log_was_truncated() {
-        let options = LogOptions { file_bytes: 1 << 20, drive: Threading::Manual, ..LogOptions::default() };
+        let options = LogOptions { file_bytes: 1 << 20, threading: Threading::Manual, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
         let log = engine.group(busbar_storage::GroupId(7)).unwrap();
         let vote = |term, node| log.save_vote(Vote { term, node, committed: true }, Box::new(drop)).unwrap();

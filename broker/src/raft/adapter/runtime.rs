@@ -18,7 +18,7 @@ use openraft::{
     impls::TokioRuntime,
 };
 
-use crate::util::channel::{self, Closed, Nothing};
+use crate::util::channel::{self, Closed};
 
 /// Half the resolution of tokio's timers.
 const SLEEP_MIN: Duration = Duration::from_micros(500);
@@ -125,8 +125,8 @@ impl<T: OptionalSend> MpscReceiver<T> for channel::Receiver<T> {
 
     fn try_recv(&mut self) -> Result<T, TryRecvError> {
         Self::try_recv(self).map_err(|nothing| match nothing {
-            Nothing::Empty => TryRecvError::Empty,
-            Nothing::Ended => TryRecvError::Disconnected,
+            channel::TryRecvError::Empty => TryRecvError::Empty,
+            channel::TryRecvError::Disconnected => TryRecvError::Disconnected,
         })
     }
 }

@@ -223,7 +223,7 @@ pub(crate) fn apply_entry(
         EntryPayload::Blank => {}
     }
     machine.advance(convert::log_position(&at));
-    Ok(Applied::Nothing)
+    Ok(Applied::NoChange)
 }
 
 fn snapshot_of(row: &Checkpoint) -> Snapshot {

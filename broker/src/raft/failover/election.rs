@@ -68,7 +68,7 @@ pub struct FailoverOptions {
     /// The node's clock.
     pub clock: Arc<dyn Clock>,
     /// The node heartbeat interval. Peers are checked this often.
-    pub beat: Duration,
+    pub heartbeat_interval: Duration,
 }
 
 /// An event that the peer server reports to [`Failover`].
@@ -159,8 +159,13 @@ struct ScanSchedule {
 }
 
 impl ScanSchedule {
-    fn new(now: Instant, beat: Duration) -> Self {
-        Self { at: now + SCAN_INTERVAL, stall_threshold: SCAN_INTERVAL.max(beat), silence_counts_from: now, count: 0 }
+    fn new(now: Instant, heartbeat_interval: Duration) -> Self {
+        Self {
+            at: now + SCAN_INTERVAL,
+            stall_threshold: SCAN_INTERVAL.max(heartbeat_interval),
+            silence_counts_from: now,
+            count: 0,
+        }
     }
 
     /// Returns whether a scan is due, and if so schedules the next one.
@@ -192,14 +197,14 @@ impl Failover {
     /// Creates the task, without starting it, and the sender for its events.
     pub fn new(options: FailoverOptions) -> (Self, FailoverEvents) {
         let (sender, events) = mpsc::channel(EVENT_QUEUE_CAPACITY);
-        let scans = ScanSchedule::new(options.clock.now(), options.beat);
+        let scans = ScanSchedule::new(options.clock.now(), options.heartbeat_interval);
         let (suspects, elections, leaderless) = Default::default();
         (Self { options, events, suspects, elections, scans, leaderless }, FailoverEvents(sender))
     }
 
     /// Runs until the node stops.
     pub async fn run(mut self) {
-        let mut interval = tokio::time::interval(self.options.beat);
+        let mut interval = tokio::time::interval(self.options.heartbeat_interval);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             let campaign_at = self.elections.values().map(|election| election.campaign_at).min();
@@ -245,7 +250,7 @@ impl Failover {
     /// Checks for newly suspected nodes. When a scan is due, also checks for groups without a leader.
     fn detect_failures(&mut self) {
         let now = self.options.clock.now();
-        self.options.liveness.record_check(self.options.beat, now);
+        self.options.liveness.record_check(self.options.heartbeat_interval, now);
         let mut peers = self.options.links.peers();
         peers.extend(&self.suspects);
         let is_scan_due = self.scans.is_due(now);
@@ -448,12 +453,12 @@ mod tests {
     /// seconds.
     #[test]
     fn after_a_stall_silence_is_ignored_for_as_long_as_the_stall() {
-        let (start, beat) = (SystemClock.now(), Duration::from_millis(100));
-        let mut scans = ScanSchedule::new(start, beat);
+        let (start, heartbeat_interval) = (SystemClock.now(), Duration::from_millis(100));
+        let mut scans = ScanSchedule::new(start, heartbeat_interval);
         let mut counted = Vec::new();
         // The node stalls from second 2 to second 9.
         for tick in (0..20).chain(90..180) {
-            let now = start + beat * tick;
+            let now = start + heartbeat_interval * tick;
             if scans.is_due(now) {
                 counted.push((tick, now >= scans.silence_counts_from));
             }

@@ -159,13 +159,13 @@ pub(crate) async fn write_queued(
     let (mut outgoing, mut coalescer) = (Outgoing::default(), WriteCoalescer::default());
     while let Some(frame) = queue.recv().await {
         outgoing.push(frame);
-        coalescer.form().await;
+        coalescer.yield_under_load().await;
         while outgoing.bytes < GATHER_BYTES {
             let Ok(frame) = queue.try_recv() else { break };
             outgoing.push(frame);
         }
         outgoing.write_to(socket).await?;
-        coalescer.note_sent();
+        coalescer.record_drained();
     }
     Ok(())
 }

@@ -12,8 +12,7 @@ use busbar_proto::{
 };
 use tonic::{Request, Response, Status};
 
-pub use super::hooks::PeerHooks;
-use super::server::PeerServer;
+use super::{hooks::PeerHooks, server::PeerServer};
 
 /// The gRPC service.
 pub struct PeerService<H> {

@@ -15,13 +15,13 @@ pub trait PeerHooks: Send + Sync + 'static {
     /// A node reports which groups it leads.
     fn leaders(&self, node: NodeId, report: Leaders);
     /// A node reports the compaction progress of its replica of a partition.
-    fn cleaned(&self, node: NodeId, group: GroupId, report: Cleaned);
+    fn compaction_progress(&self, node: NodeId, group: GroupId, report: Cleaned);
     /// A node forwards a catalog command.
     fn forward(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>>;
     /// Whether this node knows that `node` was permanently removed from the cluster.
     fn is_removed(&self, node: NodeId) -> bool;
     /// Whether the disk has free space for records that a leader replicates to this node.
-    fn has_room(&self) -> bool;
+    fn has_disk_space(&self) -> bool;
     /// A new node wants to join.
     fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinResponse, Refusal>>;
     /// Returns a group's state at the given entry or a later one.

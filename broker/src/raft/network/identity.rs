@@ -64,7 +64,7 @@ impl Identity {
 
     /// Waits until the incarnation is stored in the data directory. A node may register only after that, because a
     /// registered node without an incarnation counts as having lost its data.
-    pub async fn remembered(&self) {
+    pub async fn wait_persisted(&self) {
         // This can't fail, because `self` owns the sender.
         let _ = self.persisted.subscribe().wait_for(|done| *done).await;
     }
@@ -79,7 +79,7 @@ impl Identity {
             return Ok(());
         }
         let message = format!(
-            "node {node} is known to this cluster, but its data folder is a new one: the entries that it acknowledged \
+            "node {node} is known to this cluster, but its data directory is new: the entries that it acknowledged \
              are lost. Drain and remove node {node}, then let it join as a new node (cluster.join) with an empty data \
              directory"
         );

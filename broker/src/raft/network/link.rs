@@ -37,7 +37,7 @@ use super::{
 };
 use crate::{
     env::{Net, Tasks, net::Stream},
-    util::channel::{Receiver, Sender, Unsent, channel},
+    util::channel::{Receiver, Sender, TrySendError, channel},
 };
 
 /// Frames queued towards the peer; each append stream has its own byte window above this.
@@ -220,7 +220,7 @@ impl Link {
         while let Some((group, stream)) = closed_streams.pop() {
             let body = Some(Body::CloseStream(CloseStream {}));
             let frame = Frame { group: group.get(), sequence: 0, stream, body };
-            if let Err(Unsent::Full(_)) = self.0.queue.try_send(frame) {
+            if let Err(TrySendError::Full(_)) = self.0.queue.try_send(frame) {
                 closed_streams.push((group, stream));
                 return;
             }

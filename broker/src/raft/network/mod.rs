@@ -24,5 +24,6 @@ pub mod server;
 mod tests;
 
 pub use address_book::AddressBook;
+pub use hooks::PeerHooks;
 pub use identity::Identity;
 pub use links::Links;

@@ -84,7 +84,7 @@ impl RpcClient {
     }
 
     /// Sets the identity that later calls send to the peers.
-    pub fn introduce(&self, identity: Arc<Identity>) {
+    pub fn set_identity(&self, identity: Arc<Identity>) {
         // It is set once, when the node starts.
         drop(self.identity.set(identity));
     }

@@ -46,7 +46,7 @@ use crate::{
         workarounds,
     },
     telemetry::LogRateLimiter,
-    util::channel::{Sender, Unsent, channel},
+    util::channel::{Sender, TrySendError, channel},
 };
 
 /// Append streams that one link may have open.
@@ -80,7 +80,7 @@ pub struct PeerWatch {
     /// Notified of every message.
     pub liveness: Arc<Liveness>,
     /// Notified of restarts, leader transfers and leaders that need a probe.
-    pub news: FailoverEvents,
+    pub events: FailoverEvents,
     /// Notified of new processes, which can be dialed at once.
     pub links: Arc<Links>,
     /// The node's clock.
@@ -218,7 +218,7 @@ impl<H: PeerHooks> PeerServer<H> {
             match frame.body {
                 Some(Body::Append(append)) => {
                     let (group, sequence, stream) = (GroupId::new(frame.group), frame.sequence, frame.stream);
-                    let has_space = group == GroupId::CATALOG || !has_records(&append) || self.hooks.has_room();
+                    let has_space = group == GroupId::CATALOG || !has_records(&append) || self.hooks.has_disk_space();
                     let request = match append_from_wire(append) {
                         Ok(request) => request,
                         Err(error) => {
@@ -237,7 +237,7 @@ impl<H: PeerHooks> PeerServer<H> {
                         continue;
                     }
                     let queue = streams.entry(stream).or_insert_with(|| self.open_stream(group, &output));
-                    if let Err(Unsent::Full(_)) = queue.try_send((sequence, request)) {
+                    if let Err(TrySendError::Full(_)) = queue.try_send((sequence, request)) {
                         tracing::error!(peer = hello.node, %group, "disconnecting a peer that overran its append window");
                         return;
                     }
@@ -256,7 +256,7 @@ impl<H: PeerHooks> PeerServer<H> {
                 Some(Body::Leaders(_)) if self.hooks.is_removed(NodeId::new(hello.node)) => return,
                 Some(Body::Leaders(report)) => self.hooks.leaders(NodeId::new(hello.node), report),
                 Some(Body::Cleaned(report)) => {
-                    self.hooks.cleaned(NodeId::new(hello.node), GroupId::new(frame.group), report)
+                    self.hooks.compaction_progress(NodeId::new(hello.node), GroupId::new(frame.group), report)
                 }
                 Some(body) => self.spawn_request(frame.group, frame.sequence, body, output.clone()),
                 None => return,
@@ -267,12 +267,12 @@ impl<H: PeerHooks> PeerServer<H> {
     /// Handles the hello of a peer. A new process leads no group and knows no leader, so the leaders on this node send
     /// it heartbeats.
     fn on_hello(&self, hello: &wire::Hello) {
-        let PeerWatch { liveness, news, links, clock } = &self.watch;
+        let PeerWatch { liveness, events, links, clock } = &self.watch;
         let node = NodeId::new(hello.node);
         match liveness.record_hello(node, Boot::new(hello.boot), clock.now()) {
             HelloKind::Reconnected => return,
             HelloKind::First => {}
-            HelloKind::Restarted => news.restarted(node),
+            HelloKind::Restarted => events.restarted(node),
         }
         links.redial(node);
         let registry = self.registry.clone();
@@ -388,7 +388,7 @@ async fn handle_request(group: GroupId, control: &RaftControl, watch: &PeerWatch
             match control.core.is_node(NodeId::new(message.to)) {
                 // This node is the transfer target.
                 true => workarounds::catch_up_for_transfer(&control.core, last.as_ref()).await,
-                false => watch.news.transfer_started(group, from),
+                false => watch.events.transfer_started(group, from),
             }
             let response = raft.handle_transfer_leader(request).await.map_err(|fatal| fatal.to_string())?;
             response.map(|()| Body::Done(wire::Done {})).map_err(|error| error.to_string())
@@ -420,7 +420,7 @@ pub(crate) async fn vote(
     let leader_is_alive = leader.is_some_and(|leader| !watch.is_suspected(control, leader));
     if was_asleep && leader_is_alive {
         control.lease.record_probe();
-        watch.news.leader_probe_needed(group);
+        watch.events.leader_probe_needed(group);
     }
     if message.pre_vote
         && leader_is_alive

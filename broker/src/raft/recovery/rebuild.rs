@@ -50,7 +50,7 @@ impl StoredGroup {
     ///
     /// # Errors
     /// The log refuses the append.
-    pub fn found(&self, voters: &[NodeId]) -> Result<(), GroupError> {
+    pub fn write_initial_entry(&self, voters: &[NodeId]) -> Result<(), GroupError> {
         let has_voted = self.log.state().last.is_none() && self.log.read_vote().is_some();
         if !has_voted || self.log.replica_tombstone().is_some() {
             return Ok(());
@@ -63,7 +63,7 @@ impl StoredGroup {
     ///
     /// # Errors
     /// The state store can't be read.
-    pub fn missing(&self) -> Result<Option<LogIndex>, GroupError> {
+    pub fn missing_checkpoint(&self) -> Result<Option<LogIndex>, GroupError> {
         let Some(purged) = self.log.state().purged else { return Ok(None) };
         let covers = checkpoint::first_from(&*self.store, self.id, purged.index, durable_end(&self.log));
         let covers = covers.map_err(|error| self.failed(&error))?;
@@ -104,7 +104,7 @@ impl StoredGroup {
         }
         let newest = checkpoint::newest(&*self.store, self.id, durable_end(&self.log));
         let applied = newest.map_err(|error| self.failed(&error))?.map(|row| row.at.index());
-        missing.retain(|damaged| Some(damaged.at.index) > applied || damaged.is_unsure);
+        missing.retain(|damaged| Some(damaged.at.index) > applied || damaged.is_term_unknown);
         let (Some(first), Some(last)) = (missing.first(), missing.last()) else { return Ok(()) };
         let message = format!(
             "{} of the log's entries {} to {} can't be read from this disk (offsets {} to {}), and no other replica that \
@@ -227,10 +227,10 @@ mod tests {
         let entries = (0..=9).map(|index| entry(1, index)).chain((10..=12).map(|index| entry(3, index))).collect();
         log.append(entries, Box::new(|_| {})).unwrap();
         log.wait_durable(12).await.unwrap();
-        assert_eq!(stored.missing().unwrap(), None, "an unpurged log needs no checkpoint");
+        assert_eq!(stored.missing_checkpoint().unwrap(), None, "an unpurged log needs no checkpoint");
         log.save_committed(Some(Position { term: 3, index: 12 }));
         log.purge(Position { term: 1, index: 5 });
-        assert_eq!(stored.missing().unwrap(), Some(LogIndex::new(5)));
+        assert_eq!(stored.missing_checkpoint().unwrap(), Some(LogIndex::new(5)));
         for (term, index, why) in [
             (1, 4, "it does not cover the log's start"),
             (2, 5, "the log's start has another term"),
@@ -239,12 +239,12 @@ mod tests {
         ] {
             assert!(!stored.adopt(offer(term, index)).await.unwrap(), "{term}/{index}: {why}");
         }
-        assert_eq!(stored.missing().unwrap(), Some(LogIndex::new(5)), "no rejected checkpoint was stored");
+        assert_eq!(stored.missing_checkpoint().unwrap(), Some(LogIndex::new(5)), "no rejected checkpoint was stored");
         for (term, index, is_behind) in [(1, 5, false), (1, 7, false), (3, 12, false), (2, 10, true), (3, 13, true)] {
             assert_eq!(stored.is_behind(&offer(term, index)).await.unwrap(), is_behind, "{term}/{index}");
         }
         assert!(stored.adopt(offer(3, 10)).await.unwrap());
-        assert_eq!(stored.missing().unwrap(), None);
+        assert_eq!(stored.missing_checkpoint().unwrap(), None);
         log.append(vec![entry(3, 13)], Box::new(|_| {})).unwrap();
         for (term, index) in [(4, 13), (4, 20)] {
             assert!(stored.skip_to(offer(term, index)).await.unwrap(), "{term}/{index}");
@@ -273,7 +273,7 @@ mod tests {
             assert!(stored.start_after(LogIndex::new(index), offer(term, index)).await.unwrap());
             let (state, last) = (log.state(), Position { term: last.0, index: last.1 });
             assert_eq!((state.purged, state.last), (Some(Position { term, index }), Some(last)));
-            assert_eq!(stored.missing().unwrap(), None, "the checkpoint is there");
+            assert_eq!(stored.missing_checkpoint().unwrap(), None, "the checkpoint is there");
         }
         assert!(!stored.start_after(LogIndex::new(5), offer(1, 5)).await.unwrap(), "the log already starts later");
         engine.close();

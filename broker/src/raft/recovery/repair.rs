@@ -33,27 +33,27 @@ pub struct PeerRepairSource {
     /// The peers to ask.
     pub addresses: Arc<AddressBook>,
     /// The addresses to ask instead while the catalog has not supplied any peer.
-    pub joined: Vec<String>,
+    pub seed_addresses: Vec<String>,
     /// The client that makes the calls.
-    pub calls: Arc<RpcClient>,
+    pub rpc: Arc<RpcClient>,
 }
 
 impl RepairSource for PeerRepairSource {
-    fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
+    fn fetch(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
         let request = FetchEntriesRequest {
             hello: Some(self.identity.hello()),
             group: wanted.group.0,
             from_index: wanted.indexes.start,
             to_index: wanted.indexes.end,
         };
-        let (mut peers, calls) = (self.addresses.others(self.identity.node), self.calls.clone());
+        let (mut peers, rpc) = (self.addresses.others(self.identity.node), self.rpc.clone());
         if peers.is_empty() {
-            peers.clone_from(&self.joined);
+            peers.clone_from(&self.seed_addresses);
         }
         Box::pin(async move {
             let ask = |peer: String| {
-                let (calls, request) = (calls.clone(), request.clone());
-                async move { calls.fetch_entries(&peer, request).await.map_err(|refusal| (peer, refusal)) }
+                let (rpc, request) = (rpc.clone(), request.clone());
+                async move { rpc.fetch_entries(&peer, request).await.map_err(|refusal| (peer, refusal)) }
             };
             let mut responses: FuturesUnordered<_> = peers.into_iter().map(ask).collect();
             let mut copies = Vec::new();
@@ -85,11 +85,11 @@ fn repair_data_from_wire(response: FetchEntriesResponse) -> Result<RepairData, M
 }
 
 /// Responds to a peer's request for entries with the copies that this node's log has.
-pub async fn answer(engine: &LogEngine, request: FetchEntriesRequest) -> FetchEntriesResponse {
+pub async fn serve_fetch(engine: &LogEngine, request: FetchEntriesRequest) -> FetchEntriesResponse {
     let group = busbar_storage::GroupId(request.group);
     let Some(log) = engine.find(group) else { return FetchEntriesResponse::default() };
     let wanted = RepairRequest { group, indexes: request.from_index..request.to_index, term: None };
-    let RepairData { entries, committed } = log.offer(&wanted, RESPONSE_BYTES).await;
+    let RepairData { entries, committed } = log.serve_repair(&wanted, RESPONSE_BYTES).await;
     let first_index = log.state().purged.map_or(0, |purged| purged.index + 1);
     let (group, count) = (GroupId::new(group.0), entries.len());
     tracing::debug!(%group, wanted = ?wanted.indexes, first_index, count, "a peer requests copies of damaged entries");

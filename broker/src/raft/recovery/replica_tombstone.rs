@@ -78,7 +78,7 @@ impl VoteRestriction {
 pub(crate) fn open_log(engine: &LogEngine, store: &dyn StateStore, group: GroupId) -> io::Result<GroupLog> {
     let id = busbar_storage::GroupId(group.get());
     if engine.replica_tombstone_of(id).is_some() {
-        checkpoint::forget_all(store, group).map_err(io::Error::other)?;
+        checkpoint::delete_all(store, group).map_err(io::Error::other)?;
     }
     engine.group(id).map_err(io::Error::other)
 }
@@ -99,7 +99,7 @@ mod tests {
     const GROUP: GroupId = GroupId::new(7);
 
     fn open(vfs: &SimVfs) -> LogEngine {
-        let options = LogOptions { file_bytes: 1 << 20, drive: Threading::Manual, ..LogOptions::default() };
+        let options = LogOptions { file_bytes: 1 << 20, threading: Threading::Manual, ..LogOptions::default() };
         LogEngine::open(Arc::new(vfs.clone()), Path::new("/log"), options).unwrap().0
     }
 

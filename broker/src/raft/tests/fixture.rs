@@ -16,7 +16,7 @@ use busbar_storage::{GroupLog, LogEngine, LogOptions, Position, Threading, sim::
 use openraft::{EntryPayload, Membership, entry::RaftEntry as _, impls::EmptyNode, raft::AppendEntriesRequest};
 
 use crate::{
-    env::{Tasks, Tcp, state::brittle::FaultyState},
+    env::{Tasks, Tcp, state::faulty::FaultyState},
     raft::{
         Group, GroupOptions, Proposal, RaftTiming, Registry,
         adapter::convert,
@@ -36,8 +36,8 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    pub(crate) fn new(drive: Threading) -> Self {
-        let options = LogOptions { file_bytes: 1 << 20, drive, ..LogOptions::default() };
+    pub(crate) fn new(threading: Threading) -> Self {
+        let options = LogOptions { file_bytes: 1 << 20, threading, ..LogOptions::default() };
         let (engine, _) = LogEngine::open(Arc::new(SimVfs::new()), Path::new("/log"), options).unwrap();
         Self { engine, store: Arc::default(), tasks: Tasks::new(), lazy: false }
     }

@@ -92,13 +92,13 @@ impl Fixture {
         let addresses = Arc::new(AddressBook::default());
         let links = Arc::new(Links::new(identity, addresses, Arc::new(Tcp), tasks.child(), Duration::from_secs(1)));
         let liveness = Arc::new(Liveness::new(Duration::from_millis(400), clock.now()));
-        let (failover, news) = Failover::new(FailoverOptions {
+        let (failover, events) = Failover::new(FailoverOptions {
             node: NODE,
             registry: registry.clone(),
             liveness: liveness.clone(),
             links: links.clone(),
             clock: clock.clone(),
-            beat: HEARTBEAT_INTERVAL,
+            heartbeat_interval: HEARTBEAT_INTERVAL,
         });
         let options = GroupOptions {
             id: GroupId::new(7),
@@ -113,7 +113,7 @@ impl Fixture {
             lazy: false,
         };
         let group = Group::start(options, PartitionMachine::new()).await.unwrap();
-        (Self { _dir: dir, engine, tasks, watch: PeerWatch { liveness, news, links, clock }, group }, failover)
+        (Self { _dir: dir, engine, tasks, watch: PeerWatch { liveness, events, links, clock }, group }, failover)
     }
 
     /// Delivers entries or a heartbeat from the leader. Returns whether this node accepts them.
@@ -201,7 +201,7 @@ async fn repeated_transfers_do_not_delay_the_other_candidates() {
     let repeats_transfer = async {
         for _ in 0..100 {
             fixture.record_leader_message();
-            fixture.watch.news.transfer_started(fixture.group.id(), leader_vote());
+            fixture.watch.events.transfer_started(fixture.group.id(), leader_vote());
             tokio::time::sleep(HEARTBEAT_INTERVAL * 5).await;
         }
     };

@@ -52,7 +52,7 @@ async fn a_failed_core_is_no_leader_and_its_group_continues_after_a_restart() {
 async fn a_replica_that_voted_for_a_failed_initializer_initializes_the_group() {
     let fixture = Fixture::new(Threading::Threads);
     let stored = StoredGroup { id: GroupId::new(7), log: fixture.log(), store: fixture.store.clone() };
-    stored.found(&[NODE]).unwrap();
+    stored.write_initial_entry(&[NODE]).unwrap();
     assert_eq!(fixture.log().state().last, None, "without a vote, openraft initializes the group");
     fixture.log().save_vote(Vote { term: 1, node: 2, committed: false }, Box::new(drop)).unwrap();
     let group = fixture.start().await;
@@ -60,7 +60,7 @@ async fn a_replica_that_voted_for_a_failed_initializer_initializes_the_group() {
     assert_eq!(group.members_entry(), None, "with a vote, openraft does not initialize the group");
     group.stop().await;
     for _ in 0..2 {
-        stored.found(&[NODE]).unwrap();
+        stored.write_initial_entry(&[NODE]).unwrap();
         assert_eq!(fixture.log().state().last, Some(Position { term: 0, index: 0 }));
     }
     let group = fixture.start().await;

@@ -94,7 +94,7 @@ impl FetchHandler {
         if let (true, StartAt::Offset(offset)) = (any_replica, from) {
             let replica = self.node.replica(topic, partition)?;
             if !replica.group().leadership().is_self {
-                replica.reaches(offset, FOLLOWER_LAG_WAIT).await;
+                replica.wait_for_offset(offset, FOLLOWER_LAG_WAIT).await;
             }
         }
         let (reader, replica) = self.reader(topic, partition, from, any_replica).await?;

@@ -17,7 +17,7 @@ use crate::{
         reader::{Reader, Run},
         sequencer::{no_leader, not_leader},
     },
-    raft::group::LeadershipWatch,
+    raft::LeadershipWatch,
 };
 
 /// The maximum bytes of one read.

@@ -65,6 +65,6 @@ impl ReadThrottle {
     /// The time until which a subscription must pause after reading `bytes` of old records since `started`.
     fn catch_up_deadline(&self, started: std::time::Instant, bytes: u64) -> Instant {
         let (now, written) = (self.node.clock.now(), self.node.engine.stats().entry_bytes);
-        deadline_after(self.history.rest(now, now.saturating_duration_since(started), bytes, written))
+        deadline_after(self.history.delay_after_read(now, now.saturating_duration_since(started), bytes, written))
     }
 }

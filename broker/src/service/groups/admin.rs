@@ -122,7 +122,7 @@ impl GroupAdminHandler {
         let group = machine.group(name).ok_or_else(unknown)?;
         let sessions = shard.sessions().lock();
         let members = group.members().iter().map(|(id, member)| {
-            let silence = sessions.get(name, *id).map(|session| now.saturating_duration_since(session.heard));
+            let silence = sessions.get(name, *id).map(|session| now.saturating_duration_since(session.last_seen));
             v1::describe_group_response::Member {
                 member_id: id.get(),
                 member_name: member.name.clone(),

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use busbar_machine::group::{Command, Committed, Held, PartitionKey};
+use busbar_machine::group::{Command, Committed, HeldClaim, PartitionKey};
 use busbar_proto::{ClaimId, Generation, GroupName, MemberId, Reason, Refusal};
 use bytes::Bytes;
 use tokio::sync::watch;
 
 use super::router::ShardRouter;
-use crate::{groups::Shard, raft::group::LeadershipWatch};
+use crate::{groups::Shard, raft::LeadershipWatch};
 
 /// Heartbeats per session timeout.
 const HEARTBEATS_PER_SESSION: u64 = 4;
@@ -42,12 +42,12 @@ pub(super) struct Claims {
 pub(crate) struct Assignment {
     pub(crate) generation: Generation,
     pub(crate) partitions: Vec<AssignedPartition>,
-    pub(crate) to_release: Vec<Held>,
+    pub(crate) to_release: Vec<HeldClaim>,
 }
 
 /// One partition of an [`Assignment`].
 pub(crate) struct AssignedPartition {
-    pub(crate) held: Held,
+    pub(crate) held: HeldClaim,
     pub(crate) topic: String,
     pub(crate) committed: Option<Committed>,
 }
@@ -144,14 +144,14 @@ impl Membership {
             return Ok(None);
         }
         let partitions = group.assignment(self.member).map(|(key, position)| AssignedPartition {
-            held: Held { key, claim: position.claim },
+            held: HeldClaim { key, claim: position.claim },
             topic: machine.topics().get(&key.topic).map_or_else(String::new, |topic| topic.name.as_str().to_owned()),
             committed: position.committed.clone(),
         });
         let assignment = Assignment {
             generation: group.generation(),
             partitions: partitions.collect(),
-            to_release: current.to_release.iter().map(|&(key, claim)| Held { key, claim }).collect(),
+            to_release: current.to_release.iter().map(|&(key, claim)| HeldClaim { key, claim }).collect(),
         };
         drop(machine);
         self.last_sent = Some(current);
@@ -159,7 +159,7 @@ impl Membership {
     }
 
     /// Releases partitions that the member has stopped processing. The caller records a heartbeat first.
-    pub(crate) async fn release(&self, held: Vec<Held>) -> Result<(), Refusal> {
+    pub(crate) async fn release(&self, held: Vec<HeldClaim>) -> Result<(), Refusal> {
         if held.is_empty() {
             return Ok(());
         }

@@ -11,7 +11,7 @@ use crate::{
         Shard,
         shard::{no_leader, not_leader},
     },
-    raft::group::Leadership,
+    raft::Leadership,
 };
 
 /// How long a call is retried while the shard has no leader.

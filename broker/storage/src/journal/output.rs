@@ -77,7 +77,7 @@ impl JournalOutput {
             stats.journal_bytes.fetch_add(self.batch.bytes as u64, Relaxed);
             stats.frames.fetch_add(self.batch.frames, Relaxed);
             // With manual threading, behaviour must not depend on the real clock.
-            let now = (self.core.options.drive == Threading::Threads).then(Instant::now);
+            let now = (self.core.options.threading == Threading::Threads).then(Instant::now);
             self.core.ring.set_fill(active.pos, now);
         }
         let pos = active.pos;

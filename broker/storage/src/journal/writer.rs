@@ -66,7 +66,7 @@ pub(crate) struct Writer {
     stalled: bool,
     /// The closing frame is written.
     closed: bool,
-    /// Lazy writes are synced only when due, even if [`Writer::step`] is told not to wait.
+    /// Lazy writes are synced only when due, even if [`Writer::step`] is called without waiting.
     pub(crate) honors_deadlines: bool,
 }
 

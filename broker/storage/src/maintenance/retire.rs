@@ -281,7 +281,7 @@ impl Retirer {
     fn pace(&mut self, took: Duration, bytes: u64) -> io::Result<()> {
         let core = Arc::clone(&self.core);
         let (options, ring) = (&core.options, &core.ring);
-        if options.drive == Threading::Manual || ring.is_stopping() {
+        if options.threading == Threading::Manual || ring.is_stopping() {
             return Ok(());
         }
         let began = Instant::now();
@@ -348,7 +348,7 @@ impl Retirer {
     fn wait(&self, done: &Receiver<io::Result<()>>, pump: &mut Pump<'_>) -> io::Result<()> {
         let gone = || io::Error::new(io::ErrorKind::BrokenPipe, "the journal writer has exited");
         loop {
-            match (&mut *pump, self.core.options.drive) {
+            match (&mut *pump, self.core.options.threading) {
                 (Some(pump), Threading::Manual) => match done.try_recv() {
                     Ok(result) => return result,
                     Err(TryRecvError::Disconnected) => return Err(gone()),

@@ -36,7 +36,7 @@ use crate::segment::directory::{self, remove};
 use crate::segment::file::{FOOTER, Opened, Segment, SegmentError};
 use crate::segment::verify::Cursor;
 use crate::shared::Core;
-use crate::types::{NewPayload, Rewritten};
+use crate::types::{NewPayload, RewriteReport};
 
 /// A rewrite step is `retire_step_bytes / STEP_PART` bytes.
 const STEP_PART: usize = 4;
@@ -131,8 +131,8 @@ impl Rewrite {
         let old = old.ok_or(RewriteError::Missing { group: group.id, first: *first })?;
         let of = |error: SegmentError| match error {
             SegmentError::Io(source) => failed(source),
-            SegmentError::Damaged(place) | SegmentError::BadEntry(_, place) => {
-                RewriteError::Damaged { group: group.id, place }
+            SegmentError::Damaged(location) | SegmentError::BadEntry(_, location) => {
+                RewriteError::Damaged { group: group.id, location }
             }
         };
         let (end, opened) = (old.end(&core.store).map_err(of)?, old.opened(&core.store).map_err(of)?);
@@ -144,7 +144,7 @@ impl Rewrite {
     }
 
     /// Reads, and possibly writes, a few frames. Returns the result once the rewrite is complete.
-    fn step(&mut self, core: &Core) -> Result<Option<Rewritten>, RewriteError> {
+    fn step(&mut self, core: &Core) -> Result<Option<RewriteReport>, RewriteError> {
         let group = &self.request.group;
         if group.inner.lock().removed || self.request.reply.as_ref().is_some_and(oneshot::Sender::is_closed) {
             return Err(RewriteError::Gone(group.id));
@@ -170,11 +170,11 @@ impl Rewrite {
         }
         let bytes_before = self.old.bytes_to(&self.end, true);
         match self.builder.take() {
-            None => Ok(Some(Rewritten { entries: 0, bytes_before, bytes_after: bytes_before })),
+            None => Ok(Some(RewriteReport { entries: 0, bytes_before, bytes_after: bytes_before })),
             Some(builder) => {
                 let bytes_after = self.swap(core, builder)?;
                 core.stats.rewritten_bytes.fetch_add(bytes_after, Relaxed);
-                Ok(Some(Rewritten { entries: self.replaced, bytes_before, bytes_after }))
+                Ok(Some(RewriteReport { entries: self.replaced, bytes_before, bytes_after }))
             }
         }
     }
@@ -236,8 +236,8 @@ impl Rewrite {
         let frames: Vec<_> =
             copies.map(|entry| (FrameHeader::of_entry(Kind::Entry, group, &entry), entry.payload)).collect();
         if frames.is_empty() || self.next + frames.len() as u64 != next {
-            let place = format!("{} at byte {}", self.old.path.display(), self.pos);
-            return Err(RewriteError::Damaged { group, place });
+            let location = format!("{} at byte {}", self.old.path.display(), self.pos);
+            return Err(RewriteError::Damaged { group, location });
         }
         (self.pos, self.prev) = (scanner.pos(), scanner.prev().or(self.prev));
         self.replaced += frames.len() as u64;
@@ -302,7 +302,7 @@ impl Rewrite {
     }
 
     /// Removes any temporary files and reports the result.
-    fn finish(self, core: &Core, result: Result<Rewritten, RewriteError>) {
+    fn finish(self, core: &Core, result: Result<RewriteReport, RewriteError>) {
         for path in unfinished(&self.new) {
             match core.vfs.remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {

@@ -52,7 +52,7 @@ pub struct Damaged {
     pub marks: Range<u64>,
     /// The entry's term is unknown, and the term in `at` is an upper bound. The replica must not take part in Raft
     /// until the term is known.
-    pub is_unsure: bool,
+    pub is_term_unknown: bool,
 }
 
 /// The result of a repair.
@@ -84,7 +84,7 @@ impl GroupLog {
     /// [`RepairError::BackingOff`] shortly after a failed attempt. Other errors if the disk or the engine fails.
     pub async fn repair(&self, index: u64) -> Result<RepairReport, RepairError> {
         let mut backoff = self.group.repair_backoff.lock().await;
-        if backoff.is_too_soon(index) && self.core.options.drive != Threading::Manual {
+        if backoff.is_too_soon(index) && self.core.options.threading != Threading::Manual {
             return Err(RepairError::BackingOff(self.id()));
         }
         let (seen, mut repaired) = match self.repair_now(index).await {
@@ -115,7 +115,7 @@ impl GroupLog {
             let before =
                 index.checked_sub(1).and_then(|before| inner.term_and_mark(before)).map_or(0, |(_, mark)| mark);
             let (at, marks) = (Position { term: slot.term, index: *index }, before.min(slot.mark)..slot.mark);
-            Some(Damaged { at, marks, is_unsure: inner.unknown_term.contains(index) })
+            Some(Damaged { at, marks, is_term_unknown: inner.unknown_term.contains(index) })
         };
         inner.damaged.iter().filter_map(known).collect()
     }
@@ -137,7 +137,7 @@ impl GroupLog {
     }
 
     /// Serves another replica's repair request from this log. Changes nothing.
-    pub async fn offer(&self, request: &RepairRequest, max_bytes: usize) -> RepairData {
+    pub async fn serve_repair(&self, request: &RepairRequest, max_bytes: usize) -> RepairData {
         let Range { start, end } = request.indexes;
         let committed = self.read_committed().map_or(0, |at| at.index);
         let read = self.read_without_repair(start, end, max_bytes, ReadMode::Full).await;
@@ -194,7 +194,7 @@ impl GroupLog {
         if first > last {
             return None;
         }
-        let responses = self.ask(first..last + 1, None).await;
+        let responses = self.fetch(first..last + 1, None).await;
         let found = replaced_in(&self.group.inner.lock(), &responses);
         // A response may be incomplete. But logs that diverge once differ at every later index, so checking the last
         // index is enough.
@@ -203,13 +203,13 @@ impl GroupLog {
             Some(response.committed.min(last)).filter(|end| next <= *end)
         };
         let Some(end) = responses.iter().filter_map(unanswered).max().filter(|_| found.is_none()) else { return found };
-        let responses = self.ask(end..end + 1, None).await;
+        let responses = self.fetch(end..end + 1, None).await;
         replaced_in(&self.group.inner.lock(), &responses)
     }
 
-    async fn ask(&self, indexes: Range<u64>, term: Option<u64>) -> Vec<RepairData> {
+    async fn fetch(&self, indexes: Range<u64>, term: Option<u64>) -> Vec<RepairData> {
         let Some(source) = self.core.repair_source.get() else { return Vec::new() };
-        source.ask(RepairRequest { group: self.id(), indexes, term }).await
+        source.fetch(RepairRequest { group: self.id(), indexes, term }).await
     }
 
     /// Verifies about `bytes` of the log's segments, from `at` or from the first segment. Cancel safe.

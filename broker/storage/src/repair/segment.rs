@@ -135,7 +135,7 @@ async fn fill_from_copies(
     let (mut entries, mut bytes) = (Vec::new(), 0);
     let mut next = indexes.start;
     while next < indexes.end && bytes <= HOLE_MAX {
-        let responses = log.ask(next..indexes.end, term).await;
+        let responses = log.fetch(next..indexes.end, term).await;
         let fits = |response: &RepairData| {
             let known = |e: &Entry| term.map_or(e.index <= response.committed, |term| term == e.term);
             let run = (next..indexes.end).zip(&response.entries);

@@ -13,17 +13,17 @@ use crate::shared::Core;
 
 /// The error for a retired entry that no segment holds.
 pub(crate) fn gone(group: &Group, index: u64) -> ReadError {
-    let place = format!("{} (no segment holds it)", group.segments.dir.display());
-    ReadError::Corrupt { group: group.id, index, place }
+    let location = format!("{} (no segment holds it)", group.segments.dir.display());
+    ReadError::Corrupt { group: group.id, index, location }
 }
 
 /// Converts a segment error into the error for a read of entry `index`.
 pub(crate) fn corrupt(group: &Group, index: u64, error: SegmentError) -> ReadError {
     match error {
-        SegmentError::Damaged(place) => ReadError::Corrupt { group: group.id, index, place },
-        SegmentError::BadEntry(index, place) => ReadError::Corrupt { group: group.id, index, place },
+        SegmentError::Damaged(location) => ReadError::Corrupt { group: group.id, index, location },
+        SegmentError::BadEntry(index, location) => ReadError::Corrupt { group: group.id, index, location },
         SegmentError::Io(e) if e.kind() == io::ErrorKind::NotFound => {
-            ReadError::Corrupt { group: group.id, index, place: format!("{}: {e}", group.segments.dir.display()) }
+            ReadError::Corrupt { group: group.id, index, location: format!("{}: {e}", group.segments.dir.display()) }
         }
         SegmentError::Io(source) => ReadError::Io { group: group.id, source },
     }

@@ -235,8 +235,8 @@ fn create(core: &Core, group: &Arc<Group>, first: u64, unsynced: &mut UnsyncedWr
 fn into_io(error: SegmentError) -> io::Error {
     match error {
         SegmentError::Io(error) => error,
-        SegmentError::Damaged(place) | SegmentError::BadEntry(_, place) => {
-            io::Error::new(io::ErrorKind::InvalidData, format!("{place} is damaged"))
+        SegmentError::Damaged(location) | SegmentError::BadEntry(_, location) => {
+            io::Error::new(io::ErrorKind::InvalidData, format!("{location} is damaged"))
         }
     }
 }

@@ -11,7 +11,7 @@ use crate::types::GroupId;
 
 /// The location of an entry in a file.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Standing {
+pub struct EntryLocation {
     /// Its group.
     pub group: GroupId,
     /// Its index.
@@ -19,11 +19,11 @@ pub struct Standing {
     /// The byte range of its payload. The frame header ends where it starts.
     pub payload: Range<u64>,
     /// Whether later frames prove that the entry was durable. If not, damage to it looks like a torn write.
-    pub is_proved: bool,
+    pub is_known_durable: bool,
 }
 
 /// The entries in a journal or segment file, in order. Empty for other files.
-pub fn entries(path: &Path, bytes: &[u8]) -> Vec<Standing> {
+pub fn entries(path: &Path, bytes: &[u8]) -> Vec<EntryLocation> {
     let Some((salt, is_journal)) = salt_of(path, bytes) else { return Vec::new() };
     let (mut frames, mut pos) = (Vec::new(), 0);
     while pos + HEADER <= bytes.len() {
@@ -43,7 +43,7 @@ pub fn entries(path: &Path, bytes: &[u8]) -> Vec<Standing> {
         if matches!(read.head.kind, Kind::Entry | Kind::Relocated) {
             let from = pos + HEADER as u64;
             let (group, index, payload) = (read.head.group, read.head.index, from..from + u64::from(read.head.len));
-            found.push(Standing { group, index, payload, is_proved: durable > pos });
+            found.push(EntryLocation { group, index, payload, is_known_durable: durable > pos });
         }
         durable = durable.max(read.synced);
     }

@@ -85,21 +85,21 @@ impl SimVfs {
     }
 
     /// Makes all blocks of a file readable again.
-    pub fn find_blocks(&self, path: &Path) {
+    pub fn restore_blocks(&self, path: &Path) {
         let state = &mut *self.state.lock();
         if let Some(inode) = state.disk.names.get(path) {
             state.bad_blocks.forget(*inode);
         }
     }
 
-    /// Makes reads of a block return `other`, until a write to it, a reboot or [`SimVfs::read_well`].
+    /// Makes reads of a block return `other`, until a write to it, a reboot or [`SimVfs::clear_misreads`].
     pub fn misread_block(&self, path: &Path, block: u64, other: impl Into<Bytes>) {
         let state = &mut *self.state.lock();
         state.bad_blocks.misread.extend(state.disk.names.get(path).map(|inode| ((*inode, block), other.into())));
     }
 
     /// Ends all misreads.
-    pub fn read_well(&self) {
+    pub fn clear_misreads(&self) {
         self.state.lock().bad_blocks.misread.clear();
     }
 
@@ -203,7 +203,7 @@ mod tests {
             (Some(vec![0; 5]), None),
             "a read beyond the end touches no block"
         );
-        vfs.find_blocks(path);
+        vfs.restore_blocks(path);
         assert_eq!(read(11_999, 1), Some(vec![7]));
     }
 }

@@ -22,7 +22,7 @@ pub(super) fn options() -> LogOptions {
         index_interval_bytes: 1024,
         tail_cache_bytes: 4 << 10,
         retire_step_bytes: 8 << 10,
-        drive: Threading::Manual,
+        threading: Threading::Manual,
         ..LogOptions::default()
     }
 }
@@ -46,7 +46,7 @@ pub(super) fn entry(index: u64, term: u64, len: usize) -> Entry {
 /// Whether a torn entry was reported as damaged only because one flipped bit happens to explain its checksum. That is
 /// an expected false positive, not a bug.
 pub(super) fn is_mistaken_for_bit_rot(vfs: &SimVfs, damaged: &DamagedEntry) -> bool {
-    let (path, pos) = damaged.place.split_once(" at byte ").unwrap();
+    let (path, pos) = damaged.location.split_once(" at byte ").unwrap();
     let (file, pos) = (vfs.content(Path::new(path)).unwrap(), pos.parse::<usize>().unwrap());
     let found = &file[pos + HEADER..][..u32_at(&file, pos + 16) as usize];
     let right = entry(damaged.index, damaged.term, found.len()).payload;

@@ -159,8 +159,8 @@ fn entries_are_located_in_their_file() {
     }
     let bytes = vfs.content(&journal(0)).unwrap();
     let found = entries(&journal(0), &bytes);
-    let told: Vec<_> = found.iter().map(|at| (at.group, at.index, at.is_proved)).collect();
-    assert_eq!(told, [(GroupId(7), 1, true), (GroupId(7), 2, true), (GroupId(7), 3, false)]);
+    let reported: Vec<_> = found.iter().map(|at| (at.group, at.index, at.is_known_durable)).collect();
+    assert_eq!(reported, [(GroupId(7), 1, true), (GroupId(7), 2, true), (GroupId(7), 3, false)]);
     for at in found {
         assert_eq!(bytes[at.payload.start as usize..at.payload.end as usize], entry(at.index, 1, 50).payload);
     }

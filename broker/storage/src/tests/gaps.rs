@@ -119,10 +119,10 @@ fn a_scrub_finds_damage_in_unread_segments() {
 struct RemovingPeer(LogEngine);
 
 impl RepairSource for RemovingPeer {
-    fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
+    fn fetch(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
         self.0.remove_group(wanted.group).unwrap();
         self.0.drive();
-        peer().ask(wanted)
+        peer().fetch(wanted)
     }
 }
 

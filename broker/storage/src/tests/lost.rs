@@ -169,7 +169,7 @@ fn entries_of_an_unknown_term_need_proof() {
         let (engine, report) = open(&vfs);
         assert_eq!(report.damaged.iter().map(|damaged| damaged.index).collect::<Vec<_>>(), [8, 9, 10, 11, 12]);
         let log = engine.group(GROUP).unwrap();
-        assert!(log.damaged().iter().all(|damaged| damaged.is_unsure));
+        assert!(log.damaged().iter().all(|damaged| damaged.is_term_unknown));
         assert!(driven(&engine, log.term_of(10)).is_err(), "the term must not be guessed");
         engine.set_repair_source(Arc::new(peer));
         let repaired = driven(&engine, log.repair(8)).unwrap();
@@ -343,7 +343,7 @@ fn frames_of_a_torn_tail_do_not_return() {
 struct Others(Model, BTreeMap<u64, Position>);
 
 impl RepairSource for Others {
-    fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
+    fn fetch(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
         let entries = self.0.get(&wanted.group.0).map(|group| &group.entries[..]).unwrap_or_default();
         let entries = entries.iter().filter(|at| wanted.indexes.contains(&at.0)).take(9);
         let entries = entries.map(|(index, term, len)| entry(*index, *term, *len)).collect();

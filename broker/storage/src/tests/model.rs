@@ -290,8 +290,9 @@ impl World {
         let found = observe(&engine);
         let acks = self.acks.lock();
         let least_of = |id: Option<u64>| {
-            let told = acks.iter().filter(|ack| ack.0 <= changes && (id.is_none() || ack.2.is_none() || ack.2 == id));
-            told.map(|ack| ack.1).max().unwrap_or(0)
+            let acknowledged =
+                acks.iter().filter(|ack| ack.0 <= changes && (id.is_none() || ack.2.is_none() || ack.2 == id));
+            acknowledged.map(|ack| ack.1).max().unwrap_or(0)
         };
         let least = least_of(None);
         let most = self.steps.iter().rposition(|step| step.1 <= changes).unwrap_or(0);

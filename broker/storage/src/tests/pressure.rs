@@ -268,7 +268,7 @@ fn waiters_are_admitted_when_the_queue_has_capacity() {
     runtime.block_on(async {
         let logs: Vec<_> = (1..=3).map(|id| engine.group(GroupId(id)).unwrap()).collect();
         for index in 1..=6u64 {
-            logs[0].room().await;
+            logs[0].wait_for_capacity().await;
             logs[0].append_admitted(vec![entry(index, 1, 12_000)], false, calls.expect(index)).unwrap();
         }
         let waiting: Vec<_> = logs[1..]
@@ -276,7 +276,7 @@ fn waiters_are_admitted_when_the_queue_has_capacity() {
             .map(|log| {
                 let (log, done) = (log.clone(), calls.expect(log.id().0 * 10));
                 tokio::spawn(async move {
-                    log.room().await;
+                    log.wait_for_capacity().await;
                     log.append_admitted(vec![entry(1, 1, 12_000)], false, done)
                 })
             })
@@ -299,7 +299,7 @@ fn waiters_are_admitted_when_the_queue_has_capacity() {
             logs[0].append_admitted(vec![entry(index, 1, 12_000)], false, calls.expect(index)).unwrap();
         }
         let log = logs[1].clone();
-        let late = tokio::spawn(async move { log.room().await });
+        let late = tokio::spawn(async move { log.wait_for_capacity().await });
         tokio::task::yield_now().await;
         engine.close();
         late.await.unwrap();

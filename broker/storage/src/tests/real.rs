@@ -12,7 +12,7 @@ use crate::vfs::real::RealVfs;
 use crate::*;
 
 fn threaded() -> LogOptions {
-    LogOptions { drive: Threading::Threads, ..options() }
+    LogOptions { threading: Threading::Threads, ..options() }
 }
 
 fn runtime() -> tokio::runtime::Runtime {

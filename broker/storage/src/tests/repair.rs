@@ -23,7 +23,7 @@ pub(super) struct Peer {
 }
 
 impl RepairSource for Peer {
-    fn ask(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
+    fn fetch(&self, wanted: RepairRequest) -> Pin<Box<dyn Future<Output = Vec<RepairData>> + Send>> {
         // A few at a time, as on a network with a limit.
         let has = self.entries.iter().filter(|entry| wanted.indexes.contains(&entry.index)).take(7);
         let offer = RepairData { entries: has.cloned().collect(), committed: self.committed };
@@ -234,7 +234,7 @@ fn entries_in_the_journal_are_repaired_durably() {
     assert_eq!(report.damaged.iter().map(|d| d.index).collect::<Vec<_>>(), [bad.index]);
     let log = engine.group(GROUP).unwrap();
     let marks = bad.index * 10 - 10..bad.index * 10;
-    assert_eq!(log.damaged(), [Damaged { at: bad, marks, is_unsure: false }]);
+    assert_eq!(log.damaged(), [Damaged { at: bad, marks, is_term_unknown: false }]);
     let alone = driven(&engine, log.repair(bad.index)).unwrap();
     assert_eq!(alone.missing, std::slice::from_ref(&(bad.index..bad.index + 1)));
     engine.set_repair_source(peer());
@@ -265,7 +265,7 @@ fn a_transient_misread_does_not_block_retirement() {
     vfs.misread_block(&name, at / 4096, vec![0u8; 4096]);
     assert!(driven(&engine, log.read(COUNT - 2, COUNT - 1, 1, ReadMode::Full)).is_err());
     assert_eq!(log.damaged().iter().map(|damaged| damaged.at.index).collect::<Vec<_>>(), [COUNT - 2]);
-    vfs.read_well();
+    vfs.clear_misreads();
     assert_eq!(driven(&engine, log.repair(COUNT - 2)).unwrap(), RepairReport::default());
     assert_eq!(log.damaged(), []);
     for index in COUNT + 1..=5 * COUNT {

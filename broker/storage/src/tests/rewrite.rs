@@ -56,7 +56,7 @@ fn want(segments: &[SegmentInfo], firsts: &[u64]) -> Vec<Entry> {
     (1..=COUNT).map(|i| entry(i, 1, 904)).map(|e| if is_new(e.index) { after(e) } else { e }).collect()
 }
 
-fn rewrite(engine: &LogEngine, log: &GroupLog, first: u64, decide: RewriteFn) -> Result<Rewritten, RewriteError> {
+fn rewrite(engine: &LogEngine, log: &GroupLog, first: u64, decide: RewriteFn) -> Result<RewriteReport, RewriteError> {
     block(async { tokio::join!(log.rewrite_segment(first, decide), async { engine.drive() }).0 })
 }
 
@@ -152,7 +152,7 @@ fn nothing_is_written_when_nothing_changes() {
     vfs.record();
     let first = sealed(&log)[0];
     let done = rewrite(&engine, &log, first.first_index, Box::new(|_| None)).unwrap();
-    assert_eq!(done, Rewritten { entries: 0, bytes_before: first.bytes, bytes_after: first.bytes });
+    assert_eq!(done, RewriteReport { entries: 0, bytes_before: first.bytes, bytes_after: first.bytes });
     assert_eq!(vfs.trace_len(), 0);
 }
 

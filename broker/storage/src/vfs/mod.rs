@@ -139,7 +139,7 @@ fn read_by_block(file: &dyn VfsFile, pos: u64, buf: &mut [u8], error: io::Error)
         }
         done = next;
     }
-    // In a one-block file, a bad block cannot be told from an unavailable disk.
+    // In a one-block file, a bad block cannot be distinguished from an unavailable disk.
     let reads = |at: u64| file.read_at(&mut [0], at).is_ok();
     let is_there = is_there || bytes <= BLOCK || [0, bytes / 2, bytes - 1].into_iter().any(reads);
     if is_there { Ok(len) } else { Err(error) }

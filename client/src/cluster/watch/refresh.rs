@@ -72,7 +72,7 @@ impl MetadataRefresh {
     /// Queries one node. Returns `None` if it gives no usable response.
     async fn query(&self, address: &Address) -> Option<TopicLookup> {
         let request = v1::MetadataRequest { topics: vec![self.state.name.clone()] };
-        let mut broker = pool::broker(self.cluster.pool.news_channel(address).ok()?);
+        let mut broker = pool::broker(self.cluster.pool.metadata_channel(address).ok()?);
         match tokio::time::timeout(RESPONSE_TIMEOUT, broker.metadata(request)).await.ok()? {
             Ok(metadata) => Some(self.state.apply(metadata.get_ref())),
             Err(status) => {

@@ -58,7 +58,7 @@ impl WatchStream {
         retry: &mut RetryState,
     ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
         let request = v1::MetadataRequest { topics: vec![self.state.name.clone()] };
-        let (channel, _permit) = self.cluster.pool.news_stream(address)?;
+        let (channel, _permit) = self.cluster.pool.metadata_stream(address)?;
         let mut broker = pool::broker(channel);
         let timeout = retry.first_response_timeout.delay();
         let opened = tokio::time::timeout(timeout, broker.watch_metadata(request)).await?;

@@ -8,7 +8,7 @@ use busbar_proto::Offset;
 use bytes::Bytes;
 use tokio::time::Instant;
 
-use super::{LOOKAHEAD_MAX, LOOKAHEAD_MIN, Past, Phase, State, Window, entry::Entry};
+use super::{DeliveryHistory, LOOKAHEAD_MAX, LOOKAHEAD_MIN, Phase, State, Window, entry::Entry};
 
 /// Counts the changes that need a commit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -95,13 +95,16 @@ impl<R> Window<R> {
     }
 
     fn snapshot_with(&self, up_to: Offset, now: Instant) -> Snapshot {
-        // Clear `out` for records not read yet: they may have crashed an earlier owner, but cannot crash this one.
-        let settled = |(&offset, past): (&Offset, &Past)| (offset, Past { out: false, ..*past });
-        let mut past: BTreeMap<_, _> = self.inherited.iter().map(settled).collect();
-        past.extend(self.entries.iter().filter_map(|(&offset, entry)| Some((offset, entry.past(now)?))));
+        // Clear `in_flight` for records not read yet: they may have crashed an earlier owner, but cannot crash this
+        // one.
+        let settled = |(&offset, history): (&Offset, &DeliveryHistory)| {
+            (offset, DeliveryHistory { in_flight: false, ..*history })
+        };
+        let mut history: BTreeMap<_, _> = self.inherited.iter().map(settled).collect();
+        history.extend(self.entries.iter().filter_map(|(&offset, entry)| Some((offset, entry.history(now)?))));
         let up_to = up_to.max(self.done_up_to);
-        let state =
-            State { done: self.done.clone(), mark: up_to, past, seen: self.seen.to_vec() }.encode(self.done_up_to);
+        let state = State { done: self.done.clone(), delivered_up_to: up_to, history, seen: self.seen.to_vec() }
+            .encode(self.done_up_to);
         let (offset, record_time_ms) = (self.done_up_to, self.newest_ms);
         Snapshot { offset, state, record_time_ms, version: self.version, delivered_up_to: up_to }
     }

@@ -20,7 +20,7 @@ impl<R> Window<R> {
         let mut next = Some((offset, wait));
         while let Some((offset, wait)) = next.take() {
             let Some(entry) = self.entries.get_mut(&offset) else { return };
-            if entry.times.is_over(clock.shared_ms) {
+            if entry.times.is_expired(clock.shared_ms) {
                 next = self.expire(offset, clock).map(|copy| (copy, Duration::ZERO));
                 continue;
             }
@@ -107,7 +107,7 @@ impl<R> Window<R> {
     }
 
     fn is_expired(&self, offset: Offset, clock: &Clock) -> bool {
-        self.entries.get(&offset).is_some_and(|entry| entry.times.is_over(clock.shared_ms))
+        self.entries.get(&offset).is_some_and(|entry| entry.times.is_expired(clock.shared_ms))
     }
 
     /// Expires a record and admits its next duplicate.

@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use tokio::time::Instant;
 
-use super::{Clock, Past, Times, Version, WAIT_MAX};
+use super::{Clock, DeliveryHistory, Times, Version, WAIT_MAX};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -57,7 +57,7 @@ impl<R> Entry<R> {
 
     /// Returns the delivery history to commit. A leased delivery that is not isolated is covered by `delivered_up_to`
     /// and counts only once it fails, because a crash could not be attributed to this record.
-    pub(super) fn past(&self, now: Instant) -> Option<Past> {
+    pub(super) fn history(&self, now: Instant) -> Option<DeliveryHistory> {
         let Self { deliveries, first_ms, phase, poison_candidate, .. } = *self;
         let (is_out, until) = match phase {
             Phase::Announced { .. } => (true, now),
@@ -68,17 +68,17 @@ impl<R> Entry<R> {
         let uncounted = matches!(phase, Phase::Leased { .. }) && !poison_candidate;
         let deliveries = deliveries - u32::from(uncounted);
         let wait = until.saturating_duration_since(now).min(WAIT_MAX);
-        (deliveries > 0).then_some(Past { deliveries, out: is_out, first_ms, wait })
+        (deliveries > 0).then_some(DeliveryHistory { deliveries, in_flight: is_out, first_ms, wait })
     }
 }
 
-impl Past {
+impl DeliveryHistory {
     /// The history of a record that was never delivered.
-    pub(super) const NONE: Self = Self { deliveries: 0, out: false, first_ms: 0, wait: Duration::ZERO };
+    pub(super) const NONE: Self = Self { deliveries: 0, in_flight: false, first_ms: 0, wait: Duration::ZERO };
 
     /// The dead-letter reason for a record whose inherited deliveries have reached the limit.
-    pub(super) fn exhausted_reason(out: bool) -> &'static str {
-        match out {
+    pub(super) fn exhausted_reason(in_flight: bool) -> &'static str {
+        match in_flight {
             true => "its last delivery was never settled: the consumer vanished",
             false => "its deliveries were used up",
         }

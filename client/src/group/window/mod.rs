@@ -57,7 +57,7 @@ use self::{
 };
 use super::{
     ranges::Ranges,
-    state::{Past, STATE_BYTES_MAX, State, WAIT_MAX},
+    state::{DeliveryHistory, STATE_BYTES_MAX, State, WAIT_MAX},
 };
 use crate::schedule::Times;
 
@@ -184,7 +184,7 @@ pub(crate) struct Window<R> {
     /// Records to dead-letter that the DLQ task has not taken yet.
     pending_dlq: Vec<Offset>,
     /// The delivery history that earlier owners committed for records not read yet.
-    inherited: BTreeMap<Offset, Past>,
+    inherited: BTreeMap<Offset, DeliveryHistory>,
     /// The inherited `delivered_up_to`. Records below it are poison candidates.
     candidates_end: Offset,
     /// The offset after the highest record delivered.
@@ -202,7 +202,7 @@ pub(crate) struct Window<R> {
 impl<R> Window<R> {
     /// Resumes from a commit.
     pub(crate) fn new(policy: Policy, offset: Offset, state: State, record_time_ms: i64) -> Self {
-        let State { mut done, mark: inherited_up_to, past, seen } = state;
+        let State { mut done, delivered_up_to: inherited_up_to, history, seen } = state;
         let done_up_to = done.absorb(offset);
         Self {
             policy,
@@ -222,7 +222,7 @@ impl<R> Window<R> {
             seen: Seen::new(policy.ids_max, &seen),
             drop_counts: DropCounts::default(),
             pending_dlq: Vec::new(),
-            inherited: past,
+            inherited: history,
             candidates_end: inherited_up_to,
             last_delivered_end: done_up_to,
             recent_deliveries: 0,
@@ -250,9 +250,9 @@ impl<R> Window<R> {
         if self.entries.is_empty() {
             return true;
         }
-        let pasts = self.entries.len() + self.inherited.len() + 1;
+        let histories = self.entries.len() + self.inherited.len() + 1;
         let span = self.span() + LOOKAHEAD_MAX + 1;
-        let state_bytes = State::bytes_max(self.done.count() + 1, pasts, span, self.policy.ids_max);
+        let state_bytes = State::bytes_max(self.done.count() + 1, histories, span, self.policy.ids_max);
         self.entries.len() < self.policy.records_max
             && self.bytes < self.policy.bytes_max
             && state_bytes <= STATE_BYTES_MAX
@@ -272,7 +272,7 @@ impl<R> Window<R> {
         }
         self.skip_to(offset);
         self.next_offset = offset.advance(1);
-        let past = self.inherited.remove(&offset);
+        let history = self.inherited.remove(&offset);
         if offset < self.done_up_to || self.done.contains(offset) {
             return false;
         }
@@ -283,7 +283,7 @@ impl<R> Window<R> {
             self.finish_range(offset, offset.advance(1));
             return false;
         }
-        let Past { deliveries, out, first_ms, wait } = past.unwrap_or(Past::NONE);
+        let DeliveryHistory { deliveries, in_flight, first_ms, wait } = history.unwrap_or(DeliveryHistory::NONE);
         let may_be_due = !times.is_early(clock.shared_ms.saturating_add(CLOCK_SKEW_MAX_MS));
         let key = key.filter(|_| self.policy.by_key);
         let exhausted = deliveries >= self.policy.deliveries_max;
@@ -296,7 +296,7 @@ impl<R> Window<R> {
             times,
             deliveries,
             first_ms,
-            failure: exhausted.then(|| (Past::exhausted_reason(out).into(), 0)),
+            failure: exhausted.then(|| (DeliveryHistory::exhausted_reason(in_flight).into(), 0)),
             since: Version::default(),
             poison_candidate: offset < self.candidates_end && may_be_due,
             phase: if exhausted { Phase::PendingDlq } else { Phase::Duplicate },

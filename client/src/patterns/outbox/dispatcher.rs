@@ -169,7 +169,7 @@ impl Dispatcher {
             };
             let mut record = row.record.clone();
             record.send_before_ms = None;
-            record.note_times(|| now_ms);
+            record.write_schedule_headers(|| now_ms);
             let partition =
                 record.partition.unwrap_or_else(|| producer.partition_of(record.key.as_ref(), row.sequence));
             record.partition = Some(partition);

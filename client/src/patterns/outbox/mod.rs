@@ -4,9 +4,9 @@
 //!
 //! ```text
 //!  the application's transaction          the relay
-//!    UPDATE orders ..                      pending(after) ──▶ producer ──▶ one batch per partition ──▶ all acknowledged
-//!    INSERT INTO outbox ..                                                                             │
-//!    COMMIT ── notify ──────────────────▶  done(up_to)  ◀──────────────────────────────────────────────┘
+//!    UPDATE orders ..                      pending(after) ──▶ producer ──▶ a batch per partition ──▶ all acknowledged
+//!    INSERT INTO outbox ..                                                                           │
+//!    COMMIT ── notify ──────────────────▶  done(up_to)  ◀────────────────────────────────────────────┘
 //! ```
 //! Each record carries its row's sequence in the header `busbar-outbox-seq`. Before a relay first writes to a
 //! partition, it asks for the last record stored there under the relay's name. All of the partition's rows up to that

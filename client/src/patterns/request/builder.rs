@@ -27,7 +27,7 @@ const IN_FLIGHT_DEFAULT: usize = 1 << 16;
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
-/// let prices = client.requester("prices").in_flight(1000).reply_topic("answers").build().await?;
+/// let prices = client.requester("prices").in_flight(1000).reply_topic("replies").build().await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]

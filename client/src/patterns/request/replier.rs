@@ -273,7 +273,7 @@ impl Replier {
         let draining = self.core.draining.clone();
         let number = draining.count.fetch_add(1, Ordering::Relaxed);
         draining.producers.lock().insert(number, producer.clone());
-        self.core.tasks.spawn(Kind::ReplyProducerEnd, async move {
+        self.core.tasks.spawn(Kind::ReplyProducerClose, async move {
             if let Err(error) = producer.flush().await {
                 tracing::warn!(topic = producer.topic(), %error, "a reply was not delivered");
             }

@@ -275,7 +275,7 @@ impl Requester {
         };
         let waiting = core.begin(permit)?;
         self.address(&mut record, waiting.correlation, deadline, within);
-        let delivery = match timeout_at(deadline, self.handle.producer.send_in_time(record)).await {
+        let delivery = match timeout_at(deadline, self.handle.producer.send_before_deadline(record)).await {
             Ok(Ok(Some(delivery))) => delivery,
             Ok(Err(SendError::Closed)) => return Err(core.ended()),
             Ok(Err(refused)) => return Err(refused.into()),

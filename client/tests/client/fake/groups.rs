@@ -269,7 +269,7 @@ struct MemberSession {
     group: String,
     member: u64,
     instance: Bytes,
-    told: Option<Assignment>,
+    last_sent: Option<Assignment>,
 }
 
 impl MemberSession {
@@ -288,7 +288,7 @@ impl MemberSession {
             Some(_) => {}
         }
         let now = group.assignment(self.member, |name| Bytes::copy_from_slice(&topics[name]));
-        (self.told.as_ref() != Some(&now)).then_some(StreamEvent::Assignment(now))
+        (self.last_sent.as_ref() != Some(&now)).then_some(StreamEvent::Assignment(now))
     }
 }
 
@@ -321,14 +321,14 @@ async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streaming<v1::Membe
     };
     let joined = Joined { member_id: member, session_timeout_ms, heartbeat_interval_ms: 100, time_ms };
     send(&events, Event::Joined(joined)).await;
-    let mut session = MemberSession { node, group: join.group, member, instance: join.instance, told: None };
+    let mut session = MemberSession { node, group: join.group, member, instance: join.instance, last_sent: None };
     let mut unanswered = 0;
     loop {
         tokio::select! {
             stream_event = shared.until(|state| session.stream_event(state)) => match stream_event {
                 StreamEvent::Over(refusal) => return send(&events, Event::Ended(refusal.to_wire())).await,
                 StreamEvent::Assignment(assignment) => {
-                    session.told = Some(assignment.clone());
+                    session.last_sent = Some(assignment.clone());
                     send(&events, Event::Assignment(assignment)).await;
                 }
             },

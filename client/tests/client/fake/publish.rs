@@ -25,7 +25,12 @@ enum Next {
     Disconnect,
 }
 
-pub(crate) async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streaming<PublishRequest>, answers: Responses) {
+pub(crate) async fn serve(
+    node: u64,
+    shared: Arc<Shared>,
+    mut requests: Streaming<PublishRequest>,
+    responses: Responses,
+) {
     while let Ok(Some(request)) = requests.message().await {
         shared.until(|state| (!state.held).then_some(())).await;
         let fault = next_fault(&shared, &request);
@@ -33,12 +38,12 @@ pub(crate) async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streamin
             tokio::time::sleep(time).await;
         }
         if let PublishFault::Late(time) = fault {
-            let (shared, answers) = (shared.clone(), answers.clone());
+            let (shared, responses) = (shared.clone(), responses.clone());
             tokio::spawn(async move {
                 tokio::time::sleep(time).await;
                 let outcome = Some(store(node, &mut shared.state.lock(), &request));
                 shared.changed();
-                answers.send(Ok(PublishResponse { correlation: request.correlation, outcome })).await.ok();
+                responses.send(Ok(PublishResponse { correlation: request.correlation, outcome })).await.ok();
             });
             continue;
         }
@@ -47,17 +52,17 @@ pub(crate) async fn serve(node: u64, shared: Arc<Shared>, mut requests: Streamin
         match next {
             Next::Respond(outcome) => {
                 let response = PublishResponse { correlation: request.correlation, outcome: Some(outcome) };
-                if answers.send(Ok(response)).await.is_err() {
+                if responses.send(Ok(response)).await.is_err() {
                     return;
                 }
             }
-            Next::Hang => return answers.closed().await,
+            Next::Hang => return responses.closed().await,
             Next::HalfCloseStream => {
-                drop(answers);
+                drop(responses);
                 while let Ok(Some(_)) = requests.message().await {}
                 return;
             }
-            Next::Break => return drop(answers.send(Err(Status::unavailable("scripted"))).await),
+            Next::Break => return drop(responses.send(Err(Status::unavailable("scripted"))).await),
             Next::Disconnect => return shared.disconnect.send_modify(|times| *times += 1),
         }
     }

@@ -59,8 +59,8 @@ impl Broker for Service {
         &self,
         request: Request<Streaming<v1::PublishRequest>>,
     ) -> Result<Response<Self::PublishStream>, Status> {
-        let (answers, stream) = mpsc::channel(1024);
-        tokio::spawn(publish::serve(self.node, self.shared.clone(), request.into_inner(), answers));
+        let (responses, stream) = mpsc::channel(1024);
+        tokio::spawn(publish::serve(self.node, self.shared.clone(), request.into_inner(), responses));
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
     }
 
@@ -84,7 +84,7 @@ impl Broker for Service {
         request: Request<v1::MetadataRequest>,
     ) -> Result<Response<Self::WatchMetadataStream>, Status> {
         let names = request.into_inner().topics;
-        let (answers, stream) = mpsc::channel(8);
+        let (responses, stream) = mpsc::channel(8);
         let service = self.clone();
         tokio::spawn(async move {
             let mut last = None;
@@ -95,10 +95,10 @@ impl Broker for Service {
                 };
                 let now = tokio::select! {
                     now = service.shared.until(stream_event) => now,
-                    () = answers.closed() => return,
+                    () = responses.closed() => return,
                 };
                 last = Some(now.clone());
-                if answers.send(now.map_err(Status::from)).await.is_err() {
+                if responses.send(now.map_err(Status::from)).await.is_err() {
                     return;
                 }
             }

@@ -72,15 +72,15 @@ impl Subscription {
             }
             Err(refusal) => return self.send(Event::Ended(refusal.to_wire())).await,
         };
-        let mut told = None;
+        let mut last_sent = None;
         loop {
             let step = tokio::select! {
-                step = self.shared.until(|state| self.look(state, next, told)) => step,
+                step = self.shared.until(|state| self.look(state, next, last_sent)) => step,
                 () = self.events.closed() => return,
             };
             match step {
                 Next::CaughtUp { high_watermark } => {
-                    told = Some(high_watermark);
+                    last_sent = Some(high_watermark);
                     self.send(Event::CaughtUp(CaughtUp { high_watermark })).await;
                 }
                 Next::End(refusal) => return self.send(Event::Ended(refusal.to_wire())).await,
@@ -123,7 +123,7 @@ impl Subscription {
         })
     }
 
-    fn look(&self, state: &mut State, next: u64, told: Option<u64>) -> Option<Next> {
+    fn look(&self, state: &mut State, next: u64, last_sent: Option<u64>) -> Option<Next> {
         let partition = match state.by_id(&self.open.topic_id, self.open.partition) {
             Ok(partition) => partition,
             Err(refusal) => return Some(Next::End(refusal)),
@@ -136,7 +136,7 @@ impl Subscription {
             return Some(Next::End(Refusal::new(Reason::OffsetOutOfRange, "retention moved the log start")));
         }
         let Some((end, batch)) = partition.log.batch_at(next).filter(|_| next < high_watermark) else {
-            return (told != Some(high_watermark)).then_some(Next::CaughtUp { high_watermark });
+            return (last_sent != Some(high_watermark)).then_some(Next::CaughtUp { high_watermark });
         };
         if *self.credit.lock() <= 0 {
             return None;

@@ -20,12 +20,12 @@ struct PartitionState {
 
 /// Mirrors how the producer enqueues a record for a stalled partition.
 async fn take(pool: &BufferPool, partition: &Mutex<PartitionState>) {
-    let waiter = pool.line(Some(PARTITION)).join();
-    let _turn = waiter.first().await;
+    let waiter = pool.wait_queue(Some(PARTITION)).join();
+    let _front = waiter.wait_for_front().await;
     loop {
         let mut change = pin!(pool.change());
         change.as_mut().enable();
-        if pool.seems_open(Some(PARTITION), RECORD_BYTES as usize) {
+        if pool.may_have_capacity(Some(PARTITION), RECORD_BYTES as usize) {
             let Ok(space) = pool.space.acquire_many(RECORD_BYTES).await else {
                 panic!("the semaphore is never closed")
             };
@@ -56,7 +56,7 @@ fn finish(pool: &BufferPool, partition: &Mutex<PartitionState>) -> bool {
 }
 
 /// The pool holds two records, the partition's share is one record, and four records wait.
-pub fn records_of_a_stalled_partition_are_admitted_in_turn() {
+pub fn records_of_a_stalled_partition_are_admitted_in_order() {
     const RECORDS: u32 = 4;
     let pool = Arc::new(BufferPool::new(2, 2 * RECORD_BYTES as usize, RECORD_BYTES as usize));
     let partition = Arc::new(Mutex::new(PartitionState::default()));

@@ -3,7 +3,7 @@
 use shuttle::future::{block_on, spawn};
 
 use super::cancelled;
-use crate::channel::{Closed, Nothing, channel};
+use crate::channel::{Closed, TryRecvError, channel};
 
 /// Three senders share a channel of capacity one. One of them sometimes cancels a send.
 pub fn everything_arrives_in_order() {
@@ -74,7 +74,7 @@ pub fn dropping_the_last_sender_closes_the_channel() {
         while receiver.recv().await.is_some() {
             received += 1;
         }
-        assert_eq!(receiver.try_recv(), Err(Nothing::Ended));
+        assert_eq!(receiver.try_recv(), Err(TryRecvError::Disconnected));
         assert_eq!(late.await.ok(), Some(received == 1));
         assert!(last.await.is_ok());
     });

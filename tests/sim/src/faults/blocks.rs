@@ -60,8 +60,8 @@ pub(super) fn corrupt(files: &SimVfs, block_fault: BlockFault, rng: &mut SimRng)
 
 /// Clears the temporary faults.
 pub(super) fn repair(files: &SimVfs) {
-    files.read_well();
-    files.paths().iter().filter(|path| is_journal(path)).for_each(|path| files.find_blocks(path));
+    files.clear_misreads();
+    files.paths().iter().filter(|path| is_journal(path)).for_each(|path| files.restore_blocks(path));
 }
 
 fn is_journal(path: &Path) -> bool {

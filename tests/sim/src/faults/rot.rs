@@ -22,7 +22,7 @@ use crate::{machine::Machine, rng::SimRng};
 const ENTRIES: u64 = 5;
 /// This many entries at the end of a log count as recently written.
 const LATEST: u64 = 12;
-/// A shorter payload cannot be told apart from other equal bytes.
+/// A shorter payload cannot be distinguished from other equal bytes.
 const PAYLOAD_MIN: u64 = 40;
 /// The number of frame header bytes, just before the payload, that may be damaged.
 const HEADER_BYTES: u64 = 60;
@@ -88,7 +88,7 @@ fn own_entries(machine: &Machine, machines: usize) -> BTreeMap<(GroupId, u64), L
     for path in found.paths() {
         let stored = found.content(&path).map(|content| entries(&path, &content)).unwrap_or_default();
         let len = |payload: &Range<u64>| payload.end - payload.start;
-        for entry in stored.into_iter().filter(|entry| entry.is_proved && len(&entry.payload) >= PAYLOAD_MIN) {
+        for entry in stored.into_iter().filter(|entry| entry.is_known_durable && len(&entry.payload) >= PAYLOAD_MIN) {
             if entry.index % machines == here {
                 own.entry((entry.group, entry.index)).or_default().push((path.clone(), entry.payload));
             }

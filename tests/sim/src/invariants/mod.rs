@@ -20,7 +20,7 @@ use busbar_broker::{
     groups::Shard,
     node::Node,
     partition::Replica,
-    raft::{GroupHandle, group::Progress, handle::Leadership},
+    raft::{GroupHandle, Leadership, Progress},
 };
 use busbar_proto::{GroupId, NodeId};
 use busbar_storage::LogEngine;

@@ -318,8 +318,8 @@ impl Interface {
                 conditions.delay(&mut state.rng, 0)
             };
             tokio::time::sleep(there).await;
-            let answer = network.0.lock().connect(&network, machine_id, &address);
-            match answer {
+            let connected = network.0.lock().connect(&network, machine_id, &address);
+            match connected {
                 Some(socket) => return socket,
                 None => tokio::time::sleep(CONNECT_RETRY).await,
             }

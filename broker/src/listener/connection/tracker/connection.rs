@@ -7,13 +7,13 @@ use std::sync::{
 
 use tokio_util::sync::CancellationToken;
 
-use super::{ConnectionTracker, RequestPermit, Reservation, Wait, memory::Usage};
+use super::{ConnectionTracker, PoolKind, RequestPermit, Reservation, memory::Usage};
 
 /// The accounting state of one connection. It lives as long as any of its permits or reservations.
 pub(crate) struct TrackedConnection {
     pub(super) tracker: Arc<ConnectionTracker>,
     pub(super) id: u64,
-    pub(super) peer: String,
+    pub(super) peer: Arc<str>,
     /// Cancelled when the connection is evicted.
     pub(super) eviction: CancellationToken,
     /// Requests in flight.
@@ -31,7 +31,7 @@ impl TrackedConnection {
         Self {
             tracker,
             id,
-            peer,
+            peer: peer.into(),
             eviction: CancellationToken::new(),
             requests: AtomicUsize::new(0),
             idle_since_ms: AtomicU64::new(now_ms),
@@ -42,10 +42,15 @@ impl TrackedConnection {
         }
     }
 
-    pub(super) fn usage(&self, wait: Wait) -> &Usage {
-        match wait {
-            Wait::Unfinished => &self.unfinished,
-            Wait::Untaken => &self.untaken,
+    /// The remote address.
+    pub(crate) fn peer(&self) -> &Arc<str> {
+        &self.peer
+    }
+
+    pub(super) fn usage(&self, kind: PoolKind) -> &Usage {
+        match kind {
+            PoolKind::Unfinished => &self.unfinished,
+            PoolKind::Untaken => &self.untaken,
         }
     }
 
@@ -66,7 +71,7 @@ impl TrackedConnection {
     }
 
     /// Counts a new request; `None` if there are too many in flight.
-    pub(crate) fn visit(self: &Arc<Self>) -> Option<RequestPermit> {
+    pub(crate) fn try_start_request(self: &Arc<Self>) -> Option<RequestPermit> {
         RequestPermit::try_acquire(self)
     }
 
@@ -92,19 +97,22 @@ impl TrackedConnection {
             return;
         }
         if !self.tracker.windows.lock().activate(self.id) {
-            tracing::debug!(peer = self.peer, "closing a connection whose flow-control window exceeds the budget left");
+            tracing::debug!(
+                peer = &*self.peer,
+                "closing a connection whose flow-control window exceeds the budget left"
+            );
             self.is_refused.store(true, Relaxed);
             self.tracker.table.lock().evict(self.id);
         }
     }
 
     /// Accounts for `bytes` that the node holds while it waits for this client.
-    pub(crate) fn hold(self: &Arc<Self>, wait: Wait, bytes: usize) -> Reservation {
-        Reservation::new(self.clone(), wait, bytes)
+    pub(crate) fn reserve(self: &Arc<Self>, kind: PoolKind, bytes: usize) -> Reservation {
+        Reservation::new(self.clone(), kind, bytes)
     }
 
     /// Waits until the response pool is below its limit, so that the node may read more records. Cancel safe.
-    pub(crate) async fn room(&self) {
+    pub(crate) async fn wait_for_memory(&self) {
         let ConnectionTracker { untaken, memory_freed, .. } = &*self.tracker;
         if !untaken.is_full() {
             return;

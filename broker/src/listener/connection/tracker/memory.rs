@@ -14,7 +14,7 @@ const PROGRESS_DIVISOR: usize = 8;
 
 /// Selects a pool by what the node is waiting for. The variants are named after the pools' configuration keys.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Wait {
+pub(crate) enum PoolKind {
     /// The rest of a partially received message.
     Unfinished,
     /// The client accepting a response.
@@ -82,21 +82,21 @@ impl Usage {
 /// Bytes that the node holds for a connection, released on drop.
 pub(crate) struct Reservation {
     tracked: Arc<TrackedConnection>,
-    wait: Wait,
+    kind: PoolKind,
     bytes: usize,
 }
 
 impl Reservation {
-    pub(super) fn new(tracked: Arc<TrackedConnection>, wait: Wait, bytes: usize) -> Self {
-        let mut reservation = Self { tracked, wait, bytes: 0 };
+    pub(super) fn new(tracked: Arc<TrackedConnection>, kind: PoolKind, bytes: usize) -> Self {
+        let mut reservation = Self { tracked, kind, bytes: 0 };
         reservation.grow(bytes);
         reservation
     }
 
     /// Adds `bytes` to the reservation.
     pub(crate) fn grow(&mut self, bytes: usize) {
-        let Self { tracked, wait, .. } = self;
-        let (usage, pool) = (tracked.usage(*wait), tracked.tracker.pool(*wait));
+        let Self { tracked, kind, .. } = self;
+        let (usage, pool) = (tracked.usage(*kind), tracked.tracker.pool(*kind));
         if usage.bytes.fetch_add(bytes, Relaxed) == 0 {
             usage.progress_ms.store(tracked.tracker.now_ms(), Relaxed);
         }
@@ -109,15 +109,15 @@ impl Reservation {
 
     /// Releases all reserved bytes. The reservation can grow again.
     pub(crate) fn release(&mut self) {
-        let Self { tracked, wait, bytes } = self;
+        let Self { tracked, kind, bytes } = self;
         if *bytes == 0 {
             return;
         }
-        let (usage, pool) = (tracked.usage(*wait), tracked.tracker.pool(*wait));
+        let (usage, pool) = (tracked.usage(*kind), tracked.tracker.pool(*kind));
         let held = usage.bytes.fetch_sub(*bytes, Relaxed);
         let released = usage.released.fetch_add(*bytes, Relaxed) + *bytes;
         // A client that accepts small responses may still leave everything else pending.
-        if *wait == Wait::Unfinished || released >= held / PROGRESS_DIVISOR {
+        if *kind == PoolKind::Unfinished || released >= held / PROGRESS_DIVISOR {
             usage.released.store(0, Relaxed);
             usage.progress_ms.store(tracked.tracker.now_ms(), Relaxed);
         }

@@ -31,7 +31,7 @@ use tokio::sync::Notify;
 
 pub(crate) use self::{
     connection::TrackedConnection,
-    memory::{Reservation, Wait},
+    memory::{PoolKind, Reservation},
     requests::RequestPermit,
     slots::{ConnectionPermit, Full},
 };
@@ -41,7 +41,7 @@ use self::{
     slots::ConnectionTable,
 };
 use super::windows::Windows;
-use crate::env::Clock;
+use crate::env::{Clock, Tasks};
 
 /// The most slots that are kept free by evicting idle connections.
 const SPARE_SLOTS_MAX: usize = 64;
@@ -50,11 +50,11 @@ const EVICTION_WAIT: Duration = Duration::from_millis(500);
 /// Interval between eviction passes under memory pressure.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(25);
 
-/// The limits of one listener.
+/// The limits of one tracker.
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
     /// Connections open at once.
-    pub places: usize,
+    pub connections_max: usize,
     /// Bytes of partially received messages.
     pub unfinished_bytes: usize,
     /// Bytes of responses, sent or read for sending, that clients have not accepted yet.
@@ -81,9 +81,17 @@ pub(crate) struct ConnectionTracker {
 }
 
 impl ConnectionTracker {
+    /// Creates a tracker and spawns its eviction loop. Any number of listeners can share it.
+    pub(crate) fn start(limits: ConnectionLimits, clock: Arc<dyn Clock>, tasks: &Tasks) -> Arc<Self> {
+        let tracker = Self::new(limits, clock);
+        tasks.spawn("connection eviction", tracker.clone().run_eviction());
+        tracker
+    }
+
+    /// Creates a tracker without an eviction loop.
     pub(crate) fn new(limits: ConnectionLimits, clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
-            slots: limits.places,
+            slots: limits.connections_max,
             started: clock.now(),
             clock,
             table: Mutex::default(),
@@ -107,10 +115,10 @@ impl ConnectionTracker {
         u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
     }
 
-    fn pool(&self, wait: Wait) -> &MemoryPool {
+    fn pool(&self, wait: PoolKind) -> &MemoryPool {
         match wait {
-            Wait::Unfinished => &self.unfinished,
-            Wait::Untaken => &self.untaken,
+            PoolKind::Unfinished => &self.unfinished,
+            PoolKind::Untaken => &self.untaken,
         }
     }
 
@@ -139,19 +147,19 @@ impl ConnectionTracker {
         Ok(table.insert(|id| TrackedConnection::new(self.clone(), id, peer, now)))
     }
 
-    /// Evicts stalled connections under memory pressure. Runs as long as the listener.
-    pub(crate) async fn run_eviction(self: Arc<Self>) {
+    /// Evicts stalled connections under memory pressure. Runs until it is cancelled.
+    async fn run_eviction(self: Arc<Self>) {
         loop {
             self.memory_pressure.notified().await;
             while self.unfinished.excess() + self.untaken.excess() > 0 {
-                self.evict_stalled(Wait::Unfinished);
-                self.evict_stalled(Wait::Untaken);
+                self.evict_stalled(PoolKind::Unfinished);
+                self.evict_stalled(PoolKind::Untaken);
                 tokio::time::sleep(EVICTION_INTERVAL).await;
             }
         }
     }
 
-    fn evict_stalled(&self, wait: Wait) {
+    fn evict_stalled(&self, wait: PoolKind) {
         let (pool, now) = (self.pool(wait), self.now_ms());
         let excess = pool.excess();
         if excess == 0 {

@@ -71,7 +71,7 @@ impl ConnectionTable {
         let tracked = self.open.get(&id).filter(|tracked| !tracked.eviction.is_cancelled())?;
         tracked.eviction.cancel();
         self.closing += 1;
-        Some(tracked.peer.clone())
+        Some(tracked.peer.to_string())
     }
 }
 

@@ -24,7 +24,7 @@ impl Clock for ManualClock {
 
 fn tracker(slots: usize) -> (Arc<ConnectionTracker>, Arc<ManualClock>) {
     let clock = Arc::new(ManualClock(Mutex::new(Instant::now())));
-    let limits = ConnectionLimits { places: slots, unfinished_bytes: 1_000, untaken_bytes: 1_000 };
+    let limits = ConnectionLimits { connections_max: slots, unfinished_bytes: 1_000, untaken_bytes: 1_000 };
     (ConnectionTracker::new(limits, clock.clone()), clock)
 }
 
@@ -40,7 +40,7 @@ fn is_evicted(permit: &ConnectionPermit) -> bool {
 fn idle_connections_are_evicted_and_active_ones_are_not() {
     let (tracker, clock) = tracker(32);
     let active = admit(&tracker);
-    let _request = active.tracked().visit().expect("a request");
+    let _request = active.tracked().try_start_request().expect("a request");
     active.tracked().record_activity();
     let used = admit(&tracker);
     used.tracked().record_activity();
@@ -64,7 +64,7 @@ fn idle_connections_are_evicted_and_active_ones_are_not() {
 fn there_are_never_more_connections_than_slots() {
     let (tracker, clock) = tracker(3);
     let permits: Vec<ConnectionPermit> = (0..3).map(|_| admit(&tracker)).collect();
-    let requests: Vec<_> = permits.iter().map(|permit| permit.tracked().visit()).collect();
+    let requests: Vec<_> = permits.iter().map(|permit| permit.tracked().try_start_request()).collect();
     permits.iter().for_each(|permit| permit.tracked().record_activity());
     clock.advance(IDLE_SCAN_DELAY_MS);
     assert!(tracker.try_admit("late".to_owned()).is_err() && !permits.iter().any(is_evicted));
@@ -107,14 +107,14 @@ async fn memory_is_freed_by_evicting_clients_that_do_not_read() {
     let (tracker, clock) = tracker(9);
     let evictor = tokio::spawn(tracker.clone().run_eviction());
     let (stalled, busy) = (admit(&tracker), admit(&tracker));
-    let kept = stalled.tracked().hold(Wait::Untaken, 900);
+    let kept = stalled.tracked().reserve(PoolKind::Untaken, 900);
     clock.advance(1_000);
-    let taken = busy.tracked().hold(Wait::Untaken, 200);
-    let waiting = tokio::time::timeout(Duration::from_millis(500), busy.tracked().room()).await;
+    let taken = busy.tracked().reserve(PoolKind::Untaken, 200);
+    let waiting = tokio::time::timeout(Duration::from_millis(500), busy.tracked().wait_for_memory()).await;
     assert!(waiting.is_err(), "the pool is over its limit");
     assert!(is_evicted(&stalled) && !is_evicted(&busy));
     drop(kept);
-    busy.tracked().room().await;
+    busy.tracked().wait_for_memory().await;
     drop(taken);
     assert_eq!(tracker.untaken.bytes.load(Relaxed), 0);
     evictor.abort();
@@ -124,16 +124,16 @@ async fn memory_is_freed_by_evicting_clients_that_do_not_read() {
 fn reading_a_little_does_not_count_as_progress() {
     let (tracker, clock) = tracker(9);
     let (stalled, slow) = (admit(&tracker), admit(&tracker));
-    let _left = stalled.tracked().hold(Wait::Untaken, 600);
-    let mut waiting: Vec<_> = (0..30).map(|_| slow.tracked().hold(Wait::Untaken, 10)).collect();
+    let _left = stalled.tracked().reserve(PoolKind::Untaken, 600);
+    let mut waiting: Vec<_> = (0..30).map(|_| slow.tracked().reserve(PoolKind::Untaken, 10)).collect();
     let timeout_ms = tracker.untaken.stall_timeout_ms();
     for _ in 0..30 {
         clock.advance(timeout_ms / 10);
-        drop(stalled.tracked().hold(Wait::Untaken, 2));
+        drop(stalled.tracked().reserve(PoolKind::Untaken, 2));
         waiting.pop();
-        waiting.push(slow.tracked().hold(Wait::Untaken, 10));
+        waiting.push(slow.tracked().reserve(PoolKind::Untaken, 10));
     }
-    tracker.evict_stalled(Wait::Untaken);
+    tracker.evict_stalled(PoolKind::Untaken);
     assert!(is_evicted(&stalled) && !is_evicted(&slow));
 }
 
@@ -149,7 +149,7 @@ fn a_connection_whose_window_exceeds_the_budget_is_evicted() {
     let stay = permits.iter().filter(|permit| !is_evicted(permit)).count();
     assert_eq!(stay, 10, "nine that were silent at first, and the newest");
     let evicted = permits.iter().find(|permit| is_evicted(permit)).expect("one of them");
-    let _request = evicted.tracked().visit();
+    let _request = evicted.tracked().try_start_request();
     assert!(evicted.tracked().may_close_gracefully(), "the client should receive the refusal");
     drop(permits);
     assert_eq!(admit(&tracker).tracked().grant_window(), 16 << 20);

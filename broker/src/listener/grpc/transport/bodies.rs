@@ -28,7 +28,7 @@ use tonic::{
 use super::queue::Demand;
 use crate::{
     env::clock::deadline_after,
-    listener::connection::tracker::{RequestPermit, Reservation, TrackedConnection, Wait},
+    listener::connection::tracker::{PoolKind, RequestPermit, Reservation, TrackedConnection},
 };
 
 /// Smaller chunks are not worth counting: HTTP/2 buffers at most two per stream.
@@ -95,7 +95,7 @@ pub(crate) struct MeteredRequestBody<B = Incoming> {
 impl<B> MeteredRequestBody<B> {
     /// Each message must be complete within `limit`. With `is_due`, the first message is expected at once.
     pub(crate) fn new(body: B, tracked: Arc<TrackedConnection>, is_due: bool, limit: Duration) -> Self {
-        let unfinished = tracked.hold(Wait::Unfinished, 0);
+        let unfinished = tracked.reserve(PoolKind::Unfinished, 0);
         Self {
             body,
             tracked,
@@ -208,7 +208,7 @@ impl MeteredResponseBody {
         if data.len() < COUNTED_BYTES_MIN {
             return data;
         }
-        let reservation = self.tracked.hold(Wait::Untaken, data.len());
+        let reservation = self.tracked.reserve(PoolKind::Untaken, data.len());
         Bytes::from_owner(UnsentBytes { data, _reservation: reservation })
     }
 }
@@ -247,9 +247,9 @@ mod tests {
     };
 
     /// Yields its chunks, last one first, and then stays pending.
-    struct Pieces(Vec<&'static [u8]>);
+    struct ChunkedBatch(Vec<&'static [u8]>);
 
-    impl Body for Pieces {
+    impl Body for ChunkedBatch {
         type Data = Bytes;
         type Error = Infallible;
 
@@ -261,7 +261,7 @@ mod tests {
 
     #[tokio::test]
     async fn partial_and_overdue_messages_time_out() {
-        let limits = ConnectionLimits { places: 1, unfinished_bytes: 1_000, untaken_bytes: 1_000 };
+        let limits = ConnectionLimits { connections_max: 1, unfinished_bytes: 1_000, untaken_bytes: 1_000 };
         let permit =
             ConnectionTracker::new(limits, Arc::new(SystemClock)).try_admit("a test".to_owned()).expect("a slot");
         let half: &[u8] = &[0, 0, 0, 0, 9, 1, 2, 3];
@@ -275,8 +275,12 @@ mod tests {
             (vec![], true, true),
         ] {
             let what = format!("{pieces:?}, due: {is_due}");
-            let mut body =
-                MeteredRequestBody::new(Pieces(pieces), permit.tracked().clone(), is_due, Duration::from_millis(50));
+            let mut body = MeteredRequestBody::new(
+                ChunkedBatch(pieces),
+                permit.tracked().clone(),
+                is_due,
+                Duration::from_millis(50),
+            );
             let ended = async {
                 loop {
                     if let Some(Err(status)) = poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {

@@ -61,7 +61,7 @@ impl Service<Request<Incoming>> for ConnectionService {
 
     fn call(&self, request: Request<Incoming>) -> Self::Future {
         let tracked = self.tracked.clone();
-        let Some(permit) = tracked.visit() else {
+        let Some(permit) = tracked.try_start_request() else {
             let message = "this node has reached its limit of requests in flight";
             let refusal = Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1));
             let refused = MeteredResponseBody::wrap(refusal.to_status().into_http::<Body>(), tracked, None);

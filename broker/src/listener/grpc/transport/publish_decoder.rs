@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{batch::Pieces, limits::MESSAGE_BYTES_MAX, v1::PublishRequest};
+use busbar_proto::{batch::ChunkedBatch, limits::MESSAGE_BYTES_MAX, v1::PublishRequest};
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use http_body::Body;
 use hyper::body::Incoming;
@@ -138,22 +138,22 @@ enum RequestError {
 
 /// A decoded publish request, with its batch kept separate.
 #[derive(Debug)]
-pub(crate) struct Arrival {
+pub(crate) struct DecodedPublish {
     /// All fields except the batch.
     pub(crate) request: PublishRequest,
     /// The batch, not verified.
-    pub(crate) batch: Pieces,
+    pub(crate) batch: ChunkedBatch,
 }
 
-impl Arrival {
+impl DecodedPublish {
     fn decode(mut message: impl Buf) -> Result<Self, RequestError> {
-        let (mut request, mut batch) = (PublishRequest::default(), Pieces::default());
+        let (mut request, mut batch) = (PublishRequest::default(), ChunkedBatch::default());
         while message.has_remaining() {
             let (field, wire_type) = decode_key(&mut message)?;
             if field == BATCH && wire_type == WireType::LengthDelimited {
                 let length = decode_varint(&mut message)?;
                 let length = usize::try_from(length).ok().filter(|length| *length <= message.remaining());
-                batch = Pieces::take(&mut message, length.ok_or(RequestError::Batch)?);
+                batch = ChunkedBatch::take(&mut message, length.ok_or(RequestError::Batch)?);
             } else {
                 request.merge_field(field, wire_type, &mut message, DecodeContext::default())?;
             }
@@ -182,7 +182,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
     ///
     /// # Errors
     /// The error that broke the stream. No request follows it.
-    pub(crate) async fn next(&mut self) -> Result<Option<Arrival>, Status> {
+    pub(crate) async fn next(&mut self) -> Result<Option<DecodedPublish>, Status> {
         loop {
             if let Some(decoded) = self.take_buffered()? {
                 return Ok(Some(decoded));
@@ -218,7 +218,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
     }
 
     /// Decodes the next request if it is completely buffered.
-    fn take_buffered(&mut self) -> Result<Option<Arrival>, Status> {
+    fn take_buffered(&mut self) -> Result<Option<DecodedPublish>, Status> {
         let expected = match self.expected {
             Some(expected) => expected,
             None if self.buffered.remaining() < PREFIX_BYTES => return Ok(None),
@@ -240,7 +240,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
             return Ok(None);
         }
         (self.expected, self.is_timer_set) = (None, false);
-        let decoded = Arrival::decode((&mut self.buffered).take(expected));
+        let decoded = DecodedPublish::decode((&mut self.buffered).take(expected));
         self.buffered.fresh = self.buffered.fresh.min(self.buffered.chunks.len());
         decoded.map(Some).map_err(|error| Status::internal(format!("invalid publish request: {error}")))
     }
@@ -293,7 +293,7 @@ mod tests {
     }
 
     fn stream() -> (impl Fn(Bytes), PublishDecoder<ChannelBody>) {
-        let limits = ConnectionLimits { places: 1, unfinished_bytes: 64 << 20, untaken_bytes: 1_000 };
+        let limits = ConnectionLimits { connections_max: 1, unfinished_bytes: 64 << 20, untaken_bytes: 1_000 };
         let permit =
             ConnectionTracker::new(limits, Arc::new(SystemClock)).try_admit("a test".to_owned()).expect("a slot");
         let (chunks, body) = channel(1 << 20);
@@ -302,7 +302,7 @@ mod tests {
     }
 
     /// Decodes `bytes` in chunks of `cut` bytes. Returns the requests and how the stream ended.
-    fn read(bytes: &[u8], cut: usize) -> (Vec<Arrival>, Result<(), Status>) {
+    fn read(bytes: &[u8], cut: usize) -> (Vec<DecodedPublish>, Result<(), Status>) {
         let (send, mut decoder) = stream();
         bytes.chunks(cut).map(Bytes::copy_from_slice).for_each(send);
         let mut found = Vec::new();
@@ -342,7 +342,7 @@ mod tests {
             let whole: Vec<u8> = sent.iter().flat_map(|request| framed(&request.encode_to_vec())).collect();
             let (read_, ended) = read(&whole, cut);
             prop_assert!(ended.is_ok());
-            let together = |Arrival { request, batch }: Arrival| {
+            let together = |DecodedPublish { request, batch }: DecodedPublish| {
                 let mut whole = Vec::new();
                 batch.put_to(&mut whole);
                 PublishRequest { batch: whole.into(), ..request }
@@ -391,7 +391,7 @@ mod tests {
                 tokio::time::advance(LATE_AFTER / 200).await;
                 send(message.slice_ref(frame));
             }
-            let Arrival { batch, .. } = decoder.next().await.expect("a valid stream").expect("a request");
+            let DecodedPublish { batch, .. } = decoder.next().await.expect("a valid stream").expect("a request");
             assert_eq!(batch.len(), 2 << 20);
             assert!(batch.iter().all(|chunk| message.as_ptr_range().contains(&chunk.as_ptr())));
         }
@@ -409,7 +409,7 @@ mod tests {
 
         let (send, mut decoder) = stream();
         (0..message.len()).for_each(|at| send(message.slice(at..=at)));
-        let Arrival { batch, .. } = decoder.next().await.expect("a valid stream").expect("a request");
+        let DecodedPublish { batch, .. } = decoder.next().await.expect("a valid stream").expect("a request");
         assert!(batch.len() == 10_000 && batch.iter().count() <= EDGE_CHUNKS + 3);
     }
 
@@ -433,6 +433,6 @@ mod tests {
         buffered.compact();
         buffered.advance(read.len());
         assert_eq!(buffered.copy_to_bytes(long.len() - 1).as_ptr(), long.as_ptr());
-        assert_eq!(Pieces::take(&mut buffered, 9).len(), 1);
+        assert_eq!(ChunkedBatch::take(&mut buffered, 9).len(), 1);
     }
 }

@@ -17,7 +17,7 @@ use futures::{Stream, StreamExt as _};
 use tokio::sync::{Semaphore, mpsc};
 use tonic::Status;
 
-use crate::{listener::connection::tracker::Reservation, util::coalesce::in_convoy};
+use crate::{listener::connection::tracker::Reservation, util::coalesce::coalesced};
 
 /// The queue's capacity. A larger event is allowed, and then occupies the whole queue.
 const CAPACITY_KIB: usize = 64;
@@ -60,7 +60,7 @@ impl Queue {
     pub(crate) fn new() -> (Self, impl Stream<Item = Result<SubscribeResponse, Status>> + Send) {
         let (events, queued) = mpsc::channel(CAPACITY_KIB / SLOT_KIB);
         let capacity = Arc::new(Capacity { free: Semaphore::new(CAPACITY_KIB), taken: AtomicUsize::new(0) });
-        (Self { capacity, events }, in_convoy(queued).map(|Queued { event, .. }| Ok(event)))
+        (Self { capacity, events }, coalesced(queued).map(|Queued { event, .. }| Ok(event)))
     }
 
     /// The handle for the connection.
@@ -96,7 +96,7 @@ impl Queue {
 
     /// Waits for a slot and queues an event without records. Returns false if the client disconnects, because no slot
     /// is freed after that.
-    pub(crate) async fn tell(&self, id: u32, event: Event) -> bool {
+    pub(crate) async fn send(&self, id: u32, event: Event) -> bool {
         tokio::select! {
             slot = self.slot() => self.put(slot, (id, event), 0, None),
             () = self.closed() => false,
@@ -167,10 +167,10 @@ mod tests {
     #[tokio::test]
     async fn a_disconnect_is_detected() {
         let (queue, stream) = Queue::new();
-        assert!(queue.tell(1, event().1).await);
+        assert!(queue.send(1, event().1).await);
         drop(stream);
         queue.closed().await;
-        assert!(!queue.tell(1, event().1).await);
+        assert!(!queue.send(1, event().1).await);
     }
 
     /// Otherwise the sender would wait forever and hold one of the node's subscription slots.
@@ -180,7 +180,7 @@ mod tests {
         while let Some(slot) = queue.slot().now_or_never() {
             assert!(queue.put(slot, event(), 0, None));
         }
-        let sent = queue.tell(1, event().1);
+        let sent = queue.send(1, event().1);
         tokio::pin!(sent);
         assert!(futures::poll!(&mut sent).is_pending(), "no slot is free");
         drop(stream);

@@ -30,7 +30,7 @@ pub(super) struct Candidate {
 }
 
 pub(super) fn damage(path: &Path, pos: u64, detail: impl Into<String>) -> OpenError {
-    OpenError::Corrupt { place: format!("{} at byte {pos}", path.display()), detail: detail.into() }
+    OpenError::Corrupt { location: format!("{} at byte {pos}", path.display()), detail: detail.into() }
 }
 
 pub(super) fn candidates(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<Candidate>, OpenError> {
@@ -51,7 +51,7 @@ pub(super) fn candidates(vfs: &dyn Vfs, dir: &Path) -> Result<Vec<Candidate>, Op
             match FileHeader::parse(block) {
                 Parsed::Header(h) if h.slot == slot && h.fits(bytes) => header = header.or(Some(h)),
                 Parsed::Version(found) => {
-                    return Err(OpenError::Version { place: path.display().to_string(), found, known: VERSION });
+                    return Err(OpenError::Version { location: path.display().to_string(), found, known: VERSION });
                 }
                 Parsed::Header(_) | Parsed::Invalid => blank = false,
                 Parsed::Blank => {}

@@ -77,7 +77,7 @@ pub struct DamagedEntry {
     /// Index of the entry.
     pub index: u64,
     /// File and position, or a note that no file holds the entry.
-    pub place: String,
+    pub location: String,
 }
 
 /// The results of recovery.
@@ -139,7 +139,7 @@ pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: 
     report.frames = replay.frames;
     let opened = replay.opened.max(newest.map_or(0, |header| header.opened));
     let (groups, written) =
-        replay.finish(lost_max).map_err(|detail| OpenError::Corrupt { place: dir.display().to_string(), detail })?;
+        replay.finish(lost_max).map_err(|detail| OpenError::Corrupt { location: dir.display().to_string(), detail })?;
     report.damaged.retain(|d| groups.get(&d.group).is_some_and(|inner| inner.damaged.contains(&d.index)));
     report.damaged.reverse(); // keep a relocated entry's newest location
     let mut seen = HashSet::new();
@@ -156,7 +156,12 @@ pub(crate) fn recover(vfs: &dyn Vfs, dir: &Path, file_bytes: u64, has_segments: 
 fn lost(group: GroupId, inner: &GroupState) -> impl Iterator<Item = DamagedEntry> {
     let slots = inner.damaged.iter().filter_map(|index| Some((*index, inner.slots.get(*index)?)));
     let lost = slots.filter(|(_, slot)| slot.is_lost());
-    lost.map(move |(index, slot)| DamagedEntry { group, term: slot.term, index, place: "no journal file".to_owned() })
+    lost.map(move |(index, slot)| DamagedEntry {
+        group,
+        term: slot.term,
+        index,
+        location: "no journal file".to_owned(),
+    })
 }
 
 fn payload_of(c: &Candidate, pos: u64, read: &DecodedHeader) -> Result<Vec<u8>, OpenError> {
@@ -363,8 +368,8 @@ impl Recovery<'_> {
     }
 
     fn note_damaged(&mut self, c: &Candidate, pos: u64, head: &crate::frame::FrameHeader) {
-        let place = format!("{} at byte {pos}", c.path.display());
-        self.report.damaged.push(DamagedEntry { group: head.group, term: head.term, index: head.index, place });
+        let location = format!("{} at byte {pos}", c.path.display());
+        self.report.damaged.push(DamagedEntry { group: head.group, term: head.term, index: head.index, location });
     }
 
     /// Whether nothing proves that `pos` was ever durable. If so, saves and reports the torn tail.

@@ -135,7 +135,7 @@ impl Model {
             }
             self.auto_done += 1;
             let times = self.kind(offset).times;
-            assert!(self.is_seen(offset) || times.is_over(self.clock.shared_ms), "{offset} is done for no reason");
+            assert!(self.is_seen(offset) || times.is_expired(self.clock.shared_ms), "{offset} is done for no reason");
         }
         assert!(self.done.iter().all(|&offset| self.is_done(offset)), "a done record is no longer done");
         let DropCounts { duplicates, expired } = self.window.take_drop_counts();

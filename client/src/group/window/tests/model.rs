@@ -130,10 +130,10 @@ impl Model {
         assert_eq!(delivery, expected.failures + 1, "delivery of {offset}");
         assert!(delivery <= DELIVERIES_MAX);
         let state = State::decode(self.last_commit.offset, &self.last_commit.state).expect("the state decodes");
-        assert!(offset < state.mark, "{offset} is delivered beyond the committed bound");
+        assert!(offset < state.delivered_up_to, "{offset} is delivered beyond the committed bound");
         if isolated {
-            let past = state.past.get(&offset).expect("an isolated delivery is committed");
-            assert_eq!((past.deliveries, past.out), (delivery, true));
+            let history = state.history.get(&offset).expect("an isolated delivery is committed");
+            assert_eq!((history.deliveries, history.in_flight), (delivery, true));
         }
         self.out.push(delivery_id);
     }
@@ -210,11 +210,12 @@ impl Model {
         let Snapshot { offset, state, .. } = self.last_commit.clone();
         let state = State::decode(offset, &state).expect("the state decodes");
         // The crash is attributed to the record that was in isolated delivery.
-        let blamed: BTreeSet<_> = state.past.iter().filter(|(_, past)| past.out).map(|(&offset, _)| offset).collect();
+        let blamed: BTreeSet<_> =
+            state.history.iter().filter(|(_, history)| history.in_flight).map(|(&offset, _)| offset).collect();
         assert!(blamed.len() <= 1, "two records are blamed: {blamed:?}");
         self.records = self.committed_records.clone();
         for &offset in &blamed {
-            self.expected(offset).failures = state.past[&offset].deliveries;
+            self.expected(offset).failures = state.history[&offset].deliveries;
         }
         self.committed_records = self.records.clone();
         self.next = offset.get();

@@ -19,7 +19,7 @@ use std::{
 };
 
 use busbar_machine::partition::{
-    EntryHead, TombstoneHorizon,
+    EntryHead, PartitionMachine, TombstoneHorizon,
     compaction::{CompactionFilter, Findings, KeyedEntry, NewestKeys},
 };
 use busbar_proto::{LogIndex, NodeId, Offset, Reason, Refusal};
@@ -27,8 +27,7 @@ use busbar_storage::{Entry, NewPayload, ReadError, RewriteError, SegmentInfo};
 use bytes::BytesMut;
 use parking_lot::{Mutex, MutexGuard};
 
-use super::Replica;
-use crate::raft::{Proposal, adapter::convert, group::Logged};
+use crate::raft::{Group, Proposal, adapter::convert, group::StoredEntry};
 
 /// Bytes per read in the key scan.
 const READ_BYTES: usize = 1 << 20;
@@ -48,7 +47,7 @@ pub struct CompactionOptions {
 
 /// A replica's compaction state. It is not persisted.
 #[derive(Debug, Default)]
-pub struct Cleaning {
+struct CompactionState {
     /// How many times a repair had replaced entries with copies that were not compacted here. The local results below
     /// hold only for this count.
     copied: u64,
@@ -106,14 +105,24 @@ struct Candidates {
     end: Offset,
 }
 
-impl Replica {
+/// Compacts one replica's log and takes part in the agreement on the tombstone horizon.
+pub struct Compactor {
+    group: Arc<Group<PartitionMachine>>,
+    state: Mutex<CompactionState>,
+}
+
+impl Compactor {
+    pub(super) fn new(group: Arc<Group<PartitionMachine>>) -> Self {
+        Self { group, state: Mutex::default() }
+    }
+
     /// Locks the state. If a repair has brought compacted data back, only the other replicas' reports are kept.
-    fn compaction_state(&self) -> MutexGuard<'_, Cleaning> {
-        let mut state = self.cleaning.lock();
-        let copied = self.group().log().copied();
+    fn current_state(&self) -> MutexGuard<'_, CompactionState> {
+        let mut state = self.state.lock();
+        let copied = self.group.log().copied();
         if state.copied != copied {
             let peer_reports = std::mem::take(&mut state.peer_reports);
-            *state = Cleaning { copied, peer_reports, ..Cleaning::default() };
+            *state = CompactionState { copied, peer_reports, ..CompactionState::default() };
         }
         state
     }
@@ -121,16 +130,16 @@ impl Replica {
     /// Whether a run is worthwhile: enough of the sealed segments is new, or tombstones can be removed.
     pub async fn needs_compaction(&self, options: &CompactionOptions, now_ms: i64) -> bool {
         let Some(range) = self.sealed_range().await else { return false };
-        let state = self.compaction_state();
+        let state = self.current_state();
         let sum = |segments: &mut dyn Iterator<Item = &SegmentInfo>| segments.map(|segment| segment.bytes).sum::<u64>();
         let total = sum(&mut range.segments.iter());
         let is_new = |segment: &&SegmentInfo| Some(segment.first_index) > state.compacted_to;
         let dirty = sum(&mut range.segments.iter().filter(is_new));
         let is_dirty = dirty > 0 && dirty.saturating_mul(100) >= total.saturating_mul(options.dirty_percent.into());
-        let machine = self.group().shared().read();
-        let settled = machine.settled();
-        let frees = state.findings.is_pending() || state.findings.is_freed_by(settled);
-        is_dirty || frees && settled.is_mature(now_ms, options.delete_retention_ms)
+        let machine = self.group.shared().read();
+        let horizon = machine.tombstone_horizon();
+        let frees = state.findings.is_pending() || state.findings.is_covered_by(horizon);
+        is_dirty || frees && horizon.retention_passed(now_ms, options.delete_retention_ms)
     }
 
     /// Compacts all sealed segments. Cancel safe: the next run does the remaining work.
@@ -139,9 +148,9 @@ impl Replica {
     /// [`CompactionError`].
     pub async fn compact(&self, options: &CompactionOptions, now_ms: i64) -> Result<CompactionStats, CompactionError> {
         let Some(range) = self.sealed_range().await else { return Ok(CompactionStats::default()) };
-        let settled = self.group().shared().read().settled().clone();
-        let mature = settled.is_mature(now_ms, options.delete_retention_ms);
-        let copied = self.group().log().copied();
+        let horizon = self.group.shared().read().tombstone_horizon().clone();
+        let retention_passed = horizon.retention_passed(now_ms, options.delete_retention_ms);
+        let copied = self.group.log().copied();
         let mut stats = CompactionStats::default();
         let mut findings = Findings::default();
         let mut damaged = false;
@@ -150,7 +159,7 @@ impl Replica {
         while from <= range.last {
             let Candidates { keys, to, end } = self.candidates(&range, from, options).await?;
             examined = examined.max(end);
-            let filter = Arc::new(Mutex::new(CompactionFilter::new(keys, settled.clone(), mature, findings)));
+            let filter = Arc::new(Mutex::new(CompactionFilter::new(keys, horizon.clone(), retention_passed, findings)));
             for segment in range.segments.iter().filter(|s| s.last_index >= from && s.first_index < to) {
                 match self.rewrite(segment, from..to, &range.rejected_entries, &filter).await {
                     Ok(done) => {
@@ -173,10 +182,10 @@ impl Replica {
             stats.passes += 1;
             from = to;
         }
-        if self.group().log().copied() != copied {
+        if self.group.log().copied() != copied {
             return Ok(stats); // a repair replaced entries during the scan
         }
-        let mut state = self.compaction_state();
+        let mut state = self.current_state();
         state.compacted_to = Some(range.last);
         state.report = findings.report(examined).filter(|_| !damaged);
         state.findings = findings;
@@ -184,7 +193,7 @@ impl Replica {
     }
 
     async fn try_repair(&self, segment: &SegmentInfo) -> bool {
-        let log = self.group().log();
+        let log = self.group.log();
         let first = log.state().first.unwrap_or_default(); // the segment may start before the log start
         let repaired = log.repair(segment.first_index.max(first)).await;
         repaired.is_ok_and(|repaired| repaired.missing.is_empty())
@@ -192,12 +201,12 @@ impl Replica {
 
     /// The sealed segments whose entries are all applied; `None` if there are none.
     async fn sealed_range(&self) -> Option<SealedRange> {
-        let applied = self.group().shared().applied().at.index.get();
+        let applied = self.group.shared().applied().at.index.get();
         let is_ready = |segment: &SegmentInfo| segment.sealed && segment.last_index <= applied;
-        let segments: Vec<_> = self.group().log().segments().await.into_iter().take_while(is_ready).collect();
+        let segments: Vec<_> = self.group.log().segments().await.into_iter().take_while(is_ready).collect();
         let (first, last) = (segments.first()?.first_index, segments.last()?);
-        let first = first.max(self.group().log().state().first?);
-        let rejected_entries = self.group().shared().read().rejected_entries().collect();
+        let first = first.max(self.group.log().state().first?);
+        let rejected_entries = self.group.shared().read().rejected_entries().collect();
         Some(SealedRange { first, last: last.last_index, rejected_entries: Arc::new(rejected_entries), segments })
     }
 
@@ -214,7 +223,7 @@ impl Replica {
         let mut end = Offset::ZERO;
         let mut at = from;
         while at <= range.last {
-            let (entries, next) = match self.group().read_records(LogIndex::new(at), READ_BYTES).await {
+            let (entries, next) = match self.group.read_records(LogIndex::new(at), READ_BYTES).await {
                 Ok(read) => read,
                 Err(ReadError::Purged { first }) if first > at => {
                     at = first;
@@ -231,8 +240,8 @@ impl Replica {
                 if next_candidate.is_none() && keys.is_full() {
                     next_candidate = Some(entry.index.get());
                 }
-                let note = if next_candidate.is_none() { NewestKeys::note } else { NewestKeys::follow };
-                let next_offset = keyed(entry, |entry| note(&mut keys, entry))?;
+                let add = if next_candidate.is_none() { NewestKeys::insert } else { NewestKeys::update };
+                let next_offset = keyed(entry, |entry| add(&mut keys, entry))?;
                 end = end.max(next_offset.unwrap_or_default());
             }
             at = next.get().max(at + 1);
@@ -248,7 +257,7 @@ impl Replica {
         candidates: std::ops::Range<u64>,
         rejected_entries: &Arc<BTreeSet<LogIndex>>,
         filter: &Arc<Mutex<CompactionFilter>>,
-    ) -> Result<busbar_storage::Rewritten, RewriteError> {
+    ) -> Result<busbar_storage::RewriteReport, RewriteError> {
         let (rejected_entries, filter) = (rejected_entries.clone(), filter.clone());
         let decide = move |entry: &Entry| {
             let counts = candidates.contains(&entry.index) && convert::is_normal(entry.kind);
@@ -257,10 +266,10 @@ impl Replica {
             }
             let (head, body) = entry.payload.split_at_checked(entry.head_len as usize)?;
             let Ok(head) = EntryHead::decode(head) else {
-                filter.lock().meet_unknown();
+                filter.lock().mark_unknown();
                 return None;
             };
-            let (head, body) = filter.lock().hollow(&head, body)?;
+            let (head, body) = filter.lock().compact(&head, body)?;
             let head = head.encode();
             let mut payload = BytesMut::with_capacity(head.len() + body.len());
             payload.extend_from_slice(&head);
@@ -268,22 +277,22 @@ impl Replica {
             let head_len = u32::try_from(head.len()).unwrap_or(u32::MAX);
             Some(NewPayload { head_len, payload: payload.freeze() })
         };
-        self.group().log().rewrite_segment(segment.first_index, Box::new(decide)).await
+        self.group.log().rewrite_segment(segment.first_index, Box::new(decide)).await
     }
 
     /// The leader and this replica's report for it. `None` on the leader itself, and while either is unknown.
     pub fn tombstone_report(&self) -> Option<(NodeId, TombstoneHorizon)> {
-        let leader = self.group().leadership();
+        let leader = self.group.leadership();
         let leader = leader.leader.filter(|_| !leader.is_self)?;
-        Some((leader, self.compaction_state().report.clone()?))
+        Some((leader, self.current_state().report.clone()?))
     }
 
     /// Records another replica's report.
     pub fn record_tombstone_report(&self, node: NodeId, report: &TombstoneHorizon) {
         // Normalize it like an agreed horizon, sorted and within bounds, whatever the peer sent.
-        if let Some(report) = TombstoneHorizon::agreed([report], 0) {
-            let members_at = self.group().members_at();
-            self.cleaning.lock().peer_reports.insert(node, (members_at, report));
+        if let Some(report) = TombstoneHorizon::merge([report], 0) {
+            let members_at = self.group.members_at();
+            self.state.lock().peer_reports.insert(node, (members_at, report));
         }
     }
 
@@ -293,38 +302,38 @@ impl Replica {
     /// # Errors
     /// The proposal failed.
     pub async fn advance_tombstone_horizon(&self, options: &CompactionOptions, now_ms: i64) -> Result<(), Refusal> {
-        if !self.group().leadership().is_self {
-            self.cleaning.lock().peer_reports.clear();
+        if !self.group.leadership().is_self {
+            self.state.lock().peer_reports.clear();
             return Ok(());
         }
-        let Some(agreed) = self.agreed(options, now_ms) else { return Ok(()) };
+        let Some(agreed) = self.next_horizon(options, now_ms) else { return Ok(()) };
         let head = EntryHead::TombstoneHorizon(agreed).encode();
         let head_len = u32::try_from(head.len()).unwrap_or(u32::MAX);
-        let proposal = Proposal { mark: self.group().mark(), time_ms: Proposal::NO_TIME, head_len, payload: head };
-        let proposed = self.group().propose(proposal).await;
+        let proposal = Proposal { mark: self.group.mark(), time_ms: Proposal::NO_TIME, head_len, payload: head };
+        let proposed = self.group.propose(proposal).await;
         proposed.map(drop).map_err(|error| Refusal::new(Reason::NotLeader, error.to_string()))
     }
 
-    fn agreed(&self, options: &CompactionOptions, now_ms: i64) -> Option<TombstoneHorizon> {
-        let (voters, learners) = self.group().members();
-        let state = self.compaction_state();
-        let (own, members_at) = (self.group().node(), self.group().members_at());
+    fn next_horizon(&self, options: &CompactionOptions, now_ms: i64) -> Option<TombstoneHorizon> {
+        let (voters, learners) = self.group.members();
+        let state = self.current_state();
+        let (own, members_at) = (self.group.node(), self.group.members_at());
         let peer_report =
             |node: &NodeId| state.peer_reports.get(node).filter(|(at, _)| *at == members_at).map(|(_, report)| report);
         let report_of = |node: &NodeId| if *node == own { state.report.as_ref() } else { peer_report(node) };
         let reports: Vec<&TombstoneHorizon> = voters.iter().chain(&learners).map(report_of).collect::<Option<_>>()?;
-        let agreed = TombstoneHorizon::agreed(reports, now_ms)?;
-        let machine = self.group().shared().read();
-        let before = machine.settled();
-        let is_progress = state.findings.gain_by(&agreed, before);
-        let is_done = before.is_mature(now_ms, options.delete_retention_ms) && !state.findings.is_pending();
+        let agreed = TombstoneHorizon::merge(reports, now_ms)?;
+        let machine = self.group.shared().read();
+        let before = machine.tombstone_horizon();
+        let is_progress = state.findings.covers_more(&agreed, before);
+        let is_done = before.retention_passed(now_ms, options.delete_retention_ms) && !state.findings.is_pending();
         (is_progress && is_done && agreed.offset >= before.offset && agreed.offset <= machine.next_offset())
             .then_some(agreed)
     }
 }
 
 /// Passes the entry's batches to `then`. Returns the offset after its last record, if it has any.
-fn keyed(entry: &Logged, then: impl FnOnce(&KeyedEntry<'_>)) -> Result<Option<Offset>, CompactionError> {
+fn keyed(entry: &StoredEntry, then: impl FnOnce(&KeyedEntry<'_>)) -> Result<Option<Offset>, CompactionError> {
     let malformed = || CompactionError::Entry(entry.index);
     let head = EntryHead::decode(&entry.head).map_err(|_| malformed())?;
     if let EntryHead::Batches { batches, .. } = &head {
