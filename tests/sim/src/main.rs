@@ -160,11 +160,10 @@ fn main() -> anyhow::Result<ExitCode> {
         Bug::ALL.iter().for_each(|bug| println!("{:24}{}", bug.name(), bug.story()));
         return Ok(ExitCode::SUCCESS);
     }
-    if let Some(bug) = args.run.planted {
-        anyhow::ensure!(
-            busbar_planted::choose(bug),
-            "this build has no planted bugs: build it with `--features planted`"
-        );
+    if args.run.planted.is_some_and(|bug| !busbar_planted::choose(bug)) {
+        // Not 1, which would say that the bug was found.
+        eprintln!("this build has no planted bugs: build it with `--features planted`");
+        return Ok(ExitCode::from(2));
     }
     let exit_code = match args.seed {
         Some(seed) => one(&args, seed)?,

@@ -1,22 +1,22 @@
 //! Tests the command as scripts see it: exit codes, stdout and stderr, and one local cluster from `dev up` to `dev
-//! down`. The cluster's guarantees are tested in `tests/`.
+//! down`.
 
 #![allow(clippy::unwrap_used)]
 
 use std::{
     io::{BufRead, BufReader, Write},
-    net::TcpListener,
     path::Path,
     process::{Child, Command, Output, Stdio},
 };
 
+use busbar_tests::node::free_base_port;
 use serde_json::Value;
 
 /// An address without a listener: port 1 needs root and has no service.
 const UNUSED_ADDRESS: &str = "127.0.0.1:1";
 
 fn busbar(args: &[&str]) -> Command {
-    let mut command = Command::new(env!("CARGO_BIN_EXE_busbar"));
+    let mut command = Command::new(busbar_tests::node::busbar());
     command.args(args).env_remove("BUSBAR_SERVER").env_remove("BUSBAR_LOG");
     command
 }
@@ -88,7 +88,7 @@ struct Up {
 impl Up {
     fn start() -> Self {
         let temp = tempfile::tempdir().unwrap();
-        let base = free_base_port();
+        let base = free_base_port().unwrap();
         let mut command = busbar(&["dev", "up", "-n", "1", "--base-port", &base.to_string(), "--dir"]);
         let mut child = command.arg(temp.path()).stdout(Stdio::piped()).spawn().unwrap();
         let lines = BufReader::new(child.stdout.take().unwrap()).lines();
@@ -107,12 +107,6 @@ impl Drop for Up {
         let _ = run(&["dev", "down", "--dir", self.dir()]);
         let _ = self.child.wait();
     }
-}
-
-/// A free port whose peer port, 100 above, is free too.
-fn free_base_port() -> u16 {
-    let free = |port| TcpListener::bind(("127.0.0.1", port)).ok()?.local_addr().ok().map(|address| address.port());
-    std::iter::repeat_with(|| free(0).unwrap()).find(|&port| port < 60_000 && free(port + 100).is_some()).unwrap()
 }
 
 fn pids(dir: &Path) -> Vec<Value> {
