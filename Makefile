@@ -27,8 +27,8 @@ build: ## build busbar, busbar-bench, busbar-sim and busbar-chaos
 demo: busbar ## start three brokers, kill the leader, check every acknowledged record
 	@$(ENV); "$$CARGO_TARGET_DIR/release/busbar" demo
 
-check: lint ## format, lints and the quick tests (P=crate: only that crate)
-	$(CARGO) nextest run --locked $(PACKAGES) --profile quick --no-tests=pass
+check: lint ## format, lints and the quick tests (P=crate: that crate, with all its tests but the scenarios)
+	$(CARGO) nextest run --locked $(PACKAGES) --profile $(if $(P),crate,quick) --no-tests=pass
 
 lint: deps ## format and lints; never writes to the tree
 	$(CARGO) fmt $(if $(P),--package $(P),--all) --check
@@ -54,7 +54,7 @@ dist: export ROCKSDB_STATIC = 1
 dist: busbar ## a tarball and a Debian package, in dist/ of the target directory
 	@$(ENV); broker/cli/dist/build.sh
 
-installcheck: dist ## run `busbar demo` from the tarball, the Debian package and `cargo install`; use the packaged crates
+installcheck: dist ## try the tarball, the Debian package, the packaged crates and `cargo install`
 	@$(ENV); broker/cli/dist/check.sh
 
 deny: ## check the dependencies' licences, sources and bans against deny.toml (needs cargo-deny)

@@ -25,10 +25,10 @@ pub enum StartError {
     #[error("{0}")]
     Group(#[from] GroupError),
     /// The data directory belongs to another node or cluster.
-    #[error("the data directory {folder} belongs to {found}, but this is {configured}: use another node.data_dir")]
+    #[error("the data directory {dir} belongs to {found}, but this is {configured}: use another node.data_dir")]
     WrongDataDir {
         /// The directory's path.
-        folder: String,
+        dir: String,
         /// The node and cluster that own it.
         found: String,
         /// The configured node and cluster.

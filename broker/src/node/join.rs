@@ -65,7 +65,7 @@ fn check_data_dir(config: &Config, known: &DirIdentity) -> Result<(), StartError
     }
     let id = config.node.id.unwrap_or(known.node.get());
     Err(StartError::WrongDataDir {
-        folder: config.node.data_dir.display().to_string(),
+        dir: config.node.data_dir.display().to_string(),
         found: format!("node {} of cluster {:?}", known.node, known.cluster),
         configured: format!("node {id} of cluster {:?}", config.cluster.name),
     })

@@ -1,7 +1,7 @@
 //! Delivery order: the stages that a record waits in, and the choice of the next record.
 //!
 //! ```text
-//!  insert --> [ duplicate ] --> [ delayed ] --> [ parked ] --> key queue --> ready | redeliveries | poison_candidates
+//!  insert --> [ duplicate ] --> [ delayed ] --> [ backoff ] -> key queue --> ready | redeliveries | poison_candidates
 //! ```
 //! Invariant: a record passes these stages in order and holds no position in a queue while it waits in an earlier one,
 //! so two records never wait for each other.
@@ -32,7 +32,7 @@ impl<R> Window<R> {
             entry.phase = Phase::Queued;
             if wait > Duration::ZERO {
                 let until = clock.now + wait;
-                entry.phase = Phase::Parked { until };
+                entry.phase = Phase::Backoff { until };
                 self.timers.insert((until, offset));
             }
             if let Some(key) = entry.key {
@@ -68,7 +68,7 @@ impl<R> Window<R> {
                     expired.push(offset);
                     self.fail(offset, None, "its lease ran out".into(), clock);
                 }
-                Phase::Parked { .. } => {
+                Phase::Backoff { .. } => {
                     entry.phase = Phase::Queued;
                     self.queue(offset);
                 }
@@ -191,11 +191,11 @@ impl<R> Window<R> {
         self.isolated_offset.is_some()
     }
 
-    /// Whether the record will not be delivered soon: it is a duplicate, delayed, parked or waiting to be
+    /// Whether the record will not be delivered soon: it is a duplicate, delayed, in backoff or waiting to be
     /// dead-lettered.
     pub(crate) fn is_deferred(&self, offset: Offset) -> bool {
         let deferred =
-            |phase| matches!(phase, Phase::Duplicate | Phase::Delayed | Phase::Parked { .. } | Phase::PendingDlq);
+            |phase| matches!(phase, Phase::Duplicate | Phase::Delayed | Phase::Backoff { .. } | Phase::PendingDlq);
         self.entries.get(&offset).is_some_and(|entry| deferred(entry.phase))
     }
 

@@ -21,7 +21,7 @@ pub(super) enum Phase {
     Leased {
         until: Instant,
     },
-    Parked {
+    Backoff {
         until: Instant,
     },
     PendingDlq,
@@ -62,7 +62,7 @@ impl<R> Entry<R> {
         let (is_out, until) = match phase {
             Phase::Announced { .. } => (true, now),
             Phase::Leased { .. } => (poison_candidate, now),
-            Phase::Parked { until } => (false, until),
+            Phase::Backoff { until } => (false, until),
             Phase::Duplicate | Phase::Delayed | Phase::Queued | Phase::PendingDlq => (false, now),
         };
         let uncounted = matches!(phase, Phase::Leased { .. }) && !poison_candidate;

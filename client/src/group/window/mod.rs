@@ -8,7 +8,7 @@
 //!
 //!  insert --> [ queued ] --deliver--> [ leased ] --ack--> done
 //!     |          ^                       | nack, lease expired
-//!     |          '---- [ parked ] <------+--- reject, delivery limit ---> [ pending DLQ ] --dead_lettered--> done
+//!     |          '--- [ backoff ] <------+--- reject, delivery limit ---> [ pending DLQ ] --dead_lettered--> done
 //!     '-> [ duplicate of a record not done ] -> [ delayed ] -> queued
 //! ```
 //! A record below `delivered_up_to` *may* have been delivered; that bound is committed before the delivery. After a

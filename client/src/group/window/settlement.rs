@@ -119,7 +119,7 @@ impl<R> Window<R> {
             entry.poison_candidate = false;
             entry.since = since;
             entry.failure = Some((reason, clock.unix_ms));
-            entry.phase = Phase::Parked { until };
+            entry.phase = Phase::Backoff { until };
             self.timers.insert((until, offset));
         }
         FailureOutcome::Redeliver { until }
@@ -147,7 +147,7 @@ impl<R> Window<R> {
         self.isolated_offset.take_if(|isolated| *isolated == offset);
         let Some(entry) = self.entries.get(&offset) else { return };
         match entry.phase {
-            Phase::Leased { until } | Phase::Parked { until } => {
+            Phase::Leased { until } | Phase::Backoff { until } => {
                 self.timers.remove(&(until, offset));
             }
             Phase::Delayed => {

@@ -283,7 +283,7 @@ fn a_blocked_key_does_not_block_other_keys() {
     assert!(fixture.nack(0, 1).is_ok());
     assert_eq!(fixture.ack(2, 1), Ok(()));
     fixture.commit();
-    assert_eq!(fixture.deliver(), None, "the key is parked with its record");
+    assert_eq!(fixture.deliver(), None, "the key waits with its record");
     fixture.advance(Duration::from_secs(1));
     assert_eq!(fixture.deliver(), Some((0, 2)));
     assert_eq!(fixture.ack(0, 2), Ok(()));

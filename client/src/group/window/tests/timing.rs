@@ -56,7 +56,7 @@ fn an_expired_record_is_dropped_in_every_phase() {
     assert!(fixture.nack(2, 1).is_ok());
     fixture.commit();
     fixture.advance(Duration::from_millis(300));
-    assert_eq!(fixture.deliver(), None, "dropped while parked, and while queued");
+    assert_eq!(fixture.deliver(), None, "dropped during backoff, and while queued");
     assert_eq!(fixture.window.done_up_to(), Offset::new(4));
     assert_eq!(fixture.window.take_drop_counts(), DropCounts { duplicates: 0, expired: 4 });
     fixture.take_at(4, None, times(None, Some(1400)));
