@@ -47,7 +47,7 @@ fn failures_say_what_where_and_what_to_do() {
         (&["serve", "--config", "no/such.toml"], 2, &["no/such.toml", "can't be read"]),
         (&["serve", "--set", "log.segmnt_bytes=1MiB"], 2, &["log.segmnt_bytes", "log.segment_bytes"]),
         (&["serve", "--log.segmnt_bytes", "1MiB"], 2, &["--log.segment_bytes"]),
-        (&["check-config", "--node.id", "0", "--cluster.name", "a b"], 2, &["node.id", "cluster.name", "2 places"]),
+        (&["check-config", "--node.id", "0", "--cluster.name", "a b"], 2, &["node.id", "cluster.name", "2 errors"]),
         (&["topic", "create", "a b"], 2, &["a b", "a-z A-Z 0-9"]),
         (&["topic", "set", "t"], 2, &["--retention-bytes", "--retention-ms", "--max-batch-bytes"]),
         (&["topic", "set", "t", "--replicas", "5"], 2, &["busbar cluster move TOPIC/PARTITION"]),
