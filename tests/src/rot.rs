@@ -4,6 +4,7 @@
 use std::{
     collections::BTreeMap,
     fs,
+    io::BufRead as _,
     os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
 };
@@ -140,7 +141,13 @@ fn records(bytes: &[u8]) -> impl Iterator<Item = (u64, u64)> {
     let first = value_of(RecordId { producer: 0, number: 0 }, 0);
     let start = first.trim_end_matches('0').len();
     let prefix = first.as_bytes()[..start].to_vec();
-    (0..bytes.len().saturating_sub(NAME_BYTES)).filter_map(move |at| {
+    // The standard library's search is optimised even in a debug build; a loop here would take many seconds.
+    let (first_byte, mut rest) = (prefix[0], bytes);
+    let candidates = std::iter::from_fn(move || {
+        rest.skip_until(first_byte).ok()?;
+        (rest.len() >= NAME_BYTES).then(|| bytes.len() - rest.len() - 1)
+    });
+    candidates.filter_map(move |at| {
         let value = bytes.get(at..at + NAME_BYTES)?.strip_prefix(&prefix[..])?;
         let digits = value.iter().take_while(|byte| byte.is_ascii_digit()).count();
         let number = std::str::from_utf8(&value[..digits]).ok()?.parse().ok()?;
