@@ -20,9 +20,9 @@ busbar: ## build busbar
 	@.ci/deps build
 	$(CARGO) build --release --locked -p busbar
 
-build: ## build busbar, busbar-bench, busbar-sim and busbar-chaos
+build: ## build busbar, busbar-bench, busbar-sim, busbar-chaos and busbar-checker
 	@.ci/deps build
-	$(CARGO) build --release --locked -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos
+	$(CARGO) build --release --locked -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
 
 demo: busbar ## start three brokers, kill the leader, check every acknowledged record
 	@$(ENV); "$$CARGO_TARGET_DIR/release/busbar" demo
@@ -34,9 +34,11 @@ lint: deps ## format and lints; never writes to the tree
 	$(CARGO) fmt $(if $(P),--package $(P),--all) --check
 	$(CARGO) clippy --locked $(PACKAGES) --all-targets -- -D warnings
 
-# The workspace turns on the client's optional features, so the client is also linted without them.
+# The workspace turns on the client's optional features, so the client is also linted and documented without them.
 test: lint build ## lints, documentation, and every test but the long ones of `soak`
 	$(CARGO) clippy --locked -p busbar-client -- -D warnings
+	$(CARGO) clippy --locked -p busbar-client --features tracing -- -D warnings
+	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked -p busbar-client --no-deps
 	$(ENV); RUSTDOCFLAGS="-D warnings" cargo doc --locked --workspace --no-deps
 	$(CARGO) nextest run --locked --workspace
 	$(CARGO) test --locked --workspace --doc
@@ -52,6 +54,7 @@ compat: build ## against the last release: public API, old and new clients and b
 # A package must not depend on a RocksDB that happens to be installed here.
 dist: export ROCKSDB_STATIC = 1
 dist: busbar ## a tarball and a Debian package, in dist/ of the target directory
+	@.ci/deps dist
 	@$(ENV); broker/cli/dist/build.sh
 
 installcheck: dist ## try the tarball, the Debian package, the packaged crates and `cargo install`

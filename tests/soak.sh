@@ -24,6 +24,7 @@ note() {
     "$@" >"$part" || code=$?
     { printf '\n## %s\n\n```text\n' "$title"; cat "$part"; printf '```\n'; } >>"$out"
     cat "$part"
+    case "$code" in 0 | 2) ;; *) code=1 ;; esac
     case "$code$worst" in 0*) ;; *1) ;; *) worst=$code ;; esac
 }
 
@@ -33,12 +34,12 @@ note "Simulated clusters" "$bin/busbar-sim" --minutes "$half"
 note "Simulated clusters that live for hours" "$bin/busbar-sim" --hours 4 --minutes "$half"
 note "200 short seeds" "$bin/busbar-sim" --seeds 200 --seconds 20 --from 2000
 note "Real processes, 30 kills" "$bin/busbar-chaos" --seed 1 --minutes 1 --kills 30 --faults kill-leader,kill,kill-all,pause,cut
-note "Long tests" cargo nextest run --locked --workspace --profile soak
+note "Long tests" sh -c 'cargo nextest run --locked --workspace --profile soak --cargo-quiet 2>&1'
 seed=$(date +%s)
 note "Property tests, seed $seed" env PROPTEST_RNG_SEED="$seed" sh -ec '
     PROPTEST_CASES=20000 cargo test --quiet --release --locked -p busbar-client --lib
-    PROPTEST_CASES=3000 cargo test --quiet --release --locked -p busbar-proto -p busbar-machine
-    PROPTEST_CASES=512 cargo test --quiet --release --locked -p busbar-storage -p busbar-broker --lib'
+    PROPTEST_CASES=3000 cargo test --quiet --release --locked -p busbar-proto -p busbar-machine -p busbar-checker
+    PROPTEST_CASES=512 cargo test --quiet --release --locked -p busbar-storage -p busbar-broker -p busbar-bench'
 note "Real processes" "$bin/busbar-chaos" --minutes "$each" --runs "$runs"
 note "Planted bugs" "$here/sim/planted.sh"
 note "Overload" "$bin/busbar-bench" overload

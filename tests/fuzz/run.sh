@@ -6,7 +6,9 @@ set -eu
 
 seconds="${1:-60}"
 [ $# -gt 0 ] && shift
-cd "$(dirname "$0")"
+cd "$(dirname "$0")/../.."
+. ./.ci/env
+cd tests/fuzz
 
 if ! cargo fuzz --version >/dev/null 2>&1; then
     echo "fuzz: building cargo-fuzz (a minute or two, once)"
@@ -15,7 +17,7 @@ fi
 
 # No sanitizer: there is no unsafe code, so the project's stable compiler is enough.
 cargo fuzz build --fuzz-dir . --sanitizer none
-programs="${CARGO_TARGET_DIR:-target}/$(rustc --print host-tuple)/release"
+programs="$CARGO_TARGET_DIR/$(rustc --print host-tuple)/release"
 export seconds programs
 
 [ $# -gt 0 ] || set -- $(cargo fuzz list --fuzz-dir .)

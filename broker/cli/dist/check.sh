@@ -29,6 +29,7 @@ done
 "$checkout/tests/released/program.sh" "$work/busbar-client" "$work/busbar-proto" "$work/program"
 "$checkout/tests/released/with-cluster.sh" tarball/busbar "$work/program"
 
+# This links the RocksDB that is compiled already; compiling it file by file takes half an hour on two cores.
 echo "== cargo install"
 cargo install --quiet --locked --root installed --git "file://$checkout" busbar
 installed/bin/busbar demo
