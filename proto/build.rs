@@ -1,12 +1,27 @@
 //! Compiles the gRPC definitions in `proto/` with protox, a protobuf compiler in Rust, so `protoc` is not needed.
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
-    let files =
-        ["busbar/v1/broker.proto", "busbar/v1/admin.proto", "busbar/v1/groups.proto", "busbar/peer/v1/peer.proto"];
+use std::error::Error;
+
+use tonic_prost_build::Builder;
+
+/// Their generated types are exhaustive and released: a new field or call would break the programs that use them.
+const FROZEN: &[&str] =
+    &["busbar/v1/broker.proto", "busbar/v1/admin.proto", "busbar/v1/groups.proto", "busbar/peer/v1/peer.proto"];
+
+/// Their messages can gain fields, and their services calls.
+const EXTENSIBLE: &[&str] =
+    &["busbar/ops/v1/placement.proto", "busbar/ops/v1/status.proto", "busbar/ops/v1/topics.proto"];
+
+fn main() -> Result<(), Box<dyn Error>> {
+    compile(FROZEN, tonic_prost_build::configure())?;
+    let extensible = tonic_prost_build::configure().type_attribute(".", "#[non_exhaustive]");
+    compile(EXTENSIBLE, extensible.generate_default_stubs(true))
+}
+
+fn compile(files: &[&str], builder: Builder) -> Result<(), Box<dyn Error>> {
     for file in files {
         println!("cargo:rerun-if-changed=proto/{file}");
     }
     let descriptors = protox::compile(files, ["proto"])?;
-    tonic_prost_build::configure().bytes(".").codec_path("crate::codec::PreallocCodec").compile_fds(descriptors)?;
-    Ok(())
+    Ok(builder.bytes(".").codec_path("crate::codec::PreallocCodec").compile_fds(descriptors)?)
 }

@@ -13,7 +13,7 @@
 //! | [`compaction`] | key digests, which brokers use to find superseded records |
 //! | [`filter`] | subscription filters, and the header digests that brokers evaluate them on |
 //! | [`address`], [`backoff`], [`varint`] | `host:port` parsing, exponential backoff, variable-length integers |
-//! | [`v1`], [`peer`] | generated gRPC code |
+//! | [`v1`], [`ops`], [`peer`] | generated gRPC code |
 
 pub mod address;
 pub mod backoff;
@@ -36,7 +36,14 @@ pub mod v1 {
     tonic::include_proto!("busbar.v1");
 }
 
-/// The protocol between brokers, `busbar.peer.v1`.
+/// The operator's protocol, `busbar.ops.v1`. Its messages are not exhaustive: start from `Default` and set fields.
+#[allow(missing_docs, clippy::all, clippy::disallowed_methods, unreachable_pub)]
+pub mod ops {
+    tonic::include_proto!("busbar.ops.v1");
+}
+
+/// The protocol between brokers, `busbar.peer.v1`, as release 0.1.0 had it. It stays for programs that use it, and
+/// does not follow the additions that the brokers make.
 #[allow(missing_docs, clippy::all, clippy::disallowed_methods, unreachable_pub)]
 pub mod peer {
     tonic::include_proto!("busbar.peer.v1");

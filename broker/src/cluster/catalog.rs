@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::catalog::{Catalog, Command, Outcome};
+use busbar_machine::catalog::{Catalog, Command, FeatureLevel, Outcome};
 use busbar_proto::{NodeId, Reason, Refusal};
 use bytes::Bytes;
 
@@ -23,6 +23,8 @@ use crate::{
 /// How long a command is retried while there is no leader.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(10);
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a command waits for the feature level that it needs. A new cluster reaches its level within this time.
+const LEVEL_WAIT: Duration = Duration::from_secs(3);
 /// The maximum size of a command. The longest names plus a thousand unreachable nodes take a quarter of it.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
 
@@ -33,6 +35,9 @@ pub struct ReplicatedCatalog {
     rpc: Arc<RpcClient>,
     addresses: Arc<AddressBook>,
     clock: Arc<dyn Clock>,
+    /// Keeps a join and a raise of the feature level from being in flight together. The new node might be too old to
+    /// decode the raise, even one that is refused.
+    admitting: tokio::sync::Mutex<()>,
 }
 
 impl ReplicatedCatalog {
@@ -44,7 +49,7 @@ impl ReplicatedCatalog {
         addresses: Arc<AddressBook>,
         clock: Arc<dyn Clock>,
     ) -> Self {
-        Self { node, group, rpc, addresses, clock }
+        Self { node, group, rpc, addresses, clock, admitting: tokio::sync::Mutex::default() }
     }
 
     /// This node's id.
@@ -65,6 +70,7 @@ impl ReplicatedCatalog {
     /// Runs a command on the catalog's leader, retrying up to a deadline while there is none. A retried command may run
     /// twice, so commands are idempotent.
     pub async fn submit(&self, command: Command) -> Result<Outcome, Refusal> {
+        self.require_level(command.required_level()).await?;
         let bytes = command.encode();
         check_size(&bytes)?;
         let maybe_applied = AtomicBool::new(false);
@@ -98,6 +104,12 @@ impl ReplicatedCatalog {
         })
     }
 
+    /// Checks that the cluster has reached a feature level, and waits briefly for it.
+    pub async fn require_level(&self, level: FeatureLevel) -> Result<(), Refusal> {
+        self.wait_until(LEVEL_WAIT, |catalog| catalog.feature_level() >= level).await;
+        self.read(|catalog| catalog.require_level(level))
+    }
+
     async fn attempt(&self, command: Bytes) -> Result<Outcome, Refusal> {
         let leadership = self.group.leadership();
         match leadership.leader {
@@ -118,6 +130,14 @@ impl ReplicatedCatalog {
         let decoded =
             Command::decode(&command).map_err(|error| Refusal::new(Reason::InvalidArgument, error.to_string()))?;
         self.check_removal(&decoded)?;
+        self.require_level(decoded.required_level()).await?;
+        let _admitting = match &decoded {
+            Command::JoinNode { .. } | Command::RaiseFeatureLevel { .. } => Some(self.admitting.lock().await),
+            _ => None,
+        };
+        if let Command::RaiseFeatureLevel { level, nodes } = &decoded {
+            self.read(|catalog| catalog.require_support(*level, nodes))?;
+        }
         let head_len = u32::try_from(command.len())
             .map_err(|_| Refusal::new(Reason::InvalidArgument, "a catalog command of more than 4 GiB"))?;
         let proposal = Proposal { mark: 0, time_ms: self.clock.unix_ms(), head_len, payload: command };

@@ -6,6 +6,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use busbar_machine::catalog::FeatureLevel;
 use busbar_proto::{GroupId, NodeId, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified, watch};
@@ -33,6 +34,7 @@ struct State {
     full: BTreeSet<NodeId>,
     /// When each node's disk was last nearly full.
     last_full: BTreeMap<NodeId, Instant>,
+    supported_levels: BTreeMap<NodeId, FeatureLevel>,
 }
 
 impl Default for Leaders {
@@ -96,6 +98,18 @@ impl Leaders {
     /// Whether a node has reported recently.
     pub(crate) fn is_alive(&self, node: NodeId, now: Instant) -> bool {
         self.state.lock().last_report.get(&node).is_some_and(|last| now.duration_since(*last) <= REPORT_TIMEOUT)
+    }
+
+    /// Records the highest feature level that a node supports.
+    pub(crate) fn record_supported_level(&self, node: NodeId, level: FeatureLevel) {
+        self.state.lock().supported_levels.insert(node, level);
+    }
+
+    /// The highest feature level that a node supports. `None` without a recent report: the node may come back as an
+    /// older version.
+    pub(crate) fn supported_level(&self, node: NodeId, now: Instant) -> Option<FeatureLevel> {
+        let level = self.state.lock().supported_levels.get(&node).copied();
+        level.filter(|_| self.is_alive(node, now))
     }
 
     /// Records whether a node's disk is nearly full. Returns whether that is a change.

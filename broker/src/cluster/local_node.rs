@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::Catalog;
+use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId};
 use busbar_storage::LogEngine;
 
@@ -54,6 +54,11 @@ pub(crate) struct AdvertisedAddresses {
 impl LocalNode {
     pub(crate) fn id(&self) -> NodeId {
         self.identity.node
+    }
+
+    /// The highest feature level that this node agrees to.
+    pub(crate) fn supported_level(&self) -> FeatureLevel {
+        FeatureLevel::shared_with(self.config.cluster.feature_level_max.unwrap_or(u32::MAX))
     }
 
     /// This node's replica of a partition.

@@ -30,6 +30,9 @@ schema! {
         initial_nodes: Vec<InitialNode> = Vec::new();
         /// Peer addresses of a running cluster to join, tried in order. Read only while the data directory is empty.
         join: Vec<HostPort> = Vec::new();
+        /// The highest feature level that this node agrees to. Set it to the cluster's level during an upgrade to keep
+        /// a downgrade possible. If not set, the level rises as soon as all nodes support a higher one.
+        feature_level_max: Option<u32> = None;
     }
 
     /// The addresses that this node listens on and advertises.

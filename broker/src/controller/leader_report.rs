@@ -2,10 +2,8 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{
-    GroupId, NodeId, Term,
-    peer::{Leaders as LeaderReport, frame::Body, leaders::Led},
-};
+use busbar_peer::{Leaders as LeaderReport, frame::Body, leaders::Led};
+use busbar_proto::{GroupId, NodeId, Term};
 
 use crate::{cluster::LocalNode, raft::network::link::Lane};
 
@@ -60,10 +58,12 @@ impl LeaderReporter {
 
     fn send_report(&self) {
         let led = self.led_groups();
+        self.node.leaders.record_supported_level(self.node.id(), self.node.supported_level());
         self.node.leaders.report(self.node.id(), self.node.clock.now(), led.iter().copied());
         let report = LeaderReport {
             led: led.into_iter().map(|(group, term)| Led { group: group.get(), term: term.get() }).collect(),
             disk_full: self.node.admission.disk.is_low(),
+            feature_level: self.node.supported_level().into(),
         };
         let others: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().map(|node| node.id).collect());
         self.node.leaders.expect(self.node.clock.now(), others.iter().copied());

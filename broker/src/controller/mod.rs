@@ -6,6 +6,7 @@
 //! |---|---|---|
 //! | `reconcile` | opens and deletes replicas | `supervisor`, `group_init`, `rebuild`, `removal` |
 //! | `registration` | registers this node in the catalog | |
+//! | `feature_level` | raises the cluster's feature level | |
 //! | `leader_report` | reports this node's leaderships and disk state | |
 //! | `moves` | moves partitions and leaderships | `stale_replica`, `disk_pressure`, `leadership`, `lag` |
 //! | `retention` | advances log starts and purges logs | |
@@ -19,6 +20,7 @@
 mod catalog_voters;
 mod compaction;
 mod disk_pressure;
+mod feature_level;
 mod group_coordinator;
 mod group_init;
 mod lag;
@@ -43,6 +45,7 @@ use crate::cluster::LocalNode;
 use catalog_voters::CatalogVoters;
 use compaction::CompactionController;
 use disk_pressure::DiskPressure;
+use feature_level::FeatureLevelController;
 use group_init::InitPermits;
 use leader_report::LeaderReporter;
 use leadership::transfer_all_leaderships;
@@ -72,6 +75,7 @@ impl Controllers {
         let tasks = &node.tasks;
         tasks.spawn("reconcile", Arc::new(reconciler).run());
         tasks.spawn("register", Registration::new(node.clone()).run());
+        tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
         tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());
         tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
         tasks.spawn("retention", RetentionController::new(node.clone()).run());

@@ -2,10 +2,8 @@
 //! log that is damaged in a part that the peers have purged can be opened again. [`crate::raft::recovery::rebuild`]
 //! decides whether a checkpoint fits.
 
-use busbar_proto::{
-    GroupId, LogIndex, Reason, Refusal,
-    peer::{Checkpoint, FetchEntriesRequest},
-};
+use busbar_peer::{Checkpoint, FetchEntriesRequest};
+use busbar_proto::{GroupId, LogIndex, Reason, Refusal};
 use futures::future::join_all;
 
 use crate::{

@@ -15,10 +15,8 @@
 use std::sync::Arc;
 
 use busbar_machine::catalog::Partition;
-use busbar_proto::{
-    GroupId, NodeId, Reason, Refusal,
-    peer::{DropFormerRequest, LogId},
-};
+use busbar_peer::{DropFormerRequest, LogId};
+use busbar_proto::{GroupId, NodeId, Reason, Refusal};
 use busbar_storage::{GroupLog, Position};
 use tokio::sync::oneshot;
 

@@ -4,10 +4,8 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::partition::TombstoneHorizon;
-use busbar_proto::{
-    GroupId, NodeId, Offset,
-    peer::{Cleaned, frame::Body},
-};
+use busbar_peer::{Cleaned, frame::Body};
+use busbar_proto::{GroupId, NodeId, Offset};
 
 use super::compaction::{compacted_replicas, compaction_options};
 use crate::{

@@ -2,7 +2,9 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_proto::{NodeId, peer::JoinRequest};
+use busbar_machine::catalog::FeatureLevel;
+use busbar_peer::JoinRequest;
+use busbar_proto::NodeId;
 
 use super::{bootstrap::initial_voters, error::StartError};
 use crate::{
@@ -83,6 +85,7 @@ async fn join(
         address: advertised.client.clone(),
         peer_address: advertised.peer.clone(),
         ticket,
+        feature_level: FeatureLevel::shared_with(config.cluster.feature_level_max.unwrap_or(u32::MAX)).into(),
     };
     let mut message = String::new();
     for _ in 0..5 {

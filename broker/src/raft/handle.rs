@@ -7,7 +7,8 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Term, peer as wire};
+use busbar_peer as wire;
+use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Term};
 use busbar_storage::GroupLog;
 use openraft::{
     Instant as _,

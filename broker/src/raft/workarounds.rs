@@ -16,7 +16,8 @@
 
 use std::time::Duration;
 
-use busbar_proto::{GroupId, NodeId, peer as wire};
+use busbar_peer as wire;
+use busbar_proto::{GroupId, NodeId};
 use openraft::{
     ChangeMembers, Instant as _,
     async_runtime::watch::WatchReceiver as _,

@@ -2,14 +2,12 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Command, Outcome};
-use busbar_proto::{
-    GroupId, LogIndex, NodeId, Reason, Refusal, Term,
-    peer::{
-        Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
-        Leaders as LeaderReport, PeerNode,
-    },
+use busbar_machine::catalog::{Command, FeatureLevel, Outcome};
+use busbar_peer::{
+    Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
+    Leaders as LeaderReport, PeerNode,
 };
+use busbar_proto::{GroupId, LogIndex, NodeId, Reason, Refusal, Term};
 use busbar_storage::LogEngine;
 use bytes::Bytes;
 use futures::future::BoxFuture;
@@ -55,6 +53,7 @@ impl PeerHooks for PeerHandler {
             let now = local.clock.now();
             // Record the disk state first: a node may receive leaderships as soon as it counts as alive.
             local.leaders.record_disk_state(node, now, report.disk_full);
+            local.leaders.record_supported_level(node, FeatureLevel::shared_with(report.feature_level));
             let groups = report.led.into_iter().map(|led| (GroupId::new(led.group), Term::new(led.term)));
             local.leaders.report(node, now, groups);
         }
@@ -136,6 +135,7 @@ async fn join(local: &LocalNode, request: JoinRequest) -> Result<JoinResponse, R
         peer_address: request.peer_address,
         ticket: (request.ticket > 0).then_some(request.ticket),
         taken: taken.into_iter().collect(),
+        supports: FeatureLevel::shared_with(request.feature_level).min(local.catalog.read(|all| all.feature_level())),
     };
     let node = match local.catalog.submit(command).await? {
         Outcome::NodeRegistered { node } => node,

@@ -4,7 +4,7 @@
 use std::io;
 
 use busbar_broker::raft::network::frames;
-use busbar_proto::peer::{Frame, frame::Body};
+use busbar_peer::{Frame, frame::Body};
 use libfuzzer_sys::fuzz_target;
 
 fn read(bytes: &[u8]) -> (Vec<Frame>, io::Result<()>) {

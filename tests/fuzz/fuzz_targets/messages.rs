@@ -10,7 +10,8 @@ use busbar_machine::{
     group::{self, GroupShard},
     partition::{EntryHead, PartitionMachine},
 };
-use busbar_proto::{LogPosition, compaction::KeyDigest, filter::Digest, filter::Filter, peer, v1};
+use busbar_peer as peer;
+use busbar_proto::{LogPosition, compaction::KeyDigest, filter::Digest, filter::Filter, v1};
 use libfuzzer_sys::fuzz_target;
 use prost::Message;
 

@@ -2,10 +2,8 @@
 
 use anyhow::{Context as _, ensure};
 use busbar_client::{Client, Record, TopicOptions};
-use busbar_proto::{
-    peer::{self, peer_client::PeerClient},
-    v1::{subscribe_request, subscribe_request::open::From},
-};
+use busbar_peer::{self as peer, peer_client::PeerClient};
+use busbar_proto::v1::{subscribe_request, subscribe_request::open::From};
 use busbar_tests::{
     hostile::{IdleHandshake, StalledSubscriber, connect_idle, never_finish},
     process::ProcessCluster,

@@ -7,7 +7,7 @@ use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, Reas
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigChange, TopicConfig, snapshot};
+use super::{ConfigChange, FeatureLevel, TopicConfig, snapshot};
 use crate::codec::DecodeError;
 
 /// A change of the catalog.
@@ -43,6 +43,16 @@ pub enum Command {
         ticket: Option<u64>,
         /// Ids of nodes that may not have registered yet: the catalog's members and the cluster's initial nodes.
         taken: Vec<NodeId>,
+        /// The node's highest feature level, but not above the cluster's.
+        #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+        supports: FeatureLevel,
+    },
+    /// Raises the cluster's feature level. A lower level changes nothing.
+    RaiseFeatureLevel {
+        /// The new level.
+        level: FeatureLevel,
+        /// The nodes that have reported support for it. They must include every registered node.
+        nodes: Vec<NodeId>,
     },
     /// Creates a topic and places its partitions.
     CreateTopic {
@@ -153,6 +163,11 @@ pub enum Outcome {
         /// Its id.
         node: NodeId,
     },
+    /// The cluster has at least the requested feature level.
+    FeatureLevelRaised {
+        /// The cluster's level.
+        level: FeatureLevel,
+    },
     /// The topic exists.
     TopicCreated {
         /// Its id.
@@ -217,6 +232,28 @@ pub enum Outcome {
 }
 
 impl Command {
+    /// The feature level that the cluster must have reached before this command is proposed. The match has no wildcard,
+    /// so that each new command states its level.
+    pub fn required_level(&self) -> FeatureLevel {
+        match self {
+            Self::InitCluster { .. }
+            | Self::RegisterNode { .. }
+            | Self::CreateTopic { .. }
+            | Self::CreateGroupShards { .. }
+            | Self::DeleteTopic { .. }
+            | Self::AlterTopic { .. }
+            | Self::MovePartition { .. }
+            | Self::FinishMove { .. }
+            | Self::DrainNode { .. }
+            | Self::RemoveNode { .. }
+            | Self::AllocateProducerIds { .. }
+            | Self::ClaimProducer { .. } => FeatureLevel::V1,
+            Self::JoinNode { supports, .. } => *supports,
+            // Its gate is the list of nodes: see `Catalog::require_support`.
+            Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,
+        }
+    }
+
     /// Encodes the value as versioned JSON.
     pub fn encode(&self) -> Bytes {
         snapshot::to_json(self)

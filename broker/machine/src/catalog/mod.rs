@@ -17,6 +17,7 @@ mod changes;
 mod claims;
 mod command;
 mod config;
+mod feature_level;
 mod moves;
 mod names;
 mod nodes;
@@ -36,6 +37,7 @@ pub use changes::{Changes, ConfigChange};
 pub use claims::NamedProducer;
 pub use command::{Command, Outcome};
 pub use config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig};
+pub use feature_level::FeatureLevel;
 
 /// Partitions of all topics together.
 pub const PARTITIONS_MAX: usize = 100_000;
@@ -152,6 +154,7 @@ impl Partition {
 pub struct Catalog {
     cluster: Option<Identity>,
     version: u64,
+    feature_level: FeatureLevel,
     next_node_id: NodeId,
     next_group_id: GroupId,
     next_producer_id: ProducerId,
@@ -185,6 +188,7 @@ impl Catalog {
         Self {
             cluster: None,
             version: 0,
+            feature_level: FeatureLevel::V1,
             next_node_id: NodeId::new(1),
             next_group_id: GroupId::new(1),
             next_producer_id: ProducerId::new(1),
@@ -203,9 +207,10 @@ impl Catalog {
         let result = match command {
             Command::InitCluster { cluster, incarnation } => self.init_cluster(cluster, incarnation),
             Command::RegisterNode { node, address, peer_address } => self.register_node(node, address, peer_address),
-            Command::JoinNode { node, address, peer_address, ticket, taken } => {
-                self.join_node(JoiningNode { wanted: node, address, peer_address, ticket }, &taken)
+            Command::JoinNode { node, address, peer_address, ticket, taken, supports } => {
+                self.join_node(JoiningNode { wanted: node, address, peer_address, ticket, supports }, &taken)
             }
+            Command::RaiseFeatureLevel { level, nodes } => self.raise_level(level, &nodes),
             Command::CreateTopic { name, id, partitions, config, unreachable, node_replicas_max } => {
                 let wanted = NewTopic { id, partitions, config, node_replicas_max };
                 self.create_topic(&name, wanted, &unreachable)

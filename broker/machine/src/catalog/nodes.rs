@@ -4,7 +4,9 @@ use std::collections::BTreeSet;
 
 use busbar_proto::{GroupId, NodeId, Reason, Refusal};
 
-use super::{ADDRESS_BYTES_MAX, Catalog, NODE_ID_MAX, NODES_MAX, Node, Outcome, list, placement::Load, refusal};
+use super::{
+    ADDRESS_BYTES_MAX, Catalog, FeatureLevel, NODE_ID_MAX, NODES_MAX, Node, Outcome, list, placement::Load, refusal,
+};
 
 /// The join request of a node with an empty data directory.
 pub(super) struct JoiningNode {
@@ -13,6 +15,7 @@ pub(super) struct JoiningNode {
     pub(super) address: String,
     pub(super) peer_address: String,
     pub(super) ticket: Option<u64>,
+    pub(super) supports: FeatureLevel,
 }
 
 impl Catalog {
@@ -48,7 +51,8 @@ impl Catalog {
     /// record of that. A retry with the same ticket is safe, because that node has not run yet: it missed the response,
     /// or its first start was interrupted.
     pub(super) fn join_node(&mut self, joining: JoiningNode, taken: &[NodeId]) -> Result<Outcome, Refusal> {
-        let JoiningNode { wanted, address, peer_address, ticket } = joining;
+        let JoiningNode { wanted, address, peer_address, ticket, supports } = joining;
+        self.admit_level(supports)?;
         let is_retry = |node: &&Node| {
             let same_addresses = node.address == address && node.peer_address == peer_address;
             ticket.is_some() && node.ticket == ticket && same_addresses && wanted.is_none_or(|id| id == node.id)

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Catalog, Changes, Identity, NamedProducer, Node, Partition, Topic, TopicConfig, TopicKind, claims::NamedProducers,
-    topics::DELETED_TOPICS_KEPT,
+    Catalog, Changes, FeatureLevel, Identity, NamedProducer, Node, Partition, Topic, TopicConfig, TopicKind,
+    claims::NamedProducers, topics::DELETED_TOPICS_KEPT,
 };
 use crate::codec::DecodeError;
 
@@ -62,6 +62,8 @@ pub(super) fn from_json<T: DeserializeOwned>(what: &'static str, bytes: &[u8]) -
 struct Snapshot {
     cluster: Option<Identity>,
     changes: u64,
+    #[serde(default, skip_serializing_if = "FeatureLevel::is_first")]
+    feature_level: FeatureLevel,
     next_node_id: NodeId,
     next_group_id: GroupId,
     next_producer_id: ProducerId,
@@ -94,6 +96,7 @@ impl Catalog {
         to_json(&Snapshot {
             cluster: self.cluster.clone(),
             changes: self.version,
+            feature_level: self.feature_level,
             next_node_id: self.next_node_id,
             next_group_id: self.next_group_id,
             next_producer_id: self.next_producer_id,
@@ -123,6 +126,7 @@ impl Catalog {
         let mut catalog = Self {
             cluster: snapshot.cluster,
             version: snapshot.changes,
+            feature_level: snapshot.feature_level,
             next_node_id: snapshot.next_node_id,
             next_group_id: snapshot.next_group_id,
             next_producer_id: snapshot.next_producer_id,

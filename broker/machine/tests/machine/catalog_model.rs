@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_machine::catalog::{Catalog, Command, ConfigChange, Outcome, Topic, TopicConfig};
+use busbar_machine::catalog::{Catalog, Command, ConfigChange, FeatureLevel, Outcome, Topic, TopicConfig};
 use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, TopicId};
 use proptest::{collection::vec, prelude::*, sample::Index};
 
@@ -39,41 +39,42 @@ fn any_command() -> impl Strategy<Value = Command> {
     let config = (0..5_u32).prop_map(|replicas| TopicConfig { replicas, ..TopicConfig::default() });
     let id = (0..20_u8).prop_map(|id| TopicId::from_bytes([id; 16])).boxed();
     prop_oneof![
-        1 => any_name().prop_map(|cluster| Command::InitCluster { cluster, incarnation: "abc".into() }),
-        6 => (proptest::option::of(any_node()), address.clone(), address).prop_map(|(node, address, peer_address)| {
-            Command::RegisterNode { node, address, peer_address }
-        }),
-        2 => (proptest::option::of(any_node()), vec(any_node(), 0..3)).prop_map(|(node, taken)| {
-            Command::JoinNode { node, address: "a:9".into(), peer_address: "a:9".into(), ticket: None, taken }
-        }),
-        1 => (id.clone(), 0..4_u32, unreachable.clone()).prop_map(|(id, shards, unreachable)| {
-            Command::CreateGroupShards { id, shards, unreachable }
-        }),
-        4 => (any_name(), id, 0..6_u32, config, unreachable.clone()).prop_map(
-            |(name, id, partitions, config, unreachable)| Command::CreateTopic {
-                name, id, partitions, config, unreachable, node_replicas_max: (partitions == 5).then_some(6),
-            }
-        ),
-        1 => any_name().prop_map(|name| Command::DeleteTopic { name, id: None }),
-        3 => (any_name(), 0..6_u64, any_change()).prop_map(|(name, number, change)| {
-            Command::AlterTopic { name, id: None, number, change }
-        }),
-        4 => (any_name(), 0..6_u32, vec(any_node(), 0..4)).prop_map(|(topic, partition, to)| {
-            Command::MovePartition { topic, partition: PartitionId::new(partition), to }
-        }),
-        1 => (0..30_u64, 0..3_u64, vec(any_node(), 0..4)).prop_map(|(group, move_id, replicas)| {
-            Command::FinishMove { group: GroupId::new(group), move_id, replicas }
-        }),
-        2 => (any_node(), unreachable).prop_map(|(node, unreachable)| Command::DrainNode { node, unreachable }),
-        2 => any_node().prop_map(|node| Command::RemoveNode { node }),
-        1 => (0..5_u32).prop_map(|count| Command::AllocateProducerIds { count }),
-        3 => (any_name(), 0..4_u64, proptest::option::of(0..4_i16), 0..9_i64).prop_map(
-            |(name, instance, renews, now_ms)| {
-                let renews = renews.map(ProducerEpoch::new);
-                Command::ClaimProducer { name, instance, renews, now_ms }
-            }
-        ),
-    ]
+            1 => any_name().prop_map(|cluster| Command::InitCluster { cluster, incarnation: "abc".into() }),
+            6 => (proptest::option::of(any_node()), address.clone(), address).prop_map(|(node, address, peer_address)| {
+                Command::RegisterNode { node, address, peer_address }
+            }),
+            2 => (proptest::option::of(any_node()), vec(any_node(), 0..3)).prop_map(|(node, taken)| {
+                let supports = FeatureLevel::V1;
+    Command::JoinNode { node, address: "a:9".into(), peer_address: "a:9".into(), ticket: None, taken, supports }
+            }),
+            1 => (id.clone(), 0..4_u32, unreachable.clone()).prop_map(|(id, shards, unreachable)| {
+                Command::CreateGroupShards { id, shards, unreachable }
+            }),
+            4 => (any_name(), id, 0..6_u32, config, unreachable.clone()).prop_map(
+                |(name, id, partitions, config, unreachable)| Command::CreateTopic {
+                    name, id, partitions, config, unreachable, node_replicas_max: (partitions == 5).then_some(6),
+                }
+            ),
+            1 => any_name().prop_map(|name| Command::DeleteTopic { name, id: None }),
+            3 => (any_name(), 0..6_u64, any_change()).prop_map(|(name, number, change)| {
+                Command::AlterTopic { name, id: None, number, change }
+            }),
+            4 => (any_name(), 0..6_u32, vec(any_node(), 0..4)).prop_map(|(topic, partition, to)| {
+                Command::MovePartition { topic, partition: PartitionId::new(partition), to }
+            }),
+            1 => (0..30_u64, 0..3_u64, vec(any_node(), 0..4)).prop_map(|(group, move_id, replicas)| {
+                Command::FinishMove { group: GroupId::new(group), move_id, replicas }
+            }),
+            2 => (any_node(), unreachable).prop_map(|(node, unreachable)| Command::DrainNode { node, unreachable }),
+            2 => any_node().prop_map(|node| Command::RemoveNode { node }),
+            1 => (0..5_u32).prop_map(|count| Command::AllocateProducerIds { count }),
+            3 => (any_name(), 0..4_u64, proptest::option::of(0..4_i16), 0..9_i64).prop_map(
+                |(name, instance, renews, now_ms)| {
+                    let renews = renews.map(ProducerEpoch::new);
+                    Command::ClaimProducer { name, instance, renews, now_ms }
+                }
+            ),
+        ]
 }
 
 fn any_step() -> impl Strategy<Value = Step> {

@@ -338,6 +338,7 @@ fn group_shards_are_created_once_and_are_internal() {
 fn a_joining_node_gets_an_unused_id() {
     let mut catalog = cluster(0);
     let join = |node: Option<u64>, port: u16| Command::JoinNode {
+        supports: Default::default(),
         node: node.map(NodeId::new),
         address: format!("b:{port}"),
         peer_address: format!("c:{port}"),
@@ -363,8 +364,8 @@ fn a_joining_node_gets_an_unused_id() {
     assert_eq!(catalog, before, "no address changed and no node was added");
     assert_eq!(Catalog::decode(&catalog.encode()), Ok(catalog.clone()));
     // A data directory without an id that is copied to another machine is another node.
-    let Command::JoinNode { node, address, taken, .. } = join(None, 3) else { unreachable!() };
-    let copy = Command::JoinNode { node, address, peer_address: "d:3".into(), ticket: Some(3), taken };
+    let Command::JoinNode { node, address, taken, supports, .. } = join(None, 3) else { unreachable!() };
+    let copy = Command::JoinNode { node, address, peer_address: "d:3".into(), ticket: Some(3), taken, supports };
     assert_eq!(catalog.apply(copy), registered(9));
 }
 

@@ -11,8 +11,9 @@
 
 use std::ops::RangeInclusive;
 
+use busbar_peer as wire;
 use busbar_planted::{Bug, planted};
-use busbar_proto::{GroupId, peer as wire};
+use busbar_proto::GroupId;
 use busbar_storage::GroupLog;
 use bytes::Bytes;
 use prost::Message as _;

@@ -3,7 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_proto::{LogPosition, NodeId, peer as wire};
+use busbar_peer as wire;
+use busbar_proto::{LogPosition, NodeId};
 use busbar_storage as log;
 use bytes::Bytes;
 use openraft::{EntryPayload, entry::RaftEntry as _, impls::EmptyNode, vote::RaftLeaderId as _};

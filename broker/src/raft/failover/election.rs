@@ -20,7 +20,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_proto::{GroupId, NodeId, backoff::Backoff, peer::frame::Body};
+use busbar_peer::frame::Body;
+use busbar_proto::{GroupId, NodeId, backoff::Backoff};
 use tokio::sync::mpsc;
 
 use super::liveness::Liveness;

@@ -12,10 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_proto::{
-    GroupId,
-    peer::{self as wire, frame::Body},
-};
+use busbar_peer::{self as wire, frame::Body};
+use busbar_proto::GroupId;
 use futures::{StreamExt as _, future, stream};
 
 use super::ticks::IdleState;

@@ -10,10 +10,8 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use busbar_proto::{
-    GroupId,
-    peer::{self as wire, Frame, append_reply, frame::Body},
-};
+use busbar_peer::{self as wire, Frame, append_reply, frame::Body};
+use busbar_proto::GroupId;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
 use openraft::{
     entry::RaftEntry as _,

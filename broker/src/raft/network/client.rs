@@ -9,10 +9,8 @@
 
 use std::{collections::VecDeque, future::Future, pin::Pin, sync::Arc, time::Duration};
 
-use busbar_proto::{
-    GroupId, NodeId,
-    peer::{self as wire, append_reply, frame::Body},
-};
+use busbar_peer::{self as wire, append_reply, frame::Body};
+use busbar_proto::{GroupId, NodeId};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
 use openraft::{

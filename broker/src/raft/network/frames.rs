@@ -15,10 +15,8 @@
 
 use std::{collections::VecDeque, io, io::IoSlice};
 
-use busbar_proto::{
-    limits,
-    peer::{Frame, frame::Body},
-};
+use busbar_peer::{Frame, frame::Body};
+use busbar_proto::limits;
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use prost::Message as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
@@ -118,7 +116,7 @@ impl Buf for Outgoing {
 /// Takes the payloads out of a frame and leaves their lengths.
 fn take_payloads(frame: &mut Frame) -> Vec<Bytes> {
     let Some(Body::Append(append)) = &mut frame.body else { return Vec::new() };
-    let take = |entry: &mut busbar_proto::peer::Entry| {
+    let take = |entry: &mut busbar_peer::Entry| {
         entry.payload_bytes = u32::try_from(entry.payload.len()).unwrap_or(u32::MAX);
         std::mem::take(&mut entry.payload)
     };
@@ -245,7 +243,7 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
 
 #[cfg(test)]
 mod tests {
-    use busbar_proto::peer::{Append, Beat, Entry, Hello};
+    use busbar_peer::{Append, Beat, Entry, Hello};
     use proptest::{collection::vec, prelude::*};
 
     use super::*;

@@ -2,14 +2,12 @@
 
 use std::sync::Arc;
 
-use busbar_proto::{
-    GroupId, LogIndex, limits,
-    peer::{
-        DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest,
-        FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, Hello, JoinRequest, JoinResponse,
-        peer_server::{Peer, PeerServer as GrpcServer},
-    },
+use busbar_peer::{
+    DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest,
+    FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, Hello, JoinRequest, JoinResponse,
+    peer_server::{Peer, PeerServer as GrpcServer},
 };
+use busbar_proto::{GroupId, LogIndex, limits};
 use tonic::{Request, Response, Status};
 
 use super::{hooks::PeerHooks, server::PeerServer};

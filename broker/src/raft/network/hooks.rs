@@ -1,12 +1,10 @@
 //! The interface through which the peer server reaches the layers above Raft.
 
-use busbar_proto::{
-    GroupId, LogIndex, NodeId, Refusal,
-    peer::{
-        Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
-        Leaders,
-    },
+use busbar_peer::{
+    Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
+    Leaders,
 };
+use busbar_proto::{GroupId, LogIndex, NodeId, Refusal};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use busbar_peer as wire;
 use busbar_planted::{Bug, planted};
-use busbar_proto::{NodeId, peer as wire};
+use busbar_proto::NodeId;
 use parking_lot::RwLock;
 use tokio::sync::watch;
 

@@ -18,11 +18,8 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{
-    GroupId, NodeId,
-    backoff::Backoff,
-    peer::{Beat, CloseStream, Frame, frame::Body},
-};
+use busbar_peer::{Beat, CloseStream, Frame, frame::Body};
+use busbar_proto::{GroupId, NodeId, backoff::Backoff};
 use parking_lot::Mutex;
 use tokio::{
     io::{AsyncWriteExt as _, ReadHalf, WriteHalf},

@@ -6,10 +6,8 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{
-    GroupId, NodeId,
-    peer::{self as wire, frame::Body},
-};
+use busbar_peer::{self as wire, frame::Body};
+use busbar_proto::{GroupId, NodeId};
 use parking_lot::Mutex;
 
 use super::{

@@ -1,6 +1,6 @@
 //! Constants and error frames of the peer protocol that both ends of a link use.
 
-use busbar_proto::peer::{self as wire, frame::Body};
+use busbar_peer::{self as wire, frame::Body};
 
 /// The version of the peer protocol.
 pub(super) const PROTOCOL: u32 = 2;

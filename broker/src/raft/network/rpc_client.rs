@@ -9,12 +9,12 @@ use std::{
     time::Duration,
 };
 
+use busbar_peer::{
+    Checkpoint, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse,
+    ForwardCommandRequest, Hello, JoinRequest, JoinResponse, peer_client::PeerClient,
+};
 use busbar_proto::{
     GroupId, LogIndex, Reason, Refusal,
-    peer::{
-        Checkpoint, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse,
-        ForwardCommandRequest, Hello, JoinRequest, JoinResponse, peer_client::PeerClient,
-    },
     v1::{
         DeleteGroupRequest, DescribeGroupRequest, DescribeGroupResponse, DescribeReplicasRequest,
         DescribeReplicasResponse, ListGroupsRequest, ListGroupsResponse, ResetGroupRequest, admin_client::AdminClient,

@@ -14,10 +14,8 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{
-    GroupId, NodeId,
-    peer::{self as wire, Frame, frame::Body},
-};
+use busbar_peer::{self as wire, Frame, frame::Body};
+use busbar_proto::{GroupId, NodeId};
 use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use tokio::io::{AsyncRead, AsyncWrite};
 

@@ -9,10 +9,8 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{
-    GroupId, NodeId,
-    peer::{self as wire, Frame, Hello, append_reply, frame::Body},
-};
+use busbar_peer::{self as wire, Frame, Hello, append_reply, frame::Body};
+use busbar_proto::{GroupId, NodeId};
 use futures::{StreamExt as _, future::BoxFuture, stream};
 use openraft::{
     EntryPayload,

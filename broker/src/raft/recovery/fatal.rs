@@ -6,7 +6,8 @@
 
 use std::{sync::OnceLock, time::Duration};
 
-use busbar_proto::{GroupId, NodeId, peer::frame::Body};
+use busbar_peer::frame::Body;
+use busbar_proto::{GroupId, NodeId};
 use openraft::{async_runtime::watch::WatchReceiver as _, errors::Fatal, vote::RaftLeaderId as _};
 
 use super::divergence;

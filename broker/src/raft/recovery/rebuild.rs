@@ -15,7 +15,8 @@
 
 use std::sync::Arc;
 
-use busbar_proto::{GroupId, LogIndex, NodeId, peer as wire};
+use busbar_peer as wire;
+use busbar_proto::{GroupId, LogIndex, NodeId};
 use busbar_storage::{GroupLog, ReadMode, RepairReport};
 
 use crate::{

@@ -6,10 +6,8 @@
 
 use std::{future::Future, pin::Pin, sync::Arc, time::Duration};
 
-use busbar_proto::{
-    GroupId, limits,
-    peer::{self as wire, FetchEntriesRequest, FetchEntriesResponse},
-};
+use busbar_peer::{self as wire, FetchEntriesRequest, FetchEntriesResponse};
+use busbar_proto::{GroupId, limits};
 use busbar_storage::{LogEngine, RepairData, RepairRequest, RepairSource};
 use futures::{StreamExt as _, stream::FuturesUnordered};
 

@@ -8,10 +8,8 @@ use std::{
 };
 
 use busbar_machine::partition::{EntryHead, PartitionMachine};
-use busbar_proto::{
-    GroupId, LogIndex, NodeId, Offset,
-    peer::{append_reply, frame::Body},
-};
+use busbar_peer::{append_reply, frame::Body};
+use busbar_proto::{GroupId, LogIndex, NodeId, Offset};
 use busbar_storage::{GroupLog, LogEngine, LogOptions, Position, Threading, sim::SimVfs};
 use openraft::{EntryPayload, Membership, entry::RaftEntry as _, impls::EmptyNode, raft::AppendEntriesRequest};
 

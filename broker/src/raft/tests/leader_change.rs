@@ -8,10 +8,8 @@ use std::{
 };
 
 use busbar_machine::partition::PartitionMachine;
-use busbar_proto::{
-    GroupId, NodeId, Term,
-    peer::{self as wire, frame::Body},
-};
+use busbar_peer::{self as wire, frame::Body};
+use busbar_proto::{GroupId, NodeId, Term};
 use busbar_storage::{LogEngine, LogOptions, OpenError, Position, Vote, vfs::real::RealVfs};
 use openraft::{EntryPayload, Membership, entry::RaftEntry as _, impls::EmptyNode, raft::AppendEntriesRequest};
 use tempfile::TempDir;

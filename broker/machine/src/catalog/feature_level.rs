@@ -1,0 +1,122 @@
+//! The cluster's feature level, which gates everything that an older node could not decode.
+//!
+//! A committed entry that a node can't decode stops that node at every start. So a new command, entry kind, checkpoint
+//! field or peer frame is used only once the level that introduced it is reached. The level rises when every node
+//! supports it, and never falls.
+
+use std::fmt;
+
+use busbar_proto::{NodeId, Reason, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::{Catalog, Outcome, list, refusal};
+
+/// A version of the replicated state and the peer protocol that this build can decode.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(try_from = "u32", into = "u32")]
+pub enum FeatureLevel {
+    /// The first release, whose nodes report no level.
+    #[default]
+    V1 = 1,
+    /// Racks, rebalancing, cancelled moves and drains, and growing topics.
+    V2 = 2,
+}
+
+impl FeatureLevel {
+    /// The highest level of this build.
+    pub const LATEST: Self = Self::V2;
+
+    /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
+    pub fn shared_with(number: u32) -> Self {
+        Self::try_from(number.max(1)).unwrap_or(Self::LATEST)
+    }
+
+    pub(super) fn is_first(&self) -> bool {
+        *self == Self::V1
+    }
+}
+
+impl From<FeatureLevel> for u32 {
+    fn from(level: FeatureLevel) -> Self {
+        level as Self
+    }
+}
+
+impl TryFrom<u32> for FeatureLevel {
+    type Error = String;
+
+    fn try_from(number: u32) -> Result<Self, String> {
+        match number {
+            1 => Ok(Self::V1),
+            2 => Ok(Self::V2),
+            _ => Err(format!(
+                "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
+                Self::LATEST
+            )),
+        }
+    }
+}
+
+impl fmt::Display for FeatureLevel {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        u32::from(*self).fmt(f)
+    }
+}
+
+impl Catalog {
+    /// The level that every node of the cluster supports.
+    pub fn feature_level(&self) -> FeatureLevel {
+        self.feature_level
+    }
+
+    /// Checks that the cluster has reached `level`.
+    ///
+    /// # Errors
+    /// [`Reason::FailedPrecondition`], with what the operator can do.
+    pub fn require_level(&self, level: FeatureLevel) -> Result<(), Refusal> {
+        if self.feature_level >= level {
+            return Ok(());
+        }
+        let message = format!(
+            "this needs feature level {level}, and the cluster is at level {}. The level rises when every node is \
+             running and supports it: upgrade, start or remove the nodes that do not (`busbar cluster status`)",
+            self.feature_level
+        );
+        Err(refusal(Reason::FailedPrecondition, message))
+    }
+
+    /// Checks that every registered node is among `supporting`.
+    ///
+    /// # Errors
+    /// [`Reason::FailedPrecondition`], naming the other nodes.
+    pub fn require_support(&self, level: FeatureLevel, supporting: &[NodeId]) -> Result<(), Refusal> {
+        let others: Vec<NodeId> = self.nodes.keys().copied().filter(|node| !supporting.contains(node)).collect();
+        if others.is_empty() {
+            return Ok(());
+        }
+        let message = format!("feature level {level} is not known to be supported by node {}", list(others));
+        Err(refusal(Reason::FailedPrecondition, message))
+    }
+
+    pub(super) fn raise_level(&mut self, level: FeatureLevel, supporting: &[NodeId]) -> Result<Outcome, Refusal> {
+        if level > self.feature_level {
+            self.require_support(level, supporting)?;
+            self.feature_level = level;
+            self.version += 1;
+        }
+        Ok(Outcome::FeatureLevelRaised { level: self.feature_level })
+    }
+
+    /// Refuses a new node that could not decode the catalog.
+    pub(super) fn admit_level(&self, supported: FeatureLevel) -> Result<(), Refusal> {
+        if supported >= self.feature_level {
+            return Ok(());
+        }
+        let message = format!(
+            "the cluster is at feature level {}, and the joining node supports only level {supported}: upgrade it, or \
+             raise its cluster.feature_level_max",
+            self.feature_level
+        );
+        Err(refusal(Reason::FailedPrecondition, message))
+    }
+}
