@@ -1,0 +1,49 @@
+//! `busbar cluster`: the cluster's status, and changes to where replicas are placed. The cluster carries out a change
+//! once it is recorded, also if the command exits.
+
+mod moves;
+mod nodes;
+mod status;
+mod wait;
+
+use std::process::ExitCode;
+
+use clap::Subcommand;
+
+use crate::{output::OutputArgs, server::ServerArgs};
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Show nodes, leader counts, unhealthy partitions and replica lag
+    Status(CommonArgs),
+    /// Move a partition's replicas to other nodes
+    Move(moves::MoveArgs),
+    /// Move all replicas off a node and place no new ones on it
+    Drain(nodes::DrainArgs),
+    /// Remove a node that holds no replicas; its id is never reused
+    Remove(nodes::NodeArgs),
+}
+
+#[derive(clap::Args)]
+struct CommonArgs {
+    #[command(flatten)]
+    server: ServerArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    match args.command {
+        Command::Status(args) => status::run(args).await?,
+        Command::Move(args) => moves::run(args).await?,
+        Command::Drain(args) => nodes::drain(args).await?,
+        Command::Remove(args) => nodes::remove(args).await?,
+    }
+    Ok(ExitCode::SUCCESS)
+}

@@ -1,0 +1,170 @@
+//! `busbar cluster status`: nodes, leader counts, unhealthy partitions and replica lag.
+
+use busbar_proto::v1;
+use serde::Serialize;
+
+use super::CommonArgs;
+use crate::{
+    output::{Table, count, list},
+    view::{PartitionView, leader_text, some_unless_zero},
+};
+
+/// With more partitions than this, the text output lists only those that need attention.
+const PARTITIONS_SHOWN_MAX: usize = 64;
+
+#[derive(Serialize)]
+pub(super) struct Status {
+    cluster: String,
+    version: String,
+    catalog_leader: Option<u64>,
+    nodes: Vec<NodeView>,
+    pub(super) partitions: Vec<TopicPartition>,
+    under_replicated: Vec<String>,
+    leaderless: Vec<String>,
+}
+
+#[derive(Serialize)]
+struct NodeView {
+    id: u64,
+    address: String,
+    alive: bool,
+    draining: bool,
+    leaders: u32,
+    replicas: u32,
+}
+
+#[derive(Serialize)]
+pub(super) struct TopicPartition {
+    pub(super) topic: String,
+    #[serde(flatten)]
+    pub(super) state: PartitionView,
+}
+
+impl TopicPartition {
+    fn name(&self) -> String {
+        format!("{}/{}", self.topic, self.state.partition)
+    }
+
+    fn needs_attention(&self) -> bool {
+        self.state.leader.is_none() || self.state.is_under_replicated() || self.state.is_moving()
+    }
+}
+
+impl From<v1::DescribeClusterResponse> for Status {
+    fn from(response: v1::DescribeClusterResponse) -> Self {
+        let partitions: Vec<_> = response
+            .partitions
+            .into_iter()
+            .map(|partition| TopicPartition {
+                topic: partition.topic,
+                state: partition.state.unwrap_or_default().into(),
+            })
+            .collect();
+        let named = |wanted: fn(&PartitionView) -> bool| -> Vec<String> {
+            partitions.iter().filter(|partition| wanted(&partition.state)).map(TopicPartition::name).collect()
+        };
+        Self {
+            under_replicated: named(PartitionView::is_under_replicated),
+            leaderless: named(|state| state.leader.is_none()),
+            cluster: response.cluster,
+            version: response.version,
+            catalog_leader: some_unless_zero(response.catalog_leader),
+            nodes: response.nodes.into_iter().map(NodeView::from).collect(),
+            partitions,
+        }
+    }
+}
+
+impl From<v1::NodeState> for NodeView {
+    fn from(state: v1::NodeState) -> Self {
+        let node = state.node.unwrap_or_default();
+        Self {
+            id: node.id,
+            address: node.address,
+            alive: state.answered,
+            draining: node.draining,
+            leaders: state.leaders,
+            replicas: state.replicas,
+        }
+    }
+}
+
+pub(super) async fn run(args: CommonArgs) -> anyhow::Result<()> {
+    let admin = args.server.connect().await?.admin();
+    args.output.print(&Status::from(admin.describe_cluster().await?), status_text)?;
+    Ok(())
+}
+
+fn status_text(status: &Status) -> String {
+    let mut nodes = Table::new(["node", "address", "state", "leaders", "replicas"]);
+    for node in &status.nodes {
+        let state = match (node.alive, node.draining) {
+            (false, _) => "down",
+            (true, true) => "draining",
+            (true, false) => "up",
+        };
+        let (leaders, replicas) = (node.leaders.to_string(), node.replicas.to_string());
+        nodes.row([node.id.to_string(), node.address.clone(), state.to_owned(), leaders, replicas]);
+    }
+    let counts = format!(
+        "{}, {} under-replicated, {} leaderless",
+        count(status.partitions.len() as u64, "partition"),
+        status.under_replicated.len(),
+        status.leaderless.len()
+    );
+    let all = status.partitions.len() <= PARTITIONS_SHOWN_MAX;
+    let mut partitions = Table::new(["partition", "leader", "replicas", "in sync", "moving to"]);
+    let shown: Vec<_> = status.partitions.iter().filter(|partition| all || partition.needs_attention()).collect();
+    for partition in &shown {
+        partitions.row([
+            partition.name(),
+            leader_text(partition.state.leader),
+            partition.state.replicas_with_lag(),
+            list(&partition.state.in_sync),
+            list(&partition.state.moving_to),
+        ]);
+    }
+    let mut text = format!(
+        "cluster {}, version {}, catalog led by {}\n\n{nodes}\n\n{counts}",
+        status.cluster,
+        status.version,
+        leader_text(status.catalog_leader)
+    );
+    if !shown.is_empty() {
+        text.push_str(&format!("\n\n{partitions}"));
+    }
+    if shown.len() < status.partitions.len() {
+        text.push_str("\n(healthy partitions are not listed; -o json lists all)");
+    }
+    text
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn unhealthy_partitions_are_counted_and_shown() {
+        let state = |partition, leader, in_sync: &[u64]| v1::TopicPartitionState {
+            topic: "t".into(),
+            state: Some(v1::PartitionState {
+                partition,
+                leader,
+                replicas: vec![1, 2, 3],
+                in_sync: in_sync.to_vec(),
+                lag: vec![v1::ReplicaLag { node: 3, entries: 17 }],
+                ..Default::default()
+            }),
+        };
+        let response = v1::DescribeClusterResponse {
+            partitions: vec![state(0, 1, &[1, 2, 3]), state(1, 2, &[1, 2]), state(2, 0, &[])],
+            ..Default::default()
+        };
+        let status = Status::from(response);
+        assert_eq!(status.under_replicated, ["t/1", "t/2"]);
+        assert_eq!(status.leaderless, ["t/2"]);
+        let text = status_text(&status);
+        assert!(text.contains("3 partitions, 2 under-replicated, 1 leaderless"), "{text}");
+        assert!(text.contains("1,2,3(-17)"), "{text}");
+    }
+}
