@@ -15,6 +15,7 @@ mod group;
 mod health;
 mod log;
 mod output;
+mod progress;
 mod publish;
 mod record;
 mod reply;
@@ -24,6 +25,7 @@ mod server;
 mod signals;
 mod subscribe;
 mod topic;
+mod units;
 mod view;
 
 use std::{future::Future, io, process::ExitCode};

@@ -8,6 +8,8 @@ use std::{
 
 use serde::Serialize;
 
+use crate::progress;
+
 /// How results are printed.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum Format {
@@ -49,7 +51,7 @@ pub(crate) fn json(value: &impl Serialize) -> io::Result<()> {
 
 /// Prints one diagnostic line to stderr. A write error is ignored, because there is nowhere to report it.
 pub(crate) fn diagnose(text: impl fmt::Display) {
-    let _ = writeln!(io::stderr().lock(), "{text}");
+    progress::suspend(|| drop(writeln!(io::stderr().lock(), "{text}")));
 }
 
 /// Whether the error means that stdout was closed, as in `busbar sub orders | head`.

@@ -16,7 +16,7 @@ use crate::{
     output,
     server::ServerArgs,
     signals::ShutdownSignals,
-    subscribe,
+    subscribe, units,
 };
 
 /// Delay before a failed read is retried.
@@ -35,7 +35,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "CMD")]
     exec: String,
     /// Kill a command that runs longer than this
-    #[arg(long, default_value = "30s", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "30s", value_name = "TIME", value_parser = units::duration)]
     timeout: Duration,
     /// Number of commands to run concurrently
     #[arg(long, default_value_t = 1, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=256))]

@@ -12,6 +12,7 @@ use crate::{
     record::RecordView,
     server::ServerArgs,
     signals::ShutdownSignals,
+    units,
 };
 
 #[derive(clap::Args)]
@@ -21,7 +22,7 @@ pub(crate) struct Args {
     /// The request's value
     message: String,
     /// How long to wait for the reply
-    #[arg(long, default_value = "2s", value_name = "TIME", value_parser = humantime::parse_duration)]
+    #[arg(long, default_value = "2s", value_name = "TIME", value_parser = units::duration)]
     timeout: Duration,
     /// Key of the request; requests with the same key go to one partition, in order
     #[arg(long, short = 'k', value_name = "KEY")]
