@@ -18,7 +18,7 @@ use std::time::Duration;
 use busbar_proto::{
     NodeId, Offset, PartitionId, Reason, Refusal,
     backoff::Backoff,
-    batch::{BatchError, BatchHeader, split, verify},
+    batch::{BatchError, BatchHeader, split, verify_stored},
     limits,
 };
 use bytes::Bytes;
@@ -436,7 +436,7 @@ impl Subscription {
 pub(crate) fn check(message: Bytes) -> Result<Checked, MessageError> {
     let check = |cut: Result<(BatchHeader, Bytes), BatchError>| {
         let (_, batch) = cut?;
-        Ok((verify(&batch, limits::BATCH_BYTES_MAX as usize)?, batch))
+        Ok((verify_stored(&batch)?, batch))
     };
     split(message).map(check).collect()
 }

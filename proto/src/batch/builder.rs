@@ -116,6 +116,21 @@ impl BatchBuilder {
         value: Option<&[u8]>,
         headers: &[(N, V)],
     ) -> Result<(), Full> {
+        let headers = headers.iter().map(|(name, value)| (name.as_ref(), Some(value.as_ref())));
+        self.push_nullable(timestamp_ms, key, value, headers)
+    }
+
+    /// Like [`Self::push`], for headers whose values may be null.
+    ///
+    /// # Errors
+    /// The same as for [`Self::push`].
+    pub fn push_nullable<'a>(
+        &mut self,
+        timestamp_ms: i64,
+        key: Option<&[u8]>,
+        value: Option<&[u8]>,
+        headers: impl ExactSizeIterator<Item = (&'a str, Option<&'a [u8]>)> + Clone,
+    ) -> Result<(), Full> {
         let base = if self.record_count == 0 { timestamp_ms } else { self.base_timestamp_ms };
         let timestamp_delta = timestamp_ms.wrapping_sub(base);
         let offset_delta = i64::from(self.record_count);
@@ -124,7 +139,7 @@ impl BatchBuilder {
             + varint::encoded_bytes(offset_delta)
             + nullable_bytes(key)
             + nullable_bytes(value)
-            + headers_bytes(headers);
+            + headers_bytes(headers.clone());
         self.reserve(varint::encoded_bytes(body_bytes as i64) + body_bytes)?;
 
         let mut prefix = [0; PREFIX_BYTES_MAX];
@@ -135,12 +150,11 @@ impl BatchBuilder {
         end = varint::put(&mut prefix, end, nullable_length(key));
         self.buffer.extend_from_slice(&prefix[..end]);
         self.buffer.extend_from_slice(key.unwrap_or_default());
-        self.put_number(nullable_length(value));
-        self.buffer.extend_from_slice(value.unwrap_or_default());
+        self.put_nullable(value);
         self.put_number(headers.len() as i64);
         for (name, value) in headers {
-            self.put_bytes(name.as_ref().as_bytes());
-            self.put_bytes(value.as_ref());
+            self.put_nullable(Some(name.as_bytes()));
+            self.put_nullable(value);
         }
 
         self.record_count += 1;
@@ -218,9 +232,9 @@ impl BatchBuilder {
         self.buffer.extend_from_slice(&bytes[..end]);
     }
 
-    fn put_bytes(&mut self, bytes: &[u8]) {
-        self.put_number(bytes.len() as i64);
-        self.buffer.extend_from_slice(bytes);
+    fn put_nullable(&mut self, bytes: Option<&[u8]>) {
+        self.put_number(nullable_length(bytes));
+        self.buffer.extend_from_slice(bytes.unwrap_or_default());
     }
 }
 
@@ -242,8 +256,7 @@ fn nullable_bytes(bytes: Option<&[u8]>) -> usize {
     varint::encoded_bytes(nullable_length(bytes)) + bytes.map_or(0, <[u8]>::len)
 }
 
-fn headers_bytes<N: AsRef<str>, V: AsRef<[u8]>>(headers: &[(N, V)]) -> usize {
-    let each = |bytes: &[u8]| varint::encoded_bytes(bytes.len() as i64) + bytes.len();
-    let all = headers.iter().map(|(name, value)| each(name.as_ref().as_bytes()) + each(value.as_ref()));
-    varint::encoded_bytes(headers.len() as i64) + all.sum::<usize>()
+fn headers_bytes<'a>(headers: impl ExactSizeIterator<Item = (&'a str, Option<&'a [u8]>)>) -> usize {
+    let count = varint::encoded_bytes(headers.len() as i64);
+    count + headers.map(|(name, value)| nullable_bytes(Some(name.as_bytes())) + nullable_bytes(value)).sum::<usize>()
 }

@@ -1,6 +1,8 @@
-//! Compression of a batch's records section in Kafka's framing: an LZ4 frame of independent blocks, or a zstd frame.
-//! Only clients compress and decompress. Decompression is bounded: the output grows with the decoded data and stops at
-//! a limit, and a zstd frame with a window above 8 MiB is rejected.
+//! Compression of a batch's records section in Kafka's framing. LZ4 and zstd are written; these, gzip and Snappy are
+//! read. Only clients compress and decompress.
+//!
+//! Invariant: decompression is bounded. The output grows with the decoded data and stops at a limit, and no window of
+//! more than 8 MiB is allocated, whatever a frame declares.
 
 use std::{
     fmt,
@@ -10,16 +12,22 @@ use std::{
 
 use bytes::Bytes;
 use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
+use zstd::zstd_safe::{self, zstd_sys::ZSTD_ErrorCode};
 
 use super::{
     error::BatchError,
     lz4::{self, Lz4Error},
+    snappy::{self, SnappyError},
 };
 
 /// zstd's default level, a good trade between speed and ratio.
 const ZSTD_LEVEL: i32 = 3;
-/// 8 MiB, enough for every level up to 19. A frame with a larger window is rejected before any allocation.
+/// 8 MiB, enough for every level up to 19. The streaming decoder refuses a larger window before any allocation.
 const ZSTD_WINDOW_LOG_MAX: u32 = 23;
+/// zstd's result for an output buffer that is too small. Its results are negated error codes.
+const ZSTD_OUTPUT_FULL: usize = (ZSTD_ErrorCode::ZSTD_error_dstSize_tooSmall as usize).wrapping_neg();
+/// The factor by which the output buffer of [`decompress_zstd_in_place`] grows.
+const ZSTD_OUTPUT_GROWTH: usize = 4;
 
 /// How a batch's records are compressed; the lowest three attribute bits.
 ///
@@ -34,9 +42,9 @@ pub enum Compression {
     /// No compression.
     #[default]
     None = 0,
-    /// Recognised, never written, not decoded.
+    /// Gzip: read, never written.
     Gzip = 1,
-    /// Recognised, never written, not decoded.
+    /// Snappy, raw or in Java's xerial framing: read, never written.
     Snappy = 2,
     /// An LZ4 frame: fast.
     Lz4 = 3,
@@ -131,7 +139,14 @@ pub(super) fn decompress(compression: Compression, section: Bytes, limit: usize)
     match compression {
         Compression::None if section.len() <= limit => Ok(section),
         Compression::None => Err(BatchError::UnfoldsTooLarge { compression, limit }),
-        Compression::Gzip | Compression::Snappy => Err(BatchError::Unsupported { compression }),
+        Compression::Gzip => {
+            read_to_limit(&mut flate2::bufread::MultiGzDecoder::new(section.as_ref()), compression, limit)
+        }
+        Compression::Snappy => match snappy::decompress(&section, limit) {
+            Ok(decompressed) => Ok(Bytes::from(decompressed)),
+            Err(SnappyError::Limit) => Err(BatchError::UnfoldsTooLarge { compression, limit }),
+            Err(error) => Err(BatchError::Decompress { compression, detail: error.to_string() }),
+        },
         Compression::Lz4 => match lz4::decompress_frame(&section, limit) {
             Ok(decompressed) => Ok(Bytes::from(decompressed)),
             Err(Lz4Error::Limit) => Err(BatchError::UnfoldsTooLarge { compression, limit }),
@@ -140,7 +155,30 @@ pub(super) fn decompress(compression: Compression, section: Bytes, limit: usize)
         Compression::Zstd => {
             let mut decoder = zstd::stream::read::Decoder::with_buffer(section.as_ref()).map_err(fail)?;
             decoder.window_log_max(ZSTD_WINDOW_LOG_MAX).map_err(fail)?;
-            read_to_limit(&mut decoder, compression, limit)
+            match read_to_limit(&mut decoder, compression, limit) {
+                // The cause may be a large window: Kafka's Java client declares 128 MiB at level 22, for any batch.
+                Err(BatchError::Decompress { .. }) => decompress_zstd_in_place(&section, limit),
+                read => read,
+            }
+        }
+    }
+}
+
+/// Decompresses zstd frames with the output as their window, so that the declared window size costs no memory. That
+/// needs the whole output buffer in advance, so it starts again with a larger buffer until the content fits.
+fn decompress_zstd_in_place(frames: &[u8], limit: usize) -> Result<Bytes, BatchError> {
+    let compression = Compression::Zstd;
+    let mut capacity = frames.len().max(1);
+    loop {
+        capacity = capacity.saturating_mul(ZSTD_OUTPUT_GROWTH).min(limit);
+        let mut decompressed = Vec::with_capacity(capacity);
+        match zstd_safe::decompress(&mut decompressed, frames) {
+            Ok(bytes) if bytes <= limit => return Ok(Bytes::from(decompressed)),
+            Err(ZSTD_OUTPUT_FULL) if capacity < limit => {}
+            Ok(_) | Err(ZSTD_OUTPUT_FULL) => return Err(BatchError::UnfoldsTooLarge { compression, limit }),
+            Err(code) => {
+                return Err(BatchError::Decompress { compression, detail: zstd_safe::get_error_name(code).to_owned() });
+            }
         }
     }
 }

@@ -89,7 +89,7 @@ pub enum BatchError {
         /// The three codec bits.
         codec: u8,
     },
-    /// A codec that is recognised but not decoded here.
+    /// A codec that is recognised but not decoded. No function returns it: every defined codec is decoded.
     #[error("{compression} batches can't be decoded; publish with none, lz4 or zstd")]
     Unsupported {
         /// The codec.

@@ -253,6 +253,21 @@ pub(super) fn verify_chunks<'a>(
     Ok(header)
 }
 
+/// Checks that `batch` is exactly one intact batch, as a reader must: magic, length and CRC-32C. A log may hold batches
+/// that [`verify`] refuses: transactional and control batches, those with the broker's time, and those from which some
+/// or all records were removed.
+///
+/// # Errors
+/// The first check that fails.
+pub fn verify_stored(batch: &[u8]) -> Result<BatchHeader, BatchError> {
+    let header = BatchHeader::parse(batch)?;
+    check_length(&header, batch.len())?;
+    match checksum(std::iter::once(batch)) {
+        computed if computed == header.crc => Ok(header),
+        computed => Err(BatchError::Checksum { stored: header.crc, computed }),
+    }
+}
+
 /// Writes the two fields that the leader owns, both outside the checksum.
 ///
 /// # Panics

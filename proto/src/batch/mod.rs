@@ -1,5 +1,5 @@
 //! The RecordBatch v2 codec: exactly Apache Kafka's batch format. The broker uses [`verify`], [`split`] and [`stamp`],
-//! which parse only the header. Clients use [`BatchBuilder`] and [`records`].
+//! which parse only the header. Clients use [`BatchBuilder`], [`verify_stored`] and [`records`].
 //!
 //! ```text
 //!  0        8      12     16 17   21   23       27      35      43      51  53     57     61
@@ -23,6 +23,7 @@ mod error;
 mod header;
 mod lz4;
 mod record;
+mod snappy;
 
 pub use builder::{BatchBuilder, BatchOptions, Full, NO_HEADERS, ProducerState};
 /// Another name for [`ChunkedBatch`].
@@ -30,7 +31,7 @@ pub use chunked::ChunkedBatch as Pieces;
 pub use chunked::ChunkedBatch;
 pub use compress::{Compression, UnknownCompression};
 pub use error::{BatchError, RecordFault};
-pub use header::{Attributes, BatchHeader, HEADER_BYTES, Split, split, stamp, verify};
+pub use header::{Attributes, BatchHeader, HEADER_BYTES, Split, split, stamp, verify, verify_stored};
 pub use record::{RecordHeader, RecordView, Records, records, records_within};
 
 pub use crate::varint::VarintError;

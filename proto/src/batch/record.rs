@@ -15,6 +15,9 @@ use crate::{limits, offset::Offset};
 
 /// The smallest record: length, attributes, two deltas, null key, null value and header count, a byte each.
 pub(super) const RECORD_BYTES_MIN: usize = 7;
+/// The most headers of one record: as many as an uncompressed batch can hold. A parsed header takes 32 times the space
+/// of the smallest encoded one, so the limit on decompressed bytes alone would allow gigabytes.
+const HEADERS_MAX: usize = limits::BATCH_BYTES_MAX as usize / 2;
 
 /// One record, sharing memory with its batch.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -72,10 +75,10 @@ impl RecordHeader {
 }
 
 /// Iterates over a batch's records, decompressing at most [`limits::RECORDS_BYTES_MAX`] bytes. Does not check the
-/// checksum: call [`verify`](super::verify) first.
+/// checksum: call [`verify_stored`](super::verify_stored) first.
 ///
 /// # Errors
-/// The header does not match the bytes, the codec is unsupported, or decompression fails.
+/// The header does not match the bytes, the codec is unknown, or decompression fails.
 pub fn records(batch: Bytes) -> Result<Records, BatchError> {
     records_within(batch, limits::RECORDS_BYTES_MAX)
 }
@@ -87,7 +90,11 @@ pub fn records(batch: Bytes) -> Result<Records, BatchError> {
 pub fn records_within(batch: Bytes, limit: usize) -> Result<Records, BatchError> {
     let header = BatchHeader::parse(&batch)?;
     check_length(&header, batch.len())?;
-    let section = compress::decompress(header.compression()?, batch.slice(HEADER_BYTES..), limit)?;
+    let section = match batch.slice(HEADER_BYTES..) {
+        // A batch whose records were all removed has no section, whatever its codec.
+        section if section.is_empty() => section,
+        section => compress::decompress(header.compression()?, section, limit)?,
+    };
     check_count(header.record_count, section.len())?;
     Ok(Records { header, cursor: Cursor { bytes: section, at: 0 }, index: 0, next_delta: 0, ended: false })
 }
@@ -175,7 +182,7 @@ impl std::iter::FusedIterator for Records {}
 
 fn read_headers(body: &mut Cursor) -> Result<Vec<RecordHeader>, RecordFault> {
     let count = body.varint("header count")?;
-    let max = body.left() / 2;
+    let max = (body.left() / 2).min(HEADERS_MAX);
     let count = usize::try_from(count).ok().filter(|&count| count <= max).ok_or(RecordFault::Length {
         field: "header count",
         found: count.into(),
@@ -342,14 +349,23 @@ mod tests {
     }
 
     #[test]
-    fn a_zstd_window_above_8_mib_is_refused() {
-        // Magic; descriptor without content size; window descriptor for 16 MiB; one last, raw block of a byte.
-        let frame = [0x28, 0xb5, 0x2f, 0xfd, 0x00, 14 << 3, 0x09, 0x00, 0x00, 0x00];
-        let refused = records(batch(1, Compression::Zstd, &frame)).map(Iterator::count);
-        assert!(matches!(refused, Err(BatchError::Decompress { .. })), "{refused:?}");
-        let mut smaller = frame;
-        smaller[5] = 13 << 3;
-        let read = records(batch(1, Compression::Zstd, &smaller)).map(Iterator::count);
-        assert_eq!(read, Err(BatchError::ImpossibleCount { count: 1, bytes: 1 }), "8 MiB are allowed");
+    fn a_zstd_frame_is_read_whatever_window_it_declares() {
+        for window_log in [23, 24, 27, 30] {
+            // Magic; descriptor without content size; window descriptor; one last, raw block of 7 bytes.
+            let head = [0x28, 0xb5, 0x2f, 0xfd, 0x00, (window_log - 10) << 3, 7 << 3 | 1, 0x00, 0x00];
+            let whole = batch(1, Compression::Zstd, &[&head[..], &SMALLEST].concat());
+            assert_eq!(records(whole.clone()).map(|records| records.flatten().count()), Ok(1), "2^{window_log}");
+            let over = BatchError::UnfoldsTooLarge { compression: Compression::Zstd, limit: 6 };
+            assert_eq!(records_within(whole, 6).map(Iterator::count), Err(over), "2^{window_log}");
+            let cut = records(batch(1, Compression::Zstd, &head)).map(Iterator::count);
+            assert!(matches!(cut, Err(BatchError::Decompress { .. })), "2^{window_log}: {cut:?}");
+        }
+    }
+
+    #[test]
+    fn a_batch_without_records_is_read_whatever_its_codec() {
+        assert_eq!(records(batch(0, Compression::Gzip, &[])).map(Iterator::count), Ok(0));
+        let impossible = BatchError::ImpossibleCount { count: 1, bytes: 0 };
+        assert_eq!(records(batch(1, Compression::Gzip, &[])).map(Iterator::count), Err(impossible));
     }
 }

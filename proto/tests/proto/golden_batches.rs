@@ -6,8 +6,8 @@ use std::{fs, path::Path};
 use busbar_proto::{
     Offset, ProducerEpoch, ProducerId, Sequence,
     batch::{
-        BatchBuilder, BatchError, BatchHeader, BatchOptions, Compression, ProducerState, RecordView, records, stamp,
-        verify,
+        BatchBuilder, BatchError, BatchHeader, BatchOptions, Compression, HEADER_BYTES, ProducerState, RecordView,
+        records, records_within, stamp, verify, verify_stored,
     },
     limits,
 };
@@ -89,12 +89,12 @@ fn state_of(header: &BatchHeader) -> ProducerState {
     producer(header.producer_id.get(), header.producer_epoch.get(), header.base_sequence.get())
 }
 
-/// Builds a batch of these rows. Null header values are omitted, because our builder can't write them.
+/// Builds a batch of these rows.
 fn build(rows: &[Row], compression: Compression, producer: ProducerState) -> Bytes {
     let mut builder = BatchBuilder::new(BatchOptions { compression, max_bytes: LIMIT });
     for Row { timestamp_ms, key, value, headers } in rows {
-        let headers: Vec<_> = headers.iter().filter_map(|(name, value)| Some((name, value.as_ref()?))).collect();
-        builder.push(*timestamp_ms, key.as_deref(), value.as_deref(), &headers).expect("fits");
+        let headers = headers.iter().map(|(name, value)| (name.as_str(), value.as_deref()));
+        builder.push_nullable(*timestamp_ms, key.as_deref(), value.as_deref(), headers).expect("fits");
     }
     builder.build(producer)
 }
@@ -112,6 +112,10 @@ fn committed_vectors_are_read() {
         ("idempotent", Compression::None, idempotent, without_null_headers(plain_rows())),
         ("lz4", Compression::Lz4, ProducerState::NONE, many_rows()),
         ("zstd", Compression::Zstd, ProducerState::NONE, many_rows()),
+        ("zstd-level-22", Compression::Zstd, ProducerState::NONE, many_rows()),
+        ("gzip", Compression::Gzip, ProducerState::NONE, many_rows()),
+        ("snappy-xerial", Compression::Snappy, ProducerState::NONE, many_rows()),
+        ("snappy-raw", Compression::Snappy, ProducerState::NONE, many_rows()),
     ] {
         let batch = golden(name);
         let header = verify(&batch, LIMIT).unwrap_or_else(|error| panic!("{name}: {error}"));
@@ -130,19 +134,37 @@ fn we_write_what_kafka_python_writes() {
     // Their writer sets the leader epoch to 0 and ours to -1. The leader overwrites it anyway.
     stamp(&mut ours, Offset::ZERO, 0);
     assert_eq!(ours, golden("idempotent"));
+    let mut with_null_header = build(&plain_rows(), Compression::None, ProducerState::NONE).to_vec();
+    stamp(&mut with_null_header, Offset::ZERO, 0);
+    assert_eq!(with_null_header, golden("plain"));
 }
 
 #[test]
-fn gzip_is_recognised_and_not_decoded() {
-    let batch = golden("gzip");
-    assert_eq!(verify(&batch, LIMIT).and_then(|header| header.compression()), Ok(Compression::Gzip));
-    let refused = records(batch).map(Iterator::count);
-    assert_eq!(refused, Err(BatchError::Unsupported { compression: Compression::Gzip }));
+fn every_codec_stops_at_the_limit_and_detects_a_cut() {
+    let bytes = build(&many_rows(), Compression::None, ProducerState::NONE).len() - HEADER_BYTES;
+    for name in ["lz4", "zstd", "zstd-level-22", "gzip", "snappy-xerial", "snappy-raw"] {
+        let batch = golden(name);
+        assert_eq!(records_within(batch.clone(), bytes).map(Iterator::count), Ok(300), "{name}");
+        let refused = records_within(batch.clone(), bytes - 1).map(Iterator::count);
+        assert!(matches!(refused, Err(BatchError::UnfoldsTooLarge { .. })), "{name}: {refused:?}");
+
+        let header = BatchHeader::parse(&batch).expect("a header");
+        let header = BatchHeader { batch_length: header.batch_length - 5, ..header };
+        let cut = [&header.encode()[..], &batch[HEADER_BYTES..batch.len() - 5]].concat();
+        let refused = records(cut.into()).map(Iterator::count);
+        assert!(matches!(refused, Err(BatchError::Decompress { .. })), "{name}: {refused:?}");
+    }
 }
 
 #[test]
-fn transactional_batches_are_refused() {
-    assert_eq!(verify(&golden("transactional"), LIMIT), Err(BatchError::Attributes { found: 0x10 }));
+fn transactional_batches_are_read_but_not_published() {
+    let batch = golden("transactional");
+    assert_eq!(verify(&batch, LIMIT), Err(BatchError::Attributes { found: 0x10 }));
+    assert_eq!(verify_stored(&batch), BatchHeader::parse(&batch));
+    assert_eq!(rows_of(batch.clone()), plain_rows());
+    let mut damaged = batch.to_vec();
+    damaged[HEADER_BYTES] ^= 1;
+    assert!(matches!(verify_stored(&damaged), Err(BatchError::Checksum { .. })));
 }
 
 fn their_records(rows: &[Row], state: ProducerState) -> Vec<TheirRecord> {
