@@ -297,7 +297,7 @@ async fn garbage_bytes_do_not_disturb_other_clients() -> anyhow::Result<()> {
     let before = single.cluster.node(1)?.resident_bytes()?;
     for path in ["/busbar.v1.Broker/Publish", "/busbar.v1.Broker/Metadata", "/busbar.v1.Admin/CreateTopic"] {
         let status = wire::declare_message(&single.address, path, 2 << 30).await.context(path)?;
-        assert_eq!(status, tonic::Code::OutOfRange as i32, "{path} with a message of 2 GiB");
+        assert_eq!(status, tonic::Code::ResourceExhausted as i32, "{path} with a message of 2 GiB");
         single.still_serves(path).await?;
     }
     let after = single.cluster.node(1)?.resident_bytes()?;

@@ -27,3 +27,4 @@ mod released;
 mod request_reply;
 mod retention;
 mod simulation;
+mod stock_grpc;

@@ -21,7 +21,7 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::convert;
+use super::{convert, transport::too_large};
 use crate::service::{
     Broker, RequestContext,
     groups::{handler::CommitOffsets, membership::Membership},
@@ -34,6 +34,13 @@ const EVENTS_QUEUED: usize = 4;
 const JOIN_WAIT: Duration = Duration::from_secs(10);
 
 type Events = mpsc::Sender<Result<MemberResponse, Status>>;
+
+/// The request side of a member's stream.
+struct Requests {
+    stream: Streaming<MemberRequest>,
+    /// Why it could not be read; this becomes the status of the call.
+    failure: Option<Status>,
+}
 
 pub(super) struct GroupsService {
     broker: Arc<Broker>,
@@ -60,8 +67,12 @@ impl Groups for GroupsService {
         let (events, stream) = mpsc::channel(EVENTS_QUEUED);
         let (broker, (context, requests)) = (self.broker.clone(), convert::split(request));
         self.broker.tasks().spawn("member stream", async move {
-            if let Err(refusal) = serve(&broker, &context, requests, &events).await {
+            let mut requests = Requests { stream: requests, failure: None };
+            if let Err(refusal) = serve(&broker, &context, &mut requests, &events).await {
                 send(&events, Event::Ended(refusal.to_wire())).await;
+            }
+            if let Some(status) = requests.failure {
+                drop(events.send(Err(status)).await);
             }
         });
         Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
@@ -116,9 +127,13 @@ async fn send(events: &Events, event: Event) -> bool {
     events.send(Ok(MemberResponse { event: Some(event) })).await.is_ok()
 }
 
-/// The member's next request; `None` when its stream has closed.
-async fn next(requests: &mut Streaming<MemberRequest>) -> Result<Option<Action>, Refusal> {
-    let Ok(Some(request)) = requests.message().await else { return Ok(None) };
+/// The member's next request; `None` when its stream has closed or failed. A failure is kept in `requests`.
+async fn next(requests: &mut Requests) -> Result<Option<Action>, Refusal> {
+    let request = requests.stream.message().await.unwrap_or_else(|status| {
+        requests.failure = Some(too_large::correct_status(status));
+        None
+    });
+    let Some(request) = request else { return Ok(None) };
     let empty = || Refusal::new(Reason::InvalidArgument, "a member's request without an action");
     request.action.ok_or_else(empty).map(Some)
 }
@@ -126,11 +141,11 @@ async fn next(requests: &mut Streaming<MemberRequest>) -> Result<Option<Action>,
 async fn serve(
     broker: &Broker,
     context: &RequestContext,
-    mut requests: Streaming<MemberRequest>,
+    requests: &mut Requests,
     events: &Events,
 ) -> Result<(), Refusal> {
     let timed_out = || Refusal::new(Reason::DeadlineExceeded, "a member's stream must start with Join");
-    let join = match tokio::time::timeout(JOIN_WAIT, next(&mut requests)).await.map_err(|_| timed_out())?? {
+    let join = match tokio::time::timeout(JOIN_WAIT, next(requests)).await.map_err(|_| timed_out())?? {
         Some(Action::Join(join)) => join,
         Some(_) => return Err(Refusal::new(Reason::InvalidArgument, "a member's stream must start with Join")),
         None => return Ok(()),
@@ -153,7 +168,7 @@ async fn serve(
             return Ok(());
         }
         tokio::select! {
-            action = next(&mut requests) => match action? {
+            action = next(requests) => match action? {
                 Some(action) => if !handle(broker, &membership, action, events).await? { return Ok(()) },
                 None => return Ok(()), // the member did not leave, so it may reconnect
             },

@@ -12,14 +12,17 @@ use busbar_proto::{
     },
 };
 use bytes::Bytes;
-use futures::Stream;
-use tokio::sync::OwnedSemaphorePermit;
+use futures::{Stream, StreamExt as _};
+use tokio::sync::{OwnedSemaphorePermit, oneshot};
 use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 use super::{
     convert,
-    transport::queue::{Demand, Queue, Slot},
+    transport::{
+        queue::{Demand, Queue, Slot},
+        too_large,
+    },
 };
 use crate::{
     listener::connection::tracker::{PoolKind, Reservation, TrackedConnection},
@@ -82,36 +85,60 @@ pub(super) fn run(
     broker: Arc<Broker>,
     context: RequestContext,
     connection: Arc<TrackedConnection>,
-    mut requests: Streaming<SubscribeRequest>,
+    requests: Streaming<SubscribeRequest>,
 ) -> (impl Stream<Item = Result<SubscribeResponse, Status>> + Send, Demand) {
     let (queue, stream) = Queue::new();
     let demand = queue.demand();
+    let (fail, failure) = oneshot::channel();
     broker.tasks().clone().spawn("subscribe stream", async move {
-        let mut open: HashMap<u32, Subscription> = HashMap::new();
-        while let Ok(Some(request)) = requests.message().await {
-            let id = request.subscription;
-            match request.action {
-                Some(Action::Open(wanted)) => match admit(&broker, &context, id, &mut open) {
-                    Ok(permit) => {
-                        let sink = QueueSink { id, queue: queue.clone(), connection: connection.clone() };
-                        drop(open.insert(id, start(broker.clone(), context.clone(), wanted, sink, permit)));
-                    }
-                    Err(refusal) => drop(queue.send(id, Event::Ended(refusal.to_wire())).await),
-                },
-                Some(Action::Credit(bytes)) => {
-                    if let Some(subscription) = open.get(&id) {
-                        subscription.credit.add(bytes);
-                    }
-                }
-                Some(Action::Close(_)) => drop(open.remove(&id)),
-                None => {
-                    let refusal = Refusal::new(Reason::InvalidArgument, "a subscribe request without an action");
-                    queue.send(id, Event::Ended(refusal.to_wire())).await;
-                }
-            }
+        if let Err(status) = serve(&broker, &context, &connection, requests, &queue).await {
+            drop(fail.send(too_large::correct_status(status)));
         }
     });
-    (stream, demand)
+    let status = futures::stream::once(failure).filter_map(|failure| std::future::ready(failure.ok().map(Err)));
+    (stream.chain(status), demand)
+}
+
+/// Handles the requests. Returns once no subscription is left to serve; an error closes all of them.
+async fn serve(
+    broker: &Arc<Broker>,
+    context: &RequestContext,
+    connection: &Arc<TrackedConnection>,
+    mut requests: Streaming<SubscribeRequest>,
+    queue: &Queue,
+) -> Result<(), Status> {
+    let mut open: HashMap<u32, Subscription> = HashMap::new();
+    while let Some(request) = requests.message().await? {
+        let id = request.subscription;
+        match request.action {
+            Some(Action::Open(wanted)) => match admit(broker, context, id, &mut open) {
+                Ok(permit) => {
+                    let sink = QueueSink { id, queue: queue.clone(), connection: connection.clone() };
+                    drop(open.insert(id, start(broker.clone(), context.clone(), wanted, sink, permit)));
+                }
+                Err(refusal) => drop(queue.send(id, Event::Ended(refusal.to_wire())).await),
+            },
+            Some(Action::Credit(bytes)) => {
+                if let Some(subscription) = open.get(&id) {
+                    subscription.credit.add(bytes);
+                }
+            }
+            Some(Action::Close(_)) => drop(open.remove(&id)),
+            None => {
+                let refusal = Refusal::new(Reason::InvalidArgument, "a subscribe request without an action");
+                queue.send(id, Event::Ended(refusal.to_wire())).await;
+            }
+        }
+    }
+    // A half-close: the subscriptions go on with the credit that they have.
+    open.values().for_each(|subscription| subscription.credit.close());
+    for subscription in open.values() {
+        tokio::select! {
+            () = subscription.closed.cancelled() => {}
+            () = queue.closed() => break,
+        }
+    }
+    Ok(())
 }
 
 /// Admits a new subscription. Closed ones are removed from `open` only at the limit: a scan on every request would cost

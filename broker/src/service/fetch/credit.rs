@@ -1,7 +1,8 @@
 //! Flow control of one subscription.
 
-use std::sync::atomic::{AtomicI64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 
+use busbar_proto::{Reason, Refusal};
 use tokio::sync::Notify;
 
 /// Credit saturates at this value.
@@ -11,6 +12,7 @@ const CREDIT_MAX: i64 = 1 << 40;
 #[derive(Default)]
 pub(crate) struct Credit {
     bytes: AtomicI64,
+    is_closed: AtomicBool,
     grown: Notify,
 }
 
@@ -23,16 +25,29 @@ impl Credit {
         self.grown.notify_one();
     }
 
+    /// Records that no more credit can arrive.
+    pub(crate) fn close(&self) {
+        self.is_closed.store(true, Ordering::Release);
+        self.grown.notify_one();
+    }
+
     pub(super) fn spend(&self, bytes: usize) {
         self.bytes.fetch_sub(i64::try_from(bytes).unwrap_or(CREDIT_MAX), Ordering::AcqRel);
     }
 
-    /// Waits until there is credit. Cancel safe.
-    pub(super) async fn available(&self) -> usize {
+    /// Waits until there is credit. Fails if there is none and none can arrive. Cancel safe.
+    pub(super) async fn available(&self) -> Result<usize, Refusal> {
         loop {
+            // Read first, so that credit granted before the close is seen.
+            let is_closed = self.is_closed.load(Ordering::Acquire);
             let now = self.bytes.load(Ordering::Acquire);
             if now > 0 {
-                return usize::try_from(now).unwrap_or(usize::MAX);
+                return Ok(usize::try_from(now).unwrap_or(usize::MAX));
+            }
+            if is_closed {
+                let message = "the subscription's credit is spent, and the stream's request side is closed: keep it \
+                               open to grant more";
+                return Err(Refusal::new(Reason::FailedPrecondition, message));
             }
             self.grown.notified().await;
         }

@@ -58,7 +58,7 @@ impl<S: FetchSink> Subscription<'_, S> {
                 return Err(not_leader(now));
             }
             let (bytes, slot) = tokio::select! {
-                ready = self.ready() => ready,
+                ready = self.ready() => ready?,
                 alive = leadership.changed() => if alive { continue } else { return Err(replica_stopped()) },
                 () = self.sink.closed() => return Ok(()),
             };
@@ -91,10 +91,10 @@ impl<S: FetchSink> Subscription<'_, S> {
     }
 
     /// Waits for credit, node memory and a slot. Cancel safe.
-    async fn ready(&self) -> (usize, S::Slot) {
-        let bytes = self.credit.available().await;
+    async fn ready(&self) -> Result<(usize, S::Slot), Refusal> {
+        let bytes = self.credit.available().await?;
         self.sink.wait_for_memory().await;
-        (bytes, self.sink.slot().await)
+        Ok((bytes, self.sink.slot().await))
     }
 
     /// Sends the runs that were read from `position`, and reports skipped offsets. If an event gets no slot in time,

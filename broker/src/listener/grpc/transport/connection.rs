@@ -15,7 +15,9 @@ use tower::ServiceExt as _;
 
 use super::{
     bodies::{MeteredRequestBody, MeteredResponseBody},
+    deadline,
     publish_decoder::RawBody,
+    too_large,
 };
 use crate::{
     env::Tasks,
@@ -77,8 +79,13 @@ impl Service<Request<Incoming>> for ConnectionService {
             Body::new(body)
         };
         head.extensions.insert(tracked.clone());
-        let response = self.routes.clone().oneshot(Request::from_parts(head, body));
-        Box::pin(async move { Ok(MeteredResponseBody::wrap(response.await?, tracked, Some(permit))) })
+        let timeout = deadline::timeout_of(&head.headers);
+        let call = self.routes.clone().oneshot(Request::from_parts(head, body));
+        Box::pin(async move {
+            let mut response = deadline::limit(timeout, call).await?;
+            too_large::correct_headers(response.headers_mut());
+            Ok(MeteredResponseBody::wrap(response, tracked, Some(permit)))
+        })
     }
 }
 

@@ -2,5 +2,7 @@
 
 pub(crate) mod bodies;
 pub(crate) mod connection;
+mod deadline;
 pub(crate) mod publish_decoder;
 pub(crate) mod queue;
+pub(crate) mod too_large;

@@ -231,7 +231,7 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
                 let length = self.buffered.get_u32() as usize;
                 if length > MESSAGE_BYTES_MAX {
                     let message = format!("a message of {length} bytes is over the limit of {MESSAGE_BYTES_MAX}");
-                    return Err(Status::out_of_range(message));
+                    return Err(Status::resource_exhausted(message));
                 }
                 *self.expected.insert(length)
             }
@@ -367,7 +367,8 @@ mod tests {
     #[test]
     fn an_invalid_prefix_fails_the_stream() {
         let too_long = (MESSAGE_BYTES_MAX as u32 + 1).to_be_bytes();
-        for (bytes, code) in [([&[0][..], &too_long].concat(), Code::OutOfRange), (vec![1, 0, 0, 0, 0], Code::Internal)]
+        for (bytes, code) in
+            [([&[0][..], &too_long].concat(), Code::ResourceExhausted), (vec![1, 0, 0, 0, 0], Code::Internal)]
         {
             let (found, ended) = read(&bytes, 3);
             assert_eq!((found.len(), ended.map_err(|status| status.code())), (0, Err(code)));
