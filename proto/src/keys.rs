@@ -1,4 +1,5 @@
-//! Maps a key to a partition with murmur2, as Kafka's clients do, so both kinds of client choose the same partition.
+//! Maps a key to a partition with murmur2, as Kafka's Java client does by default. librdkafka does so with
+//! `partitioner=murmur2_random`; its default and sarama's use other hashes.
 //! The broker maps a consumer group to its shard in the same way.
 //!
 //! Invariant: a key's partition does not change while the partition count stays the same.

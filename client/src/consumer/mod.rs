@@ -243,6 +243,7 @@ impl Consumer {
                         self.filtered += 1;
                         continue;
                     }
+                    context::metrics::consumed(&self.core.topic.name, None);
                     return Some(Ok(ConsumedRecord::new(self.core.topic.name.clone(), reading.partition, view)));
                 }
                 Some(Err(fault)) => {

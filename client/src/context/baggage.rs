@@ -16,6 +16,21 @@ pub(crate) fn is_valid(text: &str) -> bool {
     text.len() <= limits::BAGGAGE_BYTES_MAX && members().count() <= MEMBERS_MAX && members().all(is_member)
 }
 
+/// A record's own baggage, and then the members of `ambient` that have other names and still fit.
+#[cfg(feature = "opentelemetry")]
+pub(crate) fn merge(own: &[u8], ambient: &[u8]) -> bytes::Bytes {
+    let name = |member: &str| member.split_once('=').map(|(name, _)| trim(name).to_owned());
+    let mut merged = String::from_utf8_lossy(own).into_owned();
+    let names: Vec<_> = merged.split(',').map(name).collect();
+    for member in String::from_utf8_lossy(ambient).split(',').filter(|member| !names.contains(&name(member))) {
+        let longer = format!("{merged},{member}");
+        if is_valid(&longer) {
+            merged = longer;
+        }
+    }
+    merged.into()
+}
+
 fn is_member(member: &str) -> bool {
     let mut parts = member.split(';');
     let pair = parts.next().and_then(|pair| pair.split_once('='));

@@ -6,10 +6,10 @@
 //! |---|---|
 //! | `messaging.client.operation.duration` | seconds from a batch's first record until its outcome is known |
 //! | `messaging.client.sent.messages` | records whose outcome is known |
-//! | `messaging.client.consumed.messages` | records handed to the application's consumers |
+//! | `messaging.client.consumed.messages` | records delivered to the application, redeliveries included |
 //! | `messaging.process.duration` | seconds spent processing a record |
 //!
-//! Invariant: the set of labels is closed: system, operation, topic and, for failures, the kind of error.
+//! Invariant: the set of labels is closed: system, operation, topic, group and, for failures, the kind of error.
 
 use std::time::Duration;
 
@@ -23,21 +23,21 @@ pub(crate) fn sent(topic: &str, records: u32, took: Duration, error: Option<&Del
     let _ = (topic, records, took, error);
 }
 
-/// Counts the records of a batch that a consumer is about to return.
-pub(crate) fn consumed(topic: &str, records: u64) {
+/// Counts a record that a consumer returns.
+pub(crate) fn consumed(topic: &str, group: Option<&str>) {
     #[cfg(feature = "opentelemetry")]
-    on::consumed(topic, records);
+    on::consumed(topic, group);
     #[cfg(not(feature = "opentelemetry"))]
-    let _ = (topic, records);
+    let _ = (topic, group);
 }
 
 /// Records the processing time of a record.
 #[cfg(feature = "tracing")]
-pub(crate) fn processed(topic: &str, took: Duration, error: Option<&'static str>) {
+pub(crate) fn processed(topic: &str, group: Option<&str>, took: Duration, error: Option<&'static str>) {
     #[cfg(feature = "opentelemetry")]
-    on::processed(topic, took, error);
+    on::processed(topic, group, took, error);
     #[cfg(not(feature = "opentelemetry"))]
-    let _ = (topic, took, error);
+    let _ = (topic, group, took, error);
 }
 
 #[cfg(feature = "opentelemetry")]
@@ -74,27 +74,29 @@ mod on {
         })
     }
 
-    fn labels(operation: &'static str, topic: &str, error: Option<&'static str>) -> Vec<KeyValue> {
+    fn labels(operation: &'static str, topic: &str, group: Option<&str>, error: Option<&'static str>) -> Vec<KeyValue> {
         let mut labels = vec![
             KeyValue::new("messaging.system", "busbar"),
             KeyValue::new("messaging.operation.name", operation),
+            KeyValue::new("messaging.operation.type", operation),
             KeyValue::new("messaging.destination.name", topic.to_owned()),
         ];
+        labels.extend(group.map(|group| KeyValue::new("messaging.consumer.group.name", group.to_owned())));
         labels.extend(error.map(|error| KeyValue::new("error.type", error)));
         labels
     }
 
     pub(super) fn sent(topic: &str, records: u32, took: Duration, error: Option<&'static str>) {
-        let labels = labels("send", topic, error);
+        let labels = labels("send", topic, None, error);
         instruments().operation.record(took.as_secs_f64(), &labels);
         instruments().sent.add(records.into(), &labels);
     }
 
-    pub(super) fn consumed(topic: &str, records: u64) {
-        instruments().consumed.add(records, &labels("receive", topic, None));
+    pub(super) fn consumed(topic: &str, group: Option<&str>) {
+        instruments().consumed.add(1, &labels("receive", topic, group, None));
     }
 
-    pub(super) fn processed(topic: &str, took: Duration, error: Option<&'static str>) {
-        instruments().process.record(took.as_secs_f64(), &labels("process", topic, error));
+    pub(super) fn processed(topic: &str, group: Option<&str>, took: Duration, error: Option<&'static str>) {
+        instruments().process.record(took.as_secs_f64(), &labels("process", topic, group, error));
     }
 }

@@ -19,8 +19,6 @@ pub(crate) mod spans;
 mod traceparent;
 mod tracestate;
 
-use busbar_proto::batch::BatchHeader;
-
 use crate::record::FetchedBatch;
 
 #[cfg(all(test, feature = "cloudevents"))]
@@ -30,13 +28,10 @@ pub use self::{
     traceparent::{MalformedTraceParent, TraceParent},
 };
 
-/// Counts and traces a batch that has reached the application.
+/// Traces a batch that has reached the application.
 pub(crate) fn received(topic: &str, group: Option<&str>, fetched: &FetchedBatch) {
     let Some(batch) = &fetched.batch else { return };
-    if let Ok(header) = BatchHeader::parse(batch) {
-        metrics::consumed(topic, header.next_offset().distance_from(fetched.from));
-        spans::received(topic, group, fetched.partition, batch, fetched.from);
-    }
+    spans::received(topic, group, fetched.partition, batch, fetched.from);
 }
 
 /// Names of the headers.

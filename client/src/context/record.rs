@@ -91,9 +91,14 @@ impl ConsumedRecord {
         count_if_malformed(std::str::from_utf8(state).ok().filter(|state| tracestate::is_valid(state)))
     }
 
-    /// The record's W3C baggage.
+    /// The record's W3C baggage. Several `baggage` headers are one list.
     pub fn baggage(&self) -> Option<&str> {
-        count_if_malformed(std::str::from_utf8(self.header(BAGGAGE)?).ok().filter(|baggage| baggage::is_valid(baggage)))
+        let values = || self.headers().filter(|(name, _)| *name == BAGGAGE).map(|(_, value)| &value[..]);
+        let list = match values().count() {
+            0 | 1 => values().next()?,
+            _ => self.joined_baggage.get_or_init(|| values().collect::<Vec<_>>().join(&b',').into()),
+        };
+        count_if_malformed(std::str::from_utf8(list).ok().filter(|baggage| baggage::is_valid(baggage)))
     }
 }
 
@@ -112,7 +117,9 @@ pub(crate) mod tests {
     /// The record as a consumer reads it.
     pub(crate) fn consumed(record: &Record) -> ConsumedRecord {
         let mut builder = BatchBuilder::new(BatchOptions::default());
-        builder.push(0, record.key.as_deref(), Some(&record.value), &record.headers).expect("fits");
+        builder
+            .push(0, record.key.as_deref(), (!record.tombstone).then_some(&record.value[..]), &record.headers)
+            .expect("fits");
         let mut batch = BytesMut::from(&builder.build(ProducerState::NONE)[..]);
         stamp(&mut batch, Offset::new(0), 1);
         let view = records(batch.freeze()).expect("valid").next().expect("one").expect("valid");
@@ -131,6 +138,12 @@ pub(crate) mod tests {
         let next = consumed(&next);
         assert_eq!((next.traceparent(), next.baggage()), (read.traceparent(), read.baggage()));
         assert_eq!((next.tracestate(), next.headers().count()), (Some("b=2"), 4));
+    }
+
+    #[test]
+    fn several_baggage_headers_are_one_list() {
+        let record = Record::new("x").header(BAGGAGE, "a=1").header("other", "x").header(BAGGAGE, "b=2,c=3");
+        assert_eq!(consumed(&record).baggage(), Some("a=1,b=2,c=3"));
     }
 
     #[test]

@@ -2,11 +2,11 @@
 //!
 //! ```text
 //!  00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01
-//!  |  |                                |                '- flags: bit 0 = sampled
+//!  |  |                                |                '- flags: bit 0 = sampled, bit 1 = random trace id
 //!  |  '- trace id, not all zeros       '- parent id, not all zeros
 //!  '- version; ff is forbidden, a later one may have more behind another '-'
 //! ```
-//! W3C Trace Context, Level 1; lower-case hexadecimal digits only.
+//! W3C Trace Context, Level 2; lower-case hexadecimal digits only.
 
 use std::{fmt, str::FromStr};
 
@@ -40,8 +40,8 @@ pub struct MalformedTraceParent;
 impl TraceParent {
     /// The length of a version 00 header.
     const BYTES: usize = 55;
-    /// The only flag that version 00 defines.
     const SAMPLED: u8 = 1;
+    const RANDOM_TRACE_ID: u8 = 2;
 
     /// A `traceparent` with these ids; `None` if either is all zeros.
     pub fn new(trace_id: [u8; 16], parent_id: [u8; 8], sampled: bool) -> Option<Self> {
@@ -78,8 +78,8 @@ impl TraceParent {
             // Ignore the fields that a later version appends.
             _ => rest.is_empty() || rest[0] == b'-',
         };
-        // A later version's other flags may have different meanings.
-        let flags = if version == 0 { flags } else { flags & Self::SAMPLED };
+        // Unknown flags must not be propagated, and a later version's may have other meanings.
+        let flags = flags & if version == 0 { Self::SAMPLED | Self::RANDOM_TRACE_ID } else { Self::SAMPLED };
         Self { trace_id, parent_id, flags }.checked().filter(|_| ends)
     }
 
@@ -170,6 +170,8 @@ mod tests {
         ] {
             assert_eq!(TraceParent::parse(text.as_bytes()).is_some(), valid, "{text}");
         }
+        let unknown_flags = TraceParent::parse(format!("00-{TRACE}-{PARENT}-ff").as_bytes()).expect("valid");
+        assert_eq!(unknown_flags.to_string(), format!("00-{TRACE}-{PARENT}-03"));
         let later = TraceParent::parse(format!("cc-{TRACE}-{PARENT}-ff").as_bytes()).expect("valid");
         assert_eq!(later.to_string(), format!("00-{TRACE}-{PARENT}-01"));
     }

@@ -30,18 +30,11 @@ pub(crate) fn is_valid(text: &str) -> bool {
     true
 }
 
-/// Lower-case letters, digits and `_-*/`, starting with a letter or digit; optionally `tenant@system`.
+/// Lower-case letters, digits and `_-*/@`, starting with a letter or digit.
 fn is_key(key: &str) -> bool {
-    let part = |part: &str| {
-        let begins = part.starts_with(|c: char| c.is_ascii_lowercase() || c.is_ascii_digit());
-        let follows = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '_' | '-' | '*' | '/');
-        begins && part.chars().all(follows)
-    };
-    let parts = match key.split_once('@') {
-        None => part(key),
-        Some((tenant, system)) => part(tenant) && part(system),
-    };
-    key.len() <= KEY_BYTES_MAX && parts
+    let begins = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+    let follows = |c: char| begins(c) || matches!(c, '_' | '-' | '*' | '/' | '@');
+    key.len() <= KEY_BYTES_MAX && key.starts_with(begins) && key.chars().all(follows)
 }
 
 /// Printable ASCII without `,` and `=`, not ending in a space.
@@ -72,7 +65,8 @@ mod tests {
             ("a=".to_owned(), false),
             ("=1".to_owned(), false),
             ("a=1=2".to_owned(), false),
-            ("a@=1".to_owned(), false),
+            ("a@=1,a@b@c=2".to_owned(), true),
+            ("@a=1".to_owned(), false),
             ("a=ä".to_owned(), false),
             ("a b=1".to_owned(), false),
             (format!("a={}", "x".repeat(257)), false),

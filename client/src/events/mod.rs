@@ -138,6 +138,7 @@ mod tests {
             let key = event.extension(PARTITION_KEY).map(|key| key.to_string().into_bytes());
             prop_assert_eq!(record.key.as_ref().map(|key| key.to_vec()), key);
             prop_assert_eq!(Some(record.value.to_vec()).filter(|value| !value.is_empty()), bytes(&event));
+            prop_assert_eq!(record.tombstone, event.data().is_none());
             prop_assert_eq!(read(&record).to_event().expect("read"), with_bytes(event));
         }
 

@@ -14,8 +14,11 @@ use super::{CONTENT_TYPE, EventError, PARTITION_KEY, PREFIX, SPEC_VERSION, STRUC
 use crate::record::Record;
 
 impl Record {
-    /// A record of a CloudEvent in binary mode: its attributes are headers `ce_..`, its data is the value. The
-    /// extension `partitionkey` is the key, too.
+    /// A record of a CloudEvent in binary mode: its attributes are headers `ce_..`, its data is the value. An
+    /// event without data has a null value, which deletes its key in a compacted topic.
+    ///
+    /// The extension `partitionkey` becomes the key, as with the binding's key mapper. To choose another key, or none,
+    /// set [`Record::key`](Record#structfield.key) afterwards.
     ///
     /// ```
     /// # fn main() -> Result<(), Box<dyn std::error::Error>> {
@@ -79,7 +82,7 @@ impl BinarySerializer<Record> for Writer {
     }
 
     fn end(self) -> Result<Record> {
-        Ok(self.0)
+        Ok(Record { tombstone: true, ..self.0 })
     }
 }
 

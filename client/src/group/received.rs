@@ -10,7 +10,10 @@ use super::{
     member::Member,
     window::{DeliveryId, FailureOutcome},
 };
-use crate::{consumer::ConsumedRecord, context::spans};
+use crate::{
+    consumer::ConsumedRecord,
+    context::{metrics, spans},
+};
 
 /// A record delivered by a group consumer. Settle it with [`ack`](Self::ack), [`nack`](Self::nack) or
 /// [`reject`](Self::reject).
@@ -47,6 +50,7 @@ impl Received {
         owned: Arc<AssignedPartition>,
         delivery_id: DeliveryId,
     ) -> Self {
+        metrics::consumed(record.topic(), Some(&member.options.group));
         Self { record, member, owned, delivery_id, settled: false }
     }
 
@@ -61,6 +65,20 @@ impl Received {
     /// former owner.
     pub fn claim(&self) -> u64 {
         self.owned.claim.number
+    }
+
+    /// [`ConsumedRecord::process`], with the group's name in the span and the metric.
+    ///
+    /// # Errors
+    /// The error of `processing`.
+    pub async fn process<T, E: fmt::Display>(&self, processing: impl Future<Output = Result<T, E>>) -> Result<T, E> {
+        spans::process(&self.record, Some(&self.member.options.group), processing).await
+    }
+
+    /// [`ConsumedRecord::process_span`], with the group's name.
+    #[cfg(feature = "tracing")]
+    pub fn process_span(&self) -> tracing::Span {
+        spans::process_span(&self.record, Some(&self.member.options.group))
     }
 
     /// Acknowledges the record. Once that is committed, the record is not delivered again. Settling twice does not

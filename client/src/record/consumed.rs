@@ -1,7 +1,7 @@
 //! A record as a consumer returns it. It shares memory with its batch, so keeping the record keeps the whole batch
 //! alive. Copy the data that you keep for long.
 
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 
 use busbar_proto::{PartitionId, batch::RecordView};
 use bytes::Bytes;
@@ -23,16 +23,18 @@ pub struct ConsumedRecord {
     topic: Arc<str>,
     partition: PartitionId,
     view: RecordView,
+    /// Set on first use, if the record has several `baggage` headers.
+    pub(crate) joined_baggage: OnceLock<Box<[u8]>>,
 }
 
 impl ConsumedRecord {
     pub(crate) fn new(topic: Arc<str>, partition: PartitionId, view: RecordView) -> Self {
-        Self { topic, partition, view }
+        Self { topic, partition, view, joined_baggage: OnceLock::new() }
     }
 
     /// A copy that shares no memory with the batch.
     pub(crate) fn detached(&self) -> Self {
-        Self { topic: self.topic.clone(), partition: self.partition, view: self.view.detached() }
+        Self::new(self.topic.clone(), self.partition, self.view.detached())
     }
 
     /// Bytes of the key, the value and the headers.

@@ -4,7 +4,9 @@ use std::{env, process::Command, time::Duration};
 
 use busbar_client::{Client, Consumer, DeadLetterPolicy, Producer, Reason, Record, TrySendError};
 use opentelemetry::{
-    KeyValue, Value, global,
+    Context, KeyValue, Value,
+    baggage::BaggageExt,
+    global,
     propagation::TextMapCompositePropagator,
     trace::{SpanKind, Status, TracerProvider},
 };
@@ -93,7 +95,17 @@ fn attribute(span: &SpanData, name: &str) -> Option<Value> {
 }
 
 fn text(span: &SpanData, name: &str) -> String {
-    attribute(span, name).map(|value| value.as_str().into_owned()).unwrap_or_default()
+    match attribute(span, name) {
+        Some(Value::String(text)) => text.into(),
+        other => panic!("{name} is not a string: {other:?}"),
+    }
+}
+
+fn int(span: &SpanData, name: &str) -> i64 {
+    match attribute(span, name) {
+        Some(Value::I64(number)) => number,
+        other => panic!("{name} is not an integer: {other:?}"),
+    }
 }
 
 /// A record is sent within one span, and read and processed outside it.
@@ -113,16 +125,15 @@ async fn sending_and_processing(telemetry: &Telemetry, producer: &Producer, cons
         ("messaging.operation.type", "send"),
         ("messaging.destination.name", "t"),
         ("messaging.destination.partition.id", "0"),
-        ("messaging.message.body.size", "4"),
-        ("messaging.busbar.offset", "0"),
-        ("messaging.busbar.batch.message_count", "1"),
     ] {
         assert_eq!(text(&sent, name), value, "{name}: {:?}", sent.attributes);
     }
+    let numbers = ["messaging.message.body.size", "messaging.busbar.offset", "messaging.busbar.batch.message_count"];
+    assert_eq!(numbers.map(|name| int(&sent, name)), [4, 0, 1]);
     assert_eq!(received.span_kind, SpanKind::Client);
     assert_eq!(received.links.links[0].span_context.span_id(), sent.span_context.span_id());
     assert_eq!(text(&received, "messaging.operation.type"), "receive");
-    assert_eq!(text(&received, "messaging.batch.message_count"), "1");
+    assert_eq!(int(&received, "messaging.batch.message_count"), 1);
     let parent = record.traceparent().expect("a context");
     assert_eq!(parent.trace_id(), sent.span_context.trace_id().to_bytes());
     assert_eq!(parent.parent_id(), sent.span_context.span_id().to_bytes());
@@ -134,7 +145,7 @@ async fn sending_and_processing(telemetry: &Telemetry, producer: &Producer, cons
     assert_eq!((processed.span_kind.clone(), processed.parent_span_id), (SpanKind::Consumer, sent));
     assert_eq!(processed.links.links[0].span_context.span_id(), sent);
     assert_eq!(text(&processed, "messaging.operation.type"), "process");
-    assert_eq!(text(&processed, "messaging.busbar.offset"), "0");
+    assert_eq!(int(&processed, "messaging.busbar.offset"), 0);
 
     // Within a span, processing is that span's child and only linked to the send span. This one fails.
     let work = tracing::info_span!("work");
@@ -205,6 +216,8 @@ async fn settling(telemetry: &Telemetry, cluster: &Cluster, client: &Client) {
     for operation in ["ack", "nack", "reject"] {
         soon("stored", producer.send("x").await.expect("accepted")).await.expect("stored");
         let received = soon("next", consumer.next()).await.expect("readable").expect("not closed");
+        received.process(async { Ok::<_, String>(()) }).await.expect("processed");
+        assert_eq!(text(&telemetry.find("process g"), "messaging.consumer.group.name"), "billing");
         match operation {
             "ack" => received.ack(),
             "nack" => received.nack(Duration::from_secs(60)),
@@ -229,7 +242,24 @@ async fn settling(telemetry: &Telemetry, cluster: &Cluster, client: &Client) {
     soon("committed", consumer.commit()).await.expect("committed");
     assert_eq!(text(&telemetry.span("commit g"), "messaging.operation.type"), "settle");
     soon("closed", consumer.close()).await.expect("left");
-    assert_eq!(telemetry.total("messaging.client.consumed.messages", ("messaging.destination.name", "g")), 3);
+    for metric in ["messaging.client.consumed.messages", "messaging.process.duration"] {
+        assert_eq!(telemetry.total(metric, ("messaging.consumer.group.name", "billing")), 3, "{metric}");
+    }
+}
+
+/// A record's own baggage and the ambient baggage become one header. Filtered records do not count as consumed.
+async fn baggage_and_filters(telemetry: &Telemetry, cluster: &Cluster, client: &Client) {
+    cluster.create("b", 1);
+    let producer = client.producer("b").build().await.expect("a producer");
+    let mut consumer = client.consumer("b").filter("wanted = 'yes'").build().await.expect("a consumer");
+    let ambient = Context::current().with_baggage([KeyValue::new("a", "ambient"), KeyValue::new("b", "2")]).attach();
+    let records = [Record::new("x"), Record::new("x").header("wanted", "yes").baggage("a=1")];
+    let sent = records.map(|record| producer.try_send(record).expect("accepted"));
+    drop(ambient);
+    soon("stored", futures::future::try_join_all(sent)).await.expect("stored");
+    let record = soon("next", consumer.next()).await.expect("readable").expect("not closed");
+    assert_eq!(record.header("baggage").map(|value| &value[..]), Some(&b"a=1,b=2"[..]));
+    assert_eq!(telemetry.total("messaging.client.consumed.messages", ("messaging.destination.name", "b")), 1);
 }
 
 /// The reply is sent within the processing of its request, in the requester's trace.
@@ -277,10 +307,12 @@ async fn spans_are_linked_and_metrics_are_counted() {
     failures(&telemetry, &cluster, &client, &producer).await;
     settling(&telemetry, &cluster, &client).await;
     request_and_reply(&telemetry, &client).await;
+    baggage_and_filters(&telemetry, &cluster, &client).await;
     let topic = ("messaging.destination.name", "t");
     assert_eq!(telemetry.total("messaging.client.sent.messages", topic), 6);
     assert_eq!(telemetry.total("messaging.client.operation.duration", topic), 6);
     assert_eq!(telemetry.total("messaging.client.operation.duration", ("error.type", "INVALID_ARGUMENT")), 1);
+    assert!(telemetry.total("messaging.client.operation.duration", ("messaging.operation.type", "send")) >= 6);
     assert_eq!(telemetry.total("messaging.process.duration", topic), 3);
     assert!(telemetry.total("messaging.client.consumed.messages", topic) >= 2);
 }

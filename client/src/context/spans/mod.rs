@@ -20,9 +20,9 @@ mod on;
 mod propagation;
 
 #[cfg(not(feature = "tracing"))]
-pub(crate) use off::{SendSpan, SendSpans, committing, received, settling};
+pub(crate) use off::{SendSpan, SendSpans, committing, process, received, settling};
 #[cfg(feature = "tracing")]
-pub(crate) use on::{SendSpan, SendSpans, committing, received, settling};
+pub(crate) use on::{SendSpan, SendSpans, committing, process, process_span, received, settling};
 
 use std::{fmt::Display, future::Future};
 
@@ -69,15 +69,12 @@ impl ConsumedRecord {
     /// # Errors
     /// The error of `processing`.
     pub async fn process<T, E: Display>(&self, processing: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        #[cfg(feature = "tracing")]
-        return on::process(self, processing).await;
-        #[cfg(not(feature = "tracing"))]
-        processing.await
+        process(self, None, processing).await
     }
 
     /// The span `process {topic}` for this record, which the processing code should enter. See [`Self::process`].
     #[cfg(feature = "tracing")]
     pub fn process_span(&self) -> tracing::Span {
-        on::process_span(self)
+        process_span(self, None)
     }
 }

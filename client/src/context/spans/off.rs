@@ -51,4 +51,8 @@ pub(crate) fn committing<T, E>(
     commit
 }
 
+pub(crate) fn process<F: Future>(_record: &ConsumedRecord, _group: Option<&str>, processing: F) -> F {
+    processing
+}
+
 const _: () = assert!(size_of::<SendSpan>() == 0 && size_of::<SendSpans>() == 0);

@@ -18,8 +18,16 @@ use crate::{
 #[derive(Debug)]
 pub(crate) struct SendSpan {
     span: Span,
-    /// How many headers were appended to the record's own.
-    injected: usize,
+    /// How to restore the record's own headers.
+    injected: Injected,
+}
+
+/// What the propagator changed in a record's headers.
+#[derive(Debug, Default)]
+pub(super) struct Injected {
+    pub(super) appended: usize,
+    /// The position and former value of the record's own `baggage` header, if it was extended.
+    pub(super) extended: Option<(usize, Bytes)>,
 }
 
 impl SendSpan {
@@ -41,24 +49,30 @@ impl SendSpan {
             messaging.operation.type = "send",
             messaging.destination.name = topic,
             messaging.destination.partition.id = Empty,
-            messaging.message.body.size = record.value.len(),
+            messaging.message.body.size = int(record.value.len()),
             messaging.busbar.offset = Empty,
             messaging.busbar.batch.message_count = Empty,
             error.type = Empty,
         );
         #[cfg(feature = "opentelemetry")]
         let injected = match created {
-            true => propagation::link_to_own(&span, record),
+            true => {
+                propagation::link_to_own(&span, record);
+                Injected::default()
+            }
             false => propagation::inject(&span, record),
         };
         #[cfg(not(feature = "opentelemetry"))]
-        let injected = 0;
+        let injected = Injected::default();
         Self { span, injected }
     }
 
     /// Removes the added headers from a record that is returned to the caller.
     pub(crate) fn undo(self, record: &mut Record) {
-        record.headers.truncate(record.headers.len() - self.injected);
+        record.headers.truncate(record.headers.len() - self.injected.appended);
+        if let Some((index, own)) = self.injected.extended {
+            record.headers[index].1 = own;
+        }
         fail(&self.span, "full", &"the producer's buffer is full");
     }
 
@@ -87,11 +101,11 @@ impl SendSpans {
         let open = std::mem::take(&mut *self.open.lock());
         let count = open.len();
         for (index, span) in open {
-            span.record("messaging.busbar.batch.message_count", count);
+            span.record("messaging.busbar.batch.message_count", int(count));
             match stored {
                 Ok((partition, base)) => {
                     span.record("messaging.destination.partition.id", tracing::field::display(partition));
-                    span.record("messaging.busbar.offset", base + u64::from(index));
+                    span.record("messaging.busbar.offset", int(base + u64::from(index)));
                 }
                 Err(error) => {
                     let partition = error.report().partition();
@@ -101,6 +115,11 @@ impl SendSpans {
             }
         }
     }
+}
+
+/// The conventions' `int`. OpenTelemetry has no unsigned attributes, and would export one as a string.
+fn int(number: impl TryInto<i64>) -> i64 {
+    number.try_into().unwrap_or(i64::MAX)
 }
 
 fn fail(span: &Span, kind: &str, error: &dyn Display) {
@@ -125,7 +144,7 @@ pub(super) fn created_for(record: Record, topic: &str) -> Record {
         messaging.operation.name = "create",
         messaging.operation.type = "create",
         messaging.destination.name = topic,
-        messaging.message.body.size = record.value.len(),
+        messaging.message.body.size = int(record.value.len()),
     );
     #[cfg(feature = "opentelemetry")]
     propagation::inject(&span, &mut record);
@@ -147,14 +166,14 @@ pub(crate) fn received(topic: &str, group: Option<&str>, partition: PartitionId,
         messaging.destination.partition.id = %partition,
         messaging.consumer.group.name = group,
         messaging.batch.message_count = Empty,
-        messaging.busbar.offset = from.get(),
+        messaging.busbar.offset = int(from.get()),
     );
     if span.is_disabled() {
         return;
     }
     // The consumer reports an undecodable batch when it reads it.
     let Ok(records) = records(batch.clone()) else { return };
-    span.record("messaging.batch.message_count", records.header().next_offset().distance_from(from));
+    span.record("messaging.batch.message_count", int(records.header().next_offset().distance_from(from)));
     #[cfg(feature = "opentelemetry")]
     propagation::link_batch(&span, topic, partition, records, from);
 }
@@ -180,7 +199,7 @@ pub(crate) fn settling<T, E: Display>(
         messaging.destination.name = topic,
         messaging.destination.partition.id = %record.partition(),
         messaging.consumer.group.name = group,
-        messaging.busbar.offset = record.offset(),
+        messaging.busbar.offset = int(record.offset()),
         error.type = Empty,
     );
     #[cfg(feature = "opentelemetry")]
@@ -220,7 +239,7 @@ pub(crate) async fn committing<T, E: Display>(
     committed
 }
 
-pub(super) fn process_span(record: &ConsumedRecord) -> Span {
+pub(crate) fn process_span(record: &ConsumedRecord, group: Option<&str>) -> Span {
     let topic = record.topic();
     let span = tracing::info_span!(
         target: "busbar_client::process",
@@ -234,8 +253,9 @@ pub(super) fn process_span(record: &ConsumedRecord) -> Span {
         messaging.operation.type = "process",
         messaging.destination.name = topic,
         messaging.destination.partition.id = %record.partition(),
-        messaging.message.body.size = record.value().len(),
-        messaging.busbar.offset = record.offset(),
+        messaging.consumer.group.name = group,
+        messaging.message.body.size = int(record.value().len()),
+        messaging.busbar.offset = int(record.offset()),
         error.type = Empty,
     );
     #[cfg(feature = "opentelemetry")]
@@ -243,17 +263,18 @@ pub(super) fn process_span(record: &ConsumedRecord) -> Span {
     span
 }
 
-pub(super) async fn process<T, E: Display>(
+pub(crate) async fn process<T, E: Display>(
     record: &ConsumedRecord,
+    group: Option<&str>,
     processing: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let span = process_span(record);
+    let span = process_span(record, group);
     let begun = std::time::Instant::now();
     let processed = processing.instrument(span.clone()).await;
     let kind = processed.as_ref().err().map(|error| {
         fail(&span, type_name::<E>(), error);
         type_name::<E>()
     });
-    crate::context::metrics::processed(record.topic(), begun.elapsed(), kind);
+    crate::context::metrics::processed(record.topic(), group, begun.elapsed(), kind);
     processed
 }

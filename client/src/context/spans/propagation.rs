@@ -13,7 +13,11 @@ use opentelemetry::{
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-use crate::record::{ConsumedRecord, Record};
+use super::on::Injected;
+use crate::{
+    context::{BAGGAGE, baggage},
+    record::{ConsumedRecord, Record},
+};
 
 /// The most links per span. Most OpenTelemetry implementations drop further ones anyway.
 const LINKS_MAX: usize = 128;
@@ -43,7 +47,7 @@ struct ReadHeaders<'a>(&'a ConsumedRecord);
 
 impl Extractor for ReadHeaders<'_> {
     fn get(&self, key: &str) -> Option<&str> {
-        std::str::from_utf8(self.0.header(key)?).ok()
+        if key == BAGGAGE { self.0.baggage() } else { std::str::from_utf8(self.0.header(key)?).ok() }
     }
 
     fn keys(&self) -> Vec<&str> {
@@ -52,16 +56,16 @@ impl Extractor for ReadHeaders<'_> {
 }
 
 /// Links the span to the creation context that the application put on the record. Adds no header.
-pub(super) fn link_to_own(span: &Span, record: &mut Record) -> usize {
+pub(super) fn link_to_own(span: &Span, record: &mut Record) {
     let created = global::get_text_map_propagator(|propagator| {
         propagator.extract_with_context(&Context::new(), &Headers(&mut record.headers))
     });
     link_to(span, created.span().span_context());
-    0
 }
 
-/// Puts the span's context on the record. Returns the number of headers added.
-pub(super) fn inject(span: &Span, record: &mut Record) -> usize {
+/// Puts the span's context on the record. The record keeps one `baggage` header, because many readers take
+/// only the last header of a name.
+pub(super) fn inject(span: &Span, record: &mut Record) -> Injected {
     let own = record.headers.len();
     // Without an OpenTelemetry layer the span has no context, but the application may still have one.
     let mut context = span.context();
@@ -71,7 +75,14 @@ pub(super) fn inject(span: &Span, record: &mut Record) -> usize {
     global::get_text_map_propagator(|propagator| {
         propagator.inject_context(&context, &mut Headers(&mut record.headers));
     });
-    record.headers.len() - own
+    let is_baggage = |(name, _): &(String, Bytes)| name == BAGGAGE;
+    let (before, added) = record.headers.split_at(own);
+    let extended = before.iter().rposition(is_baggage).zip(added.iter().position(is_baggage)).map(|(index, added)| {
+        let (_, ambient) = record.headers.remove(own + added);
+        let merged = baggage::merge(&record.headers[index].1, &ambient);
+        (index, std::mem::replace(&mut record.headers[index].1, merged))
+    });
+    Injected { appended: record.headers.len() - own, extended }
 }
 
 /// Links a receive span to the send spans of the batch's records from `from` on, up to the link limit.
