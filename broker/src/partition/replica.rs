@@ -251,7 +251,7 @@ impl Replica {
             let message = format!("a batch of {} bytes is over the topic's limit of {limit}", batch.len());
             return Err(Refusal::new(Reason::BatchTooLarge, message));
         }
-        batch.verify(limit).map_err(|error| Refusal::new(Reason::CorruptBatch, error.to_string()))
+        batch.verify(limit).map_err(Refusal::from)
     }
 
     /// Returns the key digest to store, which is empty unless the topic is compacted.

@@ -243,6 +243,10 @@ pub(super) fn verify_chunks<'a>(
     }
     let mut head = [0; HEADER_BYTES];
     let begin = chunks.clone().flatten().zip(&mut head).map(|(byte, place)| *place = *byte).count();
+    // The leader overwrites the base offset, so a publisher may leave anything there.
+    if i64::from_be_bytes(take(&head, at::BASE_OFFSET)) < 0 {
+        put(&mut head, at::BASE_OFFSET, 0_i64.to_be_bytes());
+    }
     let header = BatchHeader::parse(&head[..begin])?;
     check_length(&header, found)?;
     header.check_publishable()?;

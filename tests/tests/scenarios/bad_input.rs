@@ -100,6 +100,15 @@ fn bad_requests() -> Vec<(&'static str, Change, &'static str, &'static str)> {
             "",
         ),
         (
+            "a transactional batch",
+            bytes(|b| {
+                b[CRC_AT + 5] |= 0x10;
+                reseal(b);
+            }),
+            "INVALID_ARGUMENT",
+            "attributes",
+        ),
+        (
             "more than the topic allows",
             Box::new(|request| request.batch = wire::batch(&[&"x".repeat(70 << 10)])),
             "BATCH_TOO_LARGE",

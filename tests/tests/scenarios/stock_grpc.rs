@@ -72,6 +72,16 @@ async fn a_subscription_outlives_a_half_close_until_its_credit_is_spent() -> any
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn the_base_offset_of_a_published_batch_is_ignored() -> anyhow::Result<()> {
+    let (cluster, address, topic_id) = single_node().await?;
+    let mut batch = wire::batch(&["second"]).to_vec();
+    batch[..8].fill(0xff);
+    assert_eq!(wire::store(&address, &topic_id, 0, batch.into()).await?, (1, false));
+    wire::replica_bytes(&address, &topic_id, 0, 2).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_stream_ends_at_its_deadline() -> anyhow::Result<()> {
     let (cluster, address, topic_id) = single_node().await?;
     let mut events = half_closed(&address, &topic_id, 1 << 20, Some("2S")).await?;
