@@ -34,4 +34,7 @@ echo "== the new client against released brokers"
 echo "== a rolling upgrade under load"
 "$new/busbar-chaos" --upgrade-from "$old/busbar"
 
+echo "== the feature level in a mixed cluster"
+"$here/feature-level.sh" "$old/busbar" "$new/busbar"
+
 echo "compatible with release $release"

@@ -103,8 +103,7 @@ proptest! {
         let mut batch = build(&written, codec).to_vec();
         let at = at.index(batch.len());
         batch[at] ^= 1 << bit;
-        // A negative base offset is refused too: no leader ever stamps one.
-        let stamped = STAMPED.iter().any(|field| field.contains(&at)) && (at, bit) != (0, 7);
+        let stamped = STAMPED.iter().any(|field| field.contains(&at));
         prop_assert_eq!(verify(&batch, LIMIT).is_ok(), stamped, "byte {} bit {}", at, bit);
     }
 

@@ -8,6 +8,7 @@ mod catalog_trace;
 mod compaction_model;
 mod compaction_rules;
 mod compaction_space;
+mod feature_level;
 mod golden;
 mod group_model;
 mod group_rules;

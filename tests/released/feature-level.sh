@@ -1,0 +1,85 @@
+#!/bin/sh
+# feature-level.sh OLD NEW: upgrades three nodes from one busbar binary to the other. While an old node is a member,
+# even a stopped one, new features are refused and that node keeps working. Afterwards they work, and no old node joins.
+set -eu
+
+old=$1
+new=$2
+dir=$(mktemp -d)
+trap 'kill $(cat "$dir"/pid*) 2>/dev/null; wait; rm -rf "$dir"' EXIT
+
+address() { echo "127.0.0.1:$((27820 + $1))"; }
+peer() { echo "127.0.0.1:$((27830 + $1))"; }
+initial="1=$(address 1)/$(peer 1),2=$(address 2)/$(peer 2),3=$(address 3)/$(peer 3)"
+BUSBAR_SERVER="$(address 1),$(address 2),$(address 3)"
+export BUSBAR_SERVER
+
+fail() {
+    echo "feature level: $*" >&2
+    tail -n 5 "$dir"/log* >&2
+    exit 1
+}
+
+eventually() {
+    for _ in $(seq 150); do
+        "$@" >"$dir/said" 2>&1 && return
+        sleep 0.2
+    done
+    fail "$* keeps failing: $(cat "$dir/said")"
+}
+
+# serve BINARY N [FLAG..] replaces the shell, so call it in a subshell.
+serve() {
+    binary=$1 n=$2
+    shift 2
+    exec "$binary" serve --node.data_dir "$dir/n$n" --listen.address "$(address "$n")" \
+        --listen.peer_address "$(peer "$n")" --log.journal_file_bytes 16MiB "$@"
+}
+
+start() {
+    : >"$dir/out$2"
+    serve "$@" --node.id "$2" --cluster.initial_nodes "$initial" >>"$dir/out$2" 2>>"$dir/log$2" &
+    echo $! >"$dir/pid$2"
+    eventually grep -q '^ready' "$dir/out$2"
+}
+
+stop() {
+    kill "$(cat "$dir/pid$1")"
+    wait "$(cat "$dir/pid$1")" || fail "node $1 did not stop cleanly"
+}
+
+refused() {
+    ! "$new" "$@" >"$dir/said" 2>&1 || fail "busbar $* was accepted"
+    grep -q 'feature level' "$dir/said" || fail "busbar $* does not name the feature level: $(cat "$dir/said")"
+}
+
+for n in 1 2 3; do start "$old" $n; done
+eventually "$old" topic create t --partitions 2 --replicas 3
+"$old" pub t --partition 0 before
+
+for n in 1 2; do
+    stop $n
+    start "$new" $n --node.rack "rack$n"
+done
+refused topic set t --partitions 3 --server "$(address 1)"
+refused cluster undrain 3 --server "$(address 1)"
+stop 3
+refused topic set t --partitions 3 --server "$(address 1)"
+
+# The old node replays all that the new ones have committed, and can still take over from one of them.
+"$new" topic create mixed --replicas 1 --server "$(address 1)"
+start "$old" 3
+stop 1
+eventually "$old" topic create later --replicas 1 --server "$(address 3)"
+eventually "$old" topic describe mixed --server "$(address 3)"
+"$old" pub t --partition 0 during
+start "$new" 1 --node.rack rack1
+
+stop 3
+start "$new" 3 --node.rack rack3
+eventually "$new" topic set t --partitions 3
+[ "$("$old" sub t --partition 0 -n 2 | xargs)" = "before during" ] || fail "the records are not whole"
+
+! (serve "$old" 4 --join "$(peer 1)") >"$dir/said" 2>&1 || fail "an old node joined"
+grep -q 'feature level' "$dir/said" || fail "the old node is not told why it can't join: $(cat "$dir/said")"
+echo "the feature level rose only with the last node"
