@@ -33,10 +33,13 @@ pub use units::{ByteSize, HostPort, InitialNode, Millis};
 
 /// Variables with this prefix and a `__` are configuration; `BUSBAR_LOG` or `BUSBAR_SERVER` are not.
 const ENV_PREFIX: &str = "BUSBAR_";
+/// Variables with this prefix only replace defaults. A container image sets them, and a file still overrides them.
+const DEFAULT_ENV_PREFIX: &str = "BUSBAR_DEFAULT_";
 
 impl Config {
-    /// Loads the configuration. Each source overrides those before it: the defaults, `file`, the `BUSBAR_SECTION__KEY`
-    /// variables in `env`, and `flags` (`("section.key", value)`).
+    /// Loads the configuration. Each source overrides those before it: the defaults, the
+    /// `BUSBAR_DEFAULT_SECTION__KEY` variables in `env`, `file`, the `BUSBAR_SECTION__KEY` variables, and `flags`
+    /// (`("section.key", value)`).
     ///
     /// # Errors
     /// All errors found: an unreadable file, an unknown key (with the closest known one), a key under two names in one
@@ -48,15 +51,12 @@ impl Config {
     ) -> Result<Self, ConfigErrors> {
         let mut config = Self::default();
         let mut errors = Vec::new();
+        let (defaults, env) = env.partition(|(variable, _)| variable.starts_with(DEFAULT_ENV_PREFIX));
+        config.read_variables(DEFAULT_ENV_PREFIX, defaults, &mut errors);
         if let Some(path) = file {
             config.read_file(path, &mut errors);
         }
-        let mut seen = Vec::new();
-        for (variable, value) in env {
-            if let Some(name) = env_key(&variable) {
-                config.assign(&variable, &name, &Raw::Text(value), &mut seen, &mut errors);
-            }
-        }
+        config.read_variables(ENV_PREFIX, env, &mut errors);
         let mut seen = Vec::new();
         for (name, value) in flags {
             config.assign(&format!("--{name}"), name, &Raw::Text(value.clone()), &mut seen, &mut errors);
@@ -84,6 +84,15 @@ impl Config {
             }
         }
         text
+    }
+
+    fn read_variables(&mut self, prefix: &str, variables: Vec<(String, String)>, errors: &mut Vec<ConfigError>) {
+        let mut seen = Vec::new();
+        for (variable, value) in variables {
+            if let Some(name) = env_key(prefix, &variable) {
+                self.assign(&variable, &name, &Raw::Text(value), &mut seen, errors);
+            }
+        }
     }
 
     fn read_file(&mut self, path: &Path, errors: &mut Vec<ConfigError>) {
@@ -137,7 +146,7 @@ impl Config {
 }
 
 /// Maps `BUSBAR_LOG__SEGMENT_BYTES` to `log.segment_bytes`; `None` for variables of another form.
-fn env_key(variable: &str) -> Option<String> {
-    let (section, key) = variable.strip_prefix(ENV_PREFIX)?.split_once("__")?;
+fn env_key(prefix: &str, variable: &str) -> Option<String> {
+    let (section, key) = variable.strip_prefix(prefix)?.split_once("__")?;
     Some(format!("{section}.{key}").to_ascii_lowercase())
 }

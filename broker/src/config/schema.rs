@@ -45,6 +45,8 @@ schema! {
         advertise: Option<HostPort> = None;
         /// Address advertised to other nodes. Defaults to `listen.peer_address`.
         advertise_peer: Option<HostPort> = None;
+        /// Address to listen on for HTTP: `/livez`, `/readyz` and `/metrics`. If not set, the node serves no HTTP.
+        http_address: Option<HostPort> = None;
     }
 
     /// The log engine: one journal shared by all partitions, and segments for each partition.

@@ -26,6 +26,15 @@ fn an_empty_file_gives_the_valid_default() {
 }
 
 #[test]
+fn default_variables_yield_to_every_other_source() {
+    let default = ("BUSBAR_DEFAULT_NODE__DATA_DIR", "/image");
+    let dir = |file, env: &[_]| load(file, env, &[]).unwrap().node.data_dir;
+    assert_eq!(dir("", &[default]), PathBuf::from("/image"));
+    assert_eq!(dir("[node]\ndata_dir = '/file'", &[default]), PathBuf::from("/file"));
+    assert_eq!(dir("", &[("BUSBAR_NODE__DATA_DIR", "/variable"), default]), PathBuf::from("/variable"));
+}
+
+#[test]
 fn flags_win_over_variables_over_the_file() {
     let file = "[log]\nsegment_bytes = '32MiB'\ntail_cache_bytes = 16777216\njournal_files_max = 4";
     let env = [("BUSBAR_LOG__SEGMENT_BYTES", "48MiB"), ("BUSBAR_LOG__TAIL_CACHE_BYTES", "24MiB")];
@@ -192,6 +201,7 @@ const ERROR_CASES: &[Case] = &[
         Some(("listen.address", "0.0.0.0:7400")),
         "listen.advertise: is required: clients and peers can't connect to 0.0.0.0",
     ),
+    ("", None, Some(("listen.http_address", "127.0.0.1:7500")), "listen.http_address: is 127.0.0.1:7500, the address"),
     ("", None, Some(("listen.advertise_peer", "a:0")), "listen.advertise_peer: a:0 is not reachable"),
     (
         "",

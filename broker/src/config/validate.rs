@@ -105,6 +105,11 @@ impl Config {
                 format!("is {}, the same as listen.address: clients and peers need separate ports", listen.address);
             errors.push(ConfigError::new("listen.peer_address", advice));
         }
+        let is_taken = |http: &&HostPort| http.port() != 0 && [&listen.address, &listen.peer_address].contains(http);
+        if let Some(http) = listen.http_address.as_ref().filter(is_taken) {
+            let advice = format!("is {http}, the address for clients or peers: HTTP needs its own port");
+            errors.push(ConfigError::new("listen.http_address", advice));
+        }
         for address in self.cluster.join.iter().filter(|address| !address.is_reachable()) {
             errors.push(ConfigError::new("cluster.join", unreachable(address)));
         }
