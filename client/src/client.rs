@@ -10,6 +10,7 @@ use crate::{
     consumer::ConsumerBuilder,
     error::ClientError,
     group::GroupBuilder,
+    monitoring::Monitoring,
     patterns::{
         dead_letters::DeadLetters,
         outbox::{OutboxStore, RelayBuilder},
@@ -97,6 +98,11 @@ impl Client {
     /// The handle for administration.
     pub fn admin(&self) -> Admin {
         Admin::new(self.cluster.clone())
+    }
+
+    /// The handle for readiness checks and versions.
+    pub fn monitoring(&self) -> Monitoring {
+        Monitoring::new(self.cluster.clone())
     }
 }
 

@@ -100,6 +100,7 @@ mod error;
 #[cfg(feature = "cloudevents")]
 mod events;
 mod group;
+mod monitoring;
 mod partitioner;
 mod patterns;
 mod producer;
@@ -131,6 +132,7 @@ pub use self::{
     group::{
         DeadLetterPolicy, Dedup, Expired, GroupBuilder, GroupConsumer, GroupError, GroupStats, Received, SettleError,
     },
+    monitoring::Monitoring,
     patterns::{
         dead_letters::{
             DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetterReader, DeadLetterRecord, DeadLetters,

@@ -8,6 +8,7 @@
 //! | [`cli`] | running the `busbar` command and capturing its output |
 //! | [`groups`] | consumer group members that use the RPCs directly |
 //! | [`hostile`] | clients that never finish a request or never read a response |
+//! | [`http`] | requests to a node's HTTP port, and its metrics |
 //! | [`wire`] | raw `busbar.v1` calls, for requests that the client library would never send |
 //! | [`workload`] | publishers that record each outcome, and a reader of whole topics |
 //! | [`verify`] | a pure comparison of the records read with the records acknowledged |
@@ -19,6 +20,7 @@
 pub mod cli;
 pub mod groups;
 pub mod hostile;
+pub mod http;
 pub mod node;
 mod ports;
 pub mod process;

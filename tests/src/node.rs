@@ -68,6 +68,7 @@ pub struct ServerNode {
     pub advertised: [String; 2],
     /// The binary for the next start. `None` means [`busbar`].
     pub binary: Option<PathBuf>,
+    http_address: Option<String>,
     dir: PathBuf,
     child: Option<Child>,
 }
@@ -80,7 +81,7 @@ impl ServerNode {
     pub fn new(id: u64, dir: PathBuf, [address, peer_address]: [String; 2]) -> anyhow::Result<Self> {
         fs::create_dir_all(&dir)?;
         let advertised = [address.clone(), peer_address.clone()];
-        Ok(Self { id, address, peer_address, advertised, binary: None, dir, child: None })
+        Ok(Self { id, address, peer_address, advertised, binary: None, http_address: None, dir, child: None })
     }
 
     /// Writes the configuration file.
@@ -111,6 +112,14 @@ impl ServerNode {
         let log = self.log();
         let lines: Vec<&str> = log.lines().collect();
         lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n")
+    }
+
+    /// The address of the HTTP port, from the last `ready` line.
+    ///
+    /// # Errors
+    /// The node has none.
+    pub fn http_address(&self) -> anyhow::Result<&str> {
+        self.http_address.as_deref().with_context(|| format!("node {} serves no HTTP", self.id))
     }
 
     /// Whether the process is running or paused.
@@ -158,6 +167,7 @@ impl ServerNode {
             let status = self.wait().await?;
             bail!("node {} exited ({status}) before it was ready:\n{}", self.id, self.log_tail());
         };
+        self.http_address = line.split_whitespace().find_map(|word| word.strip_prefix("http=")).map(str::to_owned);
         let id = line.split_whitespace().find_map(|word| word.strip_prefix("node="));
         self.id = id.and_then(|id| id.parse().ok()).with_context(|| format!("{line:?} has no node id"))?;
         Ok(())

@@ -126,6 +126,12 @@ impl ProcessCluster {
         self.nodes.iter().map(|node| node.advertised[0].as_str()).collect::<Vec<_>>().join(",")
     }
 
+    /// The HTTP addresses of the running nodes that have one.
+    pub fn http_addresses(&self) -> Vec<String> {
+        let running = self.nodes.iter().filter(|node| node.is_running());
+        running.filter_map(|node| node.http_address().ok().map(str::to_owned)).collect()
+    }
+
     /// The nodes' ids.
     pub fn ids(&self) -> Vec<u64> {
         self.nodes.iter().map(|node| node.id).collect()

@@ -1,13 +1,14 @@
-//! `busbar serve`: runs one node in the foreground. Prints `ready node=N address=.. peer=..` on stdout once it is
-//! serving. The first signal stops it gracefully, the second at once. It exits with 1 if the node reports a fatal
-//! error.
+//! `busbar serve`: runs one node in the foreground. Prints `ready node=N address=.. peer=..` on stdout once a
+//! topic can be created, or as soon as it is clear that there is no quorum yet. The first signal stops it gracefully,
+//! the second at once. It exits with 1 if the node reports a fatal error.
 
-use std::{io::IsTerminal, process::ExitCode, sync::Arc, time::Duration};
+use std::{io::IsTerminal, path::Path, process::ExitCode, sync::Arc, time::Duration};
 
-use anyhow::Context;
+use anyhow::{Context, bail};
 use busbar_broker::{
     config::Config,
     env::{Env, SystemDisk},
+    listener::http::HttpServer,
     node::Node,
 };
 use busbar_rocks::RocksState;
@@ -22,6 +23,8 @@ const LOG_VARIABLE: &str = "BUSBAR_LOG";
 const LOG_DEFAULT: &str = "info,openraft=error";
 /// How long remaining tasks may take to exit after the node has shut down.
 const TASK_EXIT_TIMEOUT: Duration = Duration::from_secs(2);
+/// The variable with which the container image sets its default data directory.
+const DEFAULT_DATA_DIR_VARIABLE: &str = "BUSBAR_DEFAULT_NODE__DATA_DIR";
 const DISK: SystemDisk = SystemDisk { open_state: |dir| Ok(Arc::new(RocksState::open(dir)?)) };
 
 #[derive(clap::Args)]
@@ -49,6 +52,9 @@ enum Stop {
 
 pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     let config = args.config.load()?;
+    if let Some(default) = std::env::var_os(DEFAULT_DATA_DIR_VARIABLE).filter(|path| !path.is_empty()) {
+        check_data_not_left_behind(Path::new(&default), &config.node.data_dir)?;
+    }
     abort_on_panic();
     start_logging(args.log_format)?;
     let runtime = crate::runtime().context("can't start the runtime: out of threads or memory")?;
@@ -72,23 +78,52 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 
 async fn serve(config: Config) -> anyhow::Result<Stop> {
     let mut signals = ShutdownSignals::listen().context("can't listen for signals")?;
+    let env = Env::system(DISK);
+    let http = config.listen.http_address.as_ref().map(|address| HttpServer::start(address, &env)).transpose()?;
+    // Recovery blocks this thread. The runtime's workers serve the HTTP port meanwhile.
     let node = tokio::select! {
         biased;
         () = signals.next() => return Ok(Stop::Graceful),
-        started = Node::start(config, Env::system(DISK)) => started?,
+        started = Node::start(config, env) => started?,
     };
-    output::line(format_args!("ready node={} address={} peer={}", node.id(), node.address(), node.peer_address()))?;
+    if let Some(http) = &http {
+        http.attach(node.broker().clone());
+    }
     tokio::select! {
         biased;
         reason = node.wait_fatal() => return Ok(Stop::Fatal(reason)),
         () = signals.next() => {}
+        Err(error) = announce(&node, http.as_ref()) => return Err(error.into()),
     }
+    node.broker().monitoring.set_stopping();
     tracing::info!("stopping; a second signal stops at once");
     tokio::select! {
         biased;
         () = node.shutdown() => Ok(Stop::Graceful),
         () = signals.next() => Ok(Stop::Forced),
     }
+}
+
+/// Prints the `ready` line.
+async fn announce(node: &Node, http: Option<&HttpServer>) -> std::io::Result<()> {
+    node.broker().monitoring.wait_for_cluster().await;
+    let http = http.map(|http| format!(" http={}", http.address())).unwrap_or_default();
+    output::line(format_args!("ready node={} address={} peer={}{http}", node.id(), node.address(), node.peer_address()))
+}
+
+/// Refuses to start as a new node while the default directory holds one. Images of the first release used that
+/// directory whatever the configuration file said, so an upgraded container would otherwise seem to have lost its data.
+fn check_data_not_left_behind(default: &Path, configured: &Path) -> anyhow::Result<()> {
+    let holds_node = |dir: &Path| dir.join("node.json").exists();
+    if holds_node(default) && !holds_node(configured) {
+        let (default, configured) = (default.display(), configured.display());
+        bail!(
+            "node.data_dir is {configured}, which holds no node, but the default directory {default} does: set \
+             node.data_dir to {default} to keep using it. To start another node instead, set \
+             {DEFAULT_DATA_DIR_VARIABLE} to {configured}"
+        );
+    }
+    Ok(())
 }
 
 /// A panic means a broken invariant, and the node must not keep running without one of its tasks. Aborting is as safe

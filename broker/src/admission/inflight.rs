@@ -30,6 +30,11 @@ impl InflightLimiter {
         in_flight < if is_busy { ENTRIES_BUSY } else { ENTRIES }
     }
 
+    /// The entries in flight on the node.
+    pub(crate) fn count(&self) -> usize {
+        self.0.load(Ordering::Relaxed)
+    }
+
     pub(crate) fn acquire(&self) -> InflightPermit {
         self.0.fetch_add(1, Ordering::Relaxed);
         InflightPermit(self.clone())

@@ -7,15 +7,21 @@ use std::{
 };
 
 use busbar_machine::catalog::FeatureLevel;
-use busbar_proto::{GroupId, NodeId, Term};
+use busbar_peer::Leaders as LeaderReport;
+use busbar_proto::{GroupId, NodeId, Offset, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified, watch};
+
+use crate::raft::GroupHandle;
 
 /// A node counts as dead when it has not reported for this long.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a disk must have had free space before its node receives leadership transfers again.
 const FREE_SPACE_STABLE_AFTER: Duration = Duration::from_secs(60);
+
+/// A reported version is cut to this length.
+const VERSION_CHARS_MAX: usize = 64;
 
 /// The leader of each group, and the liveness and disk state of each node.
 pub(crate) struct Leaders {
@@ -35,6 +41,10 @@ struct State {
     /// When each node's disk was last nearly full.
     last_full: BTreeMap<NodeId, Instant>,
     supported_levels: BTreeMap<NodeId, FeatureLevel>,
+    /// Each node's version and supported level as it reported them, which may be newer than this node knows.
+    builds: BTreeMap<NodeId, (String, u32)>,
+    /// The log start and high watermark of the partitions that each node leads.
+    bounds: BTreeMap<NodeId, BTreeMap<GroupId, (Offset, Offset)>>,
 }
 
 impl Default for Leaders {
@@ -47,8 +57,13 @@ impl Leaders {
     /// Records a node's complete list of the groups that it leads.
     pub(crate) fn report(&self, node: NodeId, now: Instant, groups: impl IntoIterator<Item = (GroupId, Term)>) {
         let mut state = self.state.lock();
-        let mut changed =
+        let has_returned =
             state.last_report.insert(node, now).is_none_or(|last| now.duration_since(last) > REPORT_TIMEOUT);
+        if has_returned {
+            // The groups that this node leads may have their quorum again.
+            self.request_report();
+        }
+        let mut changed = has_returned;
         let mut reported = BTreeSet::new();
         for (group, term) in groups {
             reported.insert(group);
@@ -67,17 +82,47 @@ impl Leaders {
         }
     }
 
+    /// Records the parts of a report that only operators see.
+    pub(crate) fn record_details(&self, node: NodeId, report: &LeaderReport) {
+        let version = report.version.chars().take(VERSION_CHARS_MAX).collect();
+        let with_records = report.led.iter().filter(|led| led.high_watermark > 0);
+        let bounds = with_records
+            .map(|led| (GroupId::new(led.group), (Offset::new(led.log_start), Offset::new(led.high_watermark))))
+            .collect();
+        let mut state = self.state.lock();
+        state.builds.insert(node, (version, report.feature_level.max(1)));
+        state.bounds.insert(node, bounds);
+    }
+
+    /// The version and the supported level that a node last reported. The first release reports no version.
+    pub(crate) fn build_of(&self, node: NodeId) -> Option<(String, u32)> {
+        self.state.lock().builds.get(&node).cloned()
+    }
+
+    /// A partition's log start and high watermark, as its leader last reported them. `None` if it has never had a
+    /// record.
+    pub(crate) fn bounds(&self, group: GroupId) -> Option<(Offset, Offset)> {
+        let state = self.state.lock();
+        state.bounds.get(&state.led.get(&group)?.1)?.get(&group).copied()
+    }
+
+    /// Whether this node leads a group in which a quorum of the voters is not silent.
+    pub(crate) fn leads_with_quorum(&self, group: &GroupHandle, now: Instant) -> bool {
+        group.leadership().is_self && group.watch_leadership().receives_records(|node| !self.is_silent(node, now))
+    }
+
     /// Forgets the leaderships and disk state of nodes that have stopped reporting. Clients then look the leader up
     /// again.
     pub(crate) fn expire(&self, now: Instant) {
         let mut state = self.state.lock();
-        let State { led, last_report, full, .. } = &mut *state;
+        let State { led, last_report, full, bounds, .. } = &mut *state;
         let before = led.len();
         let is_alive = |node: &NodeId| {
             last_report.get(node).is_some_and(|last| now.saturating_duration_since(*last) <= REPORT_TIMEOUT)
         };
         led.retain(|_, led| is_alive(&led.1));
         full.retain(is_alive);
+        bounds.retain(|node, _| is_alive(node));
         let changed = led.len() != before;
         drop(state);
         if changed {

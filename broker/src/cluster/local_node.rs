@@ -20,6 +20,7 @@ use crate::{
         Registry,
         network::{AddressBook, Identity, Links, rpc_client::RpcClient},
     },
+    telemetry::Metrics,
 };
 
 /// Handles to this node's components. State that only one handler or controller needs does not belong here.
@@ -42,6 +43,7 @@ pub(crate) struct LocalNode {
     pub(crate) leaders: Leaders,
     pub(crate) replicas: ReplicaTable,
     pub(crate) admission: Admission,
+    pub(crate) metrics: Arc<Metrics>,
 }
 
 /// The addresses that this node tells clients and other nodes to connect to.
@@ -88,6 +90,11 @@ impl LocalNode {
         let now = self.clock.now();
         let is_silent = |node: &NodeId| *node != self.id() && self.leaders.is_silent(*node, now);
         self.catalog.read(|catalog| catalog.nodes().map(|node| node.id).filter(is_silent).collect())
+    }
+
+    /// Whether `node` is this node, or reports to it and accepts its link.
+    pub(crate) fn is_in_contact(&self, node: NodeId) -> bool {
+        node == self.id() || (self.leaders.is_alive(node, self.clock.now()) && self.links.is_up(node))
     }
 
     /// A group's name for log messages.

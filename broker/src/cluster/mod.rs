@@ -6,6 +6,7 @@
 //! | `catalog` | the catalog's Raft group: reads, and commands from any node |
 //! | `catalog_machine` | the catalog as a Raft state machine |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
+//! | `quorum` | whether a leader has a quorum |
 //! | `replicas` | the table of replicas on this node |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 
@@ -13,6 +14,7 @@ mod catalog;
 mod catalog_machine;
 pub(crate) mod leaders;
 pub(crate) mod local_node;
+pub(crate) mod quorum;
 pub(crate) mod replicas;
 pub(crate) mod shard_topics;
 

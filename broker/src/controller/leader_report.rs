@@ -1,11 +1,16 @@
 //! This node's periodic report to the other nodes: the groups that it leads, and whether its disk is nearly full.
+//! A group that has lost its quorum is left out, so that no node names a leader that can't commit.
 
 use std::{sync::Arc, time::Duration};
 
 use busbar_peer::{Leaders as LeaderReport, frame::Body, leaders::Led};
 use busbar_proto::{GroupId, NodeId, Term};
 
-use crate::{cluster::LocalNode, raft::network::link::Lane};
+use crate::{
+    cluster::LocalNode,
+    raft::network::link::{Lane, Link},
+    telemetry::VERSION,
+};
 
 const REPORT_INTERVAL: Duration = Duration::from_millis(1000);
 
@@ -15,7 +20,10 @@ const REPORT_GAP_MIN: Duration = Duration::from_millis(10);
 /// The gap also grows by this much for each local replica, because a report visits all of them.
 const REPORT_GAP_PER_REPLICA: Duration = Duration::from_micros(20);
 
-/// Sends the report every second, and earlier when a leadership or the catalog changes.
+/// How often the links that were down at the last report are checked.
+const LINK_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Sends the report every second, and earlier when a leadership or the catalog changes or a link comes up.
 pub(crate) struct LeaderReporter {
     node: Arc<LocalNode>,
 }
@@ -29,7 +37,7 @@ impl LeaderReporter {
         let mut applied = self.node.catalog.group().shared().watch();
         let mut version = self.node.catalog.read(|catalog| catalog.version());
         loop {
-            self.send_report();
+            let missed = self.send_report();
             self.node.leaders.expire(self.node.clock.now());
             // A report lists every group that this node leads. The gap merges a burst of changes, such as a failover or
             // a new topic with a thousand partitions, into one report.
@@ -39,6 +47,7 @@ impl LeaderReporter {
                 () = self.node.leaders.report_requested() => {}
                 // Watchers must see a catalog change, and new nodes need a report.
                 _ = applied.changed() => {}
+                () = any_up(&missed), if !missed.is_empty() => {}
                 () = tokio::time::sleep(REPORT_INTERVAL) => {}
             }
             let now = self.node.catalog.read(|catalog| catalog.version());
@@ -49,27 +58,49 @@ impl LeaderReporter {
         }
     }
 
-    /// The groups that this node leads, with their terms.
-    fn led_groups(&self) -> Vec<(GroupId, Term)> {
-        let local = self.node.replicas.all();
-        let led = local.iter().map(|replica| (replica.group_id(), replica.group().leadership()));
-        led.filter(|(_, now)| now.is_self).map(|(group, now)| (group, now.term)).collect()
+    /// The groups that this node leads and that have a quorum.
+    fn led_groups(&self) -> Vec<Led> {
+        let (local, now) = (self.node.replicas.all(), self.node.clock.now());
+        let has_consumer_groups = self.node.catalog.read(|catalog| catalog.groups_topic().is_some());
+        let with_quorum = local.iter().filter(|replica| self.node.leaders.leads_with_quorum(replica.group(), now));
+        with_quorum
+            .filter_map(|replica| {
+                let term = Some(replica.group().leadership()).filter(|leadership| leadership.is_self)?.term.get();
+                let (start, end) = if has_consumer_groups { replica.bounds() } else { Default::default() };
+                Some(Led { group: replica.group_id().get(), term, log_start: start.get(), high_watermark: end.get() })
+            })
+            .collect()
     }
 
-    fn send_report(&self) {
-        let led = self.led_groups();
-        self.node.leaders.record_supported_level(self.node.id(), self.node.supported_level());
-        self.node.leaders.report(self.node.id(), self.node.clock.now(), led.iter().copied());
+    /// Returns the links that were down, and so did not carry the report.
+    fn send_report(&self) -> Vec<Link> {
         let report = LeaderReport {
-            led: led.into_iter().map(|(group, term)| Led { group: group.get(), term: term.get() }).collect(),
+            led: self.led_groups(),
             disk_full: self.node.admission.disk.is_low(),
             feature_level: self.node.supported_level().into(),
+            version: VERSION.to_owned(),
         };
+        self.node.leaders.record_supported_level(self.node.id(), self.node.supported_level());
+        self.node.leaders.record_details(self.node.id(), &report);
+        let led = report.led.iter().map(|led| (GroupId::new(led.group), Term::new(led.term)));
+        self.node.leaders.report(self.node.id(), self.node.clock.now(), led);
         let others: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().map(|node| node.id).collect());
         self.node.leaders.expect(self.node.clock.now(), others.iter().copied());
+        let mut missed = Vec::new();
         for other in others.into_iter().filter(|other| *other != self.node.id()) {
             let link = self.node.links.get(other, Lane::Control);
-            link.notify(GroupId::CATALOG, 0, Body::Leaders(report.clone()));
+            match link.is_up() {
+                true => link.notify(GroupId::CATALOG, 0, Body::Leaders(report.clone())),
+                false => missed.push(link),
+            }
         }
+        missed
+    }
+}
+
+/// Waits until one of the links is up.
+async fn any_up(links: &[Link]) {
+    while !links.iter().any(Link::is_up) {
+        tokio::time::sleep(LINK_CHECK_INTERVAL).await;
     }
 }

@@ -277,6 +277,7 @@ impl Reconciler {
                 tasks: tasks.clone(),
                 node_budget: self.node.admission.node_budget.clone(),
                 inflight: self.node.admission.inflight.clone(),
+                metrics: self.node.metrics.partition(spec.topic),
                 partition_bytes: self.node.config.limits.partition_in_flight_bytes.as_usize(),
             })),
             TopicKind::Groups => {

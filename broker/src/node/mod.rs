@@ -30,6 +30,7 @@ use crate::{
         recovery::rebuild::StoredGroup,
     },
     service::{Broker, peers::PeerHandler},
+    telemetry::Metrics,
 };
 use bootstrap::{bootstrap_cluster, initialize_stored};
 
@@ -99,6 +100,7 @@ impl Node {
             leaders: Leaders::default(),
             replicas: ReplicaTable::default(),
             admission: Admission::new(&config, engine.clone(), clock.clone()),
+            metrics: Metrics::new(clock.clone()),
             advertised: listeners.advertised,
             config,
             identity,

@@ -42,6 +42,7 @@ use crate::{
     },
     env::{Clock, Tasks},
     raft::{Group, Proposal, ProposeError},
+    telemetry::PartitionMetrics,
     util::channel::{Closed, Sender, channel},
 };
 
@@ -76,6 +77,8 @@ pub struct ReplicaOptions {
     pub node_budget: Arc<Semaphore>,
     /// The node's count of entries in flight.
     pub inflight: InflightLimiter,
+    /// Counts what the replica stores as a leader.
+    pub metrics: PartitionMetrics,
     /// The partition's budget, in bytes.
     pub partition_bytes: usize,
 }
@@ -116,10 +119,11 @@ impl Replica {
     /// Starts the sequencer on a running Raft group.
     pub fn start(options: ReplicaOptions) -> Arc<Self> {
         let ReplicaOptions { topic, partition, group, config, disk, clock, claims, tasks, .. } = options;
-        let ReplicaOptions { node_budget, partition_bytes, config_changed, inflight, .. } = options;
+        let ReplicaOptions { node_budget, partition_bytes, config_changed, inflight, metrics, .. } = options;
         let group = Arc::new(group);
         let (queue, publishes) = channel(QUEUE_PUBLISHES);
-        let sequencer = SequencerTask { group: group.clone(), clock: clock.clone(), claims, inflight, publishes };
+        let sequencer =
+            SequencerTask { group: group.clone(), clock: clock.clone(), claims, inflight, metrics, publishes };
         tasks.spawn_until_done(sequencer.run(tasks.clone()));
         // The largest batch must fit together with its envelope, or it would never be admitted.
         let budget = ByteBudget::new(partition_bytes + ENVELOPE_BYTES_MAX, clock.clone());

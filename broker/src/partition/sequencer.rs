@@ -28,6 +28,7 @@ use crate::{
     admission::inflight::{InflightLimiter, InflightPermit},
     env::{Clock, Tasks, clock::deadline_after},
     raft::{Applied, Group, Leadership, LeadershipWatch, Proposal, ProposeError, Proposed},
+    telemetry::metrics::{PartitionMetrics, ProposedEntry},
     util::channel::Receiver,
 };
 
@@ -83,6 +84,7 @@ struct InFlight {
     proposed: Proposed,
     next_offset: Offset,
     waiters: Vec<Waiter>,
+    sample: ProposedEntry,
     /// `None` once the waiters were failed because of a stall.
     permit: Option<InflightPermit>,
 }
@@ -128,6 +130,7 @@ pub(crate) struct SequencerTask {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) claims: Arc<dyn Claims>,
     pub(crate) inflight: InflightLimiter,
+    pub(crate) metrics: PartitionMetrics,
     pub(crate) publishes: Receiver<Publish>,
 }
 
@@ -239,12 +242,14 @@ impl SequencerTask {
         let next_offset = head.end_offset().unwrap_or_default();
         let proposal = assemble(&head.encode(), &body, body_bytes, sequencer.leader_epoch(), next_offset, time_ms);
         let term = sequencer.term();
+        let sample = self.metrics.start_entry(body.iter().map(|accepted| accepted.batch.len()).sum());
         match self.group.propose_in(proposal, term).await {
             Ok(proposed) => {
                 if planted(Bug::AckOnLeader) {
                     waiters.drain(..).for_each(|waiter| (waiter.respond)(Ok(waiter.stored)));
                 }
-                in_flight.push_back(InFlight { proposed, next_offset, waiters, permit: Some(self.inflight.acquire()) });
+                let permit = Some(self.inflight.acquire());
+                in_flight.push_back(InFlight { proposed, next_offset, waiters, sample, permit });
             }
             Err(error) => {
                 let refusal = refusal(&error, leadership.current());
@@ -264,11 +269,12 @@ impl SequencerTask {
     ) {
         let Some(entry) = in_flight.pop_front() else { return };
         let result = match outcome {
-            Ok((at, Applied::Partition(PartitionApplied::Stored { next_offset, .. }))) => {
+            Ok((at, Applied::Partition(PartitionApplied::Stored { base_offset, next_offset, .. }))) => {
                 assert!(
                     next_offset == entry.next_offset,
                     "entry {at} ended at {next_offset}, not where it was stamped"
                 );
+                self.metrics.record_stored(entry.sample, next_offset.distance_from(base_offset));
                 if let Role::Leading(sequencer) = role {
                     sequencer.committed(at, next_offset);
                 }

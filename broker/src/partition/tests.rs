@@ -90,6 +90,7 @@ impl World {
             tasks: tasks.child(),
             node_budget: Arc::new(Semaphore::new(8 << 20)),
             inflight: InflightLimiter::default(),
+            metrics: crate::telemetry::Metrics::new(Arc::new(SystemClock)).partition(TopicId::from_bytes([1; 16])),
             partition_bytes: 1 << 20,
         });
         let world = Self { files, engine, tasks, replica };

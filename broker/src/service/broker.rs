@@ -8,6 +8,7 @@ use super::{
     fetch::FetchHandler,
     groups::{admin::GroupAdminHandler, handler::GroupHandler},
     metadata::MetadataHandler,
+    monitoring::MonitoringHandler,
     producers::ProducerHandler,
     publish::PublishHandler,
     topics::TopicHandler,
@@ -32,6 +33,8 @@ pub struct Broker {
     pub(crate) describe: DescribeHandler,
     pub(crate) topics: TopicHandler,
     pub(crate) cluster_admin: ClusterAdminHandler,
+    /// Readiness, metrics and versions.
+    pub monitoring: MonitoringHandler,
 }
 
 impl Broker {
@@ -46,6 +49,7 @@ impl Broker {
             describe: DescribeHandler::new(node.clone()),
             topics: TopicHandler::new(node.clone()),
             cluster_admin: ClusterAdminHandler::new(node.clone()),
+            monitoring: MonitoringHandler::new(node.clone()),
             node,
         }
     }

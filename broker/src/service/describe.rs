@@ -6,7 +6,10 @@ use busbar_proto::{NodeId, Refusal, TopicId, v1};
 use bytes::Bytes;
 
 use super::{context::RequestContext, replica_states, views};
-use crate::cluster::LocalNode;
+use crate::{
+    cluster::{LocalNode, quorum},
+    telemetry::VERSION,
+};
 
 /// Describes replicas. Topic and cluster descriptions call every node.
 pub(crate) struct DescribeHandler {
@@ -47,20 +50,21 @@ impl DescribeHandler {
     pub(crate) async fn cluster(&self, _context: &RequestContext) -> v1::DescribeClusterResponse {
         let gathered = replica_states::gather(&self.node, None).await;
         let partitions = replica_states::partition_states(&self.node, &gathered, None);
-        let catalog_leader = self.node.catalog.group().leadership().leader.map_or(0, NodeId::get);
+        let is_up = |node| gathered.responded.contains(&node);
+        let catalog_leader = quorum::confirmed_leader(self.node.catalog.group(), is_up).map_or(0, NodeId::get);
         let nodes = self.node.catalog.read(|catalog| views::nodes(&self.node, catalog));
         let states = || partitions.iter().filter_map(|partition| partition.state.as_ref());
         let nodes = nodes.into_iter().map(|node| v1::NodeState {
             leaders: count(states().filter(|state| state.leader == node.id)),
             replicas: count(states().filter(|state| state.replicas.contains(&node.id))),
-            answered: gathered.responded.contains(&NodeId::new(node.id)),
-            node: Some(node),
+            answered: is_up(NodeId::new(node.id)),
+            node: Some(v1::Node { alive: node.alive && is_up(NodeId::new(node.id)), ..node }),
         });
         v1::DescribeClusterResponse {
             cluster: self.node.config.cluster.name.clone(),
             catalog_leader,
             nodes: nodes.collect(),
-            version: env!("CARGO_PKG_VERSION").to_owned(),
+            version: VERSION.to_owned(),
             partitions,
         }
     }

@@ -11,6 +11,7 @@
 //! | `groups` | consumer groups |
 //! | `metadata`, `describe` | the cluster as this node sees it; the state of replicas on all nodes |
 //! | `topics`, `cluster_admin` | create, alter and delete topics; move partitions, drain and remove nodes |
+//! | [`monitoring`] | readiness, metrics and versions |
 //! | `views`, `replica_states` | the `v1` structs in those responses |
 //! | `peers` | requests from other nodes, except Raft's |
 //! | [`offline`] | read-only access to a stopped node's data directory |
@@ -22,6 +23,7 @@ mod describe;
 pub(crate) mod fetch;
 pub(crate) mod groups;
 mod metadata;
+pub mod monitoring;
 pub mod offline;
 pub(crate) mod peers;
 pub(crate) mod producers;

@@ -54,6 +54,7 @@ impl PeerHooks for PeerHandler {
             // Record the disk state first: a node may receive leaderships as soon as it counts as alive.
             local.leaders.record_disk_state(node, now, report.disk_full);
             local.leaders.record_supported_level(node, FeatureLevel::shared_with(report.feature_level));
+            local.leaders.record_details(node, &report);
             let groups = report.led.into_iter().map(|led| (GroupId::new(led.group), Term::new(led.term)));
             local.leaders.report(node, now, groups);
         }

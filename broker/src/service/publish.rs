@@ -35,10 +35,18 @@ impl PublishHandler {
         topic: TopicId,
         partition: PartitionId,
         batch: PublishBatch,
-        respond: Box<dyn FnOnce(PublishResult) + Send>,
+        respond: impl FnOnce(PublishResult) + Send + 'static,
     ) {
+        let (metrics, admitted) = (self.node.metrics.clone(), self.node.clock.now());
+        let respond = move |result: PublishResult| {
+            match &result {
+                Ok(_) => metrics.record_acknowledgement(admitted),
+                Err(refusal) => metrics.topic(topic).published.add_error(refusal.reason),
+            }
+            respond(result);
+        };
         match self.node.replica(topic, partition) {
-            Ok(replica) => replica.publish(batch, respond).await,
+            Ok(replica) => replica.publish(batch, Box::new(respond)).await,
             Err(refusal) => respond(Err(refusal)),
         }
     }

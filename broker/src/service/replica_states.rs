@@ -1,16 +1,19 @@
 //! The state of replicas, on this node and gathered from all nodes.
+//!
+//! Invariant: a replica is described as the leader only if it has a quorum. Each node checks that against the reports
+//! of the others, which can be seconds old, and the gathering node checks it again against the responses.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     time::Duration,
 };
 
-use busbar_proto::{NodeId, TopicId, v1};
+use busbar_proto::{NodeId, PartitionId, TopicId, v1};
 use bytes::Bytes;
 use futures::future::join_all;
 
 use crate::{
-    cluster::{LocalNode, LocalReplica, leaders::REPORT_TIMEOUT},
+    cluster::{LocalNode, LocalReplica, leaders::REPORT_TIMEOUT, quorum},
     raft::Lag,
 };
 
@@ -37,11 +40,11 @@ pub(super) fn local_states(local: &LocalNode, topic: Option<TopicId>) -> Vec<v1:
         .collect()
 }
 
-fn replica_state(local: &LocalNode, replica: &LocalReplica) -> v1::ReplicaState {
+pub(super) fn replica_state(local: &LocalNode, replica: &LocalReplica) -> v1::ReplicaState {
     let now = local.clock.now();
     let leadership = replica.group().leadership();
     // A new leader counts only once it knows the commit index; until then its high watermark may be stale.
-    let is_leader = replica.require_leading().is_ok();
+    let is_leader = replica.require_leading().is_ok() && local.leaders.leads_with_quorum(replica.group(), now);
     let (log_start, high_watermark) = replica.bounds();
     let lags = if is_leader { replica.group().lags() } else { Vec::new() };
     // A live node is not enough: its replica may have failed to open.
@@ -49,11 +52,12 @@ fn replica_state(local: &LocalNode, replica: &LocalReplica) -> v1::ReplicaState 
     let near = lags.iter().filter(|lag| lag.entries <= IN_SYNC_ENTRIES && local.leaders.is_alive(lag.node, now));
     let near = near.filter(is_responsive);
     let in_sync: BTreeSet<u64> = near.map(|lag| lag.node.get()).chain([local.id().get()]).collect();
+    let is_confirmed = |leader: &NodeId| is_leader || (!leadership.is_self && !local.leaders.is_silent(*leader, now));
     v1::ReplicaState {
         topic_id: Bytes::copy_from_slice(replica.topic().as_bytes()),
         partition: replica.partition().get(),
         is_leader,
-        leader: leadership.leader.map_or(0, NodeId::get),
+        leader: leadership.leader.filter(is_confirmed).map_or(0, NodeId::get),
         epoch: leadership.term.get(),
         log_start: log_start.get(),
         high_watermark: high_watermark.get(),
@@ -82,15 +86,41 @@ pub(super) async fn gather(local: &LocalNode, topic: Option<TopicId>) -> Gathere
             Err(refusal) => tracing::debug!(%node, %refusal, "a node did not describe its replicas"),
         }
     }
-    let mut states: BTreeMap<Key, v1::ReplicaState> = BTreeMap::new();
-    for state in responses.iter().flat_map(|(_, states)| states) {
-        let Some(id) = TopicId::from_slice(&state.topic_id) else { continue };
-        let known = states.get(&(id, state.partition));
-        if known.is_none_or(|known| (state.is_leader, state.epoch) > (known.is_leader, known.epoch)) {
-            states.insert((id, state.partition), state.clone());
+    let responded = responses.iter().map(|(node, _)| *node).collect();
+    let mut partitions: BTreeMap<Key, BTreeMap<NodeId, v1::ReplicaState>> = BTreeMap::new();
+    for (node, states) in responses {
+        for state in states {
+            let Some(id) = TopicId::from_slice(&state.topic_id) else { continue };
+            partitions.entry((id, state.partition)).or_default().insert(node, state);
         }
     }
-    Gathered { states, responded: responses.into_iter().map(|(node, _)| node).collect() }
+    let states = local.catalog.read(|catalog| {
+        let merged = partitions.into_iter().filter_map(|((id, number), replicas)| {
+            let placed = catalog.partition_of_topic(id, PartitionId::new(number));
+            let targets = placed.and_then(|partition| Some((&*partition.replicas, partition.moving_to.as_deref()?)));
+            Some(((id, number), newest_state(replicas, targets)?))
+        });
+        merged.collect()
+    });
+    Gathered { states, responded }
+}
+
+/// The state from a partition's newest leader, or from its newest replica. It names a leader only if a quorum is among
+/// `replicas` and has not moved on to a later term. `moving` has the old and the new nodes of a move in progress.
+fn newest_state(
+    replicas: BTreeMap<NodeId, v1::ReplicaState>,
+    moving: Option<(&[NodeId], &[NodeId])>,
+) -> Option<v1::ReplicaState> {
+    let (leader, newest) = replicas.iter().max_by_key(|(_, state)| (state.is_leader, state.epoch))?;
+    let follows = |node: NodeId| replicas.get(&node).is_some_and(|state| state.epoch <= newest.epoch);
+    let is_quorum_of = |nodes: &[NodeId]| quorum::is_quorum(&nodes.iter().copied().collect(), follows);
+    let members: Vec<NodeId> = newest.lag.iter().map(|lag| NodeId::new(lag.node)).chain([*leader]).collect();
+    // During a move some members are learners, and only the leader knows which.
+    let has_quorum = is_quorum_of(&members) || moving.is_some_and(|(old, new)| is_quorum_of(old) || is_quorum_of(new));
+    let mut state = newest.clone();
+    state.is_leader &= has_quorum;
+    state.in_sync.retain(|node| replicas.contains_key(&NodeId::new(*node)));
+    Some(state)
 }
 
 /// The partitions of a topic (or of all), as their leaders see them.
@@ -125,4 +155,37 @@ pub(super) fn partition_states(
             })
             .collect()
     })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Node 1 leads `members` in term 5 and takes them all for in sync. `others` are the responding nodes and their
+    /// terms.
+    fn merged(members: &[u64], others: &[(u64, u64)], moving: Option<(&[NodeId], &[NodeId])>) -> v1::ReplicaState {
+        let lag = members[1..].iter().map(|node| v1::ReplicaLag { node: *node, entries: 0 }).collect();
+        let leader =
+            v1::ReplicaState { is_leader: true, epoch: 5, in_sync: members.to_vec(), lag, ..Default::default() };
+        let follower =
+            |&(node, epoch): &(u64, u64)| (NodeId::new(node), v1::ReplicaState { epoch, ..Default::default() });
+        newest_state(others.iter().map(follower).chain([(NodeId::new(1), leader)]).collect(), moving).unwrap()
+    }
+
+    #[test]
+    fn a_leader_needs_responses_from_a_quorum() {
+        assert!(merged(&[1], &[], None).is_leader);
+        assert!(!merged(&[1, 2], &[], None).is_leader);
+        assert!(!merged(&[1, 2, 3], &[], None).is_leader);
+        assert!(!merged(&[1, 2, 3], &[(4, 5)], None).is_leader, "a stale replica is no member");
+        assert!(!merged(&[1, 2, 3], &[(2, 6), (3, 6)], None).is_leader, "the others are electing its successor");
+        let one_down = merged(&[1, 2, 3], &[(3, 5)], None);
+        assert_eq!((one_down.is_leader, one_down.in_sync), (true, vec![1, 3]));
+    }
+
+    #[test]
+    fn lost_targets_of_a_move_do_not_count_against_the_leader() {
+        let (old, new) = ([NodeId::new(1)], [2, 3, 4].map(NodeId::new));
+        assert!(merged(&[1, 2, 3, 4], &[], Some((&old, &new))).is_leader);
+    }
 }

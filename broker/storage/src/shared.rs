@@ -51,6 +51,7 @@ pub(crate) struct Stats {
     pub(crate) relocated_bytes: AtomicU64,
     pub(crate) sync_us_max: AtomicU64,
     pub(crate) sync_us_total: AtomicU64,
+    pub(crate) syncs_by_duration: [AtomicU64; 32],
     pub(crate) stalls: AtomicU64,
     pub(crate) repaired: AtomicU64,
 }
@@ -60,6 +61,7 @@ impl Stats {
         let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
         self.syncs.fetch_add(1, Relaxed);
         self.sync_us_total.fetch_add(us, Relaxed);
+        self.syncs_by_duration[us.clamp(1, 1 << 31).next_power_of_two().ilog2() as usize].fetch_add(1, Relaxed);
         self.sync_us_max.fetch_max(us, Relaxed);
     }
 }
@@ -174,6 +176,7 @@ impl Core {
             queue_bytes: self.queue.bytes() as u64,
             sync_us_max: stats.sync_us_max.load(Relaxed),
             sync_us_total: stats.sync_us_total.load(Relaxed),
+            syncs_by_duration: stats.syncs_by_duration.each_ref().map(|count| count.load(Relaxed)),
             stalls: stats.stalls.load(Relaxed),
             repaired: stats.repaired.load(Relaxed),
         }

@@ -182,6 +182,8 @@ pub struct EngineStats {
     pub sync_us_max: u64,
     /// All flushes together, in microseconds; divide by `syncs` for the mean.
     pub sync_us_total: u64,
+    /// Element `n` counts the flushes of at most 2^n microseconds that no earlier element counts.
+    pub syncs_by_duration: [u64; 32],
     /// Times the writer had to wait for a free journal file.
     pub stalls: u64,
     /// Damaged entries that were repaired.

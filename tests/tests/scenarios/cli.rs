@@ -181,11 +181,11 @@ async fn latest_reads_only_new_records(busbar: &Busbar) -> anyhow::Result<()> {
 async fn cluster_commands(busbar: &Busbar) -> anyhow::Result<()> {
     let status = busbar.json(&["cluster", "status"]).await?;
     let top = ["cluster", "version", "catalog_leader", "nodes", "partitions", "under_replicated", "leaderless"];
-    assert_keys(&status, &top);
+    assert_keys(&status, &[&top[..], &["cluster_id", "feature_level"]].concat());
     let nodes = status["nodes"].as_array().context("no nodes")?;
     assert_eq!(nodes.iter().map(|node| node["id"].as_u64()).collect::<Vec<_>>(), [Some(1), Some(2), Some(3)]);
     for node in nodes {
-        assert_keys(node, &["id", "address", "alive", "draining", "leaders", "replicas"]);
+        assert_keys(node, &["id", "address", "alive", "draining", "leaders", "replicas", "version", "supported_level"]);
         assert_eq!((&node["alive"], &node["draining"]), (&json!(true), &json!(false)));
     }
     for partition in status["partitions"].as_array().context("no partitions")? {
@@ -262,7 +262,9 @@ async fn use_local_cluster(dir: &str) -> anyhow::Result<()> {
     let nodes = file["nodes"].as_array().context("no nodes")?;
     assert_eq!(nodes.len(), 2);
     for node in nodes {
-        assert_keys(node, &["id", "pid", "address", "peer_address", "data"]);
+        assert_keys(node, &["id", "pid", "address", "peer_address", "http_address", "data"]);
+        let http = node["http_address"].as_str().context("no HTTP address")?;
+        assert_eq!(busbar_tests::http::get(http, "/readyz").await?.0, 200);
     }
     let dev = |arguments: &[&'static str]| {
         let arguments = [arguments, &["--dir", dir, "-o", "json"]].concat();

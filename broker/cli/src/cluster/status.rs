@@ -1,6 +1,6 @@
 //! `busbar cluster status`: nodes, leader counts, unhealthy partitions and replica lag.
 
-use busbar_proto::v1;
+use busbar_proto::{ops, v1};
 use serde::Serialize;
 
 use super::CommonArgs;
@@ -15,7 +15,9 @@ const PARTITIONS_SHOWN_MAX: usize = 64;
 #[derive(Serialize)]
 pub(super) struct Status {
     cluster: String,
+    cluster_id: Option<String>,
     version: String,
+    feature_level: Option<u32>,
     catalog_leader: Option<u64>,
     nodes: Vec<NodeView>,
     pub(super) partitions: Vec<TopicPartition>,
@@ -31,6 +33,8 @@ struct NodeView {
     draining: bool,
     leaders: u32,
     replicas: u32,
+    version: Option<String>,
+    supported_level: Option<u32>,
 }
 
 #[derive(Serialize)]
@@ -67,10 +71,24 @@ impl From<v1::DescribeClusterResponse> for Status {
             under_replicated: named(PartitionView::is_under_replicated),
             leaderless: named(|state| state.leader.is_none()),
             cluster: response.cluster,
+            cluster_id: None,
             version: response.version,
+            feature_level: None,
             catalog_leader: some_unless_zero(response.catalog_leader),
             nodes: response.nodes.into_iter().map(NodeView::from).collect(),
             partitions,
+        }
+    }
+}
+
+impl Status {
+    fn add_versions(&mut self, versions: ops::GetVersionsResponse) {
+        self.cluster_id = Some(versions.cluster_id).filter(|id| !id.is_empty());
+        self.feature_level = Some(versions.feature_level);
+        for reported in versions.nodes {
+            let Some(node) = self.nodes.iter_mut().find(|node| node.id == reported.node) else { continue };
+            node.version = Some(reported.version).filter(|version| !version.is_empty());
+            node.supported_level = Some(reported.supported_level).filter(|level| *level > 0);
         }
     }
 }
@@ -85,18 +103,25 @@ impl From<v1::NodeState> for NodeView {
             draining: node.draining,
             leaders: state.leaders,
             replicas: state.replicas,
+            version: None,
+            supported_level: None,
         }
     }
 }
 
 pub(super) async fn run(args: CommonArgs) -> anyhow::Result<()> {
-    let admin = args.server.connect().await?.admin();
-    args.output.print(&Status::from(admin.describe_cluster().await?), status_text)?;
+    let client = args.server.connect().await?;
+    let mut status = Status::from(client.admin().describe_cluster().await?);
+    // The first release reports no versions, and the rest is useful without them.
+    if let Ok(versions) = client.monitoring().versions().await {
+        status.add_versions(versions);
+    }
+    args.output.print(&status, status_text)?;
     Ok(())
 }
 
 fn status_text(status: &Status) -> String {
-    let mut nodes = Table::new(["node", "address", "state", "leaders", "replicas"]);
+    let mut nodes = Table::new(["node", "address", "state", "leaders", "replicas", "version", "supported level"]);
     for node in &status.nodes {
         let state = match (node.alive, node.draining) {
             (false, _) => "down",
@@ -104,7 +129,8 @@ fn status_text(status: &Status) -> String {
             (true, false) => "up",
         };
         let (leaders, replicas) = (node.leaders.to_string(), node.replicas.to_string());
-        nodes.row([node.id.to_string(), node.address.clone(), state.to_owned(), leaders, replicas]);
+        let (version, level) = (list(node.version.as_slice()), list(node.supported_level.as_slice()));
+        nodes.row([node.id.to_string(), node.address.clone(), state.to_owned(), leaders, replicas, version, level]);
     }
     let counts = format!(
         "{}, {} under-replicated, {} leaderless",
@@ -125,10 +151,12 @@ fn status_text(status: &Status) -> String {
         ]);
     }
     let mut text = format!(
-        "cluster {}, version {}, catalog led by {}\n\n{nodes}\n\n{counts}",
+        "cluster {}, version {}, catalog led by {}\nid {}, feature level {}\n\n{nodes}\n\n{counts}",
         status.cluster,
         status.version,
-        leader_text(status.catalog_leader)
+        leader_text(status.catalog_leader),
+        list(status.cluster_id.as_slice()),
+        list(status.feature_level.as_slice())
     );
     if !shown.is_empty() {
         text.push_str(&format!("\n\n{partitions}"));

@@ -32,6 +32,9 @@ pub(crate) struct NodeEntry {
     pub(crate) pid: Option<u32>,
     pub(crate) address: String,
     pub(crate) peer_address: String,
+    /// The address of `/readyz` and `/metrics`. Absent if the first release started the cluster.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) http_address: Option<String>,
     pub(crate) data: PathBuf,
     /// Whether the node was permanently removed from the cluster. It is never started again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -46,6 +49,7 @@ impl ClusterFile {
             pid: None,
             address: ports.address(id),
             peer_address: ports.peer_address(id),
+            http_address: Some(ports.free_http_address(id)),
             data: layout.node_data(id),
             removed: false,
         };
@@ -184,6 +188,13 @@ mod tests {
         });
         let file = ClusterFile::load(&layout).unwrap();
         assert!(file.nodes.iter().all(|node| node.pid == Some(1000 + node.id as u32)), "{file:?}");
+    }
+
+    #[test]
+    fn a_file_of_the_first_release_is_read() {
+        let node = r#"{"id":1,"pid":null,"address":"a:1","peer_address":"a:2","data":"/d"}"#;
+        let text = format!(r#"{{"nodes":[{node}],"supervisor":9,"base_port":7400,"ephemeral":false}}"#);
+        assert_eq!(serde_json::from_str::<ClusterFile>(&text).unwrap().nodes[0].http_address, None);
     }
 
     #[test]

@@ -15,13 +15,17 @@ use std::{
 
 use anyhow::{Context, bail};
 
+use super::cluster_file::NodeEntry;
+
 /// The default client port of node 1. The other nodes follow.
 pub(crate) const BASE_PORT_DEFAULT: u16 = 7400;
 /// The distance from a node's client port to its peer port.
 const PEER_PORT_OFFSET: u16 = 100;
+/// The distance from a node's client port to its HTTP port.
+const HTTP_PORT_OFFSET: u16 = 64;
 /// The most nodes in a local cluster.
 pub(super) const NODES_MAX: u16 = 32;
-const _: () = assert!(NODES_MAX < PEER_PORT_OFFSET, "client and peer ports would overlap");
+const _: () = assert!(NODES_MAX <= HTTP_PORT_OFFSET && HTTP_PORT_OFFSET + NODES_MAX <= PEER_PORT_OFFSET);
 /// The name of every local cluster. Their incarnations tell them apart.
 const CLUSTER_NAME: &str = "dev";
 
@@ -79,28 +83,29 @@ impl Layout {
         self.node_dir(id).join("log.txt")
     }
 
-    /// Creates the directories and configuration files of `count` nodes.
-    pub(super) fn write_configs(&self, ports: Ports, count: u16) -> anyhow::Result<()> {
-        for id in 1..=u64::from(count) {
-            let dir = self.node_dir(id);
+    /// Creates the directories and configuration files of the nodes.
+    pub(super) fn write_configs(&self, nodes: &[NodeEntry]) -> anyhow::Result<()> {
+        for node in nodes {
+            let dir = self.node_dir(node.id);
             fs::create_dir_all(&dir).with_context(|| format!("can't create the directory {}", dir.display()))?;
-            let path = self.node_config(id);
-            fs::write(&path, self.config_text(id, ports, count))
+            let path = self.node_config(node.id);
+            fs::write(&path, self.config_text(node, nodes))
                 .with_context(|| format!("can't write {}", path.display()))?;
         }
         Ok(())
     }
 
-    fn config_text(&self, id: u64, ports: Ports, count: u16) -> String {
+    fn config_text(&self, node: &NodeEntry, nodes: &[NodeEntry]) -> String {
+        let NodeEntry { id, address, peer_address: peer, .. } = node;
         // A path may contain quotes and backslashes, so let the TOML writer escape it.
-        let data = toml::Value::String(self.node_data(id).display().to_string());
-        let (address, peer) = (ports.address(id), ports.peer_address(id));
+        let data = toml::Value::String(self.node_data(*id).display().to_string());
+        let http = node.http_address.as_deref().unwrap_or_default();
         let mut text = format!(
             "# Written by `busbar dev up`.\n[node]\nid = {id}\ndata_dir = {data}\n\n\
-             [listen]\naddress = \"{address}\"\npeer_address = \"{peer}\"\n\n[cluster]\nname = \"{CLUSTER_NAME}\"\n"
+             [listen]\naddress = \"{address}\"\npeer_address = \"{peer}\"\nhttp_address = \"{http}\"\n\n\
+             [cluster]\nname = \"{CLUSTER_NAME}\"\n"
         );
-        for id in 1..=u64::from(count) {
-            let (address, peer) = (ports.address(id), ports.peer_address(id));
+        for NodeEntry { id, address, peer_address: peer, .. } in nodes {
             text.push_str(&format!(
                 "\n[[cluster.initial_nodes]]\nid = {id}\naddress = \"{address}\"\npeer_address = \"{peer}\"\n"
             ));
@@ -109,7 +114,7 @@ impl Layout {
     }
 }
 
-/// The ports of a local cluster: clients from the base on, peers 100 above.
+/// The ports of a local cluster: clients from the base on, HTTP 64 above, peers 100 above.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ports {
     base: u16,
@@ -150,6 +155,14 @@ impl Ports {
         format!("127.0.0.1:{}", self.client_port(id) + PEER_PORT_OFFSET)
     }
 
+    /// The node's usual HTTP address, or any free one if that is taken. Nothing in the cluster depends on it, so it is no
+    /// reason to fail.
+    pub(super) fn free_http_address(self, id: u64) -> String {
+        let usual = format!("127.0.0.1:{}", self.client_port(id) + HTTP_PORT_OFFSET);
+        let free = TcpListener::bind(&usual).or_else(|_| TcpListener::bind("127.0.0.1:0"));
+        free.and_then(|listener| listener.local_addr()).map_or(usual, |address| address.to_string())
+    }
+
     fn client_port(self, id: u64) -> u16 {
         assert!((1..=u64::from(NODES_MAX)).contains(&id), "a local cluster has nodes 1 to {NODES_MAX}");
         self.base + (id as u16 - 1)
@@ -181,19 +194,21 @@ impl Ports {
 mod tests {
     use busbar_broker::config::Config;
 
-    use super::*;
+    use super::{super::ClusterFile, *};
 
     #[test]
     fn the_written_configuration_is_valid() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::at(&dir.path().join("a \"quoted\" directory")).unwrap();
         let ports = Ports::from_base(17_400).unwrap();
-        layout.write_configs(ports, 3).unwrap();
+        let nodes = ClusterFile::new(&layout, ports, 3, false).nodes;
+        layout.write_configs(&nodes).unwrap();
         for id in 1..=3 {
             let config = Config::load(Some(&layout.node_config(id)), std::iter::empty(), &[]).unwrap();
             assert_eq!(config.node.id, Some(id));
             assert_eq!(config.node.data_dir, layout.node_data(id));
             assert_eq!(config.listen.address.to_string(), ports.address(id));
+            assert_eq!(config.listen.http_address.map(|http| http.to_string()), nodes[id as usize - 1].http_address);
             assert_eq!(config.cluster.initial_nodes.len(), 3);
         }
     }
@@ -205,6 +220,14 @@ mod tests {
         let Ok(ports) = Ports::from_base(port) else { return };
         let error = ports.check_free(1).unwrap_err().to_string();
         assert!(error.contains(&format!("127.0.0.1:{port}, which node 1 needs, is in use")), "{error}");
+    }
+
+    #[test]
+    fn a_taken_http_port_is_replaced() {
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = taken.local_addr().unwrap();
+        let Ok(ports) = Ports::from_base(address.port() - HTTP_PORT_OFFSET) else { return };
+        assert_ne!(ports.free_http_address(1), address.to_string());
     }
 
     #[test]

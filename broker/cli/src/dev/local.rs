@@ -120,8 +120,8 @@ impl Claim {
         let Self { layout, lock, earlier } = self;
         let Options { nodes, ports, ephemeral } = options;
         ports.check_free(nodes)?;
-        layout.write_configs(ports, nodes)?;
         let mut file = ClusterFile::new(&layout, ports, nodes, ephemeral);
+        layout.write_configs(&file.nodes)?;
         let removed = |id| earlier.iter().flat_map(|file| &file.nodes).any(|node| node.id == id && node.removed);
         file.nodes.iter_mut().for_each(|node| node.removed = removed(node.id));
         file.store(&layout)?;

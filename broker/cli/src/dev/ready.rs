@@ -15,6 +15,8 @@ const POLL: Duration = Duration::from_millis(50);
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+/// The readiness checks that may fail until an operator acts, for which the cluster must be running.
+const OPERATOR_CHECKS: &[&str] = &["disk", "draining"];
 
 /// Whether a node responds now.
 pub(super) async fn responds(node: &NodeEntry) -> bool {
@@ -38,7 +40,7 @@ pub(super) async fn wait_for_response(node: &NodeEntry) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Waits until every node responds, sees all the others, and knows the catalog's leader. Cancel safe.
+/// Waits until every node is ready and sees all the others. Cancel safe.
 pub(super) async fn cluster_formed(cluster: &ClusterFile) -> anyhow::Result<()> {
     let mut missing = String::from("no node was polled yet");
     let poll = async {
@@ -58,10 +60,11 @@ pub(super) async fn cluster_formed(cluster: &ClusterFile) -> anyhow::Result<()> 
 /// Checks that `node` sees the whole cluster. The error says what is missing.
 async fn sees_all(node: &NodeEntry, cluster: &ClusterFile) -> anyhow::Result<()> {
     let client = connection::probe(&node.address, REQUEST_TIMEOUT).await?;
-    let state = client.admin().describe_cluster().await?;
-    if state.catalog_leader == 0 {
-        bail!("node {} knows no catalog leader", node.id);
+    let readiness = client.monitoring().readiness(&node.address.parse()?, OPERATOR_CHECKS).await?;
+    if let Some(check) = readiness.checks.iter().find(|check| !check.ok) {
+        bail!("node {} is not ready: {}", node.id, check.reason);
     }
+    let state = client.admin().describe_cluster().await?;
     let responding = state.nodes.iter().filter(|node| node.answered).filter_map(|state| state.node.as_ref());
     let responding: HashSet<u64> = responding.map(|node| node.id).collect();
     for other in cluster.members() {

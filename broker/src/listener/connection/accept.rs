@@ -68,19 +68,44 @@ impl Connection {
 
 /// Accepts connections as long as the node runs. Each connection with a valid preface is served in its own task.
 pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
-    mut listener: Box<dyn Listener>,
+    listener: Box<dyn Listener>,
     tracker: Arc<ConnectionTracker>,
     tasks: &Tasks,
     handler: impl Fn(Connection, Protocol) -> F + Clone + Send + Sync + 'static,
 ) {
+    let rejections = Arc::new(RejectionLog::default());
+    serve_streams(listener, tracker.clone(), tasks, move |stream, permit| {
+        let (handler, rejections, tracker) = (handler.clone(), rejections.clone(), tracker.clone());
+        async move {
+            let tracked = permit.tracked().clone();
+            let detected = tokio::select! {
+                detected = tokio::time::timeout(PREFACE_TIMEOUT, detect_protocol(stream, permit)) => detected,
+                () = tracked.evicted() => return,
+            };
+            match detected {
+                Ok(Ok((connection, protocol))) => handler(connection, protocol).await,
+                Ok(Err(reason)) => rejections.log(&reason, tracked.peer(), tracker.clock().now()),
+                Err(_) => tracing::debug!(peer = %tracked.peer(), "closing a connection that sent no preface in time"),
+            }
+        }
+    });
+}
+
+/// Like [`serve`], for a port with one protocol: each connection that gets a slot is passed on at once.
+pub(crate) fn serve_streams<F: Future<Output = ()> + Send + 'static>(
+    mut listener: Box<dyn Listener>,
+    tracker: Arc<ConnectionTracker>,
+    tasks: &Tasks,
+    handler: impl Fn(Stream, ConnectionPermit) -> F + Send + 'static,
+) {
     let inner = tasks.clone();
     tasks.spawn("accept", async move {
-        let rejections = Arc::new(RejectionLog::default());
+        let (failed, full) = (LogRateLimiter::default(), LogRateLimiter::default());
         loop {
             let (stream, peer) = match listener.accept().await {
                 Ok(pair) => pair,
                 Err(error) => {
-                    if let Some(times) = rejections.failed.note(tracker.clock().now()) {
+                    if let Some(times) = failed.note(tracker.clock().now()) {
                         tracing::warn!(%error, times, "can't accept connections");
                     }
                     tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -88,24 +113,14 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
                 }
             };
             let Some(permit) = tracker.admit(&peer).await else {
-                if let Some(times) = rejections.full.note(tracker.clock().now()) {
-                    tracing::warn!(%peer, times, "closing connections: all limits.connections_max slots are busy");
+                if let Some(times) = full.note(tracker.clock().now()) {
+                    let port = listener.address().unwrap_or_default();
+                    let cause = "all slots are busy (limits.connections_max, if this is the client port)";
+                    tracing::warn!(%peer, port, times, "closing connections: {cause}");
                 }
                 continue;
             };
-            let (handler, rejections, tracker) = (handler.clone(), rejections.clone(), tracker.clone());
-            inner.spawn("connection", async move {
-                let tracked = permit.tracked().clone();
-                let detected = tokio::select! {
-                    detected = tokio::time::timeout(PREFACE_TIMEOUT, detect_protocol(stream, permit)) => detected,
-                    () = tracked.evicted() => return,
-                };
-                match detected {
-                    Ok(Ok((connection, protocol))) => handler(connection, protocol).await,
-                    Ok(Err(reason)) => rejections.log(&reason, &peer, tracker.clock().now()),
-                    Err(_) => tracing::debug!(%peer, "closing a connection that sent no preface in time"),
-                }
-            });
+            inner.spawn("connection", handler(stream, permit));
         }
     });
 }
@@ -113,8 +128,6 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
 /// Rate limiters for logging rejected connections, since anyone can open any number of them.
 #[derive(Default)]
 struct RejectionLog {
-    failed: LogRateLimiter,
-    full: LogRateLimiter,
     tls: LogRateLimiter,
     unknown_protocol: LogRateLimiter,
 }

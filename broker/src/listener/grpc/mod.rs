@@ -4,6 +4,7 @@ mod admin;
 mod convert;
 mod data;
 mod groups;
+mod monitoring;
 mod publish;
 
 mod subscribe;
@@ -46,10 +47,11 @@ pub(crate) fn serve_clients(
     let groups = GroupsServer::new(groups::GroupsService::new(broker.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let monitoring = monitoring::server(broker.clone(), tracker.clone());
     let admin = AdminServer::new(admin::AdminService::new(broker))
         .max_decoding_message_size(1 << 20)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let routes = Routes::new(data).add_service(groups).add_service(admin).prepare();
+    let routes = Routes::new(data).add_service(groups).add_service(admin).add_service(monitoring).prepare();
     let inner = tasks.clone();
     accept::serve(listener, tracker, tasks, move |connection, protocol| {
         let (routes, tasks) = (routes.clone(), inner.clone());

@@ -77,13 +77,13 @@ pub(super) fn run(
             let (correlation, bytes) = (arrival.request.correlation, arrival.batch.len());
             let fair_permit =
                 broker.publish.admit(&context, bytes, in_flight.fetch_add(bytes, Ordering::Relaxed) + bytes).await;
-            let respond = Box::new(move |result: PublishResult| {
+            let respond = move |result: PublishResult| {
                 in_flight.fetch_sub(bytes, Ordering::Relaxed);
                 drop(fair_permit);
                 let reservation = connection.reserve(PoolKind::Untaken, RESPONSE_BYTES);
                 // The queue has a slot for each response, so this fails only if the client has disconnected.
                 drop(responses.try_send((Ok(response(correlation, result)), Some((permit, reservation)))));
-            });
+            };
             handle(&broker, &context, &mut targets, arrival, respond).await;
         }
     });
@@ -95,7 +95,7 @@ async fn handle(
     context: &RequestContext,
     targets: &mut StreamTargets,
     DecodedPublish { request, batch }: DecodedPublish,
-    respond: Box<dyn FnOnce(PublishResult) + Send>,
+    respond: impl FnOnce(PublishResult) + Send + 'static,
 ) {
     let PublishRequest { topic_id: id, partition, envelope, deadline_unix_ms, .. } = request;
     let Envelope { digest, keys } = envelope.unwrap_or_default();

@@ -90,6 +90,12 @@ impl FetchHandler {
         credit: &Credit,
         sink: &impl FetchSink,
     ) -> Result<(), Refusal> {
+        let topic = request.topic;
+        let ended = self.serve(request, credit, sink).await;
+        ended.inspect_err(|refusal| self.node.metrics.topic(topic).read.add_error(refusal.reason))
+    }
+
+    async fn serve(&self, request: FetchRequest, credit: &Credit, sink: &impl FetchSink) -> Result<(), Refusal> {
         let FetchRequest { topic, partition, from, filter, any_replica } = request;
         if let (true, StartAt::Offset(offset)) = (any_replica, from) {
             let replica = self.node.replica(topic, partition)?;
@@ -99,7 +105,8 @@ impl FetchHandler {
         }
         let (reader, replica) = self.reader(topic, partition, from, any_replica).await?;
         let Self { node, throttle, read_ahead, .. } = self;
-        let subscription = Subscription { node, throttle, read_ahead, credit, sink };
+        let counters = node.metrics.topic(topic);
+        let subscription = Subscription { node, throttle, read_ahead, credit, sink, sent: &counters.read };
         subscription.run(reader.filtered(filter), &replica, any_replica).await
     }
 

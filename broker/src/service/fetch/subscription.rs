@@ -18,6 +18,7 @@ use crate::{
         sequencer::{no_leader, not_leader},
     },
     raft::LeadershipWatch,
+    telemetry::metrics::Traffic,
 };
 
 /// The maximum bytes of one read.
@@ -33,6 +34,7 @@ pub(super) struct Subscription<'a, S> {
     pub(super) read_ahead: &'a ReadAheadBuffer,
     pub(super) credit: &'a Credit,
     pub(super) sink: &'a S,
+    pub(super) sent: &'a Traffic,
 }
 
 /// An event to send, its cost in credit, and the offset to rewind to if it is not sent.
@@ -40,6 +42,8 @@ struct Step {
     event: FetchEvent,
     bytes: usize,
     from: Offset,
+    /// The number of records in the event from that offset on.
+    records: u64,
 }
 
 impl<S: FetchSink> Subscription<'_, S> {
@@ -103,7 +107,7 @@ impl<S: FetchSink> Subscription<'_, S> {
         let read_bytes: usize = runs.iter().map(|run| run.batches.len()).sum();
         let reservation = self.sink.reserve(read_bytes);
         let mut pending = self.read_ahead.pending(read_bytes);
-        for Step { event, bytes, from } in steps(reader, position, runs) {
+        for Step { event, bytes, from, records } in steps(reader, position, runs) {
             let slot = match slot.take() {
                 Some(slot) => slot,
                 None => match pending.wait_for_slot(self.sink.slot(), self.sink.closed()).await {
@@ -115,6 +119,9 @@ impl<S: FetchSink> Subscription<'_, S> {
                 },
             };
             self.credit.spend(bytes);
+            if records > 0 {
+                self.sent.add(records, bytes);
+            }
             if !self.sink.put(slot, event, bytes, &reservation) {
                 return false;
             }
@@ -130,6 +137,7 @@ fn steps(reader: &Reader, mut position: Offset, runs: Vec<Run>) -> Vec<Step> {
         event: FetchEvent::Skipped { next_offset: next, high_watermark },
         bytes: limits::PASSED_CREDIT_BYTES,
         from,
+        records: 0,
     };
     let mut steps = Vec::with_capacity(runs.len() + 1);
     for Run { first_offset, next_offset, batches } in runs {
@@ -137,8 +145,8 @@ fn steps(reader: &Reader, mut position: Offset, runs: Vec<Run>) -> Vec<Step> {
             steps.push(skipped(position, first_offset));
             position = first_offset;
         }
-        let bytes = batches.len();
-        steps.push(Step { event: FetchEvent::Batches { batches, high_watermark }, bytes, from: position });
+        let (bytes, records) = (batches.len(), next_offset.distance_from(position));
+        steps.push(Step { event: FetchEvent::Batches { batches, high_watermark }, bytes, from: position, records });
         position = next_offset;
     }
     if reader.next_offset() > position {

@@ -91,6 +91,11 @@ impl TrackedConnection {
         self.is_refused.load(Relaxed)
     }
 
+    /// Like [`Self::record_activity`], for a protocol without flow-control windows.
+    pub(crate) fn record_request(&self) {
+        self.has_sent_message.store(true, Relaxed);
+    }
+
     /// Records that the client has sent a complete message.
     pub(crate) fn record_activity(&self) {
         if self.has_sent_message() || self.has_sent_message.swap(true, Relaxed) {

@@ -22,7 +22,10 @@ mod slots;
 mod tests;
 
 use std::{
-    sync::{Arc, atomic::AtomicUsize},
+    sync::{
+        Arc,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
     time::{Duration, Instant},
 };
 
@@ -41,7 +44,10 @@ use self::{
     slots::ConnectionTable,
 };
 use super::windows::Windows;
-use crate::env::{Clock, Tasks};
+use crate::{
+    env::{Clock, Tasks},
+    telemetry::metrics::ConnectionStats,
+};
 
 /// The most slots that are kept free by evicting idle connections.
 const SPARE_SLOTS_MAX: usize = 64;
@@ -110,6 +116,20 @@ impl ConnectionTracker {
         &*self.clock
     }
 
+    pub(crate) fn stats(&self) -> ConnectionStats {
+        let table = self.table.lock();
+        ConnectionStats {
+            open: table.open.len(),
+            limit: self.slots,
+            accepted: table.next_id,
+            rejected: table.rejected,
+            evicted: table.evicted,
+            requests: self.requests.load(Relaxed),
+            unfinished_bytes: self.unfinished.bytes.load(Relaxed),
+            untaken_bytes: self.untaken.bytes.load(Relaxed),
+        }
+    }
+
     fn now_ms(&self) -> u64 {
         let elapsed = self.clock.now().saturating_duration_since(self.started);
         u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX)
@@ -135,7 +155,11 @@ impl ConnectionTracker {
                 }
             }
         };
-        tokio::time::timeout(EVICTION_WAIT, admitted).await.ok().flatten()
+        let permit = tokio::time::timeout(EVICTION_WAIT, admitted).await.ok().flatten();
+        if permit.is_none() {
+            self.table.lock().rejected += 1;
+        }
+        permit
     }
 
     /// Like [`Self::admit`], without waiting.

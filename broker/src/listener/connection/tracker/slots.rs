@@ -21,7 +21,10 @@ pub(crate) struct Full {
 #[derive(Default)]
 pub(super) struct ConnectionTable {
     pub(super) open: BTreeMap<u64, Arc<TrackedConnection>>,
-    next_id: u64,
+    /// Also the number of connections admitted so far.
+    pub(super) next_id: u64,
+    pub(super) evicted: u64,
+    pub(super) rejected: u64,
     /// Connections that are evicted but not closed yet.
     closing: usize,
     /// No scan for idle connections runs before this time.
@@ -71,6 +74,7 @@ impl ConnectionTable {
         let tracked = self.open.get(&id).filter(|tracked| !tracked.eviction.is_cancelled())?;
         tracked.eviction.cancel();
         self.closing += 1;
+        self.evicted += 1;
         Some(tracked.peer.to_string())
     }
 }

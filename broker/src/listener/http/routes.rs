@@ -1,0 +1,120 @@
+//! The paths of the HTTP port. The probes follow the conventions of Kubernetes' own: one line for each check, `?verbose`
+//! and `?exclude=`.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::{
+    Router,
+    extract::State,
+    http::{StatusCode, Uri, header::CONTENT_TYPE},
+    response::{IntoResponse as _, Response},
+    routing::get,
+};
+use busbar_machine::catalog::FeatureLevel;
+use tokio::sync::Mutex;
+
+use crate::{
+    env::Tasks,
+    service::{Broker, monitoring::Readiness},
+    telemetry::{
+        VERSION,
+        exposition::{self, Exposition},
+        process,
+    },
+};
+
+const NOT_FOUND: &str = "not found: this port serves /livez, /healthz, /readyz, /metrics and /version\n";
+
+/// The state behind the paths.
+pub(super) struct Endpoints {
+    /// Empty while the node starts.
+    broker: OnceLock<Arc<Broker>>,
+    tasks: Tasks,
+    started_unix_ms: i64,
+    /// Scrapes run one at a time, so that any number of them takes at most one core.
+    scraping: Arc<Mutex<()>>,
+}
+
+impl Endpoints {
+    pub(super) fn new(tasks: Tasks, started_unix_ms: i64) -> Self {
+        Self { broker: OnceLock::new(), tasks, started_unix_ms, scraping: Arc::default() }
+    }
+
+    pub(super) fn attach(&self, broker: Arc<Broker>) {
+        drop(self.broker.set(broker));
+    }
+
+    fn readiness(&self) -> Readiness {
+        self.broker.get().map_or_else(Readiness::starting, |broker| broker.monitoring.readiness())
+    }
+
+    fn scrape(&self) -> Exposition {
+        let mut out = Exposition::default();
+        out.gauges(
+            "busbar_build_info",
+            "The version of this node; always 1.",
+            [(vec![("version", VERSION.into())], true)],
+        );
+        process::export(&mut out, self.started_unix_ms);
+        self.readiness().export(&mut out);
+        if let Some(broker) = self.broker.get() {
+            broker.monitoring.export(&mut out);
+        }
+        out
+    }
+}
+
+pub(super) fn router(endpoints: Arc<Endpoints>) -> Router {
+    Router::new()
+        .route("/livez", get(livez))
+        .route("/healthz", get(livez))
+        .route("/readyz", get(readyz))
+        .route("/metrics", get(metrics))
+        .route("/version", get(version))
+        .fallback(async || (StatusCode::NOT_FOUND, NOT_FOUND))
+        .with_state(endpoints)
+}
+
+async fn livez() -> &'static str {
+    "ok\n"
+}
+
+async fn readyz(State(endpoints): State<Arc<Endpoints>>, uri: Uri) -> (StatusCode, String) {
+    // Names of checks need no escaping, but a client may escape the comma between them.
+    let query = uri.query().unwrap_or_default().replace("%2C", ",").replace("%2c", ",");
+    let parameters = || query.split('&').map(|parameter| parameter.split_once('=').unwrap_or((parameter, "")));
+    let is_verbose = parameters().any(|(name, _)| name == "verbose");
+    let excluded = parameters().filter(|(name, _)| *name == "exclude").flat_map(|(_, names)| names.split(','));
+    match endpoints.readiness().excluding(excluded.filter(|name| !name.is_empty())) {
+        Ok(readiness) if readiness.is_ready() => (StatusCode::OK, report(&readiness, is_verbose) + "ok\n"),
+        Ok(readiness) => (StatusCode::SERVICE_UNAVAILABLE, report(&readiness, is_verbose) + "not ready\n"),
+        Err(refusal) => (StatusCode::BAD_REQUEST, refusal.message + "\n"),
+    }
+}
+
+/// One line for each failing check and, if `is_verbose`, for each passing one.
+fn report(readiness: &Readiness, is_verbose: bool) -> String {
+    let line = |(name, failure): (&str, Option<&str>)| match failure {
+        Some(reason) => Some(format!("[-]{name} failed: {reason}\n")),
+        None => is_verbose.then(|| format!("[+]{name} ok\n")),
+    };
+    readiness.checks().filter_map(line).collect()
+}
+
+async fn metrics(State(endpoints): State<Arc<Endpoints>>) -> Response {
+    let (turn, tasks) = (endpoints.scraping.clone().lock_owned().await, endpoints.tasks.clone());
+    // With thousands of partitions a scrape takes too long for a thread that also sends heartbeats.
+    let text = tasks.spawn_blocking(move || {
+        let _turn = turn;
+        endpoints.scrape().into_text()
+    });
+    match text.await {
+        Ok(Ok(text)) => ([(CONTENT_TYPE, exposition::CONTENT_TYPE)], text).into_response(),
+        _ => (StatusCode::INTERNAL_SERVER_ERROR, "the metrics can't be encoded\n").into_response(),
+    }
+}
+
+async fn version() -> Response {
+    let body = serde_json::json!({ "version": VERSION, "feature_level_max": u32::from(FeatureLevel::LATEST) });
+    ([(CONTENT_TYPE, "application/json")], format!("{body}\n")).into_response()
+}

@@ -1,0 +1,74 @@
+//! The metrics of nodes, partitions and replicas. Every node reports the nodes and leaders of the whole cluster as it
+//! sees them. Only a partition's leader knows which replicas are in sync, so only it reports that.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{GroupId, NodeId};
+
+use crate::{
+    cluster::{LocalNode, quorum},
+    service::replica_states,
+    telemetry::exposition::Exposition,
+};
+
+pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
+    export_cluster(node, out);
+    export_partitions(node, out);
+}
+
+fn export_cluster(node: &LocalNode, out: &mut Exposition) {
+    let (cluster_id, level, nodes) = node.catalog.read(|catalog| {
+        let nodes: Vec<NodeId> = catalog.nodes().map(|known| known.id).collect();
+        (catalog.incarnation().unwrap_or_default().to_owned(), catalog.feature_level(), nodes)
+    });
+    let cluster = node.config.cluster.name.clone();
+    let identity = vec![("cluster", cluster), ("cluster_id", cluster_id), ("node", node.id().to_string())];
+    out.gauges("busbar_node_info", "The identity of this node; always 1.", [(identity, true)]);
+    out.gauge("busbar_feature_level", "The cluster's feature level.", u64::from(u32::from(level)));
+    let supported = u64::from(u32::from(node.supported_level()));
+    out.gauge("busbar_supported_feature_level", "The highest feature level that this node agrees to.", supported);
+    let peers = nodes.into_iter().map(|peer| (vec![("peer", peer.to_string())], node.is_in_contact(peer)));
+    out.gauges("busbar_peer_up", "1 if this node is in contact with that node, or is that node.", peers);
+    let leader = quorum::confirmed_leader(node.catalog.group(), |peer| node.is_in_contact(peer));
+    out.gauge("busbar_catalog_has_leader", "1 if the catalog has a leader with a quorum.", leader.is_some());
+}
+
+fn export_partitions(node: &LocalNode, out: &mut Exposition) {
+    let mut moving = 0_usize;
+    let replica_counts: BTreeMap<GroupId, usize> = node.catalog.read(|catalog| {
+        moving = catalog.partitions().filter(|partition| partition.moving_to.is_some()).count();
+        catalog.partitions().map(|partition| (partition.group, partition.replicas.len())).collect()
+    });
+    let leaderless = replica_counts.keys().filter(|group| node.leaders.leader(**group).is_none()).count();
+    let replicas = node.replicas.all();
+    let (mut led, mut under_replicated, mut lag_max) = (0_usize, 0_usize, 0);
+    for replica in replicas.iter().filter(|replica| replica.group().leadership().is_self) {
+        let state = replica_states::replica_state(node, replica);
+        let Some(wanted) = replica_counts.get(&replica.group_id()) else { continue };
+        led += usize::from(state.is_leader);
+        // A leader that has lost its quorum counts too: it has nobody in sync.
+        under_replicated += usize::from(state.in_sync.len() < *wanted);
+        lag_max = state.lag.iter().map(|lag| lag.entries).fold(lag_max, u64::max);
+    }
+    let asleep = replicas.iter().filter(|replica| replica.group().is_asleep()).count();
+    out.gauge("busbar_partitions", "Partitions in the cluster.", replica_counts.len());
+    out.gauge("busbar_leaderless_partitions", "Partitions in the cluster without a leader with a quorum.", leaderless);
+    out.gauge("busbar_moving_partitions", "Partitions in the cluster that are being moved.", moving);
+    out.gauge("busbar_led_partitions", "Partitions that this node leads.", led);
+    let help = "Partitions that this node leads and that have a replica out of sync.";
+    out.gauge("busbar_under_replicated_partitions", help, under_replicated);
+    let help = "The most Raft entries by which a follower lags behind this node.";
+    out.gauge("busbar_max_replica_lag_entries", help, lag_max);
+    out.gauge("busbar_replicas", "Replicas that are open on this node.", replicas.len());
+    out.gauge("busbar_hibernating_replicas", "Open replicas that are asleep.", asleep);
+    let help = "Replicas that are assigned to this node and are not open or have failed.";
+    out.gauge("busbar_unavailable_replicas", help, unavailable_replicas(node));
+}
+
+/// The number of replicas that this node should have and that are not running.
+pub(super) fn unavailable_replicas(node: &LocalNode) -> usize {
+    let assigned: Vec<GroupId> =
+        node.catalog.read(|catalog| catalog.partitions_of_node(node.id()).map(|partition| partition.group).collect());
+    let is_running = |group| node.replicas.get(group).is_some_and(|replica| replica.group().failure().is_none());
+    assigned.into_iter().filter(|group| !is_running(*group)).count()
+}

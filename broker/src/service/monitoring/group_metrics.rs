@@ -1,0 +1,168 @@
+//! The lag of the consumer groups that this node coordinates, for each group and topic, by the rules of `busbar group
+//! describe`. The ends of partitions that other nodes lead come from their reports, and are up to a second old.
+
+use std::{cmp::Reverse, collections::BTreeMap, time::Instant};
+
+use busbar_machine::group::PartitionKey;
+use busbar_proto::{GroupName, Offset, TopicId};
+use parking_lot::Mutex;
+
+use crate::{
+    cluster::LocalNode,
+    telemetry::exposition::{Exposition, Labels},
+};
+
+/// The most pairs of a group and a topic that one node exports. Those with the least lag are left out.
+const SERIES_MAX: usize = 1_000;
+
+type Key = (GroupName, TopicId);
+
+/// A group's progress in one partition.
+#[derive(Clone, Copy)]
+struct Progress {
+    committed: Option<Offset>,
+    /// The timestamp of the newest finished record.
+    record_time_ms: Option<i64>,
+}
+
+/// A group's lag in the partitions of one topic.
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
+struct Lag {
+    records: u64,
+    /// The largest age of the newest finished record, among the partitions that lag.
+    seconds: f64,
+    /// Whether a partition lags in which the group has not finished any record.
+    has_unknown_age: bool,
+}
+
+impl Lag {
+    fn add(&mut self, progress: Progress, (log_start, high_watermark): (Offset, Offset), now_ms: i64) {
+        // Records that retention has removed are no longer to be read.
+        let next = progress.committed.unwrap_or_default().max(log_start);
+        let records = high_watermark.get().saturating_sub(next.get());
+        self.records = self.records.saturating_add(records);
+        match progress.record_time_ms {
+            _ if records == 0 => {}
+            Some(time_ms) => self.seconds = self.seconds.max(now_ms.saturating_sub(time_ms) as f64 / 1e3),
+            None => self.has_unknown_age = true,
+        }
+    }
+}
+
+/// Computes the lag at each scrape.
+#[derive(Default)]
+pub(super) struct GroupMetrics {
+    /// The first scrape that saw a lag of unknown age. The time since then is a lower bound of that age.
+    lagging_since: Mutex<BTreeMap<Key, Instant>>,
+}
+
+impl GroupMetrics {
+    pub(super) fn export(&self, node: &LocalNode, out: &mut Exposition) {
+        let (now, mut lags) = (node.clock.now(), lags(node));
+        self.bound_unknown_ages(&mut lags, now);
+        let mut lags: Vec<(Key, Lag)> = lags.into_iter().collect();
+        let omitted = lags.len().saturating_sub(SERIES_MAX);
+        lags.sort_by_key(|(_, lag)| Reverse(lag.records));
+        lags.truncate(SERIES_MAX);
+        let series: Vec<(Labels, Lag)> = node.catalog.read(|catalog| {
+            let labelled = |((group, topic), lag): (Key, Lag)| {
+                let topic = catalog.topic_by_id(topic)?.name.to_string();
+                Some((vec![("group", group.to_string()), ("topic", topic)], lag))
+            };
+            lags.into_iter().filter_map(labelled).collect()
+        });
+        let records = series.iter().map(|(labels, lag)| (labels.clone(), lag.records));
+        out.gauges("busbar_group_lag_records", "Records after the group's committed offsets.", records);
+        let seconds = series.into_iter().map(|(labels, lag)| (labels, lag.seconds));
+        let help = "The age of the newest finished record in the partition that lags most; 0 without lag.";
+        out.gauges("busbar_group_lag_seconds", help, seconds);
+        out.gauge("busbar_group_lag_omitted_series", "Pairs of a group and a topic beyond the limit.", omitted);
+    }
+
+    fn bound_unknown_ages(&self, lags: &mut BTreeMap<Key, Lag>, now: Instant) {
+        let mut lagging_since = self.lagging_since.lock();
+        lagging_since.retain(|key, _| lags.get(key).is_some_and(|lag| lag.has_unknown_age));
+        for (key, lag) in lags.iter_mut().filter(|(_, lag)| lag.has_unknown_age) {
+            let since = *lagging_since.entry(key.clone()).or_insert(now);
+            lag.seconds = lag.seconds.max(now.saturating_duration_since(since).as_secs_f64());
+        }
+    }
+}
+
+fn lags(node: &LocalNode) -> BTreeMap<Key, Lag> {
+    let (now, now_ms) = (node.clock.now(), node.clock.unix_ms());
+    let mut lags: BTreeMap<Key, Lag> = BTreeMap::new();
+    for shard in node.replicas.shards() {
+        if shard.require_leading().is_err() || !node.leaders.leads_with_quorum(shard.group(), now) {
+            continue;
+        }
+        // Copied out, because the shard can't apply while it is locked.
+        let mut positions = Vec::new();
+        for (name, group) in shard.read().groups() {
+            let partitions = group.partitions().iter().map(|(key, position)| {
+                let committed = position.committed.as_ref();
+                let record_time_ms = committed.map(|committed| committed.record_time_ms).filter(|time| *time > 0);
+                (*key, Progress { committed: committed.map(|committed| committed.offset), record_time_ms })
+            });
+            positions.push((name.clone(), partitions.collect::<Vec<_>>()));
+        }
+        for (name, partitions) in positions {
+            for (key, progress) in partitions {
+                let Some(bounds) = bounds(node, key) else { continue };
+                lags.entry((name.clone(), key.topic)).or_default().add(progress, bounds, now_ms);
+            }
+        }
+    }
+    lags
+}
+
+/// The newest known log start and high watermark of a partition.
+fn bounds(node: &LocalNode, key: PartitionKey) -> Option<(Offset, Offset)> {
+    let group = node.catalog.read(|catalog| Some(catalog.partition_of_topic(key.topic, key.partition)?.group))?;
+    let known = node.replicas.get(group).map(|replica| replica.bounds()).into_iter().chain(node.leaders.bounds(group));
+    known.reduce(|local, reported| (local.0.max(reported.0), local.1.max(reported.1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    /// The committed offset and its record's time, the log start and the high watermark.
+    type Partition = (Option<(u64, i64)>, u64, u64);
+
+    fn lag(partitions: &[Partition]) -> Lag {
+        let mut lag = Lag::default();
+        for &(committed, log_start, high_watermark) in partitions {
+            let (committed, record_time_ms) = committed.map(|(offset, time)| (Offset::new(offset), time)).unzip();
+            let bounds = (Offset::new(log_start), Offset::new(high_watermark));
+            lag.add(Progress { committed, record_time_ms }, bounds, 10_000);
+        }
+        lag
+    }
+
+    #[test]
+    fn records_add_up_and_the_oldest_lagging_partition_gives_the_age() {
+        let known = |records, seconds| Lag { records, seconds, has_unknown_age: false };
+        assert_eq!(lag(&[(Some((7, 4_000)), 0, 10), (Some((1, 9_000)), 0, 3)]), known(5, 6.0));
+        assert_eq!(lag(&[(Some((10, 1_000)), 0, 10), (Some((1, 9_000)), 0, 3)]), known(2, 1.0), "one is caught up");
+        assert_eq!(lag(&[(Some((2, 4_000)), 4, 10)]), known(6, 6.0), "retention passed the committed offset");
+        assert_eq!(lag(&[(Some((12, 4_000)), 0, 10)]), known(0, 0.0), "the report is older than the commit");
+        assert_eq!(lag(&[(Some((1, 99_000)), 0, 2)]), known(1, 0.0), "the producer's clock is ahead");
+    }
+
+    #[test]
+    fn a_group_that_finishes_nothing_still_ages() {
+        let (metrics, start) = (GroupMetrics::default(), Instant::now());
+        let key: Key = ("g".parse().unwrap(), TopicId::from_bytes([1; 16]));
+        let seconds_at = |seconds, lag| {
+            let mut lags = BTreeMap::from([(key.clone(), lag)]);
+            metrics.bound_unknown_ages(&mut lags, start + Duration::from_secs(seconds));
+            lags[&key].seconds
+        };
+        let (stuck, done) = (lag(&[(None, 4, 10)]), lag(&[(None, 10, 10)]));
+        let seen = [(0, stuck), (30, stuck), (40, done), (50, stuck)].map(|(at, lag)| seconds_at(at, lag));
+        assert_eq!(seen, [0.0, 30.0, 0.0, 0.0]);
+    }
+}

@@ -1,0 +1,87 @@
+//! The handler of readiness probes, scrapes and version requests.
+
+use std::sync::{
+    Arc, OnceLock,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use busbar_proto::ops;
+
+use super::{
+    cluster_metrics,
+    group_metrics::GroupMetrics,
+    node_metrics,
+    readiness::{NodeState, Readiness},
+    startup::{self, Recovery},
+};
+use crate::{
+    cluster::LocalNode,
+    service::RequestContext,
+    telemetry::{exposition::Exposition, metrics::ConnectionStats},
+};
+
+type ConnectionSource = Box<dyn Fn() -> ConnectionStats + Send + Sync>;
+
+/// Reports the state of one node.
+pub struct MonitoringHandler {
+    node: Arc<LocalNode>,
+    recovery: Arc<Recovery>,
+    is_stopping: AtomicBool,
+    groups: GroupMetrics,
+    connections: OnceLock<ConnectionSource>,
+}
+
+impl MonitoringHandler {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        let (recovery, is_stopping, groups, connections) = Default::default();
+        node.tasks.spawn("track recovery", Recovery::track(Arc::clone(&recovery), node.clone()));
+        Self { node, recovery, is_stopping, groups, connections }
+    }
+
+    /// Waits until a topic can be created through this node. Returns early if it can't reach a quorum, because the
+    /// other nodes may be started only after this one. Cancel safe.
+    pub async fn wait_for_cluster(&self) {
+        startup::wait_for_cluster(&self.node, || self.readiness()).await;
+    }
+
+    /// Makes the node report that it is not ready, because it is about to shut down.
+    pub fn set_stopping(&self) {
+        self.is_stopping.store(true, Relaxed);
+    }
+
+    /// Sets where the state of the client connections comes from. Only the first source is kept.
+    pub(crate) fn watch_connections(&self, source: impl Fn() -> ConnectionStats + Send + Sync + 'static) {
+        drop(self.connections.set(Box::new(source)));
+    }
+
+    /// Runs all checks.
+    pub(crate) fn readiness(&self) -> Readiness {
+        let is_stopping = self.is_stopping.load(Relaxed);
+        Readiness::of(&NodeState { node: &self.node, recovery: &self.recovery, is_stopping })
+    }
+
+    /// Adds the node's metrics. Takes time in proportion to the number of partitions.
+    pub(crate) fn export(&self, out: &mut Exposition) {
+        cluster_metrics::export(&self.node, out);
+        node_metrics::export(&self.node, out);
+        node_metrics::export_connections(self.connections.get().map(|source| source()).unwrap_or_default(), out);
+        self.groups.export(&self.node, out);
+    }
+
+    /// The cluster's id and feature level, and what each node last reported about its build.
+    pub(crate) fn versions(&self, _context: &RequestContext) -> ops::GetVersionsResponse {
+        let mut response = ops::GetVersionsResponse::default();
+        let nodes: Vec<_> = self.node.catalog.read(|catalog| {
+            response.cluster_id = catalog.incarnation().unwrap_or_default().to_owned();
+            response.feature_level = catalog.feature_level().into();
+            catalog.nodes().map(|node| node.id).collect()
+        });
+        for node in nodes {
+            let mut entry = ops::NodeVersion::default();
+            entry.node = node.get();
+            (entry.version, entry.supported_level) = self.node.leaders.build_of(node).unwrap_or_default();
+            response.nodes.push(entry);
+        }
+        response
+    }
+}

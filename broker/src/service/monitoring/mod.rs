@@ -1,0 +1,21 @@
+//! What operators and their tools ask a node: whether it is ready, its metrics, and the cluster's versions. All of it
+//! comes from this node's state. Nothing here calls another node or wakes a partition.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `handler` | [`MonitoringHandler`], through which listeners reach the rest |
+//! | `readiness` | the checks behind `/readyz` and `busbar health --ready` |
+//! | `startup` | the progress of a node's start, and the wait before it announces that it is ready |
+//! | `node_metrics` | the metrics of topics, storage, admission and connections |
+//! | `cluster_metrics` | the metrics of nodes, partitions and replicas |
+//! | `group_metrics` | the lag of consumer groups |
+
+mod cluster_metrics;
+mod group_metrics;
+mod handler;
+mod node_metrics;
+mod readiness;
+mod startup;
+
+pub use handler::MonitoringHandler;
+pub(crate) use readiness::Readiness;

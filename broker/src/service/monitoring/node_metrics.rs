@@ -1,0 +1,120 @@
+//! The metrics of this node's own work: topics, latency, storage, admission and connections.
+
+use std::sync::Arc;
+
+use busbar_proto::Reason;
+
+use crate::{
+    cluster::LocalNode,
+    telemetry::{
+        exposition::{Exposition, Labels},
+        histogram::HistogramSnapshot,
+        metrics::{ConnectionStats, TopicCounters, Traffic},
+    },
+};
+
+/// The label of the counters that topics share. No topic has this name, because the prefix is reserved.
+const OTHER_TOPICS: &str = "__other";
+/// These reasons always have a series, so that a sum over errors is 0 rather than empty.
+const COMMON_PUBLISH_ERRORS: &[Reason] = &[Reason::NoLeader, Reason::Overloaded, Reason::DiskFull];
+const COMMON_READ_ERRORS: &[Reason] = &[Reason::NoLeader, Reason::StorageCorrupt];
+
+pub(super) fn export(node: &LocalNode, out: &mut Exposition) {
+    export_topics(node, out);
+    export_storage(node, out);
+    export_repair(node, out);
+    let limit = node.config.limits.node_in_flight_bytes.as_usize();
+    let admitted = limit.saturating_sub(node.admission.node_budget.available_permits());
+    out.gauge("busbar_admission_in_flight_bytes", "Bytes of admitted publishes without a response.", admitted);
+    out.gauge("busbar_admission_limit_bytes", "The value of limits.node_in_flight_bytes.", limit);
+    let help = "Raft entries with records that are proposed and not applied.";
+    out.gauge("busbar_admission_in_flight_entries", help, node.admission.inflight.count());
+}
+
+fn export_topics(node: &LocalNode, out: &mut Exposition) {
+    let counters = node.metrics.topics();
+    let mut topics: Vec<(String, Arc<TopicCounters>)> = node.catalog.read(|catalog| {
+        let named = |(id, counters)| Some((catalog.topic_by_id(id)?.name.to_string(), counters));
+        counters.into_iter().filter_map(named).collect()
+    });
+    topics.push((OTHER_TOPICS.to_owned(), node.metrics.other_topics.clone()));
+    let published: Vec<_> = topics.iter().map(|(name, topic)| (name.as_str(), &topic.published)).collect();
+    let read: Vec<_> = topics.iter().map(|(name, topic)| (name.as_str(), &topic.read)).collect();
+    let help = "Records that this node stored as a leader, without duplicates.";
+    out.counters("busbar_published_records_total", help, totals(&published, Traffic::records));
+    let help = "Bytes of the batches of those records, as sent.";
+    out.counters("busbar_published_bytes_total", help, totals(&published, Traffic::bytes));
+    let help = "Batches that this node responded to with an error.";
+    out.counters("busbar_publish_errors_total", help, errors(&published, COMMON_PUBLISH_ERRORS));
+    let help = "Records that this node sent to subscriptions.";
+    out.counters("busbar_read_records_total", help, totals(&read, Traffic::records));
+    let help = "Bytes of the batches that this node sent to subscriptions.";
+    out.counters("busbar_read_bytes_total", help, totals(&read, Traffic::bytes));
+    let help = "Subscriptions that this node refused or ended with an error.";
+    out.counters("busbar_read_errors_total", help, errors(&read, COMMON_READ_ERRORS));
+    let help = "Time from the admission of a batch to its acknowledgement.";
+    out.histogram("busbar_publish_duration_seconds", help, node.metrics.publish_duration.snapshot());
+    let help = "Time from the proposal of an entry with records until a quorum has it and it is applied.";
+    out.histogram("busbar_replication_duration_seconds", help, node.metrics.replication_duration.snapshot());
+}
+
+fn totals(topics: &[(&str, &Traffic)], total: fn(&Traffic) -> u64) -> Vec<(Labels, u64)> {
+    let used = topics.iter().filter(|(name, traffic)| *name != OTHER_TOPICS || total(traffic) > 0);
+    used.map(|(name, traffic)| (vec![("topic", (*name).to_owned())], total(traffic))).collect()
+}
+
+fn errors(topics: &[(&str, &Traffic)], common: &[Reason]) -> Vec<(Labels, u64)> {
+    let mut series = Vec::new();
+    for (name, traffic) in topics {
+        let mut counts = traffic.errors();
+        for reason in common.iter().filter(|_| *name == OTHER_TOPICS) {
+            counts.entry(reason.as_str()).or_default();
+        }
+        let labels = |reason: &str| vec![("topic", (*name).to_owned()), ("reason", reason.to_owned())];
+        series.extend(counts.into_iter().map(|(reason, count)| (labels(reason), count)));
+    }
+    series
+}
+
+fn export_storage(node: &LocalNode, out: &mut Exposition) {
+    let stats = node.engine.stats();
+    let syncs = HistogramSnapshot { counts: stats.syncs_by_duration, sum_us: stats.sync_us_total };
+    out.histogram("busbar_fsync_duration_seconds", "Time of a durable flush of the journal.", syncs);
+    out.gauge("busbar_disk_free_bytes", "Free space on the log's file system.", node.engine.free_disk_bytes());
+    let reserve = node.config.log.reserve_disk_bytes.get();
+    out.gauge("busbar_disk_reserve_bytes", "The free space below which publishes are refused.", reserve);
+    let written =
+        [("journal", stats.journal_bytes), ("segments", stats.retired_bytes), ("compaction", stats.rewritten_bytes)];
+    let written = written.map(|(kind, bytes)| (vec![("kind", kind.to_owned())], bytes));
+    out.counters("busbar_disk_written_bytes_total", "Bytes that the log engine wrote.", written);
+    out.gauge("busbar_journal_files", "Journal files, including spare ones.", stats.files);
+    out.gauge("busbar_journal_queue_bytes", "Bytes that wait to be written to the journal.", stats.queue_bytes);
+    out.counter("busbar_journal_stalls_total", "Times that the journal waited for a free file.", stats.stalls);
+    out.gauge("busbar_tail_cache_bytes", "Bytes of recent entries in memory.", stats.cache_bytes);
+}
+
+fn export_repair(node: &LocalNode, out: &mut Exposition) {
+    let replicas = node.replicas.all();
+    let logs = replicas.iter().map(|replica| replica.group().log()).chain([node.catalog.group().log()]);
+    let (mut damaged, mut unrepaired) = (0_usize, 0_u64);
+    for log in logs {
+        damaged += log.damaged().len();
+        unrepaired += log.missing().iter().map(|entries| entries.end - entries.start).sum::<u64>();
+    }
+    out.gauge("busbar_damaged_entries", "Journal entries that are known to be damaged.", damaged);
+    out.gauge("busbar_unrepaired_entries", "Damaged entries of which no replica supplied a copy.", unrepaired);
+    let help = "Damaged entries that were replaced by another replica's copy.";
+    out.counter("busbar_repaired_entries_total", help, node.engine.stats().repaired);
+}
+
+pub(super) fn export_connections(stats: ConnectionStats, out: &mut Exposition) {
+    out.gauge("busbar_connections", "Open connections on the client port.", stats.open);
+    out.gauge("busbar_connections_limit", "The most connections that the client port accepts.", stats.limit);
+    out.counter("busbar_connections_accepted_total", "Connections that got a slot.", stats.accepted);
+    out.counter("busbar_connections_rejected_total", "Connections closed because no slot was free.", stats.rejected);
+    out.counter("busbar_connections_evicted_total", "Connections closed to free a slot or memory.", stats.evicted);
+    out.gauge("busbar_requests_in_flight", "Open calls and streams on the client port.", stats.requests);
+    let pools = [("requests", stats.unfinished_bytes), ("responses", stats.untaken_bytes)];
+    let pools = pools.map(|(kind, bytes)| (vec![("kind", kind.to_owned())], bytes));
+    out.gauges("busbar_connection_buffer_bytes", "Memory for partial requests and unsent responses.", pools);
+}

@@ -1,0 +1,98 @@
+//! The part of a node's start that needs the other nodes: catching up with the catalog, opening the replicas, and the
+//! wait before the node announces that it is ready.
+
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use busbar_proto::NodeId;
+
+use super::{cluster_metrics::unavailable_replicas, readiness::Readiness};
+use crate::{
+    cluster::{LocalNode, quorum::is_quorum},
+    raft::network::link::Lane,
+};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+/// How long the links to running nodes may take to come up. Without a quorum after that, there is nothing to wait for.
+const CONNECT_WAIT: Duration = Duration::from_secs(1);
+/// The longest wait if a quorum of nodes is running. It covers a bootstrap without the first node. Beyond it the
+/// cluster needs another node or an operator, and whoever starts that node may be waiting for this one.
+const CLUSTER_WAIT: Duration = Duration::from_secs(6);
+/// If no replica opens for this long, the remaining ones have failed. They must not keep the node unready for good.
+const OPEN_STALL: Duration = Duration::from_secs(5);
+
+/// The steps of the start that are complete. They stay complete, so a new topic does not make the node unready.
+#[derive(Default)]
+pub(super) struct Recovery {
+    has_catalog: AtomicBool,
+    has_replicas: AtomicBool,
+}
+
+impl Recovery {
+    pub(super) fn has_catalog(&self) -> bool {
+        self.has_catalog.load(Relaxed)
+    }
+
+    pub(super) fn has_replicas(&self) -> bool {
+        self.has_replicas.load(Relaxed)
+    }
+
+    /// Follows the start until it is complete.
+    pub(super) async fn track(self: Arc<Self>, node: Arc<LocalNode>) {
+        loop {
+            match node.catalog.group().wait_recovered(CLUSTER_WAIT).await {
+                Ok(true) => break,
+                Ok(false) => {}
+                Err(_) => return, // the node is stopping
+            }
+        }
+        self.has_catalog.store(true, Relaxed);
+        let (mut fewest, mut since) = (unavailable_replicas(&node), node.clock.now());
+        while fewest > 0 && node.clock.now().saturating_duration_since(since) < OPEN_STALL {
+            tokio::time::sleep(POLL_INTERVAL * 2).await;
+            let missing = unavailable_replicas(&node);
+            if missing < fewest {
+                (fewest, since) = (missing, node.clock.now());
+            }
+        }
+        self.has_replicas.store(true, Relaxed);
+    }
+}
+
+/// Waits until the start is complete and every node that can be reached is registered and reports to this one, so that
+/// a new topic can use them all. Logs the reason if it gives up.
+pub(super) async fn wait_for_cluster(node: &LocalNode, readiness: impl Fn() -> Readiness) {
+    let started = node.clock.now();
+    loop {
+        let voters = expected_voters(node);
+        let registered: BTreeSet<NodeId> = node.catalog.read(|catalog| catalog.nodes().map(|known| known.id).collect());
+        let is_reachable = |peer: NodeId| peer == node.id() || node.links.get(peer, Lane::Control).is_up();
+        let reachable: BTreeSet<NodeId> = voters.union(&registered).copied().filter(|id| is_reachable(*id)).collect();
+        let late = reachable.iter().find(|peer| !registered.contains(peer) || !node.is_in_contact(**peer));
+        let failure = readiness().start_failure().map(str::to_owned);
+        let Some(reason) = failure.or_else(|| late.map(|peer| format!("node {peer} has not reported yet"))) else {
+            // The others place replicas on this node only once they have its report.
+            node.leaders.request_report();
+            return tokio::time::sleep(POLL_INTERVAL).await;
+        };
+        let may_have_quorum = voters.is_empty() || is_quorum(&voters, |voter| reachable.contains(&voter));
+        let limit = if may_have_quorum { CLUSTER_WAIT } else { CONNECT_WAIT };
+        if node.clock.now().saturating_duration_since(started) >= limit {
+            return tracing::info!(reason, "listening, but not ready for requests yet");
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// The catalog's voters, or the initial nodes until the catalog has a membership.
+fn expected_voters(node: &LocalNode) -> BTreeSet<NodeId> {
+    let (voters, _) = node.catalog.group().members();
+    let initial = node.config.cluster.initial_nodes.iter().map(|initial| NodeId::new(initial.id));
+    if voters.is_empty() { initial.collect() } else { voters }
+}

@@ -1,0 +1,180 @@
+//! The counters that requests update. Each node has its own, because a simulation runs many nodes in one process.
+//!
+//! Invariants: a successful publish or read only adds to atomics, since a replica or subscription looks its topic up
+//! once. At most [`TOPICS_MAX`] topics have their own counters, and the rest share one set.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
+};
+
+use busbar_proto::{Reason, TopicId};
+use parking_lot::Mutex;
+
+use super::histogram::Histogram;
+use crate::env::Clock;
+
+/// The most topics with their own counters on one node.
+pub(crate) const TOPICS_MAX: usize = 1_000;
+
+/// The counters of one node.
+pub struct Metrics {
+    clock: Arc<dyn Clock>,
+    topics: Mutex<BTreeMap<TopicId, Arc<TopicCounters>>>,
+    /// For the topics beyond the limit, and for errors of topics that this node does not have.
+    pub(crate) other_topics: Arc<TopicCounters>,
+    /// From the admission of a batch to its acknowledgement.
+    pub(crate) publish_duration: Histogram,
+    /// From the proposal of an entry until it is applied.
+    pub(crate) replication_duration: Histogram,
+}
+
+/// The counters of one topic on one node.
+#[derive(Debug, Default)]
+pub(crate) struct TopicCounters {
+    pub(crate) published: Traffic,
+    pub(crate) read: Traffic,
+}
+
+/// The records that went in one direction, and the requests that failed.
+#[derive(Debug, Default)]
+pub(crate) struct Traffic {
+    records: AtomicU64,
+    bytes: AtomicU64,
+    /// By the name of the reason.
+    errors: Mutex<BTreeMap<&'static str, u64>>,
+}
+
+/// The handle through which one partition's leader counts what it stores.
+pub struct PartitionMetrics {
+    node: Arc<Metrics>,
+    topic: Arc<TopicCounters>,
+}
+
+/// An entry that was proposed and is counted once it is stored.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct ProposedEntry {
+    at: Instant,
+    bytes: usize,
+}
+
+/// The state of a listener's connections.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct ConnectionStats {
+    pub(crate) open: usize,
+    pub(crate) limit: usize,
+    pub(crate) accepted: u64,
+    pub(crate) rejected: u64,
+    pub(crate) evicted: u64,
+    pub(crate) requests: usize,
+    pub(crate) unfinished_bytes: usize,
+    pub(crate) untaken_bytes: usize,
+}
+
+impl Metrics {
+    /// Counters at zero.
+    pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+        let (topics, other_topics, publish_duration, replication_duration) = Default::default();
+        Arc::new(Self { clock, topics, other_topics, publish_duration, replication_duration })
+    }
+
+    /// The handle for a replica of `topic`. The topic's series exist from now on.
+    pub fn partition(self: &Arc<Self>, topic: TopicId) -> PartitionMetrics {
+        let mut topics = self.topics.lock();
+        if topics.len() >= TOPICS_MAX && !topics.contains_key(&topic) {
+            // Make room by dropping the topics that no longer have a replica here.
+            topics.retain(|_, counters| Arc::strong_count(counters) > 1);
+        }
+        let has_room = topics.len() < TOPICS_MAX || topics.contains_key(&topic);
+        let counters = if has_room { &*topics.entry(topic).or_default() } else { &self.other_topics };
+        PartitionMetrics { node: self.clone(), topic: counters.clone() }
+    }
+
+    /// The counters of a topic. An id from a client never creates any.
+    pub(crate) fn topic(&self, topic: TopicId) -> Arc<TopicCounters> {
+        self.topics.lock().get(&topic).unwrap_or(&self.other_topics).clone()
+    }
+
+    /// The topics that have their own counters.
+    pub(crate) fn topics(&self) -> Vec<(TopicId, Arc<TopicCounters>)> {
+        self.topics.lock().iter().map(|(id, counters)| (*id, counters.clone())).collect()
+    }
+
+    /// Records the acknowledgement of a batch that was admitted at `since`.
+    pub(crate) fn record_acknowledgement(&self, since: Instant) {
+        self.publish_duration.observe(self.clock.now().saturating_duration_since(since));
+    }
+}
+
+impl Traffic {
+    pub(crate) fn add(&self, records: u64, bytes: usize) {
+        self.records.fetch_add(records, Relaxed);
+        self.bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    pub(crate) fn add_error(&self, reason: Reason) {
+        *self.errors.lock().entry(reason.as_str()).or_default() += 1;
+    }
+
+    pub(crate) fn records(&self) -> u64 {
+        self.records.load(Relaxed)
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.bytes.load(Relaxed)
+    }
+
+    /// The number of errors for each reason that has occurred.
+    pub(crate) fn errors(&self) -> BTreeMap<&'static str, u64> {
+        self.errors.lock().clone()
+    }
+}
+
+impl PartitionMetrics {
+    /// Starts to time an entry with `bytes` of batches.
+    pub(crate) fn start_entry(&self, bytes: usize) -> ProposedEntry {
+        ProposedEntry { at: self.node.clock.now(), bytes }
+    }
+
+    /// Counts an entry that has stored `records`.
+    pub(crate) fn record_stored(&self, entry: ProposedEntry, records: u64) {
+        self.topic.published.add(records, entry.bytes);
+        self.node.replication_duration.observe(self.node.clock.now().saturating_duration_since(entry.at));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::env::SystemClock;
+
+    fn id(number: usize) -> TopicId {
+        TopicId::from_bytes((number as u128).to_be_bytes())
+    }
+
+    #[test]
+    fn topics_beyond_the_limit_share_counters_until_there_is_room() {
+        let metrics = Metrics::new(Arc::new(SystemClock));
+        let mut replicas: Vec<_> = (0..TOPICS_MAX + 2).map(|number| metrics.partition(id(number))).collect();
+        replicas.iter().for_each(|replica| replica.record_stored(replica.start_entry(10), 1));
+        assert_eq!(metrics.topics().len(), TOPICS_MAX);
+        assert_eq!((metrics.other_topics.published.records(), metrics.other_topics.published.bytes()), (2, 20));
+        assert_eq!(metrics.partition(id(1)).topic.published.records(), 1, "partitions share their topic's counters");
+        drop(replicas.remove(0));
+        let _new = metrics.partition(id(5_000));
+        let labelled: Vec<TopicId> = metrics.topics().into_iter().map(|(id, _)| id).collect();
+        assert!(labelled.contains(&id(5_000)) && !labelled.contains(&id(0)) && labelled.len() == TOPICS_MAX);
+    }
+
+    #[test]
+    fn errors_of_unknown_topics_create_no_series() {
+        let metrics = Metrics::new(Arc::new(SystemClock));
+        (0..3).for_each(|number| metrics.topic(id(number)).published.add_error(Reason::UnknownTopic));
+        assert!(metrics.topics().is_empty());
+        assert_eq!(metrics.other_topics.published.errors(), BTreeMap::from([("UNKNOWN_TOPIC", 3)]));
+    }
+}

@@ -1,0 +1,85 @@
+//! Readiness and versions of nodes. Brokers of the first release serve neither; the error then says so.
+
+use std::sync::Arc;
+
+use busbar_proto::{
+    Reason, Refusal,
+    ops::{self, monitoring_client::MonitoringClient},
+};
+use tonic::{Code, Status};
+
+use crate::{
+    cluster::{Call, Cluster, Repeat, address::Address},
+    error::ClientError,
+};
+
+/// Asks nodes about their state. Cheap to clone.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+/// let readiness = client.monitoring().readiness(&"10.0.0.1:7400".parse()?, &[]).await?;
+/// for check in readiness.checks.iter().filter(|check| !check.ok) {
+///     println!("{}: {}", check.name, check.reason);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Monitoring {
+    cluster: Arc<Cluster>,
+}
+
+impl Monitoring {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster }
+    }
+
+    /// Runs the readiness checks of the node at this client address, except those named in `exclude`. No other node is
+    /// asked in its place.
+    ///
+    /// # Errors
+    /// The node does not respond or has no such check. [`Reason::FailedPrecondition`] if it is too old.
+    pub async fn readiness(&self, node: &Address, exclude: &[&str]) -> Result<ops::GetReadinessResponse, ClientError> {
+        let mut request = ops::GetReadinessRequest::default();
+        request.exclude = exclude.iter().map(|name| (*name).to_owned()).collect();
+        let send = |channel| {
+            let request = request.clone();
+            async move { MonitoringClient::new(channel).get_readiness(request).await.map_err(explain_old_broker) }
+        };
+        self.cluster.call_at(self.call("check readiness"), node, send).await
+    }
+
+    /// The cluster's id and feature level, and each node's version and supported level.
+    ///
+    /// # Errors
+    /// No broker responds. [`Reason::FailedPrecondition`] if those that do are too old.
+    pub async fn versions(&self) -> Result<ops::GetVersionsResponse, ClientError> {
+        let call = self.call("get the versions");
+        let send = |channel| async move {
+            let request = ops::GetVersionsRequest::default();
+            MonitoringClient::new(channel).get_versions(request).await.map_err(explain_old_broker)
+        };
+        let too_old = match self.cluster.call(call, send).await {
+            Err(error) if error.reason() == Some(Reason::FailedPrecondition) => error,
+            outcome => return outcome,
+        };
+        // During an upgrade, another node may be new enough.
+        for node in self.cluster.members() {
+            if let Ok(versions) = self.cluster.call_at(call, &node, send).await {
+                return Ok(versions);
+            }
+        }
+        Err(too_old)
+    }
+
+    fn call(&self, what: &'static str) -> Call {
+        Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
+    }
+}
+
+fn explain_old_broker(status: Status) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    Refusal::new(Reason::FailedPrecondition, "the node is too old to report its readiness or versions: upgrade it")
+        .into()
+}

@@ -1,0 +1,70 @@
+//! Requests to a node's HTTP port, and the metrics in a response.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context, ensure};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+};
+
+use crate::wait::within;
+
+/// The setting that gives a node an HTTP port. [`crate::node::ServerNode::http_address`] has its address.
+pub const HTTP_PORT: (&str, &str) = ("listen.http_address", "127.0.0.1:0");
+
+const RESPONSE_LIMIT: Duration = Duration::from_secs(30);
+
+/// Sends a GET request, and returns the status and the body.
+///
+/// # Errors
+/// No HTTP response arrives.
+pub async fn get(address: &str, path: &str) -> anyhow::Result<(u16, String)> {
+    within(RESPONSE_LIMIT, &format!("GET http://{address}{path}"), async {
+        let mut stream = TcpStream::connect(address).await?;
+        // With HTTP/1.0, the body is not chunked and ends with the connection.
+        stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {address}\r\n\r\n").as_bytes()).await?;
+        let mut response = String::new();
+        stream.read_to_string(&mut response).await?;
+        let (head, body) = response.split_once("\r\n\r\n").context("the response has no head")?;
+        Ok((head.split(' ').nth(1).context("the response has no status")?.parse()?, body.to_owned()))
+    })
+    .await
+}
+
+/// The responses of one or more nodes to `/metrics`.
+#[derive(Clone, Debug)]
+pub struct Scrape(pub String);
+
+impl Scrape {
+    /// Scrapes these addresses.
+    ///
+    /// # Errors
+    /// A request fails.
+    pub async fn of(addresses: &[String]) -> anyhow::Result<Self> {
+        let mut text = String::new();
+        for address in addresses {
+            let (status, body) = get(address, "/metrics").await?;
+            ensure!(status == 200, "{address} responded with {status}: {body}");
+            text.push_str(&body);
+        }
+        Ok(Self(text))
+    }
+
+    /// The values of the series that are written as `series`, or of all series of a metric if it has no labels.
+    pub fn values(&self, series: &str) -> Vec<f64> {
+        let samples = self.0.lines().filter_map(|line| line.strip_prefix(series));
+        let matching = samples.filter(|rest| rest.starts_with([' ', '{']));
+        matching.filter_map(|rest| rest.rsplit(' ').next()?.parse().ok()).collect()
+    }
+
+    /// The sum of [`Self::values`].
+    pub fn sum(&self, series: &str) -> f64 {
+        self.values(series).iter().sum()
+    }
+
+    /// Each metric's name and type.
+    pub fn types(&self) -> BTreeMap<&str, &str> {
+        self.0.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' ')).collect()
+    }
+}
