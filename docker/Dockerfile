@@ -7,10 +7,11 @@ COPY root/ /
 # A named volume inherits this directory's owner.
 COPY --chown=65532:65532 data/ /var/lib/busbar/
 
+# These only replace the built-in defaults: a configuration file, BUSBAR_SECTION__KEY variables and flags override them.
 ENV PATH=/usr/bin \
-    BUSBAR_NODE__DATA_DIR=/var/lib/busbar/data \
-    BUSBAR_LISTEN__ADDRESS=0.0.0.0:7400 \
-    BUSBAR_LISTEN__PEER_ADDRESS=0.0.0.0:7500
+    BUSBAR_DEFAULT_NODE__DATA_DIR=/var/lib/busbar/data \
+    BUSBAR_DEFAULT_LISTEN__ADDRESS=0.0.0.0:7400 \
+    BUSBAR_DEFAULT_LISTEN__PEER_ADDRESS=0.0.0.0:7500
 USER 65532:65532
 VOLUME /var/lib/busbar
 EXPOSE 7400 7500

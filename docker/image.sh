@@ -25,6 +25,12 @@ if [ "$base" = scratch ]; then
     { ldd "$binary" || true; } | grep -o '/[^ ]*' | while read -r library; do
         mkdir -p "$stage/root$(dirname "$library")"
         cp -L "$library" "$stage/root$library"
+        # Before 2.34, glibc loads these at run time to resolve host names.
+        case $library in */libc.so.6)
+            for name in libnss_dns.so.2 libnss_files.so.2 libresolv.so.2; do
+                [ ! -e "${library%/*}/$name" ] || cp -L "${library%/*}/$name" "$stage/root${library%/*}/"
+            done
+        esac
     done
 fi
 

@@ -2,10 +2,13 @@
 //! The test is skipped, with a message, if no Docker engine responds. If the engine has no `compose`, the containers
 //! are started one by one.
 
-use std::{path::PathBuf, process::Stdio, time::Duration};
+use std::{path::PathBuf, process::Stdio, sync::Arc, time::Duration};
 
 use anyhow::{Context, ensure};
-use busbar_client::{Client, TopicOptions};
+use busbar_client::{
+    Client, TopicOptions,
+    env::{Connection, Dialer, Dialing, Env},
+};
 use busbar_tests::{
     node::busbar,
     process::partition_state,
@@ -13,12 +16,11 @@ use busbar_tests::{
     wait::{eventually, within},
     workload::{Load, LoadOptions, read_everything},
 };
-use tokio::process::Command;
+use tokio::{net::TcpStream, process::Command};
 
 const PROJECT: &str = "busbar-test";
 const IMAGE: &str = "busbar:test";
 const NETWORK: &str = "busbar-test_cluster";
-const SUBNET: &str = "172.29.74";
 const TOPIC: &str = "orders";
 const LIMIT: Duration = Duration::from_secs(60);
 /// Copying the image into the engine can be slow.
@@ -29,8 +31,26 @@ fn docker_dir() -> PathBuf {
     PathBuf::from(concat!(env!("CARGO_MANIFEST_DIR"), "/../docker"))
 }
 
+/// The address that a node advertises to clients.
 fn address(node: u64) -> String {
-    format!("{SUBNET}.{}", 10 + node)
+    format!("node{node}:{}", 7399 + node)
+}
+
+/// Resolves the nodes' host names, which only the containers know, by asking the engine for the current addresses.
+struct ContainerNames;
+
+impl Dialer for ContainerNames {
+    fn dial(&self, advertised: &str) -> Dialing {
+        let node = (1..=3).find(|node| address(*node) == advertised);
+        Box::pin(async move {
+            let node = node.ok_or(std::io::ErrorKind::NotFound)?;
+            let format = "{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}";
+            let ip = docker(&["inspect", "--format", format, &container(node)]).await.map_err(std::io::Error::other)?;
+            let stream = TcpStream::connect(address(node).replace(&format!("node{node}"), &ip)).await?;
+            stream.set_nodelay(true)?;
+            Ok(Box::new(stream) as Box<dyn Connection>)
+        })
+    }
 }
 
 fn container(node: u64) -> String {
@@ -79,19 +99,21 @@ impl Containers {
     }
 
     async fn start_one_by_one(&self) -> anyhow::Result<()> {
-        docker(&["network", "create", "--subnet", &format!("{SUBNET}.0/24"), NETWORK]).await?;
-        let nodes = (1..=3).map(|id| format!("{id}={0}:7400/{0}:7500", address(id))).collect::<Vec<_>>().join(",");
+        docker(&["network", "create", NETWORK]).await?;
+        let nodes = (1..=3).map(|id| format!("{id}={}/node{id}:7500", address(id))).collect::<Vec<_>>().join(",");
         for id in 1..=3 {
-            let (ip, volume) = (address(id), format!("{PROJECT}_data{id}:/var/lib/busbar"));
+            let (host, volume) = (format!("node{id}"), format!("{PROJECT}_data{id}:/var/lib/busbar"));
             let settings = [
                 "BUSBAR_CLUSTER__NAME=compose".to_owned(),
                 format!("BUSBAR_CLUSTER__INITIAL_NODES={nodes}"),
                 format!("BUSBAR_NODE__ID={id}"),
-                format!("BUSBAR_LISTEN__ADVERTISE={ip}:7400"),
-                format!("BUSBAR_LISTEN__ADVERTISE_PEER={ip}:7500"),
+                format!("BUSBAR_LISTEN__ADDRESS={}", address(id).replace(&host, "0.0.0.0")),
+                format!("BUSBAR_LISTEN__ADVERTISE={}", address(id)),
+                format!("BUSBAR_LISTEN__ADVERTISE_PEER={host}:7500"),
             ];
             let name = container(id);
-            let mut arguments = vec!["run", "--detach", "--name", &name, "--network", NETWORK, "--ip", &ip];
+            let mut arguments =
+                vec!["run", "--detach", "--name", &name, "--network", NETWORK, "--network-alias", &host];
             arguments.extend(["--volume", &volume]);
             arguments.extend(settings.iter().flat_map(|setting| ["--env", setting]));
             arguments.push(IMAGE);
@@ -105,7 +127,7 @@ impl Containers {
     }
 
     async fn heal(&self, node: u64) -> anyhow::Result<()> {
-        docker(&["network", "connect", "--ip", &address(node), NETWORK, &container(node)]).await.map(drop)
+        docker(&["network", "connect", "--alias", &format!("node{node}"), NETWORK, &container(node)]).await.map(drop)
     }
 
     async fn print_logs(&self) {
@@ -157,9 +179,10 @@ async fn leader(client: &Client) -> anyhow::Result<u64> {
 }
 
 async fn cut_and_heal(containers: &Containers) -> anyhow::Result<()> {
-    let servers: Vec<String> = (1..=3).map(|node| format!("{}:7400", address(node))).collect();
+    let servers: Vec<String> = (1..=3).map(address).collect();
     let client = eventually(LIMIT, "the containers respond", || async {
-        let client = Client::connect(servers.join(",")).await?;
+        let env = Env::system().with_dialer(Arc::new(ContainerNames));
+        let client = Client::builder().servers(servers.join(",")).env(env).build().await?;
         let responding = client.admin().describe_cluster().await?.nodes.iter().filter(|node| node.answered).count();
         ensure!(responding == 3, "{responding} of 3 nodes respond");
         Ok(client)

@@ -1,0 +1,143 @@
+//! The alert rules and the dashboard in `docker/`, against a real Prometheus that scrapes a cluster. `.ci/deps` installs
+//! Prometheus.
+
+use std::{collections::BTreeSet, fs, path::Path, process::Stdio, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use busbar_tests::{
+    cli::run,
+    http::{HTTP_PORT, Scrape, get},
+    node::free_address,
+    process::ProcessCluster,
+    wait::{eventually, within},
+};
+use serde_json::Value;
+use tokio::process::{Child, Command};
+
+const LIMIT: Duration = Duration::from_secs(90);
+const CONFIG: &str = include_str!("../../../docker/prometheus.yml");
+const ALERTS: &str = include_str!("../../../docker/alerts.yml");
+const DASHBOARD: &str = include_str!("../../../docker/grafana/dashboard.json");
+const MANUAL: &str = include_str!("../../../docs/MONITORING.md");
+
+/// A Prometheus server with the shipped configuration, killed on drop.
+struct Prometheus {
+    address: String,
+    _process: Child,
+}
+
+impl Prometheus {
+    /// Changes only the targets and the intervals.
+    fn start(dir: &Path, targets: &[String]) -> anyhow::Result<Self> {
+        let (head, _) = CONFIG.split_once("targets: ").context("the configuration has no targets")?;
+        fs::write(dir.join("prometheus.yml"), format!("{}targets: {targets:?}\n", head.replace(": 5s", ": 1s")))?;
+        fs::write(dir.join("alerts.yml"), ALERTS)?;
+        let address = free_address()?;
+        let mut command = Command::new("prometheus");
+        command.args(["--config.file=prometheus.yml", "--storage.tsdb.path=data", "--log.level=warn"]);
+        command.arg(format!("--web.listen-address={address}")).current_dir(dir).stdin(Stdio::null());
+        let process = command.kill_on_drop(true).spawn().context("can't run prometheus: install it with .ci/deps")?;
+        Ok(Self { address, _process: process })
+    }
+
+    async fn api(&self, path: &str) -> anyhow::Result<Value> {
+        let (status, body) = get(&self.address, &format!("/api/v1/{path}")).await?;
+        ensure!(status == 200, "{status}: {body}");
+        Ok(serde_json::from_str::<Value>(&body)?["data"].take())
+    }
+
+    /// The series that a query returns now.
+    async fn query(&self, query: &str) -> anyhow::Result<Vec<Value>> {
+        let escaped: String = query.bytes().map(|byte| format!("%{byte:02X}")).collect();
+        let mut data = self.api(&format!("query?query={escaped}")).await.with_context(|| query.to_owned())?;
+        Ok(serde_json::from_value(data["result"].take())?)
+    }
+
+    /// Waits until a query returns a series, and returns the first one.
+    async fn wait_for(&self, query: &str) -> anyhow::Result<Value> {
+        eventually(LIMIT, query, || async { self.query(query).await?.into_iter().next().context("no series") }).await
+    }
+}
+
+async fn promtool(dir: &Path, arguments: &[&str], input: Stdio) -> anyhow::Result<()> {
+    let mut command = Command::new("promtool");
+    command.args(arguments).current_dir(dir).stdin(input).kill_on_drop(true);
+    let output = within(LIMIT, "promtool, which .ci/deps installs", async { Ok(command.output().await?) }).await?;
+    let text = [output.stdout, output.stderr].concat();
+    ensure!(output.status.success(), "promtool {arguments:?}: {}", String::from_utf8_lossy(&text));
+    Ok(())
+}
+
+fn items(list: &Value) -> impl Iterator<Item = &Value> {
+    list.as_array().into_iter().flatten()
+}
+
+/// Every query returns series, and those have the labels that its legend names.
+async fn check_dashboard(prometheus: &Prometheus) -> anyhow::Result<()> {
+    let dashboard: Value = serde_json::from_str(DASHBOARD)?;
+    let targets: Vec<&Value> = items(&dashboard["panels"]).flat_map(|panel| items(&panel["targets"])).collect();
+    assert_eq!(targets.len(), DASHBOARD.matches("\"expr\"").count());
+    for target in targets {
+        let query = target["expr"].as_str().context("no query")?;
+        let series = prometheus.wait_for(&query.replace("$job", "busbar").replace("$__rate_interval", "1m")).await?;
+        let legend = target["legendFormat"].as_str().unwrap_or_default();
+        for (label, _) in legend.split("{{").filter_map(|part| part.split_once("}}")) {
+            ensure!(series["metric"][label].is_string(), "{query} has no label {label}: {series}");
+        }
+    }
+    Ok(())
+}
+
+/// The left side of every rule's comparison returns series, so no rule is silent because of a wrong name or label.
+async fn check_rules(prometheus: &Prometheus) -> anyhow::Result<()> {
+    let loaded = prometheus.api("rules").await?;
+    let rules: Vec<&Value> = items(&loaded["groups"]).flat_map(|group| items(&group["rules"])).collect();
+    assert_eq!(rules.len(), ALERTS.matches("- alert: ").count());
+    for rule in rules {
+        let (name, query) = (rule["name"].as_str().context("no name")?, rule["query"].as_str().context("no query")?);
+        // With `bool`, a comparison returns its series whether it holds or not.
+        let comparisons = [" == ", " > ", " < "];
+        let operator = comparisons.iter().find(|operator| query.contains(**operator)).context("no comparison")?;
+        let series = prometheus.wait_for(&query.replace(operator, &format!("{operator}bool "))).await?;
+        let summary = rule["annotations"]["summary"].as_str().context("no summary")?;
+        for (label, _) in summary.split("$labels.").skip(1).filter_map(|part| part.split_once(' ')) {
+            ensure!(series["metric"][label].is_string(), "{name} has no label {label}: {series}");
+        }
+        ensure!(MANUAL.contains(&format!("| `{name}` |")), "docs/MONITORING.md does not describe {name}");
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyhow::Result<()> {
+    let mut cluster = ProcessCluster::start_with(3, &[HTTP_PORT, ("groups.shards", "1")]).await?;
+    let (dir, servers) = (tempfile::tempdir()?, cluster.servers());
+    let prometheus = Prometheus::start(dir.path(), &cluster.http_addresses())?;
+    run(&["topic", "create", "orders", "--server", &servers]).await?.success()?;
+    run(&["pub", "orders", "a", "b", "--server", &servers]).await?.success()?;
+    run(&["sub", "orders", "--group", "billing", "--count", "2", "--server", &servers]).await?.success()?;
+
+    promtool(dir.path(), &["check", "rules", "alerts.yml"], Stdio::null()).await?;
+    for address in cluster.http_addresses() {
+        let file = dir.path().join("metrics.txt");
+        fs::write(&file, Scrape::of(&[address]).await?.0)?;
+        promtool(dir.path(), &["check", "metrics"], fs::File::open(&file)?.into()).await?;
+    }
+    prometheus.wait_for(r#"sum(busbar_published_records_total{topic="orders"}) == 2 and sum(up) == 3"#).await?;
+    check_dashboard(&prometheus).await?;
+    check_rules(&prometheus).await?;
+    let firing = r#"ALERTS{alertstate="firing"}"#;
+    assert_eq!(prometheus.query(firing).await?, Vec::<Value>::new(), "the cluster is healthy");
+
+    cluster.kill(2).await?;
+    prometheus.wait_for(r#"ALERTS{alertname="BusbarNodeDown",alertstate="firing",peer="2"}"#).await?;
+    prometheus.wait_for(r#"ALERTS{alertname="BusbarUnderReplicatedPartitions"}"#).await?;
+    let critical = prometheus.query(r#"ALERTS{alertstate="firing",severity="critical"}"#).await?;
+    let critical: BTreeSet<_> = critical.iter().map(|alert| alert["metric"]["alertname"].to_string()).collect();
+    ensure!(critical.is_empty(), "the cluster still works, but these fire: {critical:?}");
+    cluster.kill(3).await?;
+    for alert in ["BusbarNoQuorum", "BusbarLeaderlessPartitions"] {
+        prometheus.wait_for(&format!(r#"ALERTS{{alertname="{alert}"}}"#)).await?;
+    }
+    cluster.finish().await
+}
