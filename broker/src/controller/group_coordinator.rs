@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_machine::group::Command;
+use busbar_machine::group::{Command, TopicView};
 use busbar_proto::{Refusal, Term, TopicName};
 
 use crate::{
@@ -83,7 +83,8 @@ impl GroupCoordinator {
                 topic_updates(catalog, &machine, names, [])
             });
             if let Some(seen) = seen.filter(|seen| !seen.known.is_empty() || !seen.gone.is_empty()) {
-                shard.propose(&Command::UpdateTopics(seen)).await.map(drop)?;
+                shard.propose(&Command::UpdateTopics(seen.clone())).await.map(drop)?;
+                warn_of_unassigned_partitions(shard, &seen);
             }
             *synced_version = Some(version);
         }
@@ -101,5 +102,19 @@ impl GroupCoordinator {
             }
         }
         Ok(())
+    }
+}
+
+/// Logs the grown topics whose new partitions did not fit into the shard.
+fn warn_of_unassigned_partitions(shard: &Shard, proposed: &TopicView) {
+    let machine = shard.read();
+    for topic in &proposed.known {
+        if machine.topics().get(&topic.id).is_some_and(|known| known.partitions < topic.partitions) {
+            tracing::warn!(
+                shard = %shard.partition(),
+                topic = %topic.name,
+                "the consumer group shard is full: its groups will not read the topic's new partitions until it has room"
+            );
+        }
     }
 }

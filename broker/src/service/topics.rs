@@ -1,8 +1,8 @@
-//! Topic administration: create, list, alter and delete.
+//! Topic administration: create, list, alter, grow and delete.
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Command, ConfigChange, Outcome, TopicConfig, TopicKind};
+use busbar_machine::catalog::{Command, ConfigChange, Outcome, Topic, TopicConfig, TopicKind};
 use busbar_proto::{Reason, Refusal, TopicId, TopicName, v1};
 
 use super::{context::RequestContext, views};
@@ -11,7 +11,7 @@ use crate::cluster::LocalNode;
 /// How long this node waits to apply a change that the catalog's leader has committed.
 const APPLIED_WAIT: Duration = Duration::from_secs(10);
 
-/// How long topic creation waits for the partitions' leaders before it responds anyway.
+/// How long the creation or growth of a topic waits for the partitions' leaders before it responds anyway.
 const LEADERS_WAIT: Duration = Duration::from_secs(10);
 
 /// Changes topics through the catalog.
@@ -43,13 +43,46 @@ impl TopicHandler {
         };
         let _: Outcome = self.node.catalog.submit(command).await?;
         self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topic_by_id(id).is_some()).await;
-        let mut watch = self.node.leaders.watch();
-        let all_led = watch.wait_for(|_| self.has_leaders(id));
-        let _ = tokio::time::timeout(LEADERS_WAIT, all_led).await;
+        self.wait_for_leaders(id).await;
         let gone = || Refusal::new(Reason::UnknownTopic, format!("topic {name} was deleted meanwhile"));
         self.node
             .catalog
             .read(|catalog| Ok(views::topic(&self.node, catalog, catalog.topic_by_id(id).ok_or_else(gone)?)))
+    }
+
+    /// Adds partitions to the topic that currently has this name, and waits until they have leaders.
+    pub(crate) async fn grow(&self, _context: &RequestContext, name: String, partitions: u32) -> Result<(), Refusal> {
+        let command = Command::GrowTopic {
+            id: self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id)),
+            name,
+            partitions,
+            unreachable: self.node.unreachable_nodes(),
+            node_replicas_max: self.node.config.limits.replicas_max,
+        };
+        let id = match self.node.catalog.submit(command).await? {
+            Outcome::TopicGrown { id } => id,
+            other => return Err(unexpected(&other)),
+        };
+        let is_grown = |topic: &Topic| topic.partitions.len() >= partitions as usize;
+        self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topic_by_id(id).is_some_and(is_grown)).await;
+        self.wait_for_leaders(id).await;
+        Ok(())
+    }
+
+    /// Every partition count that a topic has had, with each growth that was committed before this call.
+    pub(crate) async fn partition_counts(&self, _context: &RequestContext, id: TopicId) -> Result<Vec<u32>, Refusal> {
+        if !self.node.catalog.catch_up().await {
+            let message = "this node can't confirm that its catalog is current: is a quorum of the nodes running?";
+            return Err(Refusal::new(Reason::NoLeader, message));
+        }
+        let counts = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(id)?.partition_counts().collect()));
+        counts.ok_or_else(|| Refusal::new(Reason::UnknownTopic, format!("no topic has the id {id}: it was deleted")))
+    }
+
+    async fn wait_for_leaders(&self, topic: TopicId) {
+        let mut watch = self.node.leaders.watch();
+        let all_led = watch.wait_for(|_| self.has_leaders(topic));
+        let _ = tokio::time::timeout(LEADERS_WAIT, all_led).await;
     }
 
     fn has_leaders(&self, topic: TopicId) -> bool {
@@ -82,9 +115,7 @@ impl TopicHandler {
         let command = Command::AlterTopic { name: name.clone(), id, number: rand::random(), change };
         let (id, changes) = match self.node.catalog.submit(command).await? {
             Outcome::TopicAltered { id, changes } => (id, changes),
-            other => {
-                return Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}")));
-            }
+            other => return Err(unexpected(&other)),
         };
         let mut altered = None;
         let is_known = self.node.catalog.wait_until(APPLIED_WAIT, |catalog| {
@@ -106,4 +137,8 @@ impl TopicHandler {
         let id = self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id));
         self.node.catalog.submit(Command::DeleteTopic { name, id }).await.map(drop)
     }
+}
+
+fn unexpected(outcome: &Outcome) -> Refusal {
+    Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {outcome:?}"))
 }

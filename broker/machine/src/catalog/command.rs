@@ -99,6 +99,19 @@ pub enum Command {
         /// The settings to change.
         change: ConfigChange,
     },
+    /// Adds partitions to a topic. A topic that already has this many is left unchanged.
+    GrowTopic {
+        /// Its name.
+        name: String,
+        /// The expected topic id, as in [`Self::DeleteTopic`].
+        id: Option<TopicId>,
+        /// The new total.
+        partitions: u32,
+        /// Nodes that the proposer recently could not reach. They get no replica.
+        unreachable: Vec<NodeId>,
+        /// Maximum replicas per node, averaged over the eligible nodes.
+        node_replicas_max: u32,
+    },
     /// Starts to move a partition.
     MovePartition {
         /// The topic's name.
@@ -185,6 +198,11 @@ pub enum Outcome {
         /// The number of changes to the settings so far.
         changes: u64,
     },
+    /// The topic has the requested number of partitions.
+    TopicGrown {
+        /// Its id.
+        id: TopicId,
+    },
     /// The move is in progress, or there is nothing to move.
     MoveStarted {
         /// The partition's raft group.
@@ -248,6 +266,7 @@ impl Command {
             | Self::RemoveNode { .. }
             | Self::AllocateProducerIds { .. }
             | Self::ClaimProducer { .. } => FeatureLevel::V1,
+            Self::GrowTopic { .. } => FeatureLevel::V2,
             Self::JoinNode { supports, .. } => *supports,
             // Its gate is the list of nodes: see `Catalog::require_support`.
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,

@@ -104,6 +104,8 @@ pub struct Topic {
     pub changes: Changes,
     /// The raft groups of its partitions, from partition 0; never empty.
     pub partitions: Vec<GroupId>,
+    /// The partition counts that it had before it grew, ascending.
+    pub earlier_counts: Vec<u32>,
 }
 
 /// A partition: one raft group.
@@ -217,6 +219,9 @@ impl Catalog {
             }
             Command::CreateGroupShards { id, shards, unreachable } => {
                 self.create_group_shards(id, shards, &unreachable)
+            }
+            Command::GrowTopic { name, id, partitions, unreachable, node_replicas_max } => {
+                self.grow_topic(&name, id, partitions, &unreachable, node_replicas_max)
             }
             Command::DeleteTopic { name, id } => self.delete_topic(&name, id),
             Command::AlterTopic { name, id, number, change } => self.alter_topic(&name, id, number, change),

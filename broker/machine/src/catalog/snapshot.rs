@@ -87,6 +87,8 @@ struct TopicEntry {
     config: TopicConfig,
     #[serde(default, skip_serializing_if = "Changes::is_none")]
     changes: Changes,
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    earlier_counts: Vec<u32>,
 }
 
 impl Catalog {
@@ -109,6 +111,7 @@ impl Catalog {
                     kind: topic.kind,
                     config: topic.config,
                     changes: topic.changes.clone(),
+                    earlier_counts: topic.earlier_counts.clone(),
                 })
                 .collect(),
             deleted_topics: self.deleted_topics.clone(),
@@ -145,12 +148,12 @@ impl Catalog {
             let is_new = !catalog.nodes.contains_key(&node) && catalog.removed_nodes.insert(node);
             ensure(is_new && node < catalog.next_node_id, "removed node", node)?;
         }
-        for TopicEntry { id, name, kind, config, changes } in snapshot.topics {
+        for TopicEntry { id, name, kind, config, changes, earlier_counts } in snapshot.topics {
             ensure(catalog.topic_ids.insert(name.clone(), id).is_none(), "topic name", &name)?;
             ensure(config.replicas > 0 && config.validate().is_ok(), "configuration of topic", &name)?;
             ensure(changes.is_valid(), "changes of topic", &name)?;
-            let before = catalog.topics.insert(id, Topic { id, name, kind, config, changes, partitions: Vec::new() });
-            ensure(before.is_none(), "topic id", id)?;
+            let topic = Topic { id, name, kind, config, changes, partitions: Vec::new(), earlier_counts };
+            ensure(catalog.topics.insert(id, topic).is_none(), "topic id", id)?;
         }
         let deleted = &catalog.deleted_topics;
         let are_gone = deleted.iter().all(|id| !catalog.topics.contains_key(id));
@@ -164,6 +167,7 @@ impl Catalog {
         }
         for topic in catalog.topics.values() {
             ensure(!topic.partitions.is_empty(), "topic without partitions", &topic.name)?;
+            ensure(topic.has_valid_counts(), "earlier partition counts of topic", &topic.name)?;
         }
         Ok(catalog)
     }

@@ -1,4 +1,4 @@
-//! Topic creation and deletion. `changes` handles changes to a topic's settings.
+//! Topic creation, growth and deletion. `changes` handles changes to a topic's settings.
 
 use std::collections::BTreeSet;
 
@@ -22,6 +22,21 @@ pub(super) struct NewTopic {
     pub(super) config: TopicConfig,
     /// Maximum average number of replicas per node; `None` = no limit.
     pub(super) node_replicas_max: Option<u32>,
+}
+
+impl Topic {
+    /// Every partition count that the topic has had, ascending. The last is the current one.
+    pub fn partition_counts(&self) -> impl Iterator<Item = u32> {
+        self.earlier_counts.iter().copied().chain([self.partition_count()])
+    }
+
+    fn partition_count(&self) -> u32 {
+        self.partitions.len().try_into().unwrap_or(u32::MAX)
+    }
+
+    pub(super) fn has_valid_counts(&self) -> bool {
+        [0].into_iter().chain(self.partition_counts()).is_sorted_by(|before, after| before < after)
+    }
 }
 
 impl Catalog {
@@ -56,6 +71,7 @@ impl Catalog {
                 config: TopicConfig { replicas: replicas.try_into().unwrap_or(limits::REPLICAS_MAX), ..config },
                 changes: Changes::default(),
                 partitions: Vec::new(),
+                earlier_counts: Vec::new(),
             },
             partitions,
             replicas,
@@ -92,10 +108,37 @@ impl Catalog {
         let config =
             TopicConfig { replicas: replicas.try_into().unwrap_or(limits::REPLICAS_MAX), ..Default::default() };
         let (kind, changes) = (TopicKind::Groups, Changes::default());
-        let topic = Topic { id, name, kind, config, changes, partitions: Vec::new() };
+        let topic = Topic { id, name, kind, config, changes, partitions: Vec::new(), earlier_counts: Vec::new() };
         self.place_topic(topic, shards, replicas, eligible);
         self.version += 1;
         Ok(Outcome::TopicCreated { id })
+    }
+
+    /// Idempotent: the command names the total, and a topic never shrinks.
+    pub(super) fn grow_topic(
+        &mut self,
+        name: &str,
+        expected: Option<TopicId>,
+        partitions: u32,
+        unreachable: &[NodeId],
+        node_replicas_max: u32,
+    ) -> Result<Outcome, Refusal> {
+        let mut topic = self.require_user_topic(name, expected)?.clone();
+        let (id, before) = (topic.id, topic.partition_count());
+        if partitions == before {
+            return Ok(Outcome::TopicGrown { id });
+        }
+        check_may_grow(&topic, partitions)?;
+        check_partition_count(&topic.name, partitions)?;
+        let added = partitions - before;
+        self.check_partitions_left(&topic.name, added)?;
+        let eligible = self.eligible_nodes(unreachable);
+        let replicas = self.replicas_of(&topic.name, &topic.config, &eligible, unreachable)?;
+        self.check_load(&topic.name, added as usize * replicas, &eligible, node_replicas_max)?;
+        topic.earlier_counts.push(before);
+        self.place_topic(topic, partitions, replicas, eligible);
+        self.version += 1;
+        Ok(Outcome::TopicGrown { id })
     }
 
     pub(super) fn delete_topic(&mut self, name: &str, expected: Option<TopicId>) -> Result<Outcome, Refusal> {
@@ -145,15 +188,15 @@ impl Catalog {
             let message = format!("the id generated for '{name}' already belongs to '{}': try again", other.name);
             return Err(refusal(Reason::InvalidArgument, message));
         }
-        if !(1..=limits::PARTITIONS_PER_TOPIC_MAX).contains(&partitions) {
-            let most = limits::PARTITIONS_PER_TOPIC_MAX;
-            let message = format!("topic '{name}' can't have {partitions} partitions: it may have 1 to {most}");
-            return Err(refusal(Reason::InvalidArgument, message));
-        }
+        check_partition_count(name, partitions)?;
         if self.topics.len() >= limits::TOPICS_MAX {
             let message = format!("the cluster has the maximum of {} topics: delete one first", self.topics.len());
             return Err(refusal(Reason::LimitReached, message));
         }
+        self.check_partitions_left(name, partitions)
+    }
+
+    fn check_partitions_left(&self, name: &TopicName, partitions: u32) -> Result<(), Refusal> {
         let left = PARTITIONS_MAX.saturating_sub(self.partitions.len());
         if partitions as usize > left {
             let message = format!(
@@ -200,9 +243,10 @@ impl Catalog {
         Err(refusal(Reason::FailedPrecondition, message))
     }
 
+    /// Places the partitions that `topic` lacks to have `partitions` in all, and stores it.
     fn place_topic(&mut self, mut topic: Topic, partitions: u32, replicas: usize, eligible: BTreeSet<NodeId>) {
         let mut load = Load::new(eligible, self.partitions.values());
-        for number in 0..partitions {
+        for number in topic.partition_count()..partitions {
             let group = self.next_group_id;
             self.next_group_id = GroupId::new(group.get() + 1);
             let replicas = load.place(replicas);
@@ -223,6 +267,34 @@ impl Catalog {
         self.topic_ids.insert(topic.name.clone(), topic.id);
         self.topics.insert(topic.id, topic);
     }
+}
+
+fn check_partition_count(name: &TopicName, partitions: u32) -> Result<(), Refusal> {
+    let most = limits::PARTITIONS_PER_TOPIC_MAX;
+    if (1..=most).contains(&partitions) {
+        return Ok(());
+    }
+    let message = format!("topic '{name}' can't have {partitions} partitions: it may have 1 to {most}");
+    Err(refusal(Reason::InvalidArgument, message))
+}
+
+fn check_may_grow(topic: &Topic, partitions: u32) -> Result<(), Refusal> {
+    let (name, before) = (&topic.name, topic.partition_count());
+    if partitions < before {
+        let message = format!(
+            "topic '{name}' has {before} partitions and can't shrink to {partitions}, because that would remove \
+             records: create another topic and publish there"
+        );
+        return Err(refusal(Reason::InvalidArgument, message));
+    }
+    if topic.config.cleanup.compacts() {
+        let message = format!(
+            "topic '{name}' is compacted and can't grow, because a key's older record would stay in its old \
+             partition for good: create a topic with more partitions and copy the records there"
+        );
+        return Err(refusal(Reason::FailedPrecondition, message));
+    }
+    Ok(())
 }
 
 fn check_not_reserved(name: &TopicName) -> Result<(), Refusal> {

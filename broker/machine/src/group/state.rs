@@ -3,7 +3,10 @@
 //! Invariants: every holder and target is a member. `bytes` is an upper bound on what [`super::snapshot`] writes. A
 //! partition without a holder, target or committed offset is not stored.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use busbar_proto::{ClaimId, CommitNumber, Generation, MemberId, Offset, PartitionId, TopicId, TopicName};
 use bytes::Bytes;
@@ -185,6 +188,14 @@ impl Group {
         (position.committed_claim, position.committed_number) = by;
         let after = position.bytes();
         self.bytes = self.bytes - before + after;
+    }
+
+    /// Commits offset 0, as a reset does, in those of the partitions that have no commit.
+    pub(super) fn start_partitions(&mut self, topic: TopicId, partitions: Range<u32>) {
+        for partition in partitions.map(PartitionId::new) {
+            let start = || Committed { offset: Offset::new(0), state: Bytes::new(), record_time_ms: 0 };
+            self.position(PartitionKey { topic, partition }).committed.get_or_insert_with(start);
+        }
     }
 
     pub(super) fn bump_generation(&mut self) {

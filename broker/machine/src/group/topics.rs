@@ -1,9 +1,14 @@
 //! The shard's topic metadata: names and partition counts, copied from the catalog by the shard's leader. A view of an
 //! older catalog is rejected, so that a lagging new leader can't delete a topic and its offsets.
+//!
+//! Invariant: when a topic grows, each group that refers to it gets offset 0 committed in the new partitions before they
+//! are assigned. So no member skips their first records, wherever it would start without a commit.
 
-use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName};
+use std::ops::Range;
 
-use super::{GroupShard, Outcome, command::TopicView, refusal};
+use busbar_proto::{GroupName, Reason, Refusal, TopicId, TopicName, limits};
+
+use super::{GroupShard, Outcome, command::TopicView, refusal, state::POSITION_BYTES};
 
 /// A topic as the catalog has it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -65,6 +70,11 @@ impl GroupShard {
         }
         for new in &seen.known {
             let topic = Topic { name: new.name.clone(), partitions: new.partitions };
+            let before = self.topics.get(&new.id).map_or(new.partitions, |known| known.partitions);
+            // Without room for the offsets the old count stays, and the shard's leader proposes the new one again.
+            if before < new.partitions && !self.start_partitions(new.id, &new.name, before..new.partitions) {
+                continue;
+            }
             if self.topics.get(&new.id) != Some(&topic) {
                 self.bytes += topic.bytes();
                 touched.push((new.id, topic.name.clone()));
@@ -82,6 +92,20 @@ impl GroupShard {
         for group in &groups {
             self.rebalance(group);
         }
+    }
+
+    /// Commits offset 0 in a topic's added partitions for the groups that refer to it. Returns false, and changes
+    /// nothing, if the shard has no room for that.
+    fn start_partitions(&mut self, id: TopicId, name: &TopicName, added: Range<u32>) -> bool {
+        let groups = self.groups.iter().filter(|(_, group)| group.refers_to(id, name));
+        let groups: Vec<GroupName> = groups.map(|(name, _)| name.clone()).collect();
+        let fits = groups.len() * added.len() * POSITION_BYTES <= limits::SHARD_BYTES_MAX.saturating_sub(self.bytes);
+        if fits {
+            for group in &groups {
+                self.change(group, |group, _| group.start_partitions(id, added.clone()));
+            }
+        }
+        fits
     }
 
     fn remove_unused_topics(&mut self) {

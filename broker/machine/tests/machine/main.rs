@@ -17,3 +17,4 @@ mod partition_model;
 mod partition_rules;
 mod partition_trace;
 mod support;
+mod topic_growth;

@@ -8,6 +8,7 @@ mod monitoring;
 mod publish;
 
 mod subscribe;
+mod topics;
 pub(crate) mod transport;
 
 use std::sync::Arc;
@@ -47,11 +48,13 @@ pub(crate) fn serve_clients(
     let groups = GroupsServer::new(groups::GroupsService::new(broker.clone()))
         .max_decoding_message_size(MESSAGE_BYTES_MAX)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
+    let topics = topics::server(broker.clone());
     let monitoring = monitoring::server(broker.clone(), tracker.clone());
     let admin = AdminServer::new(admin::AdminService::new(broker))
         .max_decoding_message_size(1 << 20)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let routes = Routes::new(data).add_service(groups).add_service(admin).add_service(monitoring).prepare();
+    let routes =
+        Routes::new(data).add_service(groups).add_service(admin).add_service(topics).add_service(monitoring).prepare();
     let inner = tasks.clone();
     accept::serve(listener, tracker, tasks, move |connection, protocol| {
         let (routes, tasks) = (routes.clone(), inner.clone());
