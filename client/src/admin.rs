@@ -7,7 +7,7 @@ use busbar_proto::{NodeId, TopicId, v1};
 use bytes::Bytes;
 
 use crate::{
-    cluster::{Call, Cluster, Repeat, pool},
+    cluster::{Call, Cluster, Repeat, growth, pool},
     error::ClientError,
 };
 
@@ -133,7 +133,7 @@ impl fmt::Display for Cleanup {
 /// ```
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct TopicOptions {
-    /// The number of partitions, which cannot be changed later. Default 1.
+    /// The number of partitions; [`Admin::grow_topic`] adds more. Default 1.
     pub partitions: u32,
     /// Replicas of each partition. Default 3.
     pub replicas: u32,
@@ -163,8 +163,8 @@ impl Default for TopicOptions {
     }
 }
 
-/// Changes to an existing topic; `None` leaves a setting as it is. Durability, cleanup and the number of partitions
-/// cannot be changed. [`Admin::move_partition`] moves replicas.
+/// Changes to an existing topic; `None` leaves a setting as it is. Durability and cleanup cannot be changed.
+/// [`Admin::grow_topic`] adds partitions, and [`Admin::move_partition`] moves replicas.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
@@ -268,6 +268,16 @@ impl Admin {
         altered
             .topic
             .ok_or_else(|| ClientError::Protocol("the topic was changed, but the response lacks it".to_owned()))
+    }
+
+    /// Adds partitions to a live topic until it has `partitions`. It can't be undone, and changes the partition of many
+    /// keys: see [`Producer`](crate::Producer). Repeating the call is harmless.
+    ///
+    /// # Errors
+    /// The topic does not exist, is compacted or has more partitions; a limit is reached; a node is not upgraded.
+    pub async fn grow_topic(&self, name: impl Into<String>, partitions: u32) -> Result<(), ClientError> {
+        let call = Call { what: "grow the topic", repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT };
+        growth::grow_topic(&self.cluster, call, &name.into(), partitions).await
     }
 
     /// All topics, sorted by name.

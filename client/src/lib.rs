@@ -101,6 +101,7 @@ mod error;
 mod events;
 mod group;
 mod monitoring;
+mod partition_table;
 mod partitioner;
 mod patterns;
 mod producer;

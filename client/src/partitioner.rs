@@ -15,22 +15,29 @@ use std::{
 use busbar_proto::PartitionId;
 use tokio::time::Instant;
 
+use crate::partition_table::PartitionTable;
+
 /// A producer's choice of partition for keyless records, and the loads that the choice is based on.
 #[derive(Debug)]
 pub(crate) struct Partitioner {
     pub(crate) sticky: Sticky,
-    loads: Box<[Load]>,
+    loads: PartitionTable<Load>,
     /// The origin of the loads' millisecond timestamps.
     zero: Instant,
 }
 
 impl Partitioner {
     pub(crate) fn new(partitions: u32, first: PartitionId, now: Instant) -> Self {
-        Self { sticky: Sticky::new(first), loads: (0..partitions).map(|_| Load::default()).collect(), zero: now }
+        Self { sticky: Sticky::new(first), loads: PartitionTable::new(partitions, |_| Load::default()), zero: now }
+    }
+
+    /// Tracks the load of more partitions.
+    pub(crate) fn grow(&self, partitions: u32) {
+        self.loads.grow(partitions, |_| Load::default());
     }
 
     pub(crate) fn load(&self, partition: PartitionId) -> &Load {
-        &self.loads[partition.get() as usize]
+        &self.loads[partition]
     }
 
     /// Records the latency of an acknowledgement.
@@ -38,9 +45,10 @@ impl Partitioner {
         self.load(partition).acknowledged(took, self.elapsed_ms(now));
     }
 
-    /// Chooses the next sticky partition, among those with a leader if there are any.
+    /// Chooses the next sticky partition below `partitions`, among those with a leader if there are any.
     pub(crate) fn move_on(
         &self,
+        partitions: u32,
         batch_bytes: usize,
         now: Instant,
         random: u64,
@@ -48,7 +56,7 @@ impl Partitioner {
     ) -> PartitionId {
         let now_ms = self.elapsed_ms(now);
         let cost = |partition| has_leader(partition).then(|| self.load(partition).cost(batch_bytes, now_ms))?;
-        self.sticky.move_on(self.loads.len() as u32, random, cost)
+        self.sticky.move_on(partitions, random, cost)
     }
 
     fn elapsed_ms(&self, now: Instant) -> u64 {

@@ -3,7 +3,7 @@
 use std::{env, error::Error, fs, path::Path};
 
 /// The name of each module in this crate, and the file that ships.
-const SHIPPED: [(&str, &str); 12] = [
+const SHIPPED: [(&str, &str); 13] = [
     ("channel", "broker/src/util/channel.rs"),
     ("cache", "broker/storage/src/cache.rs"),
     ("error", "broker/storage/src/error.rs"),
@@ -16,6 +16,7 @@ const SHIPPED: [(&str, &str); 12] = [
     ("replica_tombstone", "broker/storage/src/replica_tombstone.rs"),
     ("types", "broker/storage/src/types.rs"),
     ("buffer_pool", "client/src/producer/buffer_pool.rs"),
+    ("partition_table", "client/src/partition_table.rs"),
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -4,6 +4,7 @@
 pub(crate) mod address;
 pub(crate) mod clock;
 pub(crate) mod error;
+pub(crate) mod growth;
 pub(crate) mod pool;
 pub(crate) mod topic;
 pub(crate) mod watch;

@@ -1,8 +1,8 @@
 //! The metadata of one topic: its id, its limits and each partition's leader. Pure. Updates are merged as they arrive
 //! from nodes that may lag behind one another.
 //!
-//! Invariant: a partition's epoch and the version of the settings never decrease, so stale metadata never replaces
-//! newer metadata.
+//! Invariant: the partition count, a partition's epoch and the version of the settings never decrease, so stale
+//! metadata never replaces newer metadata.
 
 use busbar_proto::{NodeId, PartitionId, TopicId, limits, v1};
 
@@ -113,6 +113,9 @@ impl TopicView {
             }
             self.compacted = matches!(config.cleanup(), v1::Cleanup::Compact | v1::Cleanup::Both);
         }
+        let count = topic.partitions.len().clamp(self.leaders.len(), limits::PARTITIONS_PER_TOPIC_MAX as usize);
+        self.leaders.resize(count, Leader::default());
+        self.replicas.resize(count, Vec::new());
         for update in &topic.partitions {
             let Some(known) = self.leaders.get_mut(update.partition as usize) else { continue };
             if let Some(replicas) = self.replicas.get_mut(update.partition as usize) {
@@ -166,6 +169,15 @@ mod tests {
             view.merge(&topic(leader, epoch));
             assert_eq!(view.leader(P0), node(want), "after leader {leader} epoch {epoch}");
         }
+    }
+
+    #[test]
+    fn partitions_are_added_and_never_removed() {
+        let mut grown = topic(1, 5);
+        grown.partitions.push(v1::Partition { partition: 1, leader: 2, epoch: 1, replicas: vec![2] });
+        let mut view = TopicView::new(&topic(1, 5)).expect("a view");
+        assert!(view.merge(&grown) && !view.merge(&topic(1, 5)));
+        assert_eq!((view.partitions(), view.leader(PartitionId::new(1))), (2, node(2)));
     }
 
     #[test]

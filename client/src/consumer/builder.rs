@@ -7,7 +7,9 @@ use std::{
 
 use busbar_proto::PartitionId;
 
-use super::{Consumer, Core, OnLoss, ReadFrom, StartAt, selection::Selection, subscription::Subscription};
+use super::{
+    Consumer, Core, OnLoss, ReadFrom, StartAt, growth::AllPartitions, selection::Selection, subscription::Subscription,
+};
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
     error::ClientError,
@@ -65,7 +67,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// The partitions to read. Default: all.
+    /// The partitions to read. Default: all, including those that the topic gets later, which are read from their start.
     pub fn partitions(mut self, partitions: impl Into<Vec<u32>>) -> Self {
         self.partitions = Some(partitions.into());
         self
@@ -110,10 +112,15 @@ impl ConsumerBuilder {
         let Self { cluster, topic, from, on_loss, partitions, starts, credit_bytes, filter, read_from } = self;
         let selection = Selection::new(filter.as_deref(), read_from)?;
         let topic = TopicWatch::open(&cluster, &topic).await?;
+        if let Some(&highest) = partitions.iter().flatten().chain(starts.keys()).max() {
+            // A partition that does not exist is refused below.
+            topic.has_partition(&cluster, highest).await;
+        }
         let (count, batch_bytes_max) = {
             let view = topic.view();
             (view.partitions(), view.batch_bytes_max)
         };
+        let all = partitions.is_none().then_some(AllPartitions { count, credit_bytes, on_loss });
         let chosen = partitions.unwrap_or_else(|| (0..count).collect());
         if let Some(unknown) = chosen.iter().chain(starts.keys()).find(|&&partition| partition >= count) {
             let found = unknown.to_string();
@@ -140,6 +147,9 @@ impl ConsumerBuilder {
         let tasks = cluster.tasks.child();
         let core = Core::new(cluster, topic, tasks, Arc::default(), selection, subscriptions);
         core.tasks.spawn(Kind::ConsumerMaintenance, core.clone().run_maintenance());
+        if let Some(all) = all {
+            core.tasks.spawn(Kind::ConsumerMaintenance, all.follow(core.clone()));
+        }
         let consumer = Consumer { core, items: VecDeque::new(), reading: None, filtered: 0, since_ms };
         consumer.wait_for_ends().await?;
         Ok(consumer)

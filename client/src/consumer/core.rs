@@ -19,7 +19,7 @@ use std::{
 };
 
 use busbar_proto::{
-    NodeId, Offset, PartitionId, Reason, Refusal,
+    NodeId, Offset, PartitionId, Reason, Refusal, limits,
     v1::{self, subscribe_response::Event},
 };
 use bytes::Bytes;
@@ -44,9 +44,9 @@ use crate::{
     },
 };
 
-/// The capacity of a stream's request queue: an open, a close and some credits for each partition.
-const REQUESTS_PER_PARTITION: usize = 4;
-const REQUESTS_MIN: usize = 16;
+/// The capacity of a stream's request queue: an open, a close and some credits for each partition that the topic may
+/// get while the stream is open. Unused capacity costs no memory.
+const REQUESTS_MAX: usize = 4 * limits::PARTITIONS_PER_TOPIC_MAX as usize;
 
 #[derive(Debug)]
 pub(crate) struct Core {
@@ -229,8 +229,7 @@ impl Core {
             return stream.clone();
         }
         let id = StreamId { node, number: self.next_stream.fetch_add(1, Ordering::Relaxed) };
-        let capacity = REQUESTS_MIN + REQUESTS_PER_PARTITION * self.topic.view().partitions() as usize;
-        let stream = SubscribeStream::open(self, id, capacity);
+        let stream = SubscribeStream::open(self, id, REQUESTS_MAX);
         streams.insert(node, stream.clone());
         stream
     }

@@ -7,12 +7,14 @@
 //! | `subscription` | one partition: position, credit, retries (pure) |
 //! | `opening` | the ids of openings and streams |
 //! | `core` | all subscriptions and streams; maintenance |
+//! | `growth` | adding the partitions of a growing topic |
 //! | `subscribe_stream` | one Subscribe stream |
 //! | `inbox` | batches received and not read yet |
 //! | `selection` | the filter and the choice of replica (pure) |
 
 mod builder;
 mod core;
+mod growth;
 mod inbox;
 pub(crate) mod opening;
 pub(crate) mod selection;
@@ -27,7 +29,7 @@ use std::{
 };
 
 use busbar_proto::{
-    Offset, PartitionId,
+    Offset, PartitionId, ProducerId,
     batch::{BatchError, Records, records},
 };
 
@@ -189,6 +191,11 @@ impl Consumer {
     /// The topic that the consumer reads.
     pub fn topic(&self) -> &str {
         &self.core.topic.name
+    }
+
+    /// The producer of the record that was just returned.
+    pub(crate) fn last_producer(&self) -> Option<ProducerId> {
+        self.reading.as_ref().map(|reading| reading.records.header().producer_id)
     }
 
     /// Closes all streams. [`Self::next`] still returns the records already received, then `None`.

@@ -17,6 +17,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use busbar_proto::PartitionId;
 use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore, futures::Notified};
 
+use crate::partition_table::PartitionTable;
+
 #[derive(Debug)]
 pub(super) struct BufferPool {
     /// A permit for each byte of the buffer.
@@ -27,8 +29,9 @@ pub(super) struct BufferPool {
     parked: AtomicU64,
     /// Notified when `parked` falls, a partition stops being stuck, or the pool closes.
     changed: Notify,
-    /// One for each partition; the last is for records that may go to any partition.
-    wait_queues: Box<[WaitQueue]>,
+    wait_queues: PartitionTable<WaitQueue>,
+    /// For records that may go to any partition.
+    any_partition: WaitQueue,
 }
 
 /// The callers that wait for one partition, or for any.
@@ -76,15 +79,20 @@ impl BufferPool {
     /// `parked_max` is the share of stuck partitions in bytes. It is ignored for a single partition, because there is
     /// no other partition to protect.
     pub(super) fn new(partitions: u32, buffer_bytes: usize, parked_max: usize) -> Self {
-        let parked_max = if partitions == 1 { buffer_bytes } else { parked_max };
         Self {
             space: Semaphore::new(buffer_bytes),
             buffer_bytes,
             parked_max: parked_max as u64,
             parked: AtomicU64::new(0),
             changed: Notify::new(),
-            wait_queues: (0..=partitions).map(|_| WaitQueue::default()).collect(),
+            wait_queues: PartitionTable::new(partitions, |_| WaitQueue::default()),
+            any_partition: WaitQueue::default(),
         }
+    }
+
+    /// Adds the wait queues of more partitions.
+    pub(super) fn grow(&self, partitions: u32) {
+        self.wait_queues.grow(partitions, |_| WaitQueue::default());
     }
 
     /// Bytes that unfinished records hold.
@@ -99,8 +107,7 @@ impl BufferPool {
 
     /// The wait queue of a partition, or of records that may go to any.
     pub(super) fn wait_queue(&self, partition: Option<PartitionId>) -> &WaitQueue {
-        let last = self.wait_queues.len() - 1;
-        &self.wait_queues[partition.map_or(last, |partition| (partition.get() as usize).min(last))]
+        partition.and_then(|partition| self.wait_queues.get(partition)).unwrap_or(&self.any_partition)
     }
 
     /// Whether `bytes` are probably available for a partition, or for any. Only [`Self::reserve`] is certain.
@@ -108,7 +115,7 @@ impl BufferPool {
         let stuck = |wait_queue: &WaitQueue| wait_queue.stuck.load(Ordering::Acquire);
         let all_stuck = match partition {
             Some(_) => stuck(self.wait_queue(partition)),
-            None => self.wait_queues.split_last().is_some_and(|(_, wait_queues)| wait_queues.iter().all(stuck)),
+            None => self.wait_queues.iter().all(stuck),
         };
         !all_stuck || self.fits(self.parked.load(Ordering::Acquire), bytes)
     }
@@ -120,8 +127,9 @@ impl BufferPool {
     }
 
     fn fits(&self, parked: u64, bytes: usize) -> bool {
+        let share = if self.wait_queues.count() == 1 { self.buffer_bytes as u64 } else { self.parked_max };
         // A record may be larger than the share.
-        parked == 0 || parked + bytes as u64 <= self.parked_max
+        parked == 0 || parked + bytes as u64 <= share
     }
 
     /// Updates a partition's part of the stuck total from `counted` to `stuck_with`; `None` means it is not stuck.

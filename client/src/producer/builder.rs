@@ -9,7 +9,7 @@ use super::{
     batcher::BatcherOptions,
     core::{Core, CoreOptions},
     identity::Named,
-    partition_queue::{PartitionQueue, QueueOptions},
+    partition_queue::QueueOptions,
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
@@ -230,7 +230,7 @@ impl ProducerBuilder {
             compacted,
         };
         let named = name.map(|name| Named::new(name, cluster.env.random()));
-        let identity = match &named {
+        let claimed = match &named {
             Some(named) => Some(named.claim(&cluster, None).await?),
             None => None,
         };
@@ -248,17 +248,9 @@ impl ProducerBuilder {
             compacted,
             named,
         };
-        let name = topic.name.clone();
         let (circuit_breaker, now) = (health_policy.circuit_breaker, cluster.env.now());
-        let named = identity.is_some();
-        let queue_options = QueueOptions { batching, in_flight_max, circuit_breaker, named, limit_changed, now };
-        let core = Core::new(cluster, topic, options, |partition| {
-            let mut queue = PartitionQueue::new(name.clone(), partition, queue_options.clone());
-            if let Some(identity) = identity {
-                queue.window.identify(identity);
-            }
-            queue
-        });
+        let queue_options = QueueOptions { batching, in_flight_max, circuit_breaker, claimed, limit_changed, now };
+        let core = Core::new(cluster, topic, options, queue_options);
         core.tasks.spawn(Kind::ProducerMaintenance, core.clone().run_maintenance());
         Ok(Producer { handle: Arc::new(Handle { core, buffer_bytes }) })
     }

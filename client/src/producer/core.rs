@@ -25,14 +25,17 @@ use tokio::time::Instant;
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
     context::metrics,
+    partition_table::PartitionTable,
     partitioner::Partitioner,
     producer::{
         buffer_pool::BufferPool,
         clock_skew::ClockSkew,
         completion::Delivery,
+        growth,
         identity::{self, IdentityState, Named},
+        key_routing::KeyRouting,
         outcome::{AbortReason, FinishedBatch},
-        partition_queue::{Clock, PartitionQueue},
+        partition_queue::{Clock, PartitionQueue, QueueOptions},
         publish_stream::{Correlation, Outgoing, PublishStream, PublishStreams},
         scheduler::Scheduler,
         sealed::SealedBatch,
@@ -75,7 +78,11 @@ pub(crate) struct Core {
     pub(super) buffer: BufferPool,
     pub(crate) counters: Counters,
     pub(super) options: CoreOptions,
-    pub(super) queues: Box<[Mutex<PartitionQueue>]>,
+    /// Grows last of all tables, so a partition with a queue is in each of them.
+    pub(super) queues: PartitionTable<Mutex<PartitionQueue>>,
+    /// Locked before any queue, while queues are added or their batch limit changes.
+    queue_options: Mutex<QueueOptions>,
+    pub(super) key_routing: KeyRouting,
     /// The topic's batch limit in bytes, as the queues currently apply it.
     batch_bytes_max: AtomicUsize,
     pub(super) streams: PublishStreams,
@@ -96,15 +103,18 @@ impl Core {
         cluster: Arc<Cluster>,
         topic: Arc<TopicWatch>,
         options: CoreOptions,
-        queue: impl Fn(PartitionId) -> PartitionQueue,
+        queue_options: QueueOptions,
     ) -> Arc<Self> {
+        let queue = |partition| Mutex::new(PartitionQueue::new(topic.name.clone(), partition, queue_options.clone()));
         let partitions = topic.view().partitions();
         let first = PartitionId::new((cluster.env.random() % u64::from(partitions)) as u32);
         Arc::new(Self {
             tasks: cluster.tasks.child(),
             buffer: BufferPool::new(partitions, options.buffer_bytes, options.parked_bytes),
             counters: Counters::default(),
-            queues: (0..partitions).map(|partition| Mutex::new(queue(PartitionId::new(partition)))).collect(),
+            queues: PartitionTable::new(partitions, queue),
+            queue_options: Mutex::new(queue_options),
+            key_routing: KeyRouting::new(partitions),
             batch_bytes_max: AtomicUsize::new(options.batch_bytes_max),
             streams: PublishStreams::default(),
             scheduler: Scheduler::new(partitions),
@@ -125,7 +135,28 @@ impl Core {
     }
 
     pub(crate) fn partitions(&self) -> u32 {
-        self.queues.len() as u32
+        self.queues.count()
+    }
+
+    /// Adds the partitions that the topic has got, and returns their new total.
+    pub(super) fn add_partitions(&self) -> u32 {
+        let partitions = self.topic.view().partitions();
+        if partitions > self.partitions() {
+            let options = self.queue_options.lock();
+            let (limit, now) = (self.batch_bytes_max(), self.cluster.env.now());
+            self.buffer.grow(partitions);
+            self.partitioner.grow(partitions);
+            self.scheduler.grow(partitions);
+            self.queues.grow(partitions, |partition| {
+                let options = QueueOptions { now, ..options.clone() };
+                let mut queue = PartitionQueue::new(self.topic.name.clone(), partition, options);
+                queue.limit(self.options.batch_bytes.min(limit), limit, now);
+                Mutex::new(queue)
+            });
+            // Keyless records may be waiting because all partitions were stuck.
+            self.buffer.wake();
+        }
+        partitions
     }
 
     pub(crate) fn batch_bytes_max(&self) -> usize {
@@ -136,8 +167,8 @@ impl Core {
     pub(crate) fn refresh_batch_limit(&self) -> usize {
         let limit = self.topic.view().batch_bytes_max;
         if self.batch_bytes_max.swap(limit, Ordering::Relaxed) != limit {
-            let now = self.cluster.env.now();
-            for queue in &self.queues {
+            let (_no_growth, now) = (self.queue_options.lock(), self.cluster.env.now());
+            for queue in self.queues.iter() {
                 queue.lock().limit(self.options.batch_bytes.min(limit), limit, now);
             }
         }
@@ -171,7 +202,7 @@ impl Core {
 
     /// Never panics: partition numbers are validated on entry.
     pub(super) fn queue(&self, partition: PartitionId) -> &Mutex<PartitionQueue> {
-        &self.queues[partition.get() as usize]
+        &self.queues[partition]
     }
 
     /// Sends the batches that may be sent now, and sets the timer for the rest.
@@ -204,7 +235,8 @@ impl Core {
                 self.clock_skew.deadline_to_send(entry.deadlines, entry.attempts),
             );
             entry.batch.send_state = SendState::default();
-            if !stream.put(Outgoing { request, send_state: entry.batch.send_state.clone() }) {
+            let outgoing = Outgoing { request, send_state: entry.batch.send_state.clone() };
+            if !stream.put(outgoing, self.partitions() as usize * self.options.in_flight_max) {
                 queue.stream = None;
                 queue.stream_lost(stream.id, &stream.closed(), self.clock(now));
             }
@@ -295,9 +327,14 @@ impl Core {
         }
     }
 
-    /// The maintenance task. It sweeps on timers, on metadata changes, and on changes of broker health, which other
-    /// producers of the client may cause.
+    /// The maintenance task.
     pub(crate) async fn run_maintenance(self: Arc<Self>) {
+        tokio::join!(self.run_sweeps(), growth::follow(&self));
+    }
+
+    /// Sweeps on timers, on metadata changes, and on changes of broker health, which other producers of the client may
+    /// cause.
+    async fn run_sweeps(self: &Arc<Self>) {
         let mut metadata = self.topic.subscribe();
         let mut health = self.broker_health.subscribe();
         loop {
@@ -320,7 +357,7 @@ impl Core {
         if !self.options.steady {
             self.refresh_batch_limit();
         }
-        for queue in &self.queues {
+        for queue in self.queues.iter() {
             let mut finished = Vec::new();
             let silent = {
                 let mut queue = queue.lock();
@@ -349,15 +386,15 @@ impl Core {
 
     /// Sends all lingering batches, and returns a delivery for each unfinished batch.
     pub(crate) fn expedite(self: &Arc<Self>) -> Vec<Delivery> {
-        let now = self.cluster.env.now();
-        let mut deliveries = Vec::new();
-        for queue in &self.queues {
-            let mut queue = queue.lock();
-            queue.batcher.expedite();
-            self.dispatch(&mut queue, now);
-            deliveries.extend(queue.completions().map(|completion| Delivery::new(completion.clone(), 0)));
-        }
-        deliveries
+        (0..self.partitions()).flat_map(|partition| self.expedite_partition(PartitionId::new(partition))).collect()
+    }
+
+    /// [`Self::expedite`] for one partition.
+    pub(super) fn expedite_partition(self: &Arc<Self>, partition: PartitionId) -> Vec<Delivery> {
+        let mut queue = self.queue(partition).lock();
+        queue.batcher.expedite();
+        self.dispatch(&mut queue, self.cluster.env.now());
+        queue.completions().map(|completion| Delivery::new(completion.clone(), 0)).collect()
     }
 
     /// Fails all unfinished records because the topic was deleted.
@@ -377,7 +414,7 @@ impl Core {
 
     fn abort_all(&self, reason: &AbortReason) {
         let clock = self.clock(self.cluster.env.now());
-        for queue in &self.queues {
+        for queue in self.queues.iter() {
             let mut finished = Vec::new();
             {
                 let mut queue = queue.lock();

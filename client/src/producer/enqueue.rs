@@ -10,7 +10,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use busbar_proto::{PartitionId, partition_of_key};
+use busbar_proto::PartitionId;
 use tokio::{
     sync::{SemaphorePermit, TryAcquireError},
     time::Instant,
@@ -33,6 +33,15 @@ pub(super) struct Enqueue<'a> {
     pub(super) record: &'a Record,
 }
 
+/// Where a record must go.
+#[derive(Clone, Copy, Debug)]
+struct Target {
+    /// `None` if any partition will do.
+    partition: Option<PartitionId>,
+    /// The partition count that the key was hashed with, if the key chose the partition.
+    key_count: Option<u32>,
+}
+
 impl Enqueue<'_> {
     /// Accepts the record, waiting for buffer space. Returns `None` if its deadline passes first. Cancel safe.
     pub(super) async fn run(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
@@ -52,7 +61,8 @@ impl Enqueue<'_> {
 
     /// The failed delivery of a record whose deadline passed while it waited for buffer space.
     pub(super) fn expired_before_enqueue(&self, begun: Option<Instant>) -> Result<Delivery, SendError> {
-        let partition = self.required_partition()?.unwrap_or_else(|| self.core.partitioner.sticky.current());
+        let required = self.target()?.and_then(|target| target.partition);
+        let partition = required.unwrap_or_else(|| self.core.partitioner.sticky.current());
         let now = self.core.cluster.env.now();
         let finished =
             self.core.queue(partition).lock().expired_before_enqueue(begun.unwrap_or(now), self.core.clock(now));
@@ -64,37 +74,56 @@ impl Enqueue<'_> {
 
     /// Accepts the record if there is buffer space now.
     pub(super) fn try_run(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
-        let required = self.required_partition()?;
-        if self.core.buffer.wait_queue(required).has_waiters()
-            || !self.core.buffer.may_have_capacity(required, held_bytes as usize)
-        {
+        let Some(target) = self.target()?.filter(|target| self.may_pass(*target, held_bytes)) else {
             return if self.core.buffer.space.is_closed() { Err(self.core.identity.closed_error()) } else { Ok(None) };
-        }
+        };
         match self.core.buffer.space.try_acquire_many(held_bytes) {
-            Ok(space) => self.append_with_permit(required, space),
+            Ok(space) => self.append_with_permit(target, space),
             Err(TryAcquireError::Closed) => Err(self.core.identity.closed_error()),
             Err(TryAcquireError::NoPermits) => Ok(None),
         }
     }
 
+    /// Whether a record may take buffer space without waiting behind the callers of a stuck partition.
+    fn may_pass(&self, target: Target, held_bytes: u32) -> bool {
+        !self.core.buffer.wait_queue(target.partition).has_waiters()
+            && self.core.buffer.may_have_capacity(target.partition, held_bytes as usize)
+    }
+
     async fn wait_and_append(&self, held_bytes: u32) -> Result<Delivery, SendError> {
-        let required = self.required_partition()?;
-        let wait_queue = self.core.buffer.wait_queue(required);
-        if !wait_queue.has_waiters() && self.core.buffer.may_have_capacity(required, held_bytes as usize) {
-            // The buffer is full. All callers wait on the semaphore in order, whatever their partition.
-            let space = self.space(held_bytes).await?;
-            if !wait_queue.has_waiters()
-                && let Some(delivery) = self.append_with_permit(required, space)?
-            {
+        loop {
+            let target = self.wait_for_target().await?;
+            if self.may_pass(target, held_bytes) {
+                // The buffer is full. All callers wait on the semaphore in order, whatever their partition.
+                let space = self.space(held_bytes).await?;
+                if !self.core.buffer.wait_queue(target.partition).has_waiters()
+                    && let Some(delivery) = self.append_with_permit(target, space)?
+                {
+                    return Ok(delivery);
+                }
+            }
+            if let Some(delivery) = self.wait_in_order(target, held_bytes).await? {
                 return Ok(delivery);
             }
         }
-        self.wait_in_order(required, held_bytes).await
     }
 
-    /// Waits behind the earlier callers of a stuck partition.
-    async fn wait_in_order(&self, required: Option<PartitionId>, held_bytes: u32) -> Result<Delivery, SendError> {
-        let waiter = self.core.buffer.wait_queue(required).join();
+    /// Waits while the record's key changes its partition.
+    async fn wait_for_target(&self) -> Result<Target, SendError> {
+        loop {
+            // Created before the checks, so that no change is missed.
+            let change = self.core.buffer.change();
+            if let Some(target) = self.target()? {
+                return Ok(target);
+            }
+            self.check_open()?;
+            change.await;
+        }
+    }
+
+    /// Waits behind the earlier callers of a stuck partition. Returns `None` if the target becomes outdated.
+    async fn wait_in_order(&self, target: Target, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
+        let waiter = self.core.buffer.wait_queue(target.partition).join();
         let _front = waiter.wait_for_front().await;
         loop {
             let change = self.core.buffer.change();
@@ -102,11 +131,14 @@ impl Enqueue<'_> {
             // From here on, no change is missed.
             change.as_mut().enable();
             self.check_open()?;
-            if self.core.buffer.may_have_capacity(required, held_bytes as usize) {
+            if self.core.buffer.may_have_capacity(target.partition, held_bytes as usize) {
                 let space = self.space(held_bytes).await?;
-                if let Some(delivery) = self.append_with_permit(required, space)? {
-                    return Ok(delivery);
+                if let Some(delivery) = self.append_with_permit(target, space)? {
+                    return Ok(Some(delivery));
                 }
+            }
+            if self.is_outdated(target) {
+                return Ok(None);
             }
             // A change will come: the records of stuck partitions are eventually stored or failed.
             change.await;
@@ -117,8 +149,8 @@ impl Enqueue<'_> {
         self.core.buffer.space.acquire_many(held_bytes).await.map_err(|_| self.core.identity.closed_error())
     }
 
-    /// The partition that the record must go to; `None` if any will do.
-    fn required_partition(&self) -> Result<Option<PartitionId>, SendError> {
+    /// Where the record must go; `None` while its key waits to change partitions.
+    fn target(&self) -> Result<Option<Target>, SendError> {
         if self.record.key.is_none() && self.core.options.compacted {
             return Err(SendError::KeyRequired { topic: self.core.topic.name.to_string() });
         }
@@ -128,10 +160,18 @@ impl Enqueue<'_> {
                 let topic = self.core.topic.name.to_string();
                 Err(SendError::UnknownPartition { topic, partition, partitions })
             }
-            (Some(partition), _) => Ok(Some(PartitionId::new(partition))),
-            (None, Some(key)) => Ok(Some(partition_of_key(key, partitions))),
-            (None, None) => Ok(None),
+            (None, Some(key)) => {
+                let count = self.core.key_routing.count();
+                let partition = self.core.key_routing.route(key, count);
+                Ok(partition.map(|partition| Target { partition: Some(partition), key_count: Some(count) }))
+            }
+            (partition, _) => Ok(Some(Target { partition: partition.map(PartitionId::new), key_count: None })),
         }
+    }
+
+    /// Whether the topic has grown since the key was hashed.
+    fn is_outdated(&self, target: Target) -> bool {
+        target.key_count.is_some_and(|count| count != self.core.key_routing.count())
     }
 
     fn check_open(&self) -> Result<(), SendError> {
@@ -145,14 +185,9 @@ impl Enqueue<'_> {
     }
 
     /// Appends the record and keeps its buffer space. Returns `None` and frees the space if the partition is stuck and
-    /// the share is used up.
-    fn append_with_permit(
-        &self,
-
-        required: Option<PartitionId>,
-        space: SemaphorePermit<'_>,
-    ) -> Result<Option<Delivery>, SendError> {
-        let delivery = self.append(required, space.num_permits())?;
+    /// the share is used up, or if the target is outdated.
+    fn append_with_permit(&self, target: Target, space: SemaphorePermit<'_>) -> Result<Option<Delivery>, SendError> {
+        let delivery = self.append(target, space.num_permits())?;
         if delivery.is_some() {
             // The space is released with the record's outcome.
             space.forget();
@@ -161,7 +196,8 @@ impl Enqueue<'_> {
         Ok(delivery)
     }
 
-    fn append(&self, required: Option<PartitionId>, held_bytes: usize) -> Result<Option<Delivery>, SendError> {
+    fn append(&self, target: Target, held_bytes: usize) -> Result<Option<Delivery>, SendError> {
+        let required = target.partition;
         let times = Times {
             timestamp_ms: self.record.timestamp_ms.unwrap_or_else(|| self.core.cluster.env.unix_ms()),
             send_before: self.record.send_before_ms.map(|deadline_ms| self.core.cluster.env.at_unix_ms(deadline_ms)),
@@ -181,6 +217,10 @@ impl Enqueue<'_> {
             self.core.partitioner.sticky.may_begin(partition, 1);
         }
         self.check_open()?;
+        // Under the queue's lock, so that a switch of the keys waits for every record that has the old count.
+        if self.is_outdated(target) {
+            return Ok(None);
+        }
         if queue.stuck {
             if !self.core.buffer.reserve(held_bytes) {
                 return Ok(None);
@@ -217,6 +257,7 @@ impl Enqueue<'_> {
         let view = self.core.topic.view();
         let env = &self.core.cluster.env;
         let has_leader = |partition| view.leader(partition).is_some();
-        self.core.partitioner.move_on(self.core.options.batch_bytes, env.now(), env.random(), has_leader)
+        let (partitions, batch_bytes) = (self.core.partitions(), self.core.options.batch_bytes);
+        self.core.partitioner.move_on(partitions, batch_bytes, env.now(), env.random(), has_leader)
     }
 }

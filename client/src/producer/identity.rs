@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::{
     cluster::{Call, Cluster, Repeat, pool},
     error::{ClientError, SendError},
-    producer::{core::Core, partition_queue::PartitionQueue, window::Identity},
+    producer::{core::Core, growth, partition_queue::PartitionQueue, window::Identity},
     resilience::RETRY_BACKOFF,
     runtime::task::Kind,
 };
@@ -115,7 +115,7 @@ pub(super) fn start_allocation(core: &Arc<Core>) {
         core.identity.allocating.store(false, Ordering::Release);
         let Some(identity) = identity else { return };
         let now = core.cluster.env.now();
-        for queue in &core.queues {
+        for queue in core.queues.iter() {
             let mut queue = queue.lock();
             // The queue may be able to bump its epoch itself by now, or may already have this identity.
             queue.renew();
@@ -211,7 +211,8 @@ fn newest_epoch(core: &Core) -> Option<ProducerEpoch> {
 
 /// The last record of this producer that the partition has stored.
 pub(super) async fn last_stored(core: &Core, partition: PartitionId) -> Result<Option<LastStored>, ClientError> {
-    let queue = core.queues.get(partition.get() as usize).filter(|_| core.identity.named.is_some());
+    growth::find_partition(core, partition.get()).await;
+    let queue = core.queues.get(partition).filter(|_| core.identity.named.is_some());
     let Some(identity) = queue.and_then(|queue| queue.lock().window.identity()) else {
         let found = format!("partition {partition}");
         let rule = "last_stored() needs a named producer and an existing partition";

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `builder` | options |
 //! | `enqueue`, `buffer_pool` | accepting a record; the buffer, and the share of it that stuck partitions may hold |
+//! | `growth`, `key_routing` | adding a growing topic's partitions; moving keys to them in order (pure) |
 //! | `batcher` | collecting records into batches (pure) |
 //! | `window` | batches in flight: sequence numbers, retries, order (pure) |
 //! | `partition_queue` | one partition: batcher, window and leader |
@@ -24,7 +25,9 @@ mod clock_skew;
 mod completion;
 mod core;
 mod enqueue;
+mod growth;
 mod identity;
+mod key_routing;
 mod outcome;
 mod partition_queue;
 mod publish_stream;
@@ -38,7 +41,7 @@ mod window;
 
 use std::{future::IntoFuture, sync::Arc};
 
-use busbar_proto::PartitionId;
+use busbar_proto::{PartitionId, ProducerId, TopicId};
 
 pub use self::{
     builder::ProducerBuilder,
@@ -60,6 +63,10 @@ use crate::{
 /// of one key, are stored in the order of their `send` calls. With several tasks, a record whose call returned before
 /// another call began is stored first. After a [`DeliveryError::Unknown`] only that record is uncertain; later records
 /// continue in order.
+///
+/// When the topic grows, the producer starts to use the new partitions, and some keys change their partition. A key's
+/// first record in its new partition is accepted only when its records in the old one have an outcome; `send` waits for
+/// that. A reader of both partitions can still receive them in either order.
 ///
 /// Dropping the last clone discards the queued records; [`Producer::close`] delivers them first.
 ///
@@ -245,7 +252,26 @@ impl Producer {
         self.handle.core.options.compacted
     }
 
-    /// How many partitions the topic has.
+    /// The id of the topic.
+    pub(crate) fn topic_id(&self) -> TopicId {
+        self.handle.core.topic.view().id
+    }
+
+    /// The id under which a named producer's batches are stored.
+    pub(crate) fn id(&self) -> Option<ProducerId> {
+        self.handle.core.queue(PartitionId::new(0)).lock().window.identity().map(|identity| identity.id)
+    }
+
+    /// Whether the topic has this partition. If it is not known, the brokers are asked.
+    pub(crate) async fn has_partition(&self, partition: u32) -> bool {
+        if partition >= self.partitions() {
+            // Boxed, because it is rare and would enlarge the future of every `send`.
+            Box::pin(growth::find_partition(&self.handle.core, partition)).await;
+        }
+        partition < self.partitions()
+    }
+
+    /// How many partitions the topic has. The number rises when the topic grows.
     pub fn partitions(&self) -> u32 {
         self.handle.core.partitions()
     }
@@ -269,6 +295,10 @@ impl Producer {
 
     async fn accept(&self, record: &Record) -> Result<Option<Delivery>, SendError> {
         let held_bytes = self.held_bytes(record)?;
+        if let Some(partition) = record.partition {
+            // A partition that does not exist is refused below.
+            self.has_partition(partition).await;
+        }
         self.enqueue(record).run(held_bytes).await
     }
 

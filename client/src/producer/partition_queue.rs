@@ -78,7 +78,8 @@ pub(crate) struct QueueOptions {
     pub(crate) batching: BatcherOptions,
     pub(crate) in_flight_max: usize,
     pub(crate) circuit_breaker: Option<CircuitBreaker>,
-    pub(crate) named: bool,
+    /// The identity that a named producer has claimed. The instance's first epoch stays valid for new partitions.
+    pub(crate) claimed: Option<Identity>,
     /// The topic's batch limit has been changed, possibly a moment ago.
     pub(crate) limit_changed: bool,
     pub(crate) now: Instant,
@@ -86,14 +87,18 @@ pub(crate) struct QueueOptions {
 
 impl PartitionQueue {
     pub(crate) fn new(topic: Arc<str>, partition: PartitionId, options: QueueOptions) -> Self {
-        let QueueOptions { batching, in_flight_max, circuit_breaker, named, limit_changed, now } = options;
+        let QueueOptions { batching, in_flight_max, circuit_breaker, claimed, limit_changed, now } = options;
+        let mut window = Window::new(in_flight_max, RETRY_BACKOFF);
+        if let Some(identity) = claimed {
+            window.identify(identity);
+        }
         Self {
             topic,
             partition,
-            named,
+            named: claimed.is_some(),
             batcher: Batcher::new(batching),
             limit_raised_at: limit_changed.then_some(now),
-            window: Window::new(in_flight_max, RETRY_BACKOFF),
+            window,
             slot: SlotState::Idle,
             leader: None,
             epoch: 0,

@@ -42,7 +42,7 @@ impl PublishStreams {
             return stream.clone();
         }
         let id = StreamId(self.next_id.fetch_add(1, Ordering::Relaxed));
-        let stream = PublishStream::open(core, id, node, core.queues.len() * core.options.in_flight_max);
+        let stream = PublishStream::open(core, id, node);
         by_node.insert(node, stream.clone());
         stream
     }
@@ -96,8 +96,10 @@ impl Correlation {
 }
 
 impl PublishStream {
-    /// Starts connecting; batches may be queued at once. `capacity` is the most batches in flight.
-    fn open(core: &Arc<Core>, id: StreamId, node: NodeId, capacity: usize) -> Arc<Self> {
+    /// Starts connecting; batches may be queued at once.
+    fn open(core: &Arc<Core>, id: StreamId, node: NodeId) -> Arc<Self> {
+        // The topic may grow while the stream is open, so `put` applies the limit. Unused capacity costs no memory.
+        let capacity = limits::PARTITIONS_PER_TOPIC_MAX as usize * core.options.in_flight_max;
         let (outgoing, queue) = mpsc::channel(capacity);
         let last_response_at = Arc::new(Mutex::new(core.cluster.env.now()));
         let stream = Arc::new(Self {
@@ -121,9 +123,10 @@ impl PublishStream {
         stream
     }
 
-    /// Queues a batch. Returns `false` if the stream is broken.
-    pub(crate) fn put(&self, outgoing: Outgoing) -> bool {
-        self.outgoing.try_send(outgoing).is_ok()
+    /// Queues a batch. Returns `false` if the stream is broken, or `queued_max` batches are queued.
+    pub(crate) fn put(&self, outgoing: Outgoing, queued_max: usize) -> bool {
+        let queued = self.outgoing.max_capacity() - self.outgoing.capacity();
+        queued < queued_max && self.outgoing.try_send(outgoing).is_ok()
     }
 
     pub(crate) fn is_open(&self) -> bool {

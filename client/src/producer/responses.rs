@@ -36,7 +36,7 @@ impl ResponseHandler<'_> {
     pub(super) fn handle(&self, response: v1::PublishResponse) {
         let Self { core, node } = *self;
         let Correlation { partition, attempt } = Correlation::unpack(response.correlation);
-        let Some(queue) = core.queues.get(partition.get() as usize) else {
+        let Some(queue) = core.queues.get(partition) else {
             tracing::warn!(%node, %partition, "ignoring a publish response for an unknown partition");
             return;
         };
@@ -120,7 +120,7 @@ impl ResponseHandler<'_> {
         let now = core.cluster.env.now();
         // A lost stream is one failure, however many partitions it carried. Count it before anything is resent.
         let (mut lost, mut unsent_retries) = (Vec::new(), 0);
-        for queue in &core.queues {
+        for queue in core.queues.iter() {
             if let Some(unsent) = queue.lock().stream_lost(id, &cause, core.clock(now)) {
                 unsent_retries += unsent;
                 lost.push(queue);

@@ -4,7 +4,10 @@
 //! waiting there, and sends to the new leader once it gets the slot. The slots are locked after a partition's queue,
 //! never before.
 
-use std::collections::BTreeMap;
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicBool, Ordering},
+};
 
 use busbar_proto::{NodeId, PartitionId};
 use parking_lot::Mutex;
@@ -20,20 +23,29 @@ use crate::runtime::timer::Timer;
 #[derive(Debug)]
 pub(super) struct Scheduler {
     /// A topic with few partitions can never use up the slots, so it skips them.
-    enabled: bool,
+    enabled: AtomicBool,
     /// One entry for each node that has led a partition.
     by_node: Mutex<BTreeMap<NodeId, SendSlots>>,
 }
 
 impl Scheduler {
     pub(super) fn new(partitions: u32) -> Self {
-        Self { enabled: partitions as usize > SLOTS_MIN, by_node: Mutex::default() }
+        Self { enabled: AtomicBool::new(partitions as usize > SLOTS_MIN), by_node: Mutex::default() }
+    }
+
+    /// Starts to use slots if the topic now has enough partitions.
+    pub(super) fn grow(&self, partitions: u32) {
+        self.enabled.fetch_or(partitions as usize > SLOTS_MIN, Ordering::AcqRel);
+    }
+
+    fn is_enabled(&self) -> bool {
+        self.enabled.load(Ordering::Acquire)
     }
 
     /// Returns whether the partition may send a partial batch now; otherwise it waits for a slot. A flush waits too:
     /// thousands of batches at once would delay the node's heartbeats until it refuses them, and be stored no sooner.
     pub(super) fn acquire(&self, queue: &mut PartitionQueue, timer: &Timer, now: Instant) -> bool {
-        let Some(node) = queue.leader.filter(|_| self.enabled) else { return true };
+        let Some(node) = queue.leader.filter(|_| self.is_enabled()) else { return true };
         if matches!(queue.slot, SlotState::Waiting(_)) {
             return false;
         }
@@ -57,10 +69,11 @@ impl Scheduler {
 
     /// Applies `update` to a node's slots. Returns `false`, and does nothing, if the topic uses no slots.
     pub(super) fn update(&self, node: NodeId, update: impl FnOnce(&mut SendSlots)) -> bool {
-        if self.enabled {
+        let enabled = self.is_enabled();
+        if enabled {
             update(self.by_node.lock().entry(node).or_default());
         }
-        self.enabled
+        enabled
     }
 
     pub(super) fn nodes(&self) -> Vec<NodeId> {

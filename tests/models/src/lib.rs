@@ -51,7 +51,7 @@ macro_rules! shipped {
         })*
     };
 }
-shipped!(cache channel error frame hard_state replica_tombstone queue buffer_pool types);
+shipped!(cache channel error frame hard_state replica_tombstone queue buffer_pool partition_table types);
 
 mod group {
     shipped!(slots state);

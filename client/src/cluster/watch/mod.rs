@@ -11,7 +11,7 @@ mod stream;
 
 use std::sync::{Arc, atomic::AtomicBool};
 
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, limits, v1};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
@@ -36,9 +36,14 @@ impl TopicWatch {
     /// # Errors
     /// The topic does not exist (the broker suggests the closest name), or no broker responds.
     pub(crate) async fn open(cluster: &Arc<Cluster>, name: &str) -> Result<Arc<Self>, ClientError> {
-        let view = first_view(cluster, name).await?;
+        let topic = first_metadata(cluster, name).await?;
+        let view = TopicView::new(&topic).ok_or_else(|| {
+            ClientError::Protocol(format!("the metadata of topic {name:?} has an invalid id or partition count"))
+        })?;
         let mut topics = cluster.topics.lock();
         if let Some((state, running)) = topics.find(name, view.id) {
+            // The running watch may not have heard of a change that the caller has just made.
+            state.view.send_if_modified(|view| view.merge(&topic));
             return Ok(Arc::new(Self { name: name.into(), state, _running: running }));
         }
         let state = Arc::new(WatchState {
@@ -64,6 +69,21 @@ impl TopicWatch {
         self.state.view.borrow()
     }
 
+    /// Whether the topic has this partition. If the view lacks it, all nodes are asked, because the topic may have
+    /// grown a moment ago.
+    pub(crate) async fn has_partition(&self, cluster: &Arc<Cluster>, partition: u32) -> bool {
+        let is_known = |view: &TopicView| partition < view.partitions();
+        if !is_known(&self.view()) && partition < limits::PARTITIONS_PER_TOPIC_MAX {
+            let refresh = MetadataRefresh { cluster: cluster.clone(), state: self.state.clone() };
+            let mut changes = self.subscribe();
+            tokio::select! {
+                _ = refresh.query_all_nodes() => {}
+                _ = async { changes.wait_for(is_known).await.is_ok() } => {}
+            }
+        }
+        is_known(&self.view())
+    }
+
     /// A receiver that is notified of every change.
     pub(crate) fn subscribe(&self) -> watch::Receiver<TopicView> {
         self.state.view.subscribe()
@@ -84,7 +104,7 @@ impl TopicWatch {
 }
 
 /// The metadata from the first node that knows the topic. A node that does not may lag, so others are tried too.
-async fn first_view(cluster: &Arc<Cluster>, name: &str) -> Result<TopicView, ClientError> {
+async fn first_metadata(cluster: &Arc<Cluster>, name: &str) -> Result<v1::Topic, ClientError> {
     let call = Call { what: "read the topic's metadata", repeat: Repeat::Safe, timeout: cluster.request_timeout };
     let request = || v1::MetadataRequest { topics: vec![name.to_owned()] };
     let mut unknown = None;
@@ -103,11 +123,8 @@ async fn first_view(cluster: &Arc<Cluster>, name: &str) -> Result<TopicView, Cli
             response => response?,
         };
         cluster.learn(&response.nodes);
-        if let Some(topic) = response.topics.iter().find(|topic| topic.name == name) {
-            let invalid = || {
-                ClientError::Protocol(format!("the metadata of topic {name:?} has an invalid id or partition count"))
-            };
-            return TopicView::new(topic).ok_or_else(invalid);
+        if let Some(topic) = response.topics.into_iter().find(|topic| topic.name == name) {
+            return Ok(topic);
         }
         cluster.prefer_another();
     }

@@ -47,7 +47,7 @@ impl MetadataRefresh {
     }
 
     /// Runs one round. Returns whether the metadata changed.
-    async fn query_all_nodes(&self) -> bool {
+    pub(super) async fn query_all_nodes(&self) -> bool {
         let addresses = self.cluster.members();
         let mut pending: FuturesUnordered<_> = addresses.iter().map(|address| self.query(address)).collect();
         let (mut responded, mut known, mut any_change) = (0, 0, false);

@@ -21,8 +21,8 @@ fn queue(now: Instant) -> PartitionQueue {
         digest: DigestNames::default(),
         compacted: false,
     };
-    let (in_flight_max, circuit_breaker, named, limit_changed) = (1, None, true, false);
-    let options = QueueOptions { batching, in_flight_max, circuit_breaker, named, limit_changed, now };
+    let (in_flight_max, circuit_breaker, claimed, limit_changed) = (1, None, None, false);
+    let options = QueueOptions { batching, in_flight_max, circuit_breaker, claimed, limit_changed, now };
     PartitionQueue::new("t".into(), PartitionId::new(0), options)
 }
 
