@@ -9,10 +9,12 @@
 //! busbar sub orders -o json
 //! ```
 
-use busbar_client::{Client, OutboxRow, OutboxStore, Record, RelayHandle};
-use tokio_postgres::{NoTls, Row};
+use std::time::Duration;
 
-const SCHEMA: &str = "
+use busbar_client::{Client, OutboxRow, OutboxStore, Record, RelayHandle};
+use tokio_postgres::{Config, NoTls, Row};
+
+pub(crate) const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS orders (
         id       bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
         customer text NOT NULL,
@@ -27,23 +29,63 @@ const SCHEMA: &str = "
         value bytea NOT NULL
     );
     CREATE INDEX IF NOT EXISTS outbox_without_number ON outbox (id) WHERE seq IS NULL;";
+/// A row's number must survive a crash once the row is published, and a relay that has waited for the lock must see the
+/// numbers that its holder gave.
+const SESSION: &str = "SET synchronous_commit = on; SET default_transaction_isolation = 'read committed'";
 /// Serializes the numbering when two relays overlap during a takeover. The lock id can be any unused number.
 const LOCK: &str = "SELECT pg_advisory_xact_lock(7400)";
+/// `MATERIALIZED` draws the numbers once, in the order of the ids. A plain subquery may be run again for each row, and
+/// the rows are then numbered in the order in which they lie in the table.
 const NUMBER: &str = "
-    UPDATE outbox SET seq = numbered.seq
-    FROM (SELECT id, nextval('outbox_seq') AS seq
-          FROM (SELECT id FROM outbox WHERE seq IS NULL ORDER BY id LIMIT $1) AS fresh) AS numbered
-    WHERE outbox.id = numbered.id";
+    WITH numbered AS MATERIALIZED (
+        SELECT id, nextval('outbox_seq') AS seq
+        FROM (SELECT id FROM outbox WHERE seq IS NULL ORDER BY id LIMIT $1) AS fresh)
+    UPDATE outbox SET seq = numbered.seq FROM numbered WHERE outbox.id = numbered.id";
+/// After a restore, other rows may have these numbers. They have not been published, so they stay.
+const DELETE_ROWS: &str = "
+    DELETE FROM outbox USING unnest($1::bigint[], $2::text[], $3::bytea[], $4::bytea[]) AS done (seq, topic, key, value)
+    WHERE outbox.seq = done.seq AND outbox.topic = done.topic
+      AND outbox.key IS NOT DISTINCT FROM done.key AND outbox.value = done.value";
 
-/// The relay's own connection.
-struct PostgresOutbox(tokio_postgres::Client);
+/// A connection that is opened on first use, and again after it broke.
+pub(crate) struct Database {
+    config: Config,
+    client: Option<tokio_postgres::Client>,
+}
+
+impl Database {
+    pub(crate) fn new(address: &str) -> Result<Self, tokio_postgres::Error> {
+        let mut config: Config = address.parse()?;
+        // Without these, a server that vanishes without closing the connection would be noticed after hours.
+        let timeout = Duration::from_secs(10);
+        config.connect_timeout(timeout).keepalives_idle(timeout).tcp_user_timeout(2 * timeout);
+        Ok(Self { config, client: None })
+    }
+
+    pub(crate) async fn client(&mut self) -> Result<&mut tokio_postgres::Client, tokio_postgres::Error> {
+        if let Some(client) = self.client.take().filter(|client| !client.is_closed()) {
+            return Ok(self.client.insert(client));
+        }
+        let (client, connection) = self.config.connect(NoTls).await?;
+        tokio::spawn(async move {
+            if let Err(error) = connection.await {
+                eprintln!("the connection to the database broke: {error}");
+            }
+        });
+        client.batch_execute(SESSION).await?;
+        Ok(self.client.insert(client))
+    }
+}
+
+/// The outbox, on the relay's own connection. The relay repeats a call that fails.
+pub(crate) struct PostgresOutbox(pub(crate) Database);
 
 impl OutboxStore for PostgresOutbox {
     type Error = tokio_postgres::Error;
 
     async fn pending(&mut self, after: u64, limit: usize) -> Result<Vec<OutboxRow>, tokio_postgres::Error> {
         let (after, limit) = (after as i64, limit as i64);
-        let transaction = self.0.transaction().await?;
+        let transaction = self.0.client().await?.transaction().await?;
         transaction.batch_execute(LOCK).await?;
         transaction.execute(NUMBER, &[&limit]).await?;
         let select = "SELECT seq, topic, key, value FROM outbox WHERE seq > $1 ORDER BY seq LIMIT $2";
@@ -53,7 +95,15 @@ impl OutboxStore for PostgresOutbox {
     }
 
     async fn done(&mut self, up_to: u64) -> Result<(), tokio_postgres::Error> {
-        self.0.execute("DELETE FROM outbox WHERE seq <= $1", &[&(up_to as i64)]).await.map(drop)
+        self.0.client().await?.execute("DELETE FROM outbox WHERE seq <= $1", &[&(up_to as i64)]).await.map(drop)
+    }
+
+    async fn done_rows(&mut self, rows: &[OutboxRow]) -> Result<(), tokio_postgres::Error> {
+        let sequences: Vec<i64> = rows.iter().map(|row| row.sequence as i64).collect();
+        let topics: Vec<&str> = rows.iter().map(|row| row.topic.as_str()).collect();
+        let keys: Vec<Option<&[u8]>> = rows.iter().map(|row| row.record.key.as_deref()).collect();
+        let values: Vec<&[u8]> = rows.iter().map(|row| &row.record.value[..]).collect();
+        self.0.client().await?.execute(DELETE_ROWS, &[&sequences, &topics, &keys, &values]).await.map(drop)
     }
 }
 
@@ -66,16 +116,21 @@ fn outbox_row(row: &Row) -> Result<OutboxRow, tokio_postgres::Error> {
 
 /// The application's side: one transaction writes the order and its event, and the relay is notified after the commit.
 /// Relays in other processes find the row within their poll interval.
-async fn place_order(
-    database: &mut tokio_postgres::Client,
+///
+/// Events are published in the order of their inserts. So a transaction that changes an existing order updates or locks
+/// it before it inserts the event.
+pub(crate) async fn place_order(
+    database: &mut Database,
     relay: &RelayHandle,
     customer: &str,
     amount: &str,
 ) -> Result<i64, tokio_postgres::Error> {
-    let transaction = database.transaction().await?;
-    let insert = "INSERT INTO orders (customer, amount) VALUES ($1, $2) RETURNING id";
-    let order: i64 = transaction.query_one(insert, &[&customer, &amount]).await?.try_get(0)?;
-    let event = format!(r#"{{"order":{order},"customer":"{customer}","amount":"{amount}"}}"#);
+    let transaction = database.client().await?.transaction().await?;
+    let insert = "INSERT INTO orders (customer, amount) VALUES ($1, $2) RETURNING id, gen_random_uuid()::text";
+    let inserted = transaction.query_one(insert, &[&customer, &amount]).await?;
+    // A restored database reuses order numbers. The random id tells its events from the earlier ones.
+    let (order, id): (i64, String) = (inserted.try_get(0)?, inserted.try_get(1)?);
+    let event = format!(r#"{{"id":"{id}","order":{order},"customer":"{customer}","amount":"{amount}"}}"#);
     let insert = "INSERT INTO outbox (topic, key, value) VALUES ($1, $2, $3)";
     transaction.execute(insert, &[&"orders", &customer.as_bytes(), &event.as_bytes()]).await?;
     transaction.commit().await?;
@@ -83,18 +138,8 @@ async fn place_order(
     Ok(order)
 }
 
-async fn connect(database: &str) -> anyhow::Result<tokio_postgres::Client> {
-    let (client, connection) = tokio_postgres::connect(database, NoTls).await?;
-    tokio::spawn(async move {
-        if let Err(error) = connection.await {
-            eprintln!("the connection to the database broke: {error}");
-        }
-    });
-    Ok(client)
-}
-
-async fn waiting(database: &tokio_postgres::Client) -> Result<i64, tokio_postgres::Error> {
-    database.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)
+pub(crate) async fn waiting(database: &mut Database) -> Result<i64, tokio_postgres::Error> {
+    database.client().await?.query_one("SELECT count(*) FROM outbox", &[]).await?.try_get(0)
 }
 
 #[tokio::main]
@@ -102,12 +147,12 @@ async fn main() -> anyhow::Result<()> {
     let mut arguments = std::env::args().skip(1);
     let database = arguments.next().unwrap_or_else(|| "host=localhost user=postgres".to_owned());
     let servers = arguments.next().unwrap_or_else(|| "127.0.0.1:7400".to_owned());
-    let mut orders = connect(&database).await?;
-    orders.batch_execute(SCHEMA).await?;
-    println!("{} events are left from last time", waiting(&orders).await?);
+    let mut orders = Database::new(&database)?;
+    orders.client().await?.batch_execute(SCHEMA).await?;
+    println!("{} events are left from last time", waiting(&mut orders).await?);
 
     let client = Client::connect(servers).await?;
-    let mut relay = client.outbox_relay("shop-postgres", PostgresOutbox(connect(&database).await?)).build()?;
+    let mut relay = client.outbox_relay("shop-postgres", PostgresOutbox(Database::new(&database)?)).build()?;
     let handle = relay.handle();
     let relaying = tokio::spawn(async move { relay.run().await });
 
@@ -115,8 +160,9 @@ async fn main() -> anyhow::Result<()> {
         place_order(&mut orders, &handle, &format!("customer-{}", number % 7), "12.50").await?;
     }
     println!("100 orders placed");
-    while waiting(&orders).await? > 0 && !relaying.is_finished() {
-        tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+    // If the database stays down, the relay ends and reports it.
+    while !matches!(waiting(&mut orders).await, Ok(0)) && !relaying.is_finished() {
+        tokio::time::sleep(Duration::from_millis(50)).await;
     }
     handle.stop();
     relaying.await??;

@@ -15,7 +15,7 @@ use rusqlite::{Connection, TransactionBehavior, params};
 
 /// `AUTOINCREMENT` never reuses a number. SQLite has one writer at a time, so the numbers follow the commit order,
 /// which the relay relies on.
-const SCHEMA: &str = "
+pub(crate) const SCHEMA: &str = "
     PRAGMA journal_mode = WAL;
     CREATE TABLE IF NOT EXISTS orders (id INTEGER PRIMARY KEY, customer TEXT NOT NULL, amount TEXT NOT NULL);
     CREATE TABLE IF NOT EXISTS outbox (
@@ -26,7 +26,7 @@ const SCHEMA: &str = "
     );";
 
 /// The relay's own connection.
-struct SqliteOutbox(Connection);
+pub(crate) struct SqliteOutbox(pub(crate) Connection);
 
 impl OutboxStore for SqliteOutbox {
     type Error = rusqlite::Error;
@@ -49,14 +49,35 @@ impl OutboxStore for SqliteOutbox {
     async fn done(&mut self, up_to: u64) -> Result<(), rusqlite::Error> {
         tokio::task::block_in_place(|| self.0.execute("DELETE FROM outbox WHERE seq <= ?1", [up_to as i64]).map(drop))
     }
+
+    /// After a restore, other rows may have these numbers. They have not been published, so they stay.
+    async fn done_rows(&mut self, rows: &[OutboxRow]) -> Result<(), rusqlite::Error> {
+        tokio::task::block_in_place(|| {
+            let transaction = self.0.transaction_with_behavior(TransactionBehavior::Immediate)?;
+            let sql = "DELETE FROM outbox WHERE seq = ?1 AND topic = ?2 AND key IS ?3 AND value = ?4";
+            let mut delete = transaction.prepare(sql)?;
+            for OutboxRow { sequence, topic, record, .. } in rows {
+                delete.execute(params![*sequence as i64, topic, record.key.as_deref(), &record.value[..]])?;
+            }
+            drop(delete);
+            transaction.commit()
+        })
+    }
 }
 
 /// The application's side: one transaction writes the order and its event, and the relay is notified after the commit.
-fn place_order(database: &mut Connection, relay: &RelayHandle, customer: &str, amount: &str) -> rusqlite::Result<i64> {
+pub(crate) fn place_order(
+    database: &mut Connection,
+    relay: &RelayHandle,
+    customer: &str,
+    amount: &str,
+) -> rusqlite::Result<i64> {
     let transaction = database.transaction_with_behavior(TransactionBehavior::Immediate)?;
     transaction.execute("INSERT INTO orders (customer, amount) VALUES (?1, ?2)", [customer, amount])?;
     let order = transaction.last_insert_rowid();
-    let event = format!(r#"{{"order":{order},"customer":"{customer}","amount":"{amount}"}}"#);
+    // A restored database reuses order numbers. The random id tells its events from the earlier ones.
+    let id: String = transaction.query_row("SELECT lower(hex(randomblob(16)))", [], |row| row.get(0))?;
+    let event = format!(r#"{{"id":"{id}","order":{order},"customer":"{customer}","amount":"{amount}"}}"#);
     let columns = params!["orders", customer.as_bytes(), event.as_bytes()];
     transaction.execute("INSERT INTO outbox (topic, key, value) VALUES (?1, ?2, ?3)", columns)?;
     transaction.commit()?;
@@ -64,7 +85,7 @@ fn place_order(database: &mut Connection, relay: &RelayHandle, customer: &str, a
     Ok(order)
 }
 
-fn waiting(database: &Connection) -> rusqlite::Result<i64> {
+pub(crate) fn waiting(database: &Connection) -> rusqlite::Result<i64> {
     database.query_row("SELECT count(*) FROM outbox", [], |row| row.get(0))
 }
 

@@ -4,3 +4,4 @@ pub(crate) mod dead_letters;
 pub(crate) mod outbox;
 pub(crate) mod request;
 mod resumable;
+mod stored_records;

@@ -10,18 +10,18 @@
 //! ```
 //! This module knows nothing about the records' content or about progress that the caller stores elsewhere.
 
-use std::{collections::BTreeMap, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, str::FromStr, sync::Arc, time::Duration};
 
 use busbar_proto::{
-    Reason,
+    ProducerId, Reason,
     batch::{BatchBuilder, BatchOptions, Compression, HEADER_BYTES},
     limits, partition_of_key,
 };
 use bytes::Bytes;
 
 use crate::{
-    cluster::Cluster,
-    consumer::{ConsumedRecord, ConsumerBuilder, OnLoss, StartAt},
+    cluster::{Cluster, growth},
+    consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, StartAt},
     error::{ClientError, ConsumeError, DeliveryError, SendError},
     producer::{Producer, ProducerBuilder},
     record::Record,
@@ -102,17 +102,40 @@ impl ResumableProducer {
         self.producer.is_compacted()
     }
 
-    /// How many partitions the topic has.
+    /// The id under which the batches of this name are stored.
+    pub(crate) fn id(&self) -> Option<ProducerId> {
+        self.producer.id()
+    }
+
+    /// How long to wait for a broker's response.
+    pub(crate) fn request_timeout(&self) -> Duration {
+        self.cluster.request_timeout
+    }
+
+    /// How many partitions the topic has. It may grow at any time, so callers record the count that they send with.
     pub(crate) fn partitions(&self) -> u32 {
         self.producer.partitions()
     }
 
-    /// Chooses a partition from the key, or from `number` if there is no key. The choice is the same after a crash.
-    pub(crate) fn partition_of(&self, key: Option<&Bytes>, number: u64) -> u32 {
-        match key {
-            Some(key) => partition_of_key(key, self.partitions()).get(),
-            None => (number % u64::from(self.partitions())) as u32,
+    /// Whether the topic has this partition, by the brokers' latest metadata.
+    pub(crate) async fn has_partition(&self, partition: u32) -> bool {
+        self.producer.has_partition(partition).await
+    }
+
+    /// Every partition count that the topic has had, ascending. No earlier producer of this name has sent with another.
+    ///
+    /// # Errors
+    /// No broker responds, or the catalog has no quorum.
+    pub(crate) async fn partition_counts(&self) -> Result<Vec<u32>, ClientError> {
+        let known = self.partitions();
+        let counts = growth::partition_counts(&self.cluster, self.producer.topic_id()).await?;
+        let counts = counts.unwrap_or_else(|| vec![known]);
+        let highest = counts.last().map_or(0, |count| count - 1);
+        if self.has_partition(highest).await {
+            return Ok(counts);
         }
+        let (what, last) = (format!("find partition {highest} of {:?}", self.topic()), "no node lists it".to_owned());
+        Err(ClientError::Timeout { what, waited: self.cluster.request_timeout, last })
     }
 
     /// The batch size limit as of the last delivery.
@@ -138,9 +161,7 @@ impl ResumableProducer {
     /// Another producer has taken the name, or no broker responds.
     pub(crate) async fn resume_point(&self, partition: u32) -> Result<ResumePoint, ClientError> {
         let Some(last) = self.producer.last_stored(partition).await? else { return Ok(ResumePoint::Start) };
-        let consumer = ConsumerBuilder::new(self.cluster.clone(), self.topic().to_owned());
-        let consumer = consumer.partitions([partition]).from(StartAt::Offset(last.offset)).on_loss(OnLoss::Fail);
-        let mut consumer = consumer.build().await?;
+        let mut consumer = self.read(partition, last.offset, OnLoss::Fail).await?;
         let waited = self.cluster.request_timeout;
         let read = tokio::time::timeout(waited, consumer.next()).await;
         let Ok(read) = read else {
@@ -163,13 +184,18 @@ impl ResumableProducer {
         }
     }
 
-    /// Delivers records that each name their partition, and returns when every outcome is known. Records from one
-    /// [`BatchSet`] normally form one batch per partition. Not cancel safe: after a cancellation the producer must not
-    /// be used.
+    /// Starts to read a partition at an offset.
+    pub(crate) async fn read(&self, partition: u32, from: u64, on_loss: OnLoss) -> Result<Consumer, ClientError> {
+        let consumer = ConsumerBuilder::new(self.cluster.clone(), self.topic().to_owned());
+        consumer.partitions([partition]).from(StartAt::Offset(from)).on_loss(on_loss).build().await
+    }
+
+    /// Delivers records that each name their partition, and returns their offsets. Records from one [`BatchSet`]
+    /// normally form one batch per partition. Not cancel safe: after a cancellation the producer must not be used.
     ///
     /// # Errors
     /// The index and error of the first record that was not delivered. Earlier records of its partition are stored.
-    pub(crate) async fn deliver(&self, records: &[Record]) -> Result<(), (usize, Undelivered)> {
+    pub(crate) async fn deliver(&self, records: &[Record]) -> Result<Vec<u64>, (usize, Undelivered)> {
         // A compacted topic allows few records per batch, and a topic's size limit may have been lowered. Records that
         // need several batches are sent one batch at a time, because a batch stored after a failed one would hide the
         // gap. Nothing is in flight now, so the new limit applies to everything that follows.
@@ -178,18 +204,17 @@ impl ResumableProducer {
             true => limits::COMPACTED_BATCH_RECORDS_MAX as usize,
             false => usize::MAX,
         };
-        let mut start = 0;
-        while let Some(rest) = records.get(start..).filter(|rest| !rest.is_empty()) {
+        let mut offsets = Vec::with_capacity(records.len());
+        while let Some(rest) = records.get(offsets.len()..).filter(|rest| !rest.is_empty()) {
             let count = fitting_prefix(rest, batch_bytes, records_max);
             let delivered = self.deliver_batch_set(&rest[..count]).await;
-            delivered.map_err(|(index, error)| (start + index, error))?;
-            start += count;
+            offsets.extend(delivered.map_err(|(index, error)| (offsets.len() + index, error))?);
         }
-        Ok(())
+        Ok(offsets)
     }
 
     /// Delivers records that form at most one batch per partition.
-    async fn deliver_batch_set(&self, records: &[Record]) -> Result<(), (usize, Undelivered)> {
+    async fn deliver_batch_set(&self, records: &[Record]) -> Result<Vec<u64>, (usize, Undelivered)> {
         let mut deliveries = Vec::with_capacity(records.len());
         let mut refused = None;
         for (index, record) in records.iter().enumerate() {
@@ -203,10 +228,11 @@ impl ResumableProducer {
         }
         // Each record's outcome is checked below.
         let _ = self.producer.flush().await;
+        let mut offsets = Vec::with_capacity(deliveries.len());
         for (index, delivery) in deliveries.into_iter().enumerate() {
-            delivery.await.map_err(|error| (index, Undelivered::Failed(Box::new(error))))?;
+            offsets.push(delivery.await.map_err(|error| (index, Undelivered::Failed(Box::new(error))))?.offset);
         }
-        refused.map_or(Ok(()), Err)
+        refused.map_or(Ok(offsets), Err)
     }
 
     /// Delivers one record and returns its offset. Not cancel safe: after a cancellation the producer must not be used.
@@ -220,6 +246,19 @@ impl ResumableProducer {
         let delivered = delivery.await.map_err(|error| Undelivered::Failed(Box::new(error)))?;
         Ok(delivered.offset)
     }
+}
+
+/// Chooses one of `partitions` from the key, or from `number` if there is no key. The choice is the same after a crash.
+pub(crate) fn partition_among(partitions: u32, key: Option<&Bytes>, number: u64) -> u32 {
+    match key {
+        Some(key) => partition_of_key(key, partitions).get(),
+        None => (number % u64::from(partitions)) as u32,
+    }
+}
+
+/// Parses a header that holds a decimal number.
+pub(crate) fn number_in<T: FromStr>(record: &ConsumedRecord, header: &str) -> Option<T> {
+    std::str::from_utf8(record.header(header)?).ok()?.parse().ok()
 }
 
 /// Returns how many leading records fit into one batch per partition; at least one.

@@ -26,13 +26,13 @@ fn push(outbox: &MemoryOutbox, number: usize) {
     outbox.push("t", record).expect("room");
 }
 
-fn relay<S: OutboxStore>(client: &Client, store: S) -> Relay<S> {
+pub(crate) fn relay<S: OutboxStore>(client: &Client, store: S) -> Relay<S> {
     let builder = client.outbox_relay(NAME, store).rows(16).store_timeout(Duration::ZERO);
     builder.poll_interval(Duration::from_millis(5)).build().expect("options")
 }
 
 /// Runs the future for `steps` steps, or until it waits for a broker that never responds, and then drops it.
-async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T> {
+pub(crate) async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T> {
     let mut future = pin!(future);
     let mut left = steps;
     let stepping = poll_fn(|cx| {
@@ -46,7 +46,7 @@ async fn crash_after<T>(steps: u64, future: impl Future<Output = T>) -> Option<T
 }
 
 /// Runs a relay until the outbox is empty, then stops it gracefully.
-async fn finish<S: OutboxStore>(client: &Client, store: S, outbox: &MemoryOutbox) -> RelayStats {
+pub(crate) async fn finish<S: OutboxStore>(client: &Client, store: S, outbox: &MemoryOutbox) -> RelayStats {
     let mut relay = relay(client, store);
     let handle = relay.handle();
     let emptied = async {

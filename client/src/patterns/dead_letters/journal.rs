@@ -15,7 +15,8 @@
 //!  end                             these are stored too; `left 31,35-36` would mean: except for these
 //! ```
 //! The first field is the id of the dead-letter topic, so entries for a deleted topic do not apply to a new one with
-//! the same name.
+//! the same name. The header `busbar-dlq-partitions` holds the partition count of the target topic that the entry is
+//! published with. The first release neither writes nor reads it.
 
 use std::{collections::BTreeMap, fmt, str::FromStr};
 
@@ -25,6 +26,9 @@ use crate::group::Ranges;
 
 /// The suffix that turns the dead-letter topic's name into the journal's.
 const SUFFIX: &str = ".replays";
+
+/// The header that holds [`Batch::partitions`].
+pub(super) const PARTITIONS_HEADER: &str = "busbar-dlq-partitions";
 
 /// The journal's name.
 pub(super) fn name_of(topic: &str) -> String {
@@ -56,6 +60,8 @@ pub(super) struct Batch {
     pub(super) partition: u32,
     pub(super) letters: Ranges,
     pub(super) to: String,
+    /// The partition count of `to` that their partitions are chosen with. It is not part of the entry's text.
+    pub(super) partitions: Option<u32>,
 }
 
 /// A journal record that is not a valid entry.
@@ -95,7 +101,7 @@ fn offsets(text: &str) -> Option<Ranges> {
 impl fmt::Display for Entry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Replay(Batch { of, partition, letters, to }) => {
+            Self::Replay(Batch { of, partition, letters, to, .. }) => {
                 write!(f, "{of} {partition} {} {to}", Offsets(letters))
             }
             Self::End => f.write_str("end"),
@@ -127,7 +133,7 @@ impl FromStr for Entry {
         let of = of.parse().map_err(|_| invalid())?;
         let letters = offsets(letters).ok_or_else(invalid)?;
         let partition = partition.parse().map_err(|_| invalid())?;
-        Ok(Self::Replay(Batch { of, partition, letters, to: to.to_owned() }))
+        Ok(Self::Replay(Batch { of, partition, letters, to: to.to_owned(), partitions: None }))
     }
 }
 
@@ -189,7 +195,8 @@ mod tests {
             for (start, length) in offsets {
                 letters.insert(Offset::new(start), Offset::new(start + length));
             }
-            for entry in [Entry::Left(letters.clone()), Entry::Replay(Batch { of: NOW, partition, letters, to })] {
+            let batch = Batch { of: NOW, partition, letters: letters.clone(), to, partitions: None };
+            for entry in [Entry::Left(letters), Entry::Replay(batch)] {
                 prop_assert_eq!(entry.to_string().parse(), Ok(entry));
             }
         }

@@ -6,6 +6,7 @@
 //! | `reader` | reads the dead letters that a topic holds now |
 //! | `journal` | the record of past replays (pure) |
 //! | `replay` | republishes each dead letter once |
+//! | `routing` | the partition that a dead letter is replayed to, and which ones an interrupted replay stored |
 //! | `error` | the error type |
 
 mod error;
@@ -13,6 +14,7 @@ mod journal;
 mod reader;
 mod record;
 mod replay;
+mod routing;
 
 use std::sync::Arc;
 

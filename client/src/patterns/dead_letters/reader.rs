@@ -16,6 +16,7 @@ use crate::{
     cluster::Cluster,
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, StartAt},
     error::ClientError,
+    patterns::resumable::number_in,
 };
 
 /// Selects dead letters for reading or replay.
@@ -225,13 +226,18 @@ pub(super) async fn history(
     spans: Vec<Span>,
     topic: TopicId,
 ) -> Result<History, DeadLetterError> {
-    let mut scan = Scan::new(cluster, journal, spans);
+    // Entries go to partition 0, even if the journal has been given more.
+    let mut scan = Scan::new(cluster, journal, spans.into_iter().filter(|span| span.partition == 0));
     let mut history = History::default();
     while let Some(record) = scan.next().await? {
         let wrong =
             |fault: String| DeadLetterError::Journal { journal: journal.to_owned(), offset: record.offset(), fault };
         let text = std::str::from_utf8(record.value()).map_err(|error| wrong(error.to_string()))?;
-        history.add(topic, record.offset(), text.parse::<Entry>().map_err(|error| wrong(error.to_string()))?);
+        let mut entry = text.parse::<Entry>().map_err(|error| wrong(error.to_string()))?;
+        if let Entry::Replay(batch) = &mut entry {
+            batch.partitions = number_in(&record, journal::PARTITIONS_HEADER);
+        }
+        history.add(topic, record.offset(), entry);
     }
     Ok(history)
 }

@@ -18,7 +18,8 @@ use super::{
     error::DeadLetterError,
     journal::{self, Batch, Entry, History},
     reader::{self, DeadLetterFilter, DeadLetterReader, Scan, Span},
-    record::{DeadLetterRecord, ENTRY_HEADER, REPLAYED_HEADER, parse_location},
+    record::{DeadLetterRecord, ENTRY_HEADER},
+    routing::{Interrupted, partition_of},
 };
 use crate::{
     admin::{Admin, Durability, TopicOptions},
@@ -159,15 +160,21 @@ impl<'a> Replay<'a> {
             self.history.add(self.id, offset, Entry::Gone);
             return Ok(());
         };
-        self.producers.insert(batch.to.clone(), producer);
+        let mut counts = producer.partition_counts().await?;
+        if let Some(count) = batch.partitions.filter(|count| counts.contains(count)) {
+            counts = vec![count];
+        }
         let letters = self.letters_of(&batch).await?;
-        let missing = self.missing(entry, &batch.to, letters).await?;
-        let producer = &self.producers[&batch.to];
-        let fits = |letter: &DeadLetterRecord| producer.fits(&replay_record(letter, producer, u64::MAX));
+        let interrupted = Interrupted { topic: &self.dead.topic, entry, counts: &counts };
+        let missing =
+            interrupted.missing(&producer, letters).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
+        let fits = |letter: &DeadLetterRecord| producer.fits(&replay_record(letter, u64::MAX));
         let (missing, refused): (Vec<_>, Vec<_>) = missing.into_iter().partition(fits);
+        self.producers.insert(batch.to.clone(), producer);
         self.report.taken_up += missing.len() as u64;
-        if refused.is_empty() {
-            self.deliver(entry, &batch.to, &missing).await?;
+        // The entry can be continued only with its own partition count.
+        if refused.is_empty() && (counts.len() == 1 || missing.is_empty()) {
+            self.deliver(entry, &batch.to, counts[0], &missing).await?;
             return self.end().await;
         }
         // Write this before publishing the others: once the last record is stored, all earlier ones count as stored.
@@ -191,33 +198,6 @@ impl<'a> Replay<'a> {
         Ok(found)
     }
 
-    /// Returns an entry's dead letters that are not stored yet. In each partition, all up to the last stored one are
-    /// stored.
-    async fn missing(
-        &self,
-        entry: u64,
-        to: &str,
-        letters: Vec<DeadLetterRecord>,
-    ) -> Result<Vec<DeadLetterRecord>, DeadLetterError> {
-        let producer = &self.producers[to];
-        let partitions: BTreeSet<u32> = letters.iter().map(|letter| partition_of(producer, letter)).collect();
-        let mut stored = BTreeMap::new();
-        for partition in partitions {
-            let resume_point =
-                producer.resume_point(partition).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
-            let ResumePoint::Record(record) = resume_point else { continue };
-            let own = record.header(ENTRY_HEADER).is_some_and(|text| **text == *entry.to_string().as_bytes());
-            let location = record.header(REPLAYED_HEADER).filter(|_| own);
-            if let Some((_, offset)) = location.and_then(|location| parse_location(&self.dead.topic, location)) {
-                stored.insert(partition, offset);
-            }
-        }
-        let is_missing = |letter: &DeadLetterRecord| {
-            stored.get(&partition_of(producer, letter)).is_none_or(|&stored| stored < letter.offset())
-        };
-        Ok(letters.into_iter().filter(is_missing).collect())
-    }
-
     /// Replays dead letters, grouped into journal entries.
     async fn run(&mut self, letters: &mut DeadLetterReader, to: Option<&str>) -> Result<(), DeadLetterError> {
         let mut waiting: Vec<DeadLetterRecord> = Vec::new();
@@ -236,12 +216,13 @@ impl<'a> Replay<'a> {
                 continue;
             }
             let producer = self.producer(&destination).await?;
-            let record = replay_record(&letter, producer, u64::MAX);
+            let record = replay_record(&letter, u64::MAX);
             if !producer.fits(&record) {
                 self.report.left_out += 1;
                 continue;
             }
-            let (topic, partition): (Arc<str>, u32) = (destination.as_str().into(), partition_of(producer, &letter));
+            let topic: Arc<str> = destination.as_str().into();
+            let partition = partition_of(&letter, &topic, producer.partitions());
             let batch_bytes = producer.batch_bytes();
             let together = waiting.first().is_none_or(|first| first.partition() == letter.partition())
                 && (waiting.is_empty() || target == destination)
@@ -268,21 +249,35 @@ impl<'a> Replay<'a> {
         let Some(first) = letters.first() else { return Ok(()) };
         // Take the producer name before the entry exists. A replay that resumes the entry then takes the name after
         // this one, and this one does not take it back.
-        self.producer(to).await?;
-        let batch =
-            Batch { of: self.id, partition: first.partition(), letters: offsets_of(letters), to: to.to_owned() };
-        let started = Entry::Replay(batch);
+        let partitions = self.producer(to).await?.partitions();
+        let started = Entry::Replay(Batch {
+            of: self.id,
+            partition: first.partition(),
+            letters: offsets_of(letters),
+            to: to.to_owned(),
+            partitions: Some(partitions),
+        });
         let entry = self.write(&started).await?;
         self.history.add(self.id, entry, started);
-        self.deliver(entry, to, letters).await
+        self.deliver(entry, to, partitions, letters).await
     }
 
-    async fn deliver(&mut self, entry: u64, to: &str, letters: &[DeadLetterRecord]) -> Result<(), DeadLetterError> {
+    /// Publishes an entry's records, spread over the first `partitions` of `to`.
+    async fn deliver(
+        &mut self,
+        entry: u64,
+        to: &str,
+        partitions: u32,
+        letters: &[DeadLetterRecord],
+    ) -> Result<(), DeadLetterError> {
         if letters.is_empty() {
             return Ok(());
         }
         let producer = self.producer(to).await?;
-        let records: Vec<Record> = letters.iter().map(|letter| replay_record(letter, producer, entry)).collect();
+        let records: Vec<Record> = letters
+            .iter()
+            .map(|letter| replay_record(letter, entry).partition(partition_of(letter, to, partitions)))
+            .collect();
         if let Err((index, error)) = producer.deliver(&records).await {
             if error.is_fenced() {
                 return Err(DeadLetterError::Fenced { topic: self.dead.topic.clone() });
@@ -303,7 +298,10 @@ impl<'a> Replay<'a> {
 
     /// Writes an entry and returns its offset.
     async fn write(&self, entry: &Entry) -> Result<u64, DeadLetterError> {
-        let record = Record::new(entry.to_string()).partition(0);
+        let mut record = Record::new(entry.to_string()).partition(0);
+        if let Entry::Replay(Batch { partitions: Some(partitions), .. }) = entry {
+            record = record.header(journal::PARTITIONS_HEADER, partitions.to_string());
+        }
         let (journal, to) = (&self.journal, self.journal.topic().to_owned());
         let fenced = || DeadLetterError::Fenced { topic: self.dead.topic.clone() };
         match journal.deliver_one(&record).await {
@@ -376,19 +374,9 @@ fn fenced_or(error: ClientError, topic: &str) -> DeadLetterError {
     }
 }
 
-/// Chooses the target partition: the original one, or by key in another topic. The choice is deterministic.
-fn partition_of(producer: &ResumableProducer, letter: &DeadLetterRecord) -> u32 {
-    let metadata = letter.metadata();
-    let is_origin = metadata.topic == producer.topic() && metadata.partition < producer.partitions();
-    match is_origin {
-        true => metadata.partition,
-        false => producer.partition_of(letter.original_key(), metadata.partition.into()),
-    }
-}
-
 /// Builds the record that replays a dead letter under a journal entry.
-fn replay_record(letter: &DeadLetterRecord, producer: &ResumableProducer, entry: u64) -> Record {
-    letter.replay().header(ENTRY_HEADER, entry.to_string()).partition(partition_of(producer, letter))
+fn replay_record(letter: &DeadLetterRecord, entry: u64) -> Record {
+    letter.replay().header(ENTRY_HEADER, entry.to_string())
 }
 
 /// Creates the journal with the dead-letter topic's replica count and durability, and unlimited retention.

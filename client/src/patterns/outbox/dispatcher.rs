@@ -1,8 +1,7 @@
-//! Dispatches outbox rows to one producer per topic, and tracks the last row stored in each partition.
+//! Groups outbox rows into deliveries, and sends the rows that are not stored yet through one producer per topic.
 //!
-//! Invariants: a partition is asked for its last stored row before the relay sends it the first row. A stored row is
-//! never sent again, and a row that is not stored is never skipped. The last stored record must match a row of this
-//! outbox, so another outbox with the same relay name cannot cause rows to be skipped.
+//! Invariants: a stored row is never sent again, and a row that is not stored is never skipped. The caller marks each
+//! delivery done before it asks for the next.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,21 +11,22 @@ use std::{
 };
 
 use busbar_proto::{Reason, backoff::Backoff};
-use futures::future::{join_all, try_join_all};
+use futures::future::join_all;
 
-use super::{OUTBOX_SEQUENCE_HEADER, error::RelayError, store::OutboxRow};
+use super::{
+    error::RelayError,
+    progress::{ResumeCheck, RowState, StoredRow, TopicProgress},
+    store::OutboxRow,
+};
 use crate::{
     cluster::Cluster,
-    consumer::ConsumedRecord,
     error::ClientError,
-    patterns::resumable::{BatchSet, ResumableProducer, ResumePoint, Undelivered},
+    patterns::resumable::{BatchSet, ResumableProducer, Undelivered},
     record::Record,
 };
 
 /// The limit on topics that one relay writes to.
 const TOPICS_MAX: usize = 256;
-/// How many partitions are asked for their last stored row concurrently.
-const CONCURRENT_LOOKUPS_MAX: usize = 16;
 /// How long a row's delivery is retried. It is long, so that the relay outlasts broker outages.
 const DELIVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 
@@ -35,62 +35,18 @@ const DELIVERY_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 pub(super) struct Dispatcher {
     cluster: Arc<Cluster>,
     relay: String,
-    topics: BTreeMap<Arc<str>, TopicState>,
-}
-
-/// The producer and progress for one topic.
-#[derive(Debug)]
-struct TopicState {
-    producer: ResumableProducer,
-    /// The sequence of the last stored row, for each partition that was asked.
-    stored: BTreeMap<u32, u64>,
-    /// The record that each sequence in `stored` came from, until it has been compared with its row.
-    last_records: BTreeMap<u32, ConsumedRecord>,
-}
-
-/// The rows of one delivery: all pending rows up to the sequence `up_to`.
-#[derive(Debug)]
-pub(super) struct RowBatch {
-    pending: Vec<PendingRow>,
-    up_to: u64,
-}
-
-/// A check that is due before rows are skipped as already stored: the outbox must hold the row that matches the
-/// partition's last record.
-#[derive(Debug)]
-pub(super) struct ResumeCheck {
-    pub(super) sequence: u64,
-    /// The first row that would be skipped.
-    pub(super) first: u64,
-    topic: Arc<str>,
-    partition: u32,
-    last_record: ConsumedRecord,
-}
-
-impl ResumeCheck {
-    /// Whether `row` is the row that was stored.
-    pub(super) fn matches(&self, row: Option<&OutboxRow>) -> bool {
-        row.is_some_and(|row| {
-            row.sequence == self.sequence
-                && *row.topic == *self.topic
-                && row.record.key.as_ref() == self.last_record.key()
-                && row.record.value == *self.last_record.value()
-        })
-    }
-
-    pub(super) fn error(self, relay: &str) -> RelayError {
-        let Self { sequence, first: _, topic, partition, last_record } = self;
-        let (relay, topic, offset) = (relay.to_owned(), topic.to_string(), last_record.offset());
-        RelayError::AnotherOutbox { relay, topic, partition, offset, sequence }
-    }
+    topics: BTreeMap<Arc<str>, TopicProgress>,
+    /// The sequence of the last delivered row, and a stored row with that sequence or a later one.
+    delivered: Option<(u64, StoredRow)>,
 }
 
 /// A row prepared for delivery.
 #[derive(Debug)]
-struct PendingRow {
+pub(super) struct PendingRow {
     sequence: u64,
     topic: Arc<str>,
-    partition: u32,
+    /// The partitions that may hold it; never empty.
+    partitions: Vec<u32>,
     record: Record,
 }
 
@@ -107,119 +63,111 @@ pub(super) struct Relayed {
 
 impl Dispatcher {
     pub(super) fn new(cluster: Arc<Cluster>, relay: String) -> Self {
-        Self { cluster, relay, topics: BTreeMap::new() }
+        Self { cluster, relay, topics: BTreeMap::new(), delivered: None }
     }
 
-    /// Takes as many rows from the front of `rows` as one delivery holds, and finds out which of them are already
-    /// stored.
-    pub(super) async fn next_batch(&mut self, rows: &mut &[OutboxRow]) -> Result<RowBatch, RelayError> {
+    /// Checks the outbox's first row. If its sequence has been delivered, the database has gone back.
+    pub(super) fn check_not_relayed(&self, first: &OutboxRow) -> Result<(), RelayError> {
+        match &self.delivered {
+            Some((up_to, stored)) if first.sequence <= *up_to => Err(stored.another_outbox(&self.relay)),
+            _ => Ok(()),
+        }
+    }
+
+    /// Takes as many leading rows as one delivery holds, at least one, and asks their partitions for the last stored
+    /// row.
+    pub(super) async fn next_batch(&mut self, rows: &[OutboxRow]) -> Result<Vec<PendingRow>, RelayError> {
         let batch = self.fill(rows).await?;
-        self.look_up_stored(&batch.pending).await?;
+        let mut by_topic: BTreeMap<&Arc<str>, (u64, BTreeSet<u32>)> = BTreeMap::new();
+        for row in &batch {
+            by_topic.entry(&row.topic).or_insert((row.sequence, BTreeSet::new())).1.extend(&row.partitions);
+        }
+        for (topic, (sequence, partitions)) in by_topic {
+            let mut retry = BrokerRetry::new(&self.cluster);
+            while let Err(error) = opened(&mut self.topics, topic).look_up(partitions.clone()).await {
+                retry.back_off(error).await.map_err(|error| refused(&self.relay, topic, sequence, error))?;
+            }
+        }
         Ok(batch)
     }
 
     /// Returns the checks that must pass before rows of this batch are skipped.
-    pub(super) fn resume_checks(&mut self, batch: &RowBatch) -> Vec<ResumeCheck> {
-        let mut resume_checks = Vec::new();
-        for row in &batch.pending {
-            if self.is_new(row) {
-                continue;
-            }
-            let Some(state) = self.topics.get_mut(&row.topic) else { continue };
-            let (topic, partition) = (row.topic.clone(), row.partition);
-            let sequence = state.stored.get(&partition).copied().unwrap_or(0);
-            let last_record = state.last_records.remove(&partition);
-            let first = row.sequence;
-            resume_checks.extend(last_record.map(|last_record| ResumeCheck {
-                sequence,
-                first,
-                topic,
-                partition,
-                last_record,
-            }));
+    pub(super) fn resume_checks(&mut self, batch: &[PendingRow]) -> Vec<ResumeCheck> {
+        let mut checks = Vec::new();
+        for row in batch {
+            let progress = opened(&mut self.topics, &row.topic);
+            checks.extend(row.partitions.iter().filter_map(|&at| progress.resume_check(row.sequence, at)));
         }
-        resume_checks
+        checks
     }
 
     /// Delivers the rows that are not stored yet.
-    pub(super) async fn deliver(&mut self, batch: RowBatch) -> Result<Relayed, RelayError> {
-        let RowBatch { pending, up_to } = batch;
-        let count = pending.len() as u64;
-        let fresh: Vec<PendingRow> = pending.into_iter().filter(|row| self.is_new(row)).collect();
-        let sent = fresh.len() as u64;
-        self.send(fresh).await?;
-        Ok(Relayed { up_to, sent, stored_before: count - sent })
-    }
-
-    fn is_new(&self, row: &PendingRow) -> bool {
-        let stored = self.topics.get(&row.topic).and_then(|state| state.stored.get(&row.partition));
-        stored.is_none_or(|&stored| stored < row.sequence)
+    pub(super) async fn deliver(&mut self, batch: Vec<PendingRow>) -> Result<Relayed, RelayError> {
+        let mut relayed = Relayed { up_to: batch.last().map_or(0, |row| row.sequence), ..Relayed::default() };
+        let mut unsent: BTreeMap<Arc<str>, (Vec<u64>, Vec<Record>)> = BTreeMap::new();
+        for row in batch {
+            match self.state_of(&row).await? {
+                RowState::Stored(last) => {
+                    relayed.stored_before += 1;
+                    self.note_delivered(row.sequence, &last);
+                }
+                RowState::Unsent(partition) => {
+                    relayed.sent += 1;
+                    let (sequences, records) = unsent.entry(row.topic).or_default();
+                    sequences.push(row.sequence);
+                    records.push(row.record.partition(partition));
+                }
+                RowState::Foreign(last) => return Err(last.another_outbox(&self.relay)),
+            }
+        }
+        self.send(unsent).await?;
+        Ok(relayed)
     }
 
     /// Collects the rows of one delivery.
-    async fn fill(&mut self, rows: &mut &[OutboxRow]) -> Result<RowBatch, RelayError> {
-        let (mut batch_set, mut pending, mut up_to) = (BatchSet::default(), Vec::new(), 0);
+    async fn fill(&mut self, rows: &[OutboxRow]) -> Result<Vec<PendingRow>, RelayError> {
+        let (mut batch_set, mut batch) = (BatchSet::default(), Vec::<PendingRow>::new());
+        let mut ready: BTreeSet<Arc<str>> = BTreeSet::new();
         let now_ms = self.cluster.time_ms_unless_wrong();
-        while let Some((row, rest)) = rows.split_first() {
-            let (topic, producer) = match self.producer(row).await {
-                Ok(found) => found,
-                Err(error) if pending.is_empty() => return Err(error),
-                // Deliver the earlier rows first. The error recurs in the next batch.
-                Err(_) => break,
-            };
+        for row in rows {
+            let (topic, sequence): (Arc<str>, _) = (row.topic.as_str().into(), row.sequence);
+            // Once for each delivery, so that all its rows for a topic have the same partition count.
+            if ready.insert(topic.clone()) {
+                match self.prepare_topic(&topic, sequence).await {
+                    Ok(()) => {}
+                    Err(error) if batch.is_empty() => return Err(error),
+                    // Deliver the earlier rows first. The error recurs in the next batch.
+                    Err(_) => break,
+                }
+            }
+            let progress = &self.topics[&topic];
             let mut record = row.record.clone();
             record.send_before_ms = None;
             record.write_schedule_headers(|| now_ms);
-            let partition =
-                record.partition.unwrap_or_else(|| producer.partition_of(record.key.as_ref(), row.sequence));
-            record.partition = Some(partition);
-            record.headers.push((OUTBOX_SEQUENCE_HEADER.to_owned(), row.sequence.to_string().into()));
-            if !batch_set.try_add(&topic, partition, &record, producer.batch_bytes()) {
+            let partitions = progress.prepare(sequence, &mut record);
+            let may_join = batch.first().is_none_or(|first| progress.may_join(first.sequence, sequence));
+            if !may_join || !batch_set.try_add(&topic, partitions[0], &record, progress.producer.batch_bytes()) {
                 break;
             }
-            pending.push(PendingRow { sequence: row.sequence, topic, partition, record });
-            (up_to, *rows) = (row.sequence, rest);
+            batch.push(PendingRow { sequence, topic, partitions, record });
         }
-        Ok(RowBatch { pending, up_to })
+        Ok(batch)
     }
 
-    /// Returns the producer for a row's topic. The first call opens it, which fences earlier relays.
-    async fn producer(&mut self, row: &OutboxRow) -> Result<(Arc<str>, &ResumableProducer), RelayError> {
-        let topic: Arc<str> = row.topic.as_str().into();
-        if !self.topics.contains_key(&topic) {
-            let (sequence, limit) = (row.sequence, TOPICS_MAX);
-            if self.topics.len() >= limit {
-                return Err(RelayError::TooManyTopics { sequence, topic: row.topic.clone(), limit });
+    /// Adopts a topic's partition count. The first call opens its producer, which fences earlier relays.
+    async fn prepare_topic(&mut self, topic: &Arc<str>, sequence: u64) -> Result<(), RelayError> {
+        if !self.topics.contains_key(topic) {
+            if self.topics.len() >= TOPICS_MAX {
+                return Err(RelayError::TooManyTopics { sequence, topic: topic.to_string(), limit: TOPICS_MAX });
             }
-            let opened = self.open(&topic).await;
-            let producer = opened.map_err(|source| RelayError::Topic { sequence, topic: row.topic.clone(), source })?;
-            self.topics
-                .insert(topic.clone(), TopicState { producer, stored: BTreeMap::new(), last_records: BTreeMap::new() });
+            let producer = self.open(topic).await;
+            let producer =
+                producer.map_err(|source| RelayError::Topic { sequence, topic: topic.to_string(), source })?;
+            self.topics.insert(topic.clone(), TopicProgress::new(producer));
         }
-        let state = &self.topics[&topic];
-        Ok((topic, &state.producer))
-    }
-
-    /// Looks up the last stored row of each target partition that has not been asked yet.
-    async fn look_up_stored(&mut self, pending: &[PendingRow]) -> Result<(), RelayError> {
-        let mut unknown = BTreeMap::new();
-        for row in pending {
-            let state = &self.topics[&row.topic];
-            // A partition that does not exist is reported when its record is refused.
-            if row.partition < state.producer.partitions() && !state.stored.contains_key(&row.partition) {
-                unknown.entry((row.topic.clone(), row.partition)).or_insert(row.sequence);
-            }
-        }
-        let unknown: Vec<_> = unknown.into_iter().map(|((topic, partition), row)| (topic, partition, row)).collect();
-        for chunk in unknown.chunks(CONCURRENT_LOOKUPS_MAX) {
-            let lookups: Vec<_> =
-                chunk.iter().map(|(topic, partition, row)| self.look_up_partition(topic, *partition, *row)).collect();
-            for (topic, partition, stored, last_record) in try_join_all(lookups).await? {
-                if let Some(state) = self.topics.get_mut(&topic) {
-                    state.stored.insert(partition, stored);
-                    state.last_records.extend(last_record.map(|last_record| (partition, last_record)));
-                }
-            }
+        let mut retry = BrokerRetry::new(&self.cluster);
+        while let Err(error) = opened(&mut self.topics, topic).adopt_count().await {
+            retry.back_off(error).await.map_err(|error| refused(&self.relay, topic, sequence, error))?;
         }
         Ok(())
     }
@@ -242,57 +190,50 @@ impl Dispatcher {
         }
     }
 
-    async fn look_up_partition(
-        &self,
-        topic: &Arc<str>,
-        partition: u32,
-        sequence: u64,
-    ) -> Result<(Arc<str>, u32, u64, Option<ConsumedRecord>), RelayError> {
-        let producer = &self.topics[topic].producer;
+    async fn state_of(&mut self, row: &PendingRow) -> Result<RowState, RelayError> {
+        let PendingRow { sequence, topic, partitions, record } = row;
         let mut retry = BrokerRetry::new(&self.cluster);
-        let resume_point = loop {
-            match producer.resume_point(partition).await {
-                Ok(resume_point) => break resume_point,
-                Err(error) => retry.back_off(error).await.map_err(|error| self.refused(topic, sequence, error))?,
+        loop {
+            match opened(&mut self.topics, topic).state_of(*sequence, record, partitions).await {
+                Ok(state) => return Ok(state),
+                Err(error) => {
+                    retry.back_off(error).await.map_err(|error| refused(&self.relay, topic, *sequence, error))?
+                }
             }
-        };
-        let stored = stored_up_to(&resume_point, topic, partition);
-        let last_record = match resume_point {
-            ResumePoint::Record(record) if stored > 0 => Some(record.detached()),
-            _ => None,
-        };
-        Ok((topic.clone(), partition, stored, last_record))
+        }
     }
 
-    async fn send(&mut self, pending: Vec<PendingRow>) -> Result<(), RelayError> {
-        let names: BTreeSet<&Arc<str>> = pending.iter().map(|row| &row.topic).collect();
-        let deliveries: Vec<_> = names.into_iter().map(|topic| self.deliver_to(topic, &pending)).collect();
+    /// Sends each topic's records, which come with the sequences of their rows.
+    async fn send(&mut self, unsent: BTreeMap<Arc<str>, (Vec<u64>, Vec<Record>)>) -> Result<(), RelayError> {
+        let mut deliveries = Vec::new();
+        for (topic, (_, records)) in &unsent {
+            deliveries.push(self.topics[topic].producer.deliver(records));
+        }
         // Wait for all topics, so that nothing is still in flight when an error is returned.
         let outcomes = join_all(deliveries).await;
-        outcomes.into_iter().collect::<Result<Vec<()>, _>>()?;
-        for row in pending {
-            if let Some(state) = self.topics.get_mut(&row.topic) {
-                state.stored.insert(row.partition, row.sequence);
+        for ((topic, (sequences, records)), outcome) in unsent.into_iter().zip(outcomes) {
+            let offsets =
+                outcome.map_err(|(index, error)| undelivered(&self.relay, &topic, sequences[index], error))?;
+            for ((sequence, record), offset) in sequences.into_iter().zip(records).zip(offsets) {
+                let partition = record.partition.unwrap_or_default();
+                let row = StoredRow { sequence, topic: topic.clone(), partition, offset };
+                self.note_delivered(sequence, &row);
+                opened(&mut self.topics, &topic).sent(row);
             }
         }
         Ok(())
     }
 
-    /// Delivers the rows of one topic.
-    async fn deliver_to(&self, topic: &Arc<str>, pending: &[PendingRow]) -> Result<(), RelayError> {
-        let of_topic = pending.iter().filter(|row| row.topic == *topic);
-        let (rows, records): (Vec<_>, Vec<_>) = of_topic.map(|row| (row.sequence, row.record.clone())).unzip();
-        let delivered = self.topics[topic].producer.deliver(&records).await;
-        delivered.map_err(|(index, error)| undelivered(&self.relay, topic, rows[index], error))
-    }
-
-    fn refused(&self, topic: &str, sequence: u64, source: ClientError) -> RelayError {
-        let topic = topic.to_owned();
-        match source.reason() {
-            Some(Reason::ProducerFenced) => RelayError::Fenced { relay: self.relay.clone(), topic },
-            _ => RelayError::Topic { sequence, topic, source },
+    fn note_delivered(&mut self, sequence: u64, stored: &StoredRow) {
+        if self.delivered.as_ref().is_none_or(|(up_to, _)| *up_to < sequence) {
+            self.delivered = Some((sequence, stored.clone()));
         }
     }
+}
+
+/// The progress of a pending row's topic.
+fn opened<'a>(topics: &'a mut BTreeMap<Arc<str>, TopicProgress>, topic: &str) -> &'a mut TopicProgress {
+    topics.get_mut(topic).unwrap_or_else(|| unreachable!("topic {topic:?} is opened before its rows are taken"))
 }
 
 /// Retries calls to unavailable brokers with backoff and without a deadline.
@@ -317,32 +258,11 @@ impl<'a> BrokerRetry<'a> {
     }
 }
 
-/// Returns the sequence of the last row stored in a partition; 0 if there is none.
-fn stored_up_to(resume_point: &ResumePoint, topic: &str, partition: u32) -> u64 {
-    match resume_point {
-        ResumePoint::Start => 0,
-        ResumePoint::Record(record) => {
-            let sequence =
-                record.header(OUTBOX_SEQUENCE_HEADER).and_then(|value| std::str::from_utf8(value).ok()?.parse().ok());
-            sequence.unwrap_or_else(|| {
-                tracing::warn!(
-                    topic,
-                    partition,
-                    offset = record.offset(),
-                    "the relay's last record has no valid sequence header"
-                );
-                0
-            })
-        }
-        ResumePoint::Removed { offset } => {
-            tracing::warn!(
-                topic,
-                partition,
-                offset,
-                "retention has removed the relay's last record: rows that were stored and not marked done will be stored again"
-            );
-            0
-        }
+fn refused(relay: &str, topic: &str, sequence: u64, source: ClientError) -> RelayError {
+    let topic = topic.to_owned();
+    match source.reason() {
+        Some(Reason::ProducerFenced) => RelayError::Fenced { relay: relay.to_owned(), topic },
+        _ => RelayError::Topic { sequence, topic, source },
     }
 }
 

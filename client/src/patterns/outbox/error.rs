@@ -72,7 +72,7 @@ pub enum RelayError {
     /// or restored and restarted its sequence. Continuing would skip rows that were never stored. Give each outbox its
     /// own name, and a new name when its sequence restarts.
     #[error(
-        "relay {relay:?}: offset {offset} of {topic}/{partition} is row {sequence} of another outbox with that name; give this outbox another name"
+        "relay {relay:?}: offset {offset} of {topic}/{partition} is row {sequence} of another outbox with that name, or of this one before its database was restored; no unsent row was marked done: give the relay another name"
     )]
     AnotherOutbox {
         /// The relay's name.

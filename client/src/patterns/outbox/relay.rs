@@ -1,6 +1,7 @@
 //! The relay's loop: fetch rows, dispatch them, mark them done, and wait for more.
 //!
-//! Invariant: a row is marked done only when it and all earlier rows are stored.
+//! Invariant: a row is marked done only when it and all earlier rows are stored. So each fetch starts at the outbox's
+//! first row: a fetch after the last relayed sequence would miss the new rows of a restored database.
 
 use std::{
     error::Error,
@@ -19,8 +20,9 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 
 use super::{
-    dispatcher::{Dispatcher, Relayed, ResumeCheck},
+    dispatcher::{Dispatcher, Relayed},
     error::RelayError,
+    progress::ResumeCheck,
     store::{OutboxRow, OutboxStore},
 };
 use crate::cluster::Cluster;
@@ -170,23 +172,24 @@ impl<S: OutboxStore> Relay<S> {
 
     async fn work(&mut self) -> Result<(), RelayError> {
         let mut dispatcher = Dispatcher::new(self.cluster.clone(), self.options.name.clone());
-        let mut position = 0;
         while !self.shared.stop.is_cancelled() {
-            let rows = self.fetch(position, self.options.rows_max).await?;
+            let rows = self.fetch(0, self.options.rows_max).await?;
             if rows.is_empty() {
                 wait(&self.shared, self.options.poll_interval).await;
                 continue;
             }
-            check_order(position, &rows)?;
+            check_order(0, &rows)?;
+            dispatcher.check_not_relayed(&rows[0])?;
             let mut rest = &rows[..];
             while !rest.is_empty() && !self.shared.stop.is_cancelled() {
-                let batch = dispatcher.next_batch(&mut rest).await?;
+                let batch = dispatcher.next_batch(rest).await?;
+                let (taken, later) = rest.split_at(batch.len());
                 for check in dispatcher.resume_checks(&batch) {
                     self.verify(check).await?;
                 }
                 let relayed = dispatcher.deliver(batch).await?;
-                self.mark_done(relayed).await?;
-                position = relayed.up_to;
+                self.mark_done(taken, relayed).await?;
+                rest = later;
             }
         }
         Ok(())
@@ -194,14 +197,14 @@ impl<S: OutboxStore> Relay<S> {
 
     /// Checks that a partition's last record is a row of this outbox.
     async fn verify(&mut self, check: ResumeCheck) -> Result<(), RelayError> {
-        if check.matches(self.row(check.sequence).await?.as_ref()) {
+        if check.matches(self.row(check.last.sequence).await?.as_ref()) {
             return Ok(());
         }
         // A relay that was just replaced may have marked the rows done. Then all of them are gone, because it marks a
         // whole prefix.
-        match self.row(check.sequence).await?.is_none() && self.row(check.first).await?.is_none() {
+        match self.row(check.last.sequence).await?.is_none() && self.row(check.first).await?.is_none() {
             true => Ok(()),
-            false => Err(check.error(&self.options.name)),
+            false => Err(check.last.another_outbox(&self.options.name)),
         }
     }
 
@@ -221,10 +224,10 @@ impl<S: OutboxStore> Relay<S> {
         }
     }
 
-    async fn mark_done(&mut self, relayed: Relayed) -> Result<(), RelayError> {
+    async fn mark_done(&mut self, rows: &[OutboxRow], relayed: Relayed) -> Result<(), RelayError> {
         let mut retry = StoreRetry::new(&self.cluster, self.options.store_timeout);
         loop {
-            match erased(self.store.done(relayed.up_to)).await {
+            match erased(self.store.done_rows(rows)).await {
                 Ok(()) => break,
                 Err(error) => retry.back_off("be marked as relayed", error.into()).await?,
             }

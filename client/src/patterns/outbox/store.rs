@@ -2,6 +2,7 @@
 
 use std::{error::Error, future::Future};
 
+use super::content::Content;
 use crate::record::Record;
 
 /// One row of an outbox: a record that the application wants published.
@@ -28,6 +29,10 @@ impl OutboxRow {
     pub fn new(sequence: u64, topic: impl Into<String>, record: impl Into<Record>) -> Self {
         Self { sequence, topic: topic.into(), record: record.into() }
     }
+
+    fn is_same_event(&self, other: &Self) -> bool {
+        self.topic == other.topic && Content::of_row(&self.record) == Content::of_row(&other.record)
+    }
 }
 
 /// The outbox table of the application's database, as a [`Relay`](super::Relay) uses it. The application inserts rows
@@ -38,6 +43,10 @@ impl OutboxRow {
 /// when they are read, not when they are written. If one transaction writes at a time (SQLite), the row id is enough,
 /// provided that it is never reused (`AUTOINCREMENT`). The examples `outbox_sqlite.rs` and `outbox_postgres.rs` show
 /// both.
+///
+/// A row has the same topic, key, value and `ce_id` header at each read, and is not returned once it is done. A restored
+/// database reuses sequences, and those fields are all that tells a new row from one that was relayed. So give each
+/// event a unique id, in its value or in `ce_id`.
 ///
 /// ```
 /// use busbar_client::{OutboxRow, OutboxStore};
@@ -69,4 +78,23 @@ pub trait OutboxStore: Send {
     /// Reports that every row up to this sequence is durably stored and may be deleted or marked. It may be called
     /// again with the same sequence.
     fn done(&mut self, up_to: u64) -> impl Future<Output = Result<(), Self::Error>> + Send;
+
+    /// Reports that these rows, the first of the outbox, are durably stored. It may be called again with the same rows.
+    /// Another row with one of their sequences must stay: the database was restored, and the relay has not sent it.
+    ///
+    /// By default the rows are read again, and [`Self::done`] is called for those that are unchanged. Override it to
+    /// compare and delete in one transaction, which saves the read and leaves no moment for a restore in between.
+    fn done_rows(&mut self, rows: &[OutboxRow]) -> impl Future<Output = Result<(), Self::Error>> + Send {
+        async move {
+            let was_stored = |row: &&OutboxRow| {
+                let found = rows.binary_search_by_key(&row.sequence, |stored| stored.sequence);
+                found.is_ok_and(|index| rows[index].is_same_event(row))
+            };
+            let first_rows = self.pending(0, rows.len()).await?;
+            match first_rows.iter().take_while(was_stored).last().map(|row| row.sequence) {
+                Some(up_to) => self.done(up_to).await,
+                None => Ok(()),
+            }
+        }
+    }
 }

@@ -4,6 +4,7 @@
 //! Invariants: every acknowledged record is in the log. A partition has one log, whichever node leads it.
 
 mod groups;
+mod growth;
 mod log;
 mod node;
 mod publish;
@@ -83,6 +84,8 @@ pub(crate) struct Topic {
     /// Only reported to clients; the fake never compacts.
     pub(crate) compacted: bool,
     pub(crate) partitions: Vec<Partition>,
+    /// The partition counts that it had before it grew.
+    earlier_counts: Vec<u32>,
 }
 
 impl Topic {
@@ -92,7 +95,7 @@ impl Topic {
     }
 
     fn of(id: [u8; 16], partitions: Vec<Partition>) -> Self {
-        Self { id, max_batch_bytes: 1 << 20, changes: 0, compacted: false, partitions }
+        Self { id, max_batch_bytes: 1 << 20, changes: 0, compacted: false, partitions, earlier_counts: Vec::new() }
     }
 }
 

@@ -4,6 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use busbar_proto::{
     limits,
+    ops::topics_server::TopicsServer,
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
 use tokio::{
@@ -39,6 +40,7 @@ impl Node {
             Server::builder().initial_stream_window_size(8 << 20).initial_connection_window_size(16 << 20);
         let serve = windows
             .add_service(broker)
+            .add_service(TopicsServer::new(service.clone()))
             .add_service(AdminServer::new(service.clone()))
             .add_service(GroupsServer::new(service).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
         let server = tokio::spawn(async move {

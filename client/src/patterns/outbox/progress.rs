@@ -1,0 +1,277 @@
+//! A relay's progress in one topic: the partition counts that rows are sent with, and the rows stored in each partition.
+//!
+//! Invariants:
+//! - A partition is asked for its last stored row before the relay sends it a row, and gets only later rows.
+//! - A row counts as stored only if its record is found in the log.
+//! - All rows that are stored and not done were sent with one partition count, which each record carries. A relay
+//!   switches to a higher count only when they are done. Records of the first release carry none, so every count that
+//!   the topic has had is tried.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+};
+
+use futures::future::try_join_all;
+
+use super::{OUTBOX_SEQUENCE_HEADER, PARTITIONS_HEADER, content::Content, error::RelayError, store::OutboxRow};
+use crate::{
+    consumer::ConsumedRecord,
+    error::ClientError,
+    patterns::{
+        resumable::{ResumableProducer, ResumePoint, number_in, partition_among},
+        stored_records::{Search, StoredRecords},
+    },
+    record::Record,
+};
+
+/// How many partitions are asked for their last stored row concurrently.
+const CONCURRENT_LOOKUPS_MAX: usize = 16;
+
+/// The producer and progress for one topic. A call that fails may be repeated.
+#[derive(Debug)]
+pub(super) struct TopicProgress {
+    pub(super) producer: ResumableProducer,
+    topic: Arc<str>,
+    /// The partition counts that the topic has had, ascending. New rows are sent with the last.
+    counts: Vec<u32>,
+    /// Set once the topic is known to have grown.
+    earlier: Option<EarlierRows>,
+    /// The partitions that have been asked; `None` if one holds no row.
+    partitions: BTreeMap<u32, Option<PartitionProgress>>,
+}
+
+/// The rows that may have been sent before the relay adopted the current partition count.
+#[derive(Debug)]
+struct EarlierRows {
+    up_to: u64,
+    /// The counts that they may have been sent with.
+    counts: Vec<u32>,
+}
+
+#[derive(Debug)]
+struct PartitionProgress {
+    last: StoredRow,
+    /// The partition count that the last row was sent with.
+    sent_with: Option<u32>,
+    /// The fingerprint of an earlier relay's last record, until it has been compared with its row.
+    unchecked: Option<u64>,
+    /// The fingerprints of earlier relays' records, by sequence.
+    records: StoredRecords<u64>,
+}
+
+/// A row, and where it is stored.
+#[derive(Clone, Debug)]
+pub(super) struct StoredRow {
+    pub(super) sequence: u64,
+    pub(super) topic: Arc<str>,
+    pub(super) partition: u32,
+    pub(super) offset: u64,
+}
+
+impl StoredRow {
+    /// The error for an outbox that this row does not belong to.
+    pub(super) fn another_outbox(&self, relay: &str) -> RelayError {
+        let (relay, topic) = (relay.to_owned(), self.topic.to_string());
+        let Self { sequence, partition, offset, .. } = *self;
+        RelayError::AnotherOutbox { relay, topic, partition, offset, sequence }
+    }
+}
+
+/// A check that is due before rows are skipped as already stored: the outbox must hold the row that matches the
+/// partition's last record.
+#[derive(Debug)]
+pub(super) struct ResumeCheck {
+    pub(super) last: StoredRow,
+    /// The first row that would be skipped.
+    pub(super) first: u64,
+    fingerprint: u64,
+}
+
+impl ResumeCheck {
+    /// Whether `row` is the row that was stored.
+    pub(super) fn matches(&self, row: Option<&OutboxRow>) -> bool {
+        row.is_some_and(|row| {
+            *row.topic == *self.last.topic && Content::of_row(&row.record).fingerprint() == self.fingerprint
+        })
+    }
+}
+
+/// What is known of a pending row.
+#[derive(Debug)]
+pub(super) enum RowState {
+    /// An earlier relay stored it. This is its partition's last row.
+    Stored(StoredRow),
+    /// It is not stored, and goes to this partition.
+    Unsent(u32),
+    /// It is not stored, although this later row is: the two come from different outboxes.
+    Foreign(StoredRow),
+}
+
+impl TopicProgress {
+    pub(super) fn new(producer: ResumableProducer) -> Self {
+        Self {
+            topic: producer.topic().into(),
+            producer,
+            counts: Vec::new(),
+            earlier: None,
+            partitions: BTreeMap::new(),
+        }
+    }
+
+    /// Adopts the topic's partition count. Call it only while every row that this relay has sent is done.
+    pub(super) async fn adopt_count(&mut self) -> Result<(), ClientError> {
+        if self.counts.last().is_some_and(|&count| count >= self.producer.partitions()) {
+            return Ok(());
+        }
+        let counts = self.producer.partition_counts().await?;
+        if let [_, .., current] = counts[..] {
+            // Rows can be in any partition. Asking also fences the previous relay everywhere, or fails if this one was
+            // replaced: a new partition's leader knows of each claim of the name from before the growth.
+            self.look_up((0..current).collect()).await?;
+            let newest = self.partitions.values().flatten().max_by_key(|partition| partition.last.sequence);
+            self.earlier = newest.map(|newest| EarlierRows {
+                up_to: newest.last.sequence,
+                counts: match newest.sent_with.filter(|count| counts.contains(count)) {
+                    Some(count) => vec![count],
+                    None => counts.clone(),
+                },
+            });
+        }
+        self.counts = counts;
+        Ok(())
+    }
+
+    /// The partition counts that a row may have been sent with, and is sent with.
+    fn counts_of(&self, sequence: u64) -> &[u32] {
+        match &self.earlier {
+            Some(earlier) if sequence <= earlier.up_to => &earlier.counts,
+            _ => &self.counts[self.counts.len() - 1..],
+        }
+    }
+
+    /// Whether a delivery that starts at the row `first` may include a later row.
+    pub(super) fn may_join(&self, first: u64, sequence: u64) -> bool {
+        self.counts_of(first) == self.counts_of(sequence)
+    }
+
+    /// Adds the relay's headers to a row's record, and returns the partitions that may hold it; usually one.
+    pub(super) fn prepare(&self, sequence: u64, record: &mut Record) -> Vec<u32> {
+        let counts = self.counts_of(sequence);
+        record.headers.push((OUTBOX_SEQUENCE_HEADER.to_owned(), sequence.to_string().into()));
+        if let [count] = counts {
+            record.headers.push((PARTITIONS_HEADER.to_owned(), count.to_string().into()));
+        }
+        match record.partition {
+            Some(partition) => vec![partition],
+            None => counts.iter().map(|&count| partition_among(count, record.key.as_ref(), sequence)).collect(),
+        }
+    }
+
+    /// Asks for the last stored row of those partitions that have not been asked yet.
+    pub(super) async fn look_up(&mut self, partitions: BTreeSet<u32>) -> Result<(), ClientError> {
+        let mut unknown: Vec<u32> = partitions.into_iter().filter(|at| !self.partitions.contains_key(at)).collect();
+        if let Some(&highest) = unknown.last()
+            && !self.producer.has_partition(highest).await
+        {
+            // A partition that does not exist is reported when its record is refused.
+            unknown.retain(|&partition| partition < self.producer.partitions());
+        }
+        for chunk in unknown.chunks(CONCURRENT_LOOKUPS_MAX) {
+            let lookups: Vec<_> = chunk.iter().map(|&partition| self.producer.resume_point(partition)).collect();
+            let resume_points = try_join_all(lookups).await?;
+            for (&partition, resume_point) in chunk.iter().zip(resume_points) {
+                self.partitions.insert(partition, PartitionProgress::resume(&self.topic, partition, resume_point));
+            }
+        }
+        Ok(())
+    }
+
+    /// The check that is due before a row counts as stored in this partition, unless it has been returned before.
+    pub(super) fn resume_check(&mut self, sequence: u64, partition: u32) -> Option<ResumeCheck> {
+        let progress = self.partitions.get_mut(&partition)?.as_mut().filter(|known| sequence <= known.last.sequence)?;
+        Some(ResumeCheck { fingerprint: progress.unchecked.take()?, last: progress.last.clone(), first: sequence })
+    }
+
+    /// Finds out whether a row is stored in one of `partitions`, which is not empty. Rows must come in order.
+    pub(super) async fn state_of(
+        &mut self,
+        sequence: u64,
+        record: &Record,
+        partitions: &[u32],
+    ) -> Result<RowState, ClientError> {
+        let (mut unsent, mut passed) = (None, None);
+        for &partition in partitions {
+            let known = self.partitions.get_mut(&partition).and_then(Option::as_mut);
+            let Some(progress) = known.filter(|known| sequence <= known.last.sequence) else {
+                unsent.get_or_insert(partition);
+                continue;
+            };
+            match progress.records.search(&self.producer, sequence, &describe).await? {
+                Search::Found(fingerprint) if fingerprint == Content::of_row(record).fingerprint() => {
+                    return Ok(RowState::Stored(progress.last.clone()));
+                }
+                Search::Found(_) => return Ok(RowState::Foreign(progress.last.clone())),
+                Search::Absent => passed = Some(progress.last.clone()),
+                Search::Unknown => {
+                    warn_of_removal(&self.topic, partition);
+                    self.partitions.insert(partition, None);
+                    unsent.get_or_insert(partition);
+                }
+            }
+        }
+        Ok(match (unsent, passed) {
+            (Some(partition), _) => RowState::Unsent(partition),
+            (None, Some(last)) => RowState::Foreign(last),
+            (None, None) => unreachable!("a row has a partition"),
+        })
+    }
+
+    /// Records that this relay has stored a row.
+    pub(super) fn sent(&mut self, row: StoredRow) {
+        let sent_with = match self.counts_of(row.sequence) {
+            [count] => Some(*count),
+            _ => None,
+        };
+        let (partition, records) = (row.partition, StoredRecords::new(row.partition, row.offset));
+        self.partitions.insert(partition, Some(PartitionProgress { last: row, sent_with, unchecked: None, records }));
+    }
+}
+
+impl PartitionProgress {
+    /// The progress that earlier relays have left; `None` if no row is known to be stored.
+    fn resume(topic: &Arc<str>, partition: u32, resume_point: ResumePoint) -> Option<Self> {
+        let record = match resume_point {
+            ResumePoint::Start => return None,
+            ResumePoint::Record(record) => record,
+            ResumePoint::Removed { .. } => {
+                warn_of_removal(topic, partition);
+                return None;
+            }
+        };
+        let offset = record.offset();
+        let Some((sequence, fingerprint)) = describe(&record) else {
+            tracing::warn!(%topic, partition, offset, "the relay's last record has no valid sequence header");
+            return None;
+        };
+        Some(Self {
+            last: StoredRow { sequence, topic: topic.clone(), partition, offset },
+            sent_with: number_in(&record, PARTITIONS_HEADER),
+            unchecked: Some(fingerprint),
+            records: StoredRecords::new(partition, offset),
+        })
+    }
+}
+
+/// The sequence and fingerprint of a relay's record.
+fn describe(record: &ConsumedRecord) -> Option<(u64, u64)> {
+    Some((number_in(record, OUTBOX_SEQUENCE_HEADER)?, Content::of_stored(record).fingerprint()))
+}
+
+fn warn_of_removal(topic: &str, partition: u32) {
+    tracing::warn!(
+        topic,
+        partition,
+        "the relay's last records can no longer be read: rows that were stored and not marked done will be stored again"
+    );
+}

@@ -1,0 +1,111 @@
+//! Finds out whether a [`ResumableProducer`]'s name has stored a certain record in a partition, by reading the partition
+//! backwards from the last one.
+//!
+//! The last record alone says how far the producer got, but not which records went to this partition: the topic may have
+//! had another partition count, or the records may have come from another source.
+//!
+//! The caller numbers its records in ascending order. The search ends at the producer's first record with the wanted
+//! number or a lower one, which after a crash is in its last batch.
+
+use std::collections::BTreeMap;
+
+use super::resumable::ResumableProducer;
+use crate::{
+    consumer::{ConsumedRecord, OnLoss},
+    error::{ClientError, ConsumeError},
+};
+
+/// How many offsets the first read covers. Each further read covers four times as many, up to the maximum.
+const SPAN_MIN: u64 = 64;
+const SPAN_MAX: u64 = 1 << 16;
+
+/// The result of a search.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Search<T> {
+    Found(T),
+    Absent,
+    /// The part of the log that could hold the record was removed by retention, or can't be decoded.
+    Unknown,
+}
+
+/// The producer's records in one partition, as far as they have been read.
+#[derive(Debug)]
+pub(crate) struct StoredRecords<T> {
+    partition: u32,
+    /// The offsets from here to the producer's last record have been read.
+    read_from: u64,
+    span: u64,
+    /// The lowest number that has been read.
+    lowest: u64,
+    /// Nothing below `read_from` can be read.
+    is_cut_off: bool,
+    by_number: BTreeMap<u64, T>,
+}
+
+impl<T: Clone> StoredRecords<T> {
+    /// `last_offset` is that of the producer's last record in the partition.
+    pub(crate) fn new(partition: u32, last_offset: u64) -> Self {
+        let (read_from, by_number) = (last_offset + 1, BTreeMap::new());
+        Self { partition, read_from, span: SPAN_MIN, lowest: u64::MAX, is_cut_off: false, by_number }
+    }
+
+    /// Searches for a number, which must not be below that of an earlier search. `describe` gives a record's number and
+    /// what to remember of it, or `None` for a record that precedes all numbered ones.
+    ///
+    /// # Errors
+    /// The partition can't be read now. The search may be repeated.
+    pub(crate) async fn search(
+        &mut self,
+        producer: &ResumableProducer,
+        number: u64,
+        describe: &(impl Fn(&ConsumedRecord) -> Option<(u64, T)> + Sync),
+    ) -> Result<Search<T>, ClientError> {
+        while self.lowest > number && self.read_from > 0 && !self.is_cut_off {
+            let from = self.read_from.saturating_sub(self.span);
+            let (records, is_complete) = self.read(producer, from, describe).await?;
+            // Newest first: if a number was stored twice, the later record counts.
+            for described in records.into_iter().rev() {
+                self.lowest = self.lowest.min(described.as_ref().map_or(0, |(number, _)| *number));
+                if let Some((found, value)) = described.filter(|(found, _)| *found >= number) {
+                    self.by_number.entry(found).or_insert(value);
+                }
+            }
+            (self.read_from, self.span, self.is_cut_off) = (from, (self.span * 4).min(SPAN_MAX), !is_complete);
+        }
+        Ok(match self.by_number.get(&number) {
+            Some(value) => Search::Found(value.clone()),
+            None if self.is_cut_off && self.lowest > number => Search::Unknown,
+            None => Search::Absent,
+        })
+    }
+
+    /// Describes the producer's records from `from` up to `read_from`, and returns whether all of them were readable.
+    async fn read(
+        &self,
+        producer: &ResumableProducer,
+        from: u64,
+        describe: &(impl Fn(&ConsumedRecord) -> Option<(u64, T)> + Sync),
+    ) -> Result<(Vec<Option<(u64, T)>>, bool), ClientError> {
+        let (partition, waited, id) = (self.partition, producer.request_timeout(), producer.id());
+        let mut consumer = producer.read(partition, from, OnLoss::Earliest).await?;
+        let (mut records, mut next) = (Vec::new(), from);
+        while next < self.read_from {
+            let record = match tokio::time::timeout(waited, consumer.next()).await {
+                Ok(Ok(record)) => record.ok_or(ClientError::Closed)?,
+                Ok(Err(ConsumeError::Refused { refusal, .. })) => return Err(ClientError::Refused(refusal)),
+                Ok(Err(_)) => return Ok((Vec::new(), false)),
+                // Retention has removed the rest.
+                Err(_) if consumer.positions().get(&partition).is_some_and(|&next| next >= self.read_from) => break,
+                Err(_) => {
+                    let what = format!("read partition {partition} of {:?} from {next}", producer.topic());
+                    return Err(ClientError::Timeout { what, waited, last: "its leader sent nothing".to_owned() });
+                }
+            };
+            next = record.offset() + 1;
+            if next <= self.read_from && consumer.last_producer() == id {
+                records.push(describe(&record));
+            }
+        }
+        Ok((records, consumer.skipped() == 0))
+    }
+}

@@ -1,0 +1,194 @@
+//! Tests of the examples' stores against real databases: the order of rows, restarts and restores.
+
+#[allow(dead_code, reason = "its main function")]
+#[path = "../../examples/outbox_postgres.rs"]
+mod postgres_example;
+#[allow(dead_code, reason = "its main function")]
+#[path = "../../examples/outbox_sqlite.rs"]
+mod sqlite_example;
+
+use std::time::Duration;
+
+use busbar_client::{Client, OutboxStore, Relay, RelayError};
+use rusqlite::Connection;
+
+use self::{
+    postgres_example::{Database, PostgresOutbox, place_order, waiting},
+    sqlite_example::SqliteOutbox,
+};
+use crate::{
+    fake::{Cluster, numbers},
+    groups::until,
+    postgres::Postgres,
+    soon,
+};
+
+fn connect(postgres: &Postgres) -> Database {
+    Database::new(&postgres.address()).expect("a valid address")
+}
+
+/// Runs statements on a new connection.
+async fn execute(postgres: &Postgres, sql: &str) {
+    connect(postgres).client().await.expect("a connection").batch_execute(sql).await.expect(sql);
+}
+
+async fn with_schema() -> Option<Postgres> {
+    let postgres = Postgres::create().await?;
+    execute(&postgres, postgres_example::SCHEMA).await;
+    Some(postgres)
+}
+
+/// Inserts rows for topic "t" with one key, whose values are the numbers from `first` to `last`.
+async fn insert(postgres: &Postgres, first: usize, last: usize) {
+    let rows = format!("SELECT 't', 'k', convert_to(n::text, 'utf8') FROM generate_series({first}, {last}) AS n");
+    execute(postgres, &format!("INSERT INTO outbox (topic, key, value) {rows}")).await;
+}
+
+async fn count(postgres: &Postgres) -> i64 {
+    waiting(&mut connect(postgres)).await.expect("a count")
+}
+
+async fn wait_until_empty(postgres: &Postgres) {
+    let mut database = connect(postgres);
+    while waiting(&mut database).await.expect("a count") > 0 {
+        tokio::time::sleep(Duration::from_millis(10)).await;
+    }
+}
+
+fn relay<S: OutboxStore>(client: &Client, name: &str, store: S) -> Relay<S> {
+    client.outbox_relay(name, store).poll_interval(Duration::from_millis(10)).build().expect("options")
+}
+
+async fn relay_all(client: &Client, name: &str, postgres: &Postgres) {
+    let mut relay = relay(client, name, PostgresOutbox(connect(postgres)));
+    tokio::select! {
+        ended = relay.run() => panic!("the relay ended: {ended:?}"),
+        () = soon("all rows are relayed", wait_until_empty(postgres)) => {}
+    }
+}
+
+#[tokio::test]
+async fn postgres_rows_keep_their_order_when_a_vacuum_puts_new_rows_first() {
+    let Some(postgres) = with_schema().await else { return };
+    insert(&postgres, 1, 200).await;
+    execute(&postgres, "DELETE FROM outbox").await;
+    insert(&postgres, 0, 0).await;
+    // The statistics of a nearly empty table make the planner choose a nested loop.
+    execute(&postgres, "VACUUM ANALYZE outbox").await;
+    insert(&postgres, 1, 1).await;
+    insert(&postgres, 2, 2).await;
+    let (cluster, client) = Cluster::with_topic(1).await;
+    relay_all(&client, "shop", &postgres).await;
+    assert_eq!(cluster.values(0), numbers(3));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_relay_outlasts_restarts_of_postgres() {
+    let Some(mut postgres) = with_schema().await else { return };
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let mut relay = relay(&client, "shop", PostgresOutbox(connect(&postgres)));
+    let handle = relay.handle();
+    cluster.edit_all(|state| state.held = true);
+    insert(&postgres, 0, 49).await;
+    let relaying = tokio::spawn(async move { relay.run().await });
+    // The first crash comes between the fetch of the rows and their deletion, the second while the relay is idle.
+    until("the rows are fetched", &cluster, |cluster| cluster.edit(0, |at| at.log.fences > 0)).await;
+    for (first, last) in [(50, 99), (100, 149)] {
+        postgres.crash();
+        cluster.edit_all(|state| state.held = false);
+        until("the rows are stored", &cluster, |cluster| cluster.values(0).len() == first).await;
+        postgres.start().await;
+        insert(&postgres, first, last).await;
+        soon("all rows are relayed", wait_until_empty(&postgres)).await;
+    }
+    handle.stop();
+    soon("the end", relaying).await.expect("no panic").expect("stopped");
+    assert_eq!(cluster.values(0), numbers(150));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn postgres_restored_under_a_running_relay_keeps_its_new_rows() {
+    let Some(postgres) = with_schema().await else { return };
+    postgres.back_up();
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let mut relay = relay(&client, "shop", PostgresOutbox(connect(&postgres)));
+    let relaying = tokio::spawn(async move { relay.run().await });
+    insert(&postgres, 0, 99).await;
+    soon("all rows are relayed", wait_until_empty(&postgres)).await;
+    postgres.restore();
+    insert(&postgres, 100, 200).await;
+    let ended = soon("the failure", relaying).await.expect("no panic");
+    assert!(matches!(ended, Err(RelayError::AnotherOutbox { sequence: 100, .. })), "{ended:?}");
+    assert_eq!(count(&postgres).await, 101);
+    relay_all(&client, "shop-restored", &postgres).await;
+    assert_eq!(cluster.values(0), numbers(201));
+}
+
+#[tokio::test]
+async fn postgres_restored_under_a_stopped_relay_keeps_orders_that_repeat_earlier_ones() {
+    let Some(postgres) = with_schema().await else { return };
+    postgres.back_up();
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.create("orders", 2);
+    let mut relay = relay(&client, "shop", PostgresOutbox(connect(&postgres)));
+    let (mut database, handle) = (connect(&postgres), relay.handle());
+    let mut place_orders = async |orders| {
+        for number in 0..orders {
+            place_order(&mut database, &handle, &format!("customer-{}", number % 7), "12.50").await.expect("an order");
+        }
+    };
+    place_orders(20).await;
+    relay_all(&client, "shop", &postgres).await;
+    postgres.restore();
+    // The sequence passes its old position, with the same customers and order numbers.
+    place_orders(30).await;
+    let ended = soon("the failure", relay.run()).await;
+    assert!(matches!(ended, Err(RelayError::AnotherOutbox { .. })), "{ended:?}");
+    assert_eq!((count(&postgres).await, cluster.values_by_partition("orders").concat().len()), (30, 20));
+}
+
+#[tokio::test]
+async fn the_postgres_store_deletes_no_other_row_with_a_relayed_number() {
+    let Some(postgres) = with_schema().await else { return };
+    let mut store = PostgresOutbox(connect(&postgres));
+    insert(&postgres, 0, 2).await;
+    execute(&postgres, "UPDATE outbox SET key = NULL WHERE value = '0'").await;
+    let rows = store.pending(0, 10).await.expect("rows");
+    execute(&postgres, "UPDATE outbox SET value = 'new' WHERE seq = 2").await;
+    store.done_rows(&rows).await.expect("deleted");
+    let left = store.pending(0, 10).await.expect("rows");
+    assert_eq!(left.iter().map(|row| row.sequence).collect::<Vec<_>>(), [2]);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sqlite_restored_while_rows_are_in_flight_keeps_its_new_rows() {
+    let dir = tempfile::tempdir().expect("a directory");
+    let open = || Connection::open(dir.path().join("shop.db")).expect("a database");
+    let mut database = open();
+    database.execute_batch(sqlite_example::SCHEMA).expect("the schema");
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.create("orders", 1);
+    let mut first = relay(&client, "shop", SqliteOutbox(open()));
+    let handle = first.handle();
+    let place_orders = |database: &mut Connection, orders| {
+        for _ in 0..orders {
+            sqlite_example::place_order(database, &handle, "customer", "12.50").expect("an order");
+        }
+    };
+    place_orders(&mut database, 10);
+    cluster.edit_all(|state| state.held = true);
+    let relaying = tokio::spawn(async move { first.run().await });
+    let is_fetched = |cluster: &Cluster| cluster.edit_all(|state| state.topics["orders"].partitions[0].log.fences > 0);
+    until("the rows are fetched", &cluster, is_fetched).await;
+    // The state of a backup that was taken after three orders.
+    let restore =
+        "DELETE FROM outbox WHERE seq > 3; DELETE FROM orders WHERE id > 3; UPDATE sqlite_sequence SET seq = 3";
+    database.execute_batch(restore).expect("restored");
+    place_orders(&mut database, 9);
+    cluster.edit_all(|state| state.held = false);
+    let restarted = async { relay(&client, "shop", SqliteOutbox(open())).run().await };
+    for ended in [soon("the failure", relaying).await.expect("no panic"), soon("the failure", restarted).await] {
+        assert!(matches!(ended, Err(RelayError::AnotherOutbox { sequence: 10, .. })), "{ended:?}");
+    }
+    assert_eq!(sqlite_example::waiting(&database), Ok(9));
+}

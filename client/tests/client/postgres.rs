@@ -1,0 +1,116 @@
+//! A PostgreSQL server of one test: its own cluster in a temporary directory, on a free loopback port. Under root it
+//! runs as `nobody`, because PostgreSQL refuses to run as root.
+
+use std::{
+    fs::{self, File},
+    net::TcpListener,
+    os::unix::{fs::chown, process::CommandExt},
+    path::{Path, PathBuf},
+    process::{Child, Command, Stdio},
+    time::Duration,
+};
+
+use rustix::process::{Pid, Signal, geteuid, kill_process};
+use tempfile::TempDir;
+
+use crate::soon;
+
+/// The user and group `nobody`.
+const NOBODY: u32 = 65_534;
+/// Below the ephemeral ports and those of the scenarios, so that nothing takes the port during a restart.
+const PORTS: std::ops::Range<u16> = 10_000..15_000;
+
+pub(crate) struct Postgres {
+    programs: PathBuf,
+    dir: TempDir,
+    port: u16,
+    server: Option<Child>,
+}
+
+impl Postgres {
+    /// Creates a cluster and starts it. Returns `None` if PostgreSQL is not installed, except on Debian.
+    pub(crate) async fn create() -> Option<Self> {
+        let Some(programs) = find_programs() else {
+            assert!(!Path::new("/etc/debian_version").exists(), "PostgreSQL is not installed: run .ci/deps");
+            eprintln!("skipped: PostgreSQL's initdb is not on the PATH");
+            return None;
+        };
+        let dir = tempfile::tempdir().expect("a directory");
+        if geteuid().is_root() {
+            chown(dir.path(), Some(NOBODY), Some(NOBODY)).expect("root may give it away");
+        }
+        let mut ports = std::iter::repeat_with(|| rand::random_range(PORTS));
+        let port = ports.find(|&port| TcpListener::bind(("127.0.0.1", port)).is_ok())?;
+        let mut postgres = Self { programs, dir, port, server: None };
+        postgres.run("initdb", &["--pgdata=data", "--username=shop", "--auth=trust", "--no-sync", "--no-locale"]);
+        postgres.start().await;
+        Some(postgres)
+    }
+
+    /// The connection string.
+    pub(crate) fn address(&self) -> String {
+        format!("host=127.0.0.1 port={} user=shop dbname=postgres", self.port)
+    }
+
+    pub(crate) async fn start(&mut self) {
+        let log = self.dir.path().join("log");
+        let mut command = self.command("postgres");
+        command.args(["-D", "data", "-h", "127.0.0.1", "-p", &self.port.to_string(), "-k", "", "-c", "fsync=off"]);
+        command.stderr(File::create(&log).expect("a log file"));
+        let server = self.server.insert(command.spawn().expect("postgres starts"));
+        let read_log = || fs::read_to_string(&log).expect("the log");
+        let ready = async {
+            while !read_log().contains("ready to accept connections") {
+                assert!(server.try_wait().expect("its status").is_none(), "postgres exited: {}", read_log());
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        soon("postgres is ready", ready).await;
+    }
+
+    /// Stops the server without a checkpoint, as a crash does, and breaks its connections.
+    pub(crate) fn crash(&mut self) {
+        if let Some(mut server) = self.server.take()
+            && matches!(server.try_wait(), Ok(None))
+        {
+            kill_process(Pid::from_child(&server), Signal::QUIT).expect("it is our child");
+            server.wait().expect("it exits");
+        }
+    }
+
+    pub(crate) fn back_up(&self) {
+        self.run("pg_dump", &["--clean", "--file=backup.sql", &self.address()]);
+    }
+
+    pub(crate) fn restore(&self) {
+        self.run("psql", &["--no-psqlrc", "--set=ON_ERROR_STOP=1", "--file=backup.sql", &self.address()]);
+    }
+
+    fn run(&self, program: &str, arguments: &[&str]) {
+        let output = self.command(program).args(arguments).output().expect("it starts");
+        assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
+    }
+
+    fn command(&self, program: &str) -> Command {
+        let mut command = Command::new(self.programs.join(program));
+        command.current_dir(self.dir.path()).env_clear().stdin(Stdio::null());
+        if geteuid().is_root() {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        command
+    }
+}
+
+impl Drop for Postgres {
+    fn drop(&mut self) {
+        self.crash();
+    }
+}
+
+/// The directory of PostgreSQL's programs. Debian keeps it off the PATH.
+fn find_programs() -> Option<PathBuf> {
+    let debian = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let mut dirs = debian.map(|version| version.path().join("bin")).chain(std::env::split_paths(&path));
+    dirs.find(|dir| dir.join("initdb").is_file())
+}
