@@ -2,7 +2,8 @@
 
 use std::{convert::Infallible, process::ExitCode};
 
-use busbar_client::{Cleanup, Durability, TopicChanges, TopicOptions};
+use anyhow::Context;
+use busbar_client::{Admin, Cleanup, Durability, TopicChanges, TopicOptions};
 use busbar_proto::{TopicName, v1};
 use clap::Subcommand;
 use serde::Serialize;
@@ -10,6 +11,7 @@ use serde::Serialize;
 use crate::{
     output::{OutputArgs, Table, count, list},
     server::ServerArgs,
+    units,
     view::{PartitionView, TopicSettings, leader_text, topic_id_text},
 };
 
@@ -23,7 +25,7 @@ pub(crate) struct Args {
 enum Command {
     /// Create a topic
     Create(CreateArgs),
-    /// Change a topic's retention or batch size limit while it is in use
+    /// Change a topic's partition count, retention or batch size limit while it is in use
     Set(SetArgs),
     /// List the topics
     List(CommonArgs),
@@ -62,14 +64,17 @@ struct CreateArgs {
     /// When a record is acknowledged: once a quorum has it on stable storage (fsync) or in memory (replicated)
     #[arg(long, value_enum, default_value_t)]
     durability: DurabilityArg,
-    /// Bytes to retain per partition, plus up to one segment [default: unlimited]
-    #[arg(long, value_name = "BYTES")]
-    retention_bytes: Option<u64>,
-    /// Milliseconds to retain records [default: forever]
-    #[arg(long, value_name = "MS")]
+    /// How long to retain records, such as 7d or 12h [default: forever]
+    #[arg(long, value_name = "TIME", value_parser = retention_ms)]
+    retention: Option<u64>,
+    /// The same as --retention, but a plain number is milliseconds
+    #[arg(long, value_name = "MS", value_parser = units::millis, conflicts_with = "retention")]
     retention_ms: Option<u64>,
-    /// Largest batch that a producer may send [default: 1 MiB]
-    #[arg(long, value_name = "BYTES")]
+    /// How much to retain per partition, such as 10GiB, plus up to one segment [default: unlimited]
+    #[arg(long, value_name = "SIZE", value_parser = units::size::<u64>)]
+    retention_bytes: Option<u64>,
+    /// Largest batch that a producer may send [default: 1MiB]
+    #[arg(long, value_name = "SIZE", value_parser = units::size::<u32>)]
     max_batch_bytes: Option<u32>,
     /// Which old records are removed: those past retention (delete), those with a newer record of the same key
     /// (compact), or both
@@ -94,22 +99,31 @@ struct SetArgs {
 #[derive(clap::Args)]
 #[group(required = true, multiple = true)]
 struct ChangeArgs {
-    /// Bytes to retain per partition, plus up to one segment; 0 = unlimited
-    #[arg(long, value_name = "BYTES")]
-    retention_bytes: Option<u64>,
-    /// Milliseconds to retain records; 0 = forever
-    #[arg(long, value_name = "MS")]
+    /// Add partitions until there are N. It can't be undone, and many keys change their partition
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    partitions: Option<u32>,
+    /// How long to retain records, such as 7d or 12h; 0 = forever
+    #[arg(long, value_name = "TIME", value_parser = retention_ms)]
+    retention: Option<u64>,
+    /// The same as --retention, but a plain number is milliseconds
+    #[arg(long, value_name = "MS", value_parser = units::millis, conflicts_with = "retention")]
     retention_ms: Option<u64>,
-    /// Largest batch that a producer may send; 0 = 1 MiB
-    #[arg(long, value_name = "BYTES")]
+    /// How much to retain per partition, such as 10GiB, plus up to one segment; 0 = unlimited
+    #[arg(long, value_name = "SIZE", value_parser = units::size::<u64>)]
+    retention_bytes: Option<u64>,
+    /// Largest batch that a producer may send; 0 = 1MiB
+    #[arg(long, value_name = "SIZE", value_parser = units::size::<u32>)]
     max_batch_bytes: Option<u32>,
+}
+
+/// Parses `--retention`. It rounds up, because 0 ms means forever.
+fn retention_ms(text: &str) -> Result<u64, String> {
+    u64::try_from(units::duration(text)?.as_nanos().div_ceil(1_000_000)).map_err(|_| format!("{text:?} is too long"))
 }
 
 /// Options of `create` that can't be changed. `set` parses them only to explain the alternative.
 #[derive(clap::Args)]
 struct ImmutableArgs {
-    #[arg(long = "partitions", value_name = "N", hide = true, value_parser = reject(PARTITIONS_HINT))]
-    _partitions: Option<Infallible>,
     #[arg(long = "replicas", value_name = "N", hide = true, value_parser = reject(REPLICAS_HINT))]
     _replicas: Option<Infallible>,
     #[arg(long = "durability", value_name = "WHICH", hide = true, value_parser = reject(DURABILITY_HINT))]
@@ -118,8 +132,6 @@ struct ImmutableArgs {
     _cleanup: Option<Infallible>,
 }
 
-const PARTITIONS_HINT: &str = "a topic keeps its number of partitions, because keys would map to different partitions \
- and running clients know only the existing ones: create another topic and publish there";
 const REPLICAS_HINT: &str = "replicas are changed per partition: name the target nodes with \
  `busbar cluster move TOPIC/PARTITION --to 1,2,3`";
 const DURABILITY_HINT: &str = "a topic keeps its durability: create another topic and publish there";
@@ -203,7 +215,7 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         replicas: args.replicas,
         durability: args.durability.into(),
         retention_bytes: args.retention_bytes,
-        retention_ms: args.retention_ms,
+        retention_ms: args.retention.or(args.retention_ms),
         max_batch_bytes: args.max_batch_bytes,
         cleanup: args.cleanup.into(),
     };
@@ -215,16 +227,44 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Printed after a growth, because the brokers can't tell which clients are old.
+const GROWTH_NOTE: &str = "note: a key's new records may go to another partition than its earlier ones. Upgrade \
+ clients of release 0.1.0: they see new partitions only after a restart, and their outbox relays and dead-letter \
+ replays can lose or repeat records if they restart across this change";
+
 async fn set(args: SetArgs) -> anyhow::Result<()> {
-    let admin = args.common.server.connect().await?.admin();
-    let ChangeArgs { retention_bytes, retention_ms, max_batch_bytes } = args.changes;
-    let changes = TopicChanges { retention_bytes, retention_ms, max_batch_bytes };
-    let altered = Summary::from(admin.alter_topic(args.topic.as_str(), changes).await?);
-    args.common.output.print(&altered, |topic| {
-        let (settings, batch_bytes) = (topic.settings.summary(), topic.settings.max_batch_bytes);
-        format!("changed {}: {settings}, batches of up to {batch_bytes} bytes", topic.name)
+    let (admin, name) = (args.common.server.connect().await?.admin(), args.topic.as_str());
+    let ChangeArgs { partitions, retention, retention_ms, retention_bytes, max_batch_bytes } = args.changes;
+    let changes = TopicChanges { retention_bytes, retention_ms: retention.or(retention_ms), max_batch_bytes };
+    let changed = match partitions {
+        Some(partitions) if changes == TopicChanges::default() => grow(&admin, name, partitions).await?,
+        Some(partitions) => {
+            // First, so that nothing has changed if it is refused.
+            grow(&admin, name, partitions).await?;
+            let altered = admin.alter_topic(name, changes).await;
+            altered.context("the partition count is set, but the other settings are not")?.into()
+        }
+        None => admin.alter_topic(name, changes).await?.into(),
+    };
+    args.common.output.print(&changed, |topic| {
+        let (partitions, settings) = (count(topic.partitions as u64, "partition"), topic.settings.summary());
+        let batches = match u64::from(topic.settings.max_batch_bytes) {
+            bytes if bytes.is_multiple_of(1 << 10) => format!("{} ({bytes} bytes)", units::size_text(bytes)),
+            bytes => count(bytes, "byte"),
+        };
+        format!("changed {}: {partitions}, {settings}, batches of up to {batches}", topic.name)
     })?;
     Ok(())
+}
+
+async fn grow(admin: &Admin, name: &str, partitions: u32) -> anyhow::Result<Summary> {
+    let before = admin.describe_topic(name).await?;
+    admin.grow_topic(name, partitions).await?;
+    if before.partitions.len() < partitions as usize {
+        eprintln!("{GROWTH_NOTE}");
+    }
+    let (id, settings) = (topic_id_text(&before.id), before.config.unwrap_or_default().into());
+    Ok(Summary { name: before.name, id, partitions: partitions as usize, settings })
 }
 
 #[derive(Serialize)]

@@ -4,7 +4,7 @@
 use busbar_proto::{TopicId, v1};
 use serde::Serialize;
 
-use crate::output::count;
+use crate::{output::count, units};
 
 #[derive(Serialize)]
 pub(crate) struct TopicSettings {
@@ -40,10 +40,8 @@ impl TopicSettings {
     /// A one-line summary of replication, durability and retention.
     pub(crate) fn summary(&self) -> String {
         let mut kept = Vec::new();
-        kept.extend(self.retention_bytes.map(|bytes| format!("{bytes} bytes a partition")));
-        kept.extend(
-            self.retention_ms.map(|ms| format!("{}", humantime::format_duration(std::time::Duration::from_millis(ms)))),
-        );
+        kept.extend(self.retention_bytes.map(|bytes| format!("{} a partition", bytes_text(bytes))));
+        kept.extend(self.retention_ms.map(|ms| units::duration_text(std::time::Duration::from_millis(ms))));
         let kept = match (self.cleanup, kept.is_empty()) {
             ("delete", true) => "everything".to_owned(),
             ("delete", false) => kept.join(", "),
@@ -110,6 +108,11 @@ impl PartitionView {
         });
         crate::output::list(&shown.collect::<Vec<_>>())
     }
+}
+
+/// `10GiB`, or `1000 bytes` if no unit divides the size.
+fn bytes_text(bytes: u64) -> String {
+    if bytes.is_multiple_of(1 << 10) { units::size_text(bytes) } else { count(bytes, "byte") }
 }
 
 /// `1`, or `none`.

@@ -51,7 +51,7 @@ fn failures_say_what_where_and_what_to_do() {
         (&["topic", "create", "a b"], 2, &["a b", "a-z A-Z 0-9"]),
         (&["topic", "set", "t"], 2, &["--retention-bytes", "--retention-ms", "--max-batch-bytes"]),
         (&["topic", "set", "t", "--replicas", "5"], 2, &["busbar cluster move TOPIC/PARTITION"]),
-        (&["topic", "set", "t", "--partitions", "5"], 2, &["keeps its number of partitions", "another topic"]),
+        (&["topic", "set", "t", "--retention", "7"], 2, &["--retention", "such as 30s or 7d"]),
         (&["topic", "set", "t", "--retention-ms", "5", "--cleanup", "both"], 2, &["keeps its cleanup"]),
         (&["sub", "t", "--from", "yesterday"], 2, &["earliest, latest, an offset, a time"]),
         (&["cluster", "move", "orders", "--to", "1"], 2, &["TOPIC/PARTITION"]),

@@ -18,6 +18,7 @@ mod groups;
 mod groups_cli;
 mod groups_consumers;
 mod groups_records;
+mod growth;
 mod hibernation;
 mod hostile;
 mod limits;
