@@ -6,6 +6,7 @@
 //!   DIR/log/        the log engine
 //!   DIR/state/      the state store (can be rebuilt)
 //!   DIR/joining     a new node's join ticket, until the node has an id
+//!   DIR/refused     why the node must not start again: its cluster knows it with another data directory
 //! ```
 
 use std::{
@@ -21,6 +22,16 @@ use serde::{Deserialize, Serialize};
 const FORMAT: u32 = 1;
 const IDENTITY: &str = "node.json";
 const TICKET: &str = "joining";
+const REFUSED: &str = "refused";
+
+/// How an operator replaces a node whose data is lost. The new node comes first, because a cluster of three can't be
+/// drained without it. No step deletes data: a drain waits for replicas that it can't copy.
+pub(crate) fn replacement_steps(node: NodeId) -> String {
+    format!(
+        "replace the node: start a new one with cluster.join and a new node.data_dir, without node.id and \
+         cluster.initial_nodes; then run `busbar cluster drain {node} --wait` and `busbar cluster remove {node}`"
+    )
+}
 
 /// The content of `node.json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -28,7 +39,7 @@ pub struct DirIdentity {
     format: u32,
     /// The cluster's name.
     pub cluster: String,
-    /// Distinguishes clusters of the same name. Empty until the node has learned it.
+    /// The cluster id, which distinguishes clusters of the same name. Empty until the node has learned it.
     #[serde(default)]
     pub incarnation: String,
     /// The node's id.
@@ -119,10 +130,31 @@ impl DataDir {
         let (path, node) = (self.log(), identity.node);
         let message = format!(
             "{} holds no log, but the data directory belongs to node {node}: check that its disk is mounted. If the \
-             log is lost, drain and remove node {node}, then let it join as a new node with an empty data directory",
-            path.display()
+             log is lost, {}",
+            path.display(),
+            replacement_steps(node)
         );
         Err(io::Error::new(io::ErrorKind::NotFound, message))
+    }
+
+    /// Records that the node's cluster knows it with another data directory.
+    pub fn mark_refused(&self, reason: &str) -> io::Result<()> {
+        self.write(REFUSED, reason.as_bytes())
+    }
+
+    /// Fails if [`DataDir::mark_refused`] was called on this directory.
+    pub fn check_not_refused(&self) -> io::Result<()> {
+        let path = self.path.join(REFUSED);
+        match self.read(&path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(io::Error::new(error.kind(), format!("can't read {}: {error}", path.display()))),
+            Ok(reason) => Err(io::Error::other(format!(
+                "this node was stopped at an earlier start: {}. If the directory has been restored since, or if that \
+                 cluster is obsolete and its nodes are stopped, delete the file {} and start the node again",
+                String::from_utf8_lossy(&reason),
+                path.display()
+            ))),
+        }
     }
 
     fn read(&self, path: &Path) -> io::Result<Vec<u8>> {

@@ -8,6 +8,7 @@
 //! | [`keys`] | the mapping from key to partition |
 //! | [`limits`] | every limit that a peer or a user can reach |
 //! | [`error`] | error codes, classified by what the caller can do |
+//! | [`headers`] | the gRPC metadata that identifies a cluster and a node |
 //! | [`batch`] | the RecordBatch v2 codec |
 //! | [`codec`] | the gRPC message codec |
 //! | [`compaction`] | key digests, which brokers use to find superseded records |
@@ -22,6 +23,7 @@ pub mod codec;
 pub mod compaction;
 pub mod error;
 pub mod filter;
+pub mod headers;
 pub mod ids;
 pub mod keys;
 pub mod limits;

@@ -10,6 +10,7 @@ use super::{
     catalog::ReplicatedCatalog,
     leaders::Leaders,
     replicas::{LocalReplica, ReplicaTable},
+    serving::Serving,
 };
 use crate::{
     admission::Admission,
@@ -44,6 +45,7 @@ pub(crate) struct LocalNode {
     pub(crate) replicas: ReplicaTable,
     pub(crate) admission: Admission,
     pub(crate) metrics: Arc<Metrics>,
+    pub(crate) serving: Serving,
 }
 
 /// The addresses that this node tells clients and other nodes to connect to.
@@ -56,6 +58,11 @@ pub(crate) struct AdvertisedAddresses {
 impl LocalNode {
     pub(crate) fn id(&self) -> NodeId {
         self.identity.node
+    }
+
+    /// Why this node does not serve clients: it is still starting, has lost its data or was removed.
+    pub(crate) fn refusal_to_serve(&self) -> Option<String> {
+        self.serving.refusal()
     }
 
     /// The highest feature level that this node agrees to.

@@ -8,6 +8,7 @@
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
 //! | `quorum` | whether a leader has a quorum |
 //! | `replicas` | the table of replicas on this node |
+//! | `serving` | whether this node serves clients |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
 
 mod catalog;
@@ -16,6 +17,7 @@ pub(crate) mod leaders;
 pub(crate) mod local_node;
 pub(crate) mod quorum;
 pub(crate) mod replicas;
+pub(crate) mod serving;
 pub(crate) mod shard_topics;
 
 pub use catalog::ReplicatedCatalog;

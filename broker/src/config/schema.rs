@@ -25,10 +25,11 @@ schema! {
         /// Name of the cluster. Nodes with different cluster names reject each other.
         name: String = "busbar".to_owned();
         /// The nodes that bootstrap the cluster; use the same list on each of them. Write `{ id, address, peer_address
-        /// }` in the file and `ID=ADDRESS/PEER_ADDRESS` elsewhere. Read only while the data directory is empty. If this
-        /// and `cluster.join` are empty, the node forms a single-node cluster.
+        /// }` in the file and `ID=ADDRESS/PEER_ADDRESS` elsewhere. Later it only tells where to look for these
+        /// nodes. If this and `cluster.join` are empty, a new node forms a single-node cluster.
         initial_nodes: Vec<InitialNode> = Vec::new();
-        /// Peer addresses of a running cluster to join, tried in order. Read only while the data directory is empty.
+        /// Peer addresses of a running cluster to join, tried in order. A node that is already a member looks there for
+        /// peers that have changed their address.
         join: Vec<HostPort> = Vec::new();
         /// The highest feature level that this node agrees to. Set it to the cluster's level during an upgrade to keep
         /// a downgrade possible. If not set, the level rises as soon as all nodes support a higher one.

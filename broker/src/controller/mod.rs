@@ -5,6 +5,7 @@
 //! | loop | job | helpers |
 //! |---|---|---|
 //! | `reconcile` | opens and deletes replicas | `supervisor`, `group_init`, `rebuild`, `removal` |
+//! | `discovery` | finds peers that have changed their address | |
 //! | `registration` | registers this node in the catalog | |
 //! | `feature_level` | raises the cluster's feature level | |
 //! | `leader_report` | reports this node's leaderships and disk state | |
@@ -19,6 +20,7 @@
 
 mod catalog_voters;
 mod compaction;
+pub(crate) mod discovery;
 mod disk_pressure;
 mod feature_level;
 mod group_coordinator;
@@ -30,7 +32,7 @@ mod moves;
 pub(crate) mod offset_range;
 pub(crate) mod rebuild;
 mod reconcile;
-mod registration;
+pub(crate) mod registration;
 mod removal;
 mod repair;
 mod retention;
@@ -44,6 +46,7 @@ use std::sync::Arc;
 use crate::cluster::LocalNode;
 use catalog_voters::CatalogVoters;
 use compaction::CompactionController;
+use discovery::Discovery;
 use disk_pressure::DiskPressure;
 use feature_level::FeatureLevelController;
 use group_init::InitPermits;
@@ -74,6 +77,7 @@ impl Controllers {
         let reconciler = Reconciler::new(node.clone(), supervisor.clone(), disk_pressure.clone(), init_permits.clone());
         let tasks = &node.tasks;
         tasks.spawn("reconcile", Arc::new(reconciler).run());
+        tasks.spawn("discovery", Discovery::new(node.clone()).run());
         tasks.spawn("register", Registration::new(node.clone()).run());
         tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
         tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());

@@ -20,6 +20,7 @@ use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, Topi
 use futures::{StreamExt as _, stream};
 
 use super::{
+    discovery::learn_from_catalog,
     disk_pressure::DiskPressure,
     group_coordinator::GroupCoordinator,
     group_init::{self, InitPermit, InitPermits},
@@ -108,9 +109,6 @@ impl Reconciler {
         let mut orphans = BTreeMap::new();
         // Do not act on old state that is replayed after a restart.
         loop {
-            // Its addresses are needed, though: after the whole cluster has stopped, a node that joined has no other
-            // way to find its peers. Newer addresses arrive with the catalog.
-            self.learn_addresses();
             match self.node.catalog.group().wait_recovered(RECOVERY_LOG_INTERVAL).await {
                 Ok(true) => break,
                 Ok(false) => tracing::info!("waiting for the catalog: is a quorum of the cluster's nodes running?"),
@@ -126,7 +124,7 @@ impl Reconciler {
     async fn reconcile(self: &Arc<Self>, orphans: &mut BTreeMap<GroupId, Instant>) {
         self.supervisor.check().await;
         let wanted = self.wanted();
-        self.learn_addresses();
+        learn_from_catalog(&self.node);
         let missing = self.reserve_missing(&wanted);
         if !missing.is_empty() {
             // Separate tasks, so that a replica with a log never waits behind new ones that need permits.
@@ -225,21 +223,6 @@ impl Reconciler {
                 catalog.partitions_of_node(node).filter_map(|partition| ReplicaSpec::of(catalog, partition, node));
             assigned.map(|spec| (spec.group, spec)).collect()
         })
-    }
-
-    fn learn_addresses(&self) {
-        self.node.catalog.read(|catalog| {
-            for node in catalog.nodes() {
-                self.node.addresses.insert(node.id, node.peer_address.clone());
-            }
-            self.node.identity.set_registered(catalog.nodes().map(|node| node.id).collect());
-            if let Some(incarnation) = catalog.incarnation() {
-                let mut known = self.node.identity.incarnation.write();
-                if known.is_empty() {
-                    *known = incarnation.to_owned();
-                }
-            }
-        });
     }
 
     async fn open_replica(self: &Arc<Self>, spec: &ReplicaSpec, permit: Option<InitPermit>) -> Result<(), GroupError> {

@@ -3,14 +3,22 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Catalog, Command, Outcome};
+use busbar_proto::Refusal;
 
-use crate::cluster::{LocalNode, local_node::AdvertisedAddresses};
+use crate::cluster::LocalNode;
 
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// Registers this node, and initializes the cluster's name and incarnation if they are not set.
+/// Registers this node, and initializes the cluster's name and id if they are not set.
 pub(crate) struct Registration {
     node: Arc<LocalNode>,
+}
+
+/// Whether the catalog has this node with its current addresses.
+pub(crate) fn is_registered(local: &LocalNode, catalog: &Catalog) -> bool {
+    let (ours, known) = (&local.advertised, catalog.node(local.id()));
+    catalog.incarnation().is_some()
+        && known.is_some_and(|known| known.address == ours.client && known.peer_address == ours.peer)
 }
 
 impl Registration {
@@ -18,33 +26,28 @@ impl Registration {
         Self { node }
     }
 
-    /// Retries until the catalog has this node's current addresses.
+    /// Keeps this node's addresses in the catalog. Once is not enough: a node that returns to an earlier address may
+    /// find that one in its stale catalog, and the later one only after it has caught up.
     pub(crate) async fn run(self) {
-        let AdvertisedAddresses { client: address, peer: peer_address } = self.node.advertised.clone();
-        let node = self.node.id();
-        let is_current = |catalog: &Catalog| {
-            let known = catalog.node(node);
-            catalog.incarnation().is_some()
-                && known.is_some_and(|known| known.address == address && known.peer_address == peer_address)
-        };
-        while !self.node.catalog.read(is_current) {
-            let incarnation = format!("{:032x}", rand::random::<u128>());
-            let init = Command::InitCluster { cluster: self.node.config.cluster.name.clone(), incarnation };
-            let register = Command::RegisterNode {
-                node: Some(node),
-                address: address.clone(),
-                peer_address: peer_address.clone(),
-            };
-            let done = async {
-                let _: Outcome = self.node.catalog.submit(init).await?;
-                self.node.identity.wait_persisted().await;
-                self.node.catalog.submit(register).await
-            };
-            match done.await {
-                Ok(_) => tracing::info!(%node, "registered"),
+        let (catalog, node) = (&self.node.catalog, self.node.id());
+        let is_done = |catalog: &Catalog| is_registered(&self.node, catalog) || catalog.is_removed(node);
+        let mut applied = catalog.group().shared().watch();
+        while applied.wait_for(|_| !catalog.read(is_done)).await.is_ok() {
+            match self.register().await {
+                Ok(_) => tracing::info!(%node, cluster_id = self.node.identity.cluster_id(), "registered"),
                 Err(refusal) => tracing::warn!(%refusal, "not registered yet; retrying"),
             }
-            self.node.catalog.wait_until(RETRY_DELAY, is_current).await;
+            catalog.wait_until(RETRY_DELAY, is_done).await;
         }
+    }
+
+    async fn register(&self) -> Result<Outcome, Refusal> {
+        let LocalNode { catalog, config, identity, advertised, .. } = &*self.node;
+        let incarnation = format!("{:032x}", rand::random::<u128>());
+        let _: Outcome =
+            catalog.submit(Command::InitCluster { cluster: config.cluster.name.clone(), incarnation }).await?;
+        identity.wait_persisted().await;
+        let (address, peer_address) = (advertised.client.clone(), advertised.peer.clone());
+        catalog.submit(Command::RegisterNode { node: Some(self.node.id()), address, peer_address }).await
     }
 }

@@ -36,7 +36,7 @@ pub(crate) async fn prepare_learner(local: &LocalNode, replica: &LocalReplica, n
     let (leadership, members_at) = (group.leadership(), group.members_entry());
     let (Some(address), true) = (local.addresses.get(node), leadership.is_self) else { return false };
     let request = DropFormerRequest {
-        hello: Some(local.identity.hello()),
+        hello: Some(local.identity.hello_to(node)),
         group: group.id().get(),
         term: leadership.term.get(),
         members_at: members_at.map(|at| LogId { term: at.term.get(), index: at.index.get() }),

@@ -1,7 +1,7 @@
 //! Cluster bootstrap. Any initial node may write the catalog's first entry, because all of them write the same one. A
-//! node that joined, or that already knows its cluster's incarnation, never bootstraps.
+//! node that joined, or that already knows its cluster id, never bootstraps.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, time::Duration};
 
 use busbar_proto::NodeId;
 use tokio::sync::watch;
@@ -48,9 +48,9 @@ pub(super) fn initialize_stored(
 /// A node that has voted for another node can initialize the group only before the group starts. If that other node is
 /// lost, this node exits, since it is useless without a catalog, and bootstraps the cluster at its next start.
 pub(super) async fn bootstrap_cluster(
-    local: Arc<LocalNode>,
+    local: &LocalNode,
     initial_voters: BTreeSet<NodeId>,
-    failed: watch::Sender<Option<String>>,
+    failed: &watch::Sender<Option<String>>,
 ) {
     let group = local.catalog.group();
     if initial_voters.first() != Some(&local.id()) {
@@ -80,6 +80,8 @@ pub(super) async fn bootstrap_cluster(
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use busbar_proto::GroupId;
     use busbar_storage::{LogEngine, LogOptions, Vote, vfs::real::RealVfs};
 

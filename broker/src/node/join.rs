@@ -28,8 +28,9 @@ pub(super) struct Membership {
 
 impl Membership {
     /// How this node introduces itself to its peers.
-    pub(super) fn identity(&self, config: &Config) -> Identity {
-        Identity::new(config.cluster.name.clone(), self.incarnation.clone(), self.node)
+    pub(super) fn identity(&self, config: &Config, advertised: &AdvertisedAddresses) -> Identity {
+        let identity = Identity::new(config.cluster.name.clone(), self.incarnation.clone(), self.node);
+        identity.reachable_at(advertised.peer.clone())
     }
 }
 
@@ -45,7 +46,7 @@ pub(super) async fn find_membership(
         cluster.initial_nodes.iter().map(|node| (NodeId::new(node.id), node.peer_address.to_string())).collect();
     if let Some(known) = dir.identity()? {
         check_data_dir(config, &known)?;
-        // A known incarnation means that the cluster exists, so this node must not bootstrap another.
+        // A known cluster id means that the cluster exists, so this node must not bootstrap another.
         let initial_voters = initial_voters(config, known.node).filter(|_| known.incarnation.is_empty());
         return Ok(Membership { node: known.node, incarnation: known.incarnation, peers: initial, initial_voters });
     }
@@ -109,9 +110,9 @@ async fn join(
     Err(StartError::Join { addresses: addresses.join(", "), message })
 }
 
-/// Writes the cluster's incarnation to the data directory once it is known. This tells the directory apart from one of
+/// Writes the cluster id to the data directory once it is known. This tells the directory apart from one of
 /// another cluster, and from a new, empty one.
-pub(super) async fn persist_incarnation(local: Arc<LocalNode>, dir: DataDir) {
+pub(super) async fn persist_cluster_id(local: Arc<LocalNode>, dir: DataDir) {
     let mut applied = local.catalog.group().shared().watch();
     loop {
         let incarnation = local.catalog.read(|catalog| catalog.incarnation().map(str::to_owned));
@@ -121,7 +122,7 @@ pub(super) async fn persist_incarnation(local: Arc<LocalNode>, dir: DataDir) {
             match dir.claim(&identity) {
                 Ok(()) => return local.identity.set_persisted(incarnation),
                 Err(error) => {
-                    tracing::warn!(%error, "the cluster's incarnation can't be written to node.json; retrying");
+                    tracing::warn!(%error, "the cluster id can't be written to node.json; retrying");
                     tokio::time::sleep(PERSIST_RETRY_DELAY).await;
                     continue;
                 }

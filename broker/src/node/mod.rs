@@ -5,6 +5,7 @@
 
 mod bootstrap;
 mod error;
+mod guard;
 mod join;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -18,9 +19,9 @@ use tokio::sync::watch;
 
 use crate::{
     admission::Admission,
-    cluster::{LocalNode, ReplicatedCatalog, leaders::Leaders, replicas::ReplicaTable},
+    cluster::{LocalNode, ReplicatedCatalog, leaders::Leaders, replicas::ReplicaTable, serving::Serving},
     config::Config,
-    controller::Controllers,
+    controller::{Controllers, discovery},
     data_dir::DataDir,
     env::{Env, Tasks, net::Listener},
     listener::grpc,
@@ -32,7 +33,8 @@ use crate::{
     service::{Broker, peers::PeerHandler},
     telemetry::Metrics,
 };
-use bootstrap::{bootstrap_cluster, initialize_stored};
+use bootstrap::initialize_stored;
+use guard::Guard;
 
 pub use error::StartError;
 
@@ -56,7 +58,8 @@ impl Node {
         let (config, segments_max) = wiring::fit_descriptor_limit(config)?;
         let tasks = Tasks::with_blocking(blocking);
         let dir = DataDir::open(disk.files(), &config.node.data_dir)?;
-        let listeners = wiring::listen(&config, &*net)?;
+        dir.check_not_refused()?;
+        let listeners = wiring::listen(&config, &*net, &*clock)?;
         dir.check_log()?;
         let (engine, report) = disk.open_log(&dir.log(), wiring::log_options(&config, segments_max))?;
         tracing::info!(?report, "log opened");
@@ -66,9 +69,9 @@ impl Node {
         let store = disk.open_state(&dir.state())?;
         let lost = failed.clone();
         store.on_lost(Box::new(move |reason: &str| drop(lost.send_replace(Some(reason.to_owned())))));
-        let identity = Arc::new(membership.identity(&config));
+        let identity = Arc::new(membership.identity(&config, &listeners.advertised));
         rpc.set_identity(identity.clone());
-        let addresses = wiring::address_book(&membership.peers);
+        let addresses = wiring::address_book(&membership, &listeners.advertised);
         let seed_addresses: Vec<String> = config.cluster.join.iter().map(ToString::to_string).collect();
         engine.set_repair_source(wiring::repair_source(&identity, &addresses, &seed_addresses, &rpc));
         let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
@@ -80,8 +83,8 @@ impl Node {
         grpc::serve_peers(listeners.peers, peers, clock.clone(), &tasks);
         let log = engine.group(busbar_storage::GroupId(GroupId::CATALOG.get()))?;
         let stored = StoredGroup { id: GroupId::CATALOG, log: log.clone(), store: store.clone() };
-        let others: Vec<String> = addresses.others(membership.node).into_iter().chain(seed_addresses).collect();
-        wiring::restore_catalog(&stored, &others, &rpc).await?;
+        let others = || [addresses.others(membership.node), seed_addresses.clone()].concat();
+        wiring::restore_catalog(&stored, others, &rpc).await?;
         initialize_stored(&stored, membership.initial_voters.as_ref())?;
         let options = GroupOptions {
             id: GroupId::CATALOG,
@@ -101,6 +104,7 @@ impl Node {
             replicas: ReplicaTable::default(),
             admission: Admission::new(&config, engine.clone(), clock.clone()),
             metrics: Metrics::new(clock.clone()),
+            serving: Serving::default(),
             advertised: listeners.advertised,
             config,
             identity,
@@ -114,20 +118,17 @@ impl Node {
             registry,
         });
         hooks.attach(local.clone());
-        if let Some(voters) = membership.initial_voters {
-            local.tasks.spawn("bootstrap cluster", bootstrap_cluster(local.clone(), voters, failed));
-        }
-        Ok(Self::serve(local, fatal, listeners.clients, dir))
+        let (initial_voters, listening_since) = (membership.initial_voters, listeners.since);
+        Ok(Self::serve(Guard { local, dir, initial_voters, listening_since, failed }, fatal, listeners.clients))
     }
 
     /// The last step of the start: background work, then clients.
-    fn serve(
-        local: Arc<LocalNode>,
-        fatal: watch::Receiver<Option<String>>,
-        clients: Box<dyn Listener>,
-        dir: DataDir,
-    ) -> Self {
-        local.tasks.spawn("persist incarnation", join::persist_incarnation(local.clone(), dir));
+    fn serve(guard: Guard, fatal: watch::Receiver<Option<String>>, clients: Box<dyn Listener>) -> Self {
+        let local = guard.local.clone();
+        discovery::learn_from_catalog(&local);
+        tracing::info!(node = %local.id(), cluster_id = local.identity.cluster_id(), "starting to serve");
+        local.tasks.spawn("persist cluster id", join::persist_cluster_id(local.clone(), guard.dir.clone()));
+        local.tasks.spawn("guard", guard.run());
         let controllers = Controllers::start(local.clone());
         let broker = Arc::new(Broker::new(local.clone()));
         let tracker = wiring::start_client_tracker(&local.config, local.clock.clone(), &local.tasks);
@@ -160,11 +161,11 @@ impl Node {
         &self.broker
     }
 
-    /// Resolves with a message when the process must exit: the disk failed, the cluster removed this node, its catalog
-    /// failed, or the node that should bootstrap the cluster is lost. Cancel safe.
+    /// Resolves with a message when the process must exit: the disk failed, the cluster removed this node or knows
+    /// it with other data, its catalog failed, or the node that should bootstrap the cluster is lost. Cancel safe.
     pub async fn wait_fatal(&self) -> String {
-        let reported = |mut reason: watch::Receiver<Option<String>>| async move {
-            let reported = reason.wait_for(Option::is_some).await.map(|reason| reason.clone());
+        let reported = async {
+            let reported = self.fatal.clone().wait_for(Option::is_some).await.map(|reason| reason.clone());
             match reported {
                 Ok(reason) => reason.unwrap_or_default(),
                 Err(_) => std::future::pending().await,
@@ -172,8 +173,7 @@ impl Node {
         };
         tokio::select! {
             biased;
-            disk = reported(self.fatal.clone()) => disk,
-            removed = reported(self.local.identity.removal_reason()) => removed,
+            reason = reported => reason,
             catalog = self.local.catalog.wait_failed() => catalog,
         }
     }

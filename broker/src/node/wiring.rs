@@ -1,12 +1,16 @@
 //! The steps of a node's start that build one component from the configuration.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    io,
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
-use busbar_proto::NodeId;
+use busbar_proto::{NodeId, address};
 use busbar_storage::{LogEngine, LogOptions};
 use tokio::sync::watch;
 
-use super::error::StartError;
+use super::{error::StartError, join::Membership};
 use crate::{
     cluster::local_node::AdvertisedAddresses,
     config::{Config, HostPort},
@@ -23,7 +27,7 @@ use crate::{
             liveness::Liveness,
         },
         hibernation::{Hibernation, HibernationOptions, tick_suppression::suppress_ticks},
-        network::{AddressBook, Identity, Links, rpc_client::RpcClient, server::PeerWatch},
+        network::{AddressBook, Identity, Links, Source, rpc_client::RpcClient, server::PeerWatch},
         recovery::{rebuild::StoredGroup, repair::PeerRepairSource},
     },
 };
@@ -38,26 +42,38 @@ pub(super) struct Listeners {
     pub(super) clients: Box<dyn Listener>,
     pub(super) peers: Box<dyn Listener>,
     pub(super) advertised: AdvertisedAddresses,
+    /// When the ports were bound.
+    pub(super) since: Instant,
 }
 
-pub(super) fn listen(config: &Config, net: &dyn Net) -> Result<Listeners, StartError> {
+pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Result<Listeners, StartError> {
     let listen = &config.listen;
     let clients = accept::bind(net, &listen.address.to_string(), "clients")?;
     let peers = accept::bind(net, &listen.peer_address.to_string(), "peers")?;
-    let address_of = |advertised: &Option<HostPort>, listener: &dyn Listener| match advertised {
-        Some(address) => Ok(address.to_string()),
-        None => listener.address(),
-    };
-    let client = address_of(&listen.advertise, &*clients)?;
-    let peer = address_of(&listen.advertise_peer, &*peers)?;
-    Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer } })
+    let client = advertised(listen.advertise.as_ref(), &listen.address, &*clients)?;
+    let peer = advertised(listen.advertise_peer.as_ref(), &listen.peer_address, &*peers)?;
+    Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer }, since: clock.now() })
 }
 
-pub(super) fn address_book(peers: &[(NodeId, String)]) -> Arc<AddressBook> {
+/// The address that others connect to. A host name is kept, because it may resolve to another IP address later.
+fn advertised(advertise: Option<&HostPort>, listen: &HostPort, listener: &dyn Listener) -> io::Result<String> {
+    if let Some(address) = advertise {
+        return Ok(address.to_string());
+    }
+    if listen.port() != 0 {
+        return Ok(listen.to_string());
+    }
+    let bound = listener.address()?;
+    let (_, port) = address::parse_lenient(&bound, 0).map_err(io::Error::other)?;
+    Ok(address::format(listen.host(), port))
+}
+
+pub(super) fn address_book(membership: &Membership, advertised: &AdvertisedAddresses) -> Arc<AddressBook> {
     let addresses = Arc::new(AddressBook::default());
-    for (node, address) in peers {
+    for (node, address) in &membership.peers {
         addresses.insert(*node, address.clone());
     }
+    addresses.record(membership.node, Source::Announced, &advertised.peer);
     addresses
 }
 
@@ -164,17 +180,17 @@ pub(super) fn watch_peers(
 }
 
 /// Fetches from the other nodes what the local catalog lacks: damaged entries, and its checkpoint if the state
-/// directory was lost.
+/// directory was lost. `others` gives their addresses, which may change as they connect.
 pub(super) async fn restore_catalog(
     stored: &StoredGroup,
-    others: &[String],
+    others: impl Fn() -> Vec<String>,
     rpc: &RpcClient,
 ) -> Result<(), GroupError> {
     let mut repaired = stored.repair().await;
     for _ in 0..CATALOG_REBUILD_ATTEMPTS {
         if repaired.is_ok()
-            && (rebuild::restore_checkpoint(stored, others, rpc).await?
-                || rebuild::skip_ahead(stored, others, rpc).await?)
+            && (rebuild::restore_checkpoint(stored, &others(), rpc).await?
+                || rebuild::skip_ahead(stored, &others(), rpc).await?)
         {
             break;
         }

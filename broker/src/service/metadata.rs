@@ -3,11 +3,11 @@
 use std::{collections::BTreeSet, sync::Arc};
 
 use busbar_machine::catalog::TopicKind;
-use busbar_proto::{Refusal, v1};
+use busbar_proto::{NodeId, Reason, Refusal, v1};
 use tokio::sync::watch;
 
 use super::{context::RequestContext, views};
-use crate::cluster::LocalNode;
+use crate::cluster::{LocalNode, serving::Target};
 
 /// Responds to metadata requests from this node's state, without calling other nodes.
 pub(crate) struct MetadataHandler {
@@ -17,6 +17,20 @@ pub(crate) struct MetadataHandler {
 impl MetadataHandler {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
         Self { node }
+    }
+
+    /// This node's id, and its cluster's if it serves one. Waits briefly while the node starts. Cancel safe.
+    pub(crate) async fn identify(&self) -> (NodeId, Option<String>) {
+        self.node.serving.wait_started().await;
+        (self.node.id(), self.node.identity.cluster_id().filter(|_| self.node.refusal_to_serve().is_none()))
+    }
+
+    /// Checks that this node may handle a request. `cluster_id` is from [`MetadataHandler::identify`].
+    pub(crate) fn admit(&self, target: &Target, cluster_id: Option<&str>) -> Result<(), Refusal> {
+        match self.node.refusal_to_serve() {
+            Some(reason) => Err(Refusal::new(Reason::ShuttingDown, reason)),
+            None => target.check(cluster_id, self.node.id()),
+        }
     }
 
     /// The cluster as this node sees it, limited to `topics` unless that is empty. Unknown names are left out. Internal

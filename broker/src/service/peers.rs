@@ -122,7 +122,7 @@ async fn join(local: &LocalNode, request: JoinRequest) -> Result<JoinResponse, R
             format!("this is cluster {ours:?}, not {:?}: check cluster.name and cluster.join", request.cluster);
         return Err(Refusal::new(Reason::WrongCluster, message));
     }
-    // The response carries the cluster's incarnation. Later it proves to peers that the node still has its data.
+    // The response carries the cluster id. Later it proves to peers that the node still has its data.
     if !local.catalog.wait_until(BOOTSTRAP_WAIT, |catalog| catalog.incarnation().is_some()).await {
         let message = "this node has not seen the cluster's bootstrap finish yet: try again";
         return Err(Refusal::new(Reason::NoLeader, message));

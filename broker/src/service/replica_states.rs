@@ -77,7 +77,7 @@ pub(super) async fn gather(local: &LocalNode, topic: Option<TopicId>) -> Gathere
     });
     let calls = others.iter().map(|(node, address)| {
         let topic_id = topic_id.clone();
-        async move { (*node, local.rpc.describe_replicas(address, topic_id, GATHER_TIMEOUT).await) }
+        async move { (*node, local.rpc.describe_replicas(*node, address, topic_id, GATHER_TIMEOUT).await) }
     });
     let mut responses = vec![(local.id(), local_states(local, topic))];
     for (node, result) in join_all(calls).await {

@@ -8,6 +8,7 @@ mod monitoring;
 mod publish;
 
 mod subscribe;
+mod target;
 mod topics;
 pub(crate) mod transport;
 
@@ -50,11 +51,12 @@ pub(crate) fn serve_clients(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let topics = topics::server(broker.clone());
     let monitoring = monitoring::server(broker.clone(), tracker.clone());
-    let admin = AdminServer::new(admin::AdminService::new(broker))
+    let admin = AdminServer::new(admin::AdminService::new(broker.clone()))
         .max_decoding_message_size(1 << 20)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let routes =
         Routes::new(data).add_service(groups).add_service(admin).add_service(topics).add_service(monitoring).prepare();
+    let routes = target::checked(routes, broker);
     let inner = tasks.clone();
     accept::serve(listener, tracker, tasks, move |connection, protocol| {
         let (routes, tasks) = (routes.clone(), inner.clone());

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use busbar_peer::{
     DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest,
     FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, Hello, JoinRequest, JoinResponse,
+    LocateRequest, LocateResponse,
     peer_server::{Peer, PeerServer as GrpcServer},
 };
 use busbar_proto::{GroupId, LogIndex, limits};
@@ -30,7 +31,7 @@ impl<H: PeerHooks> PeerService<H> {
     /// Checks that the caller is a node of this cluster.
     fn check(&self, hello: Option<&Hello>) -> Result<(), Status> {
         let hello = hello.ok_or_else(|| Status::invalid_argument("the request has no hello"))?;
-        self.server.check_hello(hello).map(drop).map_err(|failed| Status::permission_denied(failed.message))
+        self.server.check_call(hello).map_err(Status::permission_denied)
     }
 }
 
@@ -74,5 +75,10 @@ impl<H: PeerHooks> Peer for PeerService<H> {
         self.check(request.hello.as_ref())?;
         self.hooks.drop_stale_replica(request).await?;
         Ok(Response::new(DropFormerResponse {}))
+    }
+
+    async fn locate(&self, request: Request<LocateRequest>) -> Result<Response<LocateResponse>, Status> {
+        let hello = request.into_inner().hello.ok_or_else(|| Status::invalid_argument("the request has no hello"))?;
+        Ok(Response::new(self.server.locate(&hello)))
     }
 }

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_peer::{Beat, CloseStream, Frame, frame::Body};
+use busbar_peer::{Beat, CloseStream, Frame, Hello, frame::Body};
 use busbar_proto::{GroupId, NodeId, backoff::Backoff};
 use parking_lot::Mutex;
 use tokio::{
@@ -42,6 +42,9 @@ const QUEUE_FRAMES: usize = 1024;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const BACKOFF_MIN: Duration = Duration::from_millis(50);
 const BACKOFF_MAX: Duration = Duration::from_millis(1000);
+/// The longest backoff of the control lane while nothing listens at the peer's address. A node that starts there with
+/// an empty data directory waits only a few of these for its peers.
+pub(crate) const REDIAL_INTERVAL: Duration = Duration::from_millis(130);
 /// A peer that is silent for this long is pinged.
 const PING_AFTER: Duration = Duration::from_secs(1);
 /// The connection is closed when the peer is silent for this long.
@@ -92,8 +95,8 @@ struct Inner {
     up: AtomicBool,
     /// Interrupts the backoff between two connection attempts.
     redial: Notify,
-    /// The id of the other node that was last found at the peer's address, or 0.
-    unexpected_node: AtomicU64,
+    /// The hello of the process at the other end, while the link is up.
+    remote: Mutex<Option<Hello>>,
     /// Closed append streams that the peer has not been notified of. Bounded by the streams opened on this connection.
     closed_streams: Mutex<Vec<(GroupId, u64)>>,
     backoffs: Backoffs,
@@ -103,6 +106,19 @@ struct Inner {
 struct Connection {
     replies: Incoming<ReadHalf<Stream>>,
     requests: WriteHalf<Stream>,
+}
+
+/// Why an attempt to connect failed.
+#[derive(Debug, PartialEq, Eq)]
+enum ConnectError {
+    /// The peer's address is not known, or it has left the cluster.
+    NoAddress,
+    /// No node responded.
+    Unreachable(String),
+    /// Another node listens at the peer's address.
+    OtherNode { address: String, found: u64 },
+    /// One of the two nodes refuses the other.
+    Refused { address: String, reason: String },
 }
 
 /// Handle to a link; cheap to clone.
@@ -132,7 +148,7 @@ impl Link {
             sequence: AtomicU64::new(1),
             up: AtomicBool::new(false),
             redial: Notify::new(),
-            unexpected_node: AtomicU64::new(0),
+            remote: Mutex::default(),
             closed_streams: Mutex::default(),
             backoffs: Backoffs::default(),
         }));
@@ -148,6 +164,11 @@ impl Link {
     /// Skips the current backoff delay, or the next one if the link is not waiting.
     pub(super) fn redial(&self) {
         self.0.redial.notify_one();
+    }
+
+    /// The hello of the process at the other end, while the link is up.
+    pub(super) fn remote(&self) -> Option<Hello> {
+        self.0.remote.lock().clone()
     }
 
     pub(crate) fn peer(&self) -> NodeId {
@@ -234,59 +255,71 @@ impl Link {
     async fn run(&self, frames: Receiver<Frame>) {
         let mut frames = frames;
         let mut backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);
+        let (peer, lane, mut last_error) = (self.peer(), self.0.options.lane, None);
         loop {
             match self.connect().await {
-                Ok(connection) => {
+                Ok((connection, theirs)) => {
                     backoff.reset();
+                    last_error = None;
+                    *self.0.remote.lock() = Some(theirs);
                     self.0.up.store(true, Ordering::Release);
-                    tracing::info!(peer = %self.peer(), lane = ?self.0.options.lane, "peer link is up");
+                    tracing::info!(%peer, ?lane, "peer link is up");
                     let reason = self.exchange_frames(&mut frames, connection).await;
                     self.0.up.store(false, Ordering::Release);
-                    tracing::info!(peer = %self.peer(), lane = ?self.0.options.lane, %reason, "peer link is down");
+                    *self.0.remote.lock() = None;
+                    tracing::info!(%peer, ?lane, %reason, "peer link is down");
                 }
-                Err(reason) => {
-                    tracing::debug!(peer = %self.peer(), lane = ?self.0.options.lane, %reason, "peer link can't connect");
-                }
+                Err(error) if last_error.as_ref() == Some(&error) => {}
+                Err(error) => self.log(last_error.insert(error)),
             }
             // Frames queued for the broken connection are stale. Their requests fail, and openraft sends them again.
             while frames.try_recv().is_ok() {}
             self.0.pending.lock().clear();
             self.0.closed_streams.lock().clear();
-            if tokio::time::timeout(backoff.next_delay(), self.0.redial.notified()).await.is_ok() {
+            let delay = match (lane, &last_error) {
+                (Lane::Control, Some(ConnectError::Unreachable(_))) => backoff.next_delay().min(REDIAL_INTERVAL),
+                _ => backoff.next_delay(),
+            };
+            if tokio::time::timeout(delay, self.0.redial.notified()).await.is_ok() {
                 backoff.reset();
             }
         }
     }
 
-    async fn connect(&self) -> Result<Connection, String> {
+    fn log(&self, error: &ConnectError) {
+        let (peer, lane) = (self.peer(), self.0.options.lane);
+        match error {
+            ConnectError::NoAddress => tracing::debug!(%peer, ?lane, "no address of the peer is known"),
+            ConnectError::Unreachable(reason) => tracing::debug!(%peer, ?lane, reason, "peer link can't connect"),
+            ConnectError::OtherNode { address, found } => {
+                tracing::warn!(%peer, ?lane, address, found, "another node listens at a peer's address");
+            }
+            ConnectError::Refused { address, reason } => {
+                tracing::error!(%peer, ?lane, address, reason, "the handshake with a peer is refused");
+            }
+        }
+    }
+
+    async fn connect(&self) -> Result<(Connection, Hello), ConnectError> {
         let LinkOptions { peer, identity, addresses, net, .. } = &self.0.options;
-        let address = addresses.get(*peer).ok_or_else(|| format!("no address of node {peer} is known"))?;
-        let outcome = tokio::time::timeout(CONNECT_TIMEOUT, handshake(&**net, identity, &address)).await;
-        let (connection, response) =
-            outcome.map_err(|_| "no response to the hello".to_owned())?.map_err(|error| error.to_string())?;
-        match response {
+        let address = addresses.get(*peer).ok_or(ConnectError::NoAddress)?;
+        let outcome = tokio::time::timeout(CONNECT_TIMEOUT, handshake(&**net, identity, *peer, &address)).await;
+        let outcome = outcome.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        let (connection, response) = outcome.map_err(|error| ConnectError::Unreachable(error.to_string()))?;
+        match response.and_then(|frame| frame.body) {
             // A new node may have taken a failed node's address. Its acknowledgements must not count for both.
-            Some(Frame { body: Some(Body::Hello(theirs)), .. }) if theirs.node != peer.get() => {
-                if self.0.unexpected_node.swap(theirs.node, Ordering::Relaxed) != theirs.node {
-                    tracing::warn!(%peer, %address, found = theirs.node, "another node listens at a peer's address");
-                }
-                Err(format!("node {} listens at {address}", theirs.node))
+            Some(Body::Hello(theirs)) if theirs.node != peer.get() => {
+                Err(ConnectError::OtherNode { address, found: theirs.node })
             }
-            Some(Frame { body: Some(Body::Hello(theirs)), .. }) => match identity.check_data_loss(&theirs) {
-                Ok(()) => Ok(connection),
-                Err(lost) => {
-                    tracing::error!(peer = %peer, %address, reason = lost.message, "refusing a peer");
-                    Err(lost.message)
-                }
+            Some(Body::Hello(theirs)) => match identity.check_data_loss(&theirs) {
+                Ok(()) => Ok((connection, theirs)),
+                Err(lost) => Err(ConnectError::Refused { address, reason: lost.message }),
             },
-            Some(Frame { body: Some(Body::Failed(failed)), .. }) => {
-                tracing::error!(peer = %peer, %address, reason = failed.message, "the peer refuses this node");
-                if identity.is_permanent_refusal(&failed) {
-                    identity.removal_reason.send_replace(Some(failed.message.clone()));
-                }
-                Err(failed.message)
+            Some(Body::Failed(failed)) => {
+                identity.record_refusal(&failed);
+                Err(ConnectError::Refused { address, reason: failed.message })
             }
-            _ => Err("the peer did not send a hello".to_owned()),
+            _ => Err(ConnectError::Unreachable("the peer did not send a hello".to_owned())),
         }
     }
 
@@ -340,9 +373,14 @@ impl Link {
 }
 
 /// Connects, sends this node's hello, and returns the peer's first frame unchecked.
-async fn handshake(net: &dyn Net, identity: &Identity, address: &str) -> io::Result<(Connection, Option<Frame>)> {
+async fn handshake(
+    net: &dyn Net,
+    identity: &Identity,
+    peer: NodeId,
+    address: &str,
+) -> io::Result<(Connection, Option<Frame>)> {
     let (read, mut requests) = tokio::io::split(net.dial(address).await?);
-    let hello = identity.hello();
+    let hello = identity.hello_to(peer);
     requests.write_all(PREAMBLE).await?;
     write_frame(&mut requests, Frame { body: Some(Body::Hello(hello)), ..Frame::default() }).await?;
     let mut replies = Incoming::untrusted(read);

@@ -11,9 +11,10 @@ use busbar_proto::{GroupId, NodeId};
 use parking_lot::Mutex;
 
 use super::{
-    address_book::AddressBook,
+    address_book::{AddressBook, Source},
     identity::Identity,
     link::{Lane, Link, LinkOptions},
+    protocol::DUPLICATE_NODE,
 };
 use crate::env::{Net, Tasks};
 
@@ -72,6 +73,42 @@ impl Links {
         }
     }
 
+    /// Records the address in the hello of a node of this cluster, and connects there at once if it is new.
+    ///
+    /// # Errors
+    /// The node is connected at another address, so the sender runs on a copy of its data directory. If the node has
+    /// really moved, that connection ends within seconds.
+    pub(crate) fn accept(&self, hello: &wire::Hello) -> Result<(), wire::Failed> {
+        let (node, address) = (NodeId::new(hello.node), &hello.peer_address);
+        if node == self.identity.node || address.is_empty() {
+            return Ok(());
+        }
+        let connected = self.open.lock().get(&(node, Lane::Control)).and_then(Link::remote);
+        let is_another = |other: &wire::Hello| other.boot != hello.boot && other.peer_address != *address;
+        if let Some(other) = connected.filter(|other| !other.peer_address.is_empty() && is_another(other)) {
+            let message = format!(
+                "node {node} is still connected at {}, so the process at {address:.261} is refused: run each node once",
+                other.peer_address
+            );
+            return Err(wire::Failed { reason: DUPLICATE_NODE.to_owned(), message });
+        }
+        if self.addresses.record(node, Source::Announced, address) {
+            tracing::info!(peer = %node, address, "a peer has announced its address");
+            self.redial(node);
+        }
+        Ok(())
+    }
+
+    /// The address that this node uses for each node.
+    pub(super) fn addresses(&self) -> Vec<wire::PeerNode> {
+        let entry = |(node, peer_address): (NodeId, String)| wire::PeerNode {
+            node: node.get(),
+            address: String::new(),
+            peer_address,
+        };
+        self.addresses.all().into_iter().map(entry).collect()
+    }
+
     /// Reconnects at once to a new process of `peer`. The links' backoff may have grown beyond the peer's heartbeat
     /// timeout. The peer would then suspect this node, and this node could not request its vote.
     pub(crate) fn redial(&self, peer: NodeId) {
@@ -85,6 +122,6 @@ impl Links {
 
     /// Whether a link to `peer` is up now.
     pub fn is_up(&self, peer: NodeId) -> bool {
-        self.open.lock().iter().any(|((node, _), link)| *node == peer && link.is_up())
+        self.open.lock().range((peer, Lane::Bulk)..=(peer, Lane::Control)).any(|(_, link)| link.is_up())
     }
 }

@@ -24,6 +24,8 @@ pub mod server;
 mod tests;
 
 pub use address_book::AddressBook;
+pub(crate) use address_book::Source;
 pub use hooks::PeerHooks;
 pub use identity::Identity;
+pub(crate) use identity::{Conflict, Rejection};
 pub use links::Links;

@@ -12,6 +12,12 @@ pub(super) const WINDOW_REQUESTS: usize = 64;
 pub(super) const NODE_REMOVED: &str = "NODE_REMOVED";
 /// Reason for a refused hello: the node's data directory is not the one that it registered with. It must exit.
 pub(super) const DATA_LOST: &str = "DATA_LOST";
+/// Reason for a refused hello: the node's cluster has another name or id.
+pub(super) const WRONG_CLUSTER: &str = "WRONG_CLUSTER";
+/// Reason for a refused hello: the node speaks another version of this protocol.
+pub(super) const WRONG_PROTOCOL: &str = "WRONG_PROTOCOL";
+/// Reason for a refused hello: another process runs as this node, at another address.
+pub(super) const DUPLICATE_NODE: &str = "DUPLICATE_NODE";
 
 /// The response to a request that failed without a specific reason code.
 pub(super) fn failed(message: &str) -> Body {

@@ -11,10 +11,10 @@ use std::{
 
 use busbar_peer::{
     Checkpoint, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse,
-    ForwardCommandRequest, Hello, JoinRequest, JoinResponse, peer_client::PeerClient,
+    ForwardCommandRequest, Hello, JoinRequest, JoinResponse, LocateRequest, LocateResponse, peer_client::PeerClient,
 };
 use busbar_proto::{
-    GroupId, LogIndex, Reason, Refusal,
+    GroupId, LogIndex, NodeId, Reason, Refusal, headers,
     v1::{
         DeleteGroupRequest, DescribeGroupRequest, DescribeGroupResponse, DescribeReplicasRequest,
         DescribeReplicasResponse, ListGroupsRequest, ListGroupsResponse, ResetGroupRequest, admin_client::AdminClient,
@@ -35,6 +35,11 @@ use crate::env::{Net, net::Stream};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// A search for peers waits for its slowest call, and a new cluster's bootstrap waits for a search.
+const LOCATE_TIMEOUT: Duration = Duration::from_secs(1);
+/// The ping interval during a call, and the time to respond to a ping. Without pings, the connection to a machine that
+/// has vanished would be kept for many minutes, although its name may resolve to another machine by then.
+const KEEP_ALIVE: Duration = Duration::from_secs(4);
 
 /// Makes calls to other nodes.
 #[derive(Debug)]
@@ -93,19 +98,46 @@ impl RpcClient {
         self.identity.get().map(|identity| identity.hello())
     }
 
+    /// A request for a client port, which only this cluster and, if given, only `node` may handle.
+    fn request<T>(&self, message: T, node: Option<NodeId>) -> tonic::Request<T> {
+        let mut request = tonic::Request::new(message);
+        if let Some(cluster_id) = self.identity.get().and_then(|identity| identity.cluster_id()?.parse().ok()) {
+            request.metadata_mut().insert(headers::CLUSTER_ID, cluster_id);
+        }
+        if let Some(node) = node {
+            request.metadata_mut().insert(headers::NODE_ID, node.get().into());
+        }
+        request
+    }
+
     fn channel(&self, address: &str) -> Result<Channel, Refusal> {
         if let Some(channel) = self.channels.lock().get(address) {
             return Ok(channel.clone());
         }
+        let channel = self.new_channel(address)?;
+        self.channels.lock().insert(address.to_owned(), channel.clone());
+        Ok(channel)
+    }
+
+    fn new_channel(&self, address: &str) -> Result<Channel, Refusal> {
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .map_err(|error| {
                 Refusal::new(Reason::InvalidArgument, format!("{address:?} is not a host:port address: {error}"))
             })?
             .connect_timeout(CONNECT_TIMEOUT)
+            .http2_keep_alive_interval(KEEP_ALIVE)
+            .keep_alive_timeout(KEEP_ALIVE)
             .timeout(CALL_TIMEOUT);
-        let channel = endpoint.connect_with_connector_lazy(connector(&self.net, address));
-        self.channels.lock().insert(address.to_owned(), channel.clone());
-        Ok(channel)
+        Ok(endpoint.connect_with_connector_lazy(connector(&self.net, address)))
+    }
+
+    /// Asks which node is at `peer_address`, and where its peers are. Each call has a connection of its own, because
+    /// the name may resolve to another node than before.
+    pub(crate) async fn locate(&self, peer_address: &str, hello: Hello) -> Result<LocateResponse, Refusal> {
+        let mut client = PeerClient::new(self.new_channel(peer_address)?);
+        let response = tokio::time::timeout(LOCATE_TIMEOUT, client.locate(LocateRequest { hello: Some(hello) })).await;
+        let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
+        response.map(tonic::Response::into_inner).map_err(|status| refusal(peer_address, &status))
     }
 
     /// Forwards a catalog command to the node at `peer_address`, which must lead the catalog. Returns the encoded
@@ -155,16 +187,17 @@ impl RpcClient {
         client.drop_former(request).await.map(drop).map_err(|status| refusal(peer_address, &status))
     }
 
-    /// Describes the replicas on the node at this client address.
+    /// Describes the replicas on `node`, which must be at this client address.
     pub async fn describe_replicas(
         &self,
+        node: NodeId,
         address: &str,
         topic_id: Bytes,
         limit: Duration,
     ) -> Result<DescribeReplicasResponse, Refusal> {
         let mut client =
             AdminClient::new(self.channel(address)?).max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX);
-        let mut request = tonic::Request::new(DescribeReplicasRequest { topic_id });
+        let mut request = self.request(DescribeReplicasRequest { topic_id }, Some(node));
         request.set_timeout(limit);
         let response = tokio::time::timeout(limit, client.describe_replicas(request)).await;
         match response {
@@ -183,7 +216,7 @@ impl RpcClient {
 
     /// Lists the consumer groups of the shards that the node at this client address leads.
     pub async fn list_groups(&self, address: &str, limit: Duration) -> Result<ListGroupsResponse, Refusal> {
-        let mut request = tonic::Request::new(ListGroupsRequest { direct: true });
+        let mut request = self.request(ListGroupsRequest { direct: true }, None);
         request.set_timeout(limit);
         let mut client = self.groups(address)?;
         match tokio::time::timeout(limit, client.list_groups(request)).await {
@@ -194,19 +227,22 @@ impl RpcClient {
 
     /// Describes a consumer group. The node at this client address must lead its shard.
     pub async fn describe_group(&self, address: &str, group: String) -> Result<DescribeGroupResponse, Refusal> {
-        let response = self.groups(address)?.describe_group(DescribeGroupRequest { group, direct: true }).await;
+        let request = self.request(DescribeGroupRequest { group, direct: true }, None);
+        let response = self.groups(address)?.describe_group(request).await;
         response.map(tonic::Response::into_inner).map_err(|status| refusal(address, &status))
     }
 
     /// Sets a consumer group's offsets at the node at this client address, which must lead its shard.
     pub async fn reset_group(&self, address: &str, request: ResetGroupRequest) -> Result<(), Refusal> {
-        let response = self.groups(address)?.reset_group(ResetGroupRequest { direct: true, ..request }).await;
+        let request = self.request(ResetGroupRequest { direct: true, ..request }, None);
+        let response = self.groups(address)?.reset_group(request).await;
         response.map(drop).map_err(|status| refusal(address, &status))
     }
 
     /// Deletes a consumer group at the node at this client address, which must lead its shard.
     pub async fn delete_group(&self, address: &str, group: String) -> Result<(), Refusal> {
-        let response = self.groups(address)?.delete_group(DeleteGroupRequest { group, direct: true }).await;
+        let request = self.request(DeleteGroupRequest { group, direct: true }, None);
+        let response = self.groups(address)?.delete_group(request).await;
         response.map(drop).map_err(|status| refusal(address, &status))
     }
 }

@@ -25,7 +25,7 @@ use super::{
     hooks::PeerHooks,
     identity::Identity,
     links::Links,
-    protocol::{NODE_REMOVED, PROTOCOL, WINDOW_REQUESTS, failed},
+    protocol::{NODE_REMOVED, WINDOW_REQUESTS, failed},
 };
 use crate::{
     env::{Clock, Tasks},
@@ -123,47 +123,41 @@ impl<H: PeerHooks> PeerServer<H> {
         &self.hooks
     }
 
-    /// Checks a peer's hello and returns this node's. A refusal has a reason code, and its message says what is wrong
-    /// and what to do.
+    /// Checks a peer's hello, learns its address, and returns this node's hello. A refusal has a reason code, and its
+    /// message says what is wrong and what to do.
     pub fn check_hello(&self, hello: &wire::Hello) -> Result<wire::Hello, wire::Failed> {
-        let ours = &self.identity;
-        let incarnation = ours.incarnation.read().clone();
-        let refused = |reason: &str, message| Err(wire::Failed { reason: reason.to_owned(), message });
-        if hello.protocol != PROTOCOL {
-            let message = format!(
-                "node {} speaks peer protocol {}, this node {PROTOCOL}: run one version on all nodes",
-                hello.node, hello.protocol
-            );
-            return refused("WRONG_PROTOCOL", message);
-        }
-        if hello.cluster != ours.cluster {
-            let message = format!(
-                "node {} belongs to cluster {:?}, this node to {:?}: check cluster.name and the addresses",
-                hello.node, hello.cluster, ours.cluster
-            );
-            return refused("WRONG_CLUSTER", message);
-        }
-        let both_known = !hello.incarnation.is_empty() && !incarnation.is_empty();
-        if both_known && hello.incarnation != incarnation {
-            let message = format!(
-                "node {} holds the data of another cluster of the same name ({:?}): start it with an empty data folder",
-                hello.node, hello.cluster
-            );
-            return refused("WRONG_CLUSTER", message);
-        }
-        ours.check_data_loss(hello)?;
+        self.identity.check_cluster(hello)?;
+        let ours = self.identity.hello();
         // Only for a node that certainly belongs to this cluster. A new node that was pointed at the wrong cluster must
         // not exit because of this.
+        let both_known = !hello.incarnation.is_empty() && !ours.incarnation.is_empty();
         if both_known && self.hooks.is_removed(NodeId::new(hello.node)) {
             let message = format!(
-                "node {} was removed from the cluster, and its id is not used again: let it join with an empty data \
-                 directory, as a new node",
+                "node {} was removed from the cluster, and its id is not used again. Its machine can join as a new \
+                 node: set cluster.join and a new node.data_dir, and unset node.id",
                 hello.node
             );
-            return refused(NODE_REMOVED, message);
+            return Err(wire::Failed { reason: NODE_REMOVED.to_owned(), message });
         }
-        let (node, boot) = (ours.node.get(), ours.boot.get());
-        Ok(wire::Hello { cluster: ours.cluster.clone(), incarnation, node, protocol: PROTOCOL, boot })
+        self.watch.links.accept(hello)?;
+        Ok(ours)
+    }
+
+    /// Checks the hello of a call, which may be meant for a node that had this one's address before.
+    pub(super) fn check_call(&self, hello: &wire::Hello) -> Result<(), String> {
+        self.check_hello(hello).map_err(|failed| failed.message)?;
+        match self.identity.is_addressee(hello) {
+            true => Ok(()),
+            false => Err(format!("this is node {}, not node {}", self.identity.node, hello.to_node)),
+        }
+    }
+
+    /// Responds to a node that searches for its peers.
+    pub(super) fn locate(&self, hello: &wire::Hello) -> wire::LocateResponse {
+        match self.check_hello(hello) {
+            Ok(ours) => wire::LocateResponse { hello: Some(ours), refusal: None, nodes: self.watch.links.addresses() },
+            Err(refusal) => wire::LocateResponse { hello: None, refusal: Some(refusal), nodes: Vec::new() },
+        }
     }
 
     /// Serves one connection after its preamble, until it closes. Calls `on_handshake` once the hello is accepted.
@@ -180,7 +174,7 @@ impl<H: PeerHooks> PeerServer<H> {
         {
             tracing::error!(peer = hello.node, reason = failed.message, times, "refusing a peer");
         }
-        let is_peer = checked.is_ok();
+        let is_peer = checked.is_ok() && self.identity.is_addressee(&hello);
         let body = Some(checked.map_or_else(Body::Failed, Body::Hello));
         let written = write_frame(&mut write, Frame { body, ..Frame::default() }).await;
         if written.is_err() || !is_peer {

@@ -26,7 +26,7 @@ use super::{
     client::NetworkFactory,
     frames::{Incoming, PREAMBLE, write_frame},
     link::{Lane, LinkError},
-    protocol::{DATA_LOST, NODE_REMOVED, PROTOCOL},
+    protocol::{DUPLICATE_NODE, PROTOCOL},
     server::{append_from_wire, wait_idle},
 };
 use crate::{
@@ -55,7 +55,8 @@ async fn run_script(script: Script, mut socket: TcpStream) -> std::io::Result<()
         input.trust();
         let body = match frame.body {
             Some(Body::Hello(_)) => {
-                Some(Body::Hello(Hello { protocol: PROTOCOL, node: PEER.get(), ..Hello::default() }))
+                let peer_address = PEER_ANNOUNCES.to_owned();
+                Some(Body::Hello(Hello { protocol: PROTOCOL, node: PEER.get(), peer_address, ..Hello::default() }))
             }
             Some(body) => script(&body),
             None => None,
@@ -68,6 +69,7 @@ async fn run_script(script: Script, mut socket: TcpStream) -> std::io::Result<()
 }
 
 const PEER: NodeId = NodeId::new(2);
+const PEER_ANNOUNCES: &str = "127.0.0.1:1";
 
 /// Returns connected links to a scripted peer.
 async fn links(script: Script, reply_timeout: Duration) -> Arc<Links> {
@@ -139,7 +141,7 @@ async fn a_redial_skips_the_backoff() {
     addresses.insert(PEER, "peer:1".into());
     let net = Arc::new(RefusingNet::default());
     let links = Links::new(Arc::new(identity), Arc::new(addresses), net.clone(), Tasks::new(), Duration::from_secs(5));
-    links.get(PEER, Lane::Control);
+    links.get(PEER, Lane::Bulk);
     let dialled = async {
         for _ in 0..30 {
             net.0.notified().await;
@@ -308,18 +310,16 @@ fn an_invalid_append_does_not_reach_a_group() {
     assert!(append_from_wire(wire::Append { previous, ..heartbeat() }).is_err(), "no index follows this one");
 }
 
-/// Otherwise a node of a new cluster could exit at its first start if its peers are slow.
-#[test]
-fn a_data_lost_refusal_is_not_permanent_once_the_incarnation_is_known() {
-    let refusal = |reason: &str| wire::Failed { reason: reason.to_owned(), message: String::new() };
-    let identity = Identity::new("test".into(), String::new(), NodeId::new(1));
-    assert!(
-        identity.is_permanent_refusal(&refusal(DATA_LOST)) && identity.is_permanent_refusal(&refusal(NODE_REMOVED))
-    );
-    identity.set_persisted("since the hello".into());
-    assert!(!identity.is_permanent_refusal(&refusal(DATA_LOST)), "the refused hello predates the incarnation");
-    assert!(identity.is_permanent_refusal(&refusal(NODE_REMOVED)));
-    assert!(!identity.is_permanent_refusal(&refusal("WRONG_CLUSTER")));
+/// Two processes under one id would vote and acknowledge independently.
+#[tokio::test]
+async fn a_copy_of_a_connected_peer_does_not_take_its_place() {
+    let links = links(|_| None, Duration::from_secs(5)).await;
+    let hello =
+        |boot, address: &str| Hello { node: PEER.get(), boot, peer_address: address.into(), ..Hello::default() };
+    let before = links.addresses();
+    assert_eq!(links.accept(&hello(7, "127.0.0.1:2")).unwrap_err().reason, DUPLICATE_NODE);
+    assert_eq!(links.addresses(), before);
+    links.accept(&hello(7, PEER_ANNOUNCES)).expect("a restart at the same address");
 }
 
 #[tokio::test]
