@@ -7,7 +7,7 @@ use busbar_proto::{NodeId, TopicId, v1};
 use bytes::Bytes;
 
 use crate::{
-    cluster::{Call, Cluster, Repeat, growth, pool},
+    cluster::{Call, Cluster, Repeat, channel::Channel, growth, pool},
     error::ClientError,
 };
 
@@ -411,8 +411,9 @@ impl Admin {
         let address = self.cluster.address_of(NodeId::new(node)).ok_or_else(unknown)?;
         let timeout = self.cluster.request_timeout;
         let call = Call { what: "describe replicas", repeat: Repeat::Safe, timeout };
-        let send =
-            |channel| async { pool::admin(channel).describe_replicas(v1::DescribeReplicasRequest::default()).await };
+        let send = |channel: Channel| async move {
+            pool::admin(channel.only(NodeId::new(node))).describe_replicas(v1::DescribeReplicasRequest::default()).await
+        };
         Ok(self.cluster.call_at(call, &address, send).await?.replicas)
     }
 }

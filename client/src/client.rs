@@ -2,11 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::v1;
-
 use crate::{
     admin::Admin,
-    cluster::{Call, Cluster, Repeat, address, pool},
+    cluster::{Cluster, address, connect},
     consumer::ConsumerBuilder,
     error::ClientError,
     group::GroupBuilder,
@@ -52,6 +50,12 @@ impl Client {
     /// Connects with options.
     pub fn builder() -> ClientBuilder {
         ClientBuilder::default()
+    }
+
+    /// The id of the cluster. Unlike the name, it differs between two clusters even if one has replaced the other. The
+    /// client uses only nodes with this id. `None` while the cluster is forming, or if its brokers do not report one.
+    pub fn cluster_id(&self) -> Option<&str> {
+        self.cluster.pool.pin.id()
     }
 
     /// A producer for a topic.
@@ -121,6 +125,7 @@ impl Client {
 #[must_use = "a builder does nothing until build() is called"]
 pub struct ClientBuilder {
     servers: String,
+    cluster_id: Option<String>,
     connect_timeout: Duration,
     request_timeout: Duration,
     env: Env,
@@ -130,6 +135,7 @@ impl Default for ClientBuilder {
     fn default() -> Self {
         Self {
             servers: format!("127.0.0.1:{}", address::DEFAULT_PORT),
+            cluster_id: None,
             connect_timeout: Duration::from_secs(5),
             request_timeout: Duration::from_secs(15),
             env: Env::system(),
@@ -141,6 +147,13 @@ impl ClientBuilder {
     /// A comma-separated list of `host:port`. Default `127.0.0.1:7400`.
     pub fn servers(mut self, servers: impl Into<String>) -> Self {
         self.servers = servers.into();
+        self
+    }
+
+    /// Connects only to the cluster with this id, as [`Client::cluster_id`] and `busbar cluster status` show it. By
+    /// default the client connects to the cluster that the servers belong to, and stays with that one.
+    pub fn cluster_id(mut self, id: impl Into<String>) -> Self {
+        self.cluster_id = Some(id.into());
         self
     }
 
@@ -165,18 +178,14 @@ impl ClientBuilder {
     /// Connects to any of the servers. Must be called inside a tokio runtime, which the client's tasks then use.
     ///
     /// # Errors
-    /// The list is invalid, or no broker responds.
+    /// The list is invalid, or no broker responds. `WRONG_CLUSTER` if no server has the expected cluster id, or if the
+    /// servers belong to two clusters and neither is clearly the one to use.
     pub async fn build(self) -> Result<Client, ClientError> {
-        let Self { servers, connect_timeout, request_timeout, env } = self;
+        let Self { servers, cluster_id, connect_timeout, request_timeout, env } = self;
         let request_timeout = request_timeout.min(FAR);
         let bootstrap = address::parse_list(&servers)?;
         let cluster = Cluster::new(env, Tasks::new(), bootstrap, connect_timeout, request_timeout);
-        let call = Call { what: "connect", repeat: Repeat::Safe, timeout: request_timeout };
-        let send = |channel| async { pool::broker(channel).metadata(v1::MetadataRequest::default()).await };
-        let sent_at = cluster.env.now();
-        let metadata = cluster.call(call, send).await?;
-        cluster.observe_broker_time(metadata.time_ms, cluster.env.now().saturating_duration_since(sent_at));
-        cluster.learn(&metadata.nodes);
+        connect::connect(&cluster, cluster_id.as_deref()).await?;
         Ok(Client { cluster })
     }
 }

@@ -4,6 +4,7 @@
 //! |---|---|
 //! | [`process`] | a cluster of `busbar serve` processes: start, kill, pause, join |
 //! | [`node`] | one such process, its directory and its ports |
+//! | [`relocate`] | changing the addresses of stopped nodes, and replacing them |
 //! | [`rot`] | corruption of a stopped node's files |
 //! | [`cli`] | running the `busbar` command and capturing its output |
 //! | [`groups`] | consumer group members that use the RPCs directly |
@@ -24,6 +25,7 @@ pub mod http;
 pub mod node;
 mod ports;
 pub mod process;
+pub mod relocate;
 pub mod rot;
 pub mod verify;
 pub mod wait;

@@ -2,7 +2,9 @@
 //! with failover between nodes. Once connected, a client keeps working even if every bootstrap node is gone.
 
 pub(crate) mod address;
+pub(crate) mod channel;
 pub(crate) mod clock;
+pub(crate) mod connect;
 pub(crate) mod error;
 pub(crate) mod growth;
 pub(crate) mod pool;
@@ -20,11 +22,12 @@ use busbar_proto::{NodeId, Reason, Refusal, v1};
 use futures::{StreamExt, stream::FuturesUnordered};
 use parking_lot::Mutex;
 use tokio::time::Instant;
-use tonic::{Response, Status, transport::Channel};
+use tonic::{Response, Status};
 
 use crate::{
     cluster::{
         address::Address,
+        channel::Channel,
         clock::ClusterClock,
         error::{ClientError, TransportError},
         pool::Pool,
@@ -34,7 +37,10 @@ use crate::{
         RETRY_BACKOFF,
         broker_health::{BrokerHealth, HealthPolicy},
     },
-    runtime::{env::Env, task::Tasks},
+    runtime::{
+        env::Env,
+        task::{Kind, Tasks},
+    },
 };
 
 /// How long to wait for one node's response to a call that other nodes could serve.
@@ -42,6 +48,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 /// If a node has not responded after this long, the call is also sent to the next node and the first response wins. A
 /// frozen or unreachable node then costs this delay, not a timeout.
 const HEDGE_DELAY: Duration = Duration::from_millis(250);
+/// A call refreshes the list of nodes if it is older than this. Topic watches keep it current, but a client that has
+/// none would lose the cluster when its nodes move one by one.
+const NODES_MAX_AGE: Duration = Duration::from_secs(5);
 
 /// Shared by all parts of a client.
 #[derive(Debug)]
@@ -51,7 +60,7 @@ pub(crate) struct Cluster {
     pub(crate) tasks: Tasks,
     pub(crate) request_timeout: Duration,
     bootstrap: Vec<Address>,
-    nodes: Mutex<Nodes>,
+    nodes: Arc<Mutex<Nodes>>,
     clock: Mutex<ClusterClock>,
     topics: Mutex<WatchRegistry>,
     /// Broker health, shared by all producers with the default policy.
@@ -65,6 +74,16 @@ struct Nodes {
     silent: BTreeSet<NodeId>,
     /// The node that responded last.
     preferred: Option<Address>,
+    /// When the list was last received or requested.
+    refreshed_at: Option<Instant>,
+}
+
+impl Nodes {
+    /// Takes the addresses of live nodes only: a node that is cut off may not know that another has moved.
+    fn update(&mut self, nodes: &[v1::Node]) {
+        let alive = nodes.iter().filter(|node| node.alive);
+        self.by_id.extend(alive.filter_map(|node| Some((NodeId::new(node.id), node.address.parse().ok()?))));
+    }
 }
 
 /// Whether a call may be repeated after its connection broke.
@@ -138,7 +157,7 @@ impl Cluster {
             tasks,
             request_timeout,
             bootstrap,
-            nodes: Mutex::default(),
+            nodes: Arc::default(),
             clock: Mutex::default(),
             topics: Mutex::default(),
             broker_health: Arc::new(BrokerHealth::new(HealthPolicy::default())),
@@ -182,6 +201,30 @@ impl Cluster {
         let mut known = self.nodes.lock();
         known.by_id = listed.collect();
         known.silent = silent.collect();
+        known.refreshed_at = Some(self.env.now());
+    }
+
+    /// Learns where nodes have moved from the metadata of a node that may lag. Forgets none.
+    pub(crate) fn learn_addresses(&self, nodes: &[v1::Node]) {
+        self.nodes.lock().update(nodes);
+    }
+
+    /// Asks the node that has just responded for the list of nodes, in the background, if that is due.
+    fn refresh_nodes(&self, channel: Channel) {
+        let now = self.env.now();
+        match &mut self.nodes.lock().refreshed_at {
+            Some(at) if now.saturating_duration_since(*at) >= NODES_MAX_AGE => *at = now,
+            _ => return,
+        }
+        let nodes = self.nodes.clone();
+        self.tasks.spawn(Kind::NodeRefresh, async move {
+            // No topic can have these names. No name would return all topics, and a single one an error.
+            let request = v1::MetadataRequest { topics: vec![String::new(), " ".to_owned()] };
+            let response = tokio::time::timeout(RESPONSE_TIMEOUT, pool::broker(channel).metadata(request)).await;
+            if let Ok(Ok(response)) = response {
+                nodes.lock().update(&response.get_ref().nodes);
+            }
+        });
     }
 
     /// Whether the node is a member and the last metadata reported it as alive.
@@ -350,8 +393,9 @@ impl Cluster {
         };
         let until = deadline.min(self.env.now() + node_timeout);
         let mut node_status = NodeStatus::Unreachable;
-        let failure = match tokio::time::timeout_at(until, send(channel)).await {
+        let failure = match tokio::time::timeout_at(until, send(channel.clone())).await {
             Ok(Ok(response)) => {
+                self.refresh_nodes(channel);
                 self.prefer(address);
                 return NodeResult::Done(response.into_inner());
             }

@@ -17,13 +17,14 @@ use busbar_proto::{
 };
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
-use tonic::{
-    codegen::http::Uri,
-    transport::{Channel, Endpoint},
-};
+use tonic::{codegen::http::Uri, transport::Endpoint};
 
 use crate::{
-    cluster::{address::Address, error::ClientError},
+    cluster::{
+        address::Address,
+        channel::{Channel, ClusterPin},
+        error::ClientError,
+    },
     runtime::env::Dialer,
 };
 
@@ -82,6 +83,7 @@ struct Connections {
 }
 
 pub(crate) struct Pool {
+    pub(crate) pin: Arc<ClusterPin>,
     connect_timeout: Duration,
     dialer: Option<Arc<dyn Dialer>>,
     /// Grows with the number of node addresses and of concurrently open streams.
@@ -90,7 +92,7 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn new(connect_timeout: Duration, dialer: Option<Arc<dyn Dialer>>) -> Self {
-        Self { connect_timeout, dialer, connections: Mutex::new(HashMap::new()) }
+        Self { pin: Arc::default(), connect_timeout, dialer, connections: Mutex::new(HashMap::new()) }
     }
 
     /// The channel to a broker for short calls. It connects on first use. Must be called inside the runtime.
@@ -148,7 +150,7 @@ impl Pool {
             .http2_keep_alive_interval(keep_alive.interval)
             .keep_alive_timeout(keep_alive.timeout)
             .keep_alive_while_idle(keep_alive.while_idle);
-        Ok(match self.dialer.clone() {
+        let connection = match self.dialer.clone() {
             None => endpoint.connect_lazy(),
             Some(dialer) => {
                 let address = address.clone();
@@ -157,7 +159,8 @@ impl Pool {
                     async { dialing.await.map(TokioIo::new) }
                 }))
             }
-        })
+        };
+        Ok(Channel::new(connection, self.pin.clone()))
     }
 }
 

@@ -86,7 +86,7 @@ async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequ
         Ok(stream) => stream,
         Err(error) => return error.to_string(),
     };
-    let mut events = match pool::broker(channel).subscribe(ReceiverStream::new(queue)).await {
+    let mut events = match pool::broker(channel.only(id.node)).subscribe(ReceiverStream::new(queue)).await {
         Ok(events) => events.into_inner(),
         Err(status) => return TransportError::of(&status).to_string(),
     };

@@ -11,6 +11,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub(crate) enum Kind {
     /// Watches one topic's leaders.
     TopicWatch,
+    /// Refreshes the list of nodes.
+    NodeRefresh,
     /// One Publish stream to one node.
     PublishStream,
     /// A producer's timers.

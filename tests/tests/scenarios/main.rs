@@ -1,9 +1,11 @@
 //! Scenarios with real `busbar` processes. They are one test program, so that the harness is compiled and linked once.
 
+mod addresses;
 mod bad_input;
 mod bench;
 mod chaos;
 mod cli;
+mod cluster_id;
 mod command_line;
 mod compaction;
 mod damage;

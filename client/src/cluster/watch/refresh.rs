@@ -74,7 +74,10 @@ impl MetadataRefresh {
         let request = v1::MetadataRequest { topics: vec![self.state.name.clone()] };
         let mut broker = pool::broker(self.cluster.pool.metadata_channel(address).ok()?);
         match tokio::time::timeout(RESPONSE_TIMEOUT, broker.metadata(request)).await.ok()? {
-            Ok(metadata) => Some(self.state.apply(metadata.get_ref())),
+            Ok(metadata) => {
+                self.cluster.learn_addresses(&metadata.get_ref().nodes);
+                Some(self.state.apply(metadata.get_ref()))
+            }
             Err(status) => {
                 let refusal = Refusal::from_status(&status)?;
                 (refusal.reason == Reason::UnknownTopic).then_some(TopicLookup::Missing)

@@ -1,0 +1,117 @@
+//! The channel that all calls use. It names the cluster, and for some calls the node, in each request's metadata.
+//!
+//! Another node may have taken an address: one of the same cluster, or one that has lost its data and bootstrapped a
+//! new cluster. Such a node refuses the request unread. The caller sees that as a failure to connect, and does what it
+//! does when a node is down.
+
+use std::{
+    sync::{Arc, OnceLock},
+    task::{Context, Poll},
+};
+
+use busbar_proto::{NodeId, headers};
+use futures::future::BoxFuture;
+use tonic::{
+    ConnectError,
+    body::Body,
+    codegen::{
+        Service, StdError,
+        http::{HeaderMap, HeaderValue, Request, Response},
+    },
+    transport,
+};
+
+/// The id of a client's cluster. Invariant: once set, it never changes.
+#[derive(Debug, Default)]
+pub(crate) struct ClusterPin {
+    id: OnceLock<HeaderValue>,
+    /// Set once the client has chosen its cluster.
+    is_chosen: OnceLock<()>,
+}
+
+impl ClusterPin {
+    /// Ends the choice of the cluster. If it has no id yet, because it is still forming or runs an older version, the
+    /// first id in a response counts.
+    pub(crate) fn choose(&self, id: Option<&str>) {
+        if let Some(id) = id.and_then(|id| HeaderValue::try_from(id).ok()) {
+            self.id.get_or_init(|| id);
+        }
+        self.is_chosen.get_or_init(|| ());
+    }
+
+    pub(crate) fn id(&self) -> Option<&str> {
+        self.id.get()?.to_str().ok()
+    }
+
+    fn observe(&self, response: &HeaderMap) {
+        if let (Some(()), Some(id)) = (self.is_chosen.get(), response.get(headers::CLUSTER_ID)) {
+            // A copy, because the original shares the connection's read buffer.
+            self.id.get_or_init(|| HeaderValue::from_bytes(id.as_bytes()).unwrap_or_else(|_| id.clone()));
+        }
+    }
+}
+
+/// A connection to one address. Cheap to clone.
+#[derive(Clone, Debug)]
+pub(crate) struct Channel {
+    connection: transport::Channel,
+    pin: Arc<ClusterPin>,
+    node: Option<NodeId>,
+}
+
+impl Channel {
+    pub(super) fn new(connection: transport::Channel, pin: Arc<ClusterPin>) -> Self {
+        Self { connection, pin, node: None }
+    }
+
+    /// Lets only `node` handle the calls.
+    pub(crate) fn only(self, node: NodeId) -> Self {
+        Self { node: Some(node), ..self }
+    }
+}
+
+impl Service<Request<Body>> for Channel {
+    type Response = Response<Body>;
+    type Error = StdError;
+    type Future = BoxFuture<'static, Result<Response<Body>, StdError>>;
+
+    fn poll_ready(&mut self, context: &mut Context<'_>) -> Poll<Result<(), StdError>> {
+        self.connection.poll_ready(context).map_err(Into::into)
+    }
+
+    fn call(&mut self, mut request: Request<Body>) -> Self::Future {
+        let (pin, cluster_id, node) = (self.pin.clone(), self.pin.id.get().cloned(), self.node);
+        if let Some(cluster_id) = &cluster_id {
+            request.headers_mut().insert(headers::CLUSTER_ID, cluster_id.clone());
+        }
+        if let Some(node) = node {
+            request.headers_mut().insert(headers::NODE_ID, node.get().into());
+        }
+        let response = self.connection.call(request);
+        Box::pin(async move {
+            let response = response.await?;
+            if let Some(found) = mismatch(response.headers(), cluster_id.as_ref(), node) {
+                return Err(ConnectError(found.into()).into());
+            }
+            pin.observe(response.headers());
+            Ok(response)
+        })
+    }
+}
+
+/// Describes the sender of a response, if it is not the one that the request named.
+fn mismatch(response: &HeaderMap, cluster_id: Option<&HeaderValue>, node: Option<NodeId>) -> Option<String> {
+    // Older brokers and proxies send neither value.
+    let found_node = response.get(headers::NODE_ID)?;
+    let text = |value: &HeaderValue| format!("{:.64}", String::from_utf8_lossy(value.as_bytes()));
+    match (cluster_id, response.get(headers::CLUSTER_ID)) {
+        (Some(_), None) => Some("the node there serves no cluster".to_owned()),
+        (Some(wanted), Some(found)) if wanted != found => {
+            Some(format!("the node there has cluster id {}, not {}", text(found), text(wanted)))
+        }
+        _ => {
+            let wanted = node.filter(|node| HeaderValue::from(node.get()) != *found_node)?;
+            Some(format!("the node there is node {}, not node {wanted}", text(found_node)))
+        }
+    }
+}

@@ -1,0 +1,165 @@
+//! Connecting: chooses the cluster that the listed servers belong to, and pins its id.
+//!
+//! The first response usually settles that. But a node that has lost its data may run as a new, empty cluster of the
+//! same name until its peers reach it, and an old node may outlive its cluster. So all servers are asked if the first
+//! one has no topics, or too few live nodes to account for most of the list.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use busbar_proto::{Reason, Refusal, headers, v1};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use tonic::{Response, Status};
+
+use super::{Call, Cluster, Repeat, channel::Channel, error::ClientError, pool};
+
+/// How long the other servers have to contradict the first one.
+const SECOND_RESPONSE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// One server's view of its cluster.
+#[derive(Debug)]
+struct View {
+    cluster_id: Option<String>,
+    metadata: v1::MetadataResponse,
+}
+
+impl View {
+    /// Whether the other servers need not be asked.
+    fn is_conclusive(&self, servers: usize, expected: Option<&str>) -> bool {
+        let alive = self.metadata.nodes.iter().filter(|node| node.alive).count();
+        match expected {
+            Some(_) => self.cluster_id.as_deref() == expected,
+            None => !self.metadata.topics.is_empty() && alive * 2 > servers,
+        }
+    }
+}
+
+/// Connects to the cluster with the `expected` id, or to the one that the servers belong to.
+pub(crate) async fn connect(cluster: &Cluster, expected: Option<&str>) -> Result<(), ClientError> {
+    let call = Call { what: "connect", repeat: Repeat::Safe, timeout: cluster.request_timeout };
+    let send = |channel| read_view(cluster, channel);
+    let servers = cluster.candidates();
+    let mut views = vec![cluster.call(call, send).await?];
+    let is_settled = |views: &[View]| views.last().is_some_and(|view| view.is_conclusive(servers.len(), expected));
+    if servers.len() > 1 && !is_settled(&views) {
+        let timeout = if expected.is_some() { call.timeout } else { call.timeout.min(SECOND_RESPONSE_TIMEOUT) };
+        let ask = |address| cluster.call_at(Call { timeout, ..call }, address, send);
+        let mut responses: FuturesUnordered<_> = servers.iter().map(ask).collect();
+        while !is_settled(&views)
+            && let Some(response) = responses.next().await
+        {
+            views.extend(response.ok());
+        }
+    }
+    let chosen = match (views.last().filter(|_| is_settled(&views)), expected) {
+        (Some(conclusive), _) => conclusive,
+        (None, Some(expected)) => return Err(unconfirmed(&views, expected).into()),
+        (None, None) => choose(&views)?,
+    };
+    cluster.pool.pin.choose(chosen.cluster_id.as_deref());
+    cluster.learn(&chosen.metadata.nodes);
+    if views.iter().any(|view| view.cluster_id != chosen.cluster_id) {
+        cluster.prefer_another();
+    }
+    Ok(())
+}
+
+async fn read_view(cluster: &Cluster, channel: Channel) -> Result<Response<View>, Status> {
+    let sent_at = cluster.env.now();
+    let response = pool::broker(channel).metadata(v1::MetadataRequest::default()).await?;
+    cluster.observe_broker_time(response.get_ref().time_ms, cluster.env.now().saturating_duration_since(sent_at));
+    let cluster_id = response.metadata().get(headers::CLUSTER_ID).and_then(|id| id.to_str().ok()).map(str::to_owned);
+    Ok(response.map(|metadata| View { cluster_id, metadata }))
+}
+
+/// The error if no server has the expected cluster id.
+fn unconfirmed(views: &[View], expected: &str) -> Refusal {
+    match views.iter().find_map(|view| view.cluster_id.as_deref()) {
+        Some(found) => {
+            let message = format!("the servers have cluster id {found:.64}, not {expected:?}: check the addresses");
+            Refusal::new(Reason::WrongCluster, message)
+        }
+        None if views.iter().all(|view| view.metadata.nodes.is_empty()) => {
+            Refusal::new(Reason::NoLeader, "the servers belong to no cluster yet")
+        }
+        None => {
+            let message = "the cluster id can't be checked, because the servers do not report it: upgrade them";
+            Refusal::new(Reason::FailedPrecondition, message)
+        }
+    }
+}
+
+/// Prefers a cluster with topics to an empty one, and then the one with more responding nodes.
+fn choose(views: &[View]) -> Result<&View, ClientError> {
+    let mut clusters: BTreeMap<Option<&str>, BTreeMap<u64, &View>> = BTreeMap::new();
+    for view in views {
+        clusters.entry(view.cluster_id.as_deref()).or_default().insert(view.metadata.answered_by, view);
+    }
+    let ranked = clusters.values().filter_map(|nodes| {
+        let size = |view: &&View| (view.metadata.topics.len(), view.metadata.nodes.len());
+        let view = nodes.values().copied().max_by_key(size)?;
+        let (topics, members) = size(&view);
+        // Nodes without an id run an older version or are still starting, so they lose a tie.
+        Some(((topics > 0, members > 0, nodes.len(), view.cluster_id.is_some()), view))
+    });
+    let mut ranked: Vec<_> = ranked.collect();
+    ranked.sort_by_key(|(rank, _)| *rank);
+    match ranked.as_slice() {
+        [.., (second_rank, second), (rank, first)] if rank == second_rank => {
+            let [first, second] = [first, second].map(|view| view.cluster_id.as_deref().unwrap_or_default());
+            let message = format!(
+                "the servers belong to different clusters, with ids {first:.64} and {second:.64}: list the servers of \
+                 only one"
+            );
+            Err(Refusal::new(Reason::WrongCluster, message).into())
+        }
+        [.., (_, first)] => Ok(first),
+        [] => Err(ClientError::Closed),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The view of a node in a cluster with this many live nodes and topics.
+    fn view(cluster_id: &str, node: u64, nodes: usize, topics: usize) -> View {
+        let metadata = v1::MetadataResponse {
+            answered_by: node,
+            nodes: vec![v1::Node { alive: true, ..Default::default() }; nodes],
+            topics: vec![v1::Topic::default(); topics],
+            ..Default::default()
+        };
+        View { cluster_id: Some(cluster_id.to_owned()).filter(|id| !id.is_empty()), metadata }
+    }
+
+    #[test]
+    fn the_cluster_of_a_node_that_lost_its_data_is_not_chosen() {
+        for (what, views, want) in [
+            ("one wiped", vec![view("new", 1, 1, 0), view("old", 2, 3, 1)], Ok(Some("old"))),
+            ("two wiped", vec![view("new", 1, 2, 0), view("new", 2, 2, 0), view("old", 3, 3, 1)], Ok(Some("old"))),
+            ("and used", vec![view("new", 1, 1, 5), view("old", 2, 3, 1), view("old", 3, 3, 1)], Ok(Some("old"))),
+            ("not formed", vec![view("", 1, 0, 0), view("", 2, 0, 0), view("old", 3, 3, 0)], Ok(Some("old"))),
+            ("old brokers", vec![view("new", 1, 1, 0), view("", 2, 3, 1)], Ok(None)),
+            ("an upgrade", vec![view("old", 1, 3, 1), view("", 2, 3, 1)], Ok(Some("old"))),
+            ("a tie", vec![view("new", 1, 1, 1), view("new", 1, 1, 1), view("old", 2, 3, 1)], Err(true)),
+        ] {
+            let chosen = choose(&views).map(|view| view.cluster_id.as_deref());
+            assert_eq!(chosen.map_err(|error| error.reason() == Some(Reason::WrongCluster)), want, "{what}");
+        }
+    }
+
+    #[test]
+    fn only_a_used_cluster_that_accounts_for_most_servers_is_taken_unchecked() {
+        assert!(view("a", 1, 2, 1).is_conclusive(3, None));
+        assert!(!view("a", 1, 1, 1).is_conclusive(3, None) && !view("a", 1, 3, 0).is_conclusive(3, None));
+        assert!(view("a", 1, 1, 0).is_conclusive(3, Some("a")) && !view("b", 1, 3, 1).is_conclusive(3, Some("a")));
+    }
+
+    #[test]
+    fn the_error_says_why_an_expected_id_is_not_confirmed() {
+        let reason = |views: &[View]| unconfirmed(views, "a").reason;
+        assert_eq!(reason(&[view("", 1, 3, 1), view("b", 2, 3, 1)]), Reason::WrongCluster);
+        assert_eq!(reason(&[view("", 1, 3, 1)]), Reason::FailedPrecondition);
+        assert_eq!(reason(&[view("", 1, 0, 0)]), Reason::NoLeader);
+    }
+}
