@@ -123,10 +123,10 @@ fn quorum(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
 }
 
 fn registered(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
-    let is_current = node.catalog.read(|catalog| {
-        let known = catalog.node(node.id());
-        known.is_some_and(|known| known.address == node.advertised.client && known.peer_address == node.advertised.peer)
-    });
+    if let Some(reason) = node.refusal_to_serve() {
+        return Err(reason);
+    }
+    let is_current = node.catalog.read(|catalog| crate::controller::registration::is_registered(node, catalog));
     require(is_current, "the catalog does not have this node with its current addresses")
 }
 
