@@ -84,8 +84,7 @@ fn differences(options: &Options, info: &TopicInfo) -> Option<String> {
         || options.durability.is_some_and(|wanted| wanted != info.durability);
     differs.then(|| {
         format!(
-            "note: topic {0} exists and is used unchanged; delete it first (busbar topic delete {0}) or choose another \
-             to get the requested settings",
+            "note: topic {0} exists and is used unchanged; choose another topic to get the requested settings",
             options.topic
         )
     })

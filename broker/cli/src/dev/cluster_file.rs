@@ -65,8 +65,12 @@ impl ClusterFile {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error).with_context(|| format!("can't read {}", path.display())),
         };
-        let file = serde_json::from_str(&text)
-            .with_context(|| format!("{} is damaged: remove it and run `busbar dev up` again", path.display()))?;
+        let file = serde_json::from_str(&text).with_context(|| {
+            format!(
+                "{} is damaged: remove only this file, and run `busbar dev up` with the same options",
+                path.display()
+            )
+        })?;
         Ok(Some(file))
     }
 

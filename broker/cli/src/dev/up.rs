@@ -74,13 +74,10 @@ fn plan(earlier: Option<(Ports, u16)>, base_port: Option<u16>, nodes: Option<u16
         return Ok((Ports::from_base(base_port.unwrap_or(BASE_PORT_DEFAULT))?, nodes.unwrap_or(NODES_DEFAULT)));
     };
     if nodes.is_some_and(|nodes| nodes != count) {
-        bail!("the directory holds a cluster of {count} nodes: omit -n, use another --dir, or remove the directory");
+        bail!("the directory holds a cluster of {count} nodes: omit -n, or use another --dir");
     }
     if base_port.is_some_and(|port| port != ports.base()) {
-        bail!(
-            "the directory holds a cluster with base port {}: omit --base-port, use another --dir, or remove it",
-            ports.base()
-        );
+        bail!("the directory holds a cluster with base port {}: omit --base-port, or use another --dir", ports.base());
     }
     Ok((ports, count))
 }

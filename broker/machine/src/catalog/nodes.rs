@@ -64,7 +64,7 @@ impl Catalog {
         if let Some(id) = wanted.filter(is_taken) {
             let message = format!(
                 "node {id} is already in this cluster, and a new data directory lacks the entries that it has \
-                 acknowledged: join without an id (node.id); if node {id} is lost, drain and remove it"
+                 acknowledged: join without an id (node.id); if node {id} is lost, drain and remove it after that"
             );
             return Err(refusal(Reason::FailedPrecondition, message));
         }

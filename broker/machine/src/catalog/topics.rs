@@ -95,7 +95,9 @@ impl Catalog {
             .parse()
             .map_err(|error| refusal(Reason::InvalidName, format!("topic name refused: {error}")))?;
         if self.topic_ids.contains_key(&name) {
-            let message = format!("topic '{name}' was created by a user, but the cluster needs that name: delete it");
+            let message = format!(
+                "topic '{name}' was created by a user, but the cluster needs that name: copy its records, then delete it"
+            );
             return Err(refusal(Reason::TopicExists, message));
         }
         self.check_new_topic(&name, id, shards)?;
@@ -190,7 +192,10 @@ impl Catalog {
         }
         check_partition_count(name, partitions)?;
         if self.topics.len() >= limits::TOPICS_MAX {
-            let message = format!("the cluster has the maximum of {} topics: delete one first", self.topics.len());
+            let message = format!(
+                "the cluster has the maximum of {} topics: delete one that is no longer needed",
+                self.topics.len()
+            );
             return Err(refusal(Reason::LimitReached, message));
         }
         self.check_partitions_left(name, partitions)
@@ -201,7 +206,7 @@ impl Catalog {
         if partitions as usize > left {
             let message = format!(
                 "topic '{name}' needs {partitions} partitions, but only {left} of the cluster's {PARTITIONS_MAX} are \
-                 left: delete topics, or use fewer"
+                 left: use fewer, or delete topics that are no longer needed"
             );
             return Err(refusal(Reason::LimitReached, message));
         }
@@ -217,7 +222,7 @@ impl Catalog {
         }
         let message = format!(
             "topic '{name}' needs {more} replicas, but the nodes have {taken} of {capacity} already \
-             (limits.replicas_max is {max} a node): delete topics, use fewer partitions, or add nodes"
+             (limits.replicas_max is {max} a node): use fewer partitions, add nodes, or delete unneeded topics"
         );
         Err(refusal(Reason::LimitReached, message))
     }

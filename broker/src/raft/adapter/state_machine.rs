@@ -135,8 +135,8 @@ impl StateMachine {
             return Err(io::Error::other(format!(
                 "the log starts after entry {}, and the checkpoint for that entry is missing or damaged: the state \
                  directory was deleted or does not belong to this log, and no peer has sent a matching checkpoint. \
-                 Check that a quorum of the nodes is running. Otherwise drain and remove this node from another one, \
-                 then let it join again with an empty data directory",
+                 Check that a quorum of the nodes is running. Otherwise add a node with an empty data directory, then \
+                 drain and remove this one. Keep this directory until the drain is done: it may hold the only copy",
                 purged.index
             )));
         }
