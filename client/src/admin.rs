@@ -9,6 +9,7 @@ use bytes::Bytes;
 use crate::{
     cluster::{Call, Cluster, Repeat, channel::Channel, growth, pool},
     error::ClientError,
+    placement::Placement,
 };
 
 /// The timeout for a change, which the catalog's leader must replicate first.
@@ -333,6 +334,11 @@ impl Admin {
     pub async fn drain_node(&self, node: u64) -> Result<u32, ClientError> {
         let request = v1::DrainNodeRequest { node };
         call!(self, "drain the node", Unsent, CHANGE_TIMEOUT, admin.drain_node, request).map(|done| done.moves)
+    }
+
+    /// The calls that rebalance the cluster, cancel moves and end drains.
+    pub fn placement(&self) -> Placement {
+        Placement::new(self.cluster.clone())
     }
 
     /// Removes a node that holds no replica. Its id is never reused.

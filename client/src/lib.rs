@@ -104,6 +104,7 @@ mod monitoring;
 mod partition_table;
 mod partitioner;
 mod patterns;
+mod placement;
 mod producer;
 mod record;
 mod report;
@@ -120,7 +121,7 @@ pub use busbar_proto::{
     Reason, Refusal,
     batch::Compression,
     filter::{DigestNameError, Filter, FilterError},
-    partition_of_key, v1,
+    ops, partition_of_key, v1,
 };
 
 pub use self::{
@@ -148,6 +149,7 @@ pub use self::{
             RequesterBuilder, RequesterStats, Responder, ResponderBuilder, ResponderError,
         },
     },
+    placement::Placement,
     producer::{Delivered, Delivery, LastStored, Producer, ProducerBuilder, ProducerStats},
     record::Record,
     report::{Attempt, AttemptOutcome, DeliveryReport, RetryDecision},

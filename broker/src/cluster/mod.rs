@@ -7,6 +7,7 @@
 //! | `catalog_machine` | the catalog as a Raft state machine |
 //! | `leaders` | the leader of each group and the disk state of each node, from node reports |
 //! | `quorum` | whether a leader has a quorum |
+//! | `placement` | the nodes that can take replicas, and the wait for their racks |
 //! | `replicas` | the table of replicas on this node |
 //! | `serving` | whether this node serves clients |
 //! | `shard_topics` | the topic changes that a consumer group shard must apply |
@@ -15,6 +16,7 @@ mod catalog;
 mod catalog_machine;
 pub(crate) mod leaders;
 pub(crate) mod local_node;
+pub(crate) mod placement;
 pub(crate) mod quorum;
 pub(crate) mod replicas;
 pub(crate) mod serving;

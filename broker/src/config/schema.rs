@@ -18,6 +18,9 @@ schema! {
         id: Option<u64> = None;
         /// Directory for all of this node's data. It is created if missing. Only one process can use it at a time.
         data_dir: PathBuf = PathBuf::from("busbar-data");
+        /// The rack, zone or other failure domain of this node. The replicas of a partition are spread over racks. A
+        /// node without one counts as a rack of its own.
+        rack: Option<String> = None;
     }
 
     /// The cluster this node belongs to.
@@ -119,6 +122,16 @@ schema! {
         /// Default session timeout: when a member is silent for this long, its partitions are reassigned. A member can
         /// request a different timeout.
         session_timeout_ms: Millis = Millis::new(10_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);
+    }
+
+    /// Moves of partitions, including those of drains and rebalances. Use the same values on all nodes.
+    moves: Moves {
+        /// Maximum number of partitions that this node copies to new replicas at once. A rebalance also keeps at most
+        /// this many moves in progress in the whole cluster.
+        in_flight_max: u32 = 8, min 1;
+        /// Maximum rate at which this node copies stored records to new replicas. Records that are published during a
+        /// move are sent in addition.
+        bytes_per_second: ByteSize = ByteSize::mib(32), min ByteSize::new(64 << 10);
     }
 
     /// Key compaction.

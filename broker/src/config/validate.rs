@@ -38,6 +38,9 @@ impl Config {
                 format!("{name:?} is not a valid cluster name: use 1 to {CLUSTER_NAME_BYTES_MAX} of a-z A-Z 0-9 . _ -");
             errors.push(ConfigError::new("cluster.name", rule));
         }
+        if let Some(Err(rule)) = self.node.rack.as_deref().map(busbar_machine::catalog::check_rack) {
+            errors.push(ConfigError::new("node.rack", rule));
+        }
         if self.node.id == Some(0) {
             errors.push(ConfigError::new("node.id", "0 means \"no node\": ids start at 1"));
         }

@@ -8,7 +8,7 @@ use std::{
 
 use busbar_proto::NodeId;
 
-use super::lag::can_lead;
+use super::{lag::can_lead, racks::spread_voters};
 use crate::{cluster::LocalNode, raft::GroupError};
 
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -64,12 +64,21 @@ impl CatalogVoters {
         let is_caught_up = |node: &NodeId| lags.iter().any(|lag| lag.node == *node && can_lead(lag));
         let spare =
             nodes.iter().filter(|(node, draining)| !**draining && learners.contains(node) && is_caught_up(node));
-        for (node, _) in spare {
+        let spare: Vec<NodeId> = spare.map(|(node, _)| *node).collect();
+        for node in &spare {
             if wanted.len() < CATALOG_VOTERS {
                 wanted.insert(*node);
             }
         }
-        match Step::next(self.node.id(), &voters, wanted, |node| self.node.leaders.is_alive(node, now)) {
+        let is_alive = |node| self.node.leaders.is_alive(node, now);
+        spread_voters(
+            &mut wanted,
+            &spare,
+            &self.node.catalog.read(|catalog| catalog.racks()),
+            self.node.id(),
+            is_alive,
+        );
+        match Step::next(self.node.id(), &voters, wanted, is_alive) {
             Step::Transfer(target) => return group.transfer_leader(target).await,
             Step::Change(wanted) => {
                 tracing::info!(?voters, ?wanted, "changing the catalog's voters");

@@ -9,7 +9,10 @@
 //! | `registration` | registers this node in the catalog | |
 //! | `feature_level` | raises the cluster's feature level | |
 //! | `leader_report` | reports this node's leaderships and disk state | |
-//! | `moves` | moves partitions and leaderships | `stale_replica`, `disk_pressure`, `leadership`, `lag` |
+//! | `moves` | moves partitions and leaderships | `copy_slots`, `stale_replica`, `disk_pressure`, `leadership`, `lag` |
+//! | `rebalance` | plans a rebalance and starts its moves | |
+//! | `racks` | reports this node's rack | |
+//! | `shard_growth` | adds replicas to the shards of consumer groups | |
 //! | `retention` | advances log starts and purges logs | |
 //! | `compaction` | compacts partitions | |
 //! | `repair` | repairs known damage from other replicas | `supervisor`, `offset_range` |
@@ -20,6 +23,7 @@
 
 mod catalog_voters;
 mod compaction;
+mod copy_slots;
 pub(crate) mod discovery;
 mod disk_pressure;
 mod feature_level;
@@ -30,6 +34,8 @@ mod leader_report;
 mod leadership;
 mod moves;
 pub(crate) mod offset_range;
+mod racks;
+mod rebalance;
 pub(crate) mod rebuild;
 mod reconcile;
 pub(crate) mod registration;
@@ -37,6 +43,7 @@ mod removal;
 mod repair;
 mod retention;
 mod scrub;
+mod shard_growth;
 pub(crate) mod stale_replica;
 mod supervisor;
 pub(crate) mod tombstones;
@@ -53,11 +60,14 @@ use group_init::InitPermits;
 use leader_report::LeaderReporter;
 use leadership::transfer_all_leaderships;
 use moves::MoveController;
+use racks::RackReporter;
+use rebalance::Rebalancer;
 use reconcile::Reconciler;
 use registration::Registration;
 use repair::RepairController;
 use retention::RetentionController;
 use scrub::Scrubber;
+use shard_growth::ShardGrowth;
 use supervisor::Supervisor;
 use tombstones::TombstoneController;
 
@@ -82,6 +92,9 @@ impl Controllers {
         tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
         tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());
         tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
+        tasks.spawn("rebalance", Rebalancer::new(node.clone()).run());
+        tasks.spawn("rack", RackReporter::new(node.clone()).run());
+        tasks.spawn("shard growth", ShardGrowth::new(node.clone()).run());
         tasks.spawn("retention", RetentionController::new(node.clone()).run());
         tasks.spawn("compaction", CompactionController::new(node.clone()).run());
         tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());

@@ -1,22 +1,25 @@
 //! Partition moves. The leader of a partition carries out the move that the catalog describes, one step per tick, from
-//! whatever state it finds, so a new leader continues where the last one stopped. The same tick drives [`DiskPressure`]
-//! and [`LeaderBalancer`].
+//! whatever state it finds. So a new leader continues where the last one stopped, and a cancelled move is one more move.
+//! The same tick drives [`DiskPressure`] and [`LeaderBalancer`].
 //!
 //! ```text
-//!   replicas {1,2,3}, to {2,3,4}:   add learner 4 ▸ it catches up ▸ voters {2,3,4}+self ▸ self not in to? transfer
-//!                                   ▸ voters {2,3,4} ▸ FinishMove
+//!   replicas {1,2,3}, to {2,3,4}:   a copy slot ▸ add learner 4 ▸ it catches up ▸ voters {2,3,4}+self
+//!                                   ▸ self not in to? transfer ▸ voters {2,3,4} ▸ FinishMove
 //! ```
-//! Invariants: only a replica that has the log and responds becomes a voter, because a dead voter could cost the
-//! partition its quorum, and undoing the change needs a quorum. A move is finished when only the new voters are in
-//! effect.
+//! Invariants:
+//! - Only a replica that has the log and responds becomes a voter, and a majority of the new voters responds. Dead
+//!   voters could cost the partition its quorum, and undoing the change needs a quorum.
+//! - A move is finished when only the new voters are in effect, and no leader changes the voters for an earlier move
+//!   after that. The other nodes delete their replicas then.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::Command;
+use busbar_machine::catalog::{Command, Partition};
 use busbar_proto::{GroupId, NodeId};
 use parking_lot::Mutex;
 
 use super::{
+    copy_slots::{CopySlots, Targets, WantedCopy},
     disk_pressure::DiskPressure,
     lag::{can_vote, is_responsive},
     leadership::LeaderBalancer,
@@ -29,10 +32,29 @@ use crate::{
 
 const TICK: Duration = Duration::from_millis(300);
 
+/// A move of a partition that this node leads, and the group's members at this tick.
 struct Move {
-    group: GroupId,
+    replica: LocalReplica,
     move_id: u64,
     to: Vec<NodeId>,
+    voters: BTreeSet<NodeId>,
+    learners: BTreeSet<NodeId>,
+}
+
+impl Move {
+    fn group(&self) -> &GroupHandle {
+        self.replica.group()
+    }
+
+    /// The targets that do not vote yet.
+    fn joining(&self) -> BTreeSet<NodeId> {
+        self.to.iter().copied().filter(|node| !self.voters.contains(node)).collect()
+    }
+
+    /// The learners of a move that was redirected or cancelled.
+    fn abandoned(&self) -> BTreeSet<NodeId> {
+        self.learners.iter().copied().filter(|node| !self.to.contains(node)).collect()
+    }
 }
 
 /// Carries out the moves of the partitions that this node leads.
@@ -51,17 +73,21 @@ impl MoveController {
     }
 
     pub(crate) async fn run(self: Arc<Self>) {
+        let mut slots = CopySlots::default();
         loop {
             tokio::time::sleep(TICK).await;
-            for step in self.local_moves() {
-                let Some(replica) = self.node.replicas.get(step.group) else { continue };
-                if !replica.group().leadership().is_self || !self.in_progress.lock().insert(step.group) {
+            let moves = self.led_moves();
+            self.limit_copies(&moves, &mut slots);
+            for step in moves {
+                let group = step.group().id();
+                let may_copy = slots.may_copy(group);
+                let is_waiting = !may_copy && !step.joining().is_empty() && step.abandoned().is_empty();
+                if is_waiting || !self.in_progress.lock().insert(group) {
                     continue;
                 }
                 let controller = self.clone();
                 self.node.tasks.spawn("move partition", async move {
-                    let group = step.group;
-                    if let Err(error) = controller.advance_move(&replica, step).await {
+                    if let Err(error) = controller.advance_move(step, may_copy).await {
                         tracing::warn!(%error, "a step of a partition move failed; retrying");
                     }
                     controller.in_progress.lock().remove(&group);
@@ -73,71 +99,151 @@ impl MoveController {
         }
     }
 
-    fn local_moves(&self) -> Vec<Move> {
-        self.node.catalog.read(|catalog| {
-            let mine = catalog.partitions_of_node(self.node.id()).filter_map(|partition| {
-                let to = partition.moving_to.clone()?;
-                Some(Move { group: partition.group, move_id: partition.move_id, to })
-            });
-            mine.collect()
-        })
+    fn led_moves(&self) -> Vec<Move> {
+        let recorded: Vec<(GroupId, u64, Vec<NodeId>)> = self.node.catalog.read(|catalog| {
+            let mine = catalog.partitions_of_node(self.node.id());
+            mine.filter_map(|known| Some((known.group, known.move_id, known.moving_to.clone()?))).collect()
+        });
+        let led = recorded.into_iter().filter_map(|(group, move_id, to)| {
+            let replica = self.node.replicas.get(group).filter(|replica| replica.group().leadership().is_self)?;
+            let (voters, learners) = replica.group().members();
+            Some(Move { replica, move_id, to, voters, learners })
+        });
+        led.collect()
     }
 
-    async fn advance_move(&self, replica: &LocalReplica, step: Move) -> Result<(), GroupError> {
-        let group = replica.group();
-        if !group.may_change_members() {
-            return Ok(()); // the current membership is not committed yet
+    /// Decides which moves may copy their logs, and has those copies throttled.
+    fn limit_copies(&self, moves: &[Move], slots: &mut CopySlots) {
+        let (limits, now) = (&self.node.config.moves, self.node.clock.now());
+        let wanted: Vec<WantedCopy> = moves.iter().filter_map(|step| self.wanted_copy(step)).collect();
+        slots.assign(&wanted, limits.in_flight_max as usize, now);
+        let mut copies = Vec::new();
+        for step in moves.iter().filter(|step| slots.may_copy(step.group().id())) {
+            let log_bytes = step.group().log().size_bytes();
+            copies.extend(step.joining().into_iter().map(|node| (step.group().id(), node, log_bytes)));
+        }
+        self.node.links.copy_throttle.update(limits.bytes_per_second.get(), copies);
+    }
+
+    fn wanted_copy(&self, step: &Move) -> Option<WantedCopy> {
+        let (joining, full, now) = (step.joining(), self.node.leaders.full_disks(), self.node.clock.now());
+        let has_begun = !joining.is_disjoint(&step.learners);
+        let responding = if has_begun { self.responding(step.group()) } else { BTreeSet::new() };
+        let state = |node: &NodeId| match self.node.leaders.is_alive(*node, now) {
+            false => Targets::Down,
+            true if full.contains(node) => Targets::DiskFull,
+            true if responding.contains(node) => Targets::Responding,
+            true => Targets::Silent,
+        };
+        let is_urgent = step.voters.iter().any(|node| state(node) == Targets::Down);
+        Some(WantedCopy { group: step.group().id(), targets: joining.iter().map(state).max()?, has_begun, is_urgent })
+    }
+
+    /// This node and the members that respond. A hibernating group does not notice a dead member, but the links do.
+    fn responding(&self, group: &GroupHandle) -> BTreeSet<NodeId> {
+        let now = self.node.clock.now();
+        let others = group.lags().into_iter().filter(is_responsive).map(|lag| lag.node);
+        let up = others.filter(|node| self.node.links.is_up(*node) && self.node.leaders.is_alive(*node, now));
+        up.chain([self.node.id()]).collect()
+    }
+
+    async fn advance_move(&self, step: Move, may_copy: bool) -> Result<(), GroupError> {
+        let group = step.group();
+        if !group.may_change_members() || group.members() != (step.voters.clone(), step.learners.clone()) {
+            return Ok(()); // the members of this tick are not final
         }
         let target: BTreeSet<NodeId> = step.to.iter().copied().collect();
-        let (voters, learners) = group.members();
-        let is_joint = group.is_joint_consensus();
-        if voters == target && !is_joint {
-            if !learners.is_empty() {
-                group.remove_learners(learners).await?;
-            }
-            let finish = Command::FinishMove { group: step.group, move_id: step.move_id, replicas: step.to };
-            if let Err(refusal) = self.node.catalog.submit(finish).await {
-                tracing::warn!(group = %step.group, %refusal, "a finished move is not recorded yet; retrying");
-            }
-            return Ok(());
+        let (joining, abandoned, is_joint) = (step.joining(), step.abandoned(), group.is_joint_consensus());
+        if step.voters == target && !is_joint {
+            return self.finish(&step).await;
         }
-        let joining: BTreeSet<NodeId> = target.difference(&voters).copied().collect();
-        for node in joining.difference(&learners) {
-            if prepare_learner(&self.node, replica, *node).await {
+        // In a joint configuration this would also complete the change of voters, unchecked.
+        if !abandoned.is_empty() && !is_joint {
+            return group.remove_learners(abandoned).await;
+        }
+        let is_copied = joining.is_empty() || (may_copy && self.copy_log(&step).await?);
+        if !is_copied {
+            return Ok(()); // the next tick continues, perhaps with another target
+        }
+        let mut next = target.clone();
+        next.insert(self.node.id()); // if it is not a target, until leadership is transferred
+        if next != step.voters || is_joint {
+            if !self.is_still_wanted(&step).await || !is_safe_change(&joining, &target, &self.responding(group)) {
+                return Ok(());
+            }
+            group.set_voters(next).await?;
+        }
+        let responding = self.responding(group);
+        match step.to.iter().find(|node| responding.contains(node)) {
+            Some(new_leader) if !target.contains(&self.node.id()) => group.transfer_leader(*new_leader).await,
+            _ => Ok(()),
+        }
+    }
+
+    /// Adds the missing learners. Returns whether all have everything that the log held one tick ago.
+    async fn copy_log(&self, step: &Move) -> Result<bool, GroupError> {
+        let (group, joining) = (step.group(), step.joining());
+        for node in joining.difference(&step.learners) {
+            if prepare_learner(&self.node, &step.replica, *node).await {
                 group.add_learner(*node).await?;
             }
         }
-        if !joining.is_empty() && !have_caught_up(group, &joining).await {
-            return Ok(()); // the next tick continues, perhaps with another target
+        let end = group.progress().last.map(|last| last.index);
+        tokio::time::sleep(TICK).await;
+        let lags = group.lags();
+        let have_all = joining.iter().all(|node| lags.iter().any(|lag| lag.node == *node && can_vote(lag, end)));
+        if !have_all {
+            tracing::debug!(group = %group.id(), ?joining, ?end, ?lags, "a move is waiting for its new replicas");
         }
-        let stays = target.contains(&self.node.id());
-        let mut next = target.clone();
-        if !stays {
-            next.insert(self.node.id()); // until leadership is transferred
-        }
-        if next != voters || is_joint {
-            group.set_voters(next).await?;
-        }
-        if stays {
+        Ok(have_all)
+    }
+
+    /// Whether an up-to-date catalog has this move. The local one may lack a cancellation that an earlier leader of the
+    /// partition has already carried out.
+    async fn is_still_wanted(&self, step: &Move) -> bool {
+        let (group, catalog) = (step.group(), &self.node.catalog);
+        let before = group.leadership();
+        let is_current = |known: &Partition| known.move_id == step.move_id && known.moving_to.is_some();
+        catalog.catch_up().await
+            && catalog.read(|catalog| catalog.partition(group.id()).is_some_and(is_current))
+            && group.leadership() == before
+    }
+
+    async fn finish(&self, step: &Move) -> Result<(), GroupError> {
+        let group = step.group();
+        // Also without learners: the commit proves that no later leader has changed the voters for an earlier move.
+        group.remove_learners(step.learners.clone()).await?;
+        if group.members().0 != step.voters {
             return Ok(());
         }
-        let lags = group.lags();
-        let is_up = |node: &&NodeId| lags.iter().any(|lag| lag.node == **node && is_responsive(lag));
-        match step.to.iter().find(is_up) {
-            Some(new_leader) => group.transfer_leader(*new_leader).await,
-            None => Ok(()),
+        let finish = Command::FinishMove { group: group.id(), move_id: step.move_id, replicas: step.to.clone() };
+        if let Err(refusal) = self.node.catalog.submit(finish).await {
+            tracing::warn!(group = %group.id(), %refusal, "a finished move is not recorded yet; retrying");
         }
+        Ok(())
     }
 }
 
-/// Whether these learners have everything that the log held one tick ago.
-async fn have_caught_up(group: &GroupHandle, joining: &BTreeSet<NodeId>) -> bool {
-    let end = group.progress().last.map(|last| last.index);
-    tokio::time::sleep(TICK).await;
-    let lags = group.lags();
-    let have_all = joining.iter().all(|node| lags.iter().any(|lag| lag.node == *node && can_vote(lag, end)));
-    if !have_all {
-        tracing::debug!(group = %group.id(), ?joining, ?end, ?lags, "a move is waiting for its new replicas");
+/// Whether the group keeps its quorum when `target` become its voters, with or without the leader.
+fn is_safe_change(joining: &BTreeSet<NodeId>, target: &BTreeSet<NodeId>, responding: &BTreeSet<NodeId>) -> bool {
+    joining.is_subset(responding) && target.intersection(responding).count() * 2 > target.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn voters_change_only_to_a_responding_majority() {
+        let nodes = |ids: &[u64]| ids.iter().copied().map(NodeId::new).collect::<BTreeSet<_>>();
+        for (joining, target, responding, is_safe, what) in [
+            (nodes(&[4]), nodes(&[1, 2, 4]), nodes(&[1, 2, 4]), true, "a dead voter is replaced"),
+            (nodes(&[4]), nodes(&[1, 3, 4]), nodes(&[1, 2, 4]), true, "a dead voter stays in a minority"),
+            (nodes(&[4]), nodes(&[1, 2, 4]), nodes(&[1, 2, 3]), false, "the new voter has died"),
+            (nodes(&[]), nodes(&[1, 3]), nodes(&[1, 2]), false, "half of the remaining voters are dead"),
+            (nodes(&[]), nodes(&[3]), nodes(&[1, 2]), false, "the only remaining voter is dead"),
+        ] {
+            assert_eq!(is_safe_change(&joining, &target, &responding), is_safe, "{what}");
+        }
     }
-    have_all
 }

@@ -6,7 +6,7 @@ use busbar_machine::catalog::{Command, Outcome};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal};
 
 use super::context::RequestContext;
-use crate::cluster::LocalNode;
+use crate::cluster::{LocalNode, placement::wait_for_racks};
 
 /// How long a removal waits for the node to leave the catalog's voters.
 const CATALOG_LEAVE_WAIT: Duration = Duration::from_secs(10);
@@ -35,9 +35,15 @@ impl ClusterAdminHandler {
 
     /// Starts to move all replicas off a node. Returns the number of moves.
     pub(crate) async fn drain_node(&self, _context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
-        let command = Command::DrainNode { node, unreachable: self.node.unreachable_nodes() };
-        match self.node.catalog.submit(command).await? {
-            Outcome::DrainStarted { moves } => Ok(moves),
+        wait_for_racks(&self.node).await;
+        let (catalog, unreachable) = (&self.node.catalog, self.node.unreachable_nodes());
+        let mut redirected = 0;
+        for redirect in catalog.read(|catalog| catalog.redirects_before_drain(node, &unreachable)) {
+            let _: Outcome = catalog.submit(redirect).await?;
+            redirected += 1;
+        }
+        match catalog.submit(Command::DrainNode { node, unreachable }).await? {
+            Outcome::DrainStarted { moves } => Ok(moves + redirected),
             other => Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}"))),
         }
     }

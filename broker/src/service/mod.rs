@@ -12,6 +12,7 @@
 //! | `metadata`, `describe` | the cluster as this node sees it; the state of replicas on all nodes |
 //! | `topics`, `cluster_admin` | create, alter and delete topics; move partitions, drain and remove nodes |
 //! | [`monitoring`] | readiness, metrics and versions |
+//! | `placement` | rebalance; cancel moves and drains |
 //! | `views`, `replica_states` | the `v1` structs in those responses |
 //! | `peers` | requests from other nodes, except Raft's |
 //! | [`offline`] | read-only access to a stopped node's data directory |
@@ -26,6 +27,7 @@ mod metadata;
 pub mod monitoring;
 pub mod offline;
 pub(crate) mod peers;
+mod placement;
 pub(crate) mod producers;
 mod publish;
 mod replica_states;

@@ -6,7 +6,7 @@ use busbar_machine::catalog::{Command, ConfigChange, Outcome, Topic, TopicConfig
 use busbar_proto::{Reason, Refusal, TopicId, TopicName, v1};
 
 use super::{context::RequestContext, views};
-use crate::cluster::LocalNode;
+use crate::cluster::{LocalNode, placement::wait_for_racks};
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
 const APPLIED_WAIT: Duration = Duration::from_secs(10);
@@ -32,6 +32,7 @@ impl TopicHandler {
         partitions: u32,
         config: TopicConfig,
     ) -> Result<v1::Topic, Refusal> {
+        wait_for_racks(&self.node).await;
         let id = TopicId::from_bytes(rand::random());
         let command = Command::CreateTopic {
             name: name.as_str().to_owned(),
@@ -52,6 +53,7 @@ impl TopicHandler {
 
     /// Adds partitions to the topic that currently has this name, and waits until they have leaders.
     pub(crate) async fn grow(&self, _context: &RequestContext, name: String, partitions: u32) -> Result<(), Refusal> {
+        wait_for_racks(&self.node).await;
         let command = Command::GrowTopic {
             id: self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id)),
             name,

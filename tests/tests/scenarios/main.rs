@@ -27,6 +27,7 @@ mod limits;
 mod membership;
 mod metrics;
 mod named_producers;
+mod placement;
 mod prometheus;
 mod publish_subscribe;
 mod readiness;

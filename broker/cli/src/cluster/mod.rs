@@ -3,6 +3,7 @@
 
 mod moves;
 mod nodes;
+mod rebalance;
 mod status;
 mod wait;
 
@@ -22,10 +23,14 @@ pub(crate) struct Args {
 enum Command {
     /// Show nodes, leader counts, unhealthy partitions and replica lag
     Status(CommonArgs),
-    /// Move a partition's replicas to other nodes
+    /// Even out replicas and leaders over the nodes, and spread replicas over racks
+    Rebalance(rebalance::RebalanceArgs),
+    /// Move a partition's replicas to other nodes, or cancel its move
     Move(moves::MoveArgs),
     /// Move all replicas off a node and place no new ones on it
     Drain(nodes::DrainArgs),
+    /// Put a drained or draining node back in service
+    Undrain(nodes::NodeArgs),
     /// Remove a node that holds no replicas; its id is never reused
     Remove(nodes::NodeArgs),
 }
@@ -41,8 +46,10 @@ struct CommonArgs {
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::Status(args) => status::run(args).await?,
+        Command::Rebalance(args) => rebalance::run(args).await?,
         Command::Move(args) => moves::run(args).await?,
         Command::Drain(args) => nodes::drain(args).await?,
+        Command::Undrain(args) => nodes::undrain(args).await?,
         Command::Remove(args) => nodes::remove(args).await?,
     }
     Ok(ExitCode::SUCCESS)

@@ -1,24 +1,26 @@
-//! `busbar cluster move`.
+//! `busbar cluster move`: starts, redirects or cancels the move of one partition.
 
-use anyhow::Context;
-use busbar_proto::TopicName;
+use busbar_client::Reason;
+use busbar_proto::{TopicName, v1};
 use serde::Serialize;
 
 use super::{
     CommonArgs,
-    status::Status,
-    wait::{PROGRESS_HINT, WaitArgs, wait_until},
+    wait::{PROGRESS_HINT, State, WaitArgs},
 };
-use crate::{output::list, view::PartitionView};
+use crate::output::list;
 
 #[derive(clap::Args)]
 pub(super) struct MoveArgs {
     /// The partition, such as orders/3
     #[arg(value_name = "TOPIC/PARTITION", value_parser = topic_partition)]
     partition: (TopicName, u32),
-    /// The target nodes, one for each replica
-    #[arg(long, value_name = "NODE,..", value_delimiter = ',', required = true)]
+    /// The target nodes, one for each replica; the first is the preferred leader
+    #[arg(long, value_name = "NODE,..", value_delimiter = ',', required_unless_present = "cancel")]
     to: Vec<u64>,
+    /// Cancel the move in progress: the partition returns to the replicas that it had before
+    #[arg(long, conflicts_with = "to")]
+    cancel: bool,
     #[command(flatten)]
     wait: WaitArgs,
     #[command(flatten)]
@@ -31,35 +33,57 @@ struct Moved {
     partition: u32,
     to: Vec<u64>,
     done: bool,
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    cancelled: bool,
 }
 
 pub(super) async fn run(args: MoveArgs) -> anyhow::Result<()> {
     let (topic, partition) = args.partition;
     let admin = args.common.server.connect().await?.admin();
-    admin.move_partition(topic.as_str(), partition, args.to.clone()).await?;
-    if args.wait.wait {
-        let is_done = |status: &Status| {
-            status.partitions.iter().any(|found| {
-                found.topic == topic.as_str() && found.state.partition == partition && is_at(&found.state, &args.to)
-            })
-        };
-        wait_until(&admin, args.wait.timeout, is_done).await.with_context(|| format!("moving {topic}/{partition}"))?;
-    }
-    let moved = Moved { topic: topic.to_string(), partition, to: args.to, done: args.wait.wait };
+    let to = match args.cancel {
+        true => admin.placement().cancel_move(topic.as_str(), partition).await?.replicas,
+        false => admin.move_partition(topic.as_str(), partition, args.to.clone()).await.map(|()| args.to)?,
+    };
+    let mut lag_max = 0;
+    let poll = async || match admin.describe_topic(topic.as_str()).await {
+        Ok(described) => {
+            let found = described.partitions.into_iter().find(|state| state.partition == partition);
+            Ok(state_of(&found.unwrap_or_default(), &to, &mut lag_max))
+        }
+        Err(error) if error.reason() == Some(Reason::UnknownTopic) => {
+            Ok(State::Missing("the topic was deleted".into()))
+        }
+        Err(error) => Err(error),
+    };
+    args.wait.until_done(format!("moving {topic}/{partition}"), poll).await?;
+    let moved = Moved { topic: topic.to_string(), partition, to, done: args.wait.wait, cancelled: args.cancel };
     args.common.output.print(&moved, |moved| {
-        let (verb, hint) = if moved.done { ("moved", "") } else { ("moving", PROGRESS_HINT) };
-        format!("{verb} {}/{} to {}{hint}", moved.topic, moved.partition, list(&moved.to))
+        let (name, to) = (format!("{}/{}", moved.topic, moved.partition), list(&moved.to));
+        match (moved.cancelled, moved.done) {
+            (false, true) => format!("moved {name} to {to}"),
+            (false, false) => format!("moving {name} to {to}{PROGRESS_HINT}"),
+            (true, true) => format!("cancelled the move: {name} is on {to}"),
+            (true, false) => format!("cancelled the move: {name} returns to {to}{PROGRESS_HINT}"),
+        }
     })?;
     Ok(())
 }
 
-fn is_at(state: &PartitionView, nodes: &[u64]) -> bool {
-    let sorted = |nodes: &[u64]| {
-        let mut nodes = nodes.to_vec();
-        nodes.sort_unstable();
-        nodes
-    };
-    !state.is_moving() && state.leader.is_some() && sorted(&state.replicas) == sorted(nodes)
+/// The state of a move to `to`. Its progress is how much of their largest lag so far the new replicas have made up.
+fn state_of(partition: &v1::PartitionState, to: &[u64], lag_max: &mut u64) -> State {
+    let is_moving = !partition.moving_to.is_empty();
+    let target = if is_moving { &partition.moving_to } else { &partition.replicas };
+    if target != to {
+        return State::Missing(format!("the move was cancelled or redirected, to {}", list(target)));
+    }
+    if !is_moving && partition.leader != 0 {
+        return State::Done;
+    }
+    let of_new_replicas =
+        partition.lag.iter().filter(|lag| to.contains(&lag.node) && !partition.replicas.contains(&lag.node));
+    let lag = of_new_replicas.map(|lag| lag.entries).max().unwrap_or(*lag_max);
+    *lag_max = lag.max(*lag_max);
+    State::Running { done: *lag_max - lag, total: *lag_max, unit: "log entries" }
 }
 
 fn topic_partition(text: &str) -> Result<(TopicName, u32), String> {
@@ -72,6 +96,22 @@ fn topic_partition(text: &str) -> Result<(TopicName, u32), String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_wait_follows_the_new_replica_and_notices_a_cancellation() {
+        let mut lag_max = 0;
+        let mut state = |replicas: &[u64], moving_to: &[u64], entries| {
+            let lag = vec![v1::ReplicaLag { node: 2, entries: 900 }, v1::ReplicaLag { node: 4, entries }];
+            let (replicas, moving_to) = (replicas.to_vec(), moving_to.to_vec());
+            let partition = v1::PartitionState { leader: 1, replicas, moving_to, lag, ..Default::default() };
+            state_of(&partition, &[1, 2, 4], &mut lag_max)
+        };
+        for (lag, done) in [(100, 0), (30, 70)] {
+            assert_eq!(state(&[1, 2, 3], &[1, 2, 4], lag), State::Running { done, total: 100, unit: "log entries" });
+        }
+        assert!(matches!(state(&[1, 2, 3], &[1, 2, 3], 0), State::Missing(_)));
+        assert_eq!(state(&[1, 2, 4], &[], 0), State::Done);
+    }
 
     #[test]
     fn partitions_are_named_topic_slash_number() {

@@ -1,12 +1,11 @@
-//! `busbar cluster drain | remove`.
+//! `busbar cluster drain | undrain | remove`.
 
-use anyhow::Context;
+use busbar_client::{Admin, ClientError, Reason};
 use serde::Serialize;
 
 use super::{
     CommonArgs,
-    status::Status,
-    wait::{PROGRESS_HINT, WaitArgs, wait_until},
+    wait::{PROGRESS_HINT, State, WaitArgs},
 };
 use crate::output::count;
 
@@ -37,18 +36,51 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let NodeArgs { node, common } = args.node;
     let admin = common.server.connect().await?.admin();
     let moves = admin.drain_node(node).await?;
-    if args.wait.wait {
-        let is_done = |status: &Status| {
-            status.partitions.iter().all(|found| !found.state.replicas.contains(&node) && !found.state.is_moving())
-        };
-        wait_until(&admin, args.wait.timeout, is_done).await.with_context(|| format!("draining node {node}"))?;
-    }
+    let mut total = u64::from(moves);
+    let poll = async || drain_state(&admin, node, &mut total).await;
+    args.wait.until_done(format!("draining node {node}"), poll).await?;
     common.output.print(&Drained { node, moves, done: args.wait.wait }, |drained| {
         let (node, partitions) = (drained.node, count(drained.moves, "partition"));
         match drained.done {
             true => format!("drained node {node}: {partitions} moved"),
             false => format!("draining node {node}: {partitions} to move{PROGRESS_HINT}"),
         }
+    })?;
+    Ok(())
+}
+
+/// The state of a drain. `total` grows to the most replicas that were seen on the node.
+async fn drain_state(admin: &Admin, node: u64, total: &mut u64) -> Result<State, ClientError> {
+    let left = match admin.placement().describe().await {
+        Ok(placement) => match placement.nodes.into_iter().find(|known| known.node == node) {
+            Some(known) if !known.draining => return Ok(State::Missing("the node was undrained".into())),
+            Some(known) if known.replicas > 0 => {
+                return Ok(State::Missing("a move off the node was cancelled: drain it again".into()));
+            }
+            known => known.map_or(0, |known| u64::from(known.leaving)),
+        },
+        // An older broker does not say which moves involve the node.
+        Err(error) if error.reason() == Some(Reason::FailedPrecondition) => {
+            let states = admin.describe_cluster().await?.partitions.into_iter().filter_map(|found| found.state);
+            states.filter(|state| state.replicas.contains(&node) || !state.moving_to.is_empty()).count() as u64
+        }
+        Err(error) => return Err(error),
+    };
+    *total = left.max(*total);
+    Ok(if left == 0 { State::Done } else { State::Running { done: *total - left, total: *total, unit: "moves" } })
+}
+
+#[derive(Serialize)]
+struct Undrained {
+    node: u64,
+    cancelled_moves: u32,
+}
+
+pub(super) async fn undrain(args: NodeArgs) -> anyhow::Result<()> {
+    let response = args.common.server.connect().await?.admin().placement().undrain_node(args.node).await?;
+    args.common.output.print(&Undrained { node: args.node, cancelled_moves: response.cancelled }, |undrained| {
+        let (node, moves) = (undrained.node, count(undrained.cancelled_moves, "move"));
+        format!("node {node} is in service, {moves} off it cancelled; `busbar cluster rebalance` gives it its share")
     })?;
     Ok(())
 }

@@ -13,16 +13,25 @@ use crate::{
 const PARTITIONS_SHOWN_MAX: usize = 64;
 
 #[derive(Serialize)]
-pub(super) struct Status {
+struct Status {
     cluster: String,
     cluster_id: Option<String>,
     version: String,
     feature_level: Option<u32>,
     catalog_leader: Option<u64>,
     nodes: Vec<NodeView>,
-    pub(super) partitions: Vec<TopicPartition>,
+    partitions: Vec<TopicPartition>,
     under_replicated: Vec<String>,
     leaderless: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rebalance: Option<RunningRebalance>,
+}
+
+#[derive(Serialize)]
+struct RunningRebalance {
+    done: u32,
+    moving: u32,
+    waiting: u32,
 }
 
 #[derive(Serialize)]
@@ -35,13 +44,15 @@ struct NodeView {
     replicas: u32,
     version: Option<String>,
     supported_level: Option<u32>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    rack: Option<String>,
 }
 
 #[derive(Serialize)]
-pub(super) struct TopicPartition {
-    pub(super) topic: String,
+struct TopicPartition {
+    topic: String,
     #[serde(flatten)]
-    pub(super) state: PartitionView,
+    state: PartitionView,
 }
 
 impl TopicPartition {
@@ -77,11 +88,25 @@ impl From<v1::DescribeClusterResponse> for Status {
             catalog_leader: some_unless_zero(response.catalog_leader),
             nodes: response.nodes.into_iter().map(NodeView::from).collect(),
             partitions,
+            rebalance: None,
         }
     }
 }
 
 impl Status {
+    fn add_placement(&mut self, placement: ops::DescribePlacementResponse) {
+        for node in &mut self.nodes {
+            let known = placement.nodes.iter().find(|known| known.node == node.id && !known.rack.is_empty());
+            node.rack = known.map(|known| known.rack.clone());
+        }
+        let running = placement.rebalance.filter(|latest| latest.state() == ops::RebalanceState::Running);
+        self.rebalance = running.map(|ops::RebalanceProgress { done, moving, waiting, .. }| RunningRebalance {
+            done,
+            moving,
+            waiting,
+        });
+    }
+
     fn add_versions(&mut self, versions: ops::GetVersionsResponse) {
         self.cluster_id = Some(versions.cluster_id).filter(|id| !id.is_empty());
         self.feature_level = Some(versions.feature_level);
@@ -105,6 +130,7 @@ impl From<v1::NodeState> for NodeView {
             replicas: state.replicas,
             version: None,
             supported_level: None,
+            rack: None,
         }
     }
 }
@@ -116,12 +142,18 @@ pub(super) async fn run(args: CommonArgs) -> anyhow::Result<()> {
     if let Ok(versions) = client.monitoring().versions().await {
         status.add_versions(versions);
     }
+    // An older broker has neither racks nor rebalances.
+    if let Ok(placement) = client.admin().placement().describe().await {
+        status.add_placement(placement);
+    }
     args.output.print(&status, status_text)?;
     Ok(())
 }
 
 fn status_text(status: &Status) -> String {
-    let mut nodes = Table::new(["node", "address", "state", "leaders", "replicas", "version", "supported level"]);
+    let rack_head = if status.nodes.iter().any(|node| node.rack.is_some()) { "rack" } else { "" };
+    let mut nodes =
+        Table::new(["node", "address", "state", "leaders", "replicas", "version", "supported level", rack_head]);
     for node in &status.nodes {
         let state = match (node.alive, node.draining) {
             (false, _) => "down",
@@ -130,7 +162,16 @@ fn status_text(status: &Status) -> String {
         };
         let (leaders, replicas) = (node.leaders.to_string(), node.replicas.to_string());
         let (version, level) = (list(node.version.as_slice()), list(node.supported_level.as_slice()));
-        nodes.row([node.id.to_string(), node.address.clone(), state.to_owned(), leaders, replicas, version, level]);
+        nodes.row([
+            node.id.to_string(),
+            node.address.clone(),
+            state.to_owned(),
+            leaders,
+            replicas,
+            version,
+            level,
+            node.rack.clone().unwrap_or_default(),
+        ]);
     }
     let counts = format!(
         "{}, {} under-replicated, {} leaderless",
@@ -158,6 +199,9 @@ fn status_text(status: &Status) -> String {
         list(status.cluster_id.as_slice()),
         list(status.feature_level.as_slice())
     );
+    if let Some(RunningRebalance { done, moving, waiting }) = status.rebalance {
+        text.push_str(&format!("\nrebalancing: {} done, {moving} in progress, {waiting} waiting", count(done, "move")));
+    }
     if !shown.is_empty() {
         text.push_str(&format!("\n\n{partitions}"));
     }

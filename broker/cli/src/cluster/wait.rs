@@ -3,14 +3,17 @@
 use std::time::Duration;
 
 use anyhow::bail;
-use busbar_client::Admin;
+use busbar_client::ClientError;
+use tokio::time::Instant;
 
-use super::status::Status;
+use crate::{progress::Progress, units};
 
 /// Appended to the message about an operation that continues in the background.
 pub(super) const PROGRESS_HINT: &str = "; `busbar cluster status` shows the progress";
 /// How often `--wait` polls.
 const WAIT_POLL: Duration = Duration::from_millis(250);
+/// How long a node's catalog may lag behind the change that is waited for.
+const CATALOG_LAG_MAX: Duration = Duration::from_secs(5);
 
 #[derive(clap::Args)]
 pub(super) struct WaitArgs {
@@ -18,29 +21,58 @@ pub(super) struct WaitArgs {
     #[arg(long)]
     pub(super) wait: bool,
     /// Stop waiting after this long
-    #[arg(long, default_value = "10m", requires = "wait", value_parser = humantime::parse_duration, value_name = "DURATION")]
-    pub(super) timeout: Duration,
+    #[arg(long, default_value = "10m", requires = "wait", value_parser = units::duration, value_name = "DURATION")]
+    timeout: Duration,
 }
 
-/// Polls the cluster's status until `is_done`. A failed request is retried, because a leader may be changing.
-pub(super) async fn wait_until(
-    admin: &Admin,
-    timeout: Duration,
-    is_done: impl Fn(&Status) -> bool,
-) -> anyhow::Result<()> {
-    let poll = async {
-        loop {
-            if let Ok(response) = admin.describe_cluster().await
-                && is_done(&Status::from(response))
-            {
-                return;
-            }
-            tokio::time::sleep(WAIT_POLL).await;
+/// What a poll has found.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) enum State {
+    Done,
+    Running {
+        done: u64,
+        total: u64,
+        unit: &'static str,
+    },
+    /// The responding node does not know the operation. Either it lags, or this text says what has happened.
+    Missing(String),
+    /// The operation will not complete.
+    Failed(String),
+}
+
+impl WaitArgs {
+    /// With `--wait`, polls until the operation is done and shows its progress. A failed request is retried, because a
+    /// leader may be changing.
+    pub(super) async fn until_done(
+        &self,
+        label: String,
+        mut poll: impl AsyncFnMut() -> Result<State, ClientError>,
+    ) -> anyhow::Result<()> {
+        if !self.wait {
+            return Ok(());
         }
-    };
-    if tokio::time::timeout(timeout, poll).await.is_err() {
-        let waited = humantime::format_duration(timeout);
-        bail!("not done after {waited}; the cluster continues in the background{PROGRESS_HINT}");
+        let bar = Progress::items(label.as_str(), 0);
+        let polls = async {
+            let mut missing_since = None;
+            loop {
+                match poll().await {
+                    Ok(State::Done) => return Ok(()),
+                    Ok(State::Running { done, total, unit }) => {
+                        missing_since = None;
+                        bar.set(done, total);
+                        bar.set_message(format!("({unit})"));
+                    }
+                    Ok(State::Missing(_))
+                        if missing_since.get_or_insert_with(Instant::now).elapsed() < CATALOG_LAG_MAX => {}
+                    Ok(State::Missing(cause) | State::Failed(cause)) => bail!("{label}: {cause}"),
+                    Err(_) => bar.set_message("(no response from the cluster)"),
+                }
+                tokio::time::sleep(WAIT_POLL).await;
+            }
+        };
+        tokio::time::timeout(self.timeout, polls).await.unwrap_or_else(|_| {
+            let waited = units::duration_text(self.timeout);
+            bail!("{label}: not done after {waited}; the cluster continues in the background{PROGRESS_HINT}")
+        })
     }
-    Ok(())
 }

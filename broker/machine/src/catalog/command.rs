@@ -7,7 +7,7 @@ use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, Reas
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigChange, FeatureLevel, TopicConfig, snapshot};
+use super::{ConfigChange, FeatureLevel, PlannedMove, TopicConfig, snapshot};
 use crate::codec::DecodeError;
 
 /// A change of the catalog.
@@ -137,6 +137,56 @@ pub enum Command {
         /// Nodes that the proposer recently could not reach. No replica is moved to them.
         unreachable: Vec<NodeId>,
     },
+    /// Puts a draining node back in service, and cancels the moves off it that are in progress.
+    UndrainNode {
+        /// The node.
+        node: NodeId,
+    },
+    /// Redirects a move to the replicas that the partition had before it.
+    CancelMove {
+        /// The partition's raft group.
+        group: GroupId,
+        /// The move's number.
+        move_id: u64,
+    },
+    /// Records a node's rack.
+    SetRack {
+        /// The node.
+        node: NodeId,
+        /// Its rack; `None` = it has none.
+        rack: Option<String>,
+    },
+    /// Adds replicas to the shards of consumer groups that have fewer than three.
+    GrowGroupShards {
+        /// Nodes that the proposer recently could not reach. They get no replica.
+        unreachable: Vec<NodeId>,
+    },
+    /// Starts a rebalance unless one is running.
+    StartRebalance {
+        /// Its number, which must follow that of the latest rebalance.
+        number: u64,
+        /// The number of moves in the proposer's plan.
+        planned: u32,
+    },
+    /// Starts more moves of a rebalance.
+    ContinueRebalance {
+        /// The rebalance.
+        number: u64,
+        /// The moves. Obsolete ones are skipped.
+        moves: Vec<PlannedMove>,
+        /// The number of planned moves that are left after these.
+        waiting: u32,
+    },
+    /// Records that a rebalance has nothing left to move.
+    FinishRebalance {
+        /// The rebalance.
+        number: u64,
+    },
+    /// Stops a rebalance, and cancels its moves that are in progress.
+    CancelRebalance {
+        /// The rebalance.
+        number: u64,
+    },
     /// Removes a drained node.
     RemoveNode {
         /// The node.
@@ -220,6 +270,26 @@ pub enum Outcome {
         /// The number of moves that this command started.
         moves: u32,
     },
+    /// The node is not draining.
+    DrainEnded {
+        /// The number of moves that this command cancelled.
+        cancelled: u32,
+    },
+    /// The shards of consumer groups are getting all replicas that the cluster has nodes for.
+    GroupShardsGrown {
+        /// The number of moves that this command started.
+        moves: u32,
+    },
+    /// The rebalance is recorded.
+    RebalanceRecorded {
+        /// Its number.
+        number: u64,
+    },
+    /// The rebalance is not running.
+    RebalanceEnded {
+        /// The number of moves that this command cancelled.
+        cancelled: u32,
+    },
     /// The node is removed.
     NodeRemoved {
         /// Its id.
@@ -266,7 +336,15 @@ impl Command {
             | Self::RemoveNode { .. }
             | Self::AllocateProducerIds { .. }
             | Self::ClaimProducer { .. } => FeatureLevel::V1,
-            Self::GrowTopic { .. } => FeatureLevel::V2,
+            Self::GrowTopic { .. }
+            | Self::UndrainNode { .. }
+            | Self::CancelMove { .. }
+            | Self::SetRack { .. }
+            | Self::GrowGroupShards { .. }
+            | Self::StartRebalance { .. }
+            | Self::ContinueRebalance { .. }
+            | Self::FinishRebalance { .. }
+            | Self::CancelRebalance { .. } => FeatureLevel::V2,
             Self::JoinNode { supports, .. } => *supports,
             // Its gate is the list of nodes: see `Catalog::require_support`.
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,

@@ -17,11 +17,16 @@ mod changes;
 mod claims;
 mod command;
 mod config;
+mod drain;
 mod feature_level;
 mod moves;
 mod names;
 mod nodes;
 mod placement;
+mod planner;
+mod racks;
+mod rebalance;
+mod shards;
 mod snapshot;
 mod topics;
 
@@ -38,6 +43,9 @@ pub use claims::NamedProducer;
 pub use command::{Command, Outcome};
 pub use config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig};
 pub use feature_level::FeatureLevel;
+pub use planner::Layout;
+pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
+pub use rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState};
 
 /// Partitions of all topics together.
 pub const PARTITIONS_MAX: usize = 100_000;
@@ -65,6 +73,12 @@ pub struct Node {
     /// The ticket of its join request; `None` for an initial node.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ticket: Option<u64>,
+    /// The node's rack, if it has one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rack: Option<String>,
+    /// Whether the node has reported its rack, or that it has none.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub rack_reported: bool,
 }
 
 /// The reserved topic whose partitions are the shards of consumer groups.
@@ -149,6 +163,11 @@ impl Partition {
     pub fn target(&self) -> &[NodeId] {
         self.moving_to.as_deref().unwrap_or(&self.replicas)
     }
+
+    /// The nodes that get a new replica in the move in progress.
+    pub fn joining(&self) -> impl Iterator<Item = NodeId> {
+        self.target().iter().copied().filter(|node| !self.replicas.contains(node))
+    }
 }
 
 /// The state machine of the cluster's metadata.
@@ -168,6 +187,7 @@ pub struct Catalog {
     deleted_topics: VecDeque<TopicId>,
     partitions: BTreeMap<GroupId, Partition>,
     producers: claims::NamedProducers,
+    rebalance: Option<Rebalance>,
 }
 
 /// Distinguishes this cluster from others.
@@ -201,6 +221,7 @@ impl Catalog {
             deleted_topics: VecDeque::new(),
             partitions: BTreeMap::new(),
             producers: claims::NamedProducers::default(),
+            rebalance: None,
         }
     }
 
@@ -228,6 +249,16 @@ impl Catalog {
             Command::MovePartition { topic, partition, to } => self.move_partition(&topic, partition, to),
             Command::FinishMove { group, move_id, replicas } => self.finish_move(group, move_id, &replicas),
             Command::DrainNode { node, unreachable } => self.drain_node(node, &unreachable),
+            Command::UndrainNode { node } => self.undrain_node(node),
+            Command::CancelMove { group, move_id } => self.cancel_move(group, move_id),
+            Command::SetRack { node, rack } => self.set_rack(node, rack),
+            Command::GrowGroupShards { unreachable } => Ok(self.grow_group_shards(&unreachable)),
+            Command::StartRebalance { number, planned } => Ok(self.start_rebalance(number, planned)),
+            Command::ContinueRebalance { number, moves, waiting } => {
+                Ok(self.continue_rebalance(number, moves, waiting))
+            }
+            Command::FinishRebalance { number } => Ok(self.end_rebalance(number, RebalanceState::Finished)),
+            Command::CancelRebalance { number } => Ok(self.end_rebalance(number, RebalanceState::Cancelled)),
             Command::RemoveNode { node } => self.remove_node(node),
             Command::AllocateProducerIds { count } => self.allocate_producer_ids(count),
             Command::ClaimProducer { name, instance, renews, now_ms } => {
@@ -343,6 +374,11 @@ impl Catalog {
 
 fn refusal(reason: Reason, message: impl Into<String>) -> Refusal {
     Refusal::new(reason, message)
+}
+
+/// A number of partitions or replicas, as commands and outcomes state it.
+fn count(items: usize) -> u32 {
+    items.try_into().unwrap_or(u32::MAX)
 }
 
 /// `1, 2 and 3`, for messages.

@@ -1,5 +1,6 @@
 //! Partition moves. The catalog records the start and the completion of a move. A move in progress can be redirected,
-//! because its target node may be lost.
+//! because its target node may be lost. A cancellation is a redirection to the old replicas: the group's voters may have
+//! changed already, and only a move changes them back safely.
 
 use std::collections::BTreeSet;
 
@@ -27,6 +28,24 @@ impl Catalog {
         Ok(Outcome::MoveStarted { group, move_id })
     }
 
+    pub(super) fn cancel_move(&mut self, group: GroupId, move_id: u64) -> Result<Outcome, Refusal> {
+        let known = self.partition(group).ok_or_else(|| unknown_group(group))?;
+        let replicas = known.replicas.clone();
+        if known.moving_to.as_ref() == Some(&replicas) {
+            return Ok(Outcome::MoveStarted { group, move_id: known.move_id });
+        }
+        if known.moving_to.is_none() || known.move_id != move_id {
+            let (what, nodes) = (self.partition_name(known), list(known.target().iter().copied()));
+            let message = match known.moving_to {
+                None => format!("{what} has no move in progress to cancel: its replicas are on nodes {nodes}"),
+                Some(_) => format!("{what} has just been redirected to nodes {nodes}: cancel again to stop that move"),
+            };
+            return Err(refusal(Reason::FailedPrecondition, message));
+        }
+        self.version += 1;
+        Ok(Outcome::MoveStarted { group, move_id: self.start_move(group, replicas) })
+    }
+
     /// Idempotent: finishing a completed or superseded move changes nothing.
     pub(super) fn finish_move(
         &mut self,
@@ -34,10 +53,7 @@ impl Catalog {
         move_id: u64,
         replicas: &[NodeId],
     ) -> Result<Outcome, Refusal> {
-        let Some(partition) = self.partitions.get_mut(&group) else {
-            let message = format!("there is no partition of raft group {group}: its topic was deleted");
-            return Err(refusal(Reason::UnknownPartition, message));
-        };
+        let partition = self.partitions.get_mut(&group).ok_or_else(|| unknown_group(group))?;
         if move_id < partition.move_id || (move_id == partition.move_id && partition.moving_to.is_none()) {
             return Ok(Outcome::MoveFinished { group });
         }
@@ -77,7 +93,7 @@ impl Catalog {
         *move_id
     }
 
-    fn check_target(&self, partition: &Partition, to: &[NodeId]) -> Result<(), Refusal> {
+    pub(super) fn check_target(&self, partition: &Partition, to: &[NodeId]) -> Result<(), Refusal> {
         let what = self.partition_name(partition);
         let count = to.len();
         if count == 0 || count > limits::REPLICAS_MAX as usize {
@@ -97,4 +113,8 @@ impl Catalog {
         }
         Ok(())
     }
+}
+
+fn unknown_group(group: GroupId) -> Refusal {
+    refusal(Reason::UnknownPartition, format!("there is no partition of raft group {group}: its topic was deleted"))
 }

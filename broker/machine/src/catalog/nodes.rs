@@ -1,12 +1,10 @@
-//! Node membership: register, join, drain and remove.
+//! Node membership: register, join and remove.
 
 use std::collections::BTreeSet;
 
-use busbar_proto::{GroupId, NodeId, Reason, Refusal};
+use busbar_proto::{NodeId, Reason, Refusal};
 
-use super::{
-    ADDRESS_BYTES_MAX, Catalog, FeatureLevel, NODE_ID_MAX, NODES_MAX, Node, Outcome, list, placement::Load, refusal,
-};
+use super::{ADDRESS_BYTES_MAX, Catalog, FeatureLevel, NODE_ID_MAX, NODES_MAX, Node, Outcome, list, refusal};
 
 /// The join request of a node with an empty data directory.
 pub(super) struct JoiningNode {
@@ -42,7 +40,8 @@ impl Catalog {
         }
         let id = self.new_node_id(id)?;
         self.next_node_id = self.next_node_id.max(NodeId::new(id.get() + 1));
-        self.nodes.insert(id, Node { id, address, peer_address, draining: false, ticket: None });
+        let node = Node { id, address, peer_address, draining: false, ticket: None, rack: None, rack_reported: false };
+        self.nodes.insert(id, node);
         self.version += 1;
         Ok(Outcome::NodeRegistered { node: id })
     }
@@ -77,31 +76,6 @@ impl Catalog {
             node.ticket = ticket;
         }
         Ok(registered)
-    }
-
-    pub(super) fn drain_node(&mut self, node: NodeId, unreachable: &[NodeId]) -> Result<Outcome, Refusal> {
-        let was_draining = self.nodes.get(&node).ok_or_else(|| self.unknown_node(node))?.draining;
-        let mut eligible = self.eligible_nodes(unreachable);
-        eligible.remove(&node);
-        self.check_drain(node, &eligible, unreachable)?;
-        let mut load = Load::new(eligible, self.partitions.values());
-        let moves: Vec<(GroupId, Vec<NodeId>)> = self
-            .partitions
-            .values()
-            .filter(|partition| partition.target().contains(&node))
-            .filter_map(|partition| Some((partition.group, load.replace(&partition.replicas, node)?)))
-            .collect();
-        let count = moves.len().try_into().unwrap_or(u32::MAX);
-        if !was_draining || count > 0 {
-            self.version += 1;
-        }
-        for (group, to) in moves {
-            self.start_move(group, to);
-        }
-        if let Some(known) = self.nodes.get_mut(&node) {
-            known.draining = true;
-        }
-        Ok(Outcome::DrainStarted { moves: count })
     }
 
     pub(super) fn remove_node(&mut self, node: NodeId) -> Result<Outcome, Refusal> {
@@ -179,31 +153,6 @@ impl Catalog {
             return Err(refusal(Reason::InvalidArgument, message));
         }
         Ok(id)
-    }
-
-    fn check_drain(&self, node: NodeId, eligible: &BTreeSet<NodeId>, unreachable: &[NodeId]) -> Result<(), Refusal> {
-        let mut missing = 0;
-        for partition in self.partitions.values().filter(|partition| partition.target().contains(&node)) {
-            if partition.moving_to.is_some() {
-                let what = self.partition_name(partition);
-                let message = format!(
-                    "{what} is moving to node {node} now: wait for the move to finish, or move it elsewhere, then drain"
-                );
-                return Err(refusal(Reason::FailedPrecondition, message));
-            }
-            let can_stay = partition.replicas.iter().filter(|replica| **replica != node).count();
-            let can_join = eligible.iter().filter(|candidate| !partition.replicas.contains(candidate)).count();
-            missing = missing.max((can_stay + 1).saturating_sub(can_stay + can_join));
-        }
-        if missing > 0 {
-            let there = self.describe_eligible(eligible, unreachable);
-            let message = format!(
-                "node {node} can't be drained: its partitions need {missing} more node(s); the number of other \
-                 eligible nodes is {there}: add nodes first"
-            );
-            return Err(refusal(Reason::FailedPrecondition, message));
-        }
-        Ok(())
     }
 }
 

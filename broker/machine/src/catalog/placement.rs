@@ -3,16 +3,19 @@
 //! A new partition's leader goes to the node with the fewest leaders of this topic, then the fewest leaders overall,
 //! then the fewest replicas. The other replicas are placed likewise by replica counts. Each topic therefore uses all
 //! nodes evenly, even if a new node is emptier than the rest, and remainders even out across topics. Ties go to the
-//! lowest id, so placement is deterministic.
+//! lowest id, so placement is deterministic. Racks come before all counts: each further replica goes to a rack that has
+//! the fewest replicas of the partition.
+//!
+//! This code runs in `apply`, so a change to its results needs a new feature level.
 
 use std::{
     cmp::Reverse,
     collections::{BTreeMap, BTreeSet},
 };
 
-use busbar_proto::NodeId;
+use busbar_proto::{NodeId, TopicId};
 
-use super::Partition;
+use super::{Catalog, Racks};
 
 /// The leader and replica counts of one node.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -27,17 +30,34 @@ struct NodeLoad {
 #[derive(Clone, Debug)]
 pub(super) struct Load {
     counts_by_node: BTreeMap<NodeId, NodeLoad>,
+    racks: Racks,
 }
 
 impl Load {
-    /// Computes the load that `partitions` put on `nodes`. The per-topic counts start at zero.
-    pub(super) fn new<'a>(nodes: BTreeSet<NodeId>, partitions: impl IntoIterator<Item = &'a Partition>) -> Self {
-        let mut load = Self { counts_by_node: nodes.into_iter().map(|node| (node, NodeLoad::default())).collect() };
-        for partition in partitions {
+    /// Computes the load that the catalog's partitions put on `nodes`. The per-topic counts start at zero.
+    pub(super) fn new(catalog: &Catalog, nodes: BTreeSet<NodeId>) -> Self {
+        let counts_by_node = nodes.into_iter().map(|node| (node, NodeLoad::default())).collect();
+        let mut load = Self { counts_by_node, racks: catalog.racks() };
+        for partition in catalog.partitions() {
             for (rank, node) in partition.target().iter().enumerate() {
                 if let Some(counts) = load.counts_by_node.get_mut(node) {
                     counts.replicas += 1;
                     counts.leaders += u32::from(rank == 0);
+                }
+            }
+        }
+        load
+    }
+
+    /// Like [`Self::new`], for more partitions of `topic`. The per-topic counts are those of the partitions that it has.
+    pub(super) fn for_topic(catalog: &Catalog, nodes: BTreeSet<NodeId>, topic: TopicId) -> Self {
+        let mut load = Self::new(catalog, nodes);
+        let groups = catalog.topic_by_id(topic).into_iter().flat_map(|topic| &topic.partitions);
+        for partition in groups.filter_map(|group| catalog.partition(*group)) {
+            for (rank, node) in partition.target().iter().enumerate() {
+                if let Some(counts) = load.counts_by_node.get_mut(node) {
+                    counts.topic_replicas += 1;
+                    counts.topic_leaders += u32::from(rank == 0);
                 }
             }
         }
@@ -49,33 +69,44 @@ impl Load {
         self.counts_by_node.values().map(|counts| u64::from(counts.replicas)).sum()
     }
 
+    /// Whether `node` may get replicas.
+    pub(super) fn is_eligible(&self, node: NodeId) -> bool {
+        self.counts_by_node.contains_key(&node)
+    }
+
     /// Chooses up to `count` replicas for the topic's next partition, leader first.
     pub(super) fn place(&mut self, count: usize) -> Vec<NodeId> {
-        let mut replicas = Vec::with_capacity(count);
         let leader = self
             .counts_by_node
-            .iter()
+            .iter_mut()
             .min_by_key(|(_, counts)| (counts.topic_leaders, counts.leaders, counts.topic_replicas, counts.replicas));
-        replicas.extend(leader.map(|(&node, _)| node));
+        let Some((&leader, counts)) = leader else { return Vec::new() };
+        counts.topic_leaders += 1;
+        counts.leaders += 1;
+        counts.topic_replicas += 1;
+        counts.replicas += 1;
+        self.extend(vec![leader], count)
+    }
+
+    /// Adds followers to `replicas` until there are `count`, or no node is left.
+    pub(super) fn extend(&mut self, mut replicas: Vec<NodeId>, count: usize) -> Vec<NodeId> {
         while replicas.len() < count {
-            let candidates = self.counts_by_node.iter().filter(|(node, _)| !replicas.contains(node));
+            let candidates = self.counts_by_node.iter_mut().filter(|(node, _)| !replicas.contains(node));
             // Prefer nodes with more leaders: a node with fewer will get the next leader, and a replica with it.
-            let next = candidates.min_by_key(|(_, counts)| {
-                (counts.topic_replicas, counts.replicas, Reverse(counts.topic_leaders), Reverse(counts.leaders))
+            let next = candidates.min_by_key(|(node, counts)| {
+                let in_rack = self.racks.count_in_rack_of(**node, &replicas);
+                (
+                    in_rack,
+                    counts.topic_replicas,
+                    counts.replicas,
+                    Reverse(counts.topic_leaders),
+                    Reverse(counts.leaders),
+                )
             });
-            match next {
-                Some((&node, _)) => replicas.push(node),
-                None => break,
-            }
-        }
-        for (rank, node) in replicas.iter().enumerate() {
-            if let Some(counts) = self.counts_by_node.get_mut(node) {
-                let leads = u32::from(rank == 0);
-                counts.topic_leaders += leads;
-                counts.leaders += leads;
-                counts.topic_replicas += 1;
-                counts.replicas += 1;
-            }
+            let Some((&node, counts)) = next else { break };
+            counts.topic_replicas += 1;
+            counts.replicas += 1;
+            replicas.push(node);
         }
         replicas
     }
@@ -85,8 +116,10 @@ impl Load {
     /// leaderships are spread.
     pub(super) fn replace(&mut self, replicas: &[NodeId], leaving: NodeId) -> Option<Vec<NodeId>> {
         let candidates = self.counts_by_node.iter().filter(|(node, _)| **node != leaving && !replicas.contains(node));
-        let (&joining, _) = candidates.min_by_key(|(_, counts)| (counts.replicas, counts.leaders))?;
         let mut planned: Vec<NodeId> = replicas.iter().copied().filter(|&node| node != leaving).collect();
+        let (&joining, _) = candidates.min_by_key(|(node, counts)| {
+            (self.racks.count_in_rack_of(**node, &planned), counts.replicas, counts.leaders)
+        })?;
         planned.push(joining);
         if let Some(counts) = self.counts_by_node.get_mut(&joining) {
             counts.replicas += 1;
@@ -128,7 +161,7 @@ mod tests {
         for node_count in 1..=9 {
             for replicas in 1..=node_count.min(7) as usize {
                 for partitions_per_topic in [1, 2, 3, 5, 8, 13, 64] {
-                    let mut load = Load::new(nodes(node_count), []);
+                    let mut load = Load::new(&Catalog::new(), nodes(node_count));
                     for partition in 0..130 {
                         if partition % partitions_per_topic == 0 {
                             begin_topic(&mut load);
@@ -149,7 +182,7 @@ mod tests {
 
     #[test]
     fn replicas_of_a_drained_node_spread_over_the_others() {
-        let mut load = Load::new(nodes(4), []);
+        let mut load = Load::new(&Catalog::new(), nodes(4));
         let placed: Vec<Vec<NodeId>> = (0..60).map(|_| load.place(3)).collect();
         let leaving = NodeId::new(2);
         let mut rest = nodes(5);
@@ -163,6 +196,10 @@ mod tests {
         }
         assert!(spread(&load, |counts| counts.leaders) <= 1, "{load:?}");
         assert!(spread(&load, |counts| counts.replicas) <= 1, "{load:?}");
-        assert_eq!(Load::new(nodes(3), []).replace(&[1, 2, 3].map(NodeId::new), leaving), None, "no node is left");
+        assert_eq!(
+            Load::new(&Catalog::new(), nodes(3)).replace(&[1, 2, 3].map(NodeId::new), leaving),
+            None,
+            "no node is left"
+        );
     }
 }

@@ -12,7 +12,7 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Catalog, Changes, FeatureLevel, Identity, NamedProducer, Node, Partition, Topic, TopicConfig, TopicKind,
+    Catalog, Changes, FeatureLevel, Identity, NamedProducer, Node, Partition, Rebalance, Topic, TopicConfig, TopicKind,
     claims::NamedProducers, topics::DELETED_TOPICS_KEPT,
 };
 use crate::codec::DecodeError;
@@ -75,6 +75,8 @@ struct Snapshot {
     partitions: Vec<Partition>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     named_producers: Vec<NamedProducer>,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    rebalance: Option<Rebalance>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -117,6 +119,7 @@ impl Catalog {
             deleted_topics: self.deleted_topics.clone(),
             partitions: self.partitions.values().cloned().collect(),
             named_producers: self.producers.iter().cloned().collect(),
+            rebalance: self.rebalance.clone(),
         })
     }
 
@@ -140,6 +143,7 @@ impl Catalog {
             deleted_topics: snapshot.deleted_topics,
             partitions: BTreeMap::new(),
             producers: NamedProducers::default(),
+            rebalance: snapshot.rebalance,
         };
         for node in snapshot.nodes {
             catalog.restore_node(node)?;

@@ -216,7 +216,7 @@ impl Catalog {
     /// Each replica costs memory on its node, so the average number of replicas per node is limited.
     fn check_load(&self, name: &TopicName, more: usize, eligible: &BTreeSet<NodeId>, max: u32) -> Result<(), Refusal> {
         let capacity = u64::from(max) * eligible.len() as u64;
-        let taken = Load::new(eligible.clone(), self.partitions.values()).replicas();
+        let taken = Load::new(self, eligible.clone()).replicas();
         if taken + more as u64 <= capacity {
             return Ok(());
         }
@@ -250,7 +250,7 @@ impl Catalog {
 
     /// Places the partitions that `topic` lacks to have `partitions` in all, and stores it.
     fn place_topic(&mut self, mut topic: Topic, partitions: u32, replicas: usize, eligible: BTreeSet<NodeId>) {
-        let mut load = Load::new(eligible, self.partitions.values());
+        let mut load = Load::for_topic(self, eligible, topic.id);
         for number in topic.partition_count()..partitions {
             let group = self.next_group_id;
             self.next_group_id = GroupId::new(group.get() + 1);

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_machine::catalog::{Catalog, Command, ConfigChange, FeatureLevel, Outcome, Topic, TopicConfig};
+use busbar_machine::catalog::{Catalog, Command, ConfigChange, FeatureLevel, Layout, Outcome, Topic, TopicConfig};
 use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, TopicId};
 use proptest::{collection::vec, prelude::*, sample::Index};
 
@@ -13,6 +13,8 @@ enum Step {
     Finish(Index),
     /// Repeats the last command, as after a lost response.
     Again,
+    /// Starts this many moves of the running rebalance.
+    Rebalance(usize),
 }
 
 fn any_node() -> impl Strategy<Value = NodeId> {
@@ -77,9 +79,25 @@ fn any_command() -> impl Strategy<Value = Command> {
         ]
 }
 
+/// The commands of feature level 2, and the one that raises the level.
+fn any_placement_command() -> impl Strategy<Value = Command> {
+    let rack = proptest::option::of(prop::sample::select(vec!["a", "b", "no rack"]).prop_map(str::to_owned));
+    prop_oneof![
+        Just(Command::RaiseFeatureLevel { level: FeatureLevel::V2, nodes: (0..99).map(NodeId::new).collect() }),
+        (any_node(), rack).prop_map(|(node, rack)| Command::SetRack { node, rack }),
+        any_node().prop_map(|node| Command::UndrainNode { node }),
+        (0..9_u64, 0..3_u64).prop_map(|(group, move_id)| Command::CancelMove { group: GroupId::new(group), move_id }),
+        vec(any_node(), 0..2).prop_map(|unreachable| Command::GrowGroupShards { unreachable }),
+        (1..3_u64).prop_map(|number| Command::StartRebalance { number, planned: 1 }),
+        (1..3_u64).prop_map(|number| Command::CancelRebalance { number }),
+    ]
+}
+
 fn any_step() -> impl Strategy<Value = Step> {
     prop_oneof![
         8 => any_command().prop_map(Step::Command),
+        4 => any_placement_command().prop_map(Step::Command),
+        1 => (0..4_usize).prop_map(Step::Rebalance),
         3 => any::<Index>().prop_map(Step::Finish),
         1 => Just(Step::Again),
     ]
@@ -102,6 +120,12 @@ fn finish(catalog: &Catalog, which: Index) -> Option<Command> {
     let partition = moving.get(which.index(moving.len().max(1)))?;
     let replicas = partition.moving_to.clone()?;
     Some(Command::FinishMove { group: partition.group, move_id: partition.move_id, replicas })
+}
+
+fn continue_rebalance(catalog: &Catalog, count: usize) -> Option<Command> {
+    let number = catalog.running_rebalance()?.number;
+    let moves = Layout::new(catalog, &[], &[]).plan().into_iter().take(count).collect();
+    Some(Command::ContinueRebalance { number, moves, waiting: 0 })
 }
 
 fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome, seen: &mut Seen) {
@@ -140,7 +164,9 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
         _ => (),
     }
     let unreachable: &[NodeId] = match command {
-        Command::CreateTopic { unreachable, .. } | Command::DrainNode { unreachable, .. } => unreachable,
+        Command::CreateTopic { unreachable, .. }
+        | Command::DrainNode { unreachable, .. }
+        | Command::GrowGroupShards { unreachable } => unreachable,
         _ => &[],
     };
     for partition in after.partitions() {
@@ -151,9 +177,9 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
         }
         let is_new = before.partition(partition.group).is_none();
         let is_planned = partition.moving_to.is_some() && before.partition(partition.group) != Some(partition);
-        let was: &[NodeId] = if is_new { &[] } else { &partition.replicas };
+        let was_there = |node: &&NodeId| before.partition(partition.group).is_some_and(|was| was.involves(**node));
         if is_new || is_planned {
-            let mut joining = partition.target().iter().filter(|node| !was.contains(node));
+            let mut joining = partition.target().iter().filter(|node| !was_there(node));
             assert!(joining.all(|node| !unreachable.contains(node)), "an unreachable node gets a replica");
             assert!(seen.groups.insert(partition.group) || !is_new, "{} is used twice", partition.group);
         }
@@ -207,7 +233,7 @@ proptest! {
     #![proptest_config(crate::support::seeded(32))]
 
     #[test]
-    fn invariants_hold(steps in vec(any_step(), 1..80)) {
+    fn invariants_hold(steps in vec(any_step(), 1..120)) {
         let mut catalog = Catalog::new();
         let mut twin = Catalog::new();
         let mut seen = Seen::default();
@@ -216,6 +242,7 @@ proptest! {
             let (command, is_again) = match step {
                 Step::Command(command) => (Some(command), false),
                 Step::Finish(which) => (finish(&catalog, which), false),
+                Step::Rebalance(count) => (continue_rebalance(&catalog, count), false),
                 Step::Again => (last.clone(), true),
             };
             let Some(command) = command else { continue };

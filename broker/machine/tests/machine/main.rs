@@ -3,6 +3,8 @@
 #![allow(missing_docs, clippy::unwrap_used)]
 
 mod catalog_model;
+mod catalog_placement;
+mod catalog_planner;
 mod catalog_rules;
 mod catalog_trace;
 mod compaction_model;

@@ -5,6 +5,7 @@ mod convert;
 mod data;
 mod groups;
 mod monitoring;
+mod placement;
 mod publish;
 
 mod subscribe;
@@ -51,11 +52,17 @@ pub(crate) fn serve_clients(
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let topics = topics::server(broker.clone());
     let monitoring = monitoring::server(broker.clone(), tracker.clone());
+    let placement = placement::server(broker.clone());
     let admin = AdminServer::new(admin::AdminService::new(broker.clone()))
         .max_decoding_message_size(1 << 20)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
-    let routes =
-        Routes::new(data).add_service(groups).add_service(admin).add_service(topics).add_service(monitoring).prepare();
+    let routes = Routes::new(data)
+        .add_service(groups)
+        .add_service(admin)
+        .add_service(topics)
+        .add_service(monitoring)
+        .add_service(placement)
+        .prepare();
     let routes = target::checked(routes, broker);
     let inner = tasks.clone();
     accept::serve(listener, tracker, tasks, move |connection, protocol| {

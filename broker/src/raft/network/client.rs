@@ -30,6 +30,7 @@ use openraft::{
 use tokio::time::{Instant, Sleep};
 
 use super::{
+    copy_throttle::CopyThrottle,
     link::{Lane, Link, LinkError, Reply},
     links::Links,
     protocol::{WINDOW_BYTES, WINDOW_REQUESTS},
@@ -81,7 +82,8 @@ impl NetworkFactory {
     fn client(&self, target: u64, lane: Lane) -> Network {
         let link = |lane| self.links.get(NodeId::new(target), lane);
         let checkpoints = self.checkpoints.clone();
-        Network { group: self.group, link: link(lane), control: link(Lane::Control), checkpoints }
+        let copy_throttle = self.links.copy_throttle.clone();
+        Network { group: self.group, link: link(lane), control: link(Lane::Control), checkpoints, copy_throttle }
     }
 }
 
@@ -104,6 +106,7 @@ pub(crate) struct Network {
     /// openraft requests votes through its replication client, but they must not queue behind log entries.
     control: Link,
     checkpoints: Option<Arc<Checkpoints>>,
+    copy_throttle: Arc<CopyThrottle>,
 }
 
 impl Network {
@@ -398,6 +401,7 @@ impl NetStreamAppend<TypeConfig> for Network {
         S: Stream<Item = Request> + OptionalSend + Unpin + 'static,
     {
         let link = self.link.clone();
+        let input = self.copy_throttle.limit(self.group, link.peer(), input);
         let timer = Box::pin(tokio::time::sleep(link.reply_timeout()));
         let append = AppendStream {
             group: self.group,

@@ -12,6 +12,7 @@ use parking_lot::Mutex;
 
 use super::{
     address_book::{AddressBook, Source},
+    copy_throttle::CopyThrottle,
     identity::Identity,
     link::{Lane, Link, LinkOptions},
     protocol::DUPLICATE_NODE,
@@ -26,6 +27,8 @@ pub struct Links {
     net: Arc<dyn Net>,
     reply_timeout: Duration,
     open: Mutex<BTreeMap<(NodeId, Lane), Link>>,
+    /// Limits the copying of logs to new replicas, on all links together.
+    pub copy_throttle: Arc<CopyThrottle>,
 }
 
 impl Links {
@@ -37,7 +40,15 @@ impl Links {
         tasks: Tasks,
         reply_timeout: Duration,
     ) -> Self {
-        Self { identity, addresses, tasks, net, reply_timeout, open: Mutex::new(BTreeMap::new()) }
+        Self {
+            identity,
+            addresses,
+            tasks,
+            net,
+            reply_timeout,
+            open: Mutex::new(BTreeMap::new()),
+            copy_throttle: Arc::default(),
+        }
     }
 
     /// The link to `peer` on `lane`.

@@ -11,6 +11,7 @@ mod address_book;
 pub(crate) mod append_stream;
 mod backoff;
 pub mod client;
+mod copy_throttle;
 pub mod frames;
 pub mod grpc;
 mod hooks;

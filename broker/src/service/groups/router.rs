@@ -35,6 +35,7 @@ impl ShardRouter {
         if self.node.catalog.read(|catalog| catalog.groups_topic().is_some()) {
             return Ok(());
         }
+        crate::cluster::placement::wait_for_racks(&self.node).await;
         let command = CatalogCommand::CreateGroupShards {
             id: TopicId::from_bytes(rand::random()),
             shards: self.node.config.groups.shards,

@@ -1,0 +1,185 @@
+//! `busbar cluster rebalance`.
+
+use busbar_client::Placement;
+use busbar_proto::ops;
+use serde::Serialize;
+
+use super::{
+    CommonArgs,
+    wait::{PROGRESS_HINT, State, WaitArgs},
+};
+use crate::output::{OutputArgs, Table, count, list};
+
+/// The moves that the text of a dry run lists.
+const MOVES_SHOWN_MAX: usize = 64;
+
+#[derive(clap::Args)]
+pub(super) struct RebalanceArgs {
+    /// Show the moves and change nothing
+    #[arg(long, conflicts_with_all = ["wait", "cancel"])]
+    dry_run: bool,
+    /// Stop the running rebalance and cancel its moves in progress; completed moves stay
+    #[arg(long, conflicts_with = "wait")]
+    cancel: bool,
+    #[command(flatten)]
+    wait: WaitArgs,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+#[derive(Serialize)]
+struct Plan {
+    dry_run: bool,
+    /// The number of the running rebalance.
+    rebalance: Option<u64>,
+    planned: u32,
+    copies: u32,
+    moves: Vec<MoveView>,
+    nodes: Vec<NodeView>,
+    done: bool,
+}
+
+#[derive(Serialize)]
+struct MoveView {
+    topic: String,
+    partition: u32,
+    from: Vec<u64>,
+    to: Vec<u64>,
+}
+
+#[derive(Serialize)]
+struct NodeView {
+    id: u64,
+    rack: Option<String>,
+    /// Why the node gets nothing.
+    excluded: Option<&'static str>,
+    replicas: u32,
+    replicas_after: u32,
+    leaders: u32,
+    leaders_after: u32,
+}
+
+impl Plan {
+    fn new(response: ops::RebalanceResponse, dry_run: bool) -> Self {
+        let moves = response.moves.into_iter();
+        Self {
+            dry_run,
+            rebalance: (response.number > 0).then_some(response.number),
+            planned: response.planned,
+            copies: response.copies,
+            moves: moves
+                .map(|ops::PlannedMove { topic, partition, from, to, .. }| MoveView { topic, partition, from, to })
+                .collect(),
+            nodes: response.nodes.into_iter().map(NodeView::from).collect(),
+            done: response.number == 0 && response.planned == 0,
+        }
+    }
+}
+
+impl From<ops::PlannedNode> for NodeView {
+    fn from(node: ops::PlannedNode) -> Self {
+        let before = node.before.unwrap_or_default();
+        let causes = [(before.draining, "draining"), (node.unreachable, "unreachable"), (node.disk_full, "disk_full")];
+        Self {
+            id: before.node,
+            rack: Some(before.rack).filter(|rack| !rack.is_empty()),
+            excluded: causes.into_iter().find_map(|(applies, cause)| applies.then_some(cause)),
+            replicas: before.replicas,
+            replicas_after: node.replicas_after,
+            leaders: before.leaders,
+            leaders_after: node.leaders_after,
+        }
+    }
+}
+
+pub(super) async fn run(args: RebalanceArgs) -> anyhow::Result<()> {
+    let placement = args.common.server.connect().await?.admin().placement();
+    if args.cancel {
+        return cancel(&placement, args.common.output).await;
+    }
+    let response = if args.dry_run { placement.plan_rebalance().await? } else { placement.rebalance().await? };
+    let mut plan = Plan::new(response, args.dry_run);
+    if let Some(number) = plan.rebalance {
+        let poll = async || Ok(state_of(number, placement.describe().await?.rebalance.unwrap_or_default()));
+        args.wait.until_done("rebalancing".to_owned(), poll).await?;
+        plan.done = args.wait.wait;
+    }
+    Ok(args.common.output.print(&plan, plan_text)?)
+}
+
+/// The state of rebalance `number`, given the latest that a node knows.
+fn state_of(number: u64, latest: ops::RebalanceProgress) -> State {
+    let (done, left) = (u64::from(latest.done), u64::from(latest.moving) + u64::from(latest.waiting));
+    match latest.state() {
+        _ if latest.number < number => State::Running { done: 0, total: 0, unit: "moves" },
+        ops::RebalanceState::Finished => State::Done,
+        ops::RebalanceState::Cancelled => State::Failed(format!("it was cancelled after {}", count(done, "move"))),
+        _ => State::Running { done, total: done + left, unit: "moves" },
+    }
+}
+
+fn plan_text(plan: &Plan) -> String {
+    let change =
+        |before: u32, after: u32| if before == after { before.to_string() } else { format!("{before} -> {after}") };
+    let mut nodes = Table::new(["node", "rack", "replicas", "leaders", ""]);
+    for node in &plan.nodes {
+        nodes.row([
+            node.id.to_string(),
+            node.rack.clone().unwrap_or_else(|| "-".to_owned()),
+            change(node.replicas, node.replicas_after),
+            change(node.leaders, node.leaders_after),
+            node.excluded.map(|cause| format!("gets nothing: {}", cause.replace('_', " "))).unwrap_or_default(),
+        ]);
+    }
+    let work = format!("{}, {} to copy", count(plan.planned, "move"), count(plan.copies, "replica"));
+    let summary = match (plan.rebalance, plan.dry_run, plan.done) {
+        (None, _, true) => "nothing to move".to_owned(),
+        (Some(_), true, _) => format!("a rebalance is running; not started yet: {work}"),
+        (None, true, _) => format!("dry run: {work}"),
+        (_, false, true) => format!("rebalanced: {}", count(plan.planned, "move")),
+        (_, false, false) => format!("rebalancing: {work}{PROGRESS_HINT}"),
+    };
+    if !plan.dry_run || plan.moves.is_empty() {
+        return format!("{nodes}\n\n{summary}");
+    }
+    let mut moves = Table::new(["partition", "from", "to"]);
+    for planned in plan.moves.iter().take(MOVES_SHOWN_MAX) {
+        moves.row([format!("{}/{}", planned.topic, planned.partition), list(&planned.from), list(&planned.to)]);
+    }
+    let more = if plan.moves.len() > MOVES_SHOWN_MAX { "\n(-o json lists more)" } else { "" };
+    format!("{moves}{more}\n\n{nodes}\n\n{summary}")
+}
+
+#[derive(Serialize)]
+struct Cancelled {
+    was_running: bool,
+    cancelled_moves: u32,
+}
+
+async fn cancel(placement: &Placement, output: OutputArgs) -> anyhow::Result<()> {
+    let response = placement.cancel_rebalance().await?;
+    let cancelled = Cancelled { was_running: response.was_running, cancelled_moves: response.cancelled };
+    Ok(output.print(&cancelled, |cancelled| match cancelled.was_running {
+        true => format!("cancelled the rebalance and {} in progress", count(cancelled.cancelled_moves, "move")),
+        false => "no rebalance is running".to_owned(),
+    })?)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wait_follows_its_own_rebalance() {
+        let latest = |number, state| {
+            let mut progress = ops::RebalanceProgress::default();
+            (progress.number, progress.done, progress.moving, progress.waiting) = (number, 1, 2, 3);
+            progress.set_state(state);
+            state_of(2, progress)
+        };
+        assert!(matches!(latest(1, ops::RebalanceState::Finished), State::Running { .. }), "the node lags");
+        assert_eq!(latest(2, ops::RebalanceState::Running), State::Running { done: 1, total: 6, unit: "moves" });
+        assert_eq!(latest(2, ops::RebalanceState::Finished), State::Done);
+        assert_eq!(latest(2, ops::RebalanceState::Cancelled), State::Failed("it was cancelled after 1 move".into()));
+    }
+}

@@ -1,0 +1,251 @@
+//! Evens out items over nodes, overall and then in each topic. An item is a partition, and its holders are either its
+//! replicas or its one preferred leader.
+//!
+//! This is a local search. Each step lowers the sum of the squared node counts, or keeps that and lowers the same sum
+//! per topic, so the search ends. Of the items that allow a step, it takes one that adds the fewest new holders.
+
+use std::{
+    cmp::Reverse,
+    collections::{BTreeMap, BTreeSet, VecDeque},
+};
+
+use super::Slot;
+
+/// Something that one or more nodes hold.
+pub(super) struct Item {
+    topic: usize,
+    holders: Vec<Slot>,
+    /// The nodes that can hold it at no cost, because they do today.
+    original: Vec<Slot>,
+}
+
+impl Item {
+    pub(super) fn new(topic: usize, holders: &[Slot], original: &[Slot]) -> Self {
+        Self { topic, holders: holders.to_vec(), original: original.to_vec() }
+    }
+}
+
+/// The transfer of some item between two nodes.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Transfer {
+    from: Slot,
+    to: Slot,
+    topics: Topics,
+}
+
+/// The topics that an item may be taken from.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Topics {
+    Any,
+    Only(usize),
+    /// Those of which the giving node has more than the receiving one. They become no less even.
+    Surplus,
+}
+
+/// How well an item suits a transfer. Lower is better.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// The change in the number of new holders: -1, 0 or 1.
+    cost: i8,
+    /// 2 if the item's topic becomes more even, 1 if it stays as it is, 0 if it becomes less even.
+    gain: Reverse<usize>,
+    /// How far the two nodes get past their shares of the topic.
+    overshoot: u8,
+}
+
+/// The state of the search. `permits(item, holders, from, to)` says whether a transfer is allowed.
+pub(super) struct Balancer<P> {
+    items: Vec<Item>,
+    permits: P,
+    /// The number of items on each node that takes part. Holders in higher slots are left alone.
+    totals: Vec<usize>,
+    /// The same for each topic.
+    by_topic: Vec<Vec<usize>>,
+    /// Each topic's count per node if it were even, rounded down and up.
+    shares: Vec<(usize, usize)>,
+    /// The topic and index of each node's items.
+    held: Vec<BTreeSet<(usize, usize)>>,
+    /// The best items that the last scan for a transfer found. One scan serves many transfers.
+    candidates: BTreeMap<Transfer, (Rank, Vec<usize>)>,
+}
+
+impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
+    pub(super) fn new(nodes: usize, items: Vec<Item>, permits: P) -> Self {
+        let topics = items.iter().map(|item| item.topic + 1).max().unwrap_or(0);
+        let (mut by_topic, mut held) = (vec![vec![0; nodes]; topics], vec![BTreeSet::new(); nodes]);
+        for (index, item) in items.iter().enumerate() {
+            for &node in item.holders.iter().filter(|node| **node < nodes) {
+                by_topic[item.topic][node] += 1;
+                held[node].insert((item.topic, index));
+            }
+        }
+        let sums = by_topic.iter().map(|counts| counts.iter().sum::<usize>());
+        let shares = sums.map(|sum| (sum / nodes.max(1), sum.div_ceil(nodes.max(1)))).collect();
+        let totals = held.iter().map(BTreeSet::len).collect();
+        Self { items, permits, totals, by_topic, shares, held, candidates: BTreeMap::new() }
+    }
+
+    /// Spreads an item's holders over the racks. `in_rack_of(node, holders)` counts the holders in a node's rack.
+    pub(super) fn spread(&mut self, item: usize, in_rack_of: impl Fn(Slot, &[Slot]) -> usize) {
+        loop {
+            let Item { topic, holders, .. } = &self.items[item];
+            let key = |node: &Slot| (in_rack_of(*node, holders), self.totals[*node], self.by_topic[*topic][*node]);
+            let Some(from) = self.nodes().filter(|node| holders.contains(node)).max_by_key(key) else { return };
+            let free = self.nodes().filter(|to| !holders.contains(to) && (self.permits)(item, holders, from, *to));
+            match free.min_by_key(key) {
+                Some(to) if in_rack_of(to, holders) + 2 <= in_rack_of(from, holders) => self.shift(item, from, to),
+                _ => return,
+            }
+        }
+    }
+
+    /// Runs the search and returns the holders of each item.
+    pub(super) fn balance(mut self) -> Vec<Vec<Slot>> {
+        while self.even_out(None) || self.follow_chain() {}
+        let mut has_changed = true;
+        while has_changed {
+            has_changed = false;
+            for topic in 0..self.by_topic.len() {
+                has_changed |= self.even_out(Some(topic));
+            }
+        }
+        self.items.into_iter().map(|item| item.holders).collect()
+    }
+
+    fn nodes(&self) -> std::ops::Range<Slot> {
+        0..self.totals.len()
+    }
+
+    /// Transfers items from the nodes that have the most, of a topic or overall, to those that have the fewest. Returns
+    /// whether anything changed.
+    fn even_out(&mut self, topic: Option<usize>) -> bool {
+        let (mut blocked, mut has_changed) = (BTreeSet::new(), false);
+        while let Some((from, to)) = self.widest_gap(topic, &blocked) {
+            let there = Transfer { from, to, topics: topic.map_or(Topics::Any, Topics::Only) };
+            let back = Transfer { from: to, to: from, topics: Topics::Surplus };
+            // Unless the totals allow a transfer, the nodes swap items of two topics.
+            let is_done = match self.totals[from] > self.totals[to] {
+                true => self.transfer_all(&[there]),
+                false => self.transfer_all(&[there, back]),
+            };
+            has_changed |= is_done;
+            if !is_done {
+                blocked.insert((from, to));
+            }
+        }
+        has_changed
+    }
+
+    /// The fullest and the emptiest node whose counts differ by two or more.
+    fn widest_gap(&self, topic: Option<usize>, blocked: &BTreeSet<(Slot, Slot)>) -> Option<(Slot, Slot)> {
+        let counts = topic.map_or(&self.totals, |topic| &self.by_topic[topic]);
+        if counts.iter().max()? - counts.iter().min()? < 2 {
+            return None;
+        }
+        let mut order: Vec<Slot> = self.nodes().collect();
+        order.sort_by_key(|node| (counts[*node], self.totals[*node]));
+        order.iter().rev().find_map(|&from| {
+            let emptier = order.iter().take_while(|to| counts[**to] + 2 <= counts[from]);
+            emptier.map(|to| (from, *to)).find(|pair| !blocked.contains(pair))
+        })
+    }
+
+    /// Evens out two nodes that can't exchange an item directly, through others. Returns whether anything changed.
+    fn follow_chain(&mut self) -> bool {
+        let Some(chain) = self.shortest_chain() else { return false };
+        let (from, to, mut has_changed) = (chain[0].from, chain[chain.len() - 1].to, false);
+        while self.totals[to] + 2 <= self.totals[from] && self.transfer_all(&chain) {
+            has_changed = true;
+        }
+        has_changed
+    }
+
+    /// A breadth-first search from each node, fullest first, for a node that has at least two items fewer. What a fuller
+    /// node has reached in vain is not visited again.
+    fn shortest_chain(&mut self) -> Option<Vec<Transfer>> {
+        let fewest = *self.totals.iter().min()?;
+        let mut starts: Vec<Slot> = self.nodes().filter(|node| self.totals[*node] >= fewest + 2).collect();
+        starts.sort_by_key(|node| Reverse(self.totals[*node]));
+        let mut visited = BTreeSet::new();
+        for start in starts {
+            let mut queue = VecDeque::from_iter(visited.insert(start).then_some((start, Vec::new())));
+            while let Some((from, chain)) = queue.pop_front() {
+                if self.totals[from] + 2 <= self.totals[start] {
+                    return Some(chain);
+                }
+                for to in self.nodes() {
+                    let transfer = Transfer { from, to, topics: Topics::Any };
+                    if !visited.contains(&to) && self.best_item(transfer).is_some() {
+                        visited.insert(to);
+                        queue.push_back((to, [&chain[..], &[transfer]].concat()));
+                    }
+                }
+            }
+        }
+        None
+    }
+
+    /// Makes all of these transfers, or none.
+    fn transfer_all(&mut self, transfers: &[Transfer]) -> bool {
+        let mut done = Vec::new();
+        for &transfer in transfers {
+            let Some(item) = self.best_item(transfer) else {
+                done.into_iter().rev().for_each(|(item, from, to)| self.shift(item, to, from));
+                return false;
+            };
+            self.shift(item, transfer.from, transfer.to);
+            done.push((item, transfer.from, transfer.to));
+        }
+        true
+    }
+
+    fn best_item(&mut self, transfer: Transfer) -> Option<usize> {
+        let scanned = self.candidates.remove(&transfer).and_then(|(best, mut items)| {
+            while self.rank(*items.last()?, transfer).is_none_or(|rank| rank > best) {
+                items.pop();
+            }
+            Some((best, items))
+        });
+        let (best, items) = scanned.or_else(|| self.scan(transfer))?;
+        let item = items.last().copied();
+        self.candidates.insert(transfer, (best, items));
+        item
+    }
+
+    /// The best rank of any item for a transfer, and the items that have it.
+    fn scan(&self, transfer: Transfer) -> Option<(Rank, Vec<usize>)> {
+        let (first, last) = if let Topics::Only(topic) = transfer.topics { (topic, topic) } else { (0, usize::MAX) };
+        let held = self.held[transfer.from].range((first, 0)..=(last, usize::MAX));
+        let ranked: Vec<(Rank, usize)> =
+            held.filter_map(|&(_, item)| Some((self.rank(item, transfer)?, item))).collect();
+        let best = ranked.iter().map(|(rank, _)| *rank).min()?;
+        Some((best, ranked.into_iter().filter(|(rank, _)| *rank == best).map(|(_, item)| item).collect()))
+    }
+
+    /// `None` if the item does not allow the transfer.
+    fn rank(&self, item: usize, Transfer { from, to, topics }: Transfer) -> Option<Rank> {
+        let Item { topic, holders, original } = &self.items[item];
+        let (giver, receiver) = (self.by_topic[*topic][from], self.by_topic[*topic][to]);
+        let is_excluded = (topics == Topics::Surplus && giver <= receiver) || holders.contains(&to);
+        if is_excluded || !holders.contains(&from) || !(self.permits)(item, holders, from, to) {
+            return None;
+        }
+        let (low, high) = self.shares[*topic];
+        Some(Rank {
+            cost: i8::from(original.contains(&from)) - i8::from(original.contains(&to)),
+            gain: Reverse(giver.saturating_sub(receiver).min(2)),
+            overshoot: [giver <= high, giver <= low, receiver >= low, receiver >= high].map(u8::from).iter().sum(),
+        })
+    }
+
+    fn shift(&mut self, item: usize, from: Slot, to: Slot) {
+        let Item { topic, holders, .. } = &mut self.items[item];
+        holders.iter_mut().filter(|node| **node == from).for_each(|node| *node = to);
+        self.totals[from] -= 1;
+        self.totals[to] += 1;
+        self.by_topic[*topic][from] -= 1;
+        self.by_topic[*topic][to] += 1;
+        self.held[from].remove(&(*topic, item));
+        self.held[to].insert((*topic, item));
+    }
+}

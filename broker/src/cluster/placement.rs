@@ -1,0 +1,82 @@
+//! What this node contributes to a placement decision: which nodes can take replicas, and whether their racks are known.
+
+use std::time::Duration;
+
+use busbar_machine::catalog::{FeatureLevel, Layout, PlannedMove};
+use busbar_proto::{NodeId, Reason, Refusal};
+
+use super::LocalNode;
+
+/// How long a placement waits for the racks of nodes that have just started.
+const RACKS_WAIT: Duration = Duration::from_secs(5);
+const RACKS_POLL: Duration = Duration::from_millis(20);
+
+/// The nodes that get no replicas from a rebalance, apart from draining ones.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Excluded {
+    /// Nodes that are silent, or whose rack is not known yet.
+    pub(crate) unreachable: Vec<NodeId>,
+    /// Nodes whose disk is nearly full.
+    pub(crate) full: Vec<NodeId>,
+}
+
+impl Excluded {
+    /// The nodes that are excluded now.
+    pub(crate) fn of(local: &LocalNode) -> Self {
+        let mut unreachable = local.unreachable_nodes();
+        if local.catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V2 {
+            unreachable.extend(unreported_racks(local));
+        }
+        unreachable.sort_unstable();
+        unreachable.dedup();
+        Self { unreachable, full: local.leaders.full_disks().into_iter().collect() }
+    }
+
+    pub(crate) fn contains(&self, node: NodeId) -> bool {
+        self.unreachable.contains(&node) || self.full.contains(&node)
+    }
+}
+
+/// Plans a rebalance of the local catalog, on a blocking thread.
+pub(crate) async fn plan_rebalance(local: &LocalNode, excluded: &Excluded) -> Result<Vec<PlannedMove>, Refusal> {
+    let layout = local.catalog.read(|catalog| Layout::new(catalog, &excluded.unreachable, &excluded.full));
+    let planned = local.tasks.spawn_blocking(move || layout.plan()).await;
+    planned.map_err(|error| Refusal::new(Reason::Internal, format!("the rebalance could not be planned: {error}")))
+}
+
+/// Waits briefly for racks that are about to reach the catalog, as in a new cluster or after a join. Call it before a
+/// command that places replicas.
+pub(crate) async fn wait_for_racks(local: &LocalNode) {
+    let reported = async {
+        while are_racks_pending(local) {
+            tokio::time::sleep(RACKS_POLL).await;
+        }
+    };
+    if tokio::time::timeout(RACKS_WAIT, reported).await.is_err() {
+        tracing::warn!(nodes = ?unreported_racks(local), "placing replicas although the racks of some nodes are unknown");
+    }
+}
+
+fn are_racks_pending(local: &LocalNode) -> bool {
+    let (nodes, now) = (unreported_racks(local), local.clock.now());
+    let is_silent = |node: &NodeId| local.leaders.is_silent(*node, now);
+    if local.catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V2 {
+        return !nodes.iter().all(is_silent);
+    }
+    let holds_level = |node| is_silent(node) || local.leaders.supported_level(*node, now) == Some(FeatureLevel::V1);
+    !nodes.is_empty() && !nodes.iter().any(holds_level)
+}
+
+/// The nodes that have not reported their rack. Empty in a cluster without racks, where no node does.
+fn unreported_racks(local: &LocalNode) -> Vec<NodeId> {
+    // An initial node replicates the catalog before it has registered.
+    let (mut nodes, learners) = local.catalog.group().members();
+    local.catalog.read(|catalog| {
+        if local.config.node.rack.is_none() && catalog.racks().is_empty() {
+            return Vec::new();
+        }
+        nodes.extend(learners.into_iter().chain(catalog.nodes().map(|node| node.id)).chain([local.id()]));
+        let has_reported = |node: &NodeId| catalog.node(*node).is_some_and(|known| known.rack_reported);
+        nodes.into_iter().filter(|node| !has_reported(node) && !catalog.is_removed(*node)).collect()
+    })
+}

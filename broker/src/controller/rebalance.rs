@@ -1,0 +1,188 @@
+//! Runs the rebalance that the catalog records: plans it, and starts its moves a few at a time.
+//!
+//! The plan is only in the memory of the catalog's leader. It is computed again by a new leader, when the nodes change,
+//! and when it is used up. The rebalance ends when a new plan is empty.
+
+use std::{
+    collections::VecDeque,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use busbar_machine::catalog::{Catalog, Command, MOVES_PER_COMMAND_MAX, Node, Partition, PlannedMove};
+use busbar_proto::Refusal;
+
+use crate::cluster::{
+    LocalNode,
+    placement::{Excluded, plan_rebalance},
+};
+
+const TICK: Duration = Duration::from_millis(200);
+/// How long a rebalance pauses for a node that has become unreachable. A restart should not undo its copies.
+const RESTART_GRACE: Duration = Duration::from_secs(15);
+/// How long the end of a rebalance waits for leader transfers and for other moves, while none of them completes.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Acts on the catalog's leader only.
+pub(crate) struct Rebalancer {
+    node: Arc<LocalNode>,
+    plan: Option<Plan>,
+}
+
+/// The moves that are left, and what they were planned for.
+struct Plan {
+    number: u64,
+    nodes: Vec<Node>,
+    excluded: Excluded,
+    moves: VecDeque<PlannedMove>,
+    /// When a node that takes part became unreachable.
+    paused_at: Option<Instant>,
+    /// The fewest unsettled partitions since the last move, and when that number was reached.
+    unsettled: Option<(usize, Instant)>,
+}
+
+impl Plan {
+    /// Whether to wait for a node to come back.
+    fn is_paused(&mut self, excluded: &Excluded, now: Instant) -> bool {
+        let has_lost = excluded.unreachable.iter().any(|node| {
+            !self.excluded.unreachable.contains(node)
+                && self.nodes.iter().any(|known| known.id == *node && !known.draining)
+        });
+        self.paused_at = has_lost.then(|| self.paused_at.unwrap_or(now));
+        self.paused_at.is_some_and(|at| now.saturating_duration_since(at) < RESTART_GRACE)
+    }
+
+    /// Whether to wait for `unsettled` partitions.
+    fn is_settling(&mut self, unsettled: usize, now: Instant) -> bool {
+        let (fewest, since) = self.unsettled.filter(|(fewest, _)| *fewest <= unsettled).unwrap_or((unsettled, now));
+        self.unsettled = Some((fewest, since));
+        unsettled > 0 && now.saturating_duration_since(since) < SETTLE_TIMEOUT
+    }
+}
+
+impl Rebalancer {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node, plan: None }
+    }
+
+    pub(crate) async fn run(mut self) {
+        loop {
+            tokio::time::sleep(TICK).await;
+            let catalog = &self.node.catalog;
+            let running = catalog.read(|catalog| catalog.running_rebalance().map(|running| running.number));
+            let number = running.filter(|_| catalog.group().leadership().is_self);
+            self.plan.take_if(|plan| Some(plan.number) != number);
+            if let Some(number) = number
+                && let Err(refusal) = self.advance(number).await
+            {
+                tracing::warn!(%refusal, "a step of the rebalance failed; retrying");
+                self.plan = None;
+            }
+        }
+    }
+
+    async fn advance(&mut self, number: u64) -> Result<(), Refusal> {
+        let local = &*self.node;
+        let (excluded, now) = (Excluded::of(local), local.clock.now());
+        if self.plan.as_mut().is_some_and(|plan| plan.is_paused(&excluded, now)) {
+            return Ok(());
+        }
+        for cancel in local.catalog.read(|catalog| cancel_stuck_moves(catalog, &excluded)) {
+            tracing::warn!(?cancel, "the target of a move is unreachable or has a full disk");
+            // Refused if the move has finished meanwhile.
+            drop(local.catalog.propose(cancel.encode()).await?);
+        }
+        let (nodes, in_flight): (Vec<Node>, usize) =
+            local.catalog.read(|catalog| (catalog.nodes().cloned().collect(), catalog.rebalance_moves().count()));
+        self.plan.take_if(|plan| plan.nodes != nodes || plan.excluded != excluded);
+        if let Some(plan) = self.plan.as_mut().filter(|plan| plan.moves.is_empty()) {
+            if in_flight > 0 || plan.is_settling(count_unsettled(local, &excluded), now) {
+                return Ok(());
+            }
+            let moves = plan_rebalance(local, &excluded).await?;
+            if moves.is_empty() {
+                tracing::info!(number, "the rebalance is complete");
+                return propose(local, Command::FinishRebalance { number }).await;
+            }
+            (plan.moves, plan.unsettled) = (moves.into(), None);
+        }
+        let plan = match &mut self.plan {
+            Some(plan) => plan,
+            empty => {
+                let moves = plan_rebalance(local, &excluded).await?.into();
+                empty.insert(Plan { number, nodes, excluded, moves, paused_at: None, unsettled: None })
+            }
+        };
+        let free = (local.config.moves.in_flight_max as usize).saturating_sub(in_flight);
+        let moves: Vec<PlannedMove> =
+            plan.moves.drain(..plan.moves.len().min(free).min(MOVES_PER_COMMAND_MAX)).collect();
+        let waiting = u32::try_from(plan.moves.len()).unwrap_or(u32::MAX);
+        let recorded = local.catalog.read(|catalog| catalog.rebalance().map(|rebalance| rebalance.waiting));
+        if moves.is_empty() && recorded == Some(waiting) {
+            return Ok(());
+        }
+        propose(local, Command::ContinueRebalance { number, moves, waiting }).await
+    }
+}
+
+/// Not `submit`: after a change of leader, two nodes would start moves.
+async fn propose(local: &LocalNode, command: Command) -> Result<(), Refusal> {
+    local.catalog.propose(command.encode()).await?.into_result().map(drop)
+}
+
+/// The commands that cancel the rebalance's moves to excluded nodes.
+fn cancel_stuck_moves(catalog: &Catalog, excluded: &Excluded) -> Vec<Command> {
+    let stuck = catalog.rebalance_moves().filter(|known| known.joining().any(|node| excluded.contains(node)));
+    stuck.map(|known| Command::CancelMove { group: known.group, move_id: known.move_id }).collect()
+}
+
+/// The partitions that are moving, or whose preferred leader could lead and does not yet.
+fn count_unsettled(local: &LocalNode, excluded: &Excluded) -> usize {
+    let is_unsettled = |known: &&Partition| {
+        let preferred = known.replicas.first().copied().filter(|node| !excluded.contains(*node));
+        let leader = local.leaders.leader(known.group).map(|(leader, _)| leader);
+        known.moving_to.is_some() || (preferred.is_some() && leader != preferred)
+    };
+    local.catalog.read(|catalog| catalog.partitions().filter(is_unsettled).count())
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::NodeId;
+
+    use super::*;
+    use crate::env::{Clock, SystemClock};
+
+    fn unreachable(nodes: &[u64]) -> Excluded {
+        Excluded { unreachable: nodes.iter().copied().map(NodeId::new).collect(), full: Vec::new() }
+    }
+
+    /// A plan for nodes 1 to 3, without node 3.
+    fn plan() -> Plan {
+        let mut catalog = Catalog::new();
+        for _ in 1..=3 {
+            let _ =
+                catalog.apply(Command::RegisterNode { node: None, address: "a:1".into(), peer_address: "a:2".into() });
+        }
+        let (nodes, excluded) = (catalog.nodes().cloned().collect(), unreachable(&[3]));
+        Plan { number: 1, nodes, excluded, moves: VecDeque::new(), paused_at: None, unsettled: None }
+    }
+
+    #[test]
+    fn a_rebalance_pauses_briefly_for_a_node_that_takes_part() {
+        let (mut plan, now) = (plan(), SystemClock.now());
+        assert!(!plan.is_paused(&unreachable(&[3, 4]), now), "neither takes part");
+        assert!(plan.is_paused(&unreachable(&[2, 3]), now));
+        assert!(!plan.is_paused(&unreachable(&[3]), now), "it is back");
+        assert!(plan.is_paused(&unreachable(&[2]), now + RESTART_GRACE), "a second outage has its own grace period");
+        assert!(!plan.is_paused(&unreachable(&[2]), now + RESTART_GRACE * 2));
+    }
+
+    #[test]
+    fn the_end_waits_only_while_partitions_settle() {
+        let (mut plan, now) = (plan(), SystemClock.now());
+        assert!(plan.is_settling(5, now) && plan.is_settling(4, now + SETTLE_TIMEOUT));
+        assert!(!plan.is_settling(0, now + SETTLE_TIMEOUT));
+        assert!(!plan.is_settling(4, now + SETTLE_TIMEOUT * 2));
+    }
+}

@@ -1,0 +1,46 @@
+//! Gives the shards of consumer groups more replicas when a small cluster grows.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_machine::catalog::{Command, FeatureLevel};
+
+use crate::cluster::{LocalNode, placement::Excluded};
+
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Acts on the catalog's leader only.
+pub(crate) struct ShardGrowth {
+    node: Arc<LocalNode>,
+}
+
+impl ShardGrowth {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    pub(crate) async fn run(self) {
+        loop {
+            tokio::time::sleep(CHECK_INTERVAL).await;
+            let Some(command) = self.next_command() else { continue };
+            match self.node.catalog.propose(command.encode()).await {
+                Ok(outcome) => tracing::info!(?outcome, "adding replicas to the shards of consumer groups"),
+                Err(refusal) => tracing::debug!(%refusal, "the shards of consumer groups got no replicas"),
+            }
+        }
+    }
+
+    fn next_command(&self) -> Option<Command> {
+        if !self.node.catalog.group().leadership().is_self {
+            return None;
+        }
+        let (excluded, now) = (Excluded::of(&self.node), self.node.clock.now());
+        self.node.catalog.read(|catalog| {
+            // A node that has joined may never start. Nobody is waiting, so it must have reported first.
+            let nodes = catalog.nodes().map(|node| node.id);
+            let unreachable: Vec<_> =
+                nodes.filter(|node| excluded.contains(*node) || !self.node.leaders.is_alive(*node, now)).collect();
+            (catalog.feature_level() >= FeatureLevel::V2 && catalog.can_grow_group_shards(&unreachable))
+                .then_some(Command::GrowGroupShards { unreachable })
+        })
+    }
+}

@@ -1,0 +1,201 @@
+//! Rebalances, cancelled moves and ended drains, and the description of where replicas are.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use busbar_machine::catalog::{Catalog, Command, FeatureLevel, Outcome, PlannedMove, RebalanceState};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, ops};
+
+use super::context::RequestContext;
+use crate::cluster::{
+    LocalNode,
+    placement::{Excluded, plan_rebalance, wait_for_racks},
+};
+
+/// The moves that a response lists. With the longest topic names they take a quarter of a message.
+const MOVES_LISTED_MAX: usize = 10_000;
+/// How long a dry run waits for the latest catalog. It also works without a quorum.
+const DRY_RUN_WAIT: Duration = Duration::from_secs(2);
+/// How long this node waits to apply a change, so that the caller's next request sees it.
+const APPLIED_WAIT: Duration = Duration::from_secs(5);
+
+/// Plans rebalances and submits placement changes to the catalog. The controllers carry them out.
+pub(crate) struct PlacementHandler {
+    node: Arc<LocalNode>,
+}
+
+impl PlacementHandler {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    /// Describes the nodes' racks and loads, and the latest rebalance.
+    pub(crate) fn describe(&self, _context: &RequestContext) -> ops::DescribePlacementResponse {
+        let mut response = ops::DescribePlacementResponse::default();
+        self.node.catalog.read(|catalog| {
+            response.nodes = node_placements(catalog).into_values().collect();
+            response.rebalance = rebalance_progress(catalog);
+        });
+        response
+    }
+
+    /// Plans a rebalance, and starts it unless this is a dry run or there is nothing to move.
+    pub(crate) async fn rebalance(
+        &self,
+        _context: &RequestContext,
+        dry_run: bool,
+    ) -> Result<ops::RebalanceResponse, Refusal> {
+        let catalog = &self.node.catalog;
+        match dry_run {
+            true => drop(tokio::time::timeout(DRY_RUN_WAIT, catalog.catch_up()).await),
+            false => self.catch_up().await?,
+        }
+        wait_for_racks(&self.node).await;
+        let excluded = Excluded::of(&self.node);
+        let moves = plan_rebalance(&self.node, &excluded).await?;
+        let (mut response, last) = catalog.read(|catalog| {
+            (describe_plan(catalog, &excluded, &moves), catalog.rebalance().map_or(0, |last| last.number))
+        });
+        if !dry_run && response.number == 0 && !moves.is_empty() {
+            let start = Command::StartRebalance { number: last + 1, planned: response.planned };
+            response.number = match catalog.submit(start).await? {
+                Outcome::RebalanceRecorded { number } => number,
+                other => return Err(unexpected(&other)),
+            };
+            let is_applied = |catalog: &Catalog| catalog.rebalance().is_some_and(|known| known.number > last);
+            catalog.wait_until(APPLIED_WAIT, is_applied).await;
+        }
+        Ok(response)
+    }
+
+    /// Cancels the running rebalance. Returns the number of cancelled moves, or `None` if no rebalance is running.
+    pub(crate) async fn cancel_rebalance(&self, _context: &RequestContext) -> Result<Option<u32>, Refusal> {
+        self.catch_up().await?;
+        let catalog = &self.node.catalog;
+        let running = |catalog: &Catalog| catalog.running_rebalance().map(|running| running.number);
+        let Some(number) = catalog.read(running) else { return Ok(None) };
+        let outcome = catalog.submit(Command::CancelRebalance { number }).await?;
+        let Outcome::RebalanceEnded { cancelled } = outcome else { return Err(unexpected(&outcome)) };
+        catalog.wait_until(APPLIED_WAIT, |catalog| running(catalog) != Some(number)).await;
+        Ok(Some(cancelled))
+    }
+
+    /// Cancels a partition's move. Returns the replicas that it returns to.
+    pub(crate) async fn cancel_move(
+        &self,
+        _context: &RequestContext,
+        topic: &str,
+        partition: PartitionId,
+    ) -> Result<Vec<NodeId>, Refusal> {
+        self.catch_up().await?;
+        let catalog = &self.node.catalog;
+        let known = catalog.read(|catalog| {
+            let topic = catalog.require_topic(topic)?;
+            let known = catalog.partition_of_topic(topic.id, partition).cloned();
+            known.ok_or_else(|| Catalog::unknown_partition(topic, partition))
+        })?;
+        let outcome = catalog.submit(Command::CancelMove { group: known.group, move_id: known.move_id }).await?;
+        let Outcome::MoveStarted { group, move_id } = outcome else { return Err(unexpected(&outcome)) };
+        let is_applied = |catalog: &Catalog| catalog.partition(group).is_none_or(|known| known.move_id >= move_id);
+        catalog.wait_until(APPLIED_WAIT, is_applied).await;
+        Ok(known.replicas)
+    }
+
+    /// Ends a node's drain. Returns the number of cancelled moves.
+    pub(crate) async fn undrain_node(&self, _context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
+        let catalog = &self.node.catalog;
+        let outcome = catalog.submit(Command::UndrainNode { node }).await?;
+        let Outcome::DrainEnded { cancelled } = outcome else { return Err(unexpected(&outcome)) };
+        catalog.wait_until(APPLIED_WAIT, |catalog| catalog.node(node).is_none_or(|known| !known.draining)).await;
+        Ok(cancelled)
+    }
+
+    /// These changes are computed from the local catalog, so it must be current.
+    async fn catch_up(&self) -> Result<(), Refusal> {
+        if !self.node.catalog.catch_up().await {
+            let message = "this node can't read the latest catalog: is a quorum of the cluster's nodes running?";
+            return Err(Refusal::new(Reason::NoLeader, message));
+        }
+        self.node.catalog.require_level(FeatureLevel::V2).await
+    }
+}
+
+fn unexpected(outcome: &Outcome) -> Refusal {
+    Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {outcome:?}"))
+}
+
+fn count(items: usize) -> u32 {
+    u32::try_from(items).unwrap_or(u32::MAX)
+}
+
+fn node_placements(catalog: &Catalog) -> BTreeMap<NodeId, ops::NodePlacement> {
+    let mut nodes = BTreeMap::new();
+    for node in catalog.nodes() {
+        let placement: &mut ops::NodePlacement = nodes.entry(node.id).or_default();
+        placement.node = node.id.get();
+        placement.rack = node.rack.clone().unwrap_or_default();
+        placement.draining = node.draining;
+    }
+    for partition in catalog.partitions() {
+        let target = partition.target();
+        for (rank, node) in target.iter().enumerate() {
+            nodes.entry(*node).and_modify(|placement| {
+                placement.replicas += 1;
+                placement.leaders += u32::from(rank == 0);
+            });
+        }
+        for node in partition.replicas.iter().chain(&partition.abandoned).filter(|node| !target.contains(node)) {
+            nodes.entry(*node).and_modify(|placement| placement.leaving += 1);
+        }
+    }
+    nodes
+}
+
+fn rebalance_progress(catalog: &Catalog) -> Option<ops::RebalanceProgress> {
+    let rebalance = catalog.rebalance()?;
+    let mut progress = ops::RebalanceProgress::default();
+    progress.set_state(match rebalance.state {
+        RebalanceState::Running => ops::RebalanceState::Running,
+        RebalanceState::Finished => ops::RebalanceState::Finished,
+        RebalanceState::Cancelled => ops::RebalanceState::Cancelled,
+    });
+    progress.number = rebalance.number;
+    progress.moving = count(catalog.rebalance_moves().count());
+    progress.done = rebalance.started.saturating_sub(progress.moving);
+    progress.waiting = rebalance.waiting;
+    Some(progress)
+}
+
+fn describe_plan(catalog: &Catalog, excluded: &Excluded, moves: &[PlannedMove]) -> ops::RebalanceResponse {
+    let mut response = ops::RebalanceResponse::default();
+    let mut nodes = BTreeMap::new();
+    for (id, before) in node_placements(catalog) {
+        let node: &mut ops::PlannedNode = nodes.entry(id).or_default();
+        (node.replicas_after, node.leaders_after) = (before.replicas, before.leaders);
+        (node.unreachable, node.disk_full) = (excluded.unreachable.contains(&id), excluded.full.contains(&id));
+        node.before = Some(before);
+    }
+    for planned in moves {
+        let Some(partition) = catalog.partition(planned.group) else { continue };
+        for (replicas, change) in [(&planned.to[..], 1), (partition.target(), -1)] {
+            for (rank, id) in replicas.iter().enumerate() {
+                nodes.entry(*id).and_modify(|node| {
+                    node.replicas_after = node.replicas_after.saturating_add_signed(change);
+                    node.leaders_after = node.leaders_after.saturating_add_signed(if rank == 0 { change } else { 0 });
+                });
+            }
+        }
+        response.planned += 1;
+        response.copies += count(planned.to.iter().filter(|node| !partition.replicas.contains(node)).count());
+        if response.moves.len() < MOVES_LISTED_MAX {
+            let mut listed = ops::PlannedMove::default();
+            listed.topic = catalog.topic_by_id(partition.topic).map(|topic| topic.name.to_string()).unwrap_or_default();
+            listed.partition = partition.partition.get();
+            listed.from = partition.replicas.iter().map(|node| node.get()).collect();
+            listed.to = planned.to.iter().map(|node| node.get()).collect();
+            response.moves.push(listed);
+        }
+    }
+    response.number = catalog.running_rebalance().map_or(0, |running| running.number);
+    response.nodes = nodes.into_values().collect();
+    response
+}

@@ -1,0 +1,131 @@
+//! Administration of where replicas are: racks, rebalancing, and cancelling moves and drains.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{
+    Reason, Refusal, limits,
+    ops::{self, placement_client::PlacementClient},
+};
+use tonic::{Code, Response, Status, transport::Channel};
+
+use crate::{
+    cluster::{Call, Cluster, Repeat},
+    error::ClientError,
+};
+
+/// The timeout for a change, which the catalog's leader must replicate first, and for a plan.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Changes where replicas are placed; see [`Admin::placement`](crate::Admin::placement). Cheap to clone.
+///
+/// A change returns once it is recorded, and the cluster carries it out in the background. Until all nodes run a version
+/// that has these calls, changes fail with [`Reason::FailedPrecondition`].
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// let placement = client.admin().placement();
+/// for planned in placement.plan_rebalance().await?.moves {
+///     println!("{}/{}: {:?} to {:?}", planned.topic, planned.partition, planned.from, planned.to);
+/// }
+/// placement.rebalance().await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Placement {
+    cluster: Arc<Cluster>,
+}
+
+impl Placement {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster }
+    }
+
+    /// Each node's rack and number of replicas, and the progress of the latest rebalance.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub async fn describe(&self) -> Result<ops::DescribePlacementResponse, ClientError> {
+        let call = Call { what: "describe the placement", repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
+        let request = ops::DescribePlacementRequest::default();
+        self.call(call, |mut stub| async move { stub.describe_placement(request).await }).await
+    }
+
+    /// The moves that [`Self::rebalance`] would make now. Changes nothing.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub async fn plan_rebalance(&self) -> Result<ops::RebalanceResponse, ClientError> {
+        let mut request = ops::RebalanceRequest::default();
+        request.dry_run = true;
+        // Like a change: a plan can take a while, and should not be computed by several nodes at once.
+        self.call(change("plan a rebalance"), |mut stub| async move { stub.rebalance(request).await }).await
+    }
+
+    /// Evens out replicas and leaders over the nodes, and spreads replicas over racks. Returns the plan. If a rebalance
+    /// is running, returns the rest of its plan.
+    ///
+    /// # Errors
+    /// The catalog has no quorum.
+    pub async fn rebalance(&self) -> Result<ops::RebalanceResponse, ClientError> {
+        let request = ops::RebalanceRequest::default();
+        self.call(change("start a rebalance"), |mut stub| async move { stub.rebalance(request).await }).await
+    }
+
+    /// Stops the running rebalance, if there is one, and cancels its moves in progress. Completed moves stay.
+    ///
+    /// # Errors
+    /// The catalog has no quorum.
+    pub async fn cancel_rebalance(&self) -> Result<ops::CancelRebalanceResponse, ClientError> {
+        let request = ops::CancelRebalanceRequest::default();
+        self.call(change("cancel the rebalance"), |mut stub| async move { stub.cancel_rebalance(request).await }).await
+    }
+
+    /// Returns a moving partition to the replicas that it had before the move.
+    ///
+    /// # Errors
+    /// The topic or the partition does not exist, or the partition is not moving.
+    pub async fn cancel_move(
+        &self,
+        topic: impl Into<String>,
+        partition: u32,
+    ) -> Result<ops::CancelMoveResponse, ClientError> {
+        let mut request = ops::CancelMoveRequest::default();
+        (request.topic, request.partition) = (topic.into(), partition);
+        let request = &request;
+        self.call(change("cancel the move"), |mut stub| async move { stub.cancel_move(request.clone()).await }).await
+    }
+
+    /// Puts a draining node back in service, and cancels the moves off it that are in progress. Replicas that have left
+    /// it come back with a rebalance.
+    ///
+    /// # Errors
+    /// The node does not exist.
+    pub async fn undrain_node(&self, node: u64) -> Result<ops::UndrainNodeResponse, ClientError> {
+        let mut request = ops::UndrainNodeRequest::default();
+        request.node = node;
+        self.call(change("undrain the node"), |mut stub| async move { stub.undrain_node(request).await }).await
+    }
+
+    async fn call<T, F>(&self, call: Call, send: impl Fn(PlacementClient<Channel>) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let send = |channel| {
+            let response = send(PlacementClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
+            async move { response.await.map_err(|status| explain_old_broker(call, status)) }
+        };
+        self.cluster.call(call, send).await
+    }
+}
+
+fn change(what: &'static str) -> Call {
+    Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
+}
+
+fn explain_old_broker(call: Call, status: Status) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    let message = format!("the broker's version is too old to {}: upgrade all nodes", call.what);
+    Refusal::new(Reason::FailedPrecondition, message).to_status()
+}
