@@ -19,6 +19,7 @@ use std::sync::Arc;
 use parking_lot::Mutex;
 
 use crate::error::OpenError;
+use crate::file_systems::FileSystems;
 use crate::frame::size_of;
 use crate::group::Group;
 use crate::group::state::GroupState;
@@ -102,7 +103,10 @@ impl LogEngine {
             ring.set_active(Arc::clone(&active.file), active.pos);
         }
         let (threading, opened) = (options.threading, found.opened.saturating_add(1));
-        let core = Arc::new(Core::new(vfs, dir, options, ring, &found.written));
+        let file_systems = FileSystems::find(&*vfs, [&journal, &groups], &group_dirs, &options)?;
+        let mut core = Core::new(vfs, dir, options, ring, &found.written);
+        core.file_systems = file_systems;
+        let core = Arc::new(core);
         core.restore(found.groups, &found.written);
         let known = (found.written, found.next_superblock);
         let mut writer = Writer::new(Arc::clone(&core), found.active, found.generation, opened, known);
@@ -243,9 +247,9 @@ impl LogEngine {
         Ok(Some(group))
     }
 
-    /// Free bytes on the directory's file system.
+    /// Free bytes on the fullest of the file systems in use.
     pub fn free_disk_bytes(&self) -> u64 {
-        self.core().vfs.available_bytes(&self.core().dir).unwrap_or(0)
+        self.core().file_systems.free_bytes(&*self.core().vfs)
     }
 
     /// Whether free space is below the reserve. Callers should reject new data now, before the disk is full.

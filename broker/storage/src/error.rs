@@ -17,7 +17,8 @@ pub enum OpenError {
     Locked(PathBuf),
     /// Data that was durable is damaged. Nothing on disk was changed.
     #[error(
-        "{location} is damaged: {detail}; keep the directory for inspection and let the node rebuild from its peers"
+        "{location} is damaged: {detail}; keep the directory, which may hold the only copy of some records. If its \
+         partitions have replicas on other nodes, replace this node with a new one"
     )]
     Corrupt {
         /// File and position.

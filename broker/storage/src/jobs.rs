@@ -28,6 +28,10 @@ pub(crate) enum Job {
     InstallSegment(NewSegment),
     /// Check whether shared files have become mostly unused.
     ReclaimSharedFiles,
+    /// Remove everything that was written so far from the journal's files.
+    EraseJournal(oneshot::Sender<()>),
+    /// Close the newest segment of each group.
+    CloseSegments(Vec<Arc<Group>>, oneshot::Sender<()>),
 }
 
 /// Bytes to be written into a segment.
@@ -59,11 +63,19 @@ pub(crate) struct RewriteRequest {
     pub(crate) decide: RewriteFn,
     /// Replacements for unreadable entries.
     pub(crate) copies: BTreeMap<u64, Entry>,
-    /// `None` for a copy out of a shared file, which no caller waits for.
+    /// This is an unchanged copy out of a promoted file. It is written although no payload changes.
+    pub(crate) is_copy_out: bool,
+    /// `None` if no caller waits for it.
     pub(crate) reply: Option<oneshot::Sender<Result<RewriteReport, RewriteError>>>,
 }
 
 impl RewriteRequest {
+    /// An unchanged copy of a promoted segment, so that its file can be deleted.
+    pub(crate) fn copy_out(group: Arc<Group>, first: u64) -> RewriteRequest {
+        let (decide, copies) = (Box::new(|_: &Entry| None), BTreeMap::new());
+        RewriteRequest { group, first, decide, copies, is_copy_out: true, reply: None }
+    }
+
     pub(crate) fn finish(self, result: Result<RewriteReport, RewriteError>) {
         match (self.reply, result) {
             (Some(reply), result) => drop(reply.send(result)),
@@ -86,11 +98,6 @@ impl RewriteQueue {
     /// Drops all pending rewrites, which fails their callers, and rejects new ones.
     pub(crate) fn close(&self) {
         self.0.lock().take();
-    }
-
-    /// Queues an unchanged copy of a promoted segment, so that its shared file can be deleted.
-    pub(crate) fn push_copy_out(&self, group: Arc<Group>, first: u64) {
-        self.push(RewriteRequest { group, first, decide: Box::new(|_| None), copies: BTreeMap::new(), reply: None });
     }
 
     pub(crate) fn push(&self, request: RewriteRequest) {

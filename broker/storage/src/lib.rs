@@ -22,16 +22,19 @@
 //! | `segment` | each group's older entries |
 //! | `maintenance` | the background thread: retiring journal files, rewriting and deleting segments |
 //! | `repair` | finding damaged entries and replacing them with other replicas' copies |
+//! | `erase` | removing the bytes of deleted entries from all files |
 //! | `inspect` | read-only access to a stopped node's directory |
 //! | `frame`, `scan`, `hard_state`, `replica_tombstone` | on-disk formats |
-//! | `vfs`, `sim` | the file system, real and simulated |
+//! | `vfs`, `sim`, `file_systems` | the file system, real and simulated, and which ones are in use |
 //!
 //! The crate does not depend on Raft, gRPC or topics. It uses tokio only to wake readers and for the blocking pool.
 //! With [`Threading::Manual`] it starts no thread and is a deterministic function of the calls made.
 
 mod cache;
 mod engine;
+mod erase;
 mod error;
+mod file_systems;
 mod frame;
 mod group;
 mod hard_state;
@@ -56,6 +59,7 @@ pub mod vfs;
 mod tests;
 
 pub use engine::LogEngine;
+pub use erase::{Eraser, Removal};
 pub use error::{AppendError, OpenError, ReadError, RepairError, RewriteError};
 pub use inspect::{Corruption, InspectedLog, Inspection};
 pub use journal::recovery::{DamagedEntry, RecoveryReport, TornTail};

@@ -301,14 +301,14 @@ impl GroupLog {
         decide: RewriteFn,
         copies: BTreeMap<u64, Entry>,
     ) -> Result<RewriteReport, RewriteError> {
+        let group = Arc::clone(&self.group);
+        self.run_rewrite(RewriteRequest { group, first, decide, copies, is_copy_out: false, reply: None }).await
+    }
+
+    /// Queues a rewrite and waits for its result.
+    pub(crate) async fn run_rewrite(&self, request: RewriteRequest) -> Result<RewriteReport, RewriteError> {
         let (reply, result) = oneshot::channel();
-        self.core.rewrites.push(RewriteRequest {
-            group: Arc::clone(&self.group),
-            first,
-            decide,
-            copies,
-            reply: Some(reply),
-        });
+        self.core.rewrites.push(RewriteRequest { reply: Some(reply), ..request });
         self.core.ring.wake();
         result.await.unwrap_or(Err(RewriteError::Gone(self.group.id)))
     }

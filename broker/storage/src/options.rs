@@ -1,5 +1,6 @@
 //! The engine's options, each with its default and bounds. Sizes are in bytes.
 
+use std::path::PathBuf;
 use std::time::Duration;
 
 use crate::error::OpenError;
@@ -39,6 +40,11 @@ pub struct LogOptions {
     pub batch_bytes: usize,
     /// [`crate::LogEngine::is_disk_low`] is true below this much free space. Default 256 MiB.
     pub reserve_disk_bytes: u64,
+    /// The caller's own directories, whose file systems need that free space too. Default none.
+    pub other_dirs: Vec<PathBuf>,
+    /// Sync many segments with one `syncfs` where that is reliable. It also fails for another program's failed write on
+    /// the same file system, which stops the engine. Default true.
+    pub syncfs: bool,
     /// Write small batches with `O_DIRECT | O_DSYNC` where the file system allows it. Default false.
     pub direct_io: bool,
     /// With `direct_io`, runs of at least this many bytes are written to segments with direct I/O. Default 128 KiB.
@@ -71,6 +77,8 @@ impl Default for LogOptions {
             append_wait: Duration::from_secs(10),
             batch_bytes: 8 << 20,
             reserve_disk_bytes: 256 << 20,
+            other_dirs: Vec::new(),
+            syncfs: true,
             direct_io: false,
             direct_run_bytes: 128 << 10,
             flush_interval: Duration::from_millis(50),

@@ -14,6 +14,7 @@ use std::time::Duration;
 use parking_lot::{Mutex, RwLock};
 
 use crate::cache::TailCache;
+use crate::file_systems::FileSystems;
 use crate::group::Group;
 use crate::group::state::GroupState;
 use crate::hard_state::Snapshot;
@@ -71,6 +72,7 @@ pub(crate) struct Core {
     pub(crate) vfs: Arc<dyn Vfs>,
     pub(crate) dir: PathBuf,
     pub(crate) options: LogOptions,
+    pub(crate) file_systems: FileSystems,
     pub(crate) queue: Queue,
     pub(crate) ring: Ring,
     pub(crate) cache: TailCache,
@@ -101,7 +103,7 @@ impl Core {
     /// free space.
     pub(crate) fn has_space_for(&self, bytes: u64) -> bool {
         let times = if bytes > self.options.file_bytes { 4 } else { 1 };
-        self.vfs.available_bytes(&self.dir).is_ok_and(|free| free / times >= bytes)
+        self.vfs.available_bytes(&self.journal_dir()).is_ok_and(|free| free / times >= bytes)
     }
 
     /// A running engine without groups.
@@ -112,6 +114,7 @@ impl Core {
             cache: TailCache::new(options.tail_cache_bytes),
             store: SegmentStore::new(Arc::clone(&vfs), options.clone()),
             shared_files: SharedFiles::new(options.file_bytes),
+            file_systems: FileSystems::default(),
             stats: Stats::default(),
             groups: RwLock::default(),
             removed: Mutex::new(written.removed.clone()),

@@ -9,6 +9,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use self::erase_journal::JournalErasure;
 use self::reclaim::reclaim_shared_files;
 use self::repair::{install_segment, patch_segment};
 use self::retire::{Pump, Retirer};
@@ -21,6 +22,7 @@ use crate::journal::ring::Need;
 use crate::segment::directory;
 use crate::shared::Core;
 
+mod erase_journal;
 mod promote;
 mod reclaim;
 mod repair;
@@ -36,6 +38,7 @@ pub(crate) struct Maintenance {
     core: Arc<Core>,
     retirer: Retirer,
     rewriter: Rewriter,
+    erasure: Option<JournalErasure>,
     /// No step runs before this time.
     retry_at: Option<Instant>,
     /// The full-disk warning was logged already.
@@ -48,6 +51,7 @@ impl Maintenance {
             retirer: Retirer::new(Arc::clone(&core)),
             rewriter: Rewriter::new(Arc::clone(&core)),
             core,
+            erasure: None,
             retry_at: None,
             warned_full: false,
         }
@@ -68,7 +72,7 @@ impl Maintenance {
     /// Runs one task. Returns false if there was no work or it cannot be done now.
     pub(crate) fn step(&mut self, pump: Pump<'_>) -> bool {
         let result = match self.core.next_job() {
-            Some(job) => self.run_job(job).map(|()| true),
+            Some(job) => self.run_job(job, pump).map(|()| true),
             None => match self.core.ring.need(&self.core.options) {
                 // On a full disk, skip zero-filling so that tasks which free space can run.
                 Need::Nothing => match (!self.warned_full)
@@ -76,7 +80,7 @@ impl Maintenance {
                     .flatten()
                 {
                     Some(spare) => zero_fill(&self.core, spare).map(|()| true),
-                    None => shrink(&self.core).map(|worked| worked || self.rewriter.step()),
+                    None => self.idle_step(pump),
                 },
                 Need::File => match (add_file(&self.core), self.core.ring.oldest_sealed()) {
                     // The disk has no space for another file, but may have enough for the oldest file's entries.
@@ -105,6 +109,19 @@ impl Maintenance {
         }
     }
 
+    /// Runs the work that can wait until the ring needs nothing.
+    fn idle_step(&mut self, pump: Pump<'_>) -> io::Result<bool> {
+        if shrink(&self.core)? {
+            return Ok(true);
+        }
+        // Both advance in each step, so that neither starves the other.
+        let rewrote = self.rewriter.step();
+        let Some(mut erasure) = self.erasure.take().filter(|erasure| !erasure.is_over()) else { return Ok(rewrote) };
+        let erased = erasure.step(&self.core, &mut self.retirer, pump)?; // a failure drops it, which tells the caller
+        self.erasure = Some(erasure);
+        Ok(rewrote || erased)
+    }
+
     fn retire_file(&mut self, file: &Arc<JournalFile>, pump: Pump<'_>) -> io::Result<bool> {
         let gained = self.retirer.retire(file, pump)?;
         self.core.ring.note_retired(gained);
@@ -128,7 +145,7 @@ impl Maintenance {
         }
     }
 
-    fn run_job(&mut self, job: Job) -> io::Result<()> {
+    fn run_job(&mut self, job: Job, pump: Pump<'_>) -> io::Result<()> {
         self.retirer.close_segment();
         match job {
             Job::Unlink(group) => directory::unlink(&self.core, &group),
@@ -144,6 +161,15 @@ impl Maintenance {
             }
             Job::InstallSegment(job) => {
                 install_segment(&self.core, job);
+                Ok(())
+            }
+            Job::EraseJournal(done) => {
+                self.erasure = Some(JournalErasure::new(&self.core, done));
+                Ok(())
+            }
+            Job::CloseSegments(groups, done) => {
+                self.retirer.close_early(&groups, pump)?;
+                let _ = done.send(());
                 Ok(())
             }
             Job::ReclaimSharedFiles => {

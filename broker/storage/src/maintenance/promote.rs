@@ -29,7 +29,8 @@ use crate::segment::file::Segment;
 use crate::segment::index::{IndexBuilder, IndexPoint};
 use crate::segment::origin::{Origin, write_end};
 use crate::segment::shared_files::USED_PART;
-use crate::segment::writer::{UnsyncedWrites, close_newest};
+use crate::segment::unsynced::UnsyncedWrites;
+use crate::segment::writer::close_newest;
 use crate::shared::Core;
 use crate::types::Position;
 use crate::vfs::{Open, read_vec};
@@ -156,10 +157,9 @@ fn write_sidecars(
         let encoded: Vec<u8> = points.iter().flat_map(|point| point.encode(&new.salt)).collect();
         let index = core.vfs.open(&new.index_path(), Open::Fresh)?;
         index.write_at(&[io::IoSlice::new(&encoded)], 0)?;
-        unsynced.add(&index);
+        unsynced.add(core, &new.index_path(), &index)?;
     }
-    unsynced.add(&write_end(&*core.vfs, &new.end_path(), &new.salt, end)?);
-    Ok(())
+    unsynced.add(core, &new.end_path(), &write_end(&*core.vfs, &new.end_path(), &new.salt, end)?)
 }
 
 /// The part of `file` that can become the group's next segment, starting at entry `next`. `None` if there is none.

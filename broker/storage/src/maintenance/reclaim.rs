@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use crate::group::Group;
+use crate::jobs::RewriteRequest;
 use crate::segment::file::Segment;
 use crate::segment::shared_files::{USED_PART, UnderusedFile};
 use crate::shared::Core;
@@ -23,7 +24,8 @@ pub(crate) fn reclaim_shared_files(core: &Core) {
         if core.vfs.links(&segment.path).is_ok_and(|links| links == names)
             && core.vfs.file_len(&segment.path).is_ok_and(|len| used < len / USED_PART)
         {
-            left.into_iter().for_each(|(group, segment)| core.rewrites.push_copy_out(group, segment.first));
+            left.into_iter()
+                .for_each(|(group, segment)| core.rewrites.push(RewriteRequest::copy_out(group, segment.first)));
         }
     }
 }

@@ -34,7 +34,8 @@ use crate::journal::reader::{Run, RunError};
 use crate::options::Threading;
 use crate::segment::direct_writer::DirectWriter;
 use crate::segment::directory;
-use crate::segment::writer::{UnsyncedWrites, append};
+use crate::segment::unsynced::UnsyncedWrites;
+use crate::segment::writer::{append, close_early};
 use crate::shared::Core;
 use crate::types::{Entry, FlushCallback, GroupId};
 use crate::vfs::read_vec;
@@ -124,6 +125,25 @@ impl Retirer {
         let gained = file.bytes.saturating_sub(relocated);
         self.core.ring.note_emptied(gained, began.elapsed().saturating_sub(self.paused));
         Ok(relocated < (file.bytes - file.start) / 2)
+    }
+
+    /// Closes the newest segment of each group, so that it can be rewritten.
+    pub(crate) fn close_early(&mut self, groups: &[Arc<Group>], mut pump: Pump<'_>) -> io::Result<()> {
+        self.sync_segments()?; // writes left by an earlier attempt
+        self.barrier(Op::Barrier, &mut pump)?;
+        for group in groups {
+            if let Err(error) = close_early(&self.core, group, &mut self.unsynced) {
+                tracing::warn!(group = %group.id, %error, "cannot close a segment");
+            }
+        }
+        self.sync_segments()?;
+        self.barrier(Op::Barrier, &mut pump)
+    }
+
+    /// Seals the active journal file, if the ring has a file to continue in.
+    pub(crate) fn roll(&self, mut pump: Pump<'_>) -> io::Result<()> {
+        self.core.ring.request_roll();
+        self.barrier(Op::Barrier, &mut pump)
     }
 
     /// Waits until all truncations, purges and removals so far are durable. Otherwise recovery would report the dropped

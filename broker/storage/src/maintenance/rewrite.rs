@@ -109,7 +109,7 @@ impl Rewrite {
                 let Cursor { index: next, pos, chain: prev } = old.start();
                 let new = Segment::new(&request.group.segments.dir, old.group, old.first, None);
                 // A repair or a copy out of a shared file always writes, so it needs no probe.
-                let skips_probe = !request.copies.is_empty() || request.reply.is_none();
+                let skips_probe = !request.copies.is_empty() || request.is_copy_out;
                 let found = skips_probe.then_some((old.first, None));
                 Ok(Rewrite { request, old, new, opened, end, pos, prev, next, found, builder: None, replaced: 0 })
             }
@@ -127,7 +127,7 @@ impl Rewrite {
         // This is the state recorded in the journal, so the segment is durably closed.
         let is_closed = group.inner.lock().hard.segment.is_some_and(|newest| newest.is_closed(*first));
         let closed = segments.into_iter().find(|segment| segment.first == *first && is_closed);
-        let old = closed.filter(|old| request.reply.is_some() || !old.is_written());
+        let old = closed.filter(|old| !request.is_copy_out || !old.is_written());
         let old = old.ok_or(RewriteError::Missing { group: group.id, first: *first })?;
         let of = |error: SegmentError| match error {
             SegmentError::Io(source) => failed(source),

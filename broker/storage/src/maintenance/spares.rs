@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use crate::journal::file::{Spare, file_name};
 use crate::shared::Core;
-use crate::vfs::{Open, Vfs};
+use crate::vfs::{Open, Vfs, read_vec};
 
 /// Bytes of zeros written between two syncs of a new file, when the ring is short of files.
 const ZERO_STEP: u64 = 4 << 20;
@@ -17,7 +17,7 @@ const ZERO_STEP_QUIET: u64 = 512 << 10;
 /// Adds a file to the ring: zero-filled, or only preallocated if the ring is busy.
 pub(crate) fn add_file(core: &Core) -> io::Result<()> {
     let usual = core.options.file_bytes;
-    let free = core.vfs.available_bytes(&core.dir).unwrap_or(u64::MAX);
+    let free = core.vfs.available_bytes(&core.journal_dir()).unwrap_or(u64::MAX);
     // Fail early: a write that fills the disk would take the last space from all other users.
     if free < usual {
         return Err(io::ErrorKind::StorageFull.into());
@@ -82,6 +82,30 @@ pub(crate) fn zero_fill(core: &Core, mut spare: Spare) -> io::Result<()> {
     ring.return_spare(spare);
     core.queue.wake();
     result
+}
+
+/// Overwrites whatever a spare still holds with zeros. Returns false if the ring urgently needed the file first.
+pub(crate) fn erase(core: &Core, spare: &Spare) -> io::Result<bool> {
+    for pos in (0..spare.bytes).step_by(ZERO_STEP_QUIET as usize) {
+        if core.ring.is_urgent() || core.ring.is_stopping() {
+            return Ok(false);
+        }
+        let began = Instant::now();
+        let mut bytes = read_vec(&*spare.file, pos, ZERO_STEP_QUIET as usize)?;
+        if !is_zero(&bytes) {
+            bytes.fill(0);
+            spare.file.write_at(&[IoSlice::new(&bytes)], pos)?;
+            spare.file.sync_data()?;
+            core.pace_after(began.elapsed(), bytes.len() as u64);
+        }
+    }
+    // An earlier process may have written zeros without syncing them.
+    spare.file.sync_data().map(|()| true)
+}
+
+pub(crate) fn is_zero(bytes: &[u8]) -> bool {
+    const ZEROS: [u8; 4096] = [0; 4096];
+    bytes.chunks(ZEROS.len()).all(|chunk| *chunk == ZEROS[..chunk.len()])
 }
 
 /// Deletes one file that the ring does not need. Returns false if there is none.

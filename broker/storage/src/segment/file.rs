@@ -98,7 +98,7 @@ pub(crate) struct Segment {
     pub(crate) first: u64,
     pub(crate) path: PathBuf,
     pub(crate) salt: FileSalt,
-    pub(super) origin: Origin,
+    pub(crate) origin: Origin,
     opened: Mutex<Option<Arc<Opened>>>,
     /// The segment was used since it was last queued for closing.
     pub(super) used: AtomicBool,

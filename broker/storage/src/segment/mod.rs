@@ -6,7 +6,7 @@
 //! | `set`, `store`, `shared_files` | state: a group's segments, the open segments, the shared journal files |
 //! | `directory`, `view` | a group's segment directory: listing, removal, and a consistent view for readers |
 //! | `reader`, `verify` | reads, searches and integrity checks |
-//! | `writer`, `direct_writer`, `builder` | appending to the newest segment, and building a replacement |
+//! | `writer`, `direct_writer`, `unsynced`, `builder` | appending to the newest segment, and building a replacement |
 
 pub(crate) mod builder;
 pub(crate) mod direct_writer;
@@ -18,6 +18,7 @@ pub(crate) mod reader;
 pub(crate) mod set;
 pub(crate) mod shared_files;
 pub(crate) mod store;
+pub(crate) mod unsynced;
 pub(crate) mod verify;
 pub(crate) mod view;
 pub(crate) mod writer;

@@ -1,11 +1,9 @@
 //! Appends committed entries to a group's newest segment, and seals full segments. Maintenance thread only.
 //!
-//! Nothing is synced here. Changes are collected in [`UnsyncedWrites`], so that many groups can share one sync. Until
+//! Changes are collected in [`UnsyncedWrites`], so that many groups can share one sync. Until
 //! that sync returns, the entries are still read from the journal.
 
-use std::collections::BTreeSet;
 use std::io::{self, IoSlice};
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -14,54 +12,13 @@ use super::direct_writer::DirectWriter;
 use super::directory::{self, remove};
 use super::file::{Segment, SegmentError, header, write_footer};
 use super::index::{IndexBuilder, POINT};
+use super::unsynced::UnsyncedWrites;
 use crate::frame::{FrameHeader, HEADER, padding, u32_at};
 use crate::group::Group;
 use crate::hard_state::{SEGMENT_HEADER_BYTES, SegmentEnd};
 use crate::journal::direct::BLOCK;
 use crate::shared::Core;
-use crate::vfs::{Open, VfsFile, is_unreadable, overwrite};
-
-/// Files and directories with unsynced changes, and the segment ends that a sync will make durable.
-#[derive(Default)]
-pub(crate) struct UnsyncedWrites {
-    files: Vec<Arc<dyn VfsFile>>,
-    /// So many files changed that the whole file system will be synced. Their handles are dropped, because thousands of
-    /// groups would exceed the process's descriptor limit.
-    many: bool,
-    pub(crate) dirs: BTreeSet<PathBuf>,
-    /// Each group's new segment end.
-    pub(crate) ends: Vec<(Arc<Group>, SegmentEnd)>,
-    pub(crate) bytes: u64,
-}
-
-/// From this number of files on, one sync of the whole file system is cheaper.
-const MANY: usize = 8;
-
-impl UnsyncedWrites {
-    /// Records that the file has changed.
-    pub(crate) fn add(&mut self, file: &Arc<dyn VfsFile>) {
-        if self.many || self.files.last().is_some_and(|last| Arc::ptr_eq(last, file)) {
-            return;
-        }
-        self.files.push(Arc::clone(file));
-        if self.files.len() >= MANY {
-            self.files.clear();
-            self.many = true;
-        }
-    }
-
-    /// Makes all recorded changes durable.
-    pub(crate) fn sync(&self, core: &Core) -> io::Result<()> {
-        if self.many {
-            return core.vfs.sync_all(&core.dir);
-        }
-        self.files.iter().try_for_each(|file| file.sync_data())?;
-        self.dirs.iter().try_for_each(|dir| match core.vfs.sync_dir(dir) {
-            Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()), // left by a failed attempt; its group was removed
-            result => result,
-        })
-    }
-}
+use crate::vfs::{Open, is_unreadable, overwrite};
 
 /// Appends a run of entries to the group's segments.
 pub(crate) fn append(
@@ -109,7 +66,7 @@ pub(crate) fn append(
     }
     segment.set_end(at);
     unsynced.bytes += at.bytes - start;
-    unsynced.add(&opened.file);
+    unsynced.add(core, &segment.path, &opened.file)?;
     match unsynced.ends.last_mut() {
         Some((last, end)) if Arc::ptr_eq(last, group) => *end = at,
         _ => unsynced.ends.push((Arc::clone(group), at)),
@@ -173,6 +130,19 @@ pub(crate) fn close_newest(
     seal(core, &segment, end, unsynced)
 }
 
+/// Closes the newest segment although it is not full and has no successor, so that it can be rewritten.
+///
+/// The journal records it like a promoted segment that was rewritten: it takes no appends, and its footer has its end.
+pub(crate) fn close_early(core: &Core, group: &Arc<Group>, unsynced: &mut UnsyncedWrites) -> io::Result<()> {
+    let Some((segment, end)) = newest(core, group)? else { return Ok(()) };
+    let is_open = segment.is_written() && !end.promoted && group.inner.lock().hard.segment == Some(end);
+    if is_open && can_append(core, &segment, &end)? {
+        seal(core, &segment, end, unsynced)?;
+        unsynced.ends.push((Arc::clone(group), SegmentEnd { promoted: true, ..end }));
+    }
+    Ok(())
+}
+
 /// Whether the segment can take an append. It cannot if it was truncated or its last block is unreadable. Overwriting
 /// that block would destroy data that the disk may still return.
 fn can_append(core: &Core, segment: &Arc<Segment>, end: &SegmentEnd) -> io::Result<bool> {
@@ -206,10 +176,10 @@ fn resume(core: &Core, segment: &Arc<Segment>, end: SegmentEnd) -> io::Result<()
 fn seal(core: &Core, segment: &Arc<Segment>, end: SegmentEnd, unsynced: &mut UnsyncedWrites) -> io::Result<()> {
     let opened = segment.opened(&core.store).map_err(into_io)?;
     write_footer(&*opened.file, segment.group, &segment.salt, &end)?;
-    unsynced.add(&opened.file);
+    unsynced.add(core, &segment.path, &opened.file)?;
     // A missing index is harmless: it is rebuilt when the segment is opened.
     if let Ok(index) = core.vfs.open(&segment.index_path(), Open::Existing) {
-        unsynced.add(&index);
+        unsynced.add(core, &segment.index_path(), &index)?;
     }
     Ok(())
 }

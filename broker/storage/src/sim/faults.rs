@@ -128,6 +128,16 @@ impl SimVfs {
         self.state.lock().capacity = bytes;
     }
 
+    /// Makes `dir` a file system of its own, which reports `free_bytes` and is not synced with the other.
+    pub fn mount(&self, dir: &Path, free_bytes: u64) {
+        self.state.lock().mount = Some((dir.to_owned(), free_bytes));
+    }
+
+    /// Makes a sync of the whole file system succeed without effect, as a failed one does on an old kernel.
+    pub fn ignore_sync_all(&self) {
+        self.state.lock().ignores_sync_all = true;
+    }
+
     /// Syncs of files whose path contains this fail.
     pub fn fail_syncs(&self, part: Option<&str>) {
         self.state.lock().sync_fails = part.map(str::to_owned);

@@ -116,17 +116,33 @@ impl Vfs for SimVfs {
         Ok(())
     }
 
+    fn device(&self, path: &Path) -> io::Result<u64> {
+        Ok(self.state.lock().device(path))
+    }
+
+    fn prepare_sync_all(&self, _dir: &Path) -> io::Result<bool> {
+        Ok(!self.state.lock().ignores_sync_all)
+    }
+
     fn sync_all(&self, dir: &Path) -> io::Result<()> {
         let mut state = self.state.lock();
         if hits(&state.sync_fails, dir) {
             return Err(injected("sync"));
         }
-        state.change(Change::SyncAll);
+        let device = state.device(dir);
+        match state.mount {
+            _ if state.ignores_sync_all => {}
+            Some(_) => state.sync_device(device),
+            None => state.change(Change::SyncAll),
+        }
         Ok(())
     }
 
-    fn available_bytes(&self, _dir: &Path) -> io::Result<u64> {
+    fn available_bytes(&self, dir: &Path) -> io::Result<u64> {
         let state = self.state.lock();
+        if let Some((_, free)) = state.mount.as_ref().filter(|(mount, _)| dir.starts_with(mount)) {
+            return Ok(*free);
+        }
         Ok(state.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(state.disk.used())))
     }
 

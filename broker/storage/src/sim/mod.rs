@@ -59,6 +59,9 @@ struct State {
     read_fails: Option<String>,
     bad_blocks: BadBlocks,
     refuses_direct: bool,
+    /// A directory that is a file system of its own, and the free bytes that it reports.
+    mount: Option<(PathBuf, u64)>,
+    ignores_sync_all: bool,
     syncs: u64,
 }
 
@@ -114,6 +117,19 @@ impl State {
         if self.recording {
             self.trace.push(change);
         }
+    }
+
+    fn device(&self, path: &Path) -> u64 {
+        u64::from(self.mount.as_ref().is_some_and(|(dir, _)| path.starts_with(dir)))
+    }
+
+    /// Syncs the files and directories of one device.
+    fn sync_device(&mut self, device: u64) {
+        let files = self.disk.names.iter().filter(|(path, _)| self.device(path) == device);
+        let dirs = self.disk.dirs.iter().filter(|dir| self.device(dir) == device);
+        let syncs: Vec<Change> =
+            files.map(|(_, inode)| Change::Sync(*inode)).chain(dirs.cloned().map(Change::SyncDir)).collect();
+        syncs.into_iter().for_each(|sync| self.change(sync));
     }
 
     fn check_capacity(&self, inode: Inode, end: u64) -> io::Result<()> {

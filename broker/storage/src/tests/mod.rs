@@ -3,7 +3,9 @@
 mod basic;
 mod calls;
 mod crashes;
+mod erase;
 mod faults;
+mod file_systems;
 mod forged;
 mod gaps;
 mod lost;

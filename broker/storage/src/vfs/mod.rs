@@ -13,6 +13,7 @@ use std::sync::Arc;
 
 pub(crate) mod read_only;
 pub mod real;
+mod syncfs;
 pub(crate) mod uncached;
 
 /// How a file is opened.
@@ -52,7 +53,13 @@ pub trait Vfs: Send + Sync + std::fmt::Debug {
     fn remove_dir(&self, dir: &Path) -> io::Result<()>;
     /// Makes the creates, renames and unlinks in a directory durable.
     fn sync_dir(&self, dir: &Path) -> io::Result<()>;
-    /// Syncs all data and directories on the file system of `dir`. Cheaper than syncing many files one by one.
+    /// Identifies the file system that holds `path`. Follows symbolic links.
+    fn device(&self, path: &Path) -> io::Result<u64>;
+    /// Whether [`Vfs::sync_all`] on `dir` makes everything durable and reports each failed write. Call it before the
+    /// first write that such a sync must cover.
+    fn prepare_sync_all(&self, dir: &Path) -> io::Result<bool>;
+    /// Syncs all data and directories on the file system of `dir`, and on no other. Cheaper than syncing many files one
+    /// by one.
     fn sync_all(&self, dir: &Path) -> io::Result<()>;
     /// Bytes an unprivileged process can still write on the file system of `dir`.
     fn available_bytes(&self, dir: &Path) -> io::Result<u64>;

@@ -58,6 +58,14 @@ impl Vfs for ReadOnlyVfs {
         Ok(())
     }
 
+    fn device(&self, path: &Path) -> io::Result<u64> {
+        self.0.device(path)
+    }
+
+    fn prepare_sync_all(&self, _: &Path) -> io::Result<bool> {
+        Ok(false)
+    }
+
     fn sync_all(&self, _: &Path) -> io::Result<()> {
         Ok(())
     }

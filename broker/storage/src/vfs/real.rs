@@ -1,6 +1,6 @@
 //! [`Vfs`] on the operating system's files. Linux and other Unix systems.
 
-use std::collections::btree_map::{BTreeMap, Entry};
+use std::collections::BTreeMap;
 use std::fs::{File, OpenOptions, TryLockError};
 use std::io::{self, IoSlice};
 use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt};
@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::{Open, Vfs, VfsFile, VfsLock};
+use super::{Open, Vfs, VfsFile, VfsLock, syncfs};
 
 /// Maximum number of buffers in one `pwritev` call (the kernel's limit).
 const SLICES_MAX: usize = 1024;
@@ -98,16 +98,22 @@ impl Vfs for RealVfs {
         File::open(dir)?.sync_all()
     }
 
+    fn device(&self, path: &Path) -> io::Result<u64> {
+        Ok(std::fs::metadata(path)?.dev())
+    }
+
+    fn prepare_sync_all(&self, dir: &Path) -> io::Result<bool> {
+        let handle = File::open(dir)?;
+        let is_reliable = syncfs::is_reliable(&handle)?;
+        if is_reliable {
+            self.synced.lock().insert(dir.to_owned(), Arc::new(handle));
+        }
+        Ok(is_reliable)
+    }
+
     fn sync_all(&self, dir: &Path) -> io::Result<()> {
-        let dir = match self.synced.lock().entry(dir.to_owned()) {
-            Entry::Occupied(known) => known.get().clone(),
-            Entry::Vacant(new) => new.insert(Arc::new(File::open(dir)?)).clone(),
-        };
-        #[cfg(target_os = "linux")]
-        rustix::fs::syncfs(&*dir)?;
-        #[cfg(not(target_os = "linux"))]
-        rustix::fs::sync();
-        Ok(())
+        let handle = self.synced.lock().get(dir).cloned();
+        syncfs::sync(&*handle.ok_or(io::ErrorKind::Unsupported)?)
     }
 
     fn available_bytes(&self, dir: &Path) -> io::Result<u64> {
@@ -118,13 +124,7 @@ impl Vfs for RealVfs {
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn VfsLock>>> {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         match file.try_lock() {
-            Ok(()) => {
-                // Open the handle before anything is written; see `synced`.
-                if let Some(dir) = path.parent() {
-                    self.synced.lock().entry(dir.to_owned()).or_insert(Arc::new(File::open(dir)?));
-                }
-                Ok(Some(Box::new(RealLock { _held: file })))
-            }
+            Ok(()) => Ok(Some(Box::new(RealLock { _held: file }))),
             Err(TryLockError::WouldBlock) => Ok(None),
             Err(TryLockError::Error(e)) => Err(e),
         }

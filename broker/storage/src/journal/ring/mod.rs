@@ -52,6 +52,16 @@ pub(crate) enum Need {
     Retire(Arc<JournalFile>),
 }
 
+/// What a file of the ring is used for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// It is about to be deleted.
+    Obsolete,
+    Spare,
+    Sealed,
+    Active,
+}
+
 /// The journal's files, shared by the writer and maintenance.
 #[derive(Debug, Default)]
 pub(crate) struct Ring {
@@ -107,7 +117,13 @@ impl Ring {
     pub(crate) fn should_roll_early(&self) -> bool {
         let state = self.state.lock();
         let is_unfilled = state.active.as_ref().is_some_and(|file| !file.is_filled());
-        is_unfilled && state.fill_rate.is_quiet() && state.spares.len() > 1 && state.spares.iter().any(Spare::is_filled)
+        let is_faster = is_unfilled && state.fill_rate.is_quiet() && state.spares.iter().any(Spare::is_filled);
+        (is_faster || state.is_roll_requested) && state.spares.len() > 1
+    }
+
+    /// Makes the writer roll with its next write, however empty the active file is.
+    pub(crate) fn request_roll(&self) {
+        self.state.lock().is_roll_requested = true;
     }
 
     /// Seals the active file and makes `next` active.
@@ -119,6 +135,7 @@ impl Ring {
             left.filled_to.fetch_max(fill, Ordering::Relaxed);
         }
         state.sealed.extend(left);
+        state.is_roll_requested = false;
         self.wanted.notify_all();
     }
 
@@ -220,7 +237,24 @@ impl Ring {
         taken
     }
 
-    /// Returns a spare from [`Ring::take_unfilled`], filled or not.
+    /// Takes the spare in `slot`, if another remains for the writer. Return it with [`Ring::return_spare`].
+    pub(crate) fn take_slot(&self, slot: u32) -> Option<Spare> {
+        let mut state = self.state.lock();
+        let at = state.spares.iter().position(|spare| spare.slot == slot).filter(|_| state.spares.len() > 1)?;
+        state.being_filled += 1;
+        state.spares.remove(at)
+    }
+
+    /// The slot and role of each file, in the order of the roles.
+    pub(crate) fn slots(&self) -> Vec<(u32, Role)> {
+        let state = self.state.lock();
+        let obsolete = state.to_delete.iter().map(|spare| (spare.slot, Role::Obsolete));
+        let spares = state.spares.iter().map(|spare| (spare.slot, Role::Spare));
+        let sealed = state.sealed.iter().map(|file| (file.slot, Role::Sealed));
+        obsolete.chain(spares).chain(sealed).chain(state.active.iter().map(|file| (file.slot, Role::Active))).collect()
+    }
+
+    /// Returns a spare that was taken for zero-filling, filled or not.
     pub(crate) fn return_spare(&self, spare: Spare) {
         let mut state = self.state.lock();
         state.being_filled -= 1;

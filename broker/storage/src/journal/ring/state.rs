@@ -35,6 +35,8 @@ pub(super) struct State {
     pub(super) waiting: bool,
     /// The urgent lane is waiting, so an extra file is needed.
     pub(super) urgent_lane_waiting: bool,
+    /// The writer must roll although the active file is not full.
+    pub(super) is_roll_requested: bool,
     /// The maintenance thread must exit.
     pub(super) stopping: bool,
     /// The number of files that would have avoided the writer's last stall.

@@ -1,0 +1,226 @@
+//! Erasure: removes the bytes of deleted entries from every file. A purge alone deletes only whole segments.
+//!
+//! | where the bytes are | what a run does |
+//! |---|---|
+//! | journal files, in use or recycled | retires them and overwrites them with zeros |
+//! | promoted journal files, of any group | copies their segments out, which deletes the file |
+//! | a segment that also holds newer entries | closes it, and rewrites it without the purged payloads |
+//! | saved torn tails | deletes those that the previous run saw |
+//!
+//! Invariant: a payload is dropped only after its purge is durable, so no read ever returns such an entry.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
+use std::time::Instant;
+
+use bytes::Bytes;
+use tokio::sync::oneshot;
+
+use self::promoted::{Contents, contents};
+use crate::engine::LogEngine;
+use crate::error::{ReadError, RewriteError};
+use crate::group::Group;
+use crate::jobs::{Job, RewriteRequest};
+use crate::log::GroupLog;
+use crate::options::Threading;
+use crate::segment::directory;
+use crate::segment::file::Segment;
+use crate::segment::origin::Origin;
+use crate::shared::Core;
+use crate::types::{Entry, GroupId, NewPayload};
+
+mod promoted;
+
+/// After reading a promoted file, a run pauses this many times as long.
+const PAUSE_FACTOR: u32 = 3;
+
+/// How a group's payloads are deleted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Removal {
+    /// By purges only.
+    Purges,
+    /// By [`GroupLog::rewrite_segment`] too. A run leaves all committed entries in sealed segments and nowhere else, so
+    /// that the next rewrite removes the only copy.
+    Rewrites,
+}
+
+/// A promoted file's slot and generation.
+type PromotedFile = (u32, u64);
+/// The segments in one promoted file.
+type Shares = Vec<(Arc<Group>, Arc<Segment>)>;
+
+/// Erases the deleted entries of one engine. It remembers its work, so a run costs little if nothing has changed.
+pub struct Eraser {
+    core: Arc<Core>,
+    /// The bytes of entries that had been written when the journal was last erased.
+    journal_erased_at: Option<u64>,
+    torn_tails: BTreeSet<String>,
+    promoted: BTreeMap<PromotedFile, Contents>,
+    /// For each group, the index below which its segments hold no payload.
+    erased_below: BTreeMap<GroupId, u64>,
+}
+
+impl Eraser {
+    /// An eraser that knows of no earlier run.
+    pub fn new(engine: &LogEngine) -> Eraser {
+        let (torn_tails, promoted, erased_below) = Default::default();
+        Eraser { core: Arc::clone(engine.core()), journal_erased_at: None, torn_tails, promoted, erased_below }
+    }
+
+    /// Moves all live entries out of the journal's files and erases the rest. Cancel safe.
+    ///
+    /// # Errors
+    /// The disk is full, or the engine has stopped.
+    pub async fn erase_journal(&mut self) -> io::Result<()> {
+        let written = Some(self.core.stats.entry_bytes.load(Relaxed));
+        if self.journal_erased_at != written {
+            self.run_job(Job::EraseJournal).await?;
+            self.journal_erased_at = written;
+        }
+        let seen = self.torn_tails.clone();
+        self.torn_tails = self.run_blocking(move |core| remove_torn_tails(core, &seen)).await?;
+        Ok(())
+    }
+
+    /// Erases the deleted entries of `groups`, and of removed groups, from all segment files. Call it after
+    /// [`Eraser::erase_journal`]. Cancel safe.
+    ///
+    /// # Errors
+    /// The first failure, such as a full disk or a damaged segment. The other files are erased nevertheless.
+    pub async fn erase_segments(&mut self, groups: &BTreeMap<GroupId, Removal>) -> io::Result<()> {
+        let logs: Vec<GroupLog> = groups.keys().filter_map(|id| self.log(*id)).collect();
+        let must_close = |log: &&GroupLog| {
+            let inner = log.group.inner.lock();
+            let is_rewritten = groups.get(&log.id()) == Some(&Removal::Rewrites);
+            inner.hard.segment.is_some_and(|end| !end.promoted && (is_rewritten || end.first < inner.hard.first))
+        };
+        let open = logs.iter().filter(must_close).map(|log| Arc::clone(&log.group)).collect();
+        let mut result = self.run_job(|done| Job::CloseSegments(open, done)).await;
+        let files = self.run_blocking(promoted_files).await?;
+        self.promoted.retain(|file, _| files.contains_key(file));
+        for (file, shares) in files {
+            result = result.and(self.erase_promoted(file, shares, groups).await);
+        }
+        self.erased_below.retain(|id, _| groups.contains_key(id));
+        for log in &logs {
+            result = result.and(self.erase_purged(log).await);
+        }
+        result
+    }
+
+    /// Copies the segments out of a promoted file if it holds a deleted entry.
+    async fn erase_promoted(
+        &mut self,
+        file: PromotedFile,
+        shares: Shares,
+        groups: &BTreeMap<GroupId, Removal>,
+    ) -> io::Result<()> {
+        let Some(segment) = shares.first().map(|(_, segment)| Arc::clone(segment)) else { return Ok(()) };
+        if !self.promoted.contains_key(&file) {
+            match self.run_blocking(move |core| paced_contents(core, &segment)).await {
+                Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()), // deleted meanwhile
+                found => drop(self.promoted.insert(file, found?)),
+            }
+        }
+        let is_deleted = |(id, lowest): &(GroupId, u64)| match (self.log(*id), groups.get(id)) {
+            (None, _) | (_, Some(Removal::Rewrites)) => true,
+            (Some(log), Some(Removal::Purges)) => *lowest < log.group.inner.lock().hard.first,
+            (Some(_), None) => false,
+        };
+        if self.promoted.get(&file).and_then(Option::as_ref).is_some_and(|known| !known.iter().any(is_deleted)) {
+            return Ok(());
+        }
+        let mut result = Ok(());
+        for (group, segment) in shares {
+            let log = GroupLog::new(Arc::clone(&self.core), Arc::clone(&group));
+            result = result.and(unless_deleted(log.run_rewrite(RewriteRequest::copy_out(group, segment.first)).await));
+        }
+        result
+    }
+
+    /// Rewrites the segment in which the log starts, without the payloads of the purged entries.
+    async fn erase_purged(&mut self, log: &GroupLog) -> io::Result<()> {
+        let first = log.group.inner.lock().first_durable;
+        if self.erased_below.get(&log.id()).copied().unwrap_or(0) >= first {
+            return Ok(());
+        }
+        let segments = log.segments().await;
+        if let Some(segment) = segments.first().filter(|segment| segment.first_index < first) {
+            let decide = move |entry: &Entry| {
+                let is_purged = entry.index < first && !entry.payload.is_empty();
+                is_purged.then(|| NewPayload { head_len: 0, payload: Bytes::new() })
+            };
+            match log.rewrite_segment(segment.first_index, Box::new(decide)).await {
+                Ok(_) => {}
+                failed => return unless_deleted(failed),
+            }
+        }
+        self.erased_below.insert(log.id(), first);
+        Ok(())
+    }
+
+    fn log(&self, id: GroupId) -> Option<GroupLog> {
+        self.core.groups.read().get(&id).map(|group| GroupLog::new(Arc::clone(&self.core), Arc::clone(group)))
+    }
+
+    /// Has the maintenance thread run a job, and waits for it.
+    async fn run_job(&self, job: impl FnOnce(oneshot::Sender<()>) -> Job) -> io::Result<()> {
+        let (done, finished) = oneshot::channel();
+        self.core.add_job(job(done));
+        if self.core.stopped().is_some() {
+            self.core.cancel_jobs();
+        }
+        finished.await.map_err(|_| self.core.stopped_error().unwrap_or_else(|| io::ErrorKind::StorageFull.into()))
+    }
+
+    async fn run_blocking<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Core) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let core = Arc::clone(&self.core);
+        let log = GroupLog::new(Arc::clone(&core), Arc::clone(&core.node));
+        log.run_blocking(move || Ok::<_, ReadError>(work(&core))).await?
+    }
+}
+
+/// A rewrite that finds its segment or group deleted has nothing left to erase.
+fn unless_deleted<T>(result: Result<T, RewriteError>) -> io::Result<()> {
+    match result {
+        Ok(_) | Err(RewriteError::Missing { .. } | RewriteError::Gone(_)) => Ok(()),
+        Err(error) => Err(io::Error::other(error)),
+    }
+}
+
+/// The promoted segments of all groups, by file.
+fn promoted_files(core: &Core) -> io::Result<BTreeMap<PromotedFile, Shares>> {
+    let mut groups: Vec<Arc<Group>> = core.groups.read().values().cloned().collect();
+    groups.sort_unstable_by_key(|group| group.id);
+    let mut files = BTreeMap::<PromotedFile, Shares>::new();
+    for group in groups {
+        for segment in directory::list(core, &group)? {
+            if let Origin::Journal { slot, generation, .. } = segment.origin {
+                files.entry((slot, generation)).or_default().push((Arc::clone(&group), segment));
+            }
+        }
+    }
+    Ok(files)
+}
+
+fn paced_contents(core: &Core, segment: &Segment) -> io::Result<Contents> {
+    let began = Instant::now();
+    let found = contents(&*core.vfs, segment);
+    if core.options.threading == Threading::Threads {
+        core.ring.sleep(began.elapsed() * PAUSE_FACTOR);
+    }
+    found
+}
+
+/// Deletes the saved torn tails that were `seen` before, and returns the others.
+fn remove_torn_tails(core: &Core, seen: &BTreeSet<String>) -> io::Result<BTreeSet<String>> {
+    let dir = core.journal_dir();
+    let saved: BTreeSet<String> = core.vfs.list(&dir)?.into_iter().filter(|name| name.starts_with("torn-")).collect();
+    saved.intersection(seen).try_for_each(|name| core.vfs.remove_file(&dir.join(name)))?;
+    Ok(&saved - seen)
+}

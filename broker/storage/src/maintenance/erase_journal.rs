@@ -1,0 +1,57 @@
+//! Erases the journal's old contents, which a quiet node would otherwise keep indefinitely: each file of the ring is
+//! sealed, retired and overwritten with zeros.
+//!
+//! Invariants: only spares are overwritten, so a crash leaves what a crash during their reuse would. The writer always
+//! has a spare left. Steps run only while the ring needs nothing else.
+
+use std::collections::BTreeSet;
+use std::io;
+
+use tokio::sync::oneshot;
+
+use super::retire::{Pump, Retirer};
+use super::spares::{add_file, erase, shrink};
+use crate::journal::ring::Role;
+use crate::shared::Core;
+
+/// An erasure in progress.
+pub(super) struct JournalErasure {
+    /// The files that may still hold bytes from before the request.
+    slots: BTreeSet<u32>,
+    done: Option<oneshot::Sender<()>>,
+}
+
+impl JournalErasure {
+    pub(super) fn new(core: &Core, done: oneshot::Sender<()>) -> JournalErasure {
+        JournalErasure { slots: core.ring.slots().into_iter().map(|(slot, _)| slot).collect(), done: Some(done) }
+    }
+
+    /// Whether it is complete, or nobody waits for it any longer.
+    pub(super) fn is_over(&self) -> bool {
+        self.done.as_ref().is_none_or(oneshot::Sender::is_closed)
+    }
+
+    /// Takes one file a step further. Returns false if that is not possible now.
+    pub(super) fn step(&mut self, core: &Core, retirer: &mut Retirer, pump: Pump<'_>) -> io::Result<bool> {
+        let Some((slot, role)) = core.ring.slots().into_iter().find(|(slot, _)| self.slots.contains(slot)) else {
+            let _ = self.done.take().map(|done| done.send(()));
+            return Ok(true);
+        };
+        let is_short = core.ring.is_short_of_spares();
+        match (role, core.ring.oldest_sealed()) {
+            (Role::Obsolete, _) => shrink(core),
+            (_, Some(oldest)) if role == Role::Sealed || is_short => retirer.retire(&oldest, pump).map(|_| true),
+            _ if is_short => add_file(core).map(|()| true),
+            (Role::Spare, _) => self.erase_spare(core, slot),
+            _ => retirer.roll(pump).map(|()| true),
+        }
+    }
+
+    fn erase_spare(&mut self, core: &Core, slot: u32) -> io::Result<bool> {
+        let Some(spare) = core.ring.take_slot(slot) else { return Ok(false) };
+        let erased = erase(core, &spare);
+        core.ring.return_spare(spare);
+        core.queue.wake();
+        Ok(erased? && self.slots.remove(&slot))
+    }
+}
