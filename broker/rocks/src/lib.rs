@@ -1,42 +1,89 @@
 //! The state store on RocksDB. Only this crate links RocksDB, so that the broker builds and tests without it. Every
 //! write is synced, which is not RocksDB's default.
 //!
-//! RocksDB recovers from a full disk by itself. After any other failed write it refuses all writes until it is
-//! reopened, even if the disk has recovered. [`StateStore::on_lost`] reports that.
+//! After a failed write RocksDB refuses all writes until it is reopened. If the disk was full, the store frees its
+//! reserve and reopens itself. If even that is too little, it serves reads, and reopens once there is space.
+//! [`StateStore::on_lost`] reports any other failure.
 
-use std::{ops::RangeInclusive, path::Path, sync::OnceLock};
+use std::{
+    ops::RangeInclusive,
+    path::{Path, PathBuf},
+    sync::{
+        OnceLock,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+};
 
 use busbar_broker::env::state::{LostHook, Pair, StateError, StateStore};
+use parking_lot::RwLock;
 use rocksdb::{DB, Direction, IteratorMode, Options, WriteBatch, WriteOptions};
 
-/// The text in RocksDB's error for a full disk.
-const FULL: &str = "No space left on device";
+mod space;
+
+/// The texts in RocksDB's errors for a full disk.
+const FULL: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
+/// Reopening is tried once this much more space is free than at the last failed attempt.
+const REOPEN_BYTES: u64 = 1 << 20;
 
 /// A RocksDB instance in its own directory.
 pub struct RocksState {
-    db: DB,
+    dir: PathBuf,
+    opened: RwLock<Opened>,
+    /// The disk was full, and the store must be reopened before the next write.
+    is_full: AtomicBool,
     lost: OnceLock<LostHook>,
 }
 
+struct Opened {
+    /// `None` if reopening has failed.
+    db: Option<DB>,
+    /// The free bytes with which the store could not be opened for writing.
+    too_little: u64,
+}
+
+impl Opened {
+    /// Opens the store for writing or, on a full disk, for reading. Also returns whether the disk is full.
+    fn new(dir: &Path) -> Result<(Self, bool), StateError> {
+        if space::free_bytes(dir) < space::RESERVE_BYTES {
+            space::release_reserve(dir);
+            space::release_preallocated(dir);
+        }
+        let open = || DB::open(&options(), dir).map_err(|error| not_opened(dir, &error));
+        let retry = |error| match is_full(&error) {
+            true => {
+                space::release_reserve(dir); // a quota does not show in the free space
+                open()
+            }
+            false => Err(error),
+        };
+        match open().or_else(retry) {
+            Ok(db) => Ok((Self { db: Some(db), too_little: 0 }, false)),
+            Err(error) if is_full(&error) => {
+                tracing::warn!(%error, "the disk is full: the state store is read-only until space is freed");
+                let db = DB::open_for_read_only(&options(), dir, false).map_err(|_| error)?;
+                let free = space::free_bytes(dir);
+                Ok((Self { db: Some(db), too_little: if free < space::RESERVE_BYTES { free } else { 0 } }, true))
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    fn db(&self) -> Result<&DB, StateError> {
+        self.db.as_ref().ok_or_else(|| StateError("it could not be reopened after the disk was full".to_owned()))
+    }
+}
+
 impl RocksState {
-    /// Opens or creates the store in `dir`.
+    /// Opens or creates the store in `dir`. An existing store opens on a full disk too.
     ///
     /// # Errors
-    /// If RocksDB can't open it. The directory may then be deleted: the state is rebuilt from the log.
+    /// If RocksDB can't open it.
     pub fn open(dir: &Path) -> Result<Self, StateError> {
-        let mut options = Options::default();
-        options.create_if_missing(true);
-        // The state is small: use little memory, few files and few background threads.
-        options.set_write_buffer_size(4 << 20);
-        options.set_max_write_buffer_number(2);
-        options.set_max_open_files(64);
-        options.set_max_total_wal_size(16 << 20);
-        options.set_keep_log_file_num(2);
-        options.set_max_log_file_size(1 << 20);
-        options.set_max_background_jobs(2);
-        let db =
-            DB::open(&options, dir).map_err(|error| StateError(format!("can't open {}: {error}", dir.display())))?;
-        Ok(Self { db, lost: OnceLock::new() })
+        let (opened, is_full) = Opened::new(dir)?;
+        if !is_full {
+            space::restore_reserve(dir);
+        }
+        Ok(Self::new(dir, opened, is_full))
     }
 
     /// Opens an existing store read-only. Writes fail.
@@ -44,18 +91,73 @@ impl RocksState {
     /// # Errors
     /// If there is no store or RocksDB can't open it.
     pub fn open_read_only(dir: &Path) -> Result<Self, StateError> {
-        let db = DB::open_for_read_only(&Options::default(), dir, false)
-            .map_err(|error| StateError(format!("can't open {}: {error}", dir.display())))?;
-        Ok(Self { db, lost: OnceLock::new() })
+        let db = DB::open_for_read_only(&Options::default(), dir, false).map_err(|error| not_opened(dir, &error))?;
+        Ok(Self::new(dir, Opened { db: Some(db), too_little: 0 }, false))
     }
 
-    fn written(&self, result: Result<(), rocksdb::Error>) -> Result<(), StateError> {
-        result.map_err(failed).inspect_err(|error| {
-            if let Some(lost) = self.lost.get().filter(|_| !error.0.contains(FULL)) {
+    fn new(dir: &Path, opened: Opened, is_full: bool) -> Self {
+        Self { dir: dir.to_owned(), opened: RwLock::new(opened), is_full: is_full.into(), lost: OnceLock::new() }
+    }
+
+    /// Runs an idempotent write. If it finds the disk full, it runs again with the reserve.
+    fn write(&self, write: impl Fn(&DB) -> Result<(), rocksdb::Error>) -> Result<(), StateError> {
+        let attempt = || {
+            self.reopen_if_full()?;
+            let opened = self.opened.read();
+            // The flag is set under the lock, so that it is never taken for a later instance's.
+            write(opened.db()?).map_err(failed).inspect_err(|error| {
+                self.is_full.fetch_or(is_full(error), Relaxed);
+            })
+        };
+        attempt().or_else(|error| if is_full(&error) { attempt() } else { Err(error) }).inspect_err(|error| {
+            if let Some(lost) = self.lost.get().filter(|_| !is_full(error)) {
                 lost(&format!("{error}; the store refuses writes until it is reopened"));
             }
         })
     }
+
+    /// Makes the store writable again after the disk was full.
+    fn reopen_if_full(&self) -> Result<(), StateError> {
+        if !self.is_full.load(Relaxed) {
+            return Ok(());
+        }
+        let mut opened = self.opened.write();
+        if self.is_full.load(Relaxed) {
+            space::release_reserve(&self.dir);
+            if space::free_bytes(&self.dir) >= opened.too_little + REOPEN_BYTES {
+                opened.db = None; // RocksDB allows one instance for each directory
+                let (reopened, is_full) = Opened::new(&self.dir)?;
+                *opened = reopened;
+                self.is_full.store(is_full, Relaxed);
+            }
+        }
+        match self.is_full.load(Relaxed) {
+            true => Err(StateError(format!("can't write to {}: {}", self.dir.display(), FULL[0]))),
+            false => Ok(()),
+        }
+    }
+}
+
+fn options() -> Options {
+    let mut options = Options::default();
+    options.create_if_missing(true);
+    // The state is small: use little memory, few files and few background threads.
+    options.set_write_buffer_size(4 << 20);
+    options.set_max_write_buffer_number(2);
+    options.set_max_open_files(64);
+    options.set_max_total_wal_size(16 << 20);
+    options.set_keep_log_file_num(2);
+    options.set_max_log_file_size(1 << 20);
+    options.set_max_background_jobs(2);
+    options
+}
+
+fn is_full(error: &StateError) -> bool {
+    FULL.iter().any(|text| error.0.contains(text))
+}
+
+fn not_opened(dir: &Path, error: &rocksdb::Error) -> StateError {
+    StateError(format!("can't open {}: {error}", dir.display()))
 }
 
 fn synced() -> WriteOptions {
@@ -70,19 +172,23 @@ fn failed(error: rocksdb::Error) -> StateError {
 
 impl StateStore for RocksState {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, StateError> {
-        self.db.get(key).map_err(failed)
+        self.opened.read().db()?.get(key).map_err(failed)
     }
 
     fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StateError> {
-        self.written(self.db.put_opt(key, value, &synced()))
+        self.write(|db| db.put_opt(key, value, &synced()))
     }
 
     fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
-        let mut batch = WriteBatch::default();
-        for (key, _) in self.scan(range)? {
-            batch.delete(key);
+        let pairs = self.scan(range)?;
+        if pairs.is_empty() {
+            return Ok(()); // so that this succeeds on a full disk
         }
-        self.written(self.db.write_opt(batch, &synced()))
+        self.write(|db| {
+            let mut batch = WriteBatch::default();
+            pairs.iter().for_each(|(key, _)| batch.delete(key));
+            db.write_opt(batch, &synced())
+        })
     }
 
     fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError> {
@@ -100,13 +206,20 @@ impl StateStore for RocksState {
         visitor: &mut dyn FnMut(&[u8], &[u8]) -> bool,
     ) -> Result<(), StateError> {
         let (first, last) = range.into_inner();
-        for pair in self.db.iterator(IteratorMode::From(&first, Direction::Forward)) {
+        let opened = self.opened.read();
+        for pair in opened.db()?.iterator(IteratorMode::From(&first, Direction::Forward)) {
             let (key, value) = pair.map_err(failed)?;
             if key.as_ref() > last.as_slice() || !visitor(&key, &value) {
                 break;
             }
         }
         Ok(())
+    }
+
+    fn maintain(&self) {
+        if self.reopen_if_full().is_ok() {
+            space::restore_reserve(&self.dir);
+        }
     }
 
     fn on_lost(&self, hook: LostHook) {

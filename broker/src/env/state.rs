@@ -1,5 +1,5 @@
 //! The injected state store: a small ordered key-value store for the checkpoints of the replicated state machines. It
-//! never holds payloads. Losing it costs a rebuild, never data.
+//! never holds payloads. If it is lost, a log whose start retention has deleted needs a checkpoint from another replica.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -40,6 +40,8 @@ pub trait StateStore: Send + Sync + 'static {
         }
         Ok(())
     }
+    /// Prepares for a full disk, or recovers from one. Called periodically.
+    fn maintain(&self) {}
     /// Sets the hook that is called when writes fail until the store is reopened. Only the first hook is kept. A store
     /// that can't fail this way ignores it.
     fn on_lost(&self, _hook: LostHook) {}

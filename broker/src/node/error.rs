@@ -19,13 +19,20 @@ pub enum StartError {
     #[error("{0}")]
     Log(#[from] OpenError),
     /// The state store did not open.
-    #[error("{0}; the log is not affected: move the `state` folder away and it is rebuilt")]
+    #[error(
+        "{0}; keep the `state` directory, because partitions with retention can't be read without it. Check the disk's \
+         free space and the directory's permissions. If it is damaged and this node's partitions have replicas on \
+         other nodes, replace this node with a new one"
+    )]
     State(#[from] StateError),
     /// The catalog's Raft group did not start.
     #[error("{0}")]
     Group(#[from] GroupError),
     /// The data directory belongs to another node or cluster.
-    #[error("the data directory {dir} belongs to {found}, but this is {configured}: use another node.data_dir")]
+    #[error(
+        "the data directory {dir} belongs to {found}, but this is {configured}: correct node.id and cluster.name, or \
+         set node.data_dir to this node's own directory"
+    )]
     WrongDataDir {
         /// The directory's path.
         dir: String,
