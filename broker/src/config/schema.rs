@@ -60,7 +60,7 @@ schema! {
         /// Maximum number of journal files; exceeded while no file can be freed. This number times the file size bounds
         /// what a restart reads. With hundreds of partitions writing at once, the journal can be four times as large.
         journal_files_max: u32 = 8, min 4;
-        /// Size at which a partition's segment is closed. Retention deletes whole segments.
+        /// Size at which a partition's segment is closed. Retention by size deletes whole segments.
         segment_bytes: ByteSize = ByteSize::mib(128), min ByteSize::mib(1);
         /// Size of the node-wide cache of recent records. It serves consumers that read near the end of a partition.
         tail_cache_bytes: ByteSize = ByteSize::mib(64), min ByteSize::mib(8);
@@ -68,6 +68,9 @@ schema! {
         reserve_disk_bytes: ByteSize = ByteSize::mib(256), min ByteSize::mib(16);
         /// Write the journal with direct I/O, bypassing the page cache, if the file system supports it.
         direct_io: bool = true;
+        /// Sync many segments with one `syncfs` where the kernel and the file system make that reliable. Turn it off if
+        /// other programs write to the same file system: it waits for their writes, and their failures stop the node.
+        syncfs: bool = true;
         /// Maximum time that a record of a topic with durability "replicated" waits for its fsync.
         flush_interval_ms: Millis = Millis::new(50), min Millis::new(1);
     }
@@ -164,5 +167,15 @@ schema! {
     retention: Retention {
         /// Interval between checks of each partition against its topic's retention limits.
         check_interval_ms: Millis = Millis::new(10_000), min Millis::new(100);
+        /// Time within which expired and superseded records, and those of deleted topics, leave the disk. Twice in this
+        /// time the node empties its journal and rewrites the files that still hold such records.
+        erase_within_ms: Millis = Millis::new(24 * 3_600_000), min Millis::new(200);
+    }
+
+    /// Protection against a wrong system clock.
+    clock: Clock {
+        /// How long a jump of the system clock must last before the node follows it. After a longer downtime, a node
+        /// that no other node confirms waits this long before it counts the downtime towards retention.
+        step_delay_ms: Millis = Millis::new(600_000);
     }
 }

@@ -7,6 +7,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use crate::{
     cluster::LocalNode,
+    env::clock::Downtime,
     partition::{Replica, compactor::CompactionOptions},
 };
 
@@ -32,7 +33,7 @@ impl CompactionController {
             failed.retain(|_, at| now.duration_since(*at) < RETRY_DELAY);
             for replica in compacted_replicas(&self.node) {
                 let group = replica.group_id();
-                let now_ms = self.node.clock.unix_ms();
+                let now_ms = tombstone_time_ms(&self.node);
                 if failed.contains_key(&group) || !replica.compactor().needs_compaction(&options, now_ms).await {
                     continue;
                 }
@@ -56,6 +57,12 @@ pub(crate) fn compaction_options(local: &LocalNode) -> CompactionOptions {
         bytes_per_second: config.bytes_per_second.get(),
         delete_retention_ms: config.delete_retention_ms.get(),
     }
+}
+
+/// The time at which the age of tombstones is measured. It leaves out the time that this node has not seen pass.
+pub(crate) fn tombstone_time_ms(local: &LocalNode) -> i64 {
+    let keep_ms = local.config.compaction.delete_retention_ms.get();
+    local.clock.older_than(keep_ms, Downtime::Ignored).saturating_add_unsigned(keep_ms)
 }
 
 /// The local replicas of compacted topics.

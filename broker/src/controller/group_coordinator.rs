@@ -10,6 +10,7 @@ use busbar_proto::{Refusal, Term, TopicName};
 
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
+    env::clock::Downtime,
     groups::Shard,
 };
 
@@ -94,9 +95,9 @@ impl GroupCoordinator {
             let now_ms = self.node.clock.unix_ms();
             shard.propose(&Command::Remove { group, member, joins, now_ms }).await.map(drop)?;
         }
-        let retention_ms = i64::try_from(self.node.config.groups.offsets_retention_ms.get()).unwrap_or(i64::MAX);
+        let retention_ms = self.node.config.groups.offsets_retention_ms.get();
         if retention_ms > 0 {
-            let idle = shard.read().idle_before(self.node.clock.unix_ms().saturating_sub(retention_ms));
+            let idle = shard.read().idle_before(self.node.clock.older_than(retention_ms, Downtime::Ignored));
             if let Some(command) = idle {
                 shard.propose(&command).await.map(drop)?;
             }

@@ -13,7 +13,8 @@
 //! | `rebalance` | plans a rebalance and starts its moves | |
 //! | `racks` | reports this node's rack | |
 //! | `shard_growth` | adds replicas to the shards of consumer groups | |
-//! | `retention` | advances log starts and purges logs | |
+//! | `retention` | advances log starts and purges logs | `future_times` |
+//! | `erasure` | removes deleted records from the disk | |
 //! | `compaction` | compacts partitions | |
 //! | `repair` | repairs known damage from other replicas | `supervisor`, `offset_range` |
 //! | `scrub` | searches segments for damage | |
@@ -26,7 +27,9 @@ mod compaction;
 mod copy_slots;
 pub(crate) mod discovery;
 mod disk_pressure;
+mod erasure;
 mod feature_level;
+mod future_times;
 mod group_coordinator;
 mod group_init;
 mod lag;
@@ -55,6 +58,7 @@ use catalog_voters::CatalogVoters;
 use compaction::CompactionController;
 use discovery::Discovery;
 use disk_pressure::DiskPressure;
+use erasure::ErasureController;
 use feature_level::FeatureLevelController;
 use group_init::InitPermits;
 use leader_report::LeaderReporter;
@@ -96,6 +100,7 @@ impl Controllers {
         tasks.spawn("rack", RackReporter::new(node.clone()).run());
         tasks.spawn("shard growth", ShardGrowth::new(node.clone()).run());
         tasks.spawn("retention", RetentionController::new(node.clone()).run());
+        tasks.spawn("erasure", ErasureController::new(node.clone()).run());
         tasks.spawn("compaction", CompactionController::new(node.clone()).run());
         tasks.spawn("repair", RepairController::new(node.clone(), supervisor).run());
         tasks.spawn("scrub", Scrubber::new(node.clone()).run());

@@ -7,7 +7,7 @@ use busbar_machine::partition::TombstoneHorizon;
 use busbar_peer::{Cleaned, frame::Body};
 use busbar_proto::{GroupId, NodeId, Offset};
 
-use super::compaction::{compacted_replicas, compaction_options};
+use super::compaction::{compacted_replicas, compaction_options, tombstone_time_ms};
 use crate::{
     cluster::{LocalNode, LocalReplica},
     raft::network::link::Lane,
@@ -39,7 +39,8 @@ impl TombstoneController {
                         Body::Cleaned(report_to_wire(&horizon)),
                     );
                 }
-                let advanced = replica.compactor().advance_tombstone_horizon(&options, self.node.clock.unix_ms());
+                let (now_ms, stamp_ms) = (tombstone_time_ms(&self.node), self.node.clock.unix_ms());
+                let advanced = replica.compactor().advance_tombstone_horizon(&options, now_ms, stamp_ms);
                 match tokio::time::timeout(PROPOSAL_TIMEOUT, advanced).await {
                     Ok(Ok(())) => {}
                     Ok(Err(refusal)) => tracing::debug!(%group, %refusal, "the tombstone horizon was not advanced"),

@@ -8,12 +8,15 @@ pub mod clock;
 pub mod descriptors;
 pub mod disk;
 pub mod net;
+pub mod node_clock;
 pub mod state;
 pub mod task;
+mod time_filter;
 
 pub use clock::{Clock, SystemClock};
 pub use disk::{Disk, OpenState, SystemDisk};
 pub use net::{Net, Tcp};
+pub use node_clock::NodeClock;
 pub use state::{StateError, StateStore};
 pub use task::{Blocking, Tasks};
 

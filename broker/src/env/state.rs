@@ -1,5 +1,5 @@
 //! The injected state store: a small ordered key-value store for the checkpoints of the replicated state machines. It
-//! never holds payloads. If it is lost, a log whose start retention has deleted needs a checkpoint from another replica.
+//! never holds payloads. If it is lost, a log that was purged needs a checkpoint from another replica.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 

@@ -23,7 +23,7 @@ use crate::{
     config::Config,
     controller::{Controllers, discovery},
     data_dir::DataDir,
-    env::{Env, Tasks, net::Listener},
+    env::{Env, NodeClock, Tasks, net::Listener},
     listener::grpc,
     raft::{
         Group, GroupOptions, RaftTiming, Registry,
@@ -67,6 +67,7 @@ impl Node {
         let rpc = Arc::new(RpcClient::new(net.clone()));
         let membership = join::find_membership(&config, &dir, &listeners.advertised, &rpc).await?;
         let store = disk.open_state(&dir.state())?;
+        let clock = NodeClock::start(clock, &store, config.clock.step_delay_ms.get(), &tasks);
         let lost = failed.clone();
         store.on_lost(Box::new(move |reason: &str| drop(lost.send_replace(Some(reason.to_owned())))));
         let identity = Arc::new(membership.identity(&config, &listeners.advertised));

@@ -124,6 +124,8 @@ pub(super) fn log_options(config: &Config, open_segments_max: usize) -> LogOptio
         segment_bytes: log.segment_bytes.get(),
         tail_cache_bytes: log.tail_cache_bytes.as_usize(),
         reserve_disk_bytes: log.reserve_disk_bytes.get(),
+        other_dirs: vec![config.node.data_dir.join("state")],
+        syncfs: log.syncfs,
         direct_io: log.direct_io,
         flush_interval: Duration::from_millis(log.flush_interval_ms.get()),
         open_segments_max,
@@ -161,7 +163,7 @@ pub(super) fn watch_peers(
         clock: clock.clone(),
         heartbeat_interval: Duration::from_millis(raft.heartbeat_ms.get()),
     });
-    tasks.spawn("node heartbeats", links.clone().send_heartbeats(Duration::from_millis(raft.heartbeat_ms.get())));
+    tasks.spawn("node heartbeats", links.clone().send_heartbeats(raft.heartbeat_ms.duration(), clock.clone()));
     tasks.spawn("failover", failover.run());
     let (peers, outbound, time) = (liveness.clone(), links.clone(), clock.clone());
     // A peer that can't connect to this node sends no heartbeats, but may still respond on this node's link.

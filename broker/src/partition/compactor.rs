@@ -27,7 +27,10 @@ use busbar_storage::{Entry, NewPayload, ReadError, RewriteError, SegmentInfo};
 use bytes::BytesMut;
 use parking_lot::{Mutex, MutexGuard};
 
-use crate::raft::{Group, Proposal, adapter::convert, group::StoredEntry};
+use crate::{
+    env::clock::FUTURE_MS,
+    raft::{Group, Proposal, adapter::convert, group::StoredEntry},
+};
 
 /// Bytes per read in the key scan.
 const READ_BYTES: usize = 1 << 20;
@@ -51,6 +54,8 @@ struct CompactionState {
     /// How many times a repair had replaced entries with copies that were not compacted here. The local results below
     /// hold only for this count.
     copied: u64,
+    /// The next run is due however few segments are new.
+    is_requested: bool,
     /// The last entry that was scanned.
     compacted_to: Option<u64>,
     /// This replica's report, if it has one.
@@ -127,15 +132,21 @@ impl Compactor {
         state
     }
 
+    /// Makes the next check start a run if any sealed segment is new.
+    pub fn request_run(&self) {
+        self.current_state().is_requested = true;
+    }
+
     /// Whether a run is worthwhile: enough of the sealed segments is new, or tombstones can be removed.
     pub async fn needs_compaction(&self, options: &CompactionOptions, now_ms: i64) -> bool {
         let Some(range) = self.sealed_range().await else { return false };
-        let state = self.current_state();
+        let mut state = self.current_state();
         let sum = |segments: &mut dyn Iterator<Item = &SegmentInfo>| segments.map(|segment| segment.bytes).sum::<u64>();
         let total = sum(&mut range.segments.iter());
         let is_new = |segment: &&SegmentInfo| Some(segment.first_index) > state.compacted_to;
         let dirty = sum(&mut range.segments.iter().filter(is_new));
-        let is_dirty = dirty > 0 && dirty.saturating_mul(100) >= total.saturating_mul(options.dirty_percent.into());
+        let percent = if std::mem::take(&mut state.is_requested) { 0 } else { options.dirty_percent };
+        let is_dirty = dirty > 0 && dirty.saturating_mul(100) >= total.saturating_mul(percent.into());
         let machine = self.group.shared().read();
         let horizon = machine.tombstone_horizon();
         let frees = state.findings.is_pending() || state.findings.is_covered_by(horizon);
@@ -297,16 +308,23 @@ impl Compactor {
     }
 
     /// On the leader, proposes the horizon that holds for all members, if it frees tombstones and the previous horizon
-    /// has been fully processed.
+    /// has been fully processed. It is stamped with `stamp_ms`, and the previous one's age is measured at `now_ms`.
     ///
     /// # Errors
     /// The proposal failed.
-    pub async fn advance_tombstone_horizon(&self, options: &CompactionOptions, now_ms: i64) -> Result<(), Refusal> {
+    pub async fn advance_tombstone_horizon(
+        &self,
+        options: &CompactionOptions,
+        now_ms: i64,
+        stamp_ms: i64,
+    ) -> Result<(), Refusal> {
         if !self.group.leadership().is_self {
             self.state.lock().peer_reports.clear();
             return Ok(());
         }
-        let Some(agreed) = self.next_horizon(options, now_ms) else { return Ok(()) };
+        let Some(agreed) = self.restamped(stamp_ms).or_else(|| self.next_horizon(options, now_ms, stamp_ms)) else {
+            return Ok(());
+        };
         let head = EntryHead::TombstoneHorizon(agreed).encode();
         let head_len = u32::try_from(head.len()).unwrap_or(u32::MAX);
         let proposal = Proposal { mark: self.group.mark(), time_ms: Proposal::NO_TIME, head_len, payload: head };
@@ -314,7 +332,15 @@ impl Compactor {
         proposed.map(drop).map_err(|error| Refusal::new(Reason::NotLeader, error.to_string()))
     }
 
-    fn next_horizon(&self, options: &CompactionOptions, now_ms: i64) -> Option<TombstoneHorizon> {
+    /// The current horizon with a new time, if its own is in the future and would keep all tombstones until then.
+    fn restamped(&self, stamped_ms: i64) -> Option<TombstoneHorizon> {
+        let machine = self.group.shared().read();
+        let horizon = machine.tombstone_horizon();
+        (horizon.stamped_ms.saturating_sub(stamped_ms) > FUTURE_MS)
+            .then(|| TombstoneHorizon { stamped_ms, ..horizon.clone() })
+    }
+
+    fn next_horizon(&self, options: &CompactionOptions, now_ms: i64, stamp_ms: i64) -> Option<TombstoneHorizon> {
         let (voters, learners) = self.group.members();
         let state = self.current_state();
         let (own, members_at) = (self.group.node(), self.group.members_at());
@@ -322,7 +348,7 @@ impl Compactor {
             |node: &NodeId| state.peer_reports.get(node).filter(|(at, _)| *at == members_at).map(|(_, report)| report);
         let report_of = |node: &NodeId| if *node == own { state.report.as_ref() } else { peer_report(node) };
         let reports: Vec<&TombstoneHorizon> = voters.iter().chain(&learners).map(report_of).collect::<Option<_>>()?;
-        let agreed = TombstoneHorizon::merge(reports, now_ms)?;
+        let agreed = TombstoneHorizon::merge(reports, stamp_ms)?;
         let machine = self.group.shared().read();
         let before = machine.tombstone_horizon();
         let is_progress = state.findings.covers_more(&agreed, before);

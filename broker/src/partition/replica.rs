@@ -314,7 +314,7 @@ impl Replica {
 
     /// Returns the base offset of the first batch with a record at or after `time_ms`, or the high watermark if there
     /// is none. Timestamps can be in any order: the log's time index leads from one candidate entry to the next, and
-    /// nothing between them is read.
+    /// nothing between them is read. A batch without a maximum timestamp matches every time.
     pub async fn offset_at(&self, time_ms: i64) -> Result<Offset, Refusal> {
         let (log_start, high_watermark) = self.bounds();
         let unreadable = |error: busbar_storage::ReadError| {
@@ -327,7 +327,7 @@ impl Replica {
             let (entries, next) = self.group.read_records(found, 1).await.map_err(unreadable)?;
             for entry in entries.iter().filter(|entry| !self.group.shared().read().is_rejected(entry.index)) {
                 let Ok(EntryHead::Batches { batches, .. }) = EntryHead::decode(&entry.head) else { continue };
-                if let Some(batch) = batches.iter().find(|batch| batch.max_timestamp_ms >= time_ms) {
+                if let Some(batch) = batches.iter().find(|batch| batch.latest_time_ms() >= time_ms) {
                     return Ok(batch.base_offset.max(log_start));
                 }
             }

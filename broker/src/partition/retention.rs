@@ -12,9 +12,8 @@
 use std::{sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::TopicConfig,
     partition::{EntryHead, PartitionMachine},
-    retention::{self, Segment},
+    retention::{self, Appended, ExpirySearch, Segment},
 };
 use busbar_proto::{LogIndex, Offset};
 use busbar_storage::{ReadError, SegmentInfo};
@@ -23,42 +22,33 @@ use parking_lot::Mutex;
 use super::offsets::{bounds, entry_at, stored_from};
 use crate::raft::Group;
 
-/// Time limit for reading append times. If many segments have expired, the next retention pass removes the rest.
-const APPEND_TIME_TIMEOUT: Duration = Duration::from_secs(2);
-/// The append time of a segment without records.
-const NO_RECORDS: i64 = i64::MIN;
+/// Time limit for reading append times. If it is reached, the next retention pass removes the rest.
+const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Finds what retention can remove from one replica's log.
+/// Finds what retention can remove from one replica's log. While nothing expires, that reads no file.
 pub struct Retention {
     group: Arc<Group<PartitionMachine>>,
-    /// The last index of the segment checked most recently, and its append time.
-    append_time_cache: Mutex<Option<(u64, i64)>>,
+    /// The oldest entry that the last search kept.
+    oldest_kept: Mutex<Option<Appended>>,
+    /// A log start, and the first entry that it needs.
+    first_needed: Mutex<Option<(Offset, LogIndex)>>,
 }
 
 impl Retention {
     pub(super) fn new(group: Arc<Group<PartitionMachine>>) -> Self {
-        Self { group, append_time_cache: Mutex::default() }
+        Self { group, oldest_kept: Mutex::default(), first_needed: Mutex::default() }
     }
 
-    /// The new log start, or `None` if there is nothing to remove.
-    pub async fn new_log_start(&self, config: TopicConfig, now_ms: i64) -> Option<Offset> {
-        let limits = config.retention();
-        if limits.bytes.is_none() && limits.ms.is_none() {
+    /// The log start that keeps at least `keep_bytes`, or `None` if there is nothing to remove.
+    pub async fn start_by_size(&self, keep_bytes: u64) -> Option<Offset> {
+        let log = self.group.log();
+        if log.size_bytes() <= keep_bytes {
             return None;
         }
-        let log = self.group.log();
         let (log_start, _) = bounds(&self.group);
         let found = log.segments().await;
-        let mut segments: Vec<Segment> = found.iter().map(segment).collect();
-        if let Some(keep_ms) = limits.ms {
-            // Segments not reached in time count as unexpired.
-            let _ = tokio::time::timeout(
-                APPEND_TIME_TIMEOUT,
-                self.set_append_times(&found, &mut segments, now_ms, keep_ms),
-            )
-            .await;
-        }
-        let mark = retention::new_log_start(log_start, &segments, log.size_bytes(), now_ms, limits)?;
+        let segments: Vec<Segment> = found.iter().map(segment).collect();
+        let mark = retention::start_by_size(log_start, &segments, log.size_bytes(), keep_bytes)?;
         let last = found.iter().find(|segment| segment.last_mark >= mark.get())?.last_index;
         let start = match stored_from(&self.group, LogIndex::new(last + 1)).await {
             Ok(start) => start,
@@ -74,41 +64,72 @@ impl Retention {
         self.group.shared().read().rejected_entries().any(|rejected| rejected.get() < index)
     }
 
-    /// Sets the append time of each sealed segment, up to the first unexpired one; later segments are younger. An
-    /// unreadable segment gets the time of the next one that has records. The times set so far are valid whenever this
-    /// is cancelled.
-    async fn set_append_times(&self, found: &[SegmentInfo], segments: &mut [Segment], now_ms: i64, keep_ms: u64) {
-        segments.iter_mut().for_each(|segment| segment.last_time_ms = i64::MAX);
-        let mut first_unset = 0;
-        for at in (0..segments.len()).take_while(|at| found[*at].sealed) {
-            let Some(appended_ms) = self.append_time(&found[at]).await else { continue };
-            if appended_ms == NO_RECORDS && first_unset < at {
-                continue;
-            }
-            segments[first_unset..=at].iter_mut().for_each(|segment| segment.last_time_ms = appended_ms);
-            first_unset = at + 1;
-            if i128::from(now_ms) - i128::from(appended_ms) <= i128::from(keep_ms) {
-                return;
-            }
+    /// The offset of the first record that was not appended before `before_ms`, or `None` if that is the log start.
+    pub async fn start_by_age(&self, before_ms: i64) -> Option<Offset> {
+        let (offsets, newest_ms) = {
+            let machine = self.group.shared().read();
+            (machine.log_start()..machine.high_watermark(), machine.log_time_ms())
+        };
+        if newest_ms < before_ms {
+            return (!offsets.is_empty()).then_some(offsets.end);
         }
+        let mut search = ExpirySearch::new(offsets.clone(), before_ms);
+        let probes = async {
+            while let Some(probe) = search.next_probe() {
+                let found = self.appended(probe).await;
+                search.record(found.as_ref());
+                if let Some(kept) = found.filter(|found| found.time_ms >= before_ms) {
+                    *self.oldest_kept.lock() = Some(kept);
+                }
+            }
+        };
+        let _ = tokio::time::timeout(SEARCH_TIMEOUT, probes).await;
+        Some(search.expired_below()).filter(|start| *start > offsets.start)
     }
 
-    /// The append time of a sealed segment's last records, by the leader's clock; `None` if it can't be read.
-    async fn append_time(&self, segment: &SegmentInfo) -> Option<i64> {
-        let known = self.append_time_cache.lock().filter(|(last_index, _)| *last_index == segment.last_index);
-        if let Some((_, appended_ms)) = known {
-            return Some(appended_ms);
+    /// The append time of the oldest record; `None` if there is none or it can't be read.
+    pub async fn oldest_time_ms(&self) -> Option<i64> {
+        Some(self.appended(bounds(&self.group).0).await?.time_ms)
+    }
+
+    /// The entry that holds the record at `offset`; `None` if it can't be read.
+    async fn appended(&self, offset: Offset) -> Option<Appended> {
+        let known = self.oldest_kept.lock().clone().filter(|known| known.offsets.contains(&offset));
+        if known.is_some() {
+            return known;
         }
-        let mut appended_ms = NO_RECORDS;
-        for index in (segment.first_index..=segment.last_index).rev() {
-            let head = self.group.head_at(LogIndex::new(index)).await.ok()?;
-            if let Some(Ok(EntryHead::Batches { stamped_ms, .. })) = head.as_deref().map(EntryHead::decode) {
-                appended_ms = stamped_ms;
-                break;
+        // Usually this is the entry. If marks are too high, it is an earlier one.
+        let first = entry_at(&self.group, offset).await.ok()??;
+        for index in (first.get()..=self.group.shared().applied().at.index.get()).map(LogIndex::new) {
+            let head = self.group.head_at(index).await.ok()?;
+            if let Some(Ok(EntryHead::Batches { stamped_ms, batches, .. })) = head.as_deref().map(EntryHead::decode)
+                && let Some((first, last)) = batches.first().zip(batches.last())
+                && last.next_offset() > offset
+                && !self.group.shared().read().is_rejected(index)
+            {
+                return Some(Appended { offsets: first.base_offset..last.next_offset(), time_ms: stamped_ms });
             }
         }
-        *self.append_time_cache.lock() = Some((segment.last_index, appended_ms));
-        Some(appended_ms)
+        None
+    }
+
+    /// The last entry that may be purged, or `None`.
+    pub async fn purgeable(&self) -> Result<Option<LogIndex>, ReadError> {
+        // Read this before the search, so that entries written meanwhile are not purged.
+        let applied = self.group.shared().applied().at.index;
+        let (log_start, _) = bounds(&self.group);
+        if log_start == Offset::ZERO {
+            return Ok(None);
+        }
+        let known = self.first_needed.lock().filter(|(start, _)| *start == log_start);
+        let first = match known {
+            Some((_, first)) => Some(first),
+            None => self.first_needed().await?,
+        };
+        // With marks that are too high, or an entry that is not applied, a later search may find a later entry.
+        let is_final = |first: &LogIndex| *first <= applied && !self.has_rejected_before(u64::MAX);
+        *self.first_needed.lock() = first.filter(is_final).map(|first| (log_start, first));
+        Ok(last_purgeable(applied, first))
     }
 
     /// The first log entry that may hold a record at or after the log start, or `None`. All earlier entries can be
@@ -134,11 +155,29 @@ impl Retention {
 }
 
 fn segment(found: &SegmentInfo) -> Segment {
-    Segment {
-        first_offset: Offset::new(found.first_mark),
-        next_offset: Offset::new(found.last_mark),
-        bytes: found.bytes,
-        last_time_ms: found.last_time_ms,
-        sealed: found.sealed,
+    Segment { next_offset: Offset::new(found.last_mark), bytes: found.bytes, sealed: found.sealed }
+}
+
+/// The last index that may be purged: before `first`, the first entry with a retained record, and never beyond the
+/// applied index. Later entries may still be replaced.
+fn last_purgeable(applied: LogIndex, first: Option<LogIndex>) -> Option<LogIndex> {
+    first.map_or(Some(applied), |first| first.prev().map(|last| last.min(applied)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_log_is_purged_up_to_its_start_and_not_beyond_the_applied_index() {
+        for (applied, first, want, why) in [
+            (9, Some(4), Some(3), "entry 4 has a retained record"),
+            (9, None, Some(9), "no record is retained, and entry 10 is not known yet"),
+            (9, Some(12), Some(9), "entries 10 and 11 may be replaced by some with records"),
+            (9, Some(0), None, "nothing may be purged"),
+        ] {
+            let got = last_purgeable(LogIndex::new(applied), first.map(LogIndex::new));
+            assert_eq!(got, want.map(LogIndex::new), "{why}");
+        }
     }
 }

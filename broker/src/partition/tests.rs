@@ -259,7 +259,7 @@ async fn retention_keeps_records_stored_after_a_rejected_entry() {
     };
     // Each later entry holds one record.
     let want = Offset::new(segment.last_index - rejected);
-    assert_eq!(world.replica.retention().new_log_start(world.replica.config(), 0).await, Some(want));
+    assert_eq!(world.replica.retention().start_by_size(1).await, Some(want));
     // The segment can be purged although its marks are above the log start.
     world.driven(world.replica.trim(want)).await.unwrap();
     assert_eq!(world.replica.retention().first_needed().await.unwrap(), Some(LogIndex::new(segment.last_index + 1)));
@@ -270,28 +270,53 @@ async fn retention_keeps_records_stored_after_a_rejected_entry() {
 /// records forever.
 #[tokio::test]
 async fn retention_uses_append_time_and_ignores_record_timestamps() {
-    const HOUR_MS: u64 = 3_600_000;
-    // The last case also has a size limit at which the oldest segment must be removed.
-    let mut size = None;
-    for (time_ms, has_size) in [(1_000, false), (i64::MAX / 2, false), (1_000, true)] {
-        let retention_bytes = size.filter(|_| has_size);
-        let config = TopicConfig { retention_ms: Some(HOUR_MS), retention_bytes, ..TopicConfig::default() };
-        let world = World::start(config).await;
+    for time_ms in [1_000, i64::MAX / 2] {
+        let began_ms = SystemClock.unix_ms();
+        let world = World::start(TopicConfig::default()).await;
         world.fill_segments(time_ms, 3).await;
-        let log = world.replica.group().log();
-        let segments = log.oldest_segments();
-        size = size.or(Some(log.size_bytes() - segments[0].bytes));
-        let closed = segments.iter().rfind(|segment| segment.sealed).unwrap();
-        let all = stored_from(world.replica.group(), LogIndex::new(closed.last_index + 1)).await.unwrap();
-        let now_ms = SystemClock.unix_ms();
-        let start = world.replica.retention().new_log_start(world.replica.config(), now_ms).await;
-        assert!(start.is_some() == has_size && start < Some(all), "{start:?} of {all}");
-        assert_eq!(
-            world.replica.retention().new_log_start(world.replica.config(), now_ms + 2 * HOUR_MS as i64).await,
-            Some(all)
-        );
+        let (retention, end) = (world.replica.retention(), world.replica.bounds().1);
+        assert_eq!(retention.start_by_age(began_ms).await, None);
+        assert_eq!(retention.start_by_age(SystemClock.unix_ms() + 1).await, Some(end));
         world.stop().await;
     }
+}
+
+#[tokio::test]
+async fn records_expire_although_their_file_holds_newer_ones() {
+    let world = World::start(TopicConfig::default()).await;
+    let retention = world.replica.retention();
+    world.store(1_000, b"old").await;
+    world.propose_rejected(batch_of(b"x")).await;
+    world.store(1_000, b"old").await;
+    let before_ms = SystemClock.unix_ms() + 1;
+    while SystemClock.unix_ms() < before_ms {
+        tokio::task::yield_now().await;
+    }
+    world.store(1_000, b"new").await;
+    for location in ["journal", "segments"] {
+        assert_eq!(retention.start_by_age(before_ms).await, Some(Offset::new(2)), "in the {location}");
+        world.fill_segments(1_000, 2).await;
+    }
+    world.driven(world.replica.trim(Offset::new(2))).await.unwrap();
+    world.files.fail_reads(Some("groups"));
+    assert!(retention.oldest_time_ms().await >= Some(before_ms), "an idle partition's check reads no file");
+    world.files.fail_reads(None);
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn a_batch_without_a_maximum_timestamp_is_never_skipped() {
+    let world = World::start(TopicConfig::default()).await;
+    for time_ms in [1_000, -1, 9_000] {
+        world.store(time_ms, b"x").await;
+    }
+    for location in ["journal", "segments"] {
+        for (time_ms, want) in [(1_000, 0), (5_000, 1), (10_000, 1)] {
+            assert_eq!(world.replica.offset_at(time_ms).await.unwrap(), Offset::new(want), "in the {location}");
+        }
+        world.fill_segments(1_000, 2).await;
+    }
+    world.stop().await;
 }
 
 /// A trim entry must not enter the time index with its own time. A search for a later time than the records have would

@@ -243,6 +243,19 @@ impl GroupHandle {
         }
     }
 
+    /// Computes the state at the applied entry `at` and stores it in the background, so that the log can be purged up
+    /// to exactly there. Cancel safe.
+    pub async fn checkpoint_at(&self, at: LogIndex) -> std::io::Result<()> {
+        if self.checkpoints.newest_to(at.get())?.is_none_or(|row| row.at.index() < at.get()) {
+            let applied = self.progress().applied.map(|applied| applied.index.get());
+            let replay = Replay { log: &self.log, checkpoints: &self.checkpoints, applier: &*self.applier, applied };
+            if let Some(row) = replay.state_at(at.get()).await? {
+                self.checkpoints.save_when_durable(row);
+            }
+        }
+        Ok(())
+    }
+
     /// The oldest stored checkpoint that covers `from`, for a peer that has lost its own.
     pub fn checkpoint_from(&self, from: LogIndex) -> Result<Option<wire::Checkpoint>, GroupError> {
         let found = self.checkpoints.oldest_from(from.get()).map_err(|error| self.failed(&error))?;

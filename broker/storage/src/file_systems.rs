@@ -19,7 +19,7 @@ pub(crate) struct FileSystems {
 }
 
 impl FileSystems {
-    /// Finds the file systems of the journal, of `groups`, of its entries `names`, and of the options' other directories.
+    /// Finds the file systems of the journal, of `groups`, of its entries `names`, and of `other_dirs`.
     pub(crate) fn find(
         vfs: &dyn Vfs,
         [journal, groups]: [&Path; 2],

@@ -1,4 +1,4 @@
-//! Retention deletes whole segments: the log start advances on every replica, disk space is freed, both survive a
+//! Retention under load: the log start advances on every replica, disk space is freed, both survive a
 //! restart, and a producer whose records are deleted is still deduplicated.
 
 use std::{collections::BTreeMap, time::Duration};
@@ -22,8 +22,8 @@ const JOURNAL_BYTES: u64 = 6 * (16 << 20);
 /// How far the purge may lag behind the log start. It needs a checkpoint below the log start, and checkpoints are half
 /// a segment or one apply batch apart, which is several megabytes on a busy machine.
 const CHECKPOINT_LAG_BYTES: u64 = 16 << 20;
-/// RocksDB's files, indexes and a segment that is still being written.
-const SLACK_BYTES: u64 = 24 << 20;
+/// RocksDB's files and reserve, indexes and a segment that is still being written.
+const SLACK_BYTES: u64 = 39 << 20;
 const VALUE_BYTES: usize = 16 << 10;
 
 const SETTINGS: &[(&str, &str)] = &[("log.segment_bytes", "1MiB"), ("retention.check_interval_ms", "200")];
@@ -257,9 +257,8 @@ async fn retention_by_age_deletes_only_old_records() -> anyhow::Result<()> {
         delivery.await?;
     }
     // The following records push those of both topics out of the journal.
-    let mut published = fill(&client, 0, 96 << 20).await?;
-    log_start_above(&client, 0).await?;
-    check(&client, &mut published).await?;
+    let published = fill(&client, 0, 96 << 20).await?;
+    log_start_above(&client, published.len() as u64 - 1).await?;
     ensure!(
         partition_state(&client, "young", 0).await?.log_start == 0,
         "records were deleted before their retention passed"

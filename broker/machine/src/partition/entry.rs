@@ -36,6 +36,9 @@ const KIND_SETTLED: u8 = 6;
 /// Seven fields of at least one byte.
 const BATCH_BYTES_MIN: usize = 7;
 
+/// The batch format's value for a time that is not set.
+const NO_TIMESTAMP: i64 = -1;
+
 /// The largest offset that may follow a record: the batch format's base offset is a signed 64-bit number.
 pub(super) const OFFSET_END_MAX: u64 = i64::MAX as u64;
 
@@ -76,6 +79,12 @@ impl BatchSummary {
             digest_bytes: 0,
             key_bytes: 0,
         }
+    }
+
+    /// The latest time that one of its records may have. If the producer left the header's maximum unset, that is any
+    /// time, because the broker does not read the records.
+    pub fn latest_time_ms(&self) -> i64 {
+        if self.max_timestamp_ms == NO_TIMESTAMP { i64::MAX } else { self.max_timestamp_ms }
     }
 
     /// Whether compaction removed the batch's bytes.
@@ -143,10 +152,10 @@ impl EntryHead {
         }
     }
 
-    /// Time of its newest record; `None` when it has no record.
+    /// The latest time that one of its records may have; `None` when it has no record.
     pub fn max_timestamp_ms(&self) -> Option<i64> {
         match self {
-            Self::Batches { batches, .. } => batches.iter().map(|batch| batch.max_timestamp_ms).max(),
+            Self::Batches { batches, .. } => batches.iter().map(BatchSummary::latest_time_ms).max(),
             Self::Trim { .. } | Self::Fence { .. } | Self::TombstoneHorizon(_) => None,
         }
     }

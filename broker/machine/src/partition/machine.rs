@@ -174,6 +174,11 @@ impl PartitionMachine {
         self.log_start
     }
 
+    /// The append time of the newest record, in milliseconds since the Unix epoch. No record has a later one.
+    pub fn log_time_ms(&self) -> i64 {
+        self.producers.log_time_ms()
+    }
+
     /// Whether readers must skip the applied entry at `index`.
     pub fn is_rejected(&self, index: LogIndex) -> bool {
         self.rejected_entries.contains(&index)

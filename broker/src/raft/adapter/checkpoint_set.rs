@@ -140,7 +140,7 @@ impl Checkpoints {
     }
 
     /// Stores `row` once the log is durable up to it. This runs in the background, off the apply path.
-    pub(super) fn save_when_durable(self: &Arc<Self>, row: Checkpoint) {
+    pub(crate) fn save_when_durable(self: &Arc<Self>, row: Checkpoint) {
         let this = self.clone();
         self.tasks.spawn("save checkpoint", async move {
             if !planted(Bug::BelieveCheckpoint) && this.log.wait_durable(row.at.index()).await.is_err() {

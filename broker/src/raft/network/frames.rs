@@ -260,7 +260,7 @@ mod tests {
     }
 
     fn heartbeat(sequence: u64) -> Frame {
-        Frame { sequence, body: Some(Body::Beat(Beat {})), ..Frame::default() }
+        Frame { sequence, body: Some(Body::Beat(Beat::default())), ..Frame::default() }
     }
 
     /// Reads frames from `bytes` through a pipe that holds `pipe` bytes at a time.

@@ -367,7 +367,11 @@ impl Link {
             idle += PING_AFTER;
             let sequence = self.next_number();
             // A full queue needs no ping, because many other frames are in flight.
-            drop(self.0.queue.try_send(Frame { sequence, body: Some(Body::Beat(Beat {})), ..Frame::default() }));
+            drop(self.0.queue.try_send(Frame {
+                sequence,
+                body: Some(Body::Beat(Beat::default())),
+                ..Frame::default()
+            }));
         }
     }
 }

@@ -17,7 +17,7 @@ use super::{
     link::{Lane, Link, LinkOptions},
     protocol::DUPLICATE_NODE,
 };
-use crate::env::{Net, Tasks};
+use crate::env::{Clock, Net, Tasks};
 
 /// The outgoing links of one node, opened on first use.
 pub struct Links {
@@ -66,19 +66,20 @@ impl Links {
     }
 
     /// Sends node heartbeats to all peers until the node stops. Runs as a separate task, so that nothing delays it.
-    pub async fn send_heartbeats(self: Arc<Self>, interval: Duration) {
+    pub async fn send_heartbeats(self: Arc<Self>, interval: Duration, clock: Arc<dyn Clock>) {
         let mut ticker = tokio::time::interval(interval);
         ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             ticker.tick().await;
-            self.send_heartbeat();
+            let time = clock.report();
+            self.send_heartbeat(wire::Beat { time_ms: time.unix_ms, time_trusted: time.is_trusted });
         }
     }
 
-    pub(super) fn send_heartbeat(&self) {
+    pub(super) fn send_heartbeat(&self, beat: wire::Beat) {
         for ((_, lane), link) in &*self.open.lock() {
             if *lane == Lane::Control {
-                link.notify(GroupId::CATALOG, 0, Body::Beat(wire::Beat {}));
+                link.notify(GroupId::CATALOG, 0, Body::Beat(beat));
             }
             link.flush_closed_streams();
         }

@@ -28,7 +28,7 @@ use super::{
     protocol::{NODE_REMOVED, WINDOW_REQUESTS, failed},
 };
 use crate::{
-    env::{Clock, Tasks},
+    env::{Clock, Tasks, clock::TimeReport},
     raft::{
         adapter::{
             checkpoint::Checkpoint,
@@ -241,7 +241,7 @@ impl<H: PeerHooks> PeerServer<H> {
                         drop(output.try_send(Frame { group: frame.group, sequence, stream, body: Some(failed) }));
                     }
                 }
-                Some(Body::Beat(_)) if frame.sequence == 0 => {}
+                Some(Body::Beat(beat)) if frame.sequence == 0 => self.watch.clock.record_report(peer, time_of(beat)),
                 Some(Body::Beat(_)) => drop(output.try_send(frame)),
                 Some(Body::CloseStream(_)) => drop(streams.remove(&frame.stream)),
                 // The peer still runs although it was removed. Disconnect it, so that its next hello is refused.
@@ -317,6 +317,10 @@ impl<H: PeerHooks> PeerServer<H> {
             drop(output.send(Frame { group, sequence, stream: 0, body: Some(body) }).await);
         });
     }
+}
+
+fn time_of(beat: wire::Beat) -> TimeReport {
+    TimeReport { unix_ms: beat.time_ms, is_trusted: beat.time_trusted }
 }
 
 /// Resolves once nothing was received for at least `timeout`, and at most twice that long.

@@ -109,7 +109,7 @@ async fn a_link_rejects_another_node_at_the_peers_address() {
     let deadline = Duration::from_secs(5);
     let links = Links::new(Arc::new(identity), Arc::new(addresses), Arc::new(Tcp), Tasks::new(), deadline);
     let link = links.get(lost, Lane::Control);
-    let alive: Script = |body| matches!(body, Body::Beat(_)).then(|| Body::Beat(wire::Beat {}));
+    let alive: Script = |body| matches!(body, Body::Beat(_)).then(|| Body::Beat(wire::Beat::default()));
     let again = async {
         for _ in 0..2 {
             let (socket, _) = listener.accept().await.unwrap();
@@ -287,13 +287,13 @@ async fn a_stream_close_is_sent_once_the_queue_has_space() {
     let link = links.get(PEER, Lane::Control);
     // No other task runs during this loop, so the queue fills up.
     for _ in 0..2_000 {
-        link.notify(GroupId::CATALOG, 0, Body::Beat(wire::Beat {}));
+        link.notify(GroupId::CATALOG, 0, Body::Beat(wire::Beat::default()));
     }
     link.close_stream(GroupId::new(7), 1);
     link.close_stream(GroupId::new(7), 2);
     let delivered = async {
         while CLOSED.load(Ordering::Relaxed) < 2 {
-            links.send_heartbeat();
+            links.send_heartbeat(wire::Beat::default());
             tokio::task::yield_now().await;
         }
     };

@@ -1,0 +1,97 @@
+//! Erasure: makes expired and superseded records leave the disk within `retention.erase_within_ms`.
+//!
+//! Retention and compaction alone free only sealed segments, which a quiet partition may never have. So each run purges
+//! every log up to its start, has the log engine erase what is purged, and has compacted partitions compacted in full.
+//! A run is local to this node and wakes no hibernating partition.
+
+use std::{collections::BTreeMap, io, sync::Arc, time::Duration};
+
+use busbar_proto::LogIndex;
+use busbar_storage::{Eraser, Removal};
+
+use crate::{cluster::LocalNode, partition::Replica};
+
+/// The latest time of the first run, so that frequent restarts do not postpone erasure forever.
+const FIRST_RUN_AFTER: Duration = Duration::from_secs(600);
+/// The timeout for computing one partition's checkpoint at its log start.
+const CHECKPOINT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often, and with what delay, the purges are checked. A leader delays its purge while a follower reads there.
+const PURGE_CHECKS: u32 = 100;
+const PURGE_CHECK_DELAY: Duration = Duration::from_millis(100);
+/// The timeout for erasing the journal, which yields to publishes.
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(900);
+
+/// Erases deleted records, twice within the configured time.
+pub(crate) struct ErasureController {
+    node: Arc<LocalNode>,
+    eraser: Eraser,
+}
+
+impl ErasureController {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { eraser: Eraser::new(&node.engine), node }
+    }
+
+    pub(crate) async fn run(mut self) {
+        let interval = self.node.config.retention.erase_within_ms.duration() / 2;
+        tokio::time::sleep(interval.min(FIRST_RUN_AFTER)).await;
+        loop {
+            let next_run = tokio::time::sleep(interval);
+            if let Err(error) = self.erase().await {
+                tracing::warn!(%error, "some deleted records stay on the disk until the next erasure");
+            }
+            next_run.await;
+        }
+    }
+
+    async fn erase(&mut self) -> io::Result<()> {
+        let replicas = self.node.replicas.partitions();
+        let purged = purge_all(&replicas).await;
+        let journal = tokio::time::timeout(JOURNAL_TIMEOUT, self.eraser.erase_journal()).await;
+        let journal = journal.unwrap_or_else(|_| Err(io::Error::other("the journal is too busy, or the disk is full")));
+        let removal = |replica: &Arc<Replica>| {
+            let removal = if replica.config().cleanup.compacts() { Removal::Rewrites } else { Removal::Purges };
+            (replica.group().log().id(), removal)
+        };
+        let groups: BTreeMap<_, _> = replicas.iter().map(removal).collect();
+        let segments = self.eraser.erase_segments(&groups).await;
+        replicas.iter().for_each(|replica| replica.compactor().request_run());
+        purged.and(journal).and(segments)
+    }
+}
+
+/// Purges each log exactly up to its start. Otherwise a purge ends at the last periodic checkpoint before it.
+async fn purge_all(replicas: &[Arc<Replica>]) -> io::Result<()> {
+    let (mut waiting, mut result) = (Vec::new(), Ok(()));
+    for replica in replicas {
+        match checkpoint_at_start(replica).await {
+            Ok(covered) => waiting.extend(covered.map(|covered| (replica, covered))),
+            Err(error) => result = Err(io::Error::other(format!("group {}: {error}", replica.group_id()))),
+        }
+    }
+    for _ in 0..PURGE_CHECKS {
+        waiting.retain(|(replica, covered)| !is_purged(replica, *covered) && !replica.group().is_stopped());
+        if waiting.is_empty() {
+            return result;
+        }
+        for (replica, covered) in &waiting {
+            // The retention controller makes the same call, and reports its failures.
+            let _ = replica.group().allow_purge_to(*covered).await;
+        }
+        tokio::time::sleep(PURGE_CHECK_DELAY).await;
+    }
+    Err(io::Error::other(format!("the logs of {} partitions were not purged in time", waiting.len())))
+}
+
+/// Stores a checkpoint at the last entry that may be purged, and returns that entry if it is not purged yet.
+async fn checkpoint_at_start(replica: &Replica) -> io::Result<Option<LogIndex>> {
+    let covered = replica.retention().purgeable().await?.filter(|covered| !is_purged(replica, *covered));
+    if let Some(covered) = covered {
+        tokio::time::timeout(CHECKPOINT_TIMEOUT, replica.group().checkpoint_at(covered)).await??;
+    }
+    Ok(covered)
+}
+
+fn is_purged(replica: &Replica, index: LogIndex) -> bool {
+    replica.group().log().state().purged.is_some_and(|purged| purged.index >= index.get())
+}

@@ -1,0 +1,137 @@
+//! The clock that all parts of a node read. It is the injected clock while that runs evenly and agrees with the peers'
+//! clocks. Otherwise [`super::time_filter`] decides the time, and the node logs a warning.
+//!
+//! The time is saved in the state store, so that the next start can tell how far the clock has moved.
+
+use std::{
+    mem::discriminant,
+    sync::{
+        Arc,
+        atomic::{AtomicI64, Ordering::Relaxed},
+    },
+    time::{Duration, Instant},
+};
+
+use busbar_proto::NodeId;
+use parking_lot::Mutex;
+
+use super::{
+    Clock, StateStore, Tasks,
+    clock::{Downtime, TimeReport},
+    time_filter::{SAVE_INTERVAL_MS, Status, TOLERANCE_MS, TimeFilter},
+};
+
+/// The key in the state store. The value is milliseconds since the Unix epoch, 8 bytes, big-endian.
+const KEY: &[u8] = b"time";
+/// How often the system clock is checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+/// A check is skipped if reading the two clocks took longer than this, because that would look like a step.
+const READ_MS_MAX: i64 = 100;
+
+/// A node's checked clock.
+pub struct NodeClock {
+    system: Arc<dyn Clock>,
+    started: Instant,
+    filter: Mutex<TimeFilter>,
+    /// A copy of the filter's offset, so that reading the time takes no lock.
+    offset: AtomicI64,
+}
+
+impl NodeClock {
+    /// Wraps `system`, and checks it until `tasks` is cancelled. A step is followed once it has lasted `step_delay_ms`.
+    pub fn start(
+        system: Arc<dyn Clock>,
+        store: &Arc<dyn StateStore>,
+        step_delay_ms: u64,
+        tasks: &Tasks,
+    ) -> Arc<dyn Clock> {
+        let saved = store.get(KEY).ok().flatten().and_then(|bytes| bytes.try_into().ok()).map(i64::from_be_bytes);
+        let (started, filter) = (system.now(), TimeFilter::new(system.unix_ms(), saved, step_delay_ms));
+        let clock = Arc::new(Self { system, started, offset: filter.offset().into(), filter: Mutex::new(filter) });
+        tasks.spawn("check clock", clock.clone().check());
+        tasks.spawn("save time", clock.clone().save(store.clone(), tasks.clone()));
+        clock
+    }
+
+    fn uptime_ms(&self) -> i64 {
+        i64::try_from(self.system.now().saturating_duration_since(self.started).as_millis()).unwrap_or(i64::MAX)
+    }
+
+    fn update(&self, change: impl FnOnce(&mut TimeFilter)) {
+        let mut filter = self.filter.lock();
+        change(&mut filter);
+        self.offset.store(filter.offset(), Relaxed);
+    }
+
+    async fn check(self: Arc<Self>) {
+        let mut logged = Status::Trusted;
+        loop {
+            let (uptime, system_ms) = (self.uptime_ms(), self.system.unix_ms());
+            if self.uptime_ms() - uptime <= READ_MS_MAX {
+                self.update(|filter| filter.observe(uptime, system_ms));
+            }
+            let status = self.filter.lock().status();
+            if discriminant(&status) != discriminant(&logged) {
+                log(status);
+                logged = status;
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+
+    async fn save(self: Arc<Self>, store: Arc<dyn StateStore>, tasks: Tasks) {
+        loop {
+            let (store, time_ms) = (store.clone(), self.filter.lock().time_to_save(self.uptime_ms()));
+            // An older time only makes the next start more careful.
+            if let Ok(Err(error)) = tasks.spawn_blocking(move || store.put(KEY, &time_ms.to_be_bytes())).await {
+                tracing::debug!(%error, "can't save the time");
+            }
+            tokio::time::sleep(Duration::from_millis(SAVE_INTERVAL_MS.unsigned_abs())).await;
+        }
+    }
+}
+
+fn log(status: Status) {
+    match status {
+        Status::Trusted => tracing::info!("the node follows the system clock again"),
+        Status::Stepped(by_ms) => tracing::warn!(
+            by_ms,
+            "the system clock has jumped: the node keeps its earlier time until that has lasted for clock.step_delay_ms"
+        ),
+        Status::Outvoted(ahead_ms) => tracing::warn!(
+            ahead_ms,
+            "the system clock differs from the other nodes' clocks: the node uses their time; check this machine's NTP"
+        ),
+        Status::Unconfirmed(gap_ms) => tracing::warn!(
+            gap_ms,
+            "the node was down for long, or the system clock is ahead: the gap counts towards retention once another \
+             node confirms the time, or after clock.step_delay_ms"
+        ),
+    }
+}
+
+impl Clock for NodeClock {
+    fn now(&self) -> Instant {
+        self.system.now()
+    }
+
+    fn unix_ms(&self) -> i64 {
+        // Compared on each call, so that not one record is stamped with a step that no check has seen yet.
+        let (system_ms, node_ms) = (self.system.unix_ms(), self.uptime_ms().saturating_add(self.offset.load(Relaxed)));
+        if system_ms.abs_diff(node_ms) <= TOLERANCE_MS { system_ms } else { node_ms }
+    }
+
+    fn older_than(&self, age_ms: u64, downtime: Downtime) -> i64 {
+        let filter = self.filter.lock(); // keeps the offset unchanged until both are read
+        let unseen_ms = filter.unseen_ms(self.uptime_ms(), age_ms, downtime);
+        self.unix_ms().saturating_sub(unseen_ms).saturating_sub_unsigned(age_ms)
+    }
+
+    fn report(&self) -> TimeReport {
+        self.filter.lock().report(self.uptime_ms())
+    }
+
+    fn record_report(&self, peer: NodeId, report: TimeReport) {
+        self.update(|filter| filter.record_report(self.uptime_ms(), peer, report));
+    }
+}

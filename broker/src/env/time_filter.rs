@@ -1,0 +1,201 @@
+//! Decides a node's wall time from its system clock, its last run and its peers (decision 0033). Pure: the caller
+//! supplies the clocks.
+//!
+//! ```text
+//!   system clock ──▶ a step waits for the delay ──▶ local time ──▶ median with the peers' local times ──▶ node time
+//!                                                       └──▶ heartbeats
+//! ```
+//! Each time is kept as an *offset* from the node's uptime, so it is constant while that clock runs evenly. All values
+//! are milliseconds.
+//!
+//! Invariant: a node reports its local time, never the median, so no error circulates between nodes.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use busbar_proto::NodeId;
+
+use super::clock::{Downtime, TimeReport};
+
+/// Times that differ by no more than this agree.
+pub(super) const TOLERANCE_MS: u64 = 1_000;
+/// How often the time is stored. A restart may therefore seem this much longer than it was.
+pub(super) const SAVE_INTERVAL_MS: i64 = 60_000;
+/// A delayed heartbeat makes its sender seem behind. So a lower time counts only once it has lasted this long.
+const LOWER_AFTER_MS: i64 = 5_000;
+/// A silent peer's time counts for this long, so a short partition does not leave a node alone with a wrong clock.
+const PEER_KEPT_MS: i64 = 3_600_000;
+/// A time that the peers correct this soon after the start has stamped nothing.
+const STARTUP_MS: i64 = 10_000;
+/// The most forward steps that are remembered separately.
+const STEPS_MAX: usize = 16;
+/// Later times are cut to this, so that no arithmetic on them overflows.
+const TIME_MAX_MS: i64 = 1 << 56;
+
+/// How the system clock relates to the node's time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Status {
+    Trusted,
+    /// It has jumped by this much, and the node does not follow yet.
+    Stepped(i64),
+    /// It is this far ahead of the peers' clocks, which the node uses instead.
+    Outvoted(i64),
+    /// It is this far ahead of the end of the last run, and nothing has confirmed that yet.
+    Unconfirmed(i64),
+}
+
+/// An offset, and the uptime at which it began or ended.
+#[derive(Clone, Copy, Debug)]
+struct Step {
+    offset: i64,
+    at: i64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Peer {
+    offset: i64,
+    is_trusted: bool,
+    heard_at: i64,
+    lower_since: Option<i64>,
+}
+
+/// The state behind a node's time.
+#[derive(Debug)]
+pub(super) struct TimeFilter {
+    delay_ms: i64,
+    /// The node's time.
+    offset: i64,
+    /// The system clock, without the steps that are too recent.
+    local: i64,
+    /// The step that the system clock has made away from `local`.
+    pending: Option<Step>,
+    /// The time as if the node had not been down.
+    resumed: i64,
+    /// Since when `local` has waited for confirmation. `None` once the downtime is believed.
+    unconfirmed_since: Option<i64>,
+    /// The node's times before its forward steps, oldest first.
+    earlier: VecDeque<Step>,
+    peers: BTreeMap<NodeId, Peer>,
+}
+
+fn agree(a: i64, b: i64) -> bool {
+    a.abs_diff(b) <= TOLERANCE_MS
+}
+
+impl TimeFilter {
+    /// The filter at uptime 0. `saved_ms` is the last [`TimeFilter::time_to_save`] of the previous run.
+    pub(super) fn new(system_ms: i64, saved_ms: Option<i64>, delay_ms: u64) -> Self {
+        let [system, resumed] = [system_ms, saved_ms.unwrap_or(system_ms)].map(|time| time.clamp(0, TIME_MAX_MS));
+        // A clock that is behind the last run has stepped back.
+        let local = system.max(resumed);
+        let delay_ms = i64::try_from(delay_ms).unwrap_or(i64::MAX).min(TIME_MAX_MS);
+        let (pending, earlier, peers) = Default::default();
+        let mut filter =
+            Self { delay_ms, offset: local, local, pending, resumed, unconfirmed_since: Some(0), earlier, peers };
+        filter.observe(0, system);
+        filter
+    }
+
+    /// The node's time minus its uptime.
+    pub(super) fn offset(&self) -> i64 {
+        self.offset
+    }
+
+    /// Records a reading of the system clock.
+    pub(super) fn observe(&mut self, uptime: i64, system_ms: i64) {
+        let system = system_ms.clamp(0, TIME_MAX_MS) - uptime;
+        // The clock was wrong at the start and has been set, as by NTP after a boot.
+        let is_correction = self.unconfirmed_since.is_some()
+            && system >= self.resumed
+            && (system < self.local || self.local == self.resumed);
+        let began = self.pending.filter(|step| agree(step.offset, system)).map_or(uptime, |step| step.at);
+        self.pending = None;
+        if agree(system, self.local) || agree(system, self.offset) {
+            self.local = system;
+        } else if is_correction {
+            (self.local, self.unconfirmed_since) = (system, Some(uptime));
+        } else if uptime - began >= self.delay_ms {
+            (self.local, self.unconfirmed_since) = (system, None);
+        } else {
+            self.pending = Some(Step { offset: system, at: began });
+        }
+        let was_short = self.local - self.resumed <= self.delay_ms + SAVE_INTERVAL_MS;
+        let is_steady = self.pending.is_none();
+        self.unconfirmed_since.take_if(|since| is_steady && (was_short || uptime - *since >= self.delay_ms));
+        self.peers.retain(|_, peer| uptime - peer.heard_at < PEER_KEPT_MS);
+        self.decide(uptime, true);
+    }
+
+    /// Records a peer's report.
+    pub(super) fn record_report(&mut self, uptime: i64, node: NodeId, report: TimeReport) {
+        if report.unix_ms <= 0 {
+            return;
+        }
+        let offset = report.unix_ms.min(TIME_MAX_MS) - uptime;
+        let mut peer = Peer { offset, is_trusted: report.is_trusted, heard_at: uptime, lower_since: None };
+        if let Some(known) = self.peers.get(&node).filter(|known| offset < known.offset) {
+            let since = known.lower_since.unwrap_or(uptime);
+            if uptime - since < LOWER_AFTER_MS && !agree(offset, known.offset) {
+                peer = Peer { heard_at: uptime, lower_since: Some(since), ..*known };
+            }
+        }
+        self.peers.insert(node, peer);
+        self.decide(uptime, uptime >= STARTUP_MS);
+    }
+
+    /// Sets the node's time to the median. Of two middle values, the one nearer to the time so far wins.
+    fn decide(&mut self, uptime: i64, remembers_step: bool) {
+        let mut all: Vec<i64> = self.peers.values().map(|peer| peer.offset).chain([self.local]).collect();
+        all.sort_unstable();
+        let so_far = if self.unconfirmed_since.is_some() { self.resumed } else { self.offset };
+        let middle = &all[(all.len() - 1) / 2..=all.len() / 2];
+        let median = middle.iter().copied().min_by_key(|offset| offset.abs_diff(so_far)).unwrap_or(self.local);
+        let offset = if agree(self.local, median) { self.local } else { median };
+        if remembers_step && offset > self.offset && !agree(offset, self.offset) {
+            self.remember(Step { offset: self.offset, at: uptime });
+        }
+        self.offset = offset;
+        if self.peers.values().any(|peer| peer.is_trusted && agree(peer.offset, offset)) {
+            self.unconfirmed_since = None;
+        }
+    }
+
+    fn remember(&mut self, step: Step) {
+        self.earlier.push_back(step);
+        if self.earlier.len() > STEPS_MAX
+            && let Some(oldest) = self.earlier.pop_front()
+        {
+            self.earlier[0].offset = self.earlier[0].offset.min(oldest.offset);
+        }
+    }
+
+    /// How much of the last `age_ms` by the node's time it has not seen pass: forward steps, and downtime.
+    pub(super) fn unseen_ms(&self, uptime: i64, age_ms: u64, downtime: Downtime) -> i64 {
+        let since = uptime.saturating_sub_unsigned(age_ms);
+        let ignores_downtime = downtime == Downtime::Ignored || self.unconfirmed_since.is_some();
+        let start = ignores_downtime.then_some(Step { offset: self.resumed, at: 0 });
+        let recent = self.earlier.iter().copied().chain(start).filter(|step| step.at > since);
+        self.offset - recent.map(|step| step.offset).fold(self.offset, i64::min)
+    }
+
+    /// The time that the next run resumes from. An unconfirmed time is never saved.
+    pub(super) fn time_to_save(&self, uptime: i64) -> i64 {
+        uptime + if self.unconfirmed_since.is_some() { self.offset.min(self.resumed) } else { self.offset }
+    }
+
+    pub(super) fn report(&self, uptime: i64) -> TimeReport {
+        let is_trusted = self.unconfirmed_since.is_none() && self.local == self.offset;
+        TimeReport { unix_ms: uptime + self.local, is_trusted }
+    }
+
+    pub(super) fn status(&self) -> Status {
+        match self.pending {
+            Some(step) => Status::Stepped(step.offset - self.local),
+            None if self.local != self.offset => Status::Outvoted(self.local - self.offset),
+            None if self.unconfirmed_since.is_some() => Status::Unconfirmed(self.local - self.resumed),
+            None => Status::Trusted,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;
