@@ -132,7 +132,8 @@ pub use self::{
     context::{MalformedTraceParent, TraceParent, malformed_contexts},
     error::{ClientError, ConsumeError, DeliveryError, SendError, TransportError, TrySendError},
     group::{
-        DeadLetterPolicy, Dedup, Expired, GroupBuilder, GroupConsumer, GroupError, GroupStats, Received, SettleError,
+        DeadLetterPolicy, Dedup, Expired, GroupBuilder, GroupConsumer, GroupError, GroupProgress, GroupStats, Received,
+        RemovedRecords, SettleError,
     },
     monitoring::Monitoring,
     patterns::{

@@ -69,6 +69,11 @@ impl Times {
         self.due_ms.is_some_and(|due_ms| due_ms > now_ms)
     }
 
+    /// The due time, unless the record expires by then and so waits for nothing. Always below `i64::MAX`.
+    pub(crate) fn waits_until(&self) -> Option<i64> {
+        self.due_ms.filter(|&due_ms| !self.is_expired(due_ms)).map(|due_ms| due_ms.min(i64::MAX - 1))
+    }
+
     /// Whether the record has expired, or will have by the time it is due.
     pub(crate) fn is_expired(&self, now_ms: i64) -> bool {
         let earliest_ms = self.due_ms.map_or(now_ms, |due_ms| due_ms.max(now_ms));

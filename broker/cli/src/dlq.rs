@@ -351,9 +351,9 @@ async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
     if args.dry_run {
         let mut letters = dead.read(selection).await?;
         while let Some(letter) = letters.next().await? {
-            match letter.story().left_out_bytes {
-                Some(_) => report.left_out += 1,
-                None => *report.to.entry(to.clone().unwrap_or_else(|| letter.story().topic.clone())).or_default() += 1,
+            match letter.story().is_replayable() {
+                false => report.left_out += 1,
+                true => *report.to.entry(to.clone().unwrap_or_else(|| letter.story().topic.clone())).or_default() += 1,
             }
         }
         report.others = letters.others();
@@ -388,7 +388,7 @@ fn replayed_text(done: &Replayed<'_>) -> String {
     }
     for (count, what) in [
         (done.taken_up, "of them were resumed from an interrupted replay"),
-        (done.left_out, "can't be replayed: they are too large, were truncated, or lack a required key"),
+        (done.left_out, "can't be replayed: they are too large, truncated or undecodable, or lack a required key"),
         (done.homeless, "came from deleted topics: replay them to another topic with --to"),
         (done.others, "records are not dead letters"),
     ] {

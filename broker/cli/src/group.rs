@@ -2,11 +2,11 @@
 
 use std::{
     process::ExitCode,
-    time::{SystemTime, UNIX_EPOCH},
+    time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
 use anyhow::{Context, bail, ensure};
-use busbar_client::{Admin, StartAt};
+use busbar_client::{Admin, GroupProgress, RemovedRecords, StartAt};
 use busbar_proto::{GroupName, TopicId, TopicName, v1};
 use clap::Subcommand;
 use serde::Serialize;
@@ -15,6 +15,7 @@ use crate::{
     output::{OutputArgs, Table, count, diagnose, list},
     server::ServerArgs,
     subscribe,
+    units::duration_text,
     view::{some_unless_zero, topic_id_text},
 };
 
@@ -128,6 +129,8 @@ struct Description {
     members: Vec<MemberView>,
     partitions: Vec<PartitionView>,
     lag: Option<u64>,
+    /// Unread records that retention removed, in all partitions.
+    removed_records: u64,
 }
 
 #[derive(Serialize)]
@@ -151,14 +154,28 @@ struct PartitionView {
     high_watermark: Option<u64>,
     lag: Option<u64>,
     lag_seconds: Option<f64>,
+    removed: Option<RemovedView>,
+}
+
+/// Records that retention removed before the group had read them.
+#[derive(Serialize)]
+pub(crate) struct RemovedView {
+    records: u64,
+    first_offset: u64,
+    last_offset: u64,
+}
+
+impl RemovedView {
+    pub(crate) fn of(removed: &RemovedRecords) -> Self {
+        let RemovedRecords { records, offsets, .. } = removed;
+        Self { records: *records, first_offset: offsets.start, last_offset: offsets.end.saturating_sub(1) }
+    }
 }
 
 impl PartitionView {
     fn new(wire: v1::describe_group_response::Partition, now_ms: i64) -> Self {
         let committed = wire.committed.as_ref().map(|committed| committed.offset);
-        // Lag counts from the offset at which a new member would start.
-        let next = committed.max(wire.log_start);
-        let lag = wire.high_watermark.zip(next).map(|(end, next)| end.saturating_sub(next));
+        let GroupProgress { lag, removed, .. } = GroupProgress::of(&wire);
         let done_ms = wire.committed.map(|committed| committed.record_time_ms).filter(|time| *time > 0);
         let lag_seconds = match lag {
             Some(0) => Some(0.0),
@@ -175,6 +192,7 @@ impl PartitionView {
             high_watermark: wire.high_watermark,
             lag,
             lag_seconds,
+            removed: removed.as_ref().map(RemovedView::of),
         }
     }
 }
@@ -194,6 +212,7 @@ impl Description {
         Self {
             members: wire.members.into_iter().map(member).collect(),
             lag: partitions.iter().map(|partition| partition.lag).sum(),
+            removed_records: partitions.iter().flat_map(|partition| &partition.removed).map(|gone| gone.records).sum(),
             group: wire.group,
             shard: wire.shard,
             leader: some_unless_zero(wire.leader),
@@ -205,8 +224,12 @@ impl Description {
 
 async fn describe(args: NameArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
-    let description = Description::new(admin.describe_group(args.group.as_str()).await?, now_ms());
-    args.common.output.print(&description, description_text)?;
+    let described = admin.describe_group(args.group.as_str()).await?;
+    let removed: Vec<_> = described.partitions.iter().filter_map(|state| GroupProgress::of(state).removed).collect();
+    args.common.output.print(&Description::new(described, now_ms()), description_text)?;
+    for removed in removed {
+        diagnose(format_args!("warning: {removed}"));
+    }
     Ok(())
 }
 
@@ -219,8 +242,8 @@ fn description_text(group: &Description) -> String {
             member.name.clone().unwrap_or_else(|| "-".to_owned()),
             member.partitions.to_string(),
             list(&member.topics),
-            format!("{} ms", member.silent_ms),
-            format!("{} ms", member.session_timeout_ms),
+            duration_text(Duration::from_millis(member.silent_ms)),
+            duration_text(Duration::from_millis(member.session_timeout_ms)),
         ]);
     }
     let mut partitions = Table::new(["partition", "member", "committed", "high watermark", "lag", "lag in time"]);
@@ -236,7 +259,11 @@ fn description_text(group: &Description) -> String {
     }
     let (name, generation, lag) = (&group.group, group.generation, number(group.lag));
     let (size, shard, leader) = (count(group.members.len() as u64, "member"), group.shard, number(group.leader));
-    let head = format!("{name}: {size}, generation {generation}, lag {lag}; shard {shard} on node {leader}");
+    let removed = match group.removed_records {
+        0 => String::new(),
+        records => format!(", {} lost to retention", count(records, "unread record")),
+    };
+    let head = format!("{name}: {size}, generation {generation}, lag {lag}{removed}; shard {shard} on node {leader}");
     format!("{head}\n\n{members}\n\n{partitions}")
 }
 

@@ -16,6 +16,7 @@ use std::{
         Arc,
         atomic::{AtomicU64, Ordering},
     },
+    time::Duration,
 };
 
 use busbar_proto::{
@@ -37,7 +38,6 @@ use crate::{
         subscription::{self, MessageError, Subscription},
     },
     error::ConsumeError,
-    record::FetchedBatch,
     runtime::{
         task::{Kind, Tasks},
         timer::Timer,
@@ -136,6 +136,19 @@ impl Core {
         self.sources.lock().remove(&partition);
         registry.subscriptions.remove(&partition);
         registry.openings.insert(partition, subscription.opening());
+    }
+
+    /// Drops a partition's batches in the inbox, and reads it again from `offset` after `delay`.
+    pub(crate) fn seek(&self, partition: PartitionId, offset: Offset, delay: Duration) {
+        let Some(subscription) = self.one(partition) else { return };
+        let mut subscription = subscription.lock();
+        if let Some(stream) = subscription.stream_id() {
+            self.close(stream, subscription.id());
+        }
+        subscription.seek(offset, self.cluster.env.now() + delay);
+        let unread = self.inbox.discard(partition, subscription.assignment_epoch());
+        subscription.consumed(unread as u64);
+        self.timer.wake_now();
     }
 
     /// Sets the credit window of every partition.
@@ -262,7 +275,7 @@ impl Core {
             Event::Opened(opened) => {
                 let skipped = subscription.skipped();
                 subscription.opened(Offset::new(opened.start_offset), Offset::new(opened.high_watermark));
-                self.inbox.add_missed(subscription.skipped() - skipped);
+                self.inbox.put(subscription.removed_since(skipped).map(Item::Batch));
                 self.changed.notify_waiters();
             }
             Event::Batches(batches) => {
@@ -282,11 +295,9 @@ impl Core {
         checked: Result<subscription::Checked, MessageError>,
         high_watermark: Offset,
     ) {
-        let (partition, assignment_epoch) = (subscription.partition(), subscription.assignment_epoch());
         match subscription.batches(bytes, checked, high_watermark) {
             Ok(accepted) => {
-                let item =
-                    |(batch, from)| Item::Batch(FetchedBatch { partition, assignment_epoch, batch: Some(batch), from });
+                let item = |(batch, from)| Item::Batch(subscription.fetched(Some(batch), from));
                 self.inbox.put(accepted.into_iter().map(item));
                 let credit = subscription.refill();
                 self.grant(subscription, credit);
@@ -301,11 +312,10 @@ impl Core {
         stream: StreamId,
         passed: v1::subscribe_response::Passed,
     ) {
-        let (partition, assignment_epoch) = (subscription.partition(), subscription.assignment_epoch());
         let (next, end) = (Offset::new(passed.next_offset), Offset::new(passed.high_watermark));
         match subscription.passed(next, end) {
             Ok(position) => {
-                let item = |from| Item::Batch(FetchedBatch { partition, assignment_epoch, batch: None, from });
+                let item = |from| Item::Batch(subscription.fetched(None, from));
                 self.inbox.put(position.map(item));
                 let credit = subscription.refill();
                 self.grant(subscription, credit);
@@ -369,7 +379,7 @@ impl Core {
                 let refusal = Refusal::new(Reason::OffsetOutOfRange, text);
                 core.report_error(&subscription, core.refused(&subscription, refusal));
             }
-            core.inbox.add_missed(subscription.skipped() - skipped);
+            core.inbox.put(subscription.removed_since(skipped).map(Item::Batch));
             core.maintain(&mut subscription, core.cluster.env.now());
         });
     }

@@ -3,7 +3,6 @@
 
 use std::{
     collections::VecDeque,
-    sync::atomic::{AtomicU64, Ordering},
     task::{Context, Poll},
 };
 
@@ -27,8 +26,6 @@ pub(crate) enum Item {
 pub(crate) struct Inbox {
     items: Mutex<VecDeque<Item>>,
     reader: AtomicWaker,
-    /// Records that retention removed before they were fetched.
-    missed: AtomicU64,
 }
 
 impl Inbox {
@@ -37,14 +34,9 @@ impl Inbox {
         self.reader.wake();
     }
 
-    /// Counts records that retention removed before they were fetched.
-    pub(crate) fn add_missed(&self, records: u64) {
-        self.missed.fetch_add(records, Ordering::Relaxed);
-    }
-
-    /// The total of [`Self::add_missed`].
-    pub(crate) fn missed(&self) -> u64 {
-        self.missed.load(Ordering::Relaxed)
+    /// Applies [`discard`] to the inbox.
+    pub(crate) fn discard(&self, partition: PartitionId, assignment_epoch: AssignmentEpoch) -> usize {
+        discard(&mut self.items.lock(), partition, assignment_epoch)
     }
 
     /// [`first_offsets`] of the batches in the inbox.
@@ -85,4 +77,17 @@ pub(crate) fn first_offsets(items: &VecDeque<Item>) -> impl Iterator<Item = (Par
         Item::Batch(fetched) if fetched.batch.is_some() => Some((fetched.partition, fetched.from)),
         Item::Batch(_) | Item::Error(..) => None,
     })
+}
+
+/// Drops a partition's batches, and returns the credit that they held.
+pub(crate) fn discard(items: &mut VecDeque<Item>, partition: PartitionId, assignment_epoch: AssignmentEpoch) -> usize {
+    let mut bytes = 0;
+    items.retain(|item| match item {
+        Item::Batch(fetched) if (fetched.partition, fetched.assignment_epoch) == (partition, assignment_epoch) => {
+            bytes += fetched.bytes();
+            false
+        }
+        Item::Batch(_) | Item::Error(..) => true,
+    });
+    bytes
 }

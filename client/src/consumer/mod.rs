@@ -25,13 +25,12 @@ pub(crate) mod subscription;
 use std::{
     collections::{BTreeMap, VecDeque},
     future::poll_fn,
+    ops::Range,
     sync::Arc,
+    time::Duration,
 };
 
-use busbar_proto::{
-    Offset, PartitionId, ProducerId,
-    batch::{BatchError, Records, records},
-};
+use busbar_proto::{Offset, PartitionId, ProducerId, batch::BatchError};
 
 pub use self::{
     builder::ConsumerBuilder,
@@ -48,7 +47,11 @@ pub(crate) use crate::record::FetchedBatch;
 use crate::{
     context,
     error::{ClientError, ConsumeError},
+    record::BatchRecords,
 };
+
+/// The delay before a batch that cannot be decoded is read, and reported, again.
+pub(crate) const UNDECODABLE_RETRY: Duration = Duration::from_secs(2);
 
 /// Reads a topic's partitions from a chosen start: each record once, in order within its partition.
 ///
@@ -82,7 +85,7 @@ pub struct Consumer {
 #[derive(Debug)]
 struct Reading {
     partition: PartitionId,
-    records: Records,
+    records: BatchRecords,
     from: Offset,
     bytes: usize,
     /// The offset after the last record returned, or skipped.
@@ -112,7 +115,7 @@ impl Consumer {
                 return next.map(Some);
             }
             match self.items.pop_front() {
-                Some(Item::Batch(fetched)) => self.open(fetched)?,
+                Some(Item::Batch(fetched)) => self.open(fetched),
                 Some(Item::Error(partition, _, fault)) => {
                     self.core.resume(partition);
                     return Err(fault);
@@ -136,7 +139,7 @@ impl Consumer {
                 return Ok(None);
             }
             match self.items.pop_front() {
-                Some(Item::Batch(fetched)) => self.open(fetched)?,
+                Some(Item::Batch(fetched)) => self.open(fetched),
                 Some(Item::Error(partition, _, fault)) => {
                     self.core.resume(partition);
                     return Err(fault);
@@ -254,9 +257,9 @@ impl Consumer {
                     return Some(Ok(ConsumedRecord::new(self.core.topic.name.clone(), reading.partition, view)));
                 }
                 Some(Err(fault)) => {
-                    let (partition, offset) = (reading.partition, reading.next);
+                    let (partition, offsets) = (reading.partition, reading.next..reading.records.end());
                     self.close_batch();
-                    return Some(Err(self.undecodable(partition, offset, &fault)));
+                    return Some(Err(self.stop_at(partition, offsets, &fault)));
                 }
                 None => {
                     self.close_batch();
@@ -266,23 +269,12 @@ impl Consumer {
         }
     }
 
-    fn open(&mut self, fetched: FetchedBatch) -> Result<(), ConsumeError> {
-        let bytes = fetched.bytes();
+    fn open(&mut self, fetched: FetchedBatch) {
+        let (partition, from, bytes) = (fetched.partition, fetched.from, fetched.bytes());
         context::received(&self.core.topic.name, None, &fetched);
-        let FetchedBatch { partition, assignment_epoch: _, batch, from } = fetched;
-        let Some(batch) = batch else {
-            self.core.consumed(partition, AssignmentEpoch::default(), bytes);
-            return Ok(());
-        };
-        match records(batch) {
-            Ok(records) => {
-                self.reading = Some(Reading { partition, records, from, bytes, next: from });
-                Ok(())
-            }
-            Err(fault) => {
-                self.core.consumed(partition, AssignmentEpoch::default(), bytes);
-                Err(self.undecodable(partition, from, &fault))
-            }
+        match fetched.into_batch().map(|(header, batch)| BatchRecords::new(header, batch)) {
+            Some(records) => self.reading = Some(Reading { partition, records, from, bytes, next: from }),
+            None => self.core.consumed(partition, AssignmentEpoch::default(), bytes),
         }
     }
 
@@ -292,15 +284,11 @@ impl Consumer {
         }
     }
 
-    /// The error for a batch with a valid checksum that cannot be decoded, because its producer wrote it that way. It
-    /// will never become readable, so it is skipped.
-    fn undecodable(&self, partition: PartitionId, offset: Offset, fault: &BatchError) -> ConsumeError {
-        let fault = format!("{fault}; the rest of its batch is skipped");
-        ConsumeError::Corrupt {
-            topic: self.topic().to_owned(),
-            partition: partition.get(),
-            offset: offset.get(),
-            fault,
-        }
+    /// Keeps a partition at the `offsets` of a batch that cannot be decoded, and returns the error.
+    fn stop_at(&mut self, partition: PartitionId, offsets: Range<Offset>, fault: &BatchError) -> ConsumeError {
+        self.core.seek(partition, offsets.start, UNDECODABLE_RETRY);
+        let unread = inbox::discard(&mut self.items, partition, AssignmentEpoch::default());
+        self.core.consumed(partition, AssignmentEpoch::default(), unread);
+        ConsumeError::undecodable(self.topic(), partition, offsets, fault)
     }
 }

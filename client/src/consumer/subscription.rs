@@ -8,8 +8,8 @@
 //!     '----- [ halted ] <-------------------------'   ... too often: until next() has returned the error
 //! ```
 //! Invariants:
-//! - `next` is the offset after the last record put into the inbox. Batches are accepted in order and each record once.
-//!   No record is omitted unless the log start moved past it (counted in `skipped`).
+//! - `next` is the offset after the last record put into the inbox. Between seeks, batches are accepted in order and
+//!   each record once. No record is omitted unless the log start moved past it (counted in `skipped`).
 //! - held + granted <= window, for the bytes in the inbox and those that may still arrive. Batches are never split, so
 //!   a broker may overdraw by one message; both sides carry that debt in `granted`.
 
@@ -28,7 +28,7 @@ use super::{
     opening::{AssignmentEpoch, Opening, StreamId, SubscriptionId},
     start::{OnLoss, StartAt},
 };
-use crate::{cluster::topic::Route, resilience::RETRY_BACKOFF};
+use crate::{cluster::topic::Route, record::FetchedBatch, resilience::RETRY_BACKOFF};
 
 /// Consecutive failures at one position before the error is reported to the application.
 const ERRORS_IN_A_ROW_MAX: u32 = 8;
@@ -174,9 +174,27 @@ impl Subscription {
         self.high_watermark
     }
 
+    /// The high watermark, if the subscription is open, so that it is recent.
+    pub(crate) fn open_high_watermark(&self) -> Option<Offset> {
+        self.high_watermark.filter(|_| matches!(self.phase, Phase::Open { .. }))
+    }
+
     /// Records that retention removed before they could be read.
     pub(crate) fn skipped(&self) -> u64 {
         self.skipped
+    }
+
+    /// An inbox entry of this subscription.
+    pub(crate) fn fetched(&self, batch: Option<Bytes>, from: Offset) -> FetchedBatch {
+        let Self { partition, assignment_epoch, .. } = *self;
+        FetchedBatch { partition, assignment_epoch, batch, from, follows_removed: false }
+    }
+
+    /// The notice for the inbox, if [`Self::skipped`] has grown beyond `skipped`.
+    pub(crate) fn removed_since(&self, skipped: u64) -> Option<FetchedBatch> {
+        let StartAt::Offset(next) = self.next else { return None };
+        (self.skipped > skipped)
+            .then(|| FetchedBatch { follows_removed: true, ..self.fetched(None, Offset::new(next)) })
     }
 
     /// The stream on which the subscription is open or opening.
@@ -369,6 +387,14 @@ impl Subscription {
     /// Halts the subscription. Returns `false` if it was already halted or closed.
     pub(crate) fn halt(&mut self) -> bool {
         !matches!(self.phase, Phase::Halted | Phase::Closed) && self.halt_if(true)
+    }
+
+    /// Moves the position, and reopens the subscription there no earlier than `at`. The caller closes its stream.
+    pub(crate) fn seek(&mut self, offset: Offset, at: Instant) {
+        self.next = StartAt::Offset(offset.get());
+        if !matches!(self.phase, Phase::Halted | Phase::Closed) {
+            self.phase = Phase::BackingOff { until: at };
+        }
     }
 
     /// Closes the subscription permanently.

@@ -1,6 +1,8 @@
 //! Errors of consuming.
 
-use busbar_proto::Refusal;
+use std::ops::Range;
+
+use busbar_proto::{Offset, PartitionId, Refusal, batch::BatchError};
 
 /// A consumer cannot read a partition. Calling `next()` again retries.
 ///
@@ -44,14 +46,38 @@ pub enum ConsumeError {
         /// What is wrong.
         fault: String,
     },
+    /// A batch is stored as its producer sent it, but cannot be decoded. The partition stays at `offset`, and the error
+    /// is repeated every few seconds.
+    #[error(
+        "partition {partition} of {topic:?} stops at offset {offset}: its producer sent a batch that cannot be decoded: {fault}; the next batch starts at offset {next_offset}. A group with a dead-letter topic that can hold the batch stores it there and continues"
+    )]
+    #[non_exhaustive]
+    Undecodable {
+        /// The topic.
+        topic: String,
+        /// The partition.
+        partition: u32,
+        /// The first offset that could not be read.
+        offset: u64,
+        /// The offset after the batch.
+        next_offset: u64,
+        /// What is wrong.
+        fault: String,
+    },
 }
 
 impl ConsumeError {
+    pub(crate) fn undecodable(topic: &str, partition: PartitionId, offsets: Range<Offset>, fault: &BatchError) -> Self {
+        let (offset, next_offset, fault) = (offsets.start.get(), offsets.end.get(), fault.to_string());
+        Self::Undecodable { topic: topic.to_owned(), partition: partition.get(), offset, next_offset, fault }
+    }
+
     /// Whether calling `next()` again may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
             Self::Refused { refusal, .. } => refusal.reason.is_retryable(),
             Self::Corrupt { .. } => true,
+            Self::Undecodable { .. } => false,
         }
     }
 

@@ -21,9 +21,9 @@ use tokio::time::Instant;
 
 use super::{
     assignment_diff::Claim,
-    dedup::Dedup,
     error::SettleError,
-    partition_reader::{BufferedRecord, PartitionReader},
+    partition_reader::{BufferedRecord, PartitionReader, ReadOptions},
+    removed::RemovedRecords,
     window::{Clock, DeliveryId, Snapshot, Stale, Window},
 };
 use crate::{
@@ -36,21 +36,41 @@ const REFUSED_BACKOFF: Backoff = Backoff::new(Duration::from_secs(2), Duration::
 /// The minimum delay after a refused commit.
 const REFUSED_DELAY_MIN: Duration = Duration::from_secs(1);
 
+/// How long a revoked partition waits for the application to settle its records.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct RevokeTimeouts {
+    /// For any record.
+    pub(super) settle: Duration,
+    /// For a record whose lease was extended and has not expired.
+    pub(super) renewed: Duration,
+}
+
+impl RevokeTimeouts {
+    /// When a partition that was revoked at `since` is released with unsettled records.
+    fn deadline(self, since: Instant, renewed_until: Option<Instant>) -> Instant {
+        (since + self.settle).max(renewed_until.unwrap_or(since).min(since + self.renewed))
+    }
+}
+
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Active,
-    Revoking { since: Instant, deadline: Instant, sealed: bool },
+    Revoking { since: Instant, timeouts: RevokeTimeouts, sealed: bool },
     Closed,
 }
 
 impl Stage {
     /// When the committer must check the partition without being woken: the partition is being revoked, or it has a
-    /// refused commit to retry. `unsettled` says whether the application still holds records.
-    fn check_at(self, now: Instant, unsettled: bool, dirty: bool, retry_at: Option<Instant>) -> Option<Instant> {
+    /// refused commit to retry. `release_at` is [`Inner::release_at`].
+    fn check_at(
+        self,
+        now: Instant,
+        release_at: Option<Instant>,
+        dirty: bool,
+        retry_at: Option<Instant>,
+    ) -> Option<Instant> {
         match self {
-            Self::Revoking { deadline, sealed, .. } => {
-                Some(if sealed || !unsettled { now } else { deadline }).max(retry_at)
-            }
+            Self::Revoking { .. } => Some(release_at.unwrap_or(now)).max(retry_at),
             Self::Active => retry_at.filter(|_| dirty),
             Self::Closed => None,
         }
@@ -64,6 +84,21 @@ struct Inner {
     /// Counts consecutive refused commits. `retry_at` is the earliest time for the next attempt.
     refused: Backoff,
     retry_at: Option<Instant>,
+}
+
+impl Inner {
+    /// When the partition is released at the latest, if its revocation waits for unsettled records.
+    fn release_at(&self) -> Option<Instant> {
+        let Stage::Revoking { since, timeouts, sealed: false } = self.stage else { return None };
+        let window = &self.reader.as_ref()?.window;
+        (window.unsettled() > 0).then(|| timeouts.deadline(since, window.renewed_until()))
+    }
+
+    /// The reader, as long as deliveries can be settled.
+    fn unsealed(&mut self) -> Option<&mut PartitionReader> {
+        let sealed = matches!(self.stage, Stage::Closed | Stage::Revoking { sealed: true, .. });
+        self.reader.as_mut().filter(|_| !sealed)
+    }
 }
 
 /// A partition, from its assignment until it is released or lost.
@@ -80,6 +115,8 @@ pub(crate) struct AssignedPartition {
 pub(super) enum Next {
     Record(DeliveryId, Arc<ConsumedRecord>),
     Error(ConsumeError),
+    /// Retention removed records. The partition may have more to deliver.
+    Removed(RemovedRecords),
     /// No record is available until the next wakeup, or until this time.
     Nothing(Option<Instant>),
 }
@@ -145,7 +182,7 @@ impl AssignedPartition {
         &self,
         core: Arc<Core>,
         window: Window<BufferedRecord>,
-        dedup: Option<Dedup>,
+        options: ReadOptions,
         begin: impl FnOnce(&Core, Offset),
     ) -> bool {
         let mut inner = self.inner.lock();
@@ -154,7 +191,7 @@ impl AssignedPartition {
         }
         // Under the lock, so that a concurrent close finds the subscription that it must remove.
         begin(&core, window.next_offset());
-        inner.reader = Some(PartitionReader::new(core, window, dedup));
+        inner.reader = Some(PartitionReader::new(core, window, options));
         true
     }
 
@@ -196,8 +233,7 @@ impl AssignedPartition {
         apply: impl FnOnce(&mut Window<BufferedRecord>) -> Result<T, Stale>,
     ) -> (Result<T, SettleError>, PartitionEvents) {
         let mut inner = self.inner.lock();
-        let sealed = matches!(inner.stage, Stage::Closed | Stage::Revoking { sealed: true, .. });
-        let Some(reader) = inner.reader.as_mut().filter(|_| !sealed) else {
+        let Some(reader) = inner.unsealed() else {
             return (Err(self.revoked(delivery_id)), PartitionEvents::default());
         };
         let expired = reader.tick(clock);
@@ -217,7 +253,7 @@ impl AssignedPartition {
         clock: &Clock,
     ) -> (Result<(), SettleError>, PartitionEvents) {
         let mut inner = self.inner.lock();
-        let Some(reader) = inner.reader.as_mut() else {
+        let Some(reader) = inner.unsealed() else {
             return (Err(self.revoked(delivery_id)), PartitionEvents::default());
         };
         let expired = reader.tick(clock);
@@ -252,12 +288,12 @@ impl AssignedPartition {
         self.inner.lock().stage == Stage::Closed
     }
 
-    /// Stops deliveries. The application may settle the records that it holds until `deadline`.
-    pub(super) fn revoke(&self, now: Instant, deadline: Instant) -> bool {
+    /// Stops deliveries. The application may settle the records that it holds within `timeouts`.
+    pub(super) fn revoke(&self, now: Instant, timeouts: RevokeTimeouts) -> bool {
         let mut inner = self.inner.lock();
         let was_active = inner.stage == Stage::Active;
         if was_active {
-            inner.stage = Stage::Revoking { since: now, deadline, sealed: false };
+            inner.stage = Stage::Revoking { since: now, timeouts, sealed: false };
             // Other members are waiting, so the last commit skips the backoff of earlier refused commits.
             inner.retry_at = None;
         }
@@ -275,6 +311,7 @@ impl AssignedPartition {
     /// Returns the commit that is due now, if any.
     pub(super) fn due(&self, now: Instant) -> Option<DueCommit> {
         let mut inner = self.inner.lock();
+        let is_waiting = inner.release_at().is_some_and(|at| at > now);
         let Inner { stage, reader, retry_at, .. } = &mut *inner;
         if retry_at.is_some_and(|at| at > now) {
             return None;
@@ -282,9 +319,9 @@ impl AssignedPartition {
         match stage {
             Stage::Closed => return None,
             Stage::Active => {}
-            Stage::Revoking { deadline, sealed, .. } => {
+            Stage::Revoking { sealed, .. } => {
                 let Some(reader) = reader else { return Some(DueCommit { snapshot: None, last: true }) };
-                if *sealed || *deadline <= now || reader.window.unsettled() == 0 {
+                if !is_waiting {
                     *sealed = true;
                     return Some(DueCommit { snapshot: Some(reader.window.last_snapshot(now)), last: true });
                 }
@@ -297,10 +334,13 @@ impl AssignedPartition {
     /// When the committer must check this partition without being woken.
     pub(super) fn check_at(&self, now: Instant) -> Option<Instant> {
         let inner = self.inner.lock();
-        let window = inner.reader.as_ref().map(|reader| &reader.window);
-        let unsettled = inner.stage != Stage::Active && window.is_some_and(|window| window.unsettled() > 0);
-        let dirty = window.is_some_and(Window::is_dirty);
-        inner.stage.check_at(now, unsettled, dirty, inner.retry_at)
+        let dirty = inner.reader.as_ref().is_some_and(|reader| reader.window.is_dirty());
+        inner.stage.check_at(now, inner.release_at(), dirty, inner.retry_at)
+    }
+
+    /// When the partition is released at the latest, if its revocation waits for unsettled records.
+    pub(super) fn release_at(&self) -> Option<Instant> {
+        self.inner.lock().release_at()
     }
 
     /// Whether the partition is being revoked.
@@ -363,19 +403,36 @@ mod tests {
     fn refused_commits_are_retried_only_while_there_is_something_to_commit() {
         let now = Instant::now();
         let (soon, later) = (now + Duration::from_secs(1), now + Duration::from_secs(2));
-        let ending = |sealed| Stage::Revoking { since: now, deadline: soon, sealed };
-        for (stage, unsettled, dirty, retry_at, want) in [
-            (Stage::Active, true, true, None, None),
-            (Stage::Active, true, true, Some(now), Some(now)),
+        let timeouts = RevokeTimeouts { settle: Duration::ZERO, renewed: Duration::ZERO };
+        let revoking = Stage::Revoking { since: now, timeouts, sealed: false };
+        for (stage, release_at, dirty, retry_at, want) in [
+            (Stage::Active, None, true, None, None),
+            (Stage::Active, None, true, Some(now), Some(now)),
             // Otherwise the committer would find nothing to do and spin.
-            (Stage::Active, true, false, Some(now), None),
-            (ending(false), true, false, None, Some(soon)),
-            (ending(false), false, false, None, Some(now)),
-            (ending(true), true, false, None, Some(now)),
-            (ending(true), true, true, Some(later), Some(later)),
-            (Stage::Closed, false, true, Some(now), None),
+            (Stage::Active, None, false, Some(now), None),
+            (revoking, Some(soon), false, None, Some(soon)),
+            (revoking, None, false, None, Some(now)),
+            (revoking, None, true, Some(later), Some(later)),
+            (Stage::Closed, None, true, Some(now), None),
         ] {
-            assert_eq!(stage.check_at(now, unsettled, dirty, retry_at), want, "{stage:?}, {unsettled}, {dirty}");
+            assert_eq!(stage.check_at(now, release_at, dirty, retry_at), want, "{stage:?}, {release_at:?}, {dirty}");
+        }
+    }
+
+    #[test]
+    fn a_renewed_lease_postpones_the_release_up_to_a_limit() {
+        let since = Instant::now();
+        let at = |seconds| since + Duration::from_secs(seconds);
+        for (settle, renewed, renewed_until, want) in [
+            (10, 300, None, 10),
+            (10, 300, Some(5), 10),
+            (10, 300, Some(40), 40),
+            (10, 300, Some(900), 300),
+            (10, 0, Some(40), 10),
+        ] {
+            let timeouts =
+                RevokeTimeouts { settle: Duration::from_secs(settle), renewed: Duration::from_secs(renewed) };
+            assert_eq!(timeouts.deadline(since, renewed_until.map(at)), at(want), "{timeouts:?}, {renewed_until:?}");
         }
     }
 }

@@ -5,18 +5,21 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::{GroupName, limits};
 
 use super::{
+    assigned_partition::RevokeTimeouts,
+    callback::Callback,
     committer::Committer,
     consumer::GroupConsumer,
     dead_letter::{DeadLetterPolicy, DlqProducers},
     dedup::{Dedup, IDS_MAX},
     dlq_task::DlqTask,
     member::{Member, Options},
+    removed::RemovedRecords,
     session::Session,
     window::{BackoffPolicy, Expired, Policy},
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
-    consumer::{ReadFrom, StartAt, selection::Selection},
+    consumer::{ConsumedRecord, ReadFrom, StartAt, selection::Selection},
     error::ClientError,
     runtime::{env::FAR, task::Kind},
 };
@@ -65,9 +68,11 @@ impl GroupBuilder {
             policy,
             dedup: None,
             commit_interval: Duration::from_millis(100),
-            revoke_timeout: Duration::from_secs(10),
+            revoke_timeouts: RevokeTimeouts { settle: Duration::from_secs(10), renewed: Duration::from_secs(300) },
             credit_bytes: 8 << 20,
             selection: Selection::default(),
+            on_removed: None,
+            stop: None,
         };
         Self { cluster, options, dead_letter: DeadLetterPolicy::default(), filter: None }
     }
@@ -103,6 +108,14 @@ impl GroupBuilder {
     /// Sets where to start in partitions for which the group has no committed offset. Default: earliest.
     pub fn from(mut self, from: StartAt) -> Self {
         self.options.from = from;
+        self
+    }
+
+    /// Stops reading a partition at the first record for which `condition` is true. That record and all later ones are
+    /// left untouched for the partition's next owner; earlier ones are still delivered and redelivered. `condition`
+    /// runs within [`GroupConsumer::next`] and must not settle records. Default: never.
+    pub fn stop_before(mut self, condition: impl Fn(&ConsumedRecord) -> bool + Send + Sync + 'static) -> Self {
+        self.options.stop = Some(Callback::new(condition));
         self
     }
 
@@ -164,8 +177,8 @@ impl GroupBuilder {
     }
 
     /// Limits the records of one partition that have been read and are not done. At the limit the partition delivers no
-    /// new records, even if those in the window are only delayed
-    /// ([`Record::deliver_after`](crate::Record::deliver_after)). Default 1000.
+    /// new records. Delayed records ([`Record::deliver_after`](crate::Record::deliver_after)) use at most half of the
+    /// window; any more are read again when they are due. Default 1000.
     pub fn window_records(mut self, records: usize) -> Self {
         self.options.policy.records_max = records;
         self
@@ -192,9 +205,34 @@ impl GroupBuilder {
         self
     }
 
-    /// Sets how long a revoked partition waits for the application to settle its records. Default 10 s.
+    /// Sets how long a revoked partition waits for the application to settle its records. It waits longer for those
+    /// whose lease was extended; see [`Self::rebalance_timeout`]. Default 10 s.
     pub fn revoke_timeout(mut self, timeout: Duration) -> Self {
-        self.options.revoke_timeout = timeout;
+        self.options.revoke_timeouts.settle = timeout;
+        self
+    }
+
+    /// Sets how long a revoked partition waits at most for a record whose lease the application has extended
+    /// ([`Received::extend`](super::Received::extend)) and keeps from expiring. Meanwhile no member gets the
+    /// partition's other records. The first extension must come within [`Self::revoke_timeout`], so a long handler
+    /// should start with one. Default 5 min.
+    pub fn rebalance_timeout(mut self, timeout: Duration) -> Self {
+        self.options.revoke_timeouts.renewed = timeout;
+        self
+    }
+
+    /// Calls `handle` when retention has removed records that the group had not read. The member continues at the log
+    /// start. The call comes from within [`GroupConsumer::next`], before any later record of the partition. Default:
+    /// the records are only logged, and counted in [`GroupStats::skipped`](crate::GroupStats::skipped).
+    ///
+    /// ```no_run
+    /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = client.group("billing").topics(["orders"]);
+    /// let consumer = builder.on_removed(|removed| eprintln!("{removed}")).build().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn on_removed(mut self, handle: impl Fn(&RemovedRecords) + Send + Sync + 'static) -> Self {
+        self.options.on_removed = Some(Callback::new(handle));
         self
     }
 
@@ -206,7 +244,8 @@ impl GroupBuilder {
     pub async fn build(self) -> Result<GroupConsumer, ClientError> {
         self.check()?;
         let Self { cluster, mut options, dead_letter, filter } = self;
-        for time in [&mut options.policy.lease, &mut options.commit_interval, &mut options.revoke_timeout] {
+        let RevokeTimeouts { settle, renewed } = &mut options.revoke_timeouts;
+        for time in [&mut options.policy.lease, &mut options.commit_interval, settle, renewed] {
             *time = (*time).min(FAR);
         }
         options.selection = Selection::new(filter.as_deref(), options.selection.read_from)?;

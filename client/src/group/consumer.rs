@@ -6,6 +6,7 @@ use std::{
     pin::Pin,
     sync::{Arc, atomic::Ordering},
     task::Poll,
+    time::Duration,
 };
 
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -24,6 +25,8 @@ use crate::{consumer::Item, context, error::ClientError};
 
 /// How many records one partition delivers before the next partition is polled.
 const RECORDS_PER_ROUND: u32 = 64;
+/// How often a closing consumer checks whether it still waits for the application.
+const RELEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Reads topics as a member of a consumer group. Each partition is read by one member at a time, and each record is
 /// settled individually ([`Received`]). Acknowledgements are committed in the background. Unacknowledged records are
@@ -203,7 +206,7 @@ impl GroupConsumer {
 
     /// Returns the consumer's counters.
     pub fn stats(&self) -> GroupStats {
-        self.member.counters.read(self.member.inbox.missed())
+        self.member.counters.read()
     }
 
     /// How far this machine's clock is ahead of the brokers' clock, in milliseconds; 0 while they differ by less than
@@ -232,7 +235,7 @@ impl GroupConsumer {
         self.member.partitions().iter().find(matches).map(|owned| owned.claim.number)
     }
 
-    /// Shuts the consumer down gracefully. It stops delivering, waits up to the revoke timeout for the application to
+    /// Shuts the consumer down gracefully. It stops delivering, waits as in a rebalance for the application to
     /// settle its records, commits, and leaves the group, so that other members take over at once. A member with a name
     /// keeps its partitions until its session timeout, because it may come back. Settling a record afterwards returns
     /// an error.
@@ -244,12 +247,7 @@ impl GroupConsumer {
         let earlier_error = member.fatal_error();
         member.closing.store(true, Ordering::Release);
         member.revoke_all();
-        let timeout = member.options.revoke_timeout + member.cluster.request_timeout;
-        let finished = tokio::time::timeout(timeout, self.wait_until(|| member.owns_nothing())).await;
-        let finished = finished.unwrap_or_else(|_| {
-            let last = "the coordinator did not respond".to_owned();
-            Err(GroupError::Uncommitted { group: member.options.group.clone(), waited: timeout, last })
-        });
+        let finished = self.wait_until_released().await;
         if finished.is_ok() {
             member.wake_session.notify_one();
             let has_left = self.wait_until(|| member.has_left.load(Ordering::Acquire));
@@ -263,6 +261,30 @@ impl GroupConsumer {
             Some(error) => Err(error),
             None => finished,
         }
+    }
+
+    /// Waits until all partitions are released. The coordinator gets the request timeout for their last commits.
+    async fn wait_until_released(&self) -> Result<(), GroupError> {
+        let member = &self.member;
+        let started = member.cluster.env.now();
+        let mut release_at = started + member.options.revoke_timeouts.settle;
+        loop {
+            let released = self.wait_until(|| member.owns_nothing());
+            if let Ok(released) = tokio::time::timeout_at(release_at, released).await {
+                return released;
+            }
+            // Leases that were extended may have postponed the release.
+            match member.partitions().iter().filter_map(|owned| owned.release_at()).max() {
+                Some(later) if later > release_at => release_at = later.min(release_at + RELEASE_CHECK_INTERVAL),
+                _ => break,
+            }
+        }
+        let released = tokio::time::timeout(member.cluster.request_timeout, self.wait_until(|| member.owns_nothing()));
+        released.await.unwrap_or_else(|_| {
+            let waited = member.cluster.env.now().saturating_duration_since(started);
+            let last = "the coordinator did not respond".to_owned();
+            Err(GroupError::Uncommitted { group: member.options.group.clone(), waited, last })
+        })
     }
 
     /// Waits until all partitions of the first assignment are open and their start offsets are committed. Records
@@ -324,7 +346,8 @@ impl GroupConsumer {
             return Polled::Nothing(None);
         }
         let mut wake_at: Option<Instant> = None;
-        for _ in 0..=self.partitions.len() {
+        let mut polls_left = self.partitions.len() + 1;
+        while polls_left > 0 {
             if self.current >= self.partitions.len() || self.quota == 0 {
                 self.current = (self.current + 1) % self.partitions.len().max(1);
                 self.quota = RECORDS_PER_ROUND;
@@ -343,7 +366,9 @@ impl GroupConsumer {
                     return Polled::Found(Ok(Some(received)));
                 }
                 Next::Error(error) => return Polled::Found(Err(error.into())),
+                Next::Removed(removed) => self.member.report_removed(&removed),
                 Next::Nothing(at) => {
+                    polls_left -= 1;
                     wake_at = [wake_at, at].into_iter().flatten().min();
                     self.quota = 0;
                 }

@@ -1,6 +1,7 @@
 //! The dead-letter policy, the format of a dead letter, and the producers that publish dead letters.
 //!
-//! A record becomes a dead letter when it is rejected or has used up its deliveries.
+//! A record becomes a dead letter when it is rejected or has used up its deliveries. So does a whole batch that
+//! cannot be decoded.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -122,6 +123,11 @@ impl DlqProducers {
         self.producers.get(topic)
     }
 
+    /// The largest batch of `topic` that fits into a dead letter; 0 if the policy is `Off`.
+    pub(super) fn batch_bytes_max(&self, topic: &str) -> usize {
+        self.producer(topic).map_or(0, |producer| producer.batch_bytes_max().saturating_sub(METADATA_BYTES))
+    }
+
     pub(super) async fn close(&self) {
         for producer in self.producers.values() {
             // If a dead letter is not delivered, its source record is not done and will be redelivered.
@@ -153,6 +159,9 @@ impl DlqProducers {
         add_header("timestamp", record.timestamp_ms().to_string());
         add_header("attempts", dlq_entry.deliveries.to_string());
         add_header("reason", reason);
+        if let Some(records) = dlq_entry.record.batch_records {
+            add_header("batch-records", records.to_string());
+        }
         for (name, time_ms) in [("first", dlq_entry.first_ms), ("last", dlq_entry.last_ms)] {
             if time_ms > 0 {
                 add_header(name, time_ms.to_string());

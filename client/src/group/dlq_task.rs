@@ -45,14 +45,16 @@ impl DlqTask {
 
     /// Publishes one dead letter. Retries until it is stored or the member loses the partition.
     async fn dead_letter(&self, owned: Arc<AssignedPartition>, offset: Offset) {
-        let letter = |entry: DlqEntry<'_, BufferedRecord>| self.member.dlq.letter(&entry);
-        let Some(Some(mut letter)) = owned.with_window(|window| window.dlq_entry(offset).map(letter)) else { return };
+        let letter = |entry: DlqEntry<'_, BufferedRecord>| (self.member.dlq.letter(&entry), entry.record.batch_records);
+        let found = owned.with_window(|window| window.dlq_entry(offset).map(letter));
+        let Some((mut letter, batch_records)) = found.flatten() else { return };
         let Some(producer) = self.member.dlq.producer(&owned.topic) else {
             self.member.counters.dropped.add(1);
             return self.dead_lettered(&owned, offset);
         };
         let mut backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(5));
-        let mut parts = OMIT_ORDER.into_iter();
+        // A batch is stored whole or not at all.
+        let mut parts = OMIT_ORDER.into_iter().filter(|_| batch_records.is_none());
         while !owned.is_closed() {
             let error = match producer.send(letter.clone()).await {
                 Ok(delivery) => match delivery.await {

@@ -24,14 +24,16 @@ use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
 
 use super::{
-    assigned_partition::{AssignedPartition, IsolationSlot, PartitionEvents},
+    assigned_partition::{AssignedPartition, IsolationSlot, PartitionEvents, RevokeTimeouts},
     assignment_diff::{Assigned, Changes, Claim, compare},
+    callback::{RemovedHandler, StopCondition},
     dead_letter::DlqProducers,
     dedup::Dedup,
     error::{GroupError, SettleError},
     membership::Membership,
     opener::PartitionOpener,
     partition_reader::BufferedRecord,
+    removed::RemovedRecords,
     stats::Counters,
     window::{Clock, DeliveryId, Policy, Stale, Window},
 };
@@ -52,9 +54,11 @@ pub(super) struct Options {
     pub(super) policy: Policy,
     pub(super) dedup: Option<Dedup>,
     pub(super) commit_interval: Duration,
-    pub(super) revoke_timeout: Duration,
+    pub(super) revoke_timeouts: RevokeTimeouts,
     pub(super) credit_bytes: usize,
     pub(super) selection: Selection,
+    pub(super) on_removed: Option<RemovedHandler>,
+    pub(super) stop: Option<StopCondition>,
 }
 
 /// The state shared by a group consumer and its background tasks.
@@ -168,7 +172,7 @@ impl Member {
         keep.into_iter().filter_map(|assignment_epoch| self.partition(assignment_epoch)).for_each(|owned| owned.keep());
         let now = self.cluster.env.now();
         for owned in revoke.into_iter().filter_map(|assignment_epoch| self.partition(assignment_epoch)) {
-            owned.revoke(now, now + self.options.revoke_timeout);
+            owned.revoke(now, self.options.revoke_timeouts);
         }
         let added: Vec<_> = begin.into_iter().map(|assigned| self.add_partition(assigned)).collect();
         self.counters.assigned.add(added.len() as u64);
@@ -190,11 +194,11 @@ impl Member {
         assigned
     }
 
-    /// Revokes all partitions. The application may settle the records that it holds for the revoke timeout.
+    /// Revokes all partitions. The application may settle the records that it holds within the revoke timeouts.
     pub(super) fn revoke_all(&self) {
         let now = self.cluster.env.now();
         for owned in self.partitions() {
-            owned.revoke(now, now + self.options.revoke_timeout);
+            owned.revoke(now, self.options.revoke_timeouts);
         }
         self.wake_committer.notify_one();
     }
@@ -278,6 +282,15 @@ impl Member {
         }
         if pending_dlq {
             self.wake_dlq_task.notify_one();
+        }
+    }
+
+    /// Counts and logs records that retention removed, and tells the application. No lock may be held.
+    pub(super) fn report_removed(&self, removed: &RemovedRecords) {
+        self.counters.skipped.add(removed.records);
+        tracing::warn!(group = self.options.group, "{removed}");
+        if let Some(handler) = &self.options.on_removed {
+            handler.call(removed);
         }
     }
 

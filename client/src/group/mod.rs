@@ -3,7 +3,8 @@
 //!
 //! | module | job |
 //! |---|---|
-//! | `builder`, `consumer`, `received`, `stats`, `error` | the public API |
+//! | `builder`, `consumer`, `received`, `stats`, `progress`, `removed`, `error` | the public API |
+//! | `callback` | functions of the application that a member calls |
 //! | `member`, `membership` | state shared by the member's tasks; its registration with the coordinator |
 //! | `session` | task: the stream to the coordinator |
 //! | `opener` | task: starts reading newly assigned partitions |
@@ -12,24 +13,28 @@
 //! | `assignment_diff` | compares an assignment with the owned partitions (pure) |
 //! | `assigned_partition`, `partition_reader` | one partition from assignment to release; its fetched batches |
 //! | `window/` | the delivery state of one partition's records (pure) |
-//! | `state`, `ranges` | the state committed beside the offset (pure) |
+//! | `state`, `ranges`, `delayed_ranges` | the state committed beside the offset (pure) |
 //! | `dedup` | record identities (pure) |
 
 mod assigned_partition;
 mod assignment_diff;
 mod builder;
+mod callback;
 mod committer;
 mod consumer;
 mod dead_letter;
 mod dedup;
+mod delayed_ranges;
 mod dlq_task;
 mod error;
 mod member;
 mod membership;
 mod opener;
 mod partition_reader;
+mod progress;
 mod ranges;
 mod received;
+mod removed;
 mod session;
 mod state;
 mod stats;
@@ -42,7 +47,9 @@ pub use self::{
     dead_letter::DeadLetterPolicy,
     dedup::Dedup,
     error::{GroupError, SettleError},
+    progress::GroupProgress,
     received::Received,
+    removed::RemovedRecords,
     stats::GroupStats,
     window::Expired,
 };

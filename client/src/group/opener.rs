@@ -15,7 +15,7 @@ use super::{
     assigned_partition::{AssignedPartition, PartitionEvents},
     assignment_diff::{Assigned, Claim},
     member::Member,
-    partition_reader::BufferedRecord,
+    partition_reader::{BufferedRecord, ReadOptions},
     state::State,
     window::{Policy, Window},
 };
@@ -102,7 +102,10 @@ impl PartitionOpener {
             let from = StartAt::Offset(from.get());
             core.add(Subscription::new(partition, from, OnLoss::Earliest, bytes_max), owned.assignment_epoch);
         };
-        if owned.open(core, window, self.member.options.dedup.clone(), begin) {
+        let dead_batch_bytes_max = self.member.dlq.batch_bytes_max(&owned.topic);
+        let (dedup, stop) = (self.member.options.dedup.clone(), self.member.options.stop.clone());
+        let options = ReadOptions { dedup, stop, dead_batch_bytes_max };
+        if owned.open(core, window, options, begin) {
             if self.member.by_key.load(Ordering::Acquire) {
                 // Per-key ordering may have been turned on after the window was created and before it was installed.
                 owned.with_window(|window| window.enable_key_order(BufferedRecord::key));

@@ -1,32 +1,44 @@
-//! The reader of an open partition: decodes fetched batches and feeds their records into the window.
+//! The reader of an open partition: decodes fetched batches, feeds their records into the window, and moves the
+//! subscription to where the window wants to read.
 //!
-//! Invariant: a batch counts against the partition's credit until each of its records is done or detached from it.
+//! Invariants: a batch counts against the partition's credit until each of its records is done or detached from it. A
+//! batch that cannot be decoded is passed only as a dead letter.
 
-use std::{collections::VecDeque, sync::Arc};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use busbar_proto::{
     Offset, PartitionId,
-    batch::{BatchError, BatchHeader, RecordView, Records, records},
+    batch::{BatchError, RecordView},
 };
+use bytes::Bytes;
 
 use super::{
     assigned_partition::{AssignedPartition, IsolationSlot, Next, PartitionEvents},
+    callback::StopCondition,
     dedup::Dedup,
+    removed::RemovedRecords,
     window::{Clock, DropCounts, NewRecord, Window},
 };
 use crate::{
-    consumer::{ConsumedRecord, Core, FetchedBatch, opening::AssignmentEpoch},
+    consumer::{ConsumedRecord, Core, FetchedBatch, UNDECODABLE_RETRY, opening::AssignmentEpoch},
     error::ConsumeError,
+    record::BatchRecords,
     schedule::Times,
 };
 
 /// The memory that a record uses in addition to its payload.
 const RECORD_OVERHEAD_BYTES: usize = 200;
+/// Reopening a subscription discards what is in flight. So the reader waits for a position ahead of it, unless it is
+/// this many offsets away or this many unwanted bytes have arrived.
+const SEEK_OFFSETS: u64 = 1 << 16;
+const SEEK_BYTES: usize = 1 << 20;
 
 /// A record in the window, with the credit of the batch that it keeps in memory.
 #[derive(Debug)]
 pub(super) struct BufferedRecord {
     pub(super) record: Arc<ConsumedRecord>,
+    /// If the value is a whole batch that cannot be decoded: the number of records that its header declares.
+    pub(super) batch_records: Option<u32>,
     credit: Option<Arc<BatchCredit>>,
 }
 
@@ -59,12 +71,29 @@ impl Drop for BatchCredit {
     }
 }
 
-/// The position in the batch that is being decoded.
+/// The batch that is being decoded.
 #[derive(Debug)]
 struct BatchCursor {
-    records: Records,
-    from: Offset,
+    batch: Bytes,
+    records: BatchRecords,
     credit: Arc<BatchCredit>,
+}
+
+/// How a partition's records are read.
+#[derive(Debug)]
+pub(super) struct ReadOptions {
+    pub(super) dedup: Option<Dedup>,
+    pub(super) stop: Option<StopCondition>,
+    /// The largest batch that fits into a dead letter; 0 if dead letters are off.
+    pub(super) dead_batch_bytes_max: usize,
+}
+
+impl ReadOptions {
+    /// Whether the application's stop condition holds for a record.
+    fn stops_before(&self, owned: &AssignedPartition, view: &RecordView) -> bool {
+        let record = || ConsumedRecord::new(owned.topic.clone(), owned.claim.partition, view.clone());
+        self.stop.as_ref().is_some_and(|stop| stop.call(&record()))
+    }
 }
 
 /// The state that a partition has once it is open.
@@ -72,9 +101,15 @@ struct BatchCursor {
 pub(super) struct PartitionReader {
     pub(super) core: Arc<Core>,
     pub(super) window: Window<BufferedRecord>,
+    options: ReadOptions,
     batches: VecDeque<FetchedBatch>,
     cursor: Option<BatchCursor>,
-    dedup: Option<Dedup>,
+    /// The subscription's records below this offset have been decoded or dropped.
+    read_up_to: Offset,
+    /// Bytes of the batches that were dropped since the last one that was wanted.
+    unwanted_bytes: usize,
+    /// Where a batch that cannot be decoded has stopped the partition.
+    undecodable_at: Option<Offset>,
     /// Records that the filter did not match, since the last call of `take_events`.
     filtered: u64,
     /// Time headers that could not be parsed, since the last call of `take_events`.
@@ -82,8 +117,20 @@ pub(super) struct PartitionReader {
 }
 
 impl PartitionReader {
-    pub(super) fn new(core: Arc<Core>, window: Window<BufferedRecord>, dedup: Option<Dedup>) -> Self {
-        Self { core, window, batches: VecDeque::new(), cursor: None, dedup, filtered: 0, malformed: 0 }
+    /// The subscription starts at the window's next offset.
+    pub(super) fn new(core: Arc<Core>, window: Window<BufferedRecord>, options: ReadOptions) -> Self {
+        Self {
+            core,
+            read_up_to: window.next_offset(),
+            window,
+            options,
+            batches: VecDeque::new(),
+            cursor: None,
+            unwanted_bytes: 0,
+            undecodable_at: None,
+            filtered: 0,
+            malformed: 0,
+        }
     }
 
     /// Queues a fetched batch.
@@ -130,105 +177,169 @@ impl PartitionReader {
             if self.window.is_blocked() || !self.window.has_capacity() {
                 return Next::Nothing(self.window.wake_at(clock));
             }
-            match self.read(owned) {
-                Some(Ok(new_record)) => self.insert(new_record, clock),
-                Some(Err(error)) => return Next::Error(error),
-                None => return Next::Nothing(self.window.wake_at(clock)),
+            if let Some(next) = self.read(owned, clock) {
+                return next;
             }
         }
     }
 
-    fn insert(&mut self, new_record: NewRecord<BufferedRecord>, clock: &Clock) {
-        let offset = new_record.offset;
-        if self.window.insert(new_record, clock) && self.window.is_deferred(offset) {
-            self.window.replace(offset, BufferedRecord::detach);
+    /// Takes one step towards the next record. Returns something if reading cannot go on or there is news for the
+    /// application.
+    fn read(&mut self, owned: &AssignedPartition, clock: &Clock) -> Option<Next> {
+        let partition = owned.claim.partition;
+        let has_backlog = |offset| {
+            let end = || self.core.one(partition).and_then(|subscription| subscription.lock().open_high_watermark());
+            self.undecodable_at != Some(offset) && end().is_none_or(|end| offset < end)
+        };
+        let position = self.window.position(clock, has_backlog);
+        if self.window.stops_before(position) {
+            return Some(self.nothing(clock));
         }
+        if position < self.read_up_to {
+            self.seek(owned, position, Duration::ZERO);
+        }
+        if self.cursor.is_some() {
+            return self.read_record(owned, position, clock);
+        }
+        if let Some(fetched) = self.batches.pop_front() {
+            return self.open_batch(owned, fetched, position);
+        }
+        let distance = position.distance_from(self.read_up_to);
+        if distance >= SEEK_OFFSETS || (distance > 0 && self.unwanted_bytes >= SEEK_BYTES) {
+            self.seek(owned, position, Duration::ZERO);
+        }
+        Some(self.nothing(clock))
     }
 
-    /// Decodes the next fetched record.
-    fn read(&mut self, owned: &AssignedPartition) -> Option<Result<NewRecord<BufferedRecord>, ConsumeError>> {
-        loop {
-            let Some(cursor) = &mut self.cursor else {
-                let fetched = self.batches.pop_front()?;
-                match self.open_batch(owned, fetched) {
-                    Ok(cursor) => self.cursor = cursor,
-                    Err(error) => return Some(Err(error)),
-                }
-                continue;
-            };
-            match cursor.records.next() {
-                Some(Ok(view)) if view.offset < cursor.from => {}
-                Some(Ok(view)) if !self.core.selection.wants(&view) => {
-                    self.filtered += 1;
-                    self.window.skip_to(view.offset.advance(1));
-                }
-                Some(Ok(view)) => {
-                    let id = self.dedup.as_ref().and_then(|dedup| dedup.identity(cursor.records.header(), &view));
-                    let (times, malformed) = Times::read(|name| view.header(name));
-                    self.malformed += u64::from(malformed);
-                    return Some(Ok(new_record(owned, view, id, times, cursor.credit.clone())));
-                }
-                Some(Err(error)) => {
-                    let (at, next) = (self.window.next_offset(), cursor.records.header().next_offset());
-                    self.cursor = None;
-                    self.window.skip_to(next);
-                    return Some(Err(undecodable(owned, at, &error)));
-                }
-                None => {
-                    let next = cursor.records.header().next_offset();
-                    self.cursor = None;
-                    self.window.skip_to(next);
-                }
-            }
-        }
+    fn nothing(&self, clock: &Clock) -> Next {
+        Next::Nothing(self.window.wake_at(clock).into_iter().chain(self.window.rescan_at(clock)).min())
     }
 
-    /// Opens a fetched batch. Returns `None` if it only reports skipped offsets.
-    fn open_batch(
-        &mut self,
-        owned: &AssignedPartition,
-        fetched: FetchedBatch,
-    ) -> Result<Option<BatchCursor>, ConsumeError> {
+    /// Drops what has been fetched, and reopens the subscription at `offset` after `delay`.
+    fn seek(&mut self, owned: &AssignedPartition, offset: Offset, delay: Duration) {
+        let partition = owned.claim.partition;
+        // First, so that the credit that is returned below is not granted to the old subscription.
+        self.core.seek(partition, offset, delay);
+        self.core.consumed(partition, owned.assignment_epoch, self.batches.drain(..).map(|batch| batch.bytes()).sum());
+        self.cursor = None;
+        self.read_up_to = offset;
+        self.unwanted_bytes = 0;
+    }
+
+    /// Starts decoding a fetched batch, unless it ends before `position` or only reports skipped offsets.
+    fn open_batch(&mut self, owned: &AssignedPartition, fetched: FetchedBatch, position: Offset) -> Option<Next> {
         let (core, partition, assignment_epoch) = (self.core.clone(), owned.claim.partition, owned.assignment_epoch);
         let credit = Arc::new(BatchCredit { core, partition, assignment_epoch, bytes: fetched.bytes() });
-        let FetchedBatch { batch, from, .. } = fetched;
-        self.window.skip_to(from);
-        let Some(batch) = batch else { return Ok(None) };
-        let next = BatchHeader::parse(&batch).map(|header| header.next_offset());
-        match (records(batch), next) {
-            (Ok(records), _) => Ok(Some(BatchCursor { records, from, credit })),
-            (Err(error), next) => {
-                self.window.skip_to(next.unwrap_or(from));
-                Err(undecodable(owned, from, &error))
-            }
+        self.read_up_to = fetched.from;
+        if fetched.follows_removed {
+            let truncated = self.window.truncate(fetched.from)?;
+            return Some(Next::Removed(RemovedRecords::new(&owned.topic, partition, truncated)));
         }
+        self.window.skip_to(fetched.from);
+        let (header, batch) = fetched.into_batch()?;
+        if header.next_offset() <= position {
+            self.read_up_to = header.next_offset();
+            self.unwanted_bytes += batch.len();
+        } else {
+            self.unwanted_bytes = 0;
+            self.cursor = Some(BatchCursor { records: BatchRecords::new(header, batch.clone()), batch, credit });
+        }
+        None
+    }
+
+    /// Decodes the open batch up to the next wanted record from `position` on, and passes that to the window.
+    fn read_record(&mut self, owned: &AssignedPartition, position: Offset, clock: &Clock) -> Option<Next> {
+        let cursor = self.cursor.as_mut()?;
+        let (end, is_new) = (cursor.records.end(), !self.window.is_rescanning());
+        let is_wanted = |record: &Result<RecordView, _>| !record.as_ref().is_ok_and(|view| view.offset < position);
+        let view = match (position < end).then(|| cursor.records.find(is_wanted)).flatten() {
+            Some(Ok(view)) => view,
+            Some(Err(error)) if is_new => return self.undecodable(owned, position, &error, clock),
+            // A rescan meets an error only in a batch that became a dead letter. No record waits behind that error.
+            Some(Err(_)) | None => {
+                self.close_batch();
+                return None;
+            }
+        };
+        let offset = view.offset;
+        self.read_up_to = offset.advance(1);
+        if self.window.stops_before(offset) || self.options.stops_before(owned, &view) {
+            self.window.stop_before(offset);
+            return None;
+        }
+        if !self.core.selection.wants(&view) {
+            self.filtered += u64::from(is_new);
+            self.window.skip_to(offset.advance(1));
+            return None;
+        }
+        let id = self.options.dedup.as_ref().and_then(|dedup| dedup.identity(cursor.records.header(), &view));
+        let (times, malformed) = Times::read(|name| view.header(name));
+        self.malformed += if is_new { u64::from(malformed) } else { 0 };
+        let new_record = NewRecord { id, times, ..new_record(owned, view, Some(cursor.credit.clone()), None) };
+        // The few records that a rescan takes from a batch must not hold its credit.
+        if self.window.insert(new_record, clock) && (!is_new || self.window.is_deferred(offset)) {
+            self.window.replace(offset, BufferedRecord::detach);
+        }
+        None
+    }
+
+    fn close_batch(&mut self) {
+        if let Some(cursor) = self.cursor.take() {
+            self.read_up_to = cursor.records.end();
+            self.window.skip_to(self.read_up_to);
+        }
+    }
+
+    /// Handles the open batch, which cannot be decoded from `offset` on. The whole batch becomes one dead letter, which
+    /// stands for its remaining offsets. If that is not possible, the partition stops here.
+    fn undecodable(
+        &mut self,
+        owned: &AssignedPartition,
+        offset: Offset,
+        error: &BatchError,
+        clock: &Clock,
+    ) -> Option<Next> {
+        let BatchCursor { batch, records, .. } = self.cursor.as_ref()?;
+        let header = *records.header();
+        let (timestamp_ms, value) = (header.max_timestamp_ms, Some(batch.clone()));
+        let view = RecordView { offset, timestamp_ms, key: None, value, headers: Vec::new() };
+        if self.options.stops_before(owned, &view) {
+            self.window.stop_before(offset);
+            return None;
+        }
+        if batch.len() > self.options.dead_batch_bytes_max {
+            self.undecodable_at = Some(offset);
+            self.seek(owned, offset, UNDECODABLE_RETRY);
+            let error =
+                ConsumeError::undecodable(&owned.topic, owned.claim.partition, offset..header.next_offset(), error);
+            return Some(Next::Error(error));
+        }
+        let reason = format!("its batch cannot be decoded: {error}");
+        let (topic, partition) = (&owned.topic, owned.claim.partition);
+        tracing::warn!(%topic, %partition, %offset, %error, "a batch that cannot be decoded becomes a dead letter");
+        self.window.insert_failed(
+            new_record(owned, view.detached(), None, Some(header.record_count)),
+            reason.into(),
+            clock,
+        );
+        self.close_batch();
+        None
     }
 }
 
+/// A record without identity or times.
 fn new_record(
     owned: &AssignedPartition,
     view: RecordView,
-    id: Option<u64>,
-    times: Times,
-    credit: Arc<BatchCredit>,
+    credit: Option<Arc<BatchCredit>>,
+    batch_records: Option<u32>,
 ) -> NewRecord<BufferedRecord> {
     let (offset, timestamp_ms) = (view.offset, view.timestamp_ms);
     let key = view.key.as_deref().map(hash);
     let record = ConsumedRecord::new(owned.topic.clone(), owned.claim.partition, view);
     let bytes = record.payload_bytes() + RECORD_OVERHEAD_BYTES;
-    let record = BufferedRecord { record: Arc::new(record), credit: Some(credit) };
-    NewRecord { offset, timestamp_ms, bytes, key, id, times, record }
-}
-
-/// The error for a batch that has a valid checksum but cannot be decoded. The batch is skipped, because it will never
-/// become readable.
-fn undecodable(owned: &AssignedPartition, offset: Offset, error: &BatchError) -> ConsumeError {
-    ConsumeError::Corrupt {
-        topic: owned.topic.to_string(),
-        partition: owned.claim.partition.get(),
-        offset: offset.get(),
-        fault: format!("{error}; the rest of its batch is skipped"),
-    }
+    let record = BufferedRecord { record: Arc::new(record), batch_records, credit };
+    NewRecord { offset, timestamp_ms, bytes, key, id: None, times: Times::default(), record }
 }
 
 /// Hashes a key. A collision only means that two keys are ordered as if they were one.

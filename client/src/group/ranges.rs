@@ -35,6 +35,26 @@ impl Ranges {
         self.0.range(..=offset).next_back().is_some_and(|(_, &end)| offset < end)
     }
 
+    /// Removes one offset.
+    pub(crate) fn remove(&mut self, offset: Offset) {
+        let Some((&start, &end)) = self.0.range(..=offset).next_back().filter(|(_, end)| offset < **end) else {
+            return;
+        };
+        self.0.remove(&start);
+        self.0.extend([(start, offset), (offset.advance(1), end)].into_iter().filter(|(start, end)| start < end));
+    }
+
+    /// Returns the first offset at or above `from` that is not in the set.
+    pub(crate) fn first_missing(&self, from: Offset) -> Offset {
+        self.0.range(..=from).next_back().map_or(from, |(_, &end)| end.max(from))
+    }
+
+    /// Counts the offsets of `start..end` that are not in the set.
+    pub(crate) fn missing_within(&self, start: Offset, end: Offset) -> u64 {
+        let within = self.iter().map(|(from, to)| to.min(end).distance_from(from.max(start)));
+        end.distance_from(start) - within.sum::<u64>()
+    }
+
     /// Removes the ranges that start at or below `from`. Returns the first offset at or above `from` that was not in
     /// the set.
     pub(crate) fn absorb(&mut self, from: Offset) -> Offset {
@@ -86,6 +106,9 @@ mod tests {
             for (start, length) in inserts {
                 ranges.insert(Offset::new(start), Offset::new(start + length));
                 set.extend(start..start + length);
+                let removed = (start * 7 + length) % 60;
+                ranges.remove(Offset::new(removed));
+                set.remove(&removed);
                 for offset in 0..70 {
                     prop_assert_eq!(ranges.contains(Offset::new(offset)), set.contains(&offset));
                 }
@@ -93,6 +116,9 @@ mod tests {
                 prop_assert_eq!(ranges.count(), runs);
             }
             let next = (from..).find(|offset| !set.contains(offset)).expect("an end");
+            prop_assert_eq!(ranges.first_missing(Offset::new(from)), Offset::new(next));
+            let missing = (from..40).filter(|offset| !set.contains(offset)).count() as u64;
+            prop_assert_eq!(ranges.missing_within(Offset::new(from), Offset::new(40)), missing);
             prop_assert_eq!(ranges.absorb(Offset::new(from)), Offset::new(next));
             set.retain(|&offset| offset >= next);
             let left: Vec<_> = ranges.iter().flat_map(|(start, end)| start.get()..end.get()).collect();

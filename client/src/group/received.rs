@@ -139,7 +139,8 @@ impl Received {
         Ok(())
     }
 
-    /// Extends the lease to at least `by` from now.
+    /// Extends the lease to at least `by` from now. While an extended lease lasts, a rebalance waits for the record, up
+    /// to [`GroupBuilder::rebalance_timeout`](crate::GroupBuilder::rebalance_timeout).
     ///
     /// # Errors
     /// As [`Self::ack`]. The application should then stop working on the record.

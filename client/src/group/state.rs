@@ -3,16 +3,20 @@
 //! ```text
 //!  version 1:  u8 = 1 | delivered_up_to | done | history
 //!  version 2:  u8 = 2 | delivered_up_to | done | history | seen
+//!  version 3:  u8 = 3 | delivered_up_to | done | history | delayed | seen
 //!
 //!  done:       count, (gap, length)*
 //!  history:    count, (gap, deliveries*2 + in_flight, first_ms, wait_ms)*
+//!  delayed:    count, (gap, length, released_before_ms, due_ms - released_before_ms, waiting)*
 //!  seen:       count, (u64, little-endian)*, oldest first
 //! ```
-//! Version 2 is written only if `seen` is not empty, so members that know only version 1 can read all other states.
+//! The lowest sufficient version is written. A member that does not know the version resumes from the committed offset
+//! alone, so it skips nothing.
+//!
 //! Numbers are LEB128. `delivered_up_to` and the gaps are relative to the committed offset or to the end of the
 //! previous entry. Any unfinished record below `delivered_up_to` may have been delivered when the state was written.
 //! `history` has the delivery history of some of those records. `seen` has the identities of the most recently
-//! acknowledged records.
+//! acknowledged records. `delayed` has the ranges in which delayed records wait; `done` includes these records.
 //!
 //! Invariants: decoding never panics and never allocates by a declared length. A state round-trips, except that the
 //! oldest of `seen` are dropped to fit into [`STATE_BYTES_MAX`].
@@ -25,10 +29,11 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 
-use super::ranges::Ranges;
+use super::{delayed_ranges::DelayedRange, ranges::Ranges};
 
 const VERSION: u8 = 1;
 const VERSION_WITH_SEEN: u8 = 2;
+const VERSION_WITH_DELAYED: u8 = 3;
 /// Maximum size of the state that a coordinator stores for a partition.
 pub(crate) const STATE_BYTES_MAX: usize = limits::COMMIT_STATE_BYTES_MAX;
 /// Maximum length of a varint.
@@ -65,6 +70,8 @@ pub(crate) struct State {
     pub(crate) history: BTreeMap<Offset, DeliveryHistory>,
     /// Identities of the most recently acknowledged records, oldest first.
     pub(crate) seen: Vec<u64>,
+    /// Sorted and disjoint, and none below the committed offset.
+    pub(crate) delayed: Vec<DelayedRange>,
 }
 
 /// Why bytes are not a valid state.
@@ -90,9 +97,25 @@ impl State {
         1 + 4 * NUMBER_BYTES_MAX + ranges * 2 * number + histories * (number + PAST_BYTES_MAX) + ids * ID_BYTES
     }
 
+    /// Upper bound on what that many delayed ranges within `span` offsets add to [`Self::bytes_max`].
+    pub(crate) fn delayed_bytes_max(ranges: usize, span: u64) -> usize {
+        NUMBER_BYTES_MAX + ranges * (3 * varint::unsigned_bytes(span) + 2 * NUMBER_BYTES_MAX)
+    }
+
+    /// The most records within `start..end` that are not done. `start` is not below the committed offset.
+    pub(crate) fn unfinished_within(&self, start: Offset, end: Offset) -> u64 {
+        let waiting: u64 = self.delayed.iter().map(|range| range.waiting_within(start, end)).sum();
+        self.done.missing_within(start, end).saturating_add(waiting).min(end.distance_from(start))
+    }
+
     pub(crate) fn encode(&self, offset: Offset) -> Bytes {
-        let Self { done, delivered_up_to, history, seen } = self;
-        let mut out = vec![if seen.is_empty() { VERSION } else { VERSION_WITH_SEEN }];
+        let Self { done, delivered_up_to, history, seen, delayed } = self;
+        let version = match (delayed.is_empty(), seen.is_empty()) {
+            (false, _) => VERSION_WITH_DELAYED,
+            (true, false) => VERSION_WITH_SEEN,
+            (true, true) => VERSION,
+        };
+        let mut out = vec![version];
         put_unsigned(&mut out, delivered_up_to.distance_from(offset));
         put_unsigned(&mut out, done.count() as u64);
         let mut at = offset;
@@ -110,7 +133,10 @@ impl State {
             put_unsigned(&mut out, history.wait.min(WAIT_MAX).as_millis() as u64);
             at = offset;
         }
-        if !seen.is_empty() {
+        if version >= VERSION_WITH_DELAYED {
+            put_delayed(&mut out, offset, delayed);
+        }
+        if version >= VERSION_WITH_SEEN {
             let capacity = STATE_BYTES_MAX.saturating_sub(out.len() + NUMBER_BYTES_MAX) / ID_BYTES;
             let newest = seen.get(seen.len().saturating_sub(capacity)..).unwrap_or_default();
             put_unsigned(&mut out, newest.len() as u64);
@@ -122,7 +148,7 @@ impl State {
     /// Decodes the state that was committed with `offset`. Empty bytes give a fresh state.
     pub(crate) fn decode(offset: Offset, bytes: &[u8]) -> Result<Self, StateError> {
         let Some((&version, mut rest)) = bytes.split_first() else { return Ok(Self::fresh(offset)) };
-        if ![VERSION, VERSION_WITH_SEEN].contains(&version) {
+        if !(VERSION..=VERSION_WITH_DELAYED).contains(&version) {
             return Err(StateError::Version(version));
         }
         let from = &mut rest;
@@ -150,7 +176,10 @@ impl State {
             state.history.insert(offset, history);
             at = offset;
         }
-        if version == VERSION_WITH_SEEN {
+        if version >= VERSION_WITH_DELAYED {
+            state.delayed = get_delayed(from, offset)?;
+        }
+        if version >= VERSION_WITH_SEEN {
             for _ in 0..get(from)? {
                 let (id, left) = from.split_first_chunk::<ID_BYTES>().ok_or(StateError::Length)?;
                 state.seen.push(u64::from_le_bytes(*id));
@@ -159,6 +188,35 @@ impl State {
         }
         if rest.is_empty() { Ok(state) } else { Err(StateError::Length) }
     }
+}
+
+fn put_delayed(out: &mut Vec<u8>, offset: Offset, delayed: &[DelayedRange]) {
+    put_unsigned(out, delayed.len() as u64);
+    let mut at = offset;
+    for &DelayedRange { start, end, released_before_ms, due_ms, waiting } in delayed {
+        let times = [released_before_ms, due_ms - released_before_ms].map(|ms| ms as u64);
+        for number in [start.distance_from(at), end.distance_from(start), times[0], times[1], waiting] {
+            put_unsigned(out, number);
+        }
+        at = end;
+    }
+}
+
+fn get_delayed(from: &mut &[u8], offset: Offset) -> Result<Vec<DelayedRange>, StateError> {
+    let later = |time_ms: i64, by_ms: u64| time_ms.checked_add_unsigned(by_ms).ok_or(StateError::Range);
+    let (mut delayed, mut at) = (Vec::new(), offset);
+    for _ in 0..get(from)? {
+        let start = checked_advance(at, get(from)?)?;
+        let end = checked_advance(start, get(from)?)?;
+        if start == end {
+            return Err(StateError::Range);
+        }
+        let released_before_ms = later(0, get(from)?)?;
+        let due_ms = later(released_before_ms, get(from)?)?;
+        delayed.push(DelayedRange { start, end, released_before_ms, due_ms, waiting: get(from)? });
+        at = end;
+    }
+    Ok(delayed)
 }
 
 fn checked_advance(offset: Offset, distance: u64) -> Result<Offset, StateError> {
@@ -198,7 +256,9 @@ mod tests {
         let done = prop::collection::vec((1_u64..5000, 1_u64..5000), 0..50);
         let histories = prop::collection::btree_map(0_u64..100_000, history(), 0..50);
         let seen = prop::collection::vec(any::<u64>(), 0..50);
-        (base, done, histories, 0_u64..100_000, seen).prop_map(|(base, ranges, histories, delivered_up_to, seen)| {
+        let delayed = prop::collection::vec((0_u64..5000, 1_u64..5000, 0..i64::MAX, 0..=i64::MAX), 0..3);
+        let parts = (base, done, histories, 0_u64..100_000, seen, delayed);
+        parts.prop_map(|(base, ranges, histories, delivered_up_to, seen, delayed)| {
             let offset = Offset::new(base);
             let (mut done, mut at) = (Ranges::default(), offset);
             for (gap, length) in ranges {
@@ -206,7 +266,15 @@ mod tests {
                 at = at.advance(gap + length);
             }
             let history = histories.into_iter().map(|(at, history)| (offset.advance(at), history)).collect();
-            (offset, State { done, delivered_up_to: offset.advance(delivered_up_to), history, seen })
+            let mut end = offset;
+            let range = |(gap, length, one_ms, other_ms): (u64, u64, i64, i64)| {
+                let start = end.advance(gap);
+                end = start.advance(length);
+                let (released_before_ms, due_ms) = (one_ms.min(other_ms), one_ms.max(other_ms));
+                DelayedRange { start, end, released_before_ms, due_ms, waiting: length }
+            };
+            let delayed = delayed.into_iter().map(range).collect();
+            (offset, State { done, delivered_up_to: offset.advance(delivered_up_to), history, seen, delayed })
         })
     }
 
@@ -222,7 +290,12 @@ mod tests {
         let with_seen = [2, 0xac, 2, 1, 1, 2, 1, 0, 7, 1, 5, 1, 8, 7, 6, 5, 4, 3, 2, 1];
         assert_eq!(state.encode(offset)[..], with_seen);
         assert_eq!(State::decode(offset, &[]), Ok(State::fresh(offset)));
-        assert_eq!(State::decode(offset, &[3]), Err(StateError::Version(3)));
+        assert_eq!(State::decode(offset, &with_seen).as_ref(), Ok(&state));
+        let (start, end) = (Offset::new(1001), Offset::new(1003));
+        state.delayed.push(DelayedRange { start, end, released_before_ms: 20, due_ms: 50, waiting: 2 });
+        state.seen.clear();
+        assert_eq!(state.encode(offset)[..], [3, 0xac, 2, 1, 1, 2, 1, 0, 7, 1, 5, 1, 1, 2, 20, 30, 2, 0]);
+        assert_eq!(State::decode(offset, &[4]), Err(StateError::Version(4)));
         assert_eq!(State::decode(offset, &[1, 0, 0, 0, 0]), Err(StateError::Length));
         assert_eq!(State::decode(offset, &with_seen[..19]), Err(StateError::Length));
     }
@@ -246,16 +319,17 @@ mod tests {
         fn round_trips_within_its_size_bound((offset, state) in states()) {
             let bytes = state.encode(offset);
             let ends = state.done.iter().map(|(_, end)| end).chain(state.history.keys().copied());
+            let ends = ends.chain(state.delayed.iter().map(|range| range.end));
             let span = ends.chain([state.delivered_up_to]).max().expect("an offset").distance_from(offset);
             let bytes_max = State::bytes_max(state.done.count(), state.history.len(), span, state.seen.len());
-            prop_assert!(bytes.len() <= bytes_max);
+            prop_assert!(bytes.len() <= bytes_max + State::delayed_bytes_max(state.delayed.len(), span));
             prop_assert_eq!(State::decode(offset, &bytes), Ok(state));
         }
 
         #[test]
         fn any_bytes_are_decoded_or_refused(offset: u64, bytes in prop::collection::vec(any::<u8>(), 0..200)) {
             let _ = State::decode(Offset::new(offset), &bytes);
-            for version in [VERSION, VERSION_WITH_SEEN] {
+            for version in VERSION..=VERSION_WITH_DELAYED {
                 let versioned = [&[version][..], &bytes].concat();
                 let _ = State::decode(Offset::new(offset), &versioned);
             }

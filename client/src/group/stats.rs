@@ -43,7 +43,8 @@ pub struct GroupStats {
     pub expired_records: u64,
     /// `busbar-deliver-at` and `busbar-expires-at` headers that could not be parsed and were ignored.
     pub malformed: u64,
-    /// Records that retention removed before they were read, counted from the group's position.
+    /// Records that retention removed before they were read; see
+    /// [`GroupBuilder::on_removed`](crate::GroupBuilder::on_removed).
     pub skipped: u64,
     /// Settlements that came too late and had no effect.
     pub stale: u64,
@@ -77,10 +78,8 @@ macro_rules! counters {
         }
 
         impl Counters {
-            /// The inbox counts `skipped`.
-            pub(super) fn read(&self, skipped: u64) -> GroupStats {
+            pub(super) fn read(&self) -> GroupStats {
                 GroupStats {
-                    skipped,
                     $($name: self.$name.get(),)*
                     paused: Duration::from_micros(self.paused_us.get()),
                     paused_max: Duration::from_micros(self.paused_max_us.load(Ordering::Relaxed)),
@@ -103,6 +102,7 @@ counters!(
     duplicates,
     expired_records,
     malformed,
+    skipped,
     stale,
     assigned,
     revoked,

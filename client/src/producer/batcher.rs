@@ -18,7 +18,10 @@ use busbar_proto::{
 };
 use tokio::time::Instant;
 
-use crate::{producer::completion::Completion, record::Record};
+use crate::{
+    producer::completion::Completion,
+    record::{Record, push_record},
+};
 
 /// How records are batched.
 #[derive(Clone, Debug)]
@@ -246,10 +249,8 @@ impl PendingBatch {
 
     fn push(&mut self, record: &Record, timestamp_ms: i64, held_bytes: usize) -> Option<Appended> {
         let index = self.builder.record_count();
-        let Record { key, value, headers, tombstone, .. } = record;
-        let value = (!tombstone).then_some(&value[..]);
-        self.builder.push(timestamp_ms, key.as_deref(), value, headers).ok()?;
-        self.digest.push(headers);
+        let Record { key, tombstone, .. } = record;
+        push_record(record, timestamp_ms, &mut self.builder, &mut self.digest).ok()?;
         if let (Some(keys), Some(key)) = (&mut self.keys, key) {
             keys.push(key, *tombstone);
         }

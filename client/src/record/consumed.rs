@@ -6,6 +6,7 @@ use std::sync::{Arc, OnceLock};
 use busbar_proto::{PartitionId, batch::RecordView};
 use bytes::Bytes;
 
+use super::null_header::NULL;
 use crate::schedule::{self, DELIVER_AT, EXPIRES_AT};
 
 static EMPTY: Bytes = Bytes::new();
@@ -78,9 +79,15 @@ impl ConsumedRecord {
         self.view.value.is_none()
     }
 
-    /// Names and values of the headers, in order; names may repeat. A null value reads as empty.
+    /// Names and values of the headers, in order; names may repeat. A null value reads as empty, and stays null if it
+    /// is cloned into a [`Record`](crate::Record).
     pub fn headers(&self) -> impl Iterator<Item = (&str, &Bytes)> {
-        self.view.headers.iter().map(|header| (header.key(), header.value.as_ref().unwrap_or(&EMPTY)))
+        self.view.headers.iter().map(|header| (header.key(), header.value.as_ref().unwrap_or(&NULL)))
+    }
+
+    /// Like [`Self::headers`], with `None` for a null value.
+    pub fn nullable_headers(&self) -> impl Iterator<Item = (&str, Option<&Bytes>)> {
+        self.view.headers.iter().map(|header| (header.key(), header.value.as_ref()))
     }
 
     /// The value of the last header of that name.

@@ -1,6 +1,6 @@
 //! A batch between the network and the application: fetched and verified, but not yet decoded into records.
 
-use busbar_proto::{Offset, PartitionId, limits};
+use busbar_proto::{Offset, PartitionId, batch::BatchHeader, limits};
 use bytes::Bytes;
 
 /// Distinguishes one assignment of a partition to a consumer from earlier ones, whose data must be ignored.
@@ -26,11 +26,18 @@ pub(crate) struct FetchedBatch {
     pub(crate) batch: Option<Bytes>,
     /// Records below this offset were returned before or are not wanted.
     pub(crate) from: Offset,
+    /// Retention removed the records below `from`. Such a notice has no batch and costs no credit.
+    pub(crate) follows_removed: bool,
 }
 
 impl FetchedBatch {
     /// Bytes of credit that it holds.
     pub(crate) fn bytes(&self) -> usize {
-        self.batch.as_ref().map_or(limits::PASSED_CREDIT_BYTES, Bytes::len)
+        if self.follows_removed { 0 } else { self.batch.as_ref().map_or(limits::PASSED_CREDIT_BYTES, Bytes::len) }
+    }
+
+    /// The batch with its header, which has been verified.
+    pub(crate) fn into_batch(self) -> Option<(BatchHeader, Bytes)> {
+        self.batch.and_then(|batch| Some((BatchHeader::parse(&batch).ok()?, batch)))
     }
 }

@@ -1,14 +1,20 @@
 //! Records in their three forms: [`Record`] to publish, [`FetchedBatch`] as received, [`ConsumedRecord`] as read.
 
+mod batch_records;
 mod consumed;
 mod fetched;
+mod null_header;
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use bytes::Bytes;
 
 pub use self::consumed::ConsumedRecord;
-pub(crate) use self::fetched::{AssignmentEpoch, FetchedBatch};
+pub(crate) use self::{
+    batch_records::BatchRecords,
+    fetched::{AssignmentEpoch, FetchedBatch},
+    null_header::push_record,
+};
 use crate::schedule::{DELIVER_AT, EXPIRES_AT, ScheduleTime};
 
 /// Most bytes that a record's own framing takes in a batch: length, attributes, deltas, key and value length,
@@ -79,6 +85,12 @@ impl Record {
     pub fn header(mut self, name: impl Into<String>, value: impl Into<Bytes>) -> Self {
         self.headers.push((name.into(), value.into()));
         self
+    }
+
+    /// Appends a header with a null value. In [`Self::headers`] it looks like an empty one.
+    #[must_use]
+    pub fn null_header(self, name: impl Into<String>) -> Self {
+        self.header(name, null_header::NULL.clone())
     }
 
     /// Sends the record to this partition, whatever its key.

@@ -38,7 +38,7 @@ async fn client_ahead(cluster: &Cluster, ms: i64) -> Client {
     Client::builder().servers(cluster.servers()).env(env).build().await.expect("a client")
 }
 
-async fn publish(client: &Client, records: impl IntoIterator<Item = Record>) {
+pub(crate) async fn publish(client: &Client, records: impl IntoIterator<Item = Record>) {
     let producer = client.producer("t").build().await.expect("a producer");
     for record in records {
         drop(producer.send(record).await.expect("accepted"));
@@ -78,19 +78,6 @@ async fn a_delayed_record_blocks_no_others_and_survives_a_restart() {
     assert_eq!((stats.delivered, stats.redelivered, stats.tried), (1, 0, 0), "{stats:?}");
     soon("commit", second.commit()).await.expect("committed");
     assert_eq!(committed(&cluster, 0), Some(4));
-}
-
-#[tokio::test]
-async fn a_window_full_of_delayed_records_blocks_until_the_first_is_due() {
-    let (_cluster, client) = Cluster::with_topic(1).await;
-    let sent = StdInstant::now();
-    publish(&client, (0..5).map(|_| plain("late").deliver_after(SHORT)).chain([plain("plain")])).await;
-    let mut consumer = joined(member(&client).window_records(5)).await;
-    let mut values = Vec::new();
-    for _ in 0..6 {
-        values.push(value(&mut consumer).await);
-    }
-    assert!(sent.elapsed() >= SHORT && values[0] == "late", "{values:?}");
 }
 
 #[tokio::test]

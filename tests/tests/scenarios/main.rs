@@ -21,6 +21,7 @@ mod group_command;
 mod groups;
 mod groups_cli;
 mod groups_consumers;
+mod groups_reading;
 mod groups_records;
 mod growth;
 mod hibernation;

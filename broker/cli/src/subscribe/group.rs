@@ -4,14 +4,23 @@
 use std::{pin::pin, process::ExitCode, time::Duration};
 
 use anyhow::Context;
-use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, Received};
+use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, Received, RemovedRecords};
 use busbar_proto::TopicName;
+use serde::Serialize;
 
 use super::{Args, idle::IdleCheck, print};
-use crate::{exec::Exec, output::OutputArgs, signals::ShutdownSignals};
+use crate::{
+    exec::Exec,
+    group::RemovedView,
+    output::{Format, OutputArgs, diagnose},
+    signals::ShutdownSignals,
+    units,
+};
 
 /// The lease of a delivered record, renewed while its command runs.
 const LEASE: Duration = Duration::from_secs(30);
+/// How long a rebalance waits for a record that is only being printed.
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The options that require `--group`.
 #[derive(clap::Args)]
@@ -33,6 +42,9 @@ pub(super) struct GroupArgs {
     /// variables. Exit code 0 acknowledges the record; any other causes a redelivery
     #[arg(long, value_name = "COMMAND", requires = "group")]
     exec: Option<String>,
+    /// How long a rebalance waits for a running command before another member gets its record too [default: 5m]
+    #[arg(long, value_name = "DURATION", requires = "group", value_parser = units::duration)]
+    rebalance_timeout: Option<Duration>,
 }
 
 impl GroupArgs {
@@ -46,6 +58,10 @@ impl GroupArgs {
         };
         let deliveries = self.max_deliveries.unwrap_or(if self.exec.is_some() { 5 } else { 0 });
         let builder = builder.lease(LEASE).dead_letter(dead_letter).max_deliveries(deliveries);
+        let builder = match self.rebalance_timeout {
+            Some(timeout) => builder.rebalance_timeout(timeout).revoke_timeout(timeout.min(REVOKE_TIMEOUT)),
+            None => builder,
+        };
         match &self.member {
             Some(name) => builder.member_name(name.as_str()),
             None => builder,
@@ -61,6 +77,7 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
         Some(filter) => builder.filter(filter.as_str()),
         None => builder,
     };
+    let builder = builder.on_removed(move |removed| report_removed(removed, args.output));
     let mut consumer = tokio::select! {
         biased;
         () = signals.next() => return Ok(ExitCode::SUCCESS),
@@ -114,12 +131,31 @@ async fn work(
     Ok(())
 }
 
+/// The JSON form of the warning about removed records.
+#[derive(Serialize)]
+struct RemovedWarning<'a> {
+    warning: String,
+    topic: &'a str,
+    partition: u32,
+    removed: RemovedView,
+}
+
+/// Warns on stderr, also in JSON, so that stdout has only records.
+fn report_removed(removed: &RemovedRecords, output: OutputArgs) {
+    let (topic, partition) = (removed.topic.as_str(), removed.partition);
+    let view = RemovedWarning { warning: removed.to_string(), topic, partition, removed: RemovedView::of(removed) };
+    match serde_json::to_string(&view) {
+        Ok(json) if output.format == Format::Json => diagnose(json),
+        _ => diagnose(format_args!("warning: {removed}")),
+    }
+}
+
 /// Prints a record, then acknowledges it. A late acknowledgement is not an error: the record is redelivered to this or
 /// another member.
 fn acknowledge(record: Received, output: OutputArgs) -> anyhow::Result<()> {
     print(&record, output)?;
     if let Err(late) = record.ack() {
-        crate::output::diagnose(format_args!("{late}"));
+        diagnose(format_args!("{late}"));
     }
     Ok(())
 }
@@ -130,10 +166,11 @@ async fn execute(exec: &Exec, record: Received) -> anyhow::Result<bool> {
     let status = {
         let mut run = pin!(exec.run(&record, Some(record.attempt())));
         loop {
-            match tokio::time::timeout(LEASE / 3, &mut run).await {
-                Ok(exited) => break exited?.status,
-                // If the renewal fails, another member has the record. Still wait for the command.
-                Err(_) => drop(record.extend(LEASE)),
+            // Also at the start, because a rebalance waits only for leases that were renewed. If the renewal fails,
+            // another member has the record. Still wait for the command.
+            let _ = record.extend(LEASE);
+            if let Ok(exited) = tokio::time::timeout(LEASE / 3, &mut run).await {
+                break exited?.status;
             }
         }
     };
@@ -142,7 +179,7 @@ async fn execute(exec: &Exec, record: Received) -> anyhow::Result<bool> {
         false => record.nack_because(None, format!("its command ended with {status}")),
     };
     if let Err(late) = settled {
-        crate::output::diagnose(format_args!("{late}"));
+        diagnose(format_args!("{late}"));
         return Ok(false);
     }
     Ok(status.success())

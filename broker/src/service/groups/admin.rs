@@ -20,6 +20,8 @@ use crate::{
 };
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
+/// The limit on the clients' states in one description, which must fit gRPC's default message limit of 4 MiB.
+const DESCRIBED_STATE_BYTES_MAX: usize = 1 << 20;
 
 /// Above this many topics, one request for all topics is cheaper than one for each.
 const PER_TOPIC_REQUESTS_MAX: usize = 4;
@@ -131,6 +133,11 @@ impl GroupAdminHandler {
                 silent_ms: silence.map_or(0, |silent| u64::try_from(silent.as_millis()).unwrap_or(u64::MAX)),
             }
         });
+        let mut state_bytes = 0;
+        let mut within_limit = |state: &Bytes| {
+            state_bytes += state.len();
+            if state_bytes <= DESCRIBED_STATE_BYTES_MAX { state.clone() } else { Bytes::new() }
+        };
         let partitions = group.partitions().iter().map(|(key, position)| v1::describe_group_response::Partition {
             topic_id: Bytes::copy_from_slice(key.topic.as_bytes()),
             topic: machine.topics().get(&key.topic).map_or_else(String::new, |topic| topic.name.as_str().to_owned()),
@@ -139,7 +146,7 @@ impl GroupAdminHandler {
             claim: position.claim.get(),
             committed: position.committed.as_ref().map(|committed| v1::Committed {
                 offset: committed.offset.get(),
-                state: Bytes::new(),
+                state: within_limit(&committed.state),
                 record_time_ms: committed.record_time_ms,
             }),
             log_start: None,

@@ -52,7 +52,9 @@ impl<R> Window<R> {
     /// Whether the next delivery waits for a commit, or soon will.
     pub(crate) fn is_urgent(&self) -> bool {
         let announced = self.isolated_offset.and_then(|offset| self.entries.get(&offset)).map(|entry| entry.phase);
-        self.needs_more_lookahead() || matches!(announced, Some(Phase::Announced { at }) if at > self.durable)
+        self.needs_more_lookahead()
+            || self.taken_back > self.durable
+            || matches!(announced, Some(Phase::Announced { at }) if at > self.durable)
     }
 
     fn needs_more_lookahead(&self) -> bool {
@@ -103,9 +105,11 @@ impl<R> Window<R> {
         let mut history: BTreeMap<_, _> = self.inherited.iter().map(settled).collect();
         history.extend(self.entries.iter().filter_map(|(&offset, entry)| Some((offset, entry.history(now)?))));
         let up_to = up_to.max(self.done_up_to);
-        let state = State { done: self.done.clone(), delivered_up_to: up_to, history, seen: self.seen.to_vec() }
-            .encode(self.done_up_to);
-        let (offset, record_time_ms) = (self.done_up_to, self.newest_ms);
+        let (offset, record_time_ms) = (self.first_unfinished(), self.newest_ms);
+        let mut done = self.done.clone();
+        done.insert(offset, self.done_up_to);
+        let (seen, delayed) = (self.seen.to_vec(), self.ranges.as_slice().to_vec());
+        let state = State { done, delivered_up_to: up_to, history, seen, delayed }.encode(offset);
         Snapshot { offset, state, record_time_ms, version: self.version, delivered_up_to: up_to }
     }
 

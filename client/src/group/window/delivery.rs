@@ -11,7 +11,7 @@ use std::time::Duration;
 use busbar_proto::Offset;
 use tokio::time::Instant;
 
-use super::{Clock, DeliveryId, Phase, Window};
+use super::{Clock, DeliveryId, Phase, Version, Window};
 
 impl<R> Window<R> {
     /// Admits a record that has no earlier duplicate. It then waits for its due time, for `wait` after a failure, or
@@ -28,6 +28,9 @@ impl<R> Window<R> {
                 entry.phase = Phase::Delayed;
                 self.delayed.insert((due_ms, offset));
                 return;
+            }
+            if let Some(due_ms) = entry.times.waits_until() {
+                self.released_before_ms = self.released_before_ms.max(due_ms + 1);
             }
             entry.phase = Phase::Queued;
             if wait > Duration::ZERO {
@@ -50,7 +53,7 @@ impl<R> Window<R> {
         }
         if entry.poison_candidate {
             self.poison_candidates.insert(offset);
-        } else if entry.deliveries > 0 {
+        } else if entry.deliveries > 0 || entry.since > Version::default() {
             self.redeliveries.insert((entry.since, offset));
         } else {
             self.ready.insert(offset);
@@ -98,6 +101,7 @@ impl<R> Window<R> {
                 entry.count(clock);
             }
             entry.phase = Phase::Leased { until };
+            entry.renewed = false;
             let delivery = entry.deliveries;
             self.timers.insert((until, offset));
             self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
@@ -148,7 +152,8 @@ impl<R> Window<R> {
         }
         let isolating = self.isolated_offset.is_some() || !self.poison_candidates.is_empty();
         let is_covered = self.ready.first().is_some_and(|offset| *offset < self.delivered_up_to);
-        if is_covered && !isolating { self.ready.pop_first() } else { None }
+        // Records that a rescan took back come first.
+        if is_covered && !isolating && self.taken_back <= self.durable { self.ready.pop_first() } else { None }
     }
 
     /// Turns on [`super::Policy::by_key`], also for records already in the window. `key_of` hashes a record's key.
@@ -203,6 +208,12 @@ impl<R> Window<R> {
     pub(crate) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
         let due = self.delayed.first().map(|&(due_ms, _)| clock.at_shared_ms(due_ms));
         self.timers.first().map(|&(at, _)| at).into_iter().chain(due).min()
+    }
+
+    /// The end of the longest lease that the application has extended.
+    pub(crate) fn renewed_until(&self) -> Option<Instant> {
+        let renewed = self.entries.values().filter(|entry| entry.renewed);
+        renewed.filter_map(|entry| if let Phase::Leased { until } = entry.phase { Some(until) } else { None }).max()
     }
 
     /// The number of records that are leased or waiting to be dead-lettered.

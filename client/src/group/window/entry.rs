@@ -39,8 +39,10 @@ pub(super) struct Entry<R> {
     pub(super) first_ms: i64,
     /// Why the last delivery failed, and when.
     pub(super) failure: Option<(Arc<str>, i64)>,
-    /// The version whose commit includes the last failure.
+    /// The version whose commit includes the last failure, or that a rescan took the record back.
     pub(super) since: Version,
+    /// The application has extended the current lease.
+    pub(super) renewed: bool,
     /// An earlier owner may have delivered the record and then crashed. Cleared when its isolated delivery ends.
     pub(super) poison_candidate: bool,
     pub(super) phase: Phase,

@@ -20,8 +20,11 @@
 //! They are dropped if it is acknowledged; the next one is delivered if it is given up. The most recently acknowledged
 //! identities are remembered and committed, and later records with those identities are dropped.
 //!
+//! Delayed records that would fill the window are spilled to delayed ranges and read again; see `reading`.
+//!
 //! Invariants:
-//! - every record below `done_up_to` is done, and every record from there to `next_offset` is done or has an entry;
+//! - every record below `done_up_to` is done or spilled, and every record from there to `next_offset` is done, is
+//!   spilled or has an entry;
 //! - a first delivery happens only below the committed `delivered_up_to`, and a redelivery only after the last failure
 //!   is committed;
 //! - a poison candidate is delivered only in isolation, and one isolated delivery is in progress at a time;
@@ -33,10 +36,12 @@ mod commit;
 mod delivery;
 mod entry;
 mod keyed_queues;
+mod reading;
 mod seen;
 mod settlement;
 #[cfg(test)]
 mod tests;
+mod turns;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,14 +53,17 @@ use tokio::time::Instant;
 
 pub(crate) use self::{
     commit::{Snapshot, Version},
+    reading::Truncated,
     settlement::{DlqEntry, FailureOutcome, Stale},
 };
 use self::{
     entry::{Entry, Phase},
     keyed_queues::KeyedQueues,
     seen::Seen,
+    turns::Turns,
 };
 use super::{
+    delayed_ranges::DelayedRanges,
     ranges::Ranges,
     state::{DeliveryHistory, STATE_BYTES_MAX, State, WAIT_MAX},
 };
@@ -156,17 +164,19 @@ pub(crate) struct DeliveryId {
 #[derive(Debug)]
 pub(crate) struct Window<R> {
     policy: Policy,
-    /// Every record below this offset is done.
+    /// Every record below this offset is done or spilled.
     done_up_to: Offset,
-    /// The records that are done beyond `done_up_to`.
+    /// The records that are done or spilled beyond `done_up_to`.
     done: Ranges,
     /// The next offset to insert.
     next_offset: Offset,
+    /// No record from this offset on is inserted.
+    stop: Offset,
     entries: BTreeMap<Offset, Entry<R>>,
     bytes: usize,
     /// Records queued for their first delivery. They wait only for `delivered_up_to`.
     ready: BTreeSet<Offset>,
-    /// Records queued for redelivery, by the version that must be committed first.
+    /// Records queued for redelivery or taken back by a rescan, by the version that must be committed first.
     redeliveries: BTreeSet<(Version, Offset)>,
     /// Records queued for an isolated delivery.
     poison_candidates: BTreeSet<Offset>,
@@ -175,6 +185,15 @@ pub(crate) struct Window<R> {
     timers: BTreeSet<(Instant, Offset)>,
     /// Records that are not due yet, by due time in milliseconds since the Unix epoch.
     delayed: BTreeSet<(i64, Offset)>,
+    /// Where the spilled records wait.
+    ranges: DelayedRanges,
+    turns: Turns,
+    /// The last rescan takes back the records that are due by this time.
+    cutoff_ms: i64,
+    /// The version whose commit includes the last record that a rescan took back.
+    taken_back: Version,
+    /// The records that have become due, or were delivered by an earlier owner, were due before this time.
+    released_before_ms: i64,
     /// With [`Policy::by_key`], the records of each key that are due and not done. Only the first may be delivered.
     key_queues: KeyedQueues,
     /// The records of each identity that are not done. Only the first is admitted.
@@ -202,13 +221,14 @@ pub(crate) struct Window<R> {
 impl<R> Window<R> {
     /// Resumes from a commit.
     pub(crate) fn new(policy: Policy, offset: Offset, state: State, record_time_ms: i64) -> Self {
-        let State { mut done, delivered_up_to: inherited_up_to, history, seen } = state;
+        let State { mut done, delivered_up_to: inherited_up_to, history, seen, delayed } = state;
         let done_up_to = done.absorb(offset);
         Self {
             policy,
             done_up_to,
             done,
             next_offset: done_up_to,
+            stop: Offset::new(u64::MAX),
             entries: BTreeMap::new(),
             bytes: 0,
             ready: BTreeSet::new(),
@@ -217,6 +237,11 @@ impl<R> Window<R> {
             isolated_offset: None,
             timers: BTreeSet::new(),
             delayed: BTreeSet::new(),
+            ranges: DelayedRanges::new(delayed),
+            turns: Turns::default(),
+            cutoff_ms: i64::MIN,
+            taken_back: Version::default(),
+            released_before_ms: 0,
             key_queues: KeyedQueues::default(),
             id_queues: KeyedQueues::default(),
             seen: Seen::new(policy.ids_max, &seen),
@@ -234,7 +259,7 @@ impl<R> Window<R> {
         }
     }
 
-    /// The next offset to read.
+    /// The offset of the next new record.
     pub(crate) fn next_offset(&self) -> Offset {
         self.next_offset
     }
@@ -252,7 +277,8 @@ impl<R> Window<R> {
         }
         let histories = self.entries.len() + self.inherited.len() + 1;
         let span = self.span() + LOOKAHEAD_MAX + 1;
-        let state_bytes = State::bytes_max(self.done.count() + 1, histories, span, self.policy.ids_max);
+        let state_bytes = State::bytes_max(self.done.count() + 1, histories, span, self.policy.ids_max)
+            + State::delayed_bytes_max(self.ranges.as_slice().len() + 1, span);
         self.entries.len() < self.policy.records_max
             && self.bytes < self.policy.bytes_max
             && state_bytes <= STATE_BYTES_MAX
@@ -260,22 +286,40 @@ impl<R> Window<R> {
 
     /// The number of offsets that the committed state spans.
     fn span(&self) -> u64 {
-        self.next_offset.max(self.candidates_end).max(self.delivered_up_to).distance_from(self.done_up_to)
+        self.next_offset.max(self.candidates_end).max(self.delivered_up_to).distance_from(self.first_unfinished())
     }
 
-    /// Inserts the next record. Returns false if it is already done, is a duplicate, or was inserted before. Offsets
-    /// that were skipped count as done, because they hold no record.
+    /// The offset to commit: every record below it is done.
+    fn first_unfinished(&self) -> Offset {
+        self.ranges.as_slice().first().map_or(self.done_up_to, |range| range.start.min(self.done_up_to))
+    }
+
+    /// Inserts the next record. Returns false if it is already done, is a duplicate, was inserted before, or is
+    /// spilled. Offsets that were skipped count as done, because they hold no record.
     pub(crate) fn insert(&mut self, new_record: NewRecord<R>, clock: &Clock) -> bool {
-        let NewRecord { offset, timestamp_ms, bytes, key, id, times, record } = new_record;
+        let offset = new_record.offset;
+        if self.is_rescanning() {
+            return self.take_back(&new_record) && self.add_entry(new_record, None, clock);
+        }
         if offset < self.next_offset {
             return false;
         }
-        self.skip_to(offset);
+        self.skip_new_to(offset);
         self.next_offset = offset.advance(1);
         let history = self.inherited.remove(&offset);
         if offset < self.done_up_to || self.done.contains(offset) {
             return false;
         }
+        if self.spill(&new_record, history.is_some(), clock) {
+            self.finish_range(offset, offset.advance(1));
+            return false;
+        }
+        self.add_entry(new_record, history, clock)
+    }
+
+    /// Adds the entry of a record that is not done. Returns false if it is a duplicate of an acknowledged record.
+    fn add_entry(&mut self, new_record: NewRecord<R>, history: Option<DeliveryHistory>, clock: &Clock) -> bool {
+        let NewRecord { offset, timestamp_ms, bytes, key, id, times, record } = new_record;
         let id = id.filter(|_| self.policy.ids_max > 0);
         if id.is_some_and(|id| self.seen.contains(id)) {
             self.drop_counts.duplicates += 1;
@@ -285,6 +329,7 @@ impl<R> Window<R> {
         }
         let DeliveryHistory { deliveries, in_flight, first_ms, wait } = history.unwrap_or(DeliveryHistory::NONE);
         let may_be_due = !times.is_early(clock.shared_ms.saturating_add(CLOCK_SKEW_MAX_MS));
+        let is_new = !self.is_rescanning();
         let key = key.filter(|_| self.policy.by_key);
         let exhausted = deliveries >= self.policy.deliveries_max;
         let entry = Entry {
@@ -297,8 +342,9 @@ impl<R> Window<R> {
             deliveries,
             first_ms,
             failure: exhausted.then(|| (DeliveryHistory::exhausted_reason(in_flight).into(), 0)),
-            since: Version::default(),
-            poison_candidate: offset < self.candidates_end && may_be_due,
+            since: if is_new { Version::default() } else { self.taken_back },
+            renewed: false,
+            poison_candidate: is_new && offset < self.candidates_end && may_be_due,
             phase: if exhausted { Phase::PendingDlq } else { Phase::Duplicate },
         };
         self.bytes += bytes;
@@ -317,7 +363,7 @@ impl<R> Window<R> {
     }
 
     /// Marks the unread offsets below `offset` as done.
-    pub(crate) fn skip_to(&mut self, offset: Offset) {
+    fn skip_new_to(&mut self, offset: Offset) {
         if offset <= self.next_offset {
             return;
         }

@@ -8,7 +8,7 @@ use std::{sync::Arc, time::Duration};
 use busbar_proto::{Offset, backoff::Backoff};
 use tokio::time::Instant;
 
-use super::{BackoffPolicy, Clock, Entry, Expired, Phase, WAIT_MAX, Window};
+use super::{BackoffPolicy, Clock, Entry, Expired, NewRecord, Phase, WAIT_MAX, Window};
 
 /// The delivery has ended: its lease expired, and the record was redelivered or given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -77,6 +77,15 @@ impl<R> Window<R> {
         Ok(())
     }
 
+    /// Inserts a record that becomes a dead letter without any delivery.
+    pub(crate) fn insert_failed(&mut self, new_record: NewRecord<R>, reason: Arc<str>, clock: &Clock) {
+        let offset = new_record.offset;
+        if self.insert(new_record, clock) && self.dlq_entry(offset).is_none() {
+            self.unschedule(offset);
+            self.route_to_dlq(offset, reason, clock);
+        }
+    }
+
     /// Extends the lease to at least `by` from now.
     pub(crate) fn extend(&mut self, offset: Offset, delivery: u32, by: Duration, now: Instant) -> Result<(), Stale> {
         let Phase::Leased { until } = self.latest(offset, delivery)? else { return Err(Stale) };
@@ -85,6 +94,7 @@ impl<R> Window<R> {
         self.timers.insert((longer, offset));
         if let Some(entry) = self.entries.get_mut(&offset) {
             entry.phase = Phase::Leased { until: longer };
+            entry.renewed = true;
         }
         Ok(())
     }
@@ -230,9 +240,14 @@ impl<R> Window<R> {
 
     /// Marks a record as done after its dead letter was stored or dropped by policy.
     pub(crate) fn dead_lettered(&mut self, offset: Offset, clock: &Clock) {
-        if self.entries.get(&offset).is_some_and(|entry| entry.phase == Phase::PendingDlq)
-            && let Some(copy) = self.finish(offset, Completion::Discarded)
-        {
+        if self.entries.get(&offset).is_some_and(|entry| entry.phase == Phase::PendingDlq) {
+            self.discard(offset, clock);
+        }
+    }
+
+    /// Removes a record that is not acknowledged, and admits its next duplicate.
+    pub(super) fn discard(&mut self, offset: Offset, clock: &Clock) {
+        if let Some(copy) = self.finish(offset, Completion::Discarded) {
             self.admit(copy, Duration::ZERO, clock);
         }
     }

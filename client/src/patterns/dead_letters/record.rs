@@ -62,6 +62,9 @@ pub struct DeadLetterMetadata {
     pub last_ms: Option<i64>,
     /// The size of the value, if it was omitted to make the dead letter fit. Such a dead letter cannot be replayed.
     pub left_out_bytes: Option<u64>,
+    /// If the value is a whole batch that could not be decoded: the number of records that its header declares. Such a
+    /// dead letter cannot be replayed.
+    pub batch_records: Option<u32>,
 }
 
 impl Deref for DeadLetterRecord {
@@ -91,7 +94,13 @@ impl DeadLetterMetadata {
             first_ms: text("first").and_then(|text| text.parse().ok()),
             last_ms: text("last").and_then(|text| text.parse().ok()),
             left_out_bytes: text("value-bytes").and_then(|text| text.parse().ok()),
+            batch_records: text("batch-records").and_then(|text| text.parse().ok()),
         })
+    }
+
+    /// Whether the dead letter has the original record's value, which a replay needs.
+    pub fn is_replayable(&self) -> bool {
+        self.left_out_bytes.is_none() && self.batch_records.is_none()
     }
 }
 

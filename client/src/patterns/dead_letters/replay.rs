@@ -204,7 +204,7 @@ impl<'a> Replay<'a> {
         let (mut batch_set, mut target) = (BatchSet::default(), String::new());
         let (mut wrote, mut gone) = (false, BTreeSet::new());
         while let Some(letter) = letters.next().await? {
-            if letter.metadata().left_out_bytes.is_some() {
+            if !letter.metadata().is_replayable() {
                 self.report.left_out += 1;
                 continue;
             }

@@ -94,7 +94,7 @@ impl Model {
         let lease = Duration::from_secs(30);
         let bytes_max = 1 << 20;
         let policy =
-            Policy { lease, backoff, deliveries_max: u32::MAX, records_max: 12, bytes_max, by_key, ids_max, expired };
+            Policy { lease, backoff, deliveries_max: u32::MAX, records_max: 24, bytes_max, by_key, ids_max, expired };
         let clock = Clock { now: Instant::now(), unix_ms: 1, shared_ms: 1, random: 0 };
         let mut window = Window::new(policy, Offset::ZERO, State::fresh(Offset::ZERO), 0);
         let last_commit = window.snapshot(clock.now);
@@ -149,7 +149,8 @@ impl Model {
     }
 
     fn take(&mut self) {
-        if self.next < RECORDS as u64 && self.window.has_capacity() {
+        // Beyond half of the window, delayed records would be spilled, which `spill` tests.
+        if self.next < RECORDS as u64 && self.window.entries.len() < self.policy.records_max / 2 {
             let offset = Offset::new(self.next);
             let Kind { id, times } = self.kind(offset);
             let key = Some(self.next % 3).filter(|_| self.policy.by_key);

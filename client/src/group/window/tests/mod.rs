@@ -2,6 +2,7 @@
 
 mod dedup_model;
 mod model;
+mod spill;
 mod timing;
 
 use super::*;

@@ -1,0 +1,216 @@
+//! Offset ranges that hold delayed records, which are read again when they are due. Pure. Decision 0032 has the
+//! reasons.
+//!
+//! A range does not list its records. Their due times are in the log, and one time separates those that still wait
+//! from the others.
+//!
+//! Invariants:
+//! - ranges are non-empty, sorted and disjoint, and the first has a waiting record;
+//! - a record in a range waits if and only if it is due at [`DelayedRange::due_ms`] or later;
+//! - in each range, `released_before_ms <= due_ms`.
+
+use busbar_proto::Offset;
+
+/// From this many ranges on, neighbours are merged to make space for a new one.
+pub(super) const RANGES_TARGET: usize = 256;
+/// A range that spans this many offsets is not extended, so that reading it again is cheap.
+const SPAN_TARGET: u64 = 256;
+/// The due time of a range in which no record waits.
+pub(super) const NEVER: i64 = i64::MAX;
+
+/// The offsets `start..end`. Times are milliseconds since the Unix epoch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct DelayedRange {
+    pub(crate) start: Offset,
+    pub(crate) end: Offset,
+    /// The records that do not wait have no due time, or one before this.
+    pub(crate) released_before_ms: i64,
+    /// No waiting record is due before this.
+    pub(crate) due_ms: i64,
+    /// How many records wait. Too high after retention or compaction, so it serves only for reports.
+    pub(crate) waiting: u64,
+}
+
+impl DelayedRange {
+    /// The range of one record. The other records near it that do not wait were due before `released_before_ms`.
+    pub(super) fn of_record(offset: Offset, due_ms: i64, waits: bool, released_before_ms: i64) -> Self {
+        let (start, end) = (offset, offset.advance(1));
+        match waits {
+            true => Self { start, end, released_before_ms, due_ms, waiting: 1 },
+            false => {
+                let released_before_ms = released_before_ms.max(due_ms + 1);
+                Self { start, end, released_before_ms, due_ms: NEVER, waiting: 0 }
+            }
+        }
+    }
+
+    /// The most records that wait within `start..end`.
+    pub(super) fn waiting_within(&self, start: Offset, end: Offset) -> u64 {
+        self.waiting.min(self.end.min(end).distance_from(self.start.max(start)))
+    }
+
+    /// One range for this and the next, if one time separates the waiting records of both.
+    fn merged(&self, next: &Self) -> Option<Self> {
+        let released_before_ms = self.released_before_ms.max(next.released_before_ms);
+        let due_ms = self.due_ms.min(next.due_ms);
+        let waiting = self.waiting.saturating_add(next.waiting);
+        (released_before_ms <= due_ms).then_some(Self {
+            start: self.start,
+            end: next.end,
+            released_before_ms,
+            due_ms,
+            waiting,
+        })
+    }
+}
+
+/// A partition's delayed ranges.
+#[derive(Debug)]
+pub(super) struct DelayedRanges {
+    ranges: Vec<DelayedRange>,
+    /// The index of the range that is being read again. Its start moves forward as it is read.
+    cursor: Option<usize>,
+    /// The lowest due time of all ranges.
+    earliest_ms: i64,
+}
+
+impl DelayedRanges {
+    pub(super) fn new(ranges: Vec<DelayedRange>) -> Self {
+        let mut new = Self { ranges, cursor: None, earliest_ms: NEVER };
+        new.ranges_removed();
+        new
+    }
+
+    pub(super) fn as_slice(&self) -> &[DelayedRange] {
+        &self.ranges
+    }
+
+    /// The lowest due time; [`NEVER`] without ranges.
+    pub(super) fn earliest_ms(&self) -> i64 {
+        self.earliest_ms
+    }
+
+    /// The offset after the last range; 0 without ranges.
+    pub(super) fn end(&self) -> Offset {
+        self.ranges.last().map_or(Offset::ZERO, |last| last.end)
+    }
+
+    /// Adds the range of a record that comes after all ranges.
+    pub(super) fn push(&mut self, record: DelayedRange) {
+        self.cursor = None;
+        self.add(record);
+    }
+
+    /// Makes the next rescan start at the first range that is due.
+    pub(super) fn rewind(&mut self) {
+        self.cursor = None;
+    }
+
+    /// The offset at which a rescan for the records due by `cutoff_ms` continues; `None` if it is complete.
+    pub(super) fn rescan_position(&mut self, cutoff_ms: i64) -> Option<Offset> {
+        if self.cursor.is_none_or(|cursor| self.ranges[cursor].due_ms > cutoff_ms) {
+            self.cursor = self.ranges.iter().position(|range| range.due_ms <= cutoff_ms);
+        }
+        Some(self.ranges[self.cursor?].start)
+    }
+
+    /// Moves the rescan to `offset`, because no waiting record comes before it.
+    pub(super) fn rescan_skip_to(&mut self, offset: Offset, cutoff_ms: i64) {
+        while self.rescan_position(cutoff_ms).is_some_and(|position| position < offset) {
+            let Some(cursor) = self.cursor else { return };
+            if offset < self.ranges[cursor].end {
+                self.ranges[cursor].start = offset;
+            } else {
+                self.ranges.remove(cursor);
+                self.ranges_removed();
+            }
+        }
+    }
+
+    /// Moves the rescan past a record. Returns whether the record was waiting and is due by `cutoff_ms`; it then no
+    /// longer waits.
+    pub(super) fn rescan(&mut self, offset: Offset, due_ms: Option<i64>, cutoff_ms: i64) -> bool {
+        self.rescan_skip_to(offset, cutoff_ms);
+        let Some(cursor) = self.cursor.filter(|&cursor| self.ranges[cursor].start == offset) else { return false };
+        let range = &mut self.ranges[cursor];
+        let waiting_until = due_ms.filter(|&due_ms| due_ms >= range.due_ms);
+        if let Some(due_ms) = waiting_until {
+            range.waiting = range.waiting.saturating_sub(1);
+            let record = DelayedRange::of_record(offset, due_ms, due_ms > cutoff_ms, range.released_before_ms);
+            self.add(record);
+        }
+        // `add` may have moved the cursor, but not to another range.
+        if let Some(cursor) = self.cursor {
+            self.ranges[cursor].start = offset.advance(1);
+            if self.ranges[cursor].start == self.ranges[cursor].end {
+                self.ranges.remove(cursor);
+                self.ranges_removed();
+            }
+        }
+        waiting_until.is_some_and(|due_ms| due_ms <= cutoff_ms)
+    }
+
+    /// Drops the offsets below `log_start`. Returns the most records that waited there.
+    pub(super) fn truncate(&mut self, log_start: Offset) -> u64 {
+        let lost = self.ranges.iter().map(|range| range.waiting_within(Offset::ZERO, log_start)).sum();
+        self.ranges.retain(|range| range.end > log_start);
+        if let Some(first) = self.ranges.first_mut() {
+            first.waiting = first.waiting_within(log_start, first.end);
+            first.start = first.start.max(log_start);
+        }
+        self.ranges_removed();
+        lost
+    }
+
+    /// Adds a record's range before the cursor, or at the end if there is none.
+    fn add(&mut self, record: DelayedRange) {
+        self.earliest_ms = self.earliest_ms.min(record.due_ms);
+        let Some(previous) = self.insert_index().checked_sub(1) else {
+            if record.due_ms != NEVER {
+                self.insert(record);
+            }
+            return;
+        };
+        let merged = self.ranges[previous].merged(&record);
+        let is_small = record.end.distance_from(self.ranges[previous].start) <= SPAN_TARGET;
+        match merged {
+            Some(merged) if is_small || !self.make_space() => self.ranges[previous] = merged,
+            _ => self.insert(record),
+        }
+    }
+
+    fn insert_index(&self) -> usize {
+        self.cursor.unwrap_or(self.ranges.len())
+    }
+
+    fn insert(&mut self, range: DelayedRange) {
+        self.ranges.insert(self.insert_index(), range);
+        self.cursor = self.cursor.map(|cursor| cursor + 1);
+    }
+
+    /// Returns whether there is space for another range. If necessary, merges the neighbours that span the fewest
+    /// offsets.
+    fn make_space(&mut self) -> bool {
+        if self.ranges.len() < RANGES_TARGET {
+            return true;
+        }
+        let is_being_read = |index: usize| self.cursor.is_some_and(|cursor| (index..=index + 1).contains(&cursor));
+        let pairs = self.ranges.windows(2).enumerate().filter(|(index, _)| !is_being_read(*index));
+        let merges = pairs.filter_map(|(index, pair)| Some((index, pair[0].merged(&pair[1])?)));
+        let Some((index, merged)) = merges.min_by_key(|(_, merged)| merged.end.distance_from(merged.start)) else {
+            return false;
+        };
+        self.ranges[index] = merged;
+        self.ranges.remove(index + 1);
+        self.cursor = self.cursor.map(|cursor| cursor - usize::from(cursor > index));
+        true
+    }
+
+    /// Restores the invariants and the cached values after ranges were removed.
+    fn ranges_removed(&mut self) {
+        let finished = self.ranges.iter().take_while(|range| range.due_ms == NEVER).count();
+        self.ranges.drain(..finished);
+        self.cursor = None;
+        self.earliest_ms = self.ranges.iter().map(|range| range.due_ms).min().unwrap_or(NEVER);
+    }
+}

@@ -1,0 +1,72 @@
+//! What a group has left to do in a partition, computed from its description. Pure.
+
+use busbar_proto::{Offset, PartitionId, v1::describe_group_response::Partition};
+
+use super::{removed::RemovedRecords, state::State, window::Truncated};
+
+/// A group's progress in one partition, as of its last commit. Unlike the committed offset alone, it accounts for
+/// records that were finished out of order, such as those behind a delayed record.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// for partition in client.admin().describe_group("billing").await?.partitions {
+///     println!("{}: {:?}", partition.partition, busbar_client::GroupProgress::of(&partition).lag);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupProgress {
+    /// The stored records that are not done, including delayed ones. `None` if the partition's leader did not respond.
+    pub lag: Option<u64>,
+    /// The records that were not done when retention removed them. A member reports them and moves on.
+    pub removed: Option<RemovedRecords>,
+}
+
+impl GroupProgress {
+    /// The progress in a partition of [`Admin::describe_group`](crate::Admin::describe_group).
+    pub fn of(partition: &Partition) -> Self {
+        let committed = partition.committed.as_ref();
+        let Some(offset) = committed.map(|committed| committed.offset).or(partition.log_start).map(Offset::new) else {
+            return Self::default();
+        };
+        // Without the state, every record from the committed offset on counts as not done.
+        let state = committed.and_then(|committed| State::decode(offset, &committed.state).ok()).unwrap_or_default();
+        let start = offset.max(Offset::new(partition.log_start.unwrap_or(0)));
+        let truncated = Truncated { offsets: offset..start, records: state.unfinished_within(offset, start) };
+        let report =
+            |truncated| RemovedRecords::new(&partition.topic, PartitionId::new(partition.partition), truncated);
+        Self {
+            lag: partition.high_watermark.map(|end| state.unfinished_within(start, Offset::new(end))),
+            removed: Some(truncated).filter(|truncated| truncated.records > 0).map(report),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::v1;
+
+    use super::*;
+    use crate::group::delayed_ranges::DelayedRange;
+
+    #[test]
+    fn finished_records_are_neither_lag_nor_removed() {
+        let at = Offset::new;
+        // 10 is not done, 3 delayed records wait among 20..30, and nothing from 50 on is read.
+        let mut state = State::fresh(at(10));
+        state.done.insert(at(11), at(50));
+        state.delayed.push(DelayedRange { start: at(20), end: at(30), released_before_ms: 0, due_ms: 9, waiting: 3 });
+        let committed = Some(v1::Committed { offset: 10, state: state.encode(at(10)), record_time_ms: 0 });
+        for (log_start, lag, removed) in
+            [(0, 14, None), (10, 14, None), (15, 13, Some(1)), (40, 10, Some(4)), (60, 0, Some(14))]
+        {
+            let (committed, high_watermark) = (committed.clone(), Some(60));
+            let partition = Partition { committed, log_start: Some(log_start), high_watermark, ..Default::default() };
+            let progress = GroupProgress::of(&partition);
+            assert_eq!(progress.lag, Some(lag), "from {log_start}");
+            let found = progress.removed.map(|removed| (removed.offsets, removed.records));
+            assert_eq!(found, removed.map(|records| (10..log_start, records)));
+        }
+    }
+}
