@@ -18,8 +18,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Changes where replicas are placed; see [`Admin::placement`](crate::Admin::placement). Cheap to clone.
 ///
-/// A change returns once it is recorded, and the cluster carries it out in the background. Until all nodes run a version
-/// that has these calls, changes fail with [`Reason::FailedPrecondition`].
+/// A change returns once it is recorded, and the cluster carries it out in the background. Until all nodes run a
+/// version that has these calls, changes fail with [`Reason::FailedPrecondition`].
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {

@@ -1,4 +1,4 @@
-//! What this node contributes to a placement decision: which nodes can take replicas, and whether their racks are known.
+//! The input of a placement decision: which nodes can take replicas, and whether their racks are known.
 
 use std::time::Duration;
 
@@ -53,7 +53,8 @@ pub(crate) async fn wait_for_racks(local: &LocalNode) {
         }
     };
     if tokio::time::timeout(RACKS_WAIT, reported).await.is_err() {
-        tracing::warn!(nodes = ?unreported_racks(local), "placing replicas although the racks of some nodes are unknown");
+        let nodes = unreported_racks(local);
+        tracing::warn!(?nodes, "placing replicas although the racks of some nodes are unknown");
     }
 }
 

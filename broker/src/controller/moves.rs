@@ -1,6 +1,6 @@
 //! Partition moves. The leader of a partition carries out the move that the catalog describes, one step per tick, from
-//! whatever state it finds. So a new leader continues where the last one stopped, and a cancelled move is one more move.
-//! The same tick drives [`DiskPressure`] and [`LeaderBalancer`].
+//! whatever state it finds. So a new leader continues where the last one stopped, and a cancelled move is one more
+//! move. The same tick drives [`DiskPressure`] and [`LeaderBalancer`].
 //!
 //! ```text
 //!   replicas {1,2,3}, to {2,3,4}:   a copy slot ▸ add learner 4 ▸ it catches up ▸ voters {2,3,4}+self

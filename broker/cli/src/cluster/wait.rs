@@ -51,7 +51,7 @@ impl WaitArgs {
         if !self.wait {
             return Ok(());
         }
-        let bar = Progress::items(label.as_str(), 0);
+        let bar = Progress::items(label.as_str(), 1);
         let polls = async {
             let mut missing_since = None;
             loop {
@@ -59,7 +59,7 @@ impl WaitArgs {
                     Ok(State::Done) => return Ok(()),
                     Ok(State::Running { done, total, unit }) => {
                         missing_since = None;
-                        bar.set(done, total);
+                        bar.set(done, total.max(1)); // a bar of nothing would be full
                         bar.set_message(format!("({unit})"));
                     }
                     Ok(State::Missing(_))

@@ -1,6 +1,6 @@
 //! Partition moves. The catalog records the start and the completion of a move. A move in progress can be redirected,
-//! because its target node may be lost. A cancellation is a redirection to the old replicas: the group's voters may have
-//! changed already, and only a move changes them back safely.
+//! because its target node may be lost. A cancellation is a redirection to the old replicas: the group's voters may
+//! have changed already, and only a move changes them back safely.
 
 use std::collections::BTreeSet;
 

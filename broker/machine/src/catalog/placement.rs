@@ -49,7 +49,7 @@ impl Load {
         load
     }
 
-    /// Like [`Self::new`], for more partitions of `topic`. The per-topic counts are those of the partitions that it has.
+    /// Like [`Self::new`], for more partitions of `topic`. The per-topic counts start from those that it has.
     pub(super) fn for_topic(catalog: &Catalog, nodes: BTreeSet<NodeId>, topic: TopicId) -> Self {
         let mut load = Self::new(catalog, nodes);
         let groups = catalog.topic_by_id(topic).into_iter().flat_map(|topic| &topic.partitions);

@@ -109,6 +109,22 @@ fn new_topics_and_drains_use_as_many_racks_as_there_are() {
 }
 
 #[test]
+fn a_growing_topic_evens_out_its_own_leaders_and_keeps_to_the_racks() {
+    let mut cluster = Cluster::new("aabc");
+    cluster.create(1, 3);
+    for partitions in 2..=4 {
+        // Other topics fill the nodes in between.
+        cluster.create(3, 3);
+        let (name, unreachable) = ("t0".into(), vec![]);
+        cluster.ok(Command::GrowTopic { name, id: None, partitions, unreachable, node_replicas_max: 100 });
+    }
+    let groups = &cluster.0.topic_by_name("t0").unwrap().partitions;
+    let leaders: BTreeSet<NodeId> =
+        groups.iter().map(|group| cluster.0.partition(*group).unwrap().replicas[0]).collect();
+    assert_eq!((leaders.len(), cluster.racks_used()), (4, [3].into()));
+}
+
+#[test]
 fn an_invalid_rack_is_refused() {
     for rack in ["", "a b", "ä", &"a".repeat(65)] {
         let outcome = Cluster::new("a").0.apply(Command::SetRack { node: NodeId::new(1), rack: Some(rack.into()) });

@@ -1,5 +1,5 @@
-//! Limits the rate at which this node, as a leader, copies logs to the new replicas of moves. All copies share one rate.
-//! Replication to any other replica is never delayed.
+//! Limits the rate at which this node, as a leader, copies logs to the new replicas of moves. All copies share one
+//! rate. Replication to any other replica is never delayed.
 //!
 //! The limit is on the backlog. What is published during a copy travels on top of it, because otherwise a partition
 //! that grows faster than the limit could never be moved.

@@ -160,8 +160,8 @@ impl<P: Fn(usize, &[Slot], Slot, Slot) -> bool> Balancer<P> {
         has_changed
     }
 
-    /// A breadth-first search from each node, fullest first, for a node that has at least two items fewer. What a fuller
-    /// node has reached in vain is not visited again.
+    /// A breadth-first search from each node, fullest first, for a node that has at least two items fewer. What a
+    /// fuller node has reached in vain is not visited again.
     fn shortest_chain(&mut self) -> Option<Vec<Transfer>> {
         let fewest = *self.totals.iter().min()?;
         let mut starts: Vec<Slot> = self.nodes().filter(|node| self.totals[*node] >= fewest + 2).collect();
