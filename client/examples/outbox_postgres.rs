@@ -12,7 +12,7 @@
 use std::time::Duration;
 
 use busbar_client::{Client, OutboxRow, OutboxStore, Record, RelayHandle};
-use tokio_postgres::{Config, NoTls, Row};
+use tokio_postgres::{Config, NoTls, Row, config::TargetSessionAttrs};
 
 pub(crate) const SCHEMA: &str = "
     CREATE TABLE IF NOT EXISTS orders (
@@ -59,6 +59,8 @@ impl Database {
         // Without these, a server that vanishes without closing the connection would be noticed after hours.
         let timeout = Duration::from_secs(10);
         config.connect_timeout(timeout).keepalives_idle(timeout).tcp_user_timeout(2 * timeout);
+        // With several hosts, connect to the one that is the primary now.
+        config.target_session_attrs(TargetSessionAttrs::ReadWrite);
         Ok(Self { config, client: None })
     }
 

@@ -67,7 +67,7 @@ impl ConsumerBuilder {
         self
     }
 
-    /// The partitions to read. Default: all, including those that the topic gets later, which are read from their start.
+    /// The partitions to read. Default: all. Those that the topic gets later are then read too, from their start.
     pub fn partitions(mut self, partitions: impl Into<Vec<u32>>) -> Self {
         self.partitions = Some(partitions.into());
         self

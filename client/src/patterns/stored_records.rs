@@ -1,8 +1,8 @@
-//! Finds out whether a [`ResumableProducer`]'s name has stored a certain record in a partition, by reading the partition
-//! backwards from the last one.
+//! Finds out whether a [`ResumableProducer`]'s name has stored a certain record in a partition, by reading the
+//! partition backwards from the last one.
 //!
-//! The last record alone says how far the producer got, but not which records went to this partition: the topic may have
-//! had another partition count, or the records may have come from another source.
+//! The last record alone says how far the producer got, but not which records went to this partition: the topic may
+//! have had another partition count, or the records may have come from another source.
 //!
 //! The caller numbers its records in ascending order. The search ends at the producer's first record with the wanted
 //! number or a lower one, which after a crash is in its last batch.

@@ -157,7 +157,7 @@ async fn a_relay_resumes_the_first_releases_rows_whichever_count_they_were_sent_
     for sent_with in [2, 4] {
         let (cluster, client) = Cluster::with_topic(2).await;
         cluster.grow("t", 4);
-        // Partition 1 is complete. Its last row is in partition 1 with either count, so that row does not tell them apart.
+        // Partition 1 is complete. Its last row goes there with either count, so it does not tell them apart.
         let last = (0..60).rfind(|&number| partition_of(number, 4) == 1).expect("a row");
         let stored: Vec<usize> = (0..=last).filter(|&number| partition_of(number, sent_with) == 1).collect();
         let record = |&row: &usize| keyed(row).header(OUTBOX_SEQUENCE_HEADER, (row + 1).to_string()).partition(1);

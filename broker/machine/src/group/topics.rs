@@ -1,8 +1,8 @@
 //! The shard's topic metadata: names and partition counts, copied from the catalog by the shard's leader. A view of an
 //! older catalog is rejected, so that a lagging new leader can't delete a topic and its offsets.
 //!
-//! Invariant: when a topic grows, each group that refers to it gets offset 0 committed in the new partitions before they
-//! are assigned. So no member skips their first records, wherever it would start without a commit.
+//! Invariant: when a topic grows, each group that refers to it gets offset 0 committed in the new partitions before
+//! they are assigned. So no member skips their first records, wherever it would start without a commit.
 
 use std::ops::Range;
 

@@ -1,4 +1,4 @@
-//! A relay's progress in one topic: the partition counts that rows are sent with, and the rows stored in each partition.
+//! A relay's progress in one topic: the partition counts that rows are sent with, and the rows that are stored.
 //!
 //! Invariants:
 //! - A partition is asked for its last stored row before the relay sends it a row, and gets only later rows.

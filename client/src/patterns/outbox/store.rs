@@ -44,9 +44,9 @@ impl OutboxRow {
 /// provided that it is never reused (`AUTOINCREMENT`). The examples `outbox_sqlite.rs` and `outbox_postgres.rs` show
 /// both.
 ///
-/// A row has the same topic, key, value and `ce_id` header at each read, and is not returned once it is done. A restored
-/// database reuses sequences, and those fields are all that tells a new row from one that was relayed. So give each
-/// event a unique id, in its value or in `ce_id`.
+/// A row has the same topic, key, value and `ce_id` header at each read, and is not returned once it is done. A
+/// restored database reuses sequences, and those fields are all that tells a new row from one that was relayed. So give
+/// each event a unique id, in its value or in `ce_id`.
 ///
 /// ```
 /// use busbar_client::{OutboxRow, OutboxStore};
