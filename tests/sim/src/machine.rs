@@ -44,6 +44,8 @@ pub struct Machine {
     predecessors: u32,
     /// The node has lost all its data but is still configured with its old id.
     has_lost_data: bool,
+    /// The node has changed its addresses.
+    pub has_moved: bool,
 }
 
 struct Process {
@@ -133,6 +135,7 @@ impl Machine {
             disk_due: None,
             predecessors: 0,
             has_lost_data: false,
+            has_moved: false,
         }
     }
 
@@ -144,6 +147,11 @@ impl Machine {
     /// The node's peer address.
     pub fn peer_address(&self) -> &HostPort {
         &self.config.listen.peer_address
+    }
+
+    /// The configuration for the next start.
+    pub fn config_mut(&mut self) -> &mut Config {
+        &mut self.config
     }
 
     /// Starts the broker.

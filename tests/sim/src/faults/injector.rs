@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use busbar_storage::sim::Loss;
 
 use super::{
-    Fault, Kind, Victim, blocks,
+    Fault, Kind, Victim, blocks, identity,
     rot::{ends, rot, tear},
 };
 use crate::{
@@ -83,6 +83,17 @@ fn inject(world: &mut World, workload: &Workload, rng: &mut SimRng, fault: Fault
         Kind::LostDisk(machine_id) => {
             let hit = crash(world, Victim::Node(machine_id), || Loss::All);
             hit.iter().for_each(|machine_id| world.machine(*machine_id).lose_disk());
+            hit
+        }
+        Kind::WipedFirstNode(machine_id) => {
+            let hit = crash(world, Victim::Node(machine_id), || Loss::All);
+            hit.iter().for_each(|machine_id| identity::wipe_first_node(world.machine(*machine_id)));
+            hit
+        }
+        Kind::NewAddresses(victim) => {
+            let hit = lose_power(world, victim, || Loss::None);
+            identity::change_addresses(world, &hit, rng);
+            workload.update_nodes(&world.machines);
             hit
         }
         Kind::Rot(machine_id) => {

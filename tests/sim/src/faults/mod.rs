@@ -6,6 +6,7 @@
 //! only one machine.
 
 mod blocks;
+mod identity;
 mod injector;
 mod plan;
 mod rot;
@@ -72,6 +73,10 @@ pub enum Kind {
     LostState(MachineId),
     /// The node restarts with an empty disk.
     LostDisk(MachineId),
+    /// The same, with no peer in its configuration, so it would bootstrap a second cluster.
+    WipedFirstNode(MachineId),
+    /// The nodes restart with their data at new addresses, or at each other's.
+    NewAddresses(Victim),
     /// Some stored entries are corrupted.
     Rot(MachineId),
     /// Some stored blocks are faulty.
@@ -108,6 +113,8 @@ impl Kind {
             Self::Clock(..) => "clock jump",
             Self::LostState(_) => "lost state store",
             Self::LostDisk(_) => "lost disk",
+            Self::WipedFirstNode(_) => "wiped first node",
+            Self::NewAddresses(_) => "changed addresses",
             Self::Rot(_) => "rot",
             Self::Block(_, BlockFault::Stale) => "stale block",
             Self::Block(_, BlockFault::Misdirected) => "misdirected write",
@@ -145,6 +152,8 @@ impl Kind {
                 | Self::AtCheckpoint(_)
                 | Self::LostState(_)
                 | Self::LostDisk(_)
+                | Self::WipedFirstNode(_)
+                | Self::NewAddresses(_)
         )
     }
 

@@ -71,6 +71,7 @@ impl FaultProfile {
             at = self.add(&mut plan, rng, at) + rng.ms(pause_ms.clone());
         }
         plan.retain(|fault| fault.at < lasts);
+        super::identity::vary(&mut plan, rng);
         if self.damage == Damage::Rot {
             // In runs with bit rot, power losses also damage synced data.
             for fault in &mut plan {

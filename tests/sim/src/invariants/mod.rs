@@ -121,7 +121,9 @@ impl Invariants {
     pub fn check(&mut self, machines: &[Machine]) -> Result<(), String> {
         for machine in machines {
             let Some(node) = machine.node() else {
-                if let (Some(node), Some(logs)) = (machine.last_node(), machine.disk.engine()) {
+                if let (Some(node), Some(logs)) =
+                    (machine.last_node().filter(|_| !machine.has_lost_data()), machine.disk.engine())
+                {
                     self.all.iter_mut().for_each(|invariant| invariant.logs(node, &logs));
                 }
                 continue;

@@ -4,6 +4,7 @@
 mod consumer;
 mod final_read;
 mod member;
+mod names;
 mod operator;
 mod producer;
 mod progress;
@@ -11,7 +12,7 @@ mod progress;
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, LazyLock,
+        Arc, LazyLock, OnceLock,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
@@ -85,6 +86,8 @@ pub struct Workload {
     open: watch::Sender<bool>,
     network: Network,
     cluster_view: Arc<Mutex<ClusterView>>,
+    /// Later clients expect the id that the first ones found, because a wiped node may be all that they reach.
+    cluster_id: Arc<OnceLock<String>>,
     rng: Arc<Mutex<SimRng>>,
     processes: Arc<AtomicU32>,
     in_flight: Arc<AtomicU64>,
@@ -101,6 +104,7 @@ impl Workload {
             open: watch::Sender::new(false),
             network,
             cluster_view: Arc::default(),
+            cluster_id: Arc::default(),
             rng: Arc::new(Mutex::new(rng)),
             processes: Arc::default(),
             in_flight: Arc::default(),
@@ -151,11 +155,19 @@ impl Workload {
         let mut rng = self.rng();
         loop {
             let entropy = Arc::new(SeededEntropy::new(rng.draw()));
-            let env =
-                Env::new(Arc::new(SystemClock), entropy).with_dialer(Arc::new(self.network.interface(machine_id)));
-            let servers = self.cluster_view.lock().servers.clone();
-            match Client::builder().servers(&*servers).env(env).build().await {
-                Ok(client) => return client,
+            let interface = self.network.interface(machine_id);
+            let names = names::Names { cluster_view: self.cluster_view.clone(), interface };
+            let mut builder = Client::builder().servers(names.servers());
+            if let Some(id) = self.cluster_id.get() {
+                builder = builder.cluster_id(id);
+            }
+            match builder.env(Env::new(Arc::new(SystemClock), entropy).with_dialer(Arc::new(names))).build().await {
+                Ok(client) => {
+                    if let Some(id) = client.cluster_id() {
+                        self.cluster_id.get_or_init(|| id.to_owned());
+                    }
+                    return client;
+                }
                 Err(error) => tracing::debug!(%error, "a client can't connect yet"),
             }
             tokio::time::sleep(rng.ms(50..500)).await;
