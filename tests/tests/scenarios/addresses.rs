@@ -105,6 +105,22 @@ async fn single_nodes_move_and_swap_addresses_under_load() -> anyhow::Result<()>
     finish(cluster, &client, load).await
 }
 
+/// It has no topic watch that would tell it.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_only_administers_learns_a_new_address() -> anyhow::Result<()> {
+    let mut cluster = ProcessCluster::start(3).await?;
+    let admin = cluster.client().await?.admin();
+    cluster.kill(1).await?;
+    relocate(&mut cluster, &[(1, free_addresses()?)])?;
+    cluster.restart(1).await?;
+    eventually(LIMIT, "the client reaches node 1", || async {
+        admin.list_topics().await?;
+        Ok(admin.describe_replicas(1).await.map(drop)?)
+    })
+    .await?;
+    cluster.finish().await
+}
+
 async fn all_move_at_once(mut cluster: ProcessCluster) -> anyhow::Result<()> {
     let resolver = Arc::new(Resolver::default());
     resolver.point_at(&cluster.node(1)?.address);

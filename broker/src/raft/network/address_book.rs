@@ -49,6 +49,13 @@ impl AddressBook {
         changes
     }
 
+    /// Forgets the address that a node has announced. It has been downgraded, and can't announce a later one.
+    pub(crate) fn forget_announced(&self, node: NodeId) {
+        if let Some(known) = self.0.write().get_mut(&node) {
+            known.remove(&Source::Announced);
+        }
+    }
+
     /// Forgets the nodes for which `is_gone` holds.
     pub(crate) fn forget(&self, is_gone: impl Fn(NodeId) -> bool) {
         self.0.write().retain(|node, _| !is_gone(*node));
@@ -101,6 +108,8 @@ mod tests {
         assert!(book.is_uncertain(ONE));
         book.record(ONE, Source::Registered, "new:1");
         assert!(!book.is_uncertain(ONE));
+        book.forget_announced(ONE);
+        assert!(book.record(ONE, Source::Registered, "newer:1"));
     }
 
     #[test]

@@ -92,7 +92,11 @@ impl Links {
     /// really moved, that connection ends within seconds.
     pub(crate) fn accept(&self, hello: &wire::Hello) -> Result<(), wire::Failed> {
         let (node, address) = (NodeId::new(hello.node), &hello.peer_address);
-        if node == self.identity.node || address.is_empty() {
+        if node == self.identity.node {
+            return Ok(());
+        }
+        if address.is_empty() {
+            self.addresses.forget_announced(node);
             return Ok(());
         }
         let connected = self.open.lock().get(&(node, Lane::Control)).and_then(Link::remote);
