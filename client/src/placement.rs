@@ -6,10 +6,10 @@ use busbar_proto::{
     Reason, Refusal, limits,
     ops::{self, placement_client::PlacementClient},
 };
-use tonic::{Code, Response, Status, transport::Channel};
+use tonic::{Code, Response, Status};
 
 use crate::{
-    cluster::{Call, Cluster, Repeat},
+    cluster::{Call, Cluster, Repeat, channel::Channel},
     error::ClientError,
 };
 
