@@ -4,7 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use busbar_machine::catalog::{Catalog, FeatureLevel};
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId};
-use busbar_storage::LogEngine;
+use busbar_storage::{LogEngine, vfs::Vfs};
 
 use super::{
     catalog::ReplicatedCatalog,
@@ -32,6 +32,8 @@ pub(crate) struct LocalNode {
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) tasks: Tasks,
     pub(crate) engine: LogEngine,
+    /// The file system of the data directory.
+    pub(crate) files: Arc<dyn Vfs>,
     /// Stores checkpoints.
     pub(crate) store: Arc<dyn StateStore>,
     /// The peer addresses of the other nodes.

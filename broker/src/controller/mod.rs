@@ -17,6 +17,8 @@
 //! | `erasure` | removes deleted records from the disk | |
 //! | `compaction` | compacts partitions | |
 //! | `repair` | repairs known damage from other replicas | `supervisor`, `offset_range` |
+//! | `rollback` | lets replicas catch up after a restore | |
+//! | `conflicts` | stops, archives and replaces replicas with another history | `removal` |
 //! | `scrub` | searches segments for damage | |
 //! | `tombstones` | advances tombstone horizons | |
 //! | `catalog_voters` | maintains the catalog's Raft membership | |
@@ -24,6 +26,7 @@
 
 mod catalog_voters;
 mod compaction;
+mod conflicts;
 mod copy_slots;
 pub(crate) mod discovery;
 mod disk_pressure;
@@ -45,6 +48,7 @@ pub(crate) mod registration;
 mod removal;
 mod repair;
 mod retention;
+mod rollback;
 mod scrub;
 mod shard_growth;
 pub(crate) mod stale_replica;
@@ -56,6 +60,7 @@ use std::sync::Arc;
 use crate::cluster::LocalNode;
 use catalog_voters::CatalogVoters;
 use compaction::CompactionController;
+use conflicts::ConflictController;
 use discovery::Discovery;
 use disk_pressure::DiskPressure;
 use erasure::ErasureController;
@@ -70,6 +75,7 @@ use reconcile::Reconciler;
 use registration::Registration;
 use repair::RepairController;
 use retention::RetentionController;
+use rollback::RollbackController;
 use scrub::Scrubber;
 use shard_growth::ShardGrowth;
 use supervisor::Supervisor;
@@ -90,6 +96,8 @@ impl Controllers {
         let init_permits = InitPermits::new();
         let reconciler = Reconciler::new(node.clone(), supervisor.clone(), disk_pressure.clone(), init_permits.clone());
         let tasks = &node.tasks;
+        ConflictController::start(node.clone());
+        tasks.spawn("rollback", RollbackController::new(node.clone()).run());
         tasks.spawn("reconcile", Arc::new(reconciler).run());
         tasks.spawn("discovery", Discovery::new(node.clone()).run());
         tasks.spawn("register", Registration::new(node.clone()).run());

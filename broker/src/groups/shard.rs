@@ -120,6 +120,7 @@ impl Shard {
         if self.group.shared().applied().at.term != leadership.term {
             return Err(no_leader());
         }
+        self.group.require_one_history()?;
         Ok(leadership.term)
     }
 

@@ -28,7 +28,7 @@ use crate::{
     raft::{
         Group, GroupOptions, RaftTiming, Registry,
         network::{Links, rpc_client::RpcClient, server::PeerServer},
-        recovery::rebuild::StoredGroup,
+        recovery::{rebuild::StoredGroup, rollback::Rollback},
     },
     service::{Broker, peers::PeerHandler},
     telemetry::Metrics,
@@ -77,8 +77,8 @@ impl Node {
         engine.set_repair_source(wiring::repair_source(&identity, &addresses, &seed_addresses, &rpc));
         let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
         let links = Arc::new(Links::new(identity.clone(), addresses.clone(), net, tasks.child(), reply_deadline));
-        let registry = Arc::new(Registry::default());
-        let hooks = Arc::new(PeerHandler::new(engine.clone()));
+        Rollback::start(&links, disk.files(), &dir.log(), &engine, &tasks);
+        let (registry, hooks) = (Arc::new(Registry::default()), Arc::new(PeerHandler::new(engine.clone())));
         let watch = wiring::watch_peers(&config, membership.node, &registry, &links, &clock, &tasks);
         let peers = PeerServer::new(identity.clone(), registry.clone(), watch, tasks.clone(), hooks.clone());
         grpc::serve_peers(listeners.peers, peers, clock.clone(), &tasks);
@@ -107,6 +107,7 @@ impl Node {
             metrics: Metrics::new(clock.clone()),
             serving: Serving::default(),
             advertised: listeners.advertised,
+            files: disk.files(),
             config,
             identity,
             clock,
@@ -175,6 +176,7 @@ impl Node {
         tokio::select! {
             biased;
             reason = reported => reason,
+            conflict = self.local.registry.conflicts().wait_fatal() => conflict,
             catalog = self.local.catalog.wait_failed() => catalog,
         }
     }

@@ -250,6 +250,7 @@ impl Replica {
 
     fn check(&self, batch: &ChunkedBatch) -> Result<BatchHeader, Refusal> {
         self.check_disk()?;
+        self.group.require_one_history()?;
         let limit = self.settings.read().batch_bytes_max(|| self.clock.now()) as usize;
         if batch.len() > limit {
             let message = format!("a batch of {} bytes is over the topic's limit of {limit}", batch.len());
@@ -289,7 +290,7 @@ impl Replica {
         if self.group.shared().applied().at.term != leadership.term {
             return Err(no_leader());
         }
-        Ok(())
+        self.group.require_one_history()
     }
 
     /// Waits at most `timeout` for the high watermark to reach `offset`. A follower can be slightly behind the replica

@@ -11,7 +11,12 @@ use super::{
     failover::{heartbeat_suppression::HeartbeatSuppression, lease::LeaderLease, transfer::LeaderTransfer},
     follower_reads::ReaderCount,
     hibernation::ticks::Ticks,
-    recovery::{divergence::Divergence, replica_tombstone::VoteRestriction},
+    recovery::{
+        conflict::{Conflicts, check::ConflictCheck},
+        divergence::Divergence,
+        replica_tombstone::VoteRestriction,
+        rollback::{Phase, Rollback, catch_up::CatchUp},
+    },
     types::{RaftVote, Snapshot, SnapshotMeta},
     workarounds,
 };
@@ -25,26 +30,42 @@ pub(crate) struct RaftControl {
     pub(crate) heartbeats: HeartbeatSuppression,
     pub(crate) transfer: LeaderTransfer,
     pub(crate) divergence: Divergence,
+    pub(crate) catch_up: Arc<CatchUp>,
+    pub(crate) conflict: ConflictCheck,
     pub(crate) readers: ReaderCount,
 }
 
+/// The parts that [`RaftControl::new`] needs.
+pub(crate) struct ControlParts {
+    pub(crate) core: CoreHandle,
+    pub(crate) log: GroupLog,
+    /// The group acknowledges from memory.
+    pub(crate) lazy: bool,
+    pub(crate) replica_tombstone: Option<Position>,
+    pub(crate) rollback: Arc<Rollback>,
+    pub(crate) conflicts: Arc<Conflicts>,
+}
+
 impl RaftControl {
-    /// `lazy_log` is the group's log if the group acknowledges from memory. Only such a log can diverge.
-    pub(crate) fn new(core: CoreHandle, lazy_log: Option<GroupLog>, replica_tombstone: Option<Position>) -> Self {
+    pub(crate) fn new(parts: ControlParts) -> Self {
+        let ControlParts { core, log, lazy, replica_tombstone, rollback, conflicts } = parts;
         let core = Arc::new(core);
+        let catch_up = Arc::new(CatchUp::new(core.clone(), log.clone(), rollback.clone(), lazy));
         Self {
             ticks: Ticks::new(core.clone()),
-            vote_restriction: VoteRestriction::new(core.clone(), replica_tombstone),
+            vote_restriction: VoteRestriction::new(core.clone(), replica_tombstone, catch_up.clone()),
             lease: LeaderLease::new(core.clone()),
             heartbeats: HeartbeatSuppression::new(core.clone()),
             transfer: LeaderTransfer::new(core.clone()),
-            divergence: Divergence::new(core.clone(), lazy_log),
+            divergence: Divergence::new(core.clone(), lazy.then(|| log.clone())),
+            catch_up,
+            conflict: ConflictCheck::new(core.clone(), log, conflicts, rollback, lazy),
             readers: ReaderCount::default(),
             core,
         }
     }
 
-    /// Starts an election with a pre-vote, unless the replica tombstone forbids it. The pre-vote fails while a quorum
+    /// Starts an election with a pre-vote, unless the vote restriction forbids it. The pre-vote fails while a quorum
     /// knows a live leader.
     pub(crate) async fn campaign(&self) {
         if !self.vote_restriction.is_active() {
@@ -52,7 +73,7 @@ impl RaftControl {
         }
     }
 
-    /// Campaigns in place of the transfer target that the leader of `vote` named, unless the replica tombstone forbids
+    /// Campaigns in place of the transfer target that the leader of `vote` named, unless the vote restriction forbids
     /// it. Does nothing if the leader has changed.
     pub(crate) async fn take_over_transfer(&self, vote: RaftVote) {
         if !self.vote_restriction.is_active() {
@@ -63,7 +84,10 @@ impl RaftControl {
     /// Installs a checkpoint from the leader of `vote`. Returns this replica's vote afterwards.
     pub(crate) async fn install_checkpoint(&self, vote: RaftVote, checkpoint: Checkpoint) -> Result<RaftVote, String> {
         let (raft, at) = (self.core.raft(), checkpoint.at);
-        if !self.divergence.check_checkpoint(&at) {
+        if self.catch_up.phase() == Phase::Surveying {
+            return Err("this replica does not know yet what it has lost in a restore".to_owned());
+        }
+        if !self.divergence.check_checkpoint(&at) || !self.conflict.admits_checkpoint(&vote, &at) {
             return Err("the group is stopping on this node".to_owned());
         }
         workarounds::commit_before_install(raft, vote, at).await?;

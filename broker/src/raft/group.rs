@@ -22,13 +22,13 @@ use super::{
         shared::{Applier as _, Shared},
         state_machine::{StateMachine, StateMachineParts},
     },
-    control::RaftControl,
+    control::{ControlParts, RaftControl},
     core_handle::CoreHandle,
     handle::GroupHandle,
     leadership::LeadershipWatch,
     machine::Machine,
     network::{Links, client::NetworkFactory},
-    recovery::fatal::FailureReason,
+    recovery::{fatal::FailureReason, rollback::catch_up},
     registry::Registry,
     types::{GroupError, RaftTiming},
 };
@@ -92,7 +92,9 @@ impl<M: Machine> Group<M> {
         let failed = |message: String| GroupError { group: id, message };
         wait_until_durable(&log).await.map_err(|error| failed(error.to_string()))?;
         let replica_tombstone = log.replica_tombstone();
-        let config = timing.to_config(format!("group-{id}"), lazy, replica_tombstone.is_none());
+        let rollback = links.rollback().clone();
+        let is_in_doubt = catch_up::prepare(&rollback, id, &log);
+        let config = timing.to_config(format!("group-{id}"), replica_tombstone.is_none() && !is_in_doubt);
         let config = config.map_err(|error| failed(error.to_string()))?;
         let shared = Arc::new(Shared::new(machine));
         let mark_floor = Arc::new(AtomicU64::new(0));
@@ -107,7 +109,8 @@ impl<M: Machine> Group<M> {
         let read_retry = ReadRetry::disabled();
         let log_store = LogStore::new(log.clone(), mark_floor, lazy, read_retry.clone());
         let (checkpoints, exited) = (machine.checkpoints(), machine.exited());
-        let network = NetworkFactory { group: id, links, checkpoints: Some(checkpoints.clone()) };
+        let network = NetworkFactory::new(id, links, Some(checkpoints.clone()));
+        let followers = network.followers.clone();
         let raft = Raft::new(node.get(), config, network, log_store, machine).await;
         let raft = raft.map_err(|fatal| failed(fatal.to_string()))?;
         read_retry.enable();
@@ -121,11 +124,10 @@ impl<M: Machine> Group<M> {
                 log.allow_retire_to(applied);
             }
         }
-        let core = CoreHandle::new(raft.clone(), exited);
-        let control = Arc::new(RaftControl::new(core, lazy.then(|| log.clone()), replica_tombstone));
+        let (core, conflicts) = (CoreHandle::new(raft.clone(), exited), registry.conflicts().clone());
+        let parts = ControlParts { core, log: log.clone(), lazy, replica_tombstone, rollback, conflicts };
+        let control = Arc::new(RaftControl::new(parts));
         registry.insert(id, control.clone());
-        let failure = FailureReason::default();
-        let applier = shared.clone();
         let leadership = LeadershipWatch::new(node, &control.core);
         let handle = GroupHandle {
             id,
@@ -133,13 +135,14 @@ impl<M: Machine> Group<M> {
             raft,
             leadership,
             control,
-            applier,
+            followers,
+            applier: shared.clone(),
             checkpoints,
             log,
             store,
             registry,
             read_retry,
-            failure,
+            failure: FailureReason::default(),
             tasks,
             stopped: OnceLock::new(),
         };

@@ -2,13 +2,13 @@
 //! Replica moves, reports and reconciliation use them for partitions and other groups alike.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     sync::{Arc, OnceLock},
     time::Duration,
 };
 
 use busbar_peer as wire;
-use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Term};
+use busbar_proto::{GroupId, LogIndex, LogPosition, NodeId, Reason, Refusal, Term};
 use busbar_storage::GroupLog;
 use openraft::{
     Instant as _,
@@ -26,11 +26,12 @@ use super::{
     follower_reads::ReaderGuard,
     leadership::{Leadership, LeadershipWatch},
     machine::Applied,
-    network::Links,
+    network::{Links, followers::FollowerStatuses},
     proposal::{ProposeError, Proposed},
     recovery::{
         fatal::{self, FailureReason},
         replay::Replay,
+        rollback::Phase,
     },
     registry::Registry,
     types::{GroupError, LogId, Proposal},
@@ -43,6 +44,9 @@ pub(super) const APPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long a replay for a peer may take. The peer waits three times as long, and a stored checkpoint may do for it.
 const REPLAY_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// When a client should try a partition with two histories again.
+const CONFLICT_RETRY_AFTER: Duration = Duration::from_millis(500);
+
 /// How far a replica is behind.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Lag {
@@ -53,7 +57,7 @@ pub struct Lag {
     /// The number of entries that the replica is not known to have.
     pub entries: u64,
     /// The time since its last response in this group, or zero while the group sleeps. `None` if it has never responded
-    /// to this leader.
+    /// to this leader, is catching up after a restore, or is in conflict.
     pub since_response: Option<Duration>,
 }
 
@@ -80,6 +84,7 @@ pub struct GroupHandle {
     /// Kept here so that the leadership check of each publish does not clone a watch.
     pub(super) leadership: LeadershipWatch,
     pub(super) control: Arc<RaftControl>,
+    pub(super) followers: Arc<FollowerStatuses>,
     pub(super) applier: Arc<dyn Applier>,
     pub(super) checkpoints: Arc<Checkpoints>,
     pub(super) log: GroupLog,
@@ -194,6 +199,7 @@ impl GroupHandle {
         let acked = metrics.heartbeat.unwrap_or_default();
         let asleep = self.control.ticks.is_asleep();
         let since_response = |node: &u64| match acked.get(node).copied().flatten() {
+            _ if self.followers.find(|follower, _| follower.get() == *node).is_some() => None,
             // The replica was caught up when the group fell asleep, and its node is still watched.
             Some(_) if asleep => Some(Duration::ZERO),
             acked => acked.map(|at| at.into_inner().elapsed()),
@@ -309,6 +315,33 @@ impl GroupHandle {
     /// segments.
     pub fn needs_rebuild(&self) -> bool {
         self.control.divergence.needs_rebuild()
+    }
+
+    /// Fails while a follower reports another history than this leader's. The group is not served then.
+    ///
+    /// # Errors
+    /// [`Reason::NoLeader`], so that clients retry until an operator has resolved the conflict.
+    pub fn require_one_history(&self) -> Result<(), Refusal> {
+        let Some(node) = self.followers.find(|_, status| status == wire::append_reply::Status::Conflict) else {
+            return Ok(());
+        };
+        let message = format!(
+            "the partition has two histories, and is not served until an operator resolves that: see the log of node \
+             {node}"
+        );
+        Err(Refusal::new(Reason::NoLeader, message).retry_after(CONFLICT_RETRY_AFTER))
+    }
+
+    /// Whether this replica may lack entries that it has acknowledged, because the node was restored from an older copy.
+    pub fn is_catching_up(&self) -> bool {
+        self.control.catch_up.phase() != Phase::Current
+    }
+
+    /// Takes the next step of the recovery from a rollback, if it can. `others` are the other nodes that may vote in
+    /// the group. Returns the new phase if there is one. Cancel safe.
+    pub(crate) async fn catch_up(&self, others: &BTreeSet<NodeId>, links: &Links) -> Option<Phase> {
+        let phase = self.control.core.stopping().run_until_cancelled(self.control.catch_up.advance(others, links));
+        phase.await.flatten()
     }
 
     /// After the Raft core of a leader has failed, makes the other voters elect a new leader at once. Has no effect if

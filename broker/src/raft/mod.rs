@@ -36,5 +36,5 @@ pub use handle::{GroupHandle, Lag, Progress};
 pub use leadership::{Leadership, LeadershipWatch};
 pub use machine::{Applied, Machine};
 pub use proposal::{ProposeError, Proposed};
-pub use registry::Registry;
+pub use registry::{Recovering, Registry};
 pub use types::{GroupError, Proposal, RaftTiming};

@@ -115,15 +115,8 @@ impl RaftTiming {
     /// openraft's configuration for a group whose Raft log is the message log. The application decides when to
     /// checkpoint, and everything up to the checkpoint may be purged.
     ///
-    /// * `lazy`: appends are acknowledged from memory, so a restarted follower may have lost acknowledged entries and
-    ///   must get them again. In other groups that is an error.
-    /// * `may_campaign`: whether the replica may campaign from the start.
-    pub(crate) fn to_config(
-        self,
-        name: String,
-        lazy: bool,
-        may_campaign: bool,
-    ) -> Result<Arc<Config>, openraft::ConfigError> {
+    /// `may_campaign` says whether the replica may campaign from the start.
+    pub(crate) fn to_config(self, name: String, may_campaign: bool) -> Result<Arc<Config>, openraft::ConfigError> {
         let config = Config {
             cluster_name: name,
             heartbeat_interval: self.heartbeat_ms,
@@ -139,7 +132,8 @@ impl RaftTiming {
             install_snapshot_timeout: 10_000,
             enable_pre_vote: Some(true),
             enable_elect: may_campaign,
-            allow_log_reversion: Some(lazy),
+            // A follower loses acknowledged entries in a rollback, or in a power loss if it acknowledges from memory.
+            allow_log_reversion: Some(true),
             // A restarted leader must not resume its term before its applied state is rebuilt.
             enable_leader_restore: Some(false),
             // It would suppress the first heartbeats of a leader that wakes. `HeartbeatSuppression` replaces it.

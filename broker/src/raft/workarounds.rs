@@ -11,7 +11,7 @@
 //! | It sleeps for 1 µs after a log write, which tokio rounds up to 1 ms or more. | `adapter/runtime.rs` |
 //! | It counts the time that a group was asleep as time without a quorum. | `failover/heartbeat_suppression.rs` |
 //! | The metrics of a failed core still show it as the leader. | `recovery/fatal.rs` |
-//! | It assumes that committed entries are the same on all replicas. | `recovery/divergence.rs` |
+//! | It assumes that committed entries are the same on all replicas. | `recovery/divergence.rs`, `recovery/conflict` |
 //! | It does not initialize a group that has a vote. | `recovery/rebuild.rs` |
 
 use std::time::Duration;
@@ -36,8 +36,12 @@ use super::{
 use crate::env::Tasks;
 
 /// Longest wait of a transfer target for the entries that it lacks. The leader keeps sending them and accepts no new
-/// ones. Also the longest wait for the core in [`step_down`].
+/// ones. Also the longest wait for the core in [`step_down`] and [`raise_term`].
 const TRANSFER_STEP_TIMEOUT: Duration = Duration::from_millis(300);
+
+/// The candidate of a vote that only raises the term. No node has this id. An openraft leader that learns of a higher
+/// vote for itself does not step down.
+const NO_CANDIDATE: u64 = 0;
 
 /// Ends the lease of the leader of `vote` on this replica. Does nothing if the leader has changed.
 ///
@@ -73,11 +77,31 @@ pub(super) async fn campaign_as_transfer_target(core: &CoreHandle, vote: RaftVot
 /// only replica with the whole log, so that no other can win. So it votes for an invented candidate in the next term.
 /// That makes it a follower, which can campaign. The unused vote is harmless.
 pub(super) async fn step_down(core: &CoreHandle) {
-    let invented = RaftVote::new(core.vote().leader_id().term() + 1, core.id().wrapping_add(1));
+    let invented = RaftVote::new(core.vote().leader_id().term() + 1, NO_CANDIDATE);
     let request =
         VoteRequest::<TypeConfig> { vote: invented, last_log_id: core.last_log_id(), leadership_transfer: true };
     // The core refuses if the log has grown or the leader has changed. The next failover scan then decides again.
     let _ = tokio::time::timeout(TRANSFER_STEP_TIMEOUT, core.raft().vote(request)).await;
+}
+
+/// Raises this replica's term to `term`, in which it then grants no vote. Returns whether it has that term.
+///
+/// openraft learns terms only from elections and leaders. So the replica votes for an invented candidate.
+pub(super) async fn raise_term(core: &CoreHandle, term: u64) -> bool {
+    if core.vote().leader_id().term() >= term {
+        return true;
+    }
+    let vote = RaftVote::new(term, NO_CANDIDATE);
+    let request = VoteRequest::<TypeConfig> { vote, last_log_id: core.last_log_id(), leadership_transfer: true };
+    let response = tokio::time::timeout(TRANSFER_STEP_TIMEOUT, core.raft().vote(request)).await;
+    matches!(response, Ok(Ok(response)) if response.vote.leader_id().term() >= term)
+}
+
+/// The higher vote that a follower has returned to the leader `node`, in a form that makes that leader step down.
+///
+/// openraft's leader would continue in the higher term if the vote is for itself, as one from before a restore can be.
+pub(super) fn deposing(vote: RaftVote, node: u64) -> RaftVote {
+    if *vote.leader_id().node_id() == node { RaftVote::new(vote.leader_id().term(), NO_CANDIDATE) } else { vote }
 }
 
 /// Waits briefly until the log of a transfer target reaches `last`.

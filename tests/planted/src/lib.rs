@@ -61,6 +61,8 @@ bugs! {
     StaleCommit = "stale-commit",
     /// A journal file is recycled before its records are durable in segments.
     RecycleEarly = "recycle-early",
+    /// A node that was restored from an older copy votes and acknowledges as if it had lost nothing.
+    TrustRestoredLog = "trust-restored-log",
 }
 
 /// The chosen bug's index plus one, or 0 for none.

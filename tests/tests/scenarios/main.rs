@@ -37,6 +37,7 @@ mod publish_subscribe;
 mod readiness;
 mod released;
 mod request_reply;
+mod restore;
 mod retention;
 mod simulation;
 mod stock_grpc;

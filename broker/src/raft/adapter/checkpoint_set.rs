@@ -57,7 +57,7 @@ impl Checkpoints {
         Self { group, store, log, tasks, rows: Mutex::new(rows), purge_limit, start_index, missed }
     }
 
-    pub(super) fn log(&self) -> &GroupLog {
+    pub(crate) fn log(&self) -> &GroupLog {
         &self.log
     }
 

@@ -23,12 +23,16 @@ use std::{
 
 use busbar_proto::NodeId;
 use openraft::{Instant as _, async_runtime::watch::WatchReceiver as _};
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{contact::PeerContact, state::TickState};
-use crate::raft::{
-    core_handle::CoreHandle,
-    types::{LogId, RaftVote},
+use crate::{
+    env::clock::deadline_after,
+    raft::{
+        core_handle::CoreHandle,
+        types::{LogId, RaftVote},
+    },
 };
 
 /// How long a proposal waits for a quorum to confirm the leader after the group has slept.
@@ -49,12 +53,19 @@ pub(crate) struct Ticks {
     /// The last log index when the replica fell asleep.
     slept_at: AtomicU64,
     contact: PeerContact,
+    peer_started_at: Mutex<Option<Instant>>,
 }
 
 impl Ticks {
     /// Starts awake.
     pub(crate) fn new(core: Arc<CoreHandle>) -> Self {
-        Self { core, state: TickState::new(), slept_at: AtomicU64::new(0), contact: PeerContact::default() }
+        Self {
+            core,
+            state: TickState::new(),
+            slept_at: AtomicU64::new(0),
+            contact: PeerContact::default(),
+            peer_started_at: Mutex::default(),
+        }
     }
 
     fn set_ticking(&self, on: bool) {
@@ -65,9 +76,9 @@ impl Ticks {
         self.state.is_asleep()
     }
 
-    /// When the replica last woke.
+    /// When the replica last woke, or as a leader learned of a new process of a peer.
     pub(crate) fn woken_at(&self) -> Option<Instant> {
-        self.state.woken_at()
+        self.state.woken_at().max(*self.peer_started_at.lock())
     }
 
     pub(crate) fn contact(&self) -> &PeerContact {
@@ -105,6 +116,8 @@ impl Ticks {
     /// Handles a new process of `peer`: a leader sends heartbeats until every member has responded. Followers sleep on.
     pub(crate) async fn wake_if_leader(&self, peer: NodeId) {
         if self.core.is_leader() {
+            // A leader without a quorum resumes its heartbeats: a restored peer can't campaign, and waits for them.
+            *self.peer_started_at.lock() = Some(deadline_after(Duration::ZERO));
             // An error means that the group has stopped.
             let _ = self.core.raft().trigger().reset_backoff([peer.get()]).await;
             self.wake_and_heartbeat().await;

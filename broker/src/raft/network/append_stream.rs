@@ -10,7 +10,11 @@
 
 use std::{collections::VecDeque, sync::Arc};
 
-use busbar_peer::{self as wire, Frame, append_reply, frame::Body};
+use busbar_peer::{
+    self as wire, Frame,
+    append_reply::{self, Status},
+    frame::Body,
+};
 use busbar_proto::GroupId;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
 use openraft::{
@@ -22,12 +26,23 @@ use tokio::task::coop::unconstrained;
 
 use super::protocol::{WINDOW_REQUESTS, failed};
 use crate::{
-    raft::{adapter::convert, control::RaftControl, core_handle::RaftHandle, types::TypeConfig},
+    raft::{
+        adapter::convert, control::RaftControl, core_handle::RaftHandle, recovery::rollback::Phase, registry::Registry,
+        types::TypeConfig,
+    },
     util::channel::{Receiver, Sender},
 };
 
-type Request = AppendEntriesRequest<TypeConfig>;
 type Outcome = Result<StreamAppendResult<TypeConfig>, RaftError<TypeConfig>>;
+
+const STOPPING: &str = "the group is stopping on this node";
+
+/// A leader's request.
+pub(crate) struct Request {
+    pub(crate) append: AppendEntriesRequest<TypeConfig>,
+    /// Set in the first request of a stream, unless the leader runs an older version.
+    pub(crate) start: Option<wire::StreamStart>,
+}
 
 /// A request that was passed to the core.
 struct Call<'a> {
@@ -36,7 +51,7 @@ struct Call<'a> {
 }
 
 impl<'a> Call<'a> {
-    async fn start(raft: &'a RaftHandle, sequence: u64, request: Request) -> Self {
+    async fn start(raft: &'a RaftHandle, sequence: u64, request: AppendEntriesRequest<TypeConfig>) -> Self {
         let call = async move {
             let previous = request.prev_log_id;
             let last = request.entries.last().map(|entry| entry.log_id()).or(previous);
@@ -75,8 +90,9 @@ pub(crate) async fn append_stream(
         tokio::select! {
             biased;
             () = &mut stopping => {
-                let next = || requests.try_recv().ok().map(|(sequence, _)| sequence);
-                refused = calls.pop_front().map(|call| call.sequence).or(refused).or_else(next);
+                let mut next = || requests.try_recv().ok().map(|(sequence, _)| sequence);
+                let stop = |sequence| (sequence, failed(STOPPING));
+                refused = calls.pop_front().map(|call| stop(call.sequence)).or(refused).or_else(|| next().map(stop));
                 break;
             }
             () = oldest(&mut calls), if !calls.is_empty() => {
@@ -94,31 +110,41 @@ pub(crate) async fn append_stream(
                     is_open = false;
                     continue;
                 };
-                if admit(&control, &request).await {
-                    calls.push_back(Call::start(control.core.raft(), sequence, request).await);
-                } else {
-                    (is_open, refused) = (false, Some(sequence));
+                match refusal(&control, &request).await {
+                    None => calls.push_back(Call::start(control.core.raft(), sequence, request.append).await),
+                    Some(body) => (is_open, refused) = (false, Some((sequence, body))),
                 }
             }
         }
     }
-    if let Some(sequence) = refused {
-        let body = Some(failed("the group is stopping on this node"));
-        drop(output.send(Frame { group: group.get(), sequence, stream: 0, body }).await);
+    if let Some((sequence, body)) = refused {
+        drop(output.send(Frame { group: group.get(), sequence, stream: 0, body: Some(body) }).await);
     }
 }
 
-/// Returns whether the group accepts the request, and wakes the group if the request has entries.
-async fn admit(control: &RaftControl, request: &Request) -> bool {
-    let is_consistent = control.divergence.check_append(request).await;
-    if !is_consistent || control.core.stopping().is_cancelled() {
-        return false;
+/// The response to a request that the group does not accept. Otherwise wakes the group if the request has entries.
+async fn refusal(control: &RaftControl, request: &Request) -> Option<Body> {
+    if !control.catch_up.admits(request).await {
+        return Some(refuse_with(Status::CatchingUp));
+    }
+    if !control.divergence.check_append(&request.append).await {
+        return Some(failed(STOPPING));
+    }
+    if !control.conflict.admits(request).await {
+        return Some(refuse_with(Status::Conflict));
+    }
+    if control.core.stopping().is_cancelled() {
+        return Some(failed(STOPPING));
     }
     // A heartbeat does not wake the group, because it may have been in flight when the group fell asleep.
-    if !request.entries.is_empty() {
+    if !request.append.entries.is_empty() {
         control.ticks.wake();
     }
-    true
+    None
+}
+
+fn refuse_with(status: Status) -> Body {
+    Body::AppendReply(wire::AppendReply { result: None, unread: true, status: status.into() })
 }
 
 fn response(group: GroupId, control: &RaftControl, outcome: Outcome) -> Body {
@@ -133,13 +159,22 @@ fn response(group: GroupId, control: &RaftControl, outcome: Outcome) -> Body {
     };
     // Every node reads the catalog.
     let unread = group != GroupId::CATALOG && control.readers.is_zero();
-    Body::AppendReply(wire::AppendReply { result: Some(result), unread })
+    let status = if control.catch_up.phase() == Phase::Current { Status::Current } else { Status::CatchingUp };
+    Body::AppendReply(wire::AppendReply { result: Some(result), unread, status: status.into() })
 }
 
-/// Fails the first request of a stream whose group is not on this node.
-pub(super) async fn refuse_stream(group: GroupId, mut requests: Receiver<(u64, Request)>, output: Sender<Frame>) {
+/// Fails the first request of a stream whose group is not running on this node.
+pub(super) async fn refuse_stream(
+    group: GroupId,
+    registry: Arc<Registry>,
+    mut requests: Receiver<(u64, Request)>,
+    output: Sender<Frame>,
+) {
     if let Some((sequence, _)) = requests.recv().await {
-        let body = Some(failed("no such group on this node"));
+        let body = Some(match registry.conflicts().refuses(group) {
+            true => refuse_with(Status::Conflict),
+            false => failed("no such group on this node"),
+        });
         drop(output.send(Frame { group: group.get(), sequence, stream: 0, body }).await);
     }
 }

@@ -9,7 +9,11 @@
 
 use std::{collections::VecDeque, future::Future, pin::Pin, sync::Arc, time::Duration};
 
-use busbar_peer::{self as wire, append_reply, frame::Body};
+use busbar_peer::{
+    self as wire,
+    append_reply::{self, Status},
+    frame::Body,
+};
 use busbar_proto::{GroupId, NodeId};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, stream};
@@ -31,6 +35,8 @@ use tokio::time::{Instant, Sleep};
 
 use super::{
     copy_throttle::CopyThrottle,
+    followers::FollowerStatuses,
+    leader_view::LeaderView,
     link::{Lane, Link, LinkError, Reply},
     links::Links,
     protocol::{WINDOW_BYTES, WINDOW_REQUESTS},
@@ -43,7 +49,9 @@ use crate::{
             checkpoint_set::Checkpoints,
             convert::{self, Malformed},
         },
+        recovery::rollback::{Phase, Rollback},
         types::{LogId, RaftVote, Snapshot, TypeConfig},
+        workarounds,
     },
 };
 
@@ -72,18 +80,34 @@ fn malformed(error: &Malformed) -> Failure {
 
 /// Makes the clients of one group.
 pub(crate) struct NetworkFactory {
-    pub(crate) group: GroupId,
-    pub(crate) links: Arc<Links>,
+    group: GroupId,
+    links: Arc<Links>,
     /// Decides which checkpoints may be sent to new replicas. `None` allows all.
-    pub(crate) checkpoints: Option<Arc<Checkpoints>>,
+    checkpoints: Option<Arc<Checkpoints>>,
+    pub(crate) followers: Arc<FollowerStatuses>,
 }
 
 impl NetworkFactory {
+    pub(crate) fn new(group: GroupId, links: Arc<Links>, checkpoints: Option<Arc<Checkpoints>>) -> Self {
+        Self { group, links, checkpoints, followers: Arc::default() }
+    }
+
     fn client(&self, target: u64, lane: Lane) -> Network {
         let link = |lane| self.links.get(NodeId::new(target), lane);
         let checkpoints = self.checkpoints.clone();
         let copy_throttle = self.links.copy_throttle.clone();
-        Network { group: self.group, link: link(lane), control: link(Lane::Control), checkpoints, copy_throttle }
+        let view = LeaderView::new(checkpoints.as_ref().map(|own| own.log().clone()), lane == Lane::Control);
+        let (followers, rollback) = (self.followers.clone(), self.links.rollback().clone());
+        Network {
+            group: self.group,
+            link: link(lane),
+            control: link(Lane::Control),
+            checkpoints,
+            copy_throttle,
+            view,
+            followers,
+            rollback,
+        }
     }
 }
 
@@ -107,15 +131,28 @@ pub(crate) struct Network {
     control: Link,
     checkpoints: Option<Arc<Checkpoints>>,
     copy_throttle: Arc<CopyThrottle>,
+    view: LeaderView,
+    followers: Arc<FollowerStatuses>,
+    rollback: Arc<Rollback>,
 }
 
 impl Network {
+    /// Fails while this replica is catching up after a rollback. openraft campaigns without asking when it initializes
+    /// a group or is a transfer target, and the snapshot of a running leader resumes as a leader.
+    fn require_current(&self) -> Result<(), Failure> {
+        match self.rollback.phase(self.group) {
+            Phase::Current => Ok(()),
+            _ => Err(RPCError::Unreachable(Unreachable::from_string("this replica is catching up after a restore"))),
+        }
+    }
+
     async fn request_vote(
         &self,
         request: VoteRequest<TypeConfig>,
         pre_vote: bool,
         limit: Duration,
     ) -> Result<VoteResponse<TypeConfig>, Failure> {
+        self.require_current()?;
         let message = wire::Vote {
             vote: Some(convert::vote_to_wire(&request.vote)),
             last: request.last_log_id.as_ref().map(convert::id_to_wire),
@@ -217,6 +254,7 @@ struct InFlight {
     reply: Reply,
     bytes: usize,
     last: Option<LogId>,
+    leader: u64,
     deadline: Instant,
 }
 
@@ -227,9 +265,13 @@ struct CommitUpdate {
 }
 
 /// Sender's half of one append stream.
-struct AppendStream<S> {
+struct AppendStream<'a, S> {
     group: GroupId,
     link: Link,
+    view: &'a mut LeaderView,
+    followers: &'a FollowerStatuses,
+    /// Whether a request was sent on this stream.
+    is_started: bool,
     number: u64,
     input: S,
     input_ended: bool,
@@ -247,7 +289,7 @@ struct AppendStream<S> {
     failed: bool,
 }
 
-impl<S> Drop for AppendStream<S> {
+impl<S> Drop for AppendStream<'_, S> {
     fn drop(&mut self) {
         self.link.close_stream(self.group, self.number);
     }
@@ -261,7 +303,7 @@ async fn oldest(in_flight: &mut VecDeque<InFlight>) -> Result<Body, LinkError> {
     }
 }
 
-impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
+impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
     /// Sends requests until the next response arrives. Returns `None` when the input has ended and nothing is in
     /// flight.
     async fn next(&mut self) -> Option<Result<AppendResult, Failure>> {
@@ -339,6 +381,11 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
     }
 
     async fn send(&mut self, request: Request) -> Result<(), LinkError> {
+        if !self.link.is_up() {
+            return Err(LinkError::Down { peer: self.link.peer() }); // before the log is read for nothing
+        }
+        let is_first = !std::mem::replace(&mut self.is_started, true);
+        let start = if is_first { Some(self.view.stream_start(request.prev_log_id).await) } else { None };
         let sent = request.entries.last().map(|entry| entry.log_id());
         let last = sent.or(request.prev_log_id);
         let entries: Vec<_> = request.entries.into_iter().map(convert::entry_to_wire).collect();
@@ -348,12 +395,14 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
             previous: request.prev_log_id.as_ref().map(convert::id_to_wire),
             committed: request.leader_commit.as_ref().map(convert::id_to_wire),
             entries,
+            start,
         };
         let deadline = deadline_after(self.link.reply_timeout());
         let reply = self.link.send(self.group, self.number, Body::Append(message)).await?;
         self.sent = sent.or(self.sent);
         self.bytes += bytes;
-        self.in_flight.push_back(InFlight { reply, bytes, last, deadline });
+        let leader = convert::vote_to_log(&request.vote).node;
+        self.in_flight.push_back(InFlight { reply, bytes, last, leader, deadline });
         Ok(())
     }
 
@@ -374,19 +423,29 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<S> {
             Err(error) => return Err(failure(&error)),
         };
         self.set_has_readers(!reply.unread);
+        let status = reply.status();
+        self.followers.record(self.group, self.link.peer(), status);
         match reply.result {
             Some(append_reply::Result::Matched(matched)) => {
                 let matched = matched.log_id.map(convert::id_from_wire);
                 // A peer that acknowledges more than it was sent is faulty. Trusting it could commit entries that it
                 // lacks.
-                if matched > request.last { Err(unexpected()) } else { Ok(Ok(matched)) }
+                if matched > request.last {
+                    return Err(unexpected());
+                }
+                self.view.set_acknowledged(matched);
+                Ok(Ok(matched))
             }
-            Some(append_reply::Result::Conflict(at)) => Ok(Err(StreamAppendError::Conflict(convert::id_from_wire(at)))),
+            Some(append_reply::Result::Conflict(at)) => {
+                self.view.set_acknowledged(None);
+                Ok(Err(StreamAppendError::Conflict(convert::id_from_wire(at))))
+            }
             Some(append_reply::Result::HigherVote(vote)) => match convert::vote_from_wire(Some(vote)) {
-                Ok(vote) => Ok(Err(StreamAppendError::HigherVote(vote))),
+                Ok(vote) => Ok(Err(StreamAppendError::HigherVote(workarounds::deposing(vote, request.leader)))),
                 Err(error) => Err(malformed(&error)),
             },
-            None => Err(unexpected()),
+            None if status == Status::Current => Err(unexpected()),
+            None => Err(RPCError::Unreachable(Unreachable::from_string(status.as_str_name()))),
         }
     }
 }
@@ -400,6 +459,9 @@ impl NetStreamAppend<TypeConfig> for Network {
     where
         S: Stream<Item = Request> + OptionalSend + Unpin + 'static,
     {
+        if let Err(error) = self.require_current() {
+            return Box::pin(async move { Err(error) });
+        }
         let link = self.link.clone();
         let input = self.copy_throttle.limit(self.group, link.peer(), input);
         let timer = Box::pin(tokio::time::sleep(link.reply_timeout()));
@@ -407,6 +469,9 @@ impl NetStreamAppend<TypeConfig> for Network {
             group: self.group,
             number: link.next_number(),
             link,
+            view: &mut self.view,
+            followers: &self.followers,
+            is_started: false,
             input,
             input_ended: false,
             in_flight: VecDeque::new(),

@@ -4,7 +4,10 @@
 
 use std::{
     collections::BTreeSet,
-    sync::atomic::{AtomicBool, Ordering},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
 };
 
 use busbar_peer as wire;
@@ -14,7 +17,10 @@ use parking_lot::RwLock;
 use tokio::sync::watch;
 
 use super::protocol::{DATA_LOST, NODE_REMOVED, PROTOCOL, WRONG_CLUSTER, WRONG_PROTOCOL};
-use crate::{data_dir::replacement_steps, raft::failover::liveness::Boot};
+use crate::{
+    data_dir::replacement_steps,
+    raft::{failover::liveness::Boot, recovery::rollback::Rollback},
+};
 
 /// The identity that this node presents to its peers.
 #[derive(Debug)]
@@ -27,6 +33,8 @@ pub struct Identity {
     pub node: NodeId,
     /// The boot id of this process.
     pub boot: Boot,
+    /// Whether the data directory went back to an older state.
+    pub(crate) rollback: Arc<Rollback>,
     /// The address at which peers reach this process.
     peer_address: String,
     /// The nodes that the catalog knows.
@@ -68,6 +76,7 @@ impl Identity {
             cluster_id: RwLock::new(cluster_id),
             node,
             boot: Boot::new(rand::random()),
+            rollback: Arc::default(),
             peer_address: String::new(),
             registered: RwLock::default(),
             has_quorum: AtomicBool::new(false),
@@ -110,7 +119,7 @@ impl Identity {
 
     /// The hello for requests that only `node` may handle.
     pub(crate) fn hello_to(&self, node: NodeId) -> wire::Hello {
-        wire::Hello { to_node: node.get(), ..self.hello_expecting(&[node]) }
+        wire::Hello { to_node: node.get(), counters: self.rollback.counters_for(node), ..self.hello_expecting(&[node]) }
     }
 
     /// Whether a hello is meant for this node, and not for one that had its address before.

@@ -312,7 +312,10 @@ impl Link {
                 Err(ConnectError::OtherNode { address, found: theirs.node })
             }
             Some(Body::Hello(theirs)) => match identity.check_data_loss(&theirs) {
-                Ok(()) => Ok((connection, theirs)),
+                Ok(()) => {
+                    identity.rollback.receive_hello(&theirs);
+                    Ok((connection, theirs))
+                }
                 Err(lost) => Err(ConnectError::Refused { address, reason: lost.message }),
             },
             Some(Body::Failed(failed)) => {

@@ -17,7 +17,10 @@ use super::{
     link::{Lane, Link, LinkOptions},
     protocol::DUPLICATE_NODE,
 };
-use crate::env::{Clock, Net, Tasks};
+use crate::{
+    env::{Clock, Net, Tasks},
+    raft::recovery::rollback::Rollback,
+};
 
 /// The outgoing links of one node, opened on first use.
 pub struct Links {
@@ -51,6 +54,11 @@ impl Links {
         }
     }
 
+    /// What this node knows about rollbacks of its data. The links' handshakes and heartbeats feed it.
+    pub(crate) fn rollback(&self) -> &Arc<Rollback> {
+        &self.identity.rollback
+    }
+
     /// The link to `peer` on `lane`.
     pub(crate) fn get(&self, peer: NodeId, lane: Lane) -> Link {
         let mut open = self.open.lock();
@@ -72,14 +80,15 @@ impl Links {
         loop {
             ticker.tick().await;
             let time = clock.report();
-            self.send_heartbeat(wire::Beat { time_ms: time.unix_ms, time_trusted: time.is_trusted });
+            self.send_heartbeat(wire::Beat { time_ms: time.unix_ms, time_trusted: time.is_trusted, counters: None });
         }
     }
 
-    pub(super) fn send_heartbeat(&self, beat: wire::Beat) {
-        for ((_, lane), link) in &*self.open.lock() {
+    pub(crate) fn send_heartbeat(&self, beat: wire::Beat) {
+        for ((peer, lane), link) in &*self.open.lock() {
             if *lane == Lane::Control {
-                link.notify(GroupId::CATALOG, 0, Body::Beat(beat));
+                let counters = self.rollback().counters_for(*peer);
+                link.notify(GroupId::CATALOG, 0, Body::Beat(wire::Beat { counters, ..beat }));
             }
             link.flush_closed_streams();
         }

@@ -20,7 +20,7 @@ use openraft::raft::{AppendEntriesRequest, TransferLeaderRequest, VoteRequest};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use super::{
-    append_stream::{append_stream, refuse_stream},
+    append_stream::{Request, append_stream, refuse_stream},
     frames::{Incoming, write_frame, write_queued},
     hooks::PeerHooks,
     identity::Identity,
@@ -58,8 +58,6 @@ const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The delay before an append is refused because the disk is full.
 const FULL_DISK_DELAY: Duration = Duration::from_secs(1);
-
-type Request = AppendEntriesRequest<TypeConfig>;
 
 /// Accepts peers' links.
 pub struct PeerServer<H> {
@@ -127,7 +125,8 @@ impl<H: PeerHooks> PeerServer<H> {
     /// message says what is wrong and what to do.
     pub fn check_hello(&self, hello: &wire::Hello) -> Result<wire::Hello, wire::Failed> {
         self.identity.check_cluster(hello)?;
-        let ours = self.identity.hello();
+        let counters = self.identity.rollback.counters_for(NodeId::new(hello.node));
+        let ours = wire::Hello { counters, ..self.identity.hello() };
         // Only for a node that certainly belongs to this cluster. A new node that was pointed at the wrong cluster must
         // not exit because of this.
         let both_known = !hello.incarnation.is_empty() && !ours.incarnation.is_empty();
@@ -201,6 +200,7 @@ impl<H: PeerHooks> PeerServer<H> {
         output: Sender<Frame>,
         received: &AtomicBool,
     ) {
+        self.identity.rollback.receive_hello(hello);
         self.on_hello(hello);
         let peer = NodeId::new(hello.node);
         let mut streams: HashMap<u64, Sender<(u64, Request)>> = HashMap::new();
@@ -241,7 +241,10 @@ impl<H: PeerHooks> PeerServer<H> {
                         drop(output.try_send(Frame { group: frame.group, sequence, stream, body: Some(failed) }));
                     }
                 }
-                Some(Body::Beat(beat)) if frame.sequence == 0 => self.watch.clock.record_report(peer, time_of(beat)),
+                Some(Body::Beat(beat)) if frame.sequence == 0 => {
+                    self.watch.clock.record_report(peer, time_of(beat));
+                    self.identity.rollback.receive(peer, beat.counters);
+                }
                 Some(Body::Beat(_)) => drop(output.try_send(frame)),
                 Some(Body::CloseStream(_)) => drop(streams.remove(&frame.stream)),
                 // The peer still runs although it was removed. Disconnect it, so that its next hello is refused.
@@ -282,7 +285,7 @@ impl<H: PeerHooks> PeerServer<H> {
         let output = output.clone();
         match self.registry.get(group) {
             Some(control) => self.tasks.spawn("append stream", append_stream(group, control, requests, output)),
-            None => self.tasks.spawn("append stream", refuse_stream(group, requests, output)),
+            None => self.tasks.spawn("append stream", refuse_stream(group, self.registry.clone(), requests, output)),
         }
         queue
     }
@@ -348,12 +351,9 @@ pub(super) fn append_from_wire(append: wire::Append) -> Result<Request, Malforme
     if !contiguous || first.is_some_and(|first| first != expected) {
         return Err(Malformed("append: the entries are not consecutive"));
     }
-    Ok(Request {
-        vote,
-        prev_log_id: append.previous.map(convert::id_from_wire),
-        leader_commit: append.committed.map(convert::id_from_wire),
-        entries,
-    })
+    let (prev_log_id, leader_commit) =
+        (append.previous.map(convert::id_from_wire), append.committed.map(convert::id_from_wire));
+    Ok(Request { start: append.start, append: AppendEntriesRequest { vote, prev_log_id, leader_commit, entries } })
 }
 
 async fn handle_request(group: GroupId, control: &RaftControl, watch: &PeerWatch, body: Body) -> Result<Body, String> {

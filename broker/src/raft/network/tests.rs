@@ -163,14 +163,14 @@ fn append(previous: Option<u64>) -> AppendEntriesRequest<TypeConfig> {
 fn matched(index: u64) -> Body {
     let log_id = Some(wire::LogId { term: 1, index });
     let result = Some(append_reply::Result::Matched(wire::LogIdOrNone { log_id }));
-    Body::AppendReply(wire::AppendReply { result, unread: true })
+    Body::AppendReply(wire::AppendReply { result, unread: true, ..wire::AppendReply::default() })
 }
 
 async fn responses(
     links: Arc<Links>,
     requests: Vec<AppendEntriesRequest<TypeConfig>>,
 ) -> Vec<Result<openraft::raft::StreamAppendResult<TypeConfig>, RPCError<TypeConfig>>> {
-    let mut factory = NetworkFactory { group: GroupId::new(7), links, checkpoints: None };
+    let mut factory = NetworkFactory::new(GroupId::new(7), links, None);
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     // Like openraft's replication stream, it stays open after its last request.
     let input = Box::pin(stream::iter(requests).chain(stream::pending()));
@@ -223,7 +223,7 @@ async fn the_commit_index_is_sent_with_the_next_entry_or_after_a_delay() {
         Some(matched(last.or(append.previous.map(|at| at.index)).unwrap_or_default()))
     };
     let links = links(accept_all, Duration::from_secs(20)).await;
-    let mut factory = NetworkFactory { group: GroupId::new(7), links, checkpoints: None };
+    let mut factory = NetworkFactory::new(GroupId::new(7), links, None);
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     let (requests, input) = channel(8);
     let entry = |index: u64| AppendEntriesRequest {
@@ -252,7 +252,7 @@ async fn a_pre_vote_is_sent_to_the_peer() {
         _ => None,
     };
     let links = links(deny_pre_votes, Duration::from_secs(5)).await;
-    let mut factory = NetworkFactory { group: GroupId::new(7), links, checkpoints: None };
+    let mut factory = NetworkFactory::new(GroupId::new(7), links, None);
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     let request = VoteRequest::<TypeConfig>::new(RaftVote::new(2, 1), None);
     let option = || RPCOption::new(Duration::from_secs(5));
@@ -268,7 +268,7 @@ async fn votes_do_not_need_the_bulk_lane() {
         _ => None,
     };
     let links = links_on(&[Lane::Control], grant, Duration::from_secs(5)).await;
-    let mut factory = NetworkFactory { group: GroupId::new(7), links: links.clone(), checkpoints: None };
+    let mut factory = NetworkFactory::new(GroupId::new(7), links.clone(), None);
     let mut network = factory.new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
     assert!(!links.get(PEER, Lane::Bulk).is_up(), "the bulk link was only just created");
     let request = VoteRequest::<TypeConfig>::new(RaftVote::new(2, 1), None);

@@ -23,6 +23,7 @@ use std::{io, sync::Arc};
 use busbar_proto::GroupId;
 use busbar_storage::{GroupLog, LogEngine, Position};
 
+use super::rollback::{Phase, catch_up::CatchUp};
 use crate::{
     env::StateStore,
     raft::{
@@ -32,16 +33,18 @@ use crate::{
     },
 };
 
-/// Restricts the votes and campaigns of a replica until its log has reached its tombstone.
+/// Restricts the votes and campaigns of a replica until its log has reached its tombstone, and while it catches up
+/// after a rollback.
 pub(crate) struct VoteRestriction {
     core: Arc<CoreHandle>,
     /// The last entry of the removed log, if there was one.
     tombstone: Option<Position>,
+    catch_up: Arc<CatchUp>,
 }
 
 impl VoteRestriction {
-    pub(crate) fn new(core: Arc<CoreHandle>, tombstone: Option<Position>) -> Self {
-        Self { core, tombstone }
+    pub(crate) fn new(core: Arc<CoreHandle>, tombstone: Option<Position>, catch_up: Arc<CatchUp>) -> Self {
+        Self { core, tombstone, catch_up }
     }
 
     /// Whether this node had a log of the group before, which was removed.
@@ -49,22 +52,29 @@ impl VoteRestriction {
         self.tombstone.is_some()
     }
 
-    /// Whether this replica's log is still behind the tombstone.
+    /// Whether this replica may lack entries that it has acknowledged.
     pub(crate) fn is_active(&self) -> bool {
-        self.core.last_log_id().as_ref().map(convert::position) < self.tombstone
+        self.catch_up.phase() != Phase::Current || (self.has_tombstone() && self.last() < self.tombstone)
     }
 
-    /// The tombstone's position, if it forbids a vote for a candidate whose log ends at `last`.
+    fn last(&self) -> Option<Position> {
+        self.core.last_log_id().as_ref().map(convert::position)
+    }
+
+    /// The log end with which to refuse a candidate whose log ends at `last`, if the restriction forbids the vote.
     pub(crate) fn blocking_position(&self, last: Option<&LogId>) -> Option<Position> {
-        self.tombstone.filter(|tombstone| last.map(convert::position) < Some(*tombstone) && self.is_active())
+        let floor = match self.catch_up.phase() {
+            Phase::Surveying => return Some(self.last().max(self.tombstone).unwrap_or_default()),
+            Phase::CatchingUp(floor) => floor.max(self.tombstone),
+            Phase::Current => self.tombstone,
+        };
+        floor.filter(|floor| last.map(convert::position).max(self.last()) < Some(*floor))
     }
 
-    /// Lets the core campaign by itself only once the log has reached the tombstone. openraft would campaign earlier,
+    /// Lets the core campaign by itself only once the restriction has ended. openraft would campaign earlier,
     /// and at once if the entries received so far name no other voter.
     pub(crate) fn update_elections(&self) {
-        if self.has_tombstone() {
-            self.core.raft().runtime_config().elect(!self.is_active());
-        }
+        self.core.raft().runtime_config().elect(!self.is_active());
     }
 }
 

@@ -18,7 +18,10 @@ use crate::{
     raft::{
         Group, GroupOptions, Proposal, RaftTiming, Registry,
         adapter::convert,
-        network::{AddressBook, Identity, Links, append_stream::append_stream},
+        network::{
+            AddressBook, Identity, Links,
+            append_stream::{Request, append_stream},
+        },
         types::{RaftEntry, RaftVote, TypeConfig},
     },
     util::channel::channel,
@@ -91,7 +94,7 @@ pub(crate) async fn send_append(
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Option<Position> {
     let ((queue, requests), (output, mut responses)) = (channel(1), channel(1));
-    assert!(queue.try_send((1, request)).is_ok());
+    assert!(queue.try_send((1, Request { append: request, start: None })).is_ok());
     drop(queue);
     append_stream(group.id(), group.control.clone(), requests, output).await;
     match responses.recv().await.and_then(|frame| frame.body) {
@@ -99,7 +102,7 @@ pub(crate) async fn send_append(
             Some(append_reply::Result::Matched(matched)) => {
                 matched.log_id.map(|at| Position { term: at.term, index: at.index })
             }
-            Some(append_reply::Result::HigherVote(_)) => None,
+            Some(append_reply::Result::HigherVote(_)) | None => None,
             other => panic!("{other:?}"),
         },
         Some(Body::Failed(_)) => None,

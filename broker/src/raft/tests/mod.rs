@@ -5,3 +5,4 @@ mod leader_change;
 mod openraft_faults;
 mod restart;
 mod storage_suite;
+mod two_histories;

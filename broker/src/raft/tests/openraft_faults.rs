@@ -110,3 +110,17 @@ async fn a_follower_applies_its_entries_after_an_installed_checkpoint() {
     driven(&fixture, until(|| group.progress().applied == Some(LogPosition::new(1, 10)))).await;
     fixture.shut_down(group).await;
 }
+
+/// A deposed leader that learns of a higher vote for itself would keep leading.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_vote_with_which_a_replica_steps_down_is_for_no_member() {
+    let fixture = Fixture::new(Threading::Threads);
+    let group = fixture.start().await;
+    follow(&group).await;
+    while fixture.log().read_vote().unwrap().term == 1 {
+        workarounds::step_down(&group.control.core).await;
+    }
+    let candidate = NodeId::new(fixture.log().read_vote().unwrap().node);
+    assert!(!group.members().0.contains(&candidate), "node {candidate}");
+    fixture.shut_down(group).await;
+}

@@ -1,0 +1,253 @@
+//! Handles replicas whose history is in conflict with their leader's ([`crate::raft::recovery::conflict`]).
+//!
+//! ```text
+//!   stop the replica ─▶ find the first difference ─▶ archive from there ─▶ wait for the operator ─▶ remove the replica
+//! ```
+//! The group is reserved all that time, so the reconciler neither reopens nor deletes it. Afterwards the replica is
+//! copied from the leader. If only blank and membership entries differ, there is nothing to archive or to decide. Entries
+//! that are not known to be committed are archived, and the replica then reopens with its log.
+//!
+//! The catalog can't be replaced under a running node, and the meaning of all other logs depends on it. So a node with
+//! a conflict there reports its partitions' differences and exits, with its data directory as it is.
+//!
+//! Invariant: a replica is removed only when its own entries are durable in an archive and a leader is running.
+
+use std::{io, sync::Arc, time::Duration};
+
+use busbar_proto::{GroupId, NodeId};
+use busbar_storage::GroupLog;
+use futures::{StreamExt as _, stream};
+use tokio::sync::Semaphore;
+
+use super::removal::remove_replica;
+use crate::{
+    cluster::LocalNode,
+    raft::recovery::conflict::{
+        Conflict,
+        archive::{self, Archive, Description},
+        search::{Difference, Search},
+    },
+};
+
+/// The interval between two attempts of a step, or two checks of a condition.
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How many logs are compared or copied at once.
+const CONCURRENT_LOGS: usize = 4;
+/// How long a node with a conflict in the catalog compares its partitions before it exits.
+const REPORT_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// Takes each conflict from its detection to its resolution.
+pub(crate) struct ConflictController {
+    node: Arc<LocalNode>,
+    slots: Semaphore,
+}
+
+impl ConflictController {
+    /// Resumes the conflicts of earlier runs and waits for new ones. Call it before any replica is opened.
+    pub(crate) fn start(node: Arc<LocalNode>) {
+        let this = Arc::new(Self { node, slots: Semaphore::new(CONCURRENT_LOGS) });
+        for archive in Archive::unresolved(&this.node.files, &this.node.config.node.data_dir) {
+            let group = GroupId::new(archive.description.group);
+            if this.node.replicas.reserve(group) {
+                this.node.registry.conflicts().insert(group);
+                let is_certain = archive.description.certain;
+                this.node.tasks.spawn("resolve conflict", this.clone().resolve(group, Some(archive), is_certain));
+            }
+        }
+        this.node.tasks.spawn("conflicts", this.clone().run());
+    }
+
+    async fn run(self: Arc<Self>) {
+        loop {
+            match self.node.registry.conflicts().next().await {
+                (GroupId::CATALOG, conflict) => return self.exit(conflict).await,
+                (group, conflict) => self.node.tasks.spawn("new conflict", self.clone().handle(group, conflict)),
+            }
+        }
+    }
+
+    async fn handle(self: Arc<Self>, group: GroupId, conflict: Conflict) {
+        while !self.node.replicas.reserve(group) {
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        if let Some(replica) = self.node.replicas.remove(group) {
+            replica.group().trigger_election(&self.node.links);
+            replica.stop(false).await;
+            self.node.leaders.request_report();
+        }
+        let unix_ms = self.node.clock.unix_ms();
+        let archive = self.retry(group, "be compared with it", || self.create_archive(group, conflict, unix_ms)).await;
+        self.resolve(group, archive, conflict.is_certain).await;
+    }
+
+    /// Describes the conflict on disk. `None` if the replica has no data that the leader lacks.
+    async fn create_archive(&self, group: GroupId, conflict: Conflict, unix_ms: i64) -> io::Result<Option<Archive>> {
+        let Some(log) = self.log(group) else { return Ok(None) };
+        let (leader, difference) = match self.search(&log, conflict.leader, Some(conflict.index)).await {
+            Ok(difference) => (conflict.leader, difference),
+            // The group may need this replica to elect another leader.
+            Err(_) if !conflict.is_certain => {
+                let uncommitted = log.read_committed().map_or(0, |at| at.index + 1).min(conflict.index);
+                (conflict.leader, Some(Difference::starting_at(&log, uncommitted).await?))
+            }
+            Err(error) => {
+                let (leader, _) =
+                    self.node.leaders.leader(group).filter(|(node, _)| *node != self.node.id()).ok_or(error)?;
+                (leader, self.search(&log, leader, Some(conflict.index)).await?)
+            }
+        };
+        let Some(Difference { first_index, first_offset, end_offset }) = difference else { return Ok(None) };
+        if !archive::read_contents(&log, first_index).await?.has_data {
+            return Ok(None);
+        }
+        let named = self.node.catalog.read(|catalog| {
+            let found = catalog.partition(group)?;
+            Some((catalog.topic_by_id(found.topic)?.name.to_string(), found.partition.get()))
+        });
+        let ((topic, partition), leader) = (named.unwrap_or_default(), leader.get());
+        let certain = conflict.is_certain;
+        let description = Description {
+            group: group.get(),
+            topic,
+            partition,
+            leader,
+            first_index,
+            first_offset,
+            end_offset,
+            certain,
+        };
+        let (files, data) = (self.node.files.clone(), self.node.config.node.data_dir.clone());
+        self.node.tasks.spawn_blocking(move || Archive::create(files, &data, description, unix_ms)).await?.map(Some)
+    }
+
+    async fn resolve(self: Arc<Self>, group: GroupId, archive: Option<Archive>, is_certain: bool) {
+        let conflicts = self.node.registry.conflicts();
+        if let Some(archive) = &archive {
+            if let Some(log) = self.log(group) {
+                self.retry(group, "be archived", || archive.copy_from(&log, &self.node.tasks)).await;
+            }
+            log_conflict(archive);
+            self.wait_while_assigned(group, || !is_certain || archive.may_resolve()).await;
+        }
+        let refusals = conflicts.refusals(group);
+        if is_certain && self.wait_while_assigned(group, || conflicts.refusals(group) > refusals).await {
+            let name = self.node.display_name(group);
+            tracing::warn!(%group, "{name}: replacing the replica on this node with a copy of the leader's history");
+            while !remove_replica(&self.node, group, true).await {
+                tokio::time::sleep(POLL_INTERVAL).await;
+            }
+        }
+        if let Some(archive) = &archive {
+            self.retry(group, "be marked as resolved", || async { archive.mark_resolved() }).await;
+        }
+        conflicts.remove(group);
+        self.node.replicas.release(group);
+    }
+
+    /// Waits for `condition`. Returns false if the partition is deleted or moved off this node first.
+    async fn wait_while_assigned(&self, group: GroupId, condition: impl Fn() -> bool) -> bool {
+        let (catalog, node) = (&self.node.catalog, self.node.id());
+        let is_assigned = || catalog.read(|catalog| catalog.partition(group).is_some_and(|known| known.involves(node)));
+        while !condition() {
+            if !is_assigned() && catalog.catch_up().await && !is_assigned() {
+                return false;
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+        true
+    }
+
+    /// Repeats a step until it succeeds, and logs its first failure.
+    async fn retry<T, F: Future<Output = io::Result<T>>>(&self, group: GroupId, what: &str, step: impl Fn() -> F) -> T {
+        let mut is_logged = false;
+        loop {
+            let slot = self.slots.acquire().await;
+            match step().await {
+                Ok(done) => return done,
+                Err(error) if !std::mem::replace(&mut is_logged, true) => {
+                    let name = self.node.display_name(group);
+                    tracing::error!(
+                        %group, %error,
+                        "{name}: the replica on this node has another history than its leader, and can't {what}; retrying"
+                    );
+                }
+                Err(_) => {}
+            }
+            drop(slot);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    fn log(&self, group: GroupId) -> Option<GroupLog> {
+        self.node.engine.find(busbar_storage::GroupId(group.get()))
+    }
+
+    async fn search(&self, log: &GroupLog, peer: NodeId, known: Option<u64>) -> io::Result<Option<Difference>> {
+        let address = self.node.addresses.get(peer);
+        let address = address.ok_or_else(|| io::Error::other(format!("no address of node {peer} is known")))?;
+        Search { log, identity: &self.node.identity, rpc: &self.node.rpc, peer_address: &address }.run(known).await
+    }
+
+    async fn exit(&self, Conflict { leader, index, .. }: Conflict) {
+        let node = self.node.id();
+        let partitions: Vec<(GroupId, NodeId)> = self.node.catalog.read(|catalog| {
+            let with_peer = catalog.partitions_of_node(node).filter_map(|partition| {
+                let others = partition.replicas.iter().copied().filter(|other| *other != node);
+                Some((partition.group, others.max_by_key(|other| *other == leader)?))
+            });
+            with_peer.collect()
+        });
+        let reports = stream::iter(partitions)
+            .for_each_concurrent(CONCURRENT_LOGS, |(group, peer)| self.log_difference(group, peer));
+        let _ = tokio::time::timeout(REPORT_TIMEOUT, reports).await;
+        let data = self.node.config.node.data_dir.display();
+        let message = format!(
+            "the catalog has two histories: entry {index} differs between this node and node {leader}, as after the \
+             restore of a node that no running peer could detect. Keep {data}: it may hold acknowledged records that \
+             no other node has, and `busbar log export` prints them. See \"Two histories\" in OPERATIONS.md"
+        );
+        tracing::error!("{message}");
+        self.node.registry.conflicts().fail(message);
+    }
+
+    async fn log_difference(&self, group: GroupId, peer: NodeId) {
+        let Some(log) = self.log(group) else { return };
+        let name = self.node.display_name(group);
+        match self.search(&log, peer, None).await {
+            Ok(Some(Difference { first_offset, end_offset, .. })) if first_offset < end_offset => tracing::error!(
+                %group,
+                "{name} has two histories: the records at offsets {first_offset} to {} on this node are not those of \
+                 node {peer}",
+                end_offset - 1
+            ),
+            Ok(_) => {}
+            Err(error) => tracing::warn!(%group, %error, "{name} can't be compared with node {peer}"),
+        }
+    }
+}
+
+fn log_conflict(archive: &Archive) {
+    let Description { group, ref topic, partition, leader, first_index, first_offset, end_offset, certain } =
+        archive.description;
+    let own = match first_offset < end_offset {
+        true => format!("the records at offsets {first_offset} to {}", end_offset - 1),
+        false => format!("the entries from index {first_index} on"),
+    };
+    if !certain {
+        return tracing::error!(
+            group,
+            "topic {topic}, partition {partition} may have two histories: its leader, node {leader}, replaces {own} on \
+             this node. They may have been acknowledged, because another node was restored from an older copy. They are \
+             kept in {}, where `busbar log export` reads them",
+            archive.dir.display()
+        );
+    }
+    tracing::error!(
+        group,
+        "topic {topic}, partition {partition} has two histories: {own} on this node are not those of its leader, node \
+         {leader}. The partition is not served. This node's history is kept in {}, where `busbar log export` reads it. \
+         To continue with the leader's history, create the file {}",
+        archive.dir.display(),
+        archive.resolve_file().display()
+    );
+}

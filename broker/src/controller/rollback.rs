@@ -1,0 +1,135 @@
+//! Brings this node's replicas back into their groups after a rollback ([`crate::raft::recovery::rollback`]). The
+//! catalog catches up first, and then tells which replicas the node should have and who their other voters are.
+
+use std::{collections::BTreeSet, sync::Arc, time::Duration};
+
+use busbar_proto::{GroupId, NodeId, backoff::Backoff};
+use futures::{StreamExt as _, stream};
+
+use crate::{
+    cluster::LocalNode,
+    raft::{
+        GroupHandle,
+        recovery::rollback::{Phase, Rollback},
+    },
+};
+
+/// The delay between two rounds. It grows while no replica makes progress.
+const ROUND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration::from_millis(500));
+const CONCURRENT_STEPS: usize = 256;
+/// How often the node logs which replicas still wait.
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
+
+/// Advances the replicas that are in doubt.
+pub(crate) struct RollbackController {
+    node: Arc<LocalNode>,
+    rollback: Arc<Rollback>,
+}
+
+impl RollbackController {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { rollback: node.links.rollback().clone(), node }
+    }
+
+    pub(crate) async fn run(self) {
+        loop {
+            self.rollback.wait_active().await;
+            let is_new_rollback = self.rollback.doubts_all_groups();
+            // Separately, because the catalog may take long to respond.
+            tokio::join!(self.advance_replicas(), self.limit_doubt());
+            if is_new_rollback {
+                tracing::info!("all replicas on this node have caught up after its restore");
+            }
+        }
+    }
+
+    async fn advance_replicas(&self) {
+        let (mut backoff, mut logged_at) = (ROUND_BACKOFF, self.node.clock.now());
+        while self.rollback.is_active() {
+            let mut has_advanced = self.advance(self.node.catalog.group()).await;
+            let mut steps = stream::iter(self.node.replicas.all())
+                .map(|replica| async move { self.advance(replica.group()).await })
+                .buffer_unordered(CONCURRENT_STEPS)
+                .boxed();
+            while let Some(advanced) = steps.next().await {
+                has_advanced |= advanced;
+            }
+            let local = self.local_groups();
+            self.rollback.retain(|group| local.contains(&group));
+            if has_advanced {
+                backoff.reset();
+            }
+            let now = self.node.clock.now();
+            if now.saturating_duration_since(logged_at) >= LOG_INTERVAL {
+                logged_at = now;
+                self.log_waiting();
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    /// Returns whether the replica has reached its next phase.
+    async fn advance(&self, group: &GroupHandle) -> bool {
+        if !group.is_catching_up() || group.is_stopped() {
+            return false;
+        }
+        let others = self.other_voters(group);
+        let phase = group.catch_up(&others, &self.node.links).await;
+        if phase == Some(Phase::Current) && others.is_empty() {
+            let (name, end) = (self.node.display_name(group.id()), group.log().state().last_mark.unwrap_or(0));
+            tracing::error!(
+                group = %group.id(),
+                "{name}: this node has the only replica, and was restored from an older copy. Whatever it acknowledged \
+                 after that copy is lost: any records from offset {end} on, whose offsets will be used again"
+            );
+        }
+        phase.is_some()
+    }
+
+    /// For a partition these come from the catalog, because the restored log may have an old membership.
+    fn other_voters(&self, group: &GroupHandle) -> BTreeSet<NodeId> {
+        let assigned = self.node.catalog.read(|catalog| {
+            let partition = catalog.partition(group.id())?;
+            Some(partition.replicas.iter().chain(partition.target()).copied().collect())
+        });
+        let mut voters: BTreeSet<NodeId> = assigned.unwrap_or_else(|| group.members().0);
+        voters.remove(&self.node.id());
+        voters
+    }
+
+    /// The groups that have a log here or are assigned here.
+    fn local_groups(&self) -> BTreeSet<GroupId> {
+        let mut groups: BTreeSet<_> = self.node.engine.groups().iter().map(|group| GroupId::new(group.0)).collect();
+        let node = self.node.id();
+        self.node.catalog.read(|catalog| groups.extend(catalog.partitions_of_node(node).map(|known| known.group)));
+        groups
+    }
+
+    /// Once the catalog is current, limits the doubt to the groups that exist. Otherwise one replica that can't catch
+    /// up would keep all others in doubt after each restart.
+    async fn limit_doubt(&self) {
+        let mut backoff = ROUND_BACKOFF;
+        while self.rollback.is_active() {
+            let epoch = self.rollback.epoch();
+            if self.rollback.doubts_all_groups()
+                && self.rollback.phase(GroupId::CATALOG) == Phase::Current
+                && self.node.catalog.catch_up().await
+            {
+                let newest = self.node.catalog.read(|catalog| catalog.partitions().map(|known| known.group).max());
+                self.rollback.limit_to(epoch, newest.unwrap_or(GroupId::CATALOG), self.local_groups());
+            }
+            tokio::time::sleep(backoff.next_delay()).await;
+        }
+    }
+
+    fn log_waiting(&self) {
+        let waiting = self.node.registry.recovering().catching_up;
+        let Some(first) = waiting.first() else { return };
+        let name = self.node.display_name(*first);
+        let needs = match self.rollback.phase(*first) {
+            Phase::Surveying => "a leader, or a response from all its other replicas: are their nodes running?",
+            Phase::CatchingUp(_) | Phase::Current => "more entries from its leader",
+        };
+        tracing::warn!(replicas = waiting.len(), "replicas are catching up after a restore; {name} needs {needs}");
+    }
+}
