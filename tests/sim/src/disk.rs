@@ -52,6 +52,9 @@ struct State {
     settle_from: usize,
     /// The engine's counters as last traced: bytes written, syncs, bytes retired.
     counters: [u64; 3],
+    /// The last copy of the files and of the state store.
+    copy: Option<(SimVfs, Vec<Pair>)>,
+    restores: u32,
 }
 
 /// The state store. Writes are durable at once, even if the log lags behind them.
@@ -78,6 +81,8 @@ impl NodeDisk {
             maintenance_delay: MAINTENANCE_INTERVAL,
             settle_from: SETTLE_EVERY,
             counters: [0; 3],
+            copy: None,
+            restores: 0,
         })))
     }
 
@@ -158,6 +163,33 @@ impl NodeDisk {
     /// Empties the state store.
     pub fn lose_state(&self) {
         self.0.lock().state = Arc::default();
+    }
+
+    /// Copies the disk, as the snapshot of a virtual machine does.
+    pub fn take_copy(&self) {
+        let state = &mut *self.0.lock();
+        let pairs = state.state.scan(Vec::new()..=vec![u8::MAX; 64]).unwrap_or_default();
+        state.copy = Some((state.files.fork(), pairs));
+    }
+
+    /// The files of the last copy.
+    pub fn copied_files(&self) -> Option<SimVfs> {
+        self.0.lock().copy.as_ref().map(|(files, _)| files.clone())
+    }
+
+    /// Replaces the disk of a stopped node with the last copy.
+    pub fn restore_copy(&self) {
+        let state = &mut *self.0.lock();
+        let Some((files, pairs)) = &state.copy else { return };
+        let store = SimStateStore::default();
+        pairs.iter().for_each(|(key, value)| drop(store.inner.put(key, value)));
+        (state.files, state.state) = (recorded(files.fork()), Arc::new(store));
+        state.restores += 1;
+    }
+
+    /// How often the disk was replaced with a copy.
+    pub fn restores(&self) -> u32 {
+        self.0.lock().restores
     }
 
     /// Replaces the disk with an empty one.

@@ -34,7 +34,7 @@ fn all(machines: &[Machine]) -> Option<BTreeMap<u32, Replicas>> {
 }
 
 /// Whether the cluster is healthy: every node runs, the catalog lists no other node, no move is in progress, and each
-/// partition has all its replicas and a leader that they agree on.
+/// partition has all its replicas and a leader that they agree on. No replica is catching up after a restore.
 pub fn are_healthy(machines: &[Machine], partitions: u32) -> bool {
     let Some(found) = all(machines) else { return false };
     let nodes: Vec<_> = machines.iter().filter_map(Machine::node).collect();
@@ -49,7 +49,9 @@ pub fn are_healthy(machines: &[Machine], partitions: u32) -> bool {
         let first = leaders.next().flatten();
         let held = replicas.iter().all(|(_, replica)| {
             let (voters, learners) = replica.group().members();
-            learners.is_empty() && voters.iter().map(|voter| voter.get()).eq(sorted(replicas))
+            !replica.group().is_catching_up()
+                && learners.is_empty()
+                && voters.iter().map(|voter| voter.get()).eq(sorted(replicas))
         });
         first.is_some() && leaders.all(|leader| leader == first) && replicas.len() == REPLICAS && held
     };

@@ -5,7 +5,7 @@ use std::{collections::BTreeMap, time::Duration};
 use busbar_storage::sim::Loss;
 
 use super::{
-    Fault, Kind, Victim, blocks, identity,
+    Fault, Kind, Victim, blocks, identity, restore,
     rot::{ends, rot, tear},
 };
 use crate::{
@@ -96,6 +96,8 @@ fn inject(world: &mut World, workload: &Workload, rng: &mut SimRng, fault: Fault
             workload.update_nodes(&world.machines);
             hit
         }
+        Kind::Copy(machine_id) => restore::copy(world.machine(machine_id)),
+        Kind::Restore(machine_id) => restore::restore(world.machine(machine_id)),
         Kind::Rot(machine_id) => {
             let machines = world.machines.len();
             if rot(world.machine(machine_id), machines, rng) { vec![machine_id] } else { Vec::new() }

@@ -2,13 +2,14 @@
 //! removed without changing the others.
 //!
 //! Invariant: permanent loss or damage never hits more than a minority of an entry's copies, since no system could
-//! recover from that. Lost disks and block faults hit the same machine throughout a run, and bit rot hits each entry on
+//! recover from that. Lost disks, restores and block faults hit the same machine throughout a run, and bit rot hits each entry on
 //! only one machine.
 
 mod blocks;
 mod identity;
 mod injector;
 mod plan;
+mod restore;
 mod rot;
 
 use std::{fmt, time::Duration};
@@ -77,6 +78,10 @@ pub enum Kind {
     WipedFirstNode(MachineId),
     /// The nodes restart with their data at new addresses, or at each other's.
     NewAddresses(Victim),
+    /// The disk is copied while the node runs.
+    Copy(MachineId),
+    /// The node restarts with the last copy of its disk.
+    Restore(MachineId),
     /// Some stored entries are corrupted.
     Rot(MachineId),
     /// Some stored blocks are faulty.
@@ -115,6 +120,8 @@ impl Kind {
             Self::LostDisk(_) => "lost disk",
             Self::WipedFirstNode(_) => "wiped first node",
             Self::NewAddresses(_) => "changed addresses",
+            Self::Copy(_) => "copy",
+            Self::Restore(_) => "restore",
             Self::Rot(_) => "rot",
             Self::Block(_, BlockFault::Stale) => "stale block",
             Self::Block(_, BlockFault::Misdirected) => "misdirected write",
@@ -154,6 +161,7 @@ impl Kind {
                 | Self::LostDisk(_)
                 | Self::WipedFirstNode(_)
                 | Self::NewAddresses(_)
+                | Self::Restore(_)
         )
     }
 
@@ -166,6 +174,9 @@ impl Kind {
 impl Fault {
     /// Whether a fault whose start time has passed should fire now. Some wait for the worst moment.
     pub fn is_due(&self, world: &World) -> bool {
+        if let Kind::Restore(machine_id) = self.kind {
+            return restore::is_due(world, machine_id);
+        }
         let Kind::AtCheckpoint(machine_id) = self.kind else { return true };
         let disk = world.machines.iter().find(|machine| machine.machine_id == machine_id).map(|machine| &machine.disk);
         disk.and_then(|disk| disk.stored_at()).is_some_and(|at| at >= world.stepped_at())

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{BlockFault, Fault, Kind, Victim};
+use super::{BlockFault, Fault, Kind, Victim, restore};
 use crate::{
     net::{CLIENTS, MachineId},
     rng::SimRng,
@@ -35,10 +35,13 @@ enum Damage {
     LostDisk,
     /// Block faults, always on the weak machine.
     BadBlocks,
+    /// Restores from an older copy, always on the weak machine.
+    Restore,
 }
 
 /// The choices for a run. Bit rot is listed twice because it has more repair paths to cover.
-const DAMAGE_CHOICES: [Damage; 5] = [Damage::None, Damage::Rot, Damage::Rot, Damage::LostDisk, Damage::BadBlocks];
+const DAMAGE_CHOICES: [Damage; 6] =
+    [Damage::None, Damage::Rot, Damage::Rot, Damage::LostDisk, Damage::BadBlocks, Damage::Restore];
 
 /// What all plans of a run have in common.
 pub struct FaultProfile {
@@ -97,6 +100,10 @@ impl FaultProfile {
                     at += rng.ms(ROLL_MS);
                 }
             }
+            Kind::Restore(victim) => {
+                let lagging = (victim.0 + rng.within(0..u64::from(self.nodes.max(2)) - 1) as u8) % self.nodes + 1;
+                at = restore::plan(plan, rng, at, [victim, MachineId(lagging)]);
+            }
             Kind::LostDisk(_) if lost >= LOST_DISKS => {
                 plan.push(Fault { at, lasts, kind: Kind::PowerLoss(Victim::All) });
             }
@@ -132,6 +139,7 @@ impl FaultProfile {
         if self.damage != Damage::None && rng.percent(DAMAGE_PERCENT) {
             return match self.damage {
                 Damage::LostDisk => Kind::LostDisk(self.weak),
+                Damage::Restore => Kind::Restore(self.weak),
                 Damage::BadBlocks => Kind::Block(self.weak, *rng.pick(&BlockFault::ALL)),
                 _ if rng.percent(50) => Kind::PowerLoss(victim),
                 _ => Kind::Rot(a),
@@ -175,9 +183,10 @@ mod tests {
             assert!(plans.iter().all(|plan| plan.is_sorted_by_key(|fault| fault.at)), "seed {seed}: {plans:?}");
             let plan = plans.concat();
             let lossy = plan.iter().filter_map(|fault| match fault.kind {
-                Kind::LostDisk(machine_id) | Kind::LostState(machine_id) | Kind::Block(machine_id, _) => {
-                    Some(machine_id)
-                }
+                Kind::LostDisk(machine_id)
+                | Kind::LostState(machine_id)
+                | Kind::Restore(machine_id)
+                | Kind::Block(machine_id, _) => Some(machine_id),
                 _ => None,
             });
             let machine_ids: std::collections::BTreeSet<_> = lossy.collect();

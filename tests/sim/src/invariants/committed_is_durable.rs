@@ -1,5 +1,6 @@
 //! A committed entry is durable on at least two nodes, and a node never loses one that it has on disk. This is what an
-//! acknowledgement promises, since the simulated topic has three replicas and fsync durability.
+//! acknowledgement promises, since the simulated topic has three replicas and fsync durability. A restore
+//! takes entries from one node, which must have them again before it counts as caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -16,6 +17,8 @@ struct Known {
     committed: u64,
     /// The last durable index seen on each node.
     durable: BTreeMap<NodeId, u64>,
+    /// The last durable index of each node before it was restored. A leader may still count it.
+    lost: BTreeMap<NodeId, u64>,
     /// The voters, and the index of their membership entry.
     voters: Option<(LogIndex, BTreeSet<NodeId>)>,
     /// Voters and learners.
@@ -29,9 +32,19 @@ pub(super) struct CommittedIsDurable {
     groups: BTreeMap<GroupId, Known>,
     /// The last index that each node must keep.
     kept: BTreeMap<GroupOnNode, u64>,
+    /// The restored replicas that may lack kept entries, and whether each was catching up at the last check.
+    restored: BTreeMap<GroupOnNode, bool>,
 }
 
 impl Invariant for CommittedIsDurable {
+    fn restored(&mut self, node: NodeId) {
+        for (id, known) in &mut self.groups {
+            let lost = known.lost.entry(node).or_default();
+            *lost = known.durable.get(&node).map_or(*lost, |durable| *durable.max(lost));
+            self.restored.insert((*id, node), false);
+        }
+    }
+
     fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
         let (id, node, log) = (seen.group.id(), seen.node, seen.group.log());
         let known = self.groups.entry(id).or_default();
@@ -45,12 +58,20 @@ impl Invariant for CommittedIsDurable {
         let at = |position: Option<busbar_proto::LogPosition>| position.map_or(0, |at| at.index.get());
         known.committed = known.committed.max(at(seen.progress.committed));
         let durable = log.durable_index().unwrap_or(0).max(at(seen.progress.purged));
-        known.durable.insert(node, durable);
+        known.durable.insert(node, durable.max(known.lost.get(&node).copied().unwrap_or(0)));
         if known.voters.is_some() && !known.members.contains(&node) {
             return Ok(()); // a removed member may delete its log, and rejoins empty
         }
         let kept = self.kept.entry((id, node)).or_default();
         let last = log.state().last.map_or(0, |last| last.index).max(at(seen.progress.purged));
+        if let Some(was_catching_up) = self.restored.get_mut(&(id, node)) {
+            // Until a peer tells the node, it knows nothing of the restore.
+            let has_finished = std::mem::replace(was_catching_up, seen.group.is_catching_up()) && !*was_catching_up;
+            if !has_finished && last < *kept {
+                return Ok(());
+            }
+            self.restored.remove(&(id, node));
+        }
         if last < *kept {
             return Err(format!(
                 "node {node} had stored entry {kept} of group {id}, which is committed, and ends at {last}"

@@ -9,6 +9,7 @@ mod log_matching;
 mod monotonic_commits;
 mod monotonic_terms;
 mod monotonic_watermarks;
+mod no_false_rollback;
 mod no_spontaneous_damage;
 mod order_of_positions;
 mod producers_as_replayed;
@@ -77,6 +78,9 @@ pub trait Invariant {
     /// Observes the logs of a node that is stopping or has just exited, so that its last writes are counted.
     fn logs(&mut self, _: NodeId, _: &LogEngine) {}
 
+    /// Learns that a node runs on an older copy of its disk, before it observes that node again.
+    fn restored(&mut self, _: NodeId) {}
+
     /// Checks properties across nodes, after every node has been observed.
     ///
     /// # Errors
@@ -90,6 +94,8 @@ pub trait Invariant {
 pub struct Invariants {
     all: Vec<Box<dyn Invariant>>,
     runs: BTreeMap<MachineId, (u32, std::sync::Weak<Node>)>,
+    /// The restores of each machine that the invariants know of.
+    restores: BTreeMap<MachineId, u32>,
     /// The last seen state of each group on each node. An unchanged group is not checked again.
     seen: BTreeMap<GroupOnNode, (Leadership, Progress, Option<u64>)>,
 }
@@ -108,10 +114,11 @@ impl Invariants {
             Box::new(state_machine_safety::StateMachineSafety::default()),
             Box::new(committed_is_durable::CommittedIsDurable::default()),
             Box::new(no_spontaneous_damage::NoSpontaneousDamage(may_rot)),
+            Box::new(no_false_rollback::NoFalseRollback::new(may_rot)),
             Box::new(monotonic_watermarks::MonotonicWatermarks::default()),
             Box::new(monotonic_commits::MonotonicCommits::default()),
         ];
-        Self { all, runs: BTreeMap::new(), seen: BTreeMap::new() }
+        Self { all, runs: BTreeMap::new(), restores: BTreeMap::new(), seen: BTreeMap::new() }
     }
 
     /// Checks all running nodes.
@@ -135,6 +142,10 @@ impl Invariants {
                     continue;
                 }
                 return Err(format!("node {} has lost its data, but participates under its old id", node.id()));
+            }
+            let restores = machine.disk.restores();
+            if self.restores.insert(machine.machine_id, restores).unwrap_or(0) != restores {
+                self.all.iter_mut().for_each(|invariant| invariant.restored(node.id()));
             }
             let (run, last) = self.runs.entry(machine.machine_id).or_default();
             if !last.upgrade().is_some_and(|last| Arc::ptr_eq(&last, &node)) {
