@@ -6,16 +6,20 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
+use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tokio::{
-    io::AsyncWriteExt as _,
-    process::{Child, Command},
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader},
+    process::{Child, ChildStderr, ChildStdin, Command},
 };
 
 use crate::{node::busbar, wait::within};
 
 /// Timeout for a command that exits by itself.
 const COMMAND_LIMIT: Duration = Duration::from_secs(90);
+
+/// A value for `XDG_CONFIG_HOME` under which nothing can be read or written, so that no test uses the user's contexts.
+pub const NO_CONFIG_HOME: &str = "/dev/null";
 
 /// The result of a command.
 #[derive(Clone, Debug)]
@@ -60,12 +64,13 @@ impl CommandOutput {
     }
 }
 
-/// Builds the command with these arguments and without `BUSBAR_*` variables.
+/// Builds the command with these arguments and without `BUSBAR_*` variables or contexts.
 pub fn command(arguments: &[&str]) -> Command {
     let mut command = Command::new(busbar());
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.to_string_lossy().starts_with("BUSBAR_")) {
         command.env_remove(name);
     }
+    command.env("XDG_CONFIG_HOME", NO_CONFIG_HOME);
     command.args(arguments).stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
     command
 }
@@ -82,11 +87,11 @@ pub async fn run(arguments: &[&str]) -> anyhow::Result<CommandOutput> {
 ///
 /// # Errors
 /// As [`run`].
-pub async fn run_with_input(arguments: &[&str], input: &str) -> anyhow::Result<CommandOutput> {
+pub async fn run_with_input(arguments: &[&str], input: impl AsRef<[u8]>) -> anyhow::Result<CommandOutput> {
     let mut child = command(arguments).stdin(Stdio::piped()).spawn()?;
     let mut stdin = child.stdin.take().context("no stdin")?;
-    let input = input.to_owned();
-    let writing = tokio::spawn(async move { stdin.write_all(input.as_bytes()).await });
+    let input = input.as_ref().to_owned();
+    let writing = tokio::spawn(async move { stdin.write_all(&input).await });
     let ran = wait_for_output(child, &arguments.join(" ")).await?;
     // A command may exit without reading all its input. Only its exit code matters then.
     drop(writing.await?);
@@ -100,4 +105,120 @@ pub async fn run_with_input(arguments: &[&str], input: &str) -> anyhow::Result<C
 pub async fn wait_for_output(child: Child, name: &str) -> anyhow::Result<CommandOutput> {
     within(COMMAND_LIMIT, &format!("busbar {name}"), async { Ok(CommandOutput::new(child.wait_with_output().await?)) })
         .await
+}
+
+/// Runs commands against one cluster.
+#[derive(Clone, Debug)]
+pub struct Busbar {
+    servers: String,
+}
+
+impl Busbar {
+    /// Every command gets `--server` with these addresses.
+    pub fn new(servers: String) -> Self {
+        Self { servers }
+    }
+
+    /// As [`run`].
+    ///
+    /// # Errors
+    /// As [`run`].
+    pub async fn run(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
+        run(&self.with_server(arguments)).await
+    }
+
+    /// As [`run_with_input`].
+    ///
+    /// # Errors
+    /// As [`run`].
+    pub async fn run_with_input(&self, arguments: &[&str], input: &[u8]) -> anyhow::Result<CommandOutput> {
+        run_with_input(&self.with_server(arguments), input).await
+    }
+
+    /// Runs a command and returns its stdout.
+    ///
+    /// # Errors
+    /// The command does not exit with 0.
+    pub async fn text(&self, arguments: &[&str]) -> anyhow::Result<String> {
+        Ok(self.run(arguments).await?.success()?.stdout)
+    }
+
+    /// Starts a command with a pipe as its stdin.
+    ///
+    /// # Errors
+    /// The command can't start.
+    pub fn start(&self, arguments: &[&str]) -> anyhow::Result<Running> {
+        let mut child = command(&self.with_server(arguments)).stdin(Stdio::piped()).spawn()?;
+        let (stdin, stderr) = (child.stdin.take(), child.stderr.take().context("no stderr")?);
+        Ok(Running { child, stdin, stderr: BufReader::new(stderr), stderr_so_far: String::new() })
+    }
+
+    fn with_server<'a>(&'a self, arguments: &[&'a str]) -> Vec<&'a str> {
+        [arguments, &["--server", &self.servers]].concat()
+    }
+}
+
+/// A command that is running. It is killed on drop.
+#[derive(Debug)]
+pub struct Running {
+    child: Child,
+    stdin: Option<ChildStdin>,
+    stderr: BufReader<ChildStderr>,
+    stderr_so_far: String,
+}
+
+impl Running {
+    /// Writes to its stdin.
+    ///
+    /// # Errors
+    /// The command has exited or does not read.
+    pub async fn write(&mut self, bytes: &[u8]) -> anyhow::Result<()> {
+        let stdin = self.stdin.as_mut().context("no stdin")?;
+        within(COMMAND_LIMIT, "write to stdin", async { Ok(stdin.write_all(bytes).await?) }).await
+    }
+
+    /// Waits until its stderr contains `words`.
+    ///
+    /// # Errors
+    /// The command exits first, or the wait times out.
+    pub async fn wait_for_stderr(&mut self, words: &str) -> anyhow::Result<()> {
+        let reading = async {
+            while !self.stderr_so_far.contains(words) {
+                let mut line = String::new();
+                ensure!(self.stderr.read_line(&mut line).await? > 0, "the command has exited");
+                self.stderr_so_far += &line;
+            }
+            Ok(())
+        };
+        let read = within(COMMAND_LIMIT, words, reading).await;
+        read.with_context(|| format!("stderr so far: {}", self.stderr_so_far))
+    }
+
+    /// Sends it a signal.
+    ///
+    /// # Errors
+    /// The command has exited.
+    pub fn signal(&self, signal: Signal) -> anyhow::Result<()> {
+        let pid = self.child.id().and_then(|id| Pid::from_raw(id.cast_signed())).context("no process")?;
+        Ok(kill_process(pid, signal)?)
+    }
+
+    /// Waits for it to exit while its stdin stays open.
+    ///
+    /// # Errors
+    /// The wait times out.
+    pub async fn wait(mut self) -> anyhow::Result<CommandOutput> {
+        let reading = async { Ok(self.stderr.read_to_string(&mut self.stderr_so_far).await?) };
+        let (output, _) = tokio::try_join!(wait_for_output(self.child, "in the background"), reading)?;
+        Ok(CommandOutput { stderr: self.stderr_so_far, ..output })
+    }
+
+    /// Closes its stdin and waits for it to exit.
+    ///
+    /// # Errors
+    /// The wait times out.
+    pub async fn finish(mut self) -> anyhow::Result<CommandOutput> {
+        self.stdin = None;
+        self.wait().await
+    }
 }

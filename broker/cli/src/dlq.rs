@@ -2,7 +2,7 @@
 //! (`DeadLetters`) does the reading and replaying; this module has the arguments and the output.
 
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     process::ExitCode,
     time::{Duration, UNIX_EPOCH},
 };
@@ -268,7 +268,9 @@ impl<'a> MetadataView<'a> {
 
 impl<'a> DeadLetterView<'a> {
     fn of(letter: &'a DeadLetterRecord) -> Self {
-        let record = RecordView { headers: letter.own_headers().collect(), ..RecordView::of(letter) };
+        let mut record = RecordView::of(letter);
+        let own: BTreeSet<_> = letter.own_headers().map(|(name, _)| name).collect();
+        record.headers.retain(|(name, _)| own.contains(name));
         Self::new(record, MetadataView::of(letter.story()), letter.was_replayed())
     }
 
@@ -291,7 +293,7 @@ impl<'a> DeadLetterView<'a> {
             add_field("key", line_of(key));
         }
         for (name, value) in &self.record.headers {
-            add_field(&format!("header {}", line_of(name.as_bytes())), line_of(value));
+            add_field(&format!("header {}", line_of(name.as_bytes())), line_of(value.unwrap_or_default()));
         }
         match left_out_bytes {
             Some(bytes) => add_field("value", format!("omitted: too large ({bytes} bytes)")),

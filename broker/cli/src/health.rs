@@ -12,6 +12,7 @@ use crate::{
     connection,
     output::{self, Format, OutputArgs},
     server::ServerArgs,
+    units,
 };
 
 #[derive(clap::Args)]
@@ -25,7 +26,7 @@ pub(crate) struct Args {
     #[arg(long, requires = "ready", value_delimiter = ',', value_name = "CHECK,..")]
     exclude: Vec<String>,
     /// How long to wait for a response
-    #[arg(long, default_value = "2s", value_parser = humantime::parse_duration, value_name = "DURATION")]
+    #[arg(long, default_value = "2s", value_parser = units::duration, value_name = "DURATION")]
     timeout: Duration,
     #[command(flatten)]
     output: OutputArgs,
@@ -54,7 +55,7 @@ struct Check {
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let servers = args.server.servers();
+    let servers = args.server.servers()?;
     if args.ready {
         return require_ready(&args, &servers).await;
     }

@@ -4,9 +4,12 @@
 //! Invariants: every error is one message that says what failed, where, and what to do; all printing goes through
 //! `output`, results to stdout and diagnostics to stderr; a closed stdout makes the command exit quietly.
 
+mod availability;
 mod cluster;
+mod completions;
 mod config_flags;
 mod connection;
+mod context;
 mod demo;
 mod dev;
 mod dlq;
@@ -31,7 +34,7 @@ mod view;
 use std::{future::Future, io, process::ExitCode};
 
 use anyhow::Context;
-use clap::{Parser, Subcommand};
+use clap::{CommandFactory, Parser, Subcommand};
 
 /// The allocations of thousands of partitions have very different lifetimes. With the system allocator, deleted topics
 /// leave gigabytes of fragmented memory behind: see docs/decisions/0017.
@@ -78,6 +81,11 @@ enum Command {
     Health(health::Args),
     /// Start a local cluster, kill its leader under load, and check every acknowledged record
     Demo(demo::Args),
+    /// Save clusters under names, and choose the one that commands use
+    #[command(visible_alias = "ctx")]
+    Context(context::Args),
+    /// Print a script that completes commands and flags in a shell
+    Completions(completions::Args),
 }
 
 fn main() -> ExitCode {
@@ -97,13 +105,16 @@ fn main() -> ExitCode {
         Command::Log(args) => log::run(args),
         Command::Health(args) => block_on(health::run(args)),
         Command::Demo(args) => block_on(demo::run(args)),
+        Command::Context(args) => context::run(args),
+        Command::Completions(args) => completions::run(&args, Cli::command()),
     };
     outcome.unwrap_or_else(|error| {
         if output::is_closed(&error) {
             return ExitCode::SUCCESS;
         }
         output::diagnose(format_args!("error: {}", output::explain(&error)));
-        if error.is::<busbar_broker::config::ConfigErrors>() { ExitCode::from(2) } else { ExitCode::FAILURE }
+        let is_usage = error.is::<busbar_broker::config::ConfigErrors>() || error.is::<output::UsageError>();
+        if is_usage { ExitCode::from(2) } else { ExitCode::FAILURE }
     })
 }
 

@@ -54,6 +54,24 @@ pub(crate) fn diagnose(text: impl fmt::Display) {
     progress::suspend(|| drop(writeln!(io::stderr().lock(), "{text}")));
 }
 
+/// A mistake in the arguments or the user's configuration that clap can't find. The command exits with 2.
+#[derive(Debug)]
+pub(crate) struct UsageError(String);
+
+impl UsageError {
+    pub(crate) fn new(message: impl Into<String>) -> Self {
+        Self(message.into())
+    }
+}
+
+impl fmt::Display for UsageError {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&self.0)
+    }
+}
+
+impl std::error::Error for UsageError {}
+
 /// Whether the error means that stdout was closed, as in `busbar sub orders | head`.
 pub(crate) fn is_closed(error: &anyhow::Error) -> bool {
     error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == io::ErrorKind::BrokenPipe)

@@ -7,7 +7,7 @@ use busbar_proto::TopicName;
 use bytes::Bytes;
 
 use crate::{
-    output::{self, Format, OutputArgs},
+    output::{self, OutputArgs},
     publish,
     record::RecordView,
     server::ServerArgs,
@@ -74,10 +74,6 @@ async fn request(args: Args) -> anyhow::Result<ExitCode> {
         }
         Err(error) => return Err(error.into()),
     };
-    let view = RecordView::of(&reply);
-    match output.format {
-        Format::Text => output::line(view.line())?,
-        Format::Json => output::json(&view)?,
-    }
+    RecordView::of(&reply).print(output)?;
     Ok(ExitCode::SUCCESS)
 }

@@ -1,7 +1,7 @@
 //! Sizes and times in flags and in text output: `10GiB`, `7d`. The parsers are for clap's `value_parser`, and accept
 //! what a node's configuration accepts.
 
-use std::time::Duration;
+use std::{ops::RangeInclusive, time::Duration};
 
 use busbar_broker::config::{ByteSize, Millis, Setting};
 
@@ -24,6 +24,24 @@ pub(crate) fn duration(text: &str) -> Result<Duration, String> {
 /// Parses a time into milliseconds, for a flag whose name ends in `-ms`. A plain number is milliseconds.
 pub(crate) fn millis(text: &str) -> Result<u64, String> {
     Millis::from_text(text).map(Millis::get)
+}
+
+/// A parser of sizes in a range.
+pub(crate) fn size_within(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
+    move |text| {
+        let limits = || format!("write {} to {}", size_text((*range.start()).into()), size_text((*range.end()).into()));
+        Some(size(text)?).filter(|bytes| range.contains(bytes)).ok_or_else(limits)
+    }
+}
+
+/// A parser of whole seconds in a range, for a flag whose name says that a plain number is seconds.
+pub(crate) fn seconds_within(range: RangeInclusive<u32>) -> impl Fn(&str) -> Result<u32, String> + Clone {
+    move |text| {
+        let time = text.parse().map(Duration::from_secs).or_else(|_| duration(text))?;
+        let seconds = u32::try_from(time.as_secs()).ok().filter(|seconds| range.contains(seconds));
+        let limits = || format!("write {} to {} whole seconds", range.start(), range.end());
+        seconds.filter(|_| time.subsec_nanos() == 0).ok_or_else(limits)
+    }
 }
 
 /// An exact size that [`size`] parses back, for settings: `10GiB`, `1000B`.
@@ -61,6 +79,14 @@ mod tests {
         assert_eq!(["7d", "1500", "0"].map(millis), [Ok(604_800_000), Ok(1500), Ok(0)]);
         assert_eq!(duration("0"), Ok(Duration::ZERO));
         assert!(duration("7").is_err_and(|error| error.contains("such as 30s or 7d")));
+    }
+
+    #[test]
+    fn ranges_apply_whatever_the_unit() {
+        let sizes = ["16", "1KiB", "15", "2KiB"].map(size_within(16..=1024)).map(Result::ok);
+        assert_eq!(sizes, [Some(16), Some(1024), None, None]);
+        let times = ["4", "1m", "3s", "2m", "4500ms"].map(seconds_within(4..=60)).map(Result::ok);
+        assert_eq!(times, [Some(4), Some(60), None, None, None]);
     }
 
     #[test]

@@ -213,6 +213,13 @@ impl Producer {
         &self.handle.core.topic.name
     }
 
+    /// Waits until the topic is deleted, even if another topic then has its name. The producer accepts no records from
+    /// then on. Cancel safe.
+    pub async fn topic_deleted(&self) {
+        // This fails only when the topic watch is dropped, and `self` holds it.
+        let _ = self.handle.core.topic.subscribe().wait_for(|view| view.gone).await;
+    }
+
     /// The producer's name, if it has one.
     pub fn name(&self) -> Option<&str> {
         self.handle.core.identity.name()

@@ -18,6 +18,7 @@ const UNUSED_ADDRESS: &str = "127.0.0.1:1";
 fn busbar(args: &[&str]) -> Command {
     let mut command = Command::new(busbar_tests::node::busbar());
     command.args(args).env_remove("BUSBAR_SERVER").env_remove("BUSBAR_LOG");
+    command.env_remove("BUSBAR_CONTEXT").env("XDG_CONFIG_HOME", busbar_tests::cli::NO_CONFIG_HOME);
     command
 }
 
@@ -43,7 +44,7 @@ fn failures_say_what_where_and_what_to_do() {
         (&["health", "--server", UNUSED_ADDRESS], 1, &["127.0.0.1:1"]),
         (&["topic", "list", "--server", "no-port"], 1, &["no-port"]),
         (&["dev", "status", "--dir", "no/such"], 1, &["no/such", "busbar dev up"]),
-        (&["pub", "t", "--file", "no/such", "--server", UNUSED_ADDRESS], 1, &["no"]),
+        (&["pub", "t", "--file", "no/such", "--server", UNUSED_ADDRESS], 1, &["no/such"]),
         (&["serve", "--config", "no/such.toml"], 2, &["no/such.toml", "can't be read"]),
         (&["serve", "--set", "log.segmnt_bytes=1MiB"], 2, &["log.segmnt_bytes", "log.segment_bytes"]),
         (&["serve", "--log.segmnt_bytes", "1MiB"], 2, &["--log.segment_bytes"]),
@@ -54,6 +55,13 @@ fn failures_say_what_where_and_what_to_do() {
         (&["topic", "set", "t", "--retention", "7"], 2, &["--retention", "such as 30s or 7d"]),
         (&["topic", "set", "t", "--retention-ms", "5", "--cleanup", "both"], 2, &["keeps its cleanup"]),
         (&["sub", "t", "--from", "yesterday"], 2, &["earliest, latest, an offset, a time"]),
+        (&["sub", "t", "--until", "earliest"], 2, &["end, an offset, a time"]),
+        (&["pub", "t", "--input", "json", "-k", "k", "--server", UNUSED_ADDRESS], 2, &["--key", "--input json"]),
+        (&["pub", "t", "--input", "raw", "--delimiter", ",", "--server", UNUSED_ADDRESS], 2, &["--input lines"]),
+        (&["pub", "t", "--delimiter", ""], 2, &["at least one character", r"\0"]),
+        (&["pub", "t", "--timeout", "30"], 2, &["such as 30s or 7d"]),
+        (&["demo", "--size", "1MiB"], 2, &["16B to 64KiB"]),
+        (&["completions", "dos"], 2, &["bash", "fish", "zsh"]),
         (&["cluster", "move", "orders", "--to", "1"], 2, &["TOPIC/PARTITION"]),
         (&["nonsense"], 2, &["nonsense"]),
     ] {
@@ -76,6 +84,18 @@ fn the_effective_configuration_is_a_configuration() {
     assert!(printed.contains("[log]\n") && printed.contains("segment_bytes = \"32MiB\""), "{printed}");
     std::fs::write(&path, &printed).unwrap();
     assert_eq!(done(&["check-config", "--config", path.to_str().unwrap()]), printed);
+}
+
+#[test]
+fn completions_know_the_commands_and_their_flags() {
+    for shell in ["bash", "zsh", "fish", "elvish", "powershell"] {
+        let script = done(&["completions", shell]);
+        assert!(["check-config", "key-separator", "until"].iter().all(|word| script.contains(word)), "{shell}");
+    }
+    let complete = r#"source <("$0" completions bash); COMP_WORDS=(busbar sub --un); COMP_CWORD=2
+        _busbar busbar --un sub; echo "${COMPREPLY[@]}""#;
+    let output = Command::new("bash").args(["-c", complete]).arg(busbar_tests::node::busbar()).output().unwrap();
+    assert_eq!(text(&output.stdout), "--until\n", "{}", text(&output.stderr));
 }
 
 /// A running `dev up` that is stopped on drop, even if the test fails.

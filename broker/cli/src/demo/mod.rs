@@ -20,6 +20,7 @@ use crate::{
     dev::{self, Layout, LocalCluster, Options, Ports},
     output::{self, Format, OutputArgs},
     signals::ShutdownSignals,
+    units,
 };
 use report::Report;
 use traffic::{Load, Reader};
@@ -36,11 +37,11 @@ pub(crate) struct Args {
     /// Records per second
     #[arg(long, default_value_t = 4000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=200_000))]
     rate: u32,
-    /// How long to publish
-    #[arg(long, default_value_t = 12, value_name = "SECONDS", value_parser = clap::value_parser!(u32).range(4..=600))]
+    /// How long to publish: seconds, or a time such as 2m
+    #[arg(long, default_value_t = 12, value_name = "TIME", value_parser = units::seconds_within(4..=600))]
     seconds: u32,
-    /// Record size in bytes
-    #[arg(long, default_value_t = 256, value_name = "BYTES", value_parser = clap::value_parser!(u32).range(16..=65_536))]
+    /// Record size: bytes, or a size such as 1KiB
+    #[arg(long, default_value_t = 256, value_name = "SIZE", value_parser = units::size_within(16..=65_536))]
     size: u32,
     /// First port to try; the first free range is used
     #[arg(long, default_value_t = 17_400, value_name = "PORT")]

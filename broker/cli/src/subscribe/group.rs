@@ -8,7 +8,7 @@ use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, Received, Rem
 use busbar_proto::TopicName;
 use serde::Serialize;
 
-use super::{Args, idle::IdleCheck, print};
+use super::{Args, idle::IdleCheck, print, until::Limit};
 use crate::{
     exec::Exec,
     group::RemovedView,
@@ -78,12 +78,16 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
         None => builder,
     };
     let builder = builder.on_removed(move |removed| report_removed(removed, args.output));
-    let mut consumer = tokio::select! {
-        biased;
-        () = signals.next() => return Ok(ExitCode::SUCCESS),
-        consumer = args.group.apply(builder).build() => consumer?,
+    let joining = async {
+        let limit = Limit::new(&client, &args).await?;
+        anyhow::Ok((limit.apply(args.group.apply(builder)).build().await?, limit))
     };
-    let worked = work(&args, &mut consumer, &mut signals, IdleCheck::new(&client, &args.topic)).await;
+    let (mut consumer, limit) = tokio::select! {
+        biased;
+        () = signals.next() => return args.interrupted().map(|()| ExitCode::SUCCESS),
+        joined = joining => joined?,
+    };
+    let worked = work(&args, &mut consumer, &mut signals, IdleCheck::new(&client, &args.topic), &limit).await;
     let closed = consumer.close().await;
     worked?;
     closed?;
@@ -95,14 +99,17 @@ async fn work(
     consumer: &mut GroupConsumer,
     signals: &mut ShutdownSignals,
     mut idle: IdleCheck<'_>,
+    limit: &Limit<'_>,
 ) -> anyhow::Result<()> {
     let exec = args.group.exec.clone().map(Exec::new);
+    let group = consumer.group().to_owned();
     let mut done = 0;
     while args.count.is_none_or(|count| done < count) {
         let record = tokio::select! {
             biased;
-            () = signals.next() => return Ok(()),
+            () = signals.next() => return args.interrupted(),
             record = consumer.next() => record?,
+            reached = limit.reached_by_group(&group) => return reached,
             () = idle.check() => continue,
         };
         let Some(record) = record else { return Ok(()) };
@@ -119,7 +126,7 @@ async fn work(
                 };
                 done += u64::from(acknowledged);
                 if is_stopping {
-                    return Ok(());
+                    return args.interrupted();
                 }
             }
             None => {

@@ -6,7 +6,7 @@ use std::time::Duration;
 use busbar_client::Client;
 use busbar_proto::TopicName;
 
-use crate::output::{diagnose, list};
+use crate::{availability, output::diagnose};
 
 /// Idle time before the first check, and between checks.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -26,13 +26,7 @@ impl<'a> IdleCheck<'a> {
     /// Waits one interval, checks the topic, and reports a change. Cancel safe: each record restarts the interval.
     pub(super) async fn check(&mut self) {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let problem = match self.client.admin().describe_topic(self.topic.as_str()).await {
-            Ok(topic) => {
-                let states = topic.partitions.iter().filter(|state| state.leader == 0);
-                unreadable(&states.map(|state| state.partition).collect::<Vec<_>>())
-            }
-            Err(error) => Some(error.to_string()),
-        };
+        let problem = availability::problem(self.client, self.topic).await;
         if problem != self.reported {
             match &problem {
                 Some(problem) => diagnose(format_args!("waiting for {}: {problem}", self.topic)),
@@ -40,25 +34,5 @@ impl<'a> IdleCheck<'a> {
             }
             self.reported = problem;
         }
-    }
-}
-
-fn unreadable(partitions: &[u32]) -> Option<String> {
-    let (noun, verb) = if partitions.len() == 1 { ("partition", "has") } else { ("partitions", "have") };
-    (!partitions.is_empty()).then(|| {
-        let partitions = list(partitions);
-        format!("{noun} {partitions} {verb} no leader because too few replicas are up; see `busbar cluster status`")
-    })
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_leaderless_partitions_are_reported() {
-        assert_eq!(unreadable(&[]), None);
-        assert!(unreadable(&[3]).is_some_and(|text| text.starts_with("partition 3 has no leader")));
-        assert!(unreadable(&[0, 3]).is_some_and(|text| text.starts_with("partitions 0,3 have no leader")));
     }
 }

@@ -1,21 +1,17 @@
-//! `busbar sub`: prints a topic's records, one per line, until `--count` is reached or a signal arrives. The `group`
-//! module handles `--group`.
+//! `busbar sub`: prints a topic's records, one per line, until `--count` or `--until` is reached or a signal arrives.
+//! The `group` module reads with `--group`, and `consumer` without.
 
+mod consumer;
 mod group;
 mod idle;
+mod until;
 
 use std::{io, process::ExitCode, time::SystemTime};
 
 use busbar_client::{ConsumedRecord, Filter, FilterError, ReadFrom, StartAt};
 use busbar_proto::TopicName;
 
-use self::idle::IdleCheck;
-use crate::{
-    output::{self, Format, OutputArgs},
-    record::RecordView,
-    server::ServerArgs,
-    signals::ShutdownSignals,
-};
+use crate::{output::OutputArgs, record::RecordView, server::ServerArgs, signals::ShutdownSignals};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -24,6 +20,9 @@ pub(crate) struct Args {
     /// Where to start: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or an age such as 15m
     #[arg(long, default_value = "earliest", value_name = "WHERE", value_parser = start_at)]
     from: StartAt,
+    /// Exit with 0 at this point, which is not included: end (of what is stored now), an offset, a time or an age
+    #[arg(long, value_name = "WHERE", value_parser = until::parse)]
+    until: Option<until::Until>,
     /// Only this partition [default: all; records are ordered within a partition]
     #[arg(long, value_name = "N", conflicts_with = "group")]
     partition: Option<u32>,
@@ -45,50 +44,24 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
-pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let mut signals = ShutdownSignals::listen()?;
-    if args.group.group.is_some() {
-        return group::run(args, signals).await;
+impl Args {
+    /// The result after a signal. With `--until` the output is incomplete, and a script must not take it for whole.
+    fn interrupted(&self) -> anyhow::Result<()> {
+        anyhow::ensure!(self.until.is_none(), "interrupted by a signal before --until was reached");
+        Ok(())
     }
-    tokio::select! {
-        biased;
-        () = signals.next() => {}
-        printed = print_records(args) => printed?,
-    }
-    Ok(ExitCode::SUCCESS)
 }
 
-async fn print_records(args: Args) -> anyhow::Result<()> {
-    let client = args.server.connect().await?;
-    let mut builder = client.consumer(args.topic.as_str()).from(args.from).read_from(args.read_from);
-    if let Some(filter) = &args.filter {
-        builder = builder.filter(filter.as_str());
+pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    let signals = ShutdownSignals::listen()?;
+    match args.group.group {
+        Some(_) => group::run(args, signals).await,
+        None => consumer::run(args, signals).await.map(|()| ExitCode::SUCCESS),
     }
-    if let Some(partition) = args.partition {
-        builder = builder.partitions(vec![partition]);
-    }
-    let mut consumer = builder.build().await?;
-    let mut idle = IdleCheck::new(&client, &args.topic);
-    let mut printed = 0;
-    while args.count.is_none_or(|count| printed < count) {
-        let next = tokio::select! {
-            biased;
-            next = consumer.next() => next?,
-            () = idle.check() => continue,
-        };
-        let Some(record) = next else { break };
-        print(&record, args.output)?;
-        printed += 1;
-    }
-    Ok(())
 }
 
 fn print(record: &ConsumedRecord, output: OutputArgs) -> io::Result<()> {
-    let view = RecordView::of(record);
-    match output.format {
-        Format::Text => output::line(view.line()),
-        Format::Json => output::json(&view),
-    }
+    RecordView::of(record).print(output)
 }
 
 /// Parses the filter before connecting. The error points at the position.

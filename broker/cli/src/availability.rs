@@ -1,0 +1,40 @@
+//! Explains why a topic can't be read or written, for commands that wait for it.
+
+use busbar_client::{Client, v1};
+use busbar_proto::TopicName;
+
+use crate::output::list;
+
+/// What keeps the topic from being used; `None` if all its partitions have a leader.
+pub(crate) async fn problem(client: &Client, topic: &TopicName) -> Option<String> {
+    match client.admin().describe_topic(topic.as_str()).await {
+        Ok(topic) => leaderless(&topic.partitions),
+        Err(error) => Some(error.to_string()),
+    }
+}
+
+/// Names the partitions without a leader, if there are any.
+pub(crate) fn leaderless(states: &[v1::PartitionState]) -> Option<String> {
+    let partitions: Vec<_> = states.iter().filter(|state| state.leader == 0).map(|state| state.partition).collect();
+    let (noun, verb) = if partitions.len() == 1 { ("partition", "has") } else { ("partitions", "have") };
+    (!partitions.is_empty()).then(|| {
+        let partitions = list(&partitions);
+        format!("{noun} {partitions} {verb} no leader because too few replicas are up; see `busbar cluster status`")
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_leaderless_partitions_are_reported() {
+        let with_leaders = |leaders: &[u64]| {
+            let state = |(partition, &leader)| v1::PartitionState { partition, leader, ..Default::default() };
+            leaderless(&(0..).zip(leaders).map(state).collect::<Vec<_>>())
+        };
+        assert_eq!(with_leaders(&[1, 2]), None);
+        assert!(with_leaders(&[1, 0]).is_some_and(|text| text.starts_with("partition 1 has no leader")));
+        assert!(with_leaders(&[0, 1, 0]).is_some_and(|text| text.starts_with("partitions 0,2 have no leader")));
+    }
+}

@@ -1,0 +1,216 @@
+//! `busbar context add | use | list | show | remove`: names for clusters. `server` decides which one a command uses.
+
+mod file;
+
+use std::process::ExitCode;
+
+use anyhow::bail;
+use busbar_client::Address;
+use busbar_proto::TopicName;
+use clap::Subcommand;
+use serde::Serialize;
+use serde_json::json;
+
+pub(crate) use self::file::Contexts;
+use crate::{
+    output::{self, OutputArgs, Table},
+    server::{CONTEXT_VARIABLE, SERVER_VARIABLE},
+};
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Save a cluster's addresses under a name
+    Add(AddArgs),
+    /// Make a context the current one, which commands use unless a flag or variable names a cluster
+    Use(UseArgs),
+    /// List the contexts
+    List(OutputArgs),
+    /// Show a context
+    Show(ShowArgs),
+    /// Remove a context; its cluster is not affected
+    Remove(RemoveArgs),
+}
+
+#[derive(clap::Args)]
+struct AddArgs {
+    /// The context's name
+    #[arg(value_parser = name)]
+    name: String,
+    /// Nodes of the cluster, comma-separated
+    #[arg(long, value_name = "ADDRESS,..", value_parser = servers)]
+    server: String,
+    /// Also make it the current context
+    #[arg(long = "use")]
+    make_current: bool,
+    /// If the context exists, change its addresses
+    #[arg(long)]
+    force: bool,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args)]
+struct UseArgs {
+    /// The context's name
+    #[arg(required_unless_present = "none")]
+    name: Option<String>,
+    /// Have no current context, so that commands use the local cluster again
+    #[arg(long, conflicts_with = "name")]
+    none: bool,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args)]
+struct ShowArgs {
+    /// The context's name [default: the current one]
+    name: Option<String>,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args)]
+struct RemoveArgs {
+    /// The context's name
+    name: String,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Serialize)]
+struct ContextView {
+    name: String,
+    server: String,
+    current: bool,
+}
+
+impl ContextView {
+    fn of(file: &Contexts, name: &str) -> anyhow::Result<Self> {
+        let server = file.get(name)?.server.clone();
+        Ok(Self { name: name.to_owned(), server, current: file.current.as_deref() == Some(name) })
+    }
+}
+
+#[derive(Serialize)]
+struct ListView {
+    contexts: Vec<ContextView>,
+    file: Option<String>,
+}
+
+pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
+    match args.command {
+        Command::Add(args) => add(args)?,
+        Command::Use(args) => make_current(args)?,
+        Command::List(output) => list(output)?,
+        Command::Show(args) => show(args)?,
+        Command::Remove(args) => remove(args)?,
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn add(args: AddArgs) -> anyhow::Result<()> {
+    let AddArgs { name, server, make_current, force, output } = args;
+    let added = Contexts::update(|file| {
+        if !force && file.contexts.contains_key(&name) {
+            bail!("the context {name:?} exists; --force changes its addresses");
+        }
+        file.contexts.entry(name.clone()).or_default().server = server;
+        if make_current {
+            file.current = Some(name.clone());
+        }
+        ContextView::of(file, &name)
+    })?;
+    output.print(&added, |added| match added.current {
+        true => format!("saved context {name}; it is the current one"),
+        false => format!("saved context {name}; `busbar context use {name}` makes it the current one"),
+    })?;
+    if added.current {
+        warn_if_overridden();
+    }
+    Ok(())
+}
+
+fn make_current(args: UseArgs) -> anyhow::Result<()> {
+    Contexts::update(|file| {
+        args.name.as_ref().map(|name| file.get(name)).transpose()?;
+        file.current.clone_from(&args.name);
+        Ok(())
+    })?;
+    args.output.print(&json!({"current": args.name}), |_| match &args.name {
+        Some(name) => format!("the current context is {name}"),
+        None => "there is no current context".to_owned(),
+    })?;
+    warn_if_overridden();
+    Ok(())
+}
+
+fn list(output: OutputArgs) -> anyhow::Result<()> {
+    let file = Contexts::load()?;
+    let contexts = file.contexts.keys().map(|name| ContextView::of(&file, name)).collect::<Result<_, _>>()?;
+    let view = ListView { contexts, file: file::path().map(|path| path.display().to_string()) };
+    output.print(&view, |view| match view.contexts.is_empty() {
+        true => "no contexts; `busbar context add NAME --server ADDRESS,..` adds one".to_owned(),
+        false => table(&view.contexts),
+    })?;
+    if let Some(Err(unknown)) = file.current.as_ref().map(|name| file.get(name)) {
+        output::diagnose(format_args!("warning: `current` in the file is wrong: {unknown}"));
+    }
+    warn_if_overridden();
+    Ok(())
+}
+
+fn show(args: ShowArgs) -> anyhow::Result<()> {
+    let file = Contexts::load()?;
+    let Some(name) = args.name.as_ref().or(file.current.as_ref()) else {
+        bail!("there is no current context; name one, or see `busbar context list`");
+    };
+    args.output.print(&ContextView::of(&file, name)?, |view| table(std::slice::from_ref(view)))?;
+    if args.name.is_none() {
+        warn_if_overridden();
+    }
+    Ok(())
+}
+
+fn remove(args: RemoveArgs) -> anyhow::Result<()> {
+    let RemoveArgs { name, output } = args;
+    let was_current = Contexts::update(|file| {
+        file.get(&name)?;
+        file.contexts.remove(&name);
+        Ok(file.current.take_if(|current| *current == name).is_some())
+    })?;
+    let note = if was_current { "; there is no current context now" } else { "" };
+    Ok(output.print(&json!({"removed": name}), |_| format!("removed context {name}{note}"))?)
+}
+
+fn table(contexts: &[ContextView]) -> String {
+    let mut table = Table::new(["context", "server", "current"]);
+    for ContextView { name, server, current } in contexts {
+        table.row([name.clone(), server.clone(), if *current { "yes" } else { "" }.to_owned()]);
+    }
+    table.to_string()
+}
+
+/// Otherwise the user would expect commands to go to the current context.
+fn warn_if_overridden() {
+    let is_set = |variable: &&str| std::env::var_os(variable).is_some_and(|value| !value.is_empty());
+    if let Some(variable) = [SERVER_VARIABLE, CONTEXT_VARIABLE].into_iter().find(is_set) {
+        output::diagnose(format_args!("warning: {variable} is set, and overrides the current context"));
+    }
+}
+
+/// Validates a name by the rules for topic names.
+fn name(text: &str) -> Result<String, &'static str> {
+    let rule = "a context's name has 1 to 249 characters of a-z A-Z 0-9 . _ - and is not . or ..";
+    text.parse::<TopicName>().map(|_| text.to_owned()).map_err(|_| rule)
+}
+
+fn servers(text: &str) -> Result<String, busbar_client::InvalidAddress> {
+    let addresses = text.split(',').map(|address| address.trim().parse()).collect::<Result<Vec<Address>, _>>()?;
+    Ok(output::list(&addresses))
+}

@@ -1,0 +1,190 @@
+//! The arguments of `busbar pub`, and what their combinations mean.
+
+use std::{path::PathBuf, time::Duration};
+
+use busbar_client::{Client, Compression, ProducerBuilder, Record, ScheduleTime};
+use busbar_proto::{TopicName, limits};
+use bytes::Bytes;
+
+use super::{
+    format::{Content, RecordParser, separator},
+    lines::{Split, Splitter},
+};
+use crate::{
+    output::{OutputArgs, UsageError},
+    server::ServerArgs,
+    units,
+};
+
+/// The longest line allowed: a record must fit into a batch.
+const LINE_BYTES_MAX: usize = limits::BATCH_BYTES_MAX as usize;
+/// JSON needs up to six bytes for one byte of a value.
+const JSON_LINE_BYTES_MAX: usize = 8 * LINE_BYTES_MAX;
+
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, clap::ValueEnum)]
+enum InputFormat {
+    #[default]
+    Lines,
+    Json,
+    Raw,
+}
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The topic
+    pub(super) topic: TopicName,
+    /// One record each; without any, the records are read from stdin
+    #[arg(value_name = "MESSAGE", conflicts_with = "file")]
+    pub(super) messages: Vec<String>,
+    /// Read the records from this file
+    #[arg(long, short = 'f', value_name = "FILE")]
+    pub(super) file: Option<PathBuf>,
+    /// lines: a value per line; json: a record per line, as `sub -o json` prints it; raw: the whole input is one value
+    #[arg(long, value_enum, default_value_t, value_name = "FORMAT")]
+    input: InputFormat,
+    /// End each record at this text instead of a line end, and keep all other bytes as they are; such as '\n' or '\0'
+    #[arg(long, value_name = "TEXT", value_parser = separator, allow_hyphen_values = true, conflicts_with = "messages")]
+    delimiter: Option<Bytes>,
+    /// Split each line into a key and a value at the first occurrence of this text, such as : or '\t'
+    #[arg(long, value_name = "TEXT", value_parser = separator, allow_hyphen_values = true, conflicts_with = "key")]
+    key_separator: Option<Bytes>,
+    /// Leave out the first N lines, to resume a run that stopped early
+    #[arg(long, default_value_t = 0, hide_default_value = true, value_name = "N")]
+    pub(super) skip: u64,
+    /// Key for every record; records with the same key go to one partition, in order
+    #[arg(long, short = 'k', value_name = "KEY")]
+    key: Option<String>,
+    /// Publish one record without a value, which deletes its key in a compacted topic
+    #[arg(long, requires = "key", conflicts_with_all = ["messages", "file", "delimiter", "key_separator"])]
+    pub(super) tombstone: bool,
+    /// Header for every record; may be repeated
+    #[arg(short = 'H', long = "header", value_name = "NAME=VALUE", value_parser = header)]
+    headers: Vec<(String, String)>,
+    /// A header that subscribers filter on, so that brokers can skip batches without a match; may be repeated [default:
+    /// ce_type, ce_source, ce_subject]
+    #[arg(long, value_name = "NAME")]
+    digest: Vec<String>,
+    /// Partition for every record [default: by key, otherwise each partition in turn]
+    #[arg(long, value_name = "N")]
+    partition: Option<u32>,
+    /// With --input json: send each record to the partition that its line names, even if its key belongs to another
+    #[arg(long, conflicts_with = "partition")]
+    keep_partitions: bool,
+    /// Give up a record that is not acknowledged after this long, such as 30s [default: wait as long as it takes]
+    #[arg(long, value_name = "TIME", value_parser = timeout)]
+    pub(super) timeout: Option<Duration>,
+    /// Delay delivery to consumer groups by this long, such as 10s
+    #[arg(long, value_name = "TIME", value_parser = units::duration)]
+    deliver_after: Option<Duration>,
+    /// Do not deliver the records to consumer groups after this long, such as 1m
+    #[arg(long, value_name = "TIME", value_parser = units::duration)]
+    ttl: Option<Duration>,
+    /// Compress batches: none, lz4 or zstd
+    #[arg(long, default_value = "none", value_name = "CODEC")]
+    compression: Compression,
+    /// Publish under this producer name, which fences any earlier producer of that name
+    #[arg(long, value_name = "NAME", value_parser = producer_name)]
+    producer_name: Option<String>,
+    #[command(flatten)]
+    pub(super) server: ServerArgs,
+    #[command(flatten)]
+    pub(super) output: OutputArgs,
+}
+
+impl Args {
+    /// Refuses flags that do not fit the input format, which clap can't express.
+    pub(super) fn check(&self) -> Result<(), UsageError> {
+        let (is_lines, is_json) = (self.input == InputFormat::Lines, self.input == InputFormat::Json);
+        let rules = [
+            (self.delimiter.is_some() && !is_lines, "--delimiter needs --input lines"),
+            (self.key_separator.is_some() && !is_lines, "--key-separator needs --input lines"),
+            (self.keep_partitions && !is_json, "--keep-partitions needs --input json"),
+            (self.key.is_some() && is_json, "--key can't be used with --input json, where each line has its key"),
+        ];
+        rules.into_iter().find(|(is_broken, _)| *is_broken).map_or(Ok(()), |(_, rule)| Err(UsageError::new(rule)))
+    }
+
+    pub(super) fn splitter(&self) -> Splitter {
+        match self.input {
+            InputFormat::Lines => {
+                Splitter::new(self.delimiter.clone().map_or(Split::Text, Split::Delimiter), LINE_BYTES_MAX)
+            }
+            InputFormat::Json => Splitter::new(Split::Text, JSON_LINE_BYTES_MAX),
+            InputFormat::Raw => Splitter::new(Split::Whole, LINE_BYTES_MAX),
+        }
+    }
+
+    pub(super) fn parser(&self) -> RecordParser {
+        let content = match self.input {
+            InputFormat::Json => Content::Json { keep_partitions: self.keep_partitions },
+            _ => self.key_separator.clone().map_or(Content::Value, Content::KeyAndValue),
+        };
+        let template = Record {
+            partition: self.partition,
+            key: self.key.clone().map(Bytes::from),
+            tombstone: self.tombstone,
+            headers: self.headers.iter().map(|(name, value)| (name.clone(), Bytes::from(value.clone()))).collect(),
+            deliver_at: self.deliver_after.map(ScheduleTime::In),
+            expires_at: self.ttl.map(ScheduleTime::In),
+            ..Record::default()
+        };
+        RecordParser::new(content, template)
+    }
+
+    pub(super) fn producer(&self, client: &Client) -> ProducerBuilder {
+        let timeout = self.timeout.unwrap_or(Duration::MAX);
+        let mut builder = client.producer(self.topic.as_str()).compression(self.compression).delivery_timeout(timeout);
+        if !self.digest.is_empty() {
+            builder = builder.digest(self.digest.iter().cloned());
+        }
+        if let Some(name) = &self.producer_name {
+            builder = builder.name(name);
+        }
+        builder
+    }
+}
+
+fn timeout(text: &str) -> Result<Duration, String> {
+    match units::duration(text)? {
+        Duration::ZERO => {
+            Err("no record could be stored in time; to wait without a limit, leave the flag out".to_owned())
+        }
+        timeout => Ok(timeout),
+    }
+}
+
+/// Validates a producer name by the rules for topic names.
+fn producer_name(text: &str) -> Result<String, String> {
+    match text.parse::<TopicName>() {
+        Ok(_) => Ok(text.to_owned()),
+        Err(_) => Err("a producer's name has 1 to 249 characters of a-z A-Z 0-9 . _ - and is not . or ..".to_owned()),
+    }
+}
+
+/// Parses `NAME=VALUE`.
+pub(crate) fn header(text: &str) -> Result<(String, String), String> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
+    if name.is_empty() {
+        return Err("a header needs a name: write NAME=VALUE".to_owned());
+    }
+    Ok((name.to_owned(), value.to_owned()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn producer_names_are_validated() {
+        assert_eq!(producer_name("relay-1"), Ok("relay-1".to_owned()));
+        for wrong in ["", ".", "a b", &"x".repeat(250)] {
+            assert!(producer_name(wrong).is_err(), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn headers_are_name_equals_value() {
+        assert_eq!(header("a=b=c"), Ok(("a".to_owned(), "b=c".to_owned())));
+        assert!(header("a").is_err() && header("=b").is_err());
+    }
+}

@@ -1,0 +1,149 @@
+//! Turns a line into a record, as `--input` and `--key-separator` say, and adds what the flags set for every record.
+
+use std::collections::BTreeSet;
+
+use anyhow::Context;
+use busbar_client::Record;
+use bytes::Bytes;
+
+use super::lines::Line;
+use crate::{
+    output,
+    record::{json, line_of},
+};
+
+/// How many different unknown JSON keys are reported.
+const UNKNOWN_KEYS_MAX: usize = 16;
+/// How much of an unknown key is reported.
+const KEY_CHARS_MAX: usize = 64;
+
+/// What a line contains.
+pub(super) enum Content {
+    Value,
+    /// A key, this separator, and a value.
+    KeyAndValue(Bytes),
+    /// The output of `sub -o json`. With `keep_partitions`, keys do not choose the partition.
+    Json {
+        keep_partitions: bool,
+    },
+}
+
+/// Builds the records of one run.
+pub(super) struct RecordParser {
+    content: Content,
+    template: Record,
+    unknown_keys: BTreeSet<String>,
+}
+
+impl RecordParser {
+    pub(super) fn new(content: Content, template: Record) -> Self {
+        Self { content, template, unknown_keys: BTreeSet::new() }
+    }
+
+    /// The line's record, for a topic with this many partitions. `None` for a blank line that is skipped.
+    pub(super) fn parse(&mut self, line: &Line, partitions: impl FnOnce() -> u32) -> anyhow::Result<Option<Record>> {
+        let Line { number, bytes } = line;
+        match &self.content {
+            Content::Value => Ok(Some(Record { value: bytes.clone(), ..self.template.clone() })),
+            _ if bytes.is_empty() => Ok(None),
+            Content::KeyAndValue(separator) => {
+                let at = bytes.windows(separator.len()).position(|window| window == separator);
+                let at = at.with_context(|| format!("no key separator \"{}\"", separator.escape_ascii()))?;
+                let (key, value) = (bytes.slice(..at), bytes.slice(at + separator.len()..));
+                Ok(Some(Record { key: Some(key), value, ..self.template.clone() }))
+            }
+            Content::Json { .. } if bytes.trim_ascii().is_empty() => Ok(None),
+            &Content::Json { keep_partitions } => {
+                let json::Parsed { mut record, unknown_keys } = json::parse(bytes)?;
+                unknown_keys.iter().for_each(|key| self.report_unknown(key, *number));
+                let partition = match (keep_partitions, &record.key) {
+                    (true, _) => record.partition,
+                    // Later records of the key must follow in the same partition, whatever the partition count.
+                    (false, Some(_)) => None,
+                    // Records without a key stay in order only if they stay together.
+                    (false, None) => record.partition.map(|partition| partition % partitions()),
+                };
+                record.partition = self.template.partition.or(partition);
+                record.headers.extend_from_slice(&self.template.headers);
+                (record.deliver_at, record.expires_at) = (self.template.deliver_at, self.template.expires_at);
+                Ok(Some(record))
+            }
+        }
+    }
+
+    /// A later version may add keys, so an unknown one is no error. But it may be a misspelling.
+    fn report_unknown(&mut self, key: &str, number: u64) {
+        let key: String = line_of(key.as_bytes()).chars().take(KEY_CHARS_MAX).collect();
+        if self.unknown_keys.len() < UNKNOWN_KEYS_MAX && self.unknown_keys.insert(key.clone()) {
+            output::diagnose(format_args!("warning: line {number}: the unknown key \"{key}\" is ignored from here on"));
+        }
+    }
+}
+
+/// Parses a delimiter or separator, with the escapes `\n`, `\r`, `\t`, `\0`, `\\` and `\xHH`.
+pub(super) fn separator(text: &str) -> Result<Bytes, String> {
+    let invalid = || r"write at least one character; the escapes are \n, \r, \t, \0, \\ and \xHH".to_owned();
+    let mut input = text.bytes();
+    let mut bytes = Vec::new();
+    while let Some(byte) = input.next() {
+        bytes.push(if byte == b'\\' { unescape(&mut input).ok_or_else(invalid)? } else { byte });
+    }
+    if bytes.is_empty() { Err(invalid()) } else { Ok(bytes.into()) }
+}
+
+/// Reads what follows a backslash.
+fn unescape(input: &mut impl Iterator<Item = u8>) -> Option<u8> {
+    match input.next()? {
+        b'n' => Some(b'\n'),
+        b'r' => Some(b'\r'),
+        b't' => Some(b'\t'),
+        b'0' => Some(0),
+        b'\\' => Some(b'\\'),
+        b'x' => {
+            let mut digit = || char::from(input.next()?).to_digit(16);
+            u8::try_from(digit()? * 16 + digit()?).ok()
+        }
+        _ => None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parse(content: Content, template: Record, text: &'static str) -> anyhow::Result<Option<Record>> {
+        RecordParser::new(content, template).parse(&Line { number: 1, bytes: text.into() }, || 4)
+    }
+
+    #[test]
+    fn the_first_separator_ends_the_key() {
+        let split = |text| parse(Content::KeyAndValue("::".into()), Record::default(), text);
+        assert_eq!(split("k:1::v::2").unwrap(), Some(Record::new("v::2").key("k:1")));
+        assert_eq!(split("::").unwrap(), Some(Record::new("").key("")));
+        assert_eq!(split("").unwrap(), None);
+        assert_eq!(split("k:v").unwrap_err().to_string(), "no key separator \"::\"");
+    }
+
+    #[test]
+    fn a_key_chooses_the_partition_and_records_without_one_stay_together() {
+        let (keyed, keyless) = (r#"{"partition":6,"key":"k","value":""}"#, r#"{"partition":6,"value":""}"#);
+        for (text, keep_partitions, flag, want) in [
+            (keyed, false, None, None),
+            (keyless, false, None, Some(2)),
+            (keyed, true, None, Some(6)),
+            (keyless, true, None, Some(6)),
+            (keyless, false, Some(1), Some(1)),
+            (r#"{"value":""}"#, false, None, None),
+        ] {
+            let template = Record { partition: flag, ..Record::default() };
+            let record = parse(Content::Json { keep_partitions }, template, text).unwrap().unwrap();
+            assert_eq!(record.partition, want, "{text}, {keep_partitions}, {flag:?}");
+        }
+    }
+
+    #[test]
+    fn separators_have_escapes() {
+        assert_eq!(separator(r"ä\n\r\t\0\\\x1F"), Ok("ä\n\r\t\0\\\x1f".into()));
+        assert!(["", r"\", r"\q", r"\x1", r"\xg0"].iter().all(|text| separator(text).is_err()));
+    }
+}

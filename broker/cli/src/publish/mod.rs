@@ -1,0 +1,76 @@
+//! `busbar pub`: publishes the arguments, a file or stdin, and prints a summary.
+//!
+//! | module | job |
+//! |---|---|
+//! | `args` | the flags |
+//! | `input` | reading, with backpressure |
+//! | `encoding`, `lines`, `format` | from bytes to text, lines and records |
+//! | `publisher` | sending, and stopping early |
+//! | `outage`, `tally` | reporting outages; counting and reporting outcomes |
+//!
+//! Invariants: memory is bounded for any input (the producer's buffer, the records in flight, a few chunks of input); a
+//! record counts as published only when it is acknowledged; the command fails if any of its input was not published,
+//! and says which.
+
+mod args;
+mod encoding;
+mod format;
+mod input;
+mod lines;
+mod outage;
+mod publisher;
+mod tally;
+
+use std::{cell::RefCell, process::ExitCode, time::Instant};
+
+pub(crate) use self::args::{Args, header};
+use self::{
+    input::{Input, Source},
+    outage::OutageWatch,
+    publisher::Publisher,
+    tally::Tally,
+};
+use crate::{
+    output::{self, Format},
+    signals::ShutdownSignals,
+};
+
+pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    let started = Instant::now();
+    args.check()?;
+    let has_source = args.messages.is_empty() && !args.tombstone;
+    let source = has_source.then(|| Source::open(args.file.as_deref())).transpose()?;
+    let client = args.server.connect().await?;
+    let producer = args.producer(&client).build().await?;
+    let mut signals = ShutdownSignals::listen()?;
+    // Reading starts only now, so that a failed start takes nothing from a pipe.
+    let mut input = match source {
+        Some(source) => Input::read(source, args.splitter()),
+        None if args.tombstone => Input::of_messages(&[String::new()]),
+        None => Input::of_messages(&args.messages),
+    };
+    let tally = RefCell::new(Tally::new(args.skip));
+    let publisher = Publisher { producer, input: &mut input, parser: args.parser(), skip: args.skip, tally: &tally };
+    let sent = publisher.run(OutageWatch::new(&client, &args.topic, args.timeout), &mut signals).await;
+
+    let mut tally = tally.into_inner();
+    tally.report();
+    tally.summary.seconds = started.elapsed().as_secs_f64();
+    let is_complete = sent.is_ok() && tally.summary.failed == 0;
+    tally.summary.resume_after = (!is_complete).then_some(tally.last_line);
+    let printed = match args.output.format {
+        Format::Text => {
+            output::diagnose(tally.summary.text());
+            Ok(())
+        }
+        Format::Json => output::json(&tally.summary),
+    };
+    if is_complete {
+        return Ok(printed.map(|()| ExitCode::SUCCESS)?);
+    }
+    if let Err(error) = sent {
+        output::diagnose(format_args!("error: {}", output::explain(&error)));
+    }
+    output::diagnose(tally.progress_text(&input.name));
+    Ok(ExitCode::FAILURE)
+}

@@ -1,0 +1,74 @@
+//! Reports on stderr when acknowledgements stop, why, and when they resume.
+
+use std::{
+    convert::Infallible,
+    time::{Duration, Instant},
+};
+
+use busbar_client::{Client, Delivered, Delivery, DeliveryError};
+use busbar_proto::TopicName;
+
+use crate::{availability, output::diagnose, units::duration_text};
+
+/// A longer wait for an acknowledgement is an outage. An election is shorter.
+const OUTAGE_AFTER: Duration = Duration::from_secs(2);
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const NO_VISIBLE_CAUSE: &str = "all partitions have a leader; a node may be overloaded or short of disk space";
+
+/// Waits for deliveries, one at a time.
+pub(super) struct OutageWatch<'a> {
+    client: &'a Client,
+    topic: &'a TopicName,
+    /// The value of `--timeout`.
+    timeout: Option<Duration>,
+    /// The start of the outage that was reported and has not ended.
+    since: Option<Instant>,
+    reported_cause: Option<String>,
+}
+
+impl<'a> OutageWatch<'a> {
+    pub(super) fn new(client: &'a Client, topic: &'a TopicName, timeout: Option<Duration>) -> Self {
+        Self { client, topic, timeout, since: None, reported_cause: None }
+    }
+
+    /// Waits for the outcome of a line's record.
+    pub(super) async fn outcome(&mut self, line: u64, delivery: Delivery) -> Result<Delivered, DeliveryError> {
+        // An outcome that is known already may be older than the outage.
+        if let Some(outcome) = delivery.outcome() {
+            return outcome;
+        }
+        let outcome = tokio::select! {
+            biased;
+            outcome = delivery => outcome,
+            never = self.report(line) => match never {},
+        };
+        if let Some(since) = self.since.take_if(|_| outcome.is_ok()) {
+            let waited = duration_text(Duration::from_secs(since.elapsed().as_secs()));
+            diagnose(format_args!("{} accepts records again after {waited}", self.topic));
+            self.reported_cause = None;
+        }
+        outcome
+    }
+
+    async fn report(&mut self, line: u64) -> Infallible {
+        let began = Instant::now();
+        tokio::time::sleep(OUTAGE_AFTER).await;
+        if self.since.is_none() {
+            self.since = Some(began);
+            let limit = self
+                .timeout
+                .map_or("until they are stored".to_owned(), |timeout| format!("for {} each", duration_text(timeout)));
+            let topic = self.topic;
+            diagnose(format_args!("waiting for {topic}: line {line} is not acknowledged; retrying records {limit}"));
+        }
+        loop {
+            let cause = availability::problem(self.client, self.topic).await;
+            let cause = cause.unwrap_or_else(|| NO_VISIBLE_CAUSE.to_owned());
+            if self.reported_cause.as_ref() != Some(&cause) {
+                diagnose(format_args!("waiting for {}: {cause}", self.topic));
+                self.reported_cause = Some(cause);
+            }
+            tokio::time::sleep(CHECK_INTERVAL).await;
+        }
+    }
+}

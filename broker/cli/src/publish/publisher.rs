@@ -1,0 +1,186 @@
+//! One run of `pub`: sends the input's records, collects their outcomes, and stops early if it must.
+//!
+//! ```text
+//!  input --> send_all --> records in flight (bounded) --> collect --> tally
+//! ```
+//! Invariants: every line that leaves the input gets an outcome in the tally; only the producer retries, so records
+//! stay in order and are stored once.
+
+use std::{
+    cell::{Cell, RefCell},
+    convert::Infallible,
+    time::Duration,
+};
+
+use anyhow::{Context, anyhow, bail};
+use busbar_client::{Delivery, DeliveryError, Producer, SendError};
+use tokio::sync::mpsc;
+
+use super::{
+    format::RecordParser,
+    input::Input,
+    outage::OutageWatch,
+    tally::{Failure, Tally},
+};
+use crate::{output, progress::Progress, signals::ShutdownSignals, units::duration_text};
+
+/// The most records in flight.
+const IN_FLIGHT_MAX: usize = 16 << 10;
+/// How often failed lines are printed.
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// How long records in flight are awaited after a signal. Docker kills a process after 10 s.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
+/// A smaller file is published before a progress bar could be read.
+const PROGRESS_BYTES_MIN: u64 = 1 << 20;
+
+/// A line's number, and its record in flight.
+type InFlight = (u64, Delivery);
+
+/// The sending side of a run.
+pub(super) struct Publisher<'a> {
+    pub(super) producer: Producer,
+    pub(super) input: &'a mut Input,
+    pub(super) parser: RecordParser,
+    /// The lines to leave out at the start.
+    pub(super) skip: u64,
+    pub(super) tally: &'a RefCell<Tally>,
+}
+
+impl Publisher<'_> {
+    /// Publishes the input. Returns the reason if it stopped before the end.
+    pub(super) async fn run(mut self, outage: OutageWatch<'_>, signals: &mut ShutdownSignals) -> anyhow::Result<()> {
+        let tally = self.tally;
+        let (in_flight, oldest_first) = mpsc::channel(IN_FLIGHT_MAX);
+        let is_abandoned = &Cell::new(false);
+        let sending = async move {
+            let (sent, was_signalled) = self.send_until_stopped(in_flight, signals).await;
+            tokio::select! {
+                biased;
+                // The tally has each failure.
+                _ = self.producer.flush() => {}
+                () = shutdown_deadline(signals, was_signalled) => is_abandoned.set(true),
+            }
+            tally.borrow_mut().summary.retries = self.producer.stats().retries;
+            // Dropping the producer fails the records that are still in flight, which ends `collect`.
+            drop(self);
+            sent
+        };
+        tokio::select! {
+            (sent, ()) = async { tokio::join!(sending, collect(oldest_first, outage, tally, is_abandoned)) } => sent,
+            never = report_periodically(tally) => match never {},
+        }
+    }
+
+    /// Also returns whether a signal stopped it.
+    async fn send_until_stopped(
+        &mut self,
+        in_flight: mpsc::Sender<InFlight>,
+        signals: &mut ShutdownSignals,
+    ) -> (anyhow::Result<()>, bool) {
+        let producer = self.producer.clone();
+        tokio::select! {
+            biased;
+            () = signals.next() => {}
+            () = producer.topic_deleted() => return (Err(anyhow!(deleted(producer.topic()))), false),
+            sent = self.send_all(&in_flight) => return (sent, false),
+        }
+        match self.input.has_more().await {
+            true => (Err(anyhow!("interrupted by a signal before the end of {}", self.input.name)), true),
+            false => (Ok(()), true),
+        }
+    }
+
+    /// Cancel safe: a line is either sent or still in the input.
+    async fn send_all(&mut self, in_flight: &mpsc::Sender<InFlight>) -> anyhow::Result<()> {
+        let large_file = self.input.file_bytes.filter(|bytes| *bytes >= PROGRESS_BYTES_MIN);
+        let progress = large_file.map(|total| (Progress::bytes(self.input.name.clone(), total), total));
+        let (mut shown_bytes, mut last_number) = (0, 0);
+        while let Some(line) = self.input.peek().await? {
+            if let Some((progress, total)) = progress.as_ref().filter(|_| shown_bytes != self.input.bytes_read) {
+                shown_bytes = self.input.bytes_read;
+                progress.set(shown_bytes, *total);
+            }
+            last_number = line.number;
+            let record = match line.number > self.skip {
+                true => self.parser.parse(&line, || self.producer.partitions()),
+                false => Ok(None),
+            };
+            if let Some(record) = record.with_context(|| format!("{}, line {}", self.input.name, line.number))? {
+                let place = in_flight.reserve().await?;
+                match self.producer.send(record).await {
+                    Ok(delivery) => place.send((line.number, delivery)),
+                    Err(error) => self.refused(line.number, &error)?,
+                }
+            }
+            self.input.advance();
+        }
+        if last_number < self.skip {
+            bail!("--skip is {}, but {} has only {}", self.skip, self.input.name, output::count(last_number, "line"));
+        }
+        Ok(())
+    }
+
+    /// Counts a record that the producer did not accept. Fails if it will accept no other.
+    fn refused(&self, line: u64, error: &SendError) -> anyhow::Result<()> {
+        let cause = match error {
+            SendError::TopicGone { topic } => deleted(topic),
+            _ => error.to_string(),
+        };
+        self.tally.borrow_mut().failed(line, Failure { cause: cause.clone(), may_be_stored: false });
+        match error {
+            SendError::TopicGone { .. } | SendError::Fenced { .. } | SendError::Closed => bail!(cause),
+            _ => Ok(()),
+        }
+    }
+}
+
+/// Counts the outcome of each record in flight. `is_abandoned` is set when the command stops waiting for them.
+async fn collect(
+    mut in_flight: mpsc::Receiver<InFlight>,
+    mut outage: OutageWatch<'_>,
+    tally: &RefCell<Tally>,
+    is_abandoned: &Cell<bool>,
+) {
+    while let Some((line, delivery)) = in_flight.recv().await {
+        match outage.outcome(line, delivery).await {
+            Ok(delivered) => tally.borrow_mut().acknowledged(line, delivered.duplicate),
+            Err(error) => tally.borrow_mut().failed(line, failure(&error, is_abandoned.get())),
+        }
+    }
+}
+
+async fn report_periodically(tally: &RefCell<Tally>) -> Infallible {
+    loop {
+        tokio::time::sleep(REPORT_INTERVAL).await;
+        tally.borrow_mut().report();
+    }
+}
+
+/// Waits for a signal unless one has arrived, and then for a second one or the [`SHUTDOWN_TIMEOUT`].
+async fn shutdown_deadline(signals: &mut ShutdownSignals, was_signalled: bool) {
+    if !was_signalled {
+        signals.next().await;
+    }
+    let timeout = duration_text(SHUTDOWN_TIMEOUT);
+    output::diagnose(format_args!("stopping: waiting up to {timeout} for acknowledgements, or for another signal"));
+    let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, signals.next()).await;
+}
+
+/// Describes an error without the client's advice to programmers.
+fn failure(error: &DeliveryError, is_abandoned: bool) -> Failure {
+    let cause = match error {
+        DeliveryError::TopicGone { report, .. } => {
+            return Failure { cause: deleted(report.topic()), may_be_stored: false };
+        }
+        DeliveryError::Closed { .. } | DeliveryError::Unknown { .. } if is_abandoned => {
+            "interrupted by a signal".to_owned()
+        }
+        DeliveryError::Rejected { refusal, .. } | DeliveryError::Unknown { last: refusal, .. } => refusal.to_string(),
+        _ => error.to_string(),
+    };
+    Failure { cause, may_be_stored: !error.has_no_side_effects() }
+}
+
+fn deleted(topic: &str) -> String {
+    format!("topic {topic:?} was deleted, with all its records")
+}

@@ -1,0 +1,180 @@
+//! Counts the outcomes of one run, names the lines that were not published, and knows where to resume.
+//!
+//! Invariant: every failed line is named on stderr. Failures with one cause share a message, which is printed at the
+//! next [`Tally::report`].
+
+use std::ops::RangeInclusive;
+
+use serde::Serialize;
+
+use crate::output::{self, count};
+
+/// How many ranges of lines one message names.
+const RANGES_MAX: usize = 16;
+
+/// The summary printed at the end.
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Summary {
+    pub(super) records: u64,
+    pub(super) acknowledged: u64,
+    pub(super) duplicates: u64,
+    pub(super) retries: u64,
+    pub(super) failed: u64,
+    pub(super) seconds: f64,
+    /// Only if the run failed: the value of `--skip` that resumes it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) resume_after: Option<u64>,
+}
+
+impl Summary {
+    pub(super) fn text(&self) -> String {
+        format!(
+            "{}: {}, {}, {} retries, {} failed, in {:.3} s",
+            count(self.records, "record"),
+            count(self.acknowledged, "ack"),
+            count(self.duplicates, "duplicate"),
+            self.retries,
+            self.failed,
+            self.seconds
+        )
+    }
+}
+
+/// Why a record was not acknowledged.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct Failure {
+    pub(super) cause: String,
+    pub(super) may_be_stored: bool,
+}
+
+/// Failed lines with one cause.
+#[derive(Debug)]
+struct FailedLines {
+    failure: Failure,
+    ranges: Vec<RangeInclusive<u64>>,
+}
+
+impl FailedLines {
+    /// Adds a line, unless it needs another message.
+    fn add(&mut self, line: u64, failure: &Failure) -> bool {
+        let has_space = self.ranges.len() < RANGES_MAX;
+        match self.ranges.last_mut() {
+            _ if *failure != self.failure => return false,
+            Some(last) if last.end() + 1 == line => *last = *last.start()..=line,
+            _ if has_space => self.ranges.push(line..=line),
+            _ => return false,
+        }
+        true
+    }
+
+    fn text(&self) -> String {
+        let range_text = |range: &RangeInclusive<u64>| match (range.start(), range.end()) {
+            (start, end) if start == end => start.to_string(),
+            (start, end) => format!("{start}-{end}"),
+        };
+        let is_one = matches!(&self.ranges[..], [range] if range.start() == range.end());
+        let (noun, verb) = if is_one { ("line", "was") } else { ("lines", "were") };
+        let lines = self.ranges.iter().map(range_text).collect::<Vec<_>>().join(", ");
+        match &self.failure {
+            Failure { cause, may_be_stored: true } => format!("{noun} {lines} may not have been published: {cause}"),
+            Failure { cause, may_be_stored: false } => format!("{noun} {lines} {verb} not published: {cause}"),
+        }
+    }
+}
+
+/// The outcomes so far.
+#[derive(Debug, Default)]
+pub(super) struct Tally {
+    pub(super) summary: Summary,
+    /// The last line that was acknowledged or skipped.
+    pub(super) last_line: u64,
+    unreported: Option<FailedLines>,
+    first_failed: Option<u64>,
+    last_uncertain: u64,
+}
+
+impl Tally {
+    /// A tally for input whose first `skip` lines an earlier run has published.
+    pub(super) fn new(skip: u64) -> Self {
+        Self { last_line: skip, ..Self::default() }
+    }
+
+    /// Counts an acknowledgement. Call it in the order of the lines.
+    pub(super) fn acknowledged(&mut self, line: u64, is_duplicate: bool) {
+        self.summary.records += 1;
+        self.summary.acknowledged += 1;
+        self.summary.duplicates += u64::from(is_duplicate);
+        self.last_line = line;
+    }
+
+    pub(super) fn failed(&mut self, line: u64, failure: Failure) {
+        self.summary.records += 1;
+        self.summary.failed += 1;
+        self.first_failed = Some(self.first_failed.map_or(line, |first| first.min(line)));
+        if failure.may_be_stored {
+            self.last_uncertain = self.last_uncertain.max(line);
+        }
+        if !self.unreported.as_mut().is_some_and(|unreported| unreported.add(line, &failure)) {
+            self.report();
+            self.unreported = Some(FailedLines { failure, ranges: vec![line..=line] });
+        }
+    }
+
+    /// Prints the failures since the last call.
+    pub(super) fn report(&mut self) {
+        if let Some(lines) = self.unreported.take() {
+            output::diagnose(format_args!("error: {}", lines.text()));
+        }
+    }
+
+    /// How far the run got in the input `name`, and how to continue.
+    pub(super) fn progress_text(&self, name: &str) -> String {
+        let last = self.last_line;
+        let mut text = match last {
+            0 => format!("no line of {name} was acknowledged"),
+            _ => format!("published {name} up to line {last}"),
+        };
+        if self.first_failed.is_some_and(|first| first < last) {
+            text += ", except the lines named above";
+        }
+        if last > 0 {
+            text += &format!("; to resume, give the same input with --skip {last}");
+        }
+        if self.last_uncertain > last {
+            text += "; sending a line again that may have been published can store it twice";
+        }
+        text
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn failure(may_be_stored: bool) -> Failure {
+        Failure { cause: "why".to_owned(), may_be_stored }
+    }
+
+    #[test]
+    fn failures_with_one_cause_share_a_message() {
+        let mut lines = FailedLines { failure: failure(false), ranges: vec![2..=2] };
+        assert_eq!(lines.text(), "line 2 was not published: why");
+        assert!([4, 5, 6, 9].into_iter().all(|line| lines.add(line, &failure(false))));
+        assert!(!lines.add(10, &failure(true)));
+        assert_eq!(lines.text(), "lines 2, 4-6, 9 were not published: why");
+        let added = (11..).step_by(2).take_while(|line| lines.add(*line, &failure(false))).count();
+        assert_eq!(added, RANGES_MAX - 3);
+    }
+
+    #[test]
+    fn a_run_resumes_after_its_last_acknowledged_line() {
+        assert_eq!(Tally::new(0).progress_text("f"), "no line of f was acknowledged");
+        let mut tally = Tally::new(5);
+        tally.failed(7, failure(false));
+        assert_eq!(tally.progress_text("f"), "published f up to line 5; to resume, give the same input with --skip 5");
+        tally.acknowledged(8, false);
+        tally.failed(9, failure(true));
+        let text = tally.progress_text("f");
+        assert!(text.contains("line 8, except the lines named") && text.ends_with("can store it twice"), "{text}");
+    }
+}

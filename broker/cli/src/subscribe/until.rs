@@ -1,0 +1,261 @@
+//! `--until`: where `sub` stops in each partition, and whether it has got there.
+//!
+//! Invariants: a partition's end is exclusive, so `--until X` and `--from X` together read each record once; an end
+//! that is known never rises.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    time::{Duration, SystemTime},
+};
+
+use anyhow::Context;
+use busbar_client::{Client, ConsumedRecord, Consumer, GroupBuilder, StartAt};
+use busbar_proto::TopicName;
+
+use super::{Args, start_at};
+use crate::{availability, output::diagnose};
+
+/// How often positions are checked. They also advance without a record: past filtered, compacted or expired ones.
+pub(super) const POSITION_INTERVAL: Duration = Duration::from_millis(20);
+/// The delay between requests to the cluster.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The value of `--until`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Until {
+    End,
+    Offset(u64),
+    /// Milliseconds since the Unix epoch.
+    Time(i64),
+}
+
+/// Parses `end`, an offset, a time or an age.
+pub(super) fn parse(text: &str) -> Result<Until, String> {
+    match start_at(if text == "end" { "latest" } else { text }) {
+        Ok(StartAt::Latest) => Ok(Until::End),
+        Ok(StartAt::Offset(offset)) => Ok(Until::Offset(offset)),
+        Ok(StartAt::Time(time_ms)) => Ok(Until::Time(time_ms)),
+        Ok(StartAt::Earliest) | Err(_) => {
+            Err("write end, an offset, a time in UTC such as 2026-11-20T12:00Z, or an age such as 15m".to_owned())
+        }
+    }
+}
+
+/// The end of each partition. Pure.
+#[derive(Debug, Default)]
+struct Ends {
+    offsets: BTreeMap<u32, u64>,
+    /// `Some` while a time has not come, and `offsets` has only the partitions that reached it early.
+    future_time_ms: Option<i64>,
+}
+
+impl Ends {
+    /// Whether a record comes before the end of its partition.
+    fn includes(&mut self, partition: u32, offset: u64, timestamp_ms: i64) -> bool {
+        if self.future_time_ms.is_some_and(|time_ms| timestamp_ms >= time_ms) {
+            self.lower(partition, offset);
+        }
+        // Once the ends are known, a partition without one was added later.
+        self.offsets.get(&partition).map_or(self.future_time_ms.is_some(), |end| offset < *end)
+    }
+
+    fn lower(&mut self, partition: u32, end: u64) {
+        self.offsets.entry(partition).and_modify(|known| *known = end.min(*known)).or_insert(end);
+    }
+
+    /// Whether every partition's position is at its end or beyond.
+    fn are_reached(&self, position: impl Fn(u32) -> Option<u64>) -> bool {
+        let is_reached = |(&partition, &end): (&u32, &u64)| position(partition).is_some_and(|next| next >= end);
+        self.future_time_ms.is_none() && self.offsets.iter().all(is_reached)
+    }
+}
+
+/// The limit of one run of `sub`.
+pub(super) struct Limit<'a> {
+    client: &'a Client,
+    topic: &'a TopicName,
+    partition: Option<u32>,
+    /// `None` without `--until`. A group's readers share it.
+    ends: Option<Arc<Mutex<Ends>>>,
+}
+
+impl<'a> Limit<'a> {
+    /// Finds the ends, unless they are in the future. Waits for partitions that have no leader.
+    pub(super) async fn new(client: &'a Client, args: &'a Args) -> anyhow::Result<Self> {
+        let mut limit = Self { client, topic: &args.topic, partition: args.partition, ends: None };
+        let ends = match args.until {
+            None => return Ok(limit),
+            Some(Until::End) => Ends { offsets: limit.high_watermarks().await?, ..Ends::default() },
+            Some(Until::Offset(end)) => Ends { offsets: limit.ends_at_offset(end).await?, ..Ends::default() },
+            Some(Until::Time(time_ms)) if time_until(time_ms).is_zero() => {
+                Ends { offsets: limit.ends_at_time(time_ms).await?, ..Ends::default() }
+            }
+            Some(Until::Time(time_ms)) => Ends { future_time_ms: Some(time_ms), ..Ends::default() },
+        };
+        limit.ends = Some(Arc::new(Mutex::new(ends)));
+        Ok(limit)
+    }
+
+    /// Whether the record is to be printed.
+    pub(super) fn includes(&self, record: &ConsumedRecord) -> bool {
+        self.ends.as_ref().is_none_or(|ends| includes(ends, record))
+    }
+
+    /// Whether the consumer has returned every record before the ends.
+    pub(super) fn is_reached_by(&self, consumer: &Consumer) -> bool {
+        self.ends.as_ref().is_some_and(|ends| {
+            let positions = consumer.positions();
+            lock(ends).are_reached(|partition| positions.get(&partition).copied())
+        })
+    }
+
+    /// Waits for a time that was in the future, and finds the ends then. Returns at once for any other limit. Cancel
+    /// safe.
+    pub(super) async fn resolve(&self) -> anyhow::Result<()> {
+        let Some(ends) = &self.ends else { return Ok(()) };
+        let Some(time_ms) = lock(ends).future_time_ms else { return Ok(()) };
+        // The clock may be set meanwhile.
+        while !time_until(time_ms).is_zero() {
+            tokio::time::sleep(time_until(time_ms).min(Duration::from_secs(1))).await;
+        }
+        let found = self.ends_at_time(time_ms).await?;
+        let mut ends = lock(ends);
+        found.into_iter().for_each(|(partition, end)| ends.lower(partition, end));
+        ends.future_time_ms = None;
+        Ok(())
+    }
+
+    /// Keeps a member from reading beyond the ends, so that later records stay as they are for the next run.
+    pub(super) fn apply(&self, builder: GroupBuilder) -> GroupBuilder {
+        match self.ends.clone() {
+            Some(ends) => builder.stop_before(move |record| !includes(&ends, record)),
+            None => builder,
+        }
+    }
+
+    /// Waits until the group has finished every record before the ends, whichever member did. Cancel safe.
+    pub(super) async fn reached_by_group(&self, group: &str) -> anyhow::Result<()> {
+        let Some(ends) = &self.ends else { return std::future::pending().await };
+        self.resolve().await?;
+        loop {
+            // First, so that no request is made while records keep arriving.
+            tokio::time::sleep(POLL_INTERVAL).await;
+            let partitions = match self.client.admin().describe_group(group).await {
+                Err(error) if error.is_retryable() => continue,
+                described => described?.partitions,
+            };
+            let of_topic = partitions.into_iter().filter(|state| state.topic == self.topic.as_str());
+            let committed: BTreeMap<_, _> =
+                of_topic.filter_map(|state| Some((state.partition, state.committed?.offset))).collect();
+            if lock(ends).are_reached(|partition| committed.get(&partition).copied()) {
+                return Ok(());
+            }
+        }
+    }
+
+    /// The high watermark of each partition that is read. Only a leader's counts, because a follower may lag.
+    async fn high_watermarks(&self) -> anyhow::Result<BTreeMap<u32, u64>> {
+        let mut reported = None;
+        loop {
+            let problem = match self.client.admin().describe_topic(self.topic.as_str()).await {
+                Err(error) if error.is_retryable() => error.to_string(),
+                described => {
+                    let mut states = described?.partitions;
+                    states.retain(|state| self.partition.is_none_or(|only| only == state.partition));
+                    match availability::leaderless(&states) {
+                        Some(problem) => problem,
+                        None => {
+                            return Ok(states.iter().map(|state| (state.partition, state.high_watermark)).collect());
+                        }
+                    }
+                }
+            };
+            if reported.as_ref() != Some(&problem) {
+                diagnose(format_args!("waiting for {}: {problem}", self.topic));
+                reported = Some(problem);
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    async fn ends_at_offset(&self, end: u64) -> anyhow::Result<BTreeMap<u32, u64>> {
+        let stored = self.high_watermarks().await?;
+        if let Some((partition, next)) = stored.iter().find(|(_, next)| **next < end) {
+            let topic = self.topic;
+            diagnose(format_args!("{topic}/{partition} ends at offset {next}: waiting until it reaches {end}"));
+        }
+        Ok(stored.into_keys().map(|partition| (partition, end)).collect())
+    }
+
+    /// The offsets at which `--from` would start for a time that has passed. Brokers know them only to the batch.
+    async fn ends_at_time(&self, time_ms: i64) -> anyhow::Result<BTreeMap<u32, u64>> {
+        let mut ends = self.high_watermarks().await?;
+        let mut open: BTreeSet<u32> = ends.keys().copied().collect();
+        let partitions: Vec<u32> = self.partition.map_or_else(|| open.iter().copied().collect(), |only| vec![only]);
+        let builder = self.client.consumer(self.topic.as_str()).partitions(partitions).from(StartAt::Time(time_ms));
+        let mut consumer = builder.build().await?;
+        let mut check = tokio::time::interval(POSITION_INTERVAL);
+        while !open.is_empty() {
+            tokio::select! {
+                biased;
+                _ = check.tick() => {
+                    let positions = consumer.positions();
+                    open.retain(|partition| positions.get(partition) < ends.get(partition));
+                }
+                record = consumer.next() => {
+                    let record = record?.context("the consumer was closed")?;
+                    if open.remove(&record.partition()) {
+                        ends.entry(record.partition()).and_modify(|end| *end = record.offset().min(*end));
+                    }
+                }
+            }
+        }
+        Ok(ends)
+    }
+}
+
+fn includes(ends: &Mutex<Ends>, record: &ConsumedRecord) -> bool {
+    lock(ends).includes(record.partition(), record.offset(), record.timestamp_ms())
+}
+
+fn lock(ends: &Mutex<Ends>) -> MutexGuard<'_, Ends> {
+    ends.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Zero for a time that has passed.
+fn time_until(time_ms: i64) -> Duration {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    Duration::from_millis(u64::try_from(time_ms).unwrap_or(0)).saturating_sub(now)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn limits_are_parsed() {
+        let parsed = ["end", "latest", "7", "1970-01-01T00:01Z"].map(parse);
+        assert_eq!(parsed, [Until::End, Until::End, Until::Offset(7), Until::Time(60_000)].map(Ok));
+        assert!(["earliest", "-1", "noon", ""].iter().all(|text| parse(text).is_err()));
+    }
+
+    #[test]
+    fn an_end_is_exclusive_and_needs_a_position_in_every_partition() {
+        let mut ends = Ends { offsets: [(0, 5), (1, 0)].into(), future_time_ms: None };
+        assert!(ends.includes(0, 4, i64::MAX));
+        assert!(!ends.includes(0, 5, 0) && !ends.includes(1, 0, 0) && !ends.includes(2, 0, 0));
+        for (positions, want) in [([Some(5), Some(0)], true), ([Some(4), Some(9)], false), ([Some(5), None], false)] {
+            assert_eq!(ends.are_reached(|partition| positions[partition as usize]), want, "{positions:?}");
+        }
+    }
+
+    #[test]
+    fn before_its_time_a_partition_ends_at_the_first_later_record() {
+        let mut ends = Ends { future_time_ms: Some(100), ..Ends::default() };
+        let records = [(0, 0, 99), (0, 1, 100), (0, 2, 50), (1, 7, 50)];
+        let included = records.map(|(partition, offset, timestamp_ms)| ends.includes(partition, offset, timestamp_ms));
+        assert_eq!(included, [true, false, false, true]);
+        assert!(!ends.are_reached(|_| Some(u64::MAX)));
+    }
+}

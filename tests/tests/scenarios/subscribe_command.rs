@@ -1,0 +1,130 @@
+//! `busbar sub` with the real program: where `--until` stops, and the warning about records that retention removed.
+
+use std::time::{Duration, SystemTime};
+
+use anyhow::ensure;
+use busbar_tests::{
+    cli::Busbar,
+    process::{ProcessCluster, partition_state},
+    wait::eventually,
+};
+use rustix::process::Signal;
+use serde_json::json;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const SETTINGS: &[(&str, &str)] =
+    &[("log.segment_bytes", "1MiB"), ("retention.check_interval_ms", "200"), ("compaction.check_interval_ms", "200")];
+/// Between the timestamps of `b` and `c`, and of `x` and `y`.
+const MIDDLE: &str = "1970-01-01T00:00:25Z";
+
+/// Creates the topic `t`: `a` to `d` in partition 0, `x` and `y` in partition 1, and nothing in partition 2. Only `a`
+/// and `c` have the header `odd`.
+async fn start() -> anyhow::Result<(ProcessCluster, Busbar)> {
+    let cluster = ProcessCluster::start(1).await?;
+    let busbar = Busbar::new(cluster.servers());
+    busbar.text(&["topic", "create", "t", "--replicas", "1", "--partitions", "3"]).await?;
+    let records = [(0, "a", 10), (0, "b", 20), (0, "c", 30), (0, "d", 15), (1, "x", 10), (1, "y", 25)];
+    let lines = records.map(|(partition, value, seconds)| {
+        let headers = if ["a", "c"].contains(&value) { json!([{"name": "odd", "value": "1"}]) } else { json!([]) };
+        format!(
+            "{}\n",
+            json!({"partition": partition, "timestamp": seconds * 1000, "headers": headers, "value": value})
+        )
+    });
+    busbar.run_with_input(&["pub", "t", "--input", "json"], lines.concat().as_bytes()).await?.success()?;
+    Ok((cluster, busbar))
+}
+
+/// The values that `sub t` prints, sorted and joined.
+async fn values(busbar: &Busbar, flags: &[&str]) -> anyhow::Result<String> {
+    let text = busbar.text(&[&["sub", "t"], flags].concat()).await?;
+    let mut values: Vec<_> = text.lines().collect();
+    values.sort_unstable();
+    Ok(values.concat())
+}
+
+fn in_a_second() -> String {
+    humantime::format_rfc3339_millis(SystemTime::now() + Duration::from_secs(1)).to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn until_stops_at_the_end_an_offset_or_a_time() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    for (flags, want) in [
+        (&["--until", "end"][..], "abcdxy"),
+        (&["--until", "end", "--read-from", "any"], "abcdxy"),
+        (&["--until", "end", "--partition", "2"], ""),
+        (&["--until", "end", "--from", "latest"], ""),
+        (&["--until", "end", "--filter", "exists(odd)"], "ac"),
+        (&["--until", "end", "--filter", "ce_type = 'none'"], ""),
+        (&["--until", "end", "--partition", "0", "-n", "1"], "a"),
+        (&["--until", "0"], ""),
+        (&["--until", "3", "--from", "1", "--partition", "0"], "bc"),
+        (&["--until", MIDDLE], "abx"),
+        (&["--until", "end", "--from", MIDDLE], "cdy"),
+        (&["--until", MIDDLE, "--filter", "not exists(odd)"], "bx"),
+        (&["--until", "1s"], "abcdxy"),
+    ] {
+        assert_eq!(values(&busbar, flags).await?, want, "{flags:?}");
+    }
+    assert_eq!(values(&busbar, &["--until", &in_a_second()]).await?, "abcdxy");
+
+    let mut interrupted = busbar.start(&["sub", "t", "--until", "100"])?;
+    interrupted.wait_for_stderr("waiting until it reaches 100").await?;
+    interrupted.signal(Signal::TERM)?;
+    assert_eq!(interrupted.wait().await?.code, Some(1));
+
+    let mut waiting = busbar.start(&["sub", "t", "--partition", "2", "--until", "2"])?;
+    waiting.wait_for_stderr("t/2 ends at offset 0").await?;
+    busbar.text(&["pub", "t", "--partition", "2", "p", "q", "r"]).await?;
+    assert_eq!(waiting.wait().await?.success()?.stdout, "p\nq\n");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_group_leaves_the_records_beyond_until_untouched() -> anyhow::Result<()> {
+    let (cluster, busbar) = start().await?;
+    // One failed delivery would make a record a dead letter, and the next run would miss it.
+    let group = ["--group", "g", "--max-deliveries", "1", "--until"];
+    for (until, want) in [("0", ""), (MIDDLE, "abx"), (MIDDLE, ""), ("end", "cdy"), ("end", "")] {
+        assert_eq!(values(&busbar, &[&group[..], &[until]].concat()).await?, want, "{until}");
+    }
+    let filtered = ["--group", "filtered", "--until", &in_a_second(), "--filter", "exists(odd)"];
+    assert_eq!(values(&busbar, &filtered).await?, "ac");
+
+    // Each delivery adds a record, so only the end at the start can stop the run.
+    let publish =
+        format!("cat; echo; '{}' pub t new --server {}", busbar_tests::node::busbar().display(), cluster.servers());
+    assert_eq!(values(&busbar, &["--group", "exec", "--until", "end", "--exec", &publish]).await?, "abcdxy");
+    assert_eq!(values(&busbar, &["--group", "exec", "--until", "end"]).await?, "new".repeat(6));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn until_ends_after_compaction_and_retention_and_a_gap_is_reported() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+    busbar.text(&["topic", "create", "t", "--replicas", "1", "--retention-bytes", "1048576"]).await?;
+    busbar.text(&["topic", "create", "compacted", "--replicas", "1", "--cleanup", "compact"]).await?;
+    // Records leave the journal only when more data follows them, so each attempt publishes more.
+    let lines = format!("{}\n", "x".repeat(256 << 10)).repeat(16);
+    let fill = async |topic| busbar.run_with_input(&["pub", topic, "-k", "k"], lines.as_bytes()).await?.success();
+    eventually(LIMIT, "compaction removes the first record", || async {
+        fill("compacted").await?;
+        // All records before this end are removed, so no record shows that it is reached.
+        ensure!(busbar.text(&["sub", "compacted", "--until", "1"]).await?.is_empty(), "it is still there");
+        Ok(())
+    })
+    .await?;
+    eventually(LIMIT, "retention removes the first record", || async {
+        fill("t").await?;
+        ensure!(partition_state(&client, "t", 0).await?.log_start > 0, "it is still there");
+        Ok(())
+    })
+    .await?;
+    let read = busbar.run(&["sub", "t", "--from", "0", "--until", "1"]).await?.success()?;
+    ensure!(read.stdout.is_empty() && read.stderr.contains("retention removed before they were read"), "{read:?}");
+    let earliest = busbar.run(&["sub", "t", "--until", "1"]).await?.success()?;
+    ensure!(earliest.stdout.is_empty() && earliest.stderr.is_empty(), "{earliest:?}");
+    cluster.finish().await
+}
