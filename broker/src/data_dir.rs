@@ -6,6 +6,7 @@
 //!   DIR/log/        the log engine
 //!   DIR/state/      the state store (can be rebuilt)
 //!   DIR/joining     a new node's join ticket, until the node has an id
+//!   DIR/recovering  exists while `busbar cluster recover` changes the logs
 //!   DIR/refused     why the node must not start again: its cluster knows it with another data directory
 //! ```
 
@@ -22,6 +23,7 @@ use serde::{Deserialize, Serialize};
 const FORMAT: u32 = 1;
 const IDENTITY: &str = "node.json";
 const TICKET: &str = "joining";
+const RECOVERING: &str = "recovering";
 const REFUSED: &str = "refused";
 
 /// How an operator replaces a node whose data is lost. The new node comes first, because a cluster of three can't be
@@ -140,6 +142,26 @@ impl DataDir {
     /// Records that the node's cluster knows it with another data directory.
     pub fn mark_refused(&self, reason: &str) -> io::Result<()> {
         self.write(REFUSED, reason.as_bytes())
+    }
+
+    /// Records durably whether a recovery is in progress.
+    pub(crate) fn set_recovering(&self, is_recovering: bool) -> io::Result<()> {
+        if is_recovering {
+            return self.write(RECOVERING, b"");
+        }
+        self.files.remove_file(&self.path.join(RECOVERING))?;
+        self.files.sync_dir(&self.path)
+    }
+
+    /// Fails if a recovery was interrupted: some groups would count the lost nodes as voters, and others would not.
+    pub(crate) fn check_not_recovering(&self) -> io::Result<()> {
+        let path = self.path.display();
+        match self.files.file_len(&self.path.join(RECOVERING)) {
+            Ok(_) => Err(io::Error::other(format!(
+                "a recovery was interrupted: run `busbar cluster recover {path} --accept-data-loss` again"
+            ))),
+            Err(_) => Ok(()),
+        }
     }
 
     /// Fails if [`DataDir::mark_refused`] was called on this directory.

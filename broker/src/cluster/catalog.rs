@@ -129,6 +129,9 @@ impl ReplicatedCatalog {
         check_size(&command)?;
         let decoded =
             Command::decode(&command).map_err(|error| Refusal::new(Reason::InvalidArgument, error.to_string()))?;
+        if matches!(decoded, Command::Recover { .. }) {
+            return Err(Refusal::new(Reason::InvalidArgument, "a running cluster can't be recovered"));
+        }
         self.check_removal(&decoded)?;
         self.require_level(decoded.required_level()).await?;
         let _admitting = match &decoded {

@@ -12,9 +12,9 @@
 //! | `moves` | moves partitions and leaderships | `copy_slots`, `stale_replica`, `disk_pressure`, `leadership`, `lag` |
 //! | `rebalance` | plans a rebalance and starts its moves | |
 //! | `racks` | reports this node's rack | |
-//! | `shard_growth` | adds replicas to the shards of consumer groups | |
 //! | `retention` | advances log starts and purges logs | `future_times` |
 //! | `erasure` | removes deleted records from the disk | |
+//! | `replica_growth` | adds the replicas that shards and recovered partitions lack | |
 //! | `compaction` | compacts partitions | |
 //! | `repair` | repairs known damage from other replicas | `supervisor`, `offset_range` |
 //! | `rollback` | lets replicas catch up after a restore | |
@@ -47,10 +47,10 @@ mod reconcile;
 pub(crate) mod registration;
 mod removal;
 mod repair;
+mod replica_growth;
 mod retention;
 mod rollback;
 mod scrub;
-mod shard_growth;
 pub(crate) mod stale_replica;
 mod supervisor;
 pub(crate) mod tombstones;
@@ -74,10 +74,10 @@ use rebalance::Rebalancer;
 use reconcile::Reconciler;
 use registration::Registration;
 use repair::RepairController;
+use replica_growth::ReplicaGrowth;
 use retention::RetentionController;
 use rollback::RollbackController;
 use scrub::Scrubber;
-use shard_growth::ShardGrowth;
 use supervisor::Supervisor;
 use tombstones::TombstoneController;
 
@@ -106,7 +106,7 @@ impl Controllers {
         tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
         tasks.spawn("rebalance", Rebalancer::new(node.clone()).run());
         tasks.spawn("rack", RackReporter::new(node.clone()).run());
-        tasks.spawn("shard growth", ShardGrowth::new(node.clone()).run());
+        tasks.spawn("replica growth", ReplicaGrowth::new(node.clone()).run());
         tasks.spawn("retention", RetentionController::new(node.clone()).run());
         tasks.spawn("erasure", ErasureController::new(node.clone()).run());
         tasks.spawn("compaction", CompactionController::new(node.clone()).run());

@@ -58,7 +58,7 @@ impl Node {
         let (config, segments_max) = wiring::fit_descriptor_limit(config)?;
         let tasks = Tasks::with_blocking(blocking);
         let dir = DataDir::open(disk.files(), &config.node.data_dir)?;
-        dir.check_not_refused()?;
+        dir.check_not_refused().and_then(|()| dir.check_not_recovering())?;
         let listeners = wiring::listen(&config, &*net, &*clock)?;
         dir.check_log()?;
         let (engine, report) = disk.open_log(&dir.log(), wiring::log_options(&config, segments_max))?;

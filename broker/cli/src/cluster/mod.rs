@@ -4,6 +4,7 @@
 mod moves;
 mod nodes;
 mod rebalance;
+mod recover;
 mod status;
 mod wait;
 
@@ -33,6 +34,8 @@ enum Command {
     Undrain(nodes::NodeArgs),
     /// Remove a node that holds no replicas; its id is never reused
     Remove(nodes::NodeArgs),
+    /// Make one stopped node a cluster of its own, after most nodes are lost for good; records may be lost
+    Recover(recover::RecoverArgs),
 }
 
 #[derive(clap::Args)]
@@ -51,6 +54,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         Command::Drain(args) => nodes::drain(args).await?,
         Command::Undrain(args) => nodes::undrain(args).await?,
         Command::Remove(args) => nodes::remove(args).await?,
+        Command::Recover(args) => recover::run(&args)?,
     }
     Ok(ExitCode::SUCCESS)
 }

@@ -156,8 +156,14 @@ pub enum Command {
         /// Its rack; `None` = it has none.
         rack: Option<String>,
     },
-    /// Adds replicas to the shards of consumer groups that have fewer than three.
-    GrowGroupShards {
+    /// Removes every node but one, and places all replicas on it. Never proposed: `busbar cluster recover` appends it to
+    /// the log of the stopped survivor.
+    Recover {
+        /// The node that stays.
+        survivor: NodeId,
+    },
+    /// Starts moves that add the replicas which consumer group shards and recovered partitions lack.
+    AddReplicas {
         /// Nodes that the proposer recently could not reach. They get no replica.
         unreachable: Vec<NodeId>,
     },
@@ -275,8 +281,10 @@ pub enum Outcome {
         /// The number of moves that this command cancelled.
         cancelled: u32,
     },
-    /// The shards of consumer groups are getting all replicas that the cluster has nodes for.
-    GroupShardsGrown {
+    /// The survivor is the only node.
+    Recovered,
+    /// Replicas are being added.
+    ReplicasAdded {
         /// The number of moves that this command started.
         moves: u32,
     },
@@ -340,7 +348,8 @@ impl Command {
             | Self::UndrainNode { .. }
             | Self::CancelMove { .. }
             | Self::SetRack { .. }
-            | Self::GrowGroupShards { .. }
+            | Self::AddReplicas { .. }
+            | Self::Recover { .. }
             | Self::StartRebalance { .. }
             | Self::ContinueRebalance { .. }
             | Self::FinishRebalance { .. }

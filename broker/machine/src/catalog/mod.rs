@@ -26,7 +26,8 @@ mod placement;
 mod planner;
 mod racks;
 mod rebalance;
-mod shards;
+mod recovery;
+mod replica_counts;
 mod snapshot;
 mod topics;
 
@@ -145,6 +146,9 @@ pub struct Partition {
     /// The first move was redirected and no move has completed, so `replicas` is still the initial placement.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub first_move_turned: bool,
+    /// The number of replicas that it had before a recovery, until it has as many again or an operator moves it.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub replicas_wanted: Option<u32>,
 }
 
 impl Partition {
@@ -252,7 +256,8 @@ impl Catalog {
             Command::UndrainNode { node } => self.undrain_node(node),
             Command::CancelMove { group, move_id } => self.cancel_move(group, move_id),
             Command::SetRack { node, rack } => self.set_rack(node, rack),
-            Command::GrowGroupShards { unreachable } => Ok(self.grow_group_shards(&unreachable)),
+            Command::Recover { survivor } => self.recover(survivor),
+            Command::AddReplicas { unreachable } => Ok(self.add_replicas(&unreachable)),
             Command::StartRebalance { number, planned } => Ok(self.start_rebalance(number, planned)),
             Command::ContinueRebalance { number, moves, waiting } => {
                 Ok(self.continue_rebalance(number, moves, waiting))

@@ -25,6 +25,7 @@ impl Catalog {
         self.check_target(known, &to)?;
         self.version += 1;
         let move_id = self.start_move(group, to);
+        self.partitions.entry(group).and_modify(|partition| partition.replicas_wanted = None);
         Ok(Outcome::MoveStarted { group, move_id })
     }
 
@@ -59,6 +60,7 @@ impl Catalog {
         }
         match partition.moving_to.take_if(|target| move_id == partition.move_id && target == replicas) {
             Some(target) => {
+                partition.replicas_wanted.take_if(|wanted| *wanted as usize <= target.len());
                 partition.replicas = target;
                 partition.abandoned.clear();
                 partition.first_move_turned = false;

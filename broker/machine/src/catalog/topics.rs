@@ -30,7 +30,8 @@ impl Topic {
         self.earlier_counts.iter().copied().chain([self.partition_count()])
     }
 
-    fn partition_count(&self) -> u32 {
+    /// The number of partitions.
+    pub fn partition_count(&self) -> u32 {
         self.partitions.len().try_into().unwrap_or(u32::MAX)
     }
 
@@ -264,6 +265,7 @@ impl Catalog {
                 move_id: 0,
                 abandoned: Vec::new(),
                 first_move_turned: false,
+                replicas_wanted: None,
             };
             let before = self.partitions.insert(group, placed);
             assert!(before.is_none(), "group {group} was already allocated");

@@ -87,7 +87,7 @@ fn any_placement_command() -> impl Strategy<Value = Command> {
         (any_node(), rack).prop_map(|(node, rack)| Command::SetRack { node, rack }),
         any_node().prop_map(|node| Command::UndrainNode { node }),
         (0..9_u64, 0..3_u64).prop_map(|(group, move_id)| Command::CancelMove { group: GroupId::new(group), move_id }),
-        vec(any_node(), 0..2).prop_map(|unreachable| Command::GrowGroupShards { unreachable }),
+        vec(any_node(), 0..2).prop_map(|unreachable| Command::AddReplicas { unreachable }),
         (1..3_u64).prop_map(|number| Command::StartRebalance { number, planned: 1 }),
         (1..3_u64).prop_map(|number| Command::CancelRebalance { number }),
     ]
@@ -166,7 +166,7 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
     let unreachable: &[NodeId] = match command {
         Command::CreateTopic { unreachable, .. }
         | Command::DrainNode { unreachable, .. }
-        | Command::GrowGroupShards { unreachable } => unreachable,
+        | Command::AddReplicas { unreachable } => unreachable,
         _ => &[],
     };
     for partition in after.partitions() {

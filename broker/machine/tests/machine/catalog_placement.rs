@@ -196,16 +196,16 @@ fn the_replicas_of_group_shards_follow_the_size_of_the_cluster() {
     cluster.ok(Command::CreateGroupShards { id: TopicId::from_bytes([9; 16]), shards: 4, unreachable: vec![] });
     let replicas = |cluster: &Cluster| (cluster.0.groups_topic().unwrap().config.replicas, cluster.target());
     cluster.join("b");
-    assert!(cluster.0.can_grow_group_shards(&[]) && !cluster.0.can_grow_group_shards(&ids(&[2])));
-    cluster.ok(Command::GrowGroupShards { unreachable: vec![] });
+    assert!(cluster.0.can_add_replicas(&[]) && !cluster.0.can_add_replicas(&ids(&[2])));
+    cluster.ok(Command::AddReplicas { unreachable: vec![] });
     assert_eq!(replicas(&cluster), (2, vec![1, 2]));
     cluster.join("ac");
-    assert!(!cluster.0.can_grow_group_shards(&[]), "they are moving");
+    assert!(!cluster.0.can_add_replicas(&[]), "they are moving");
     cluster.finish_moves();
-    cluster.ok(Command::GrowGroupShards { unreachable: vec![] });
+    cluster.ok(Command::AddReplicas { unreachable: vec![] });
     cluster.finish_moves();
     assert_eq!(replicas(&cluster), (3, vec![1, 2, 4]));
-    assert!(!cluster.0.can_grow_group_shards(&[]));
+    assert!(!cluster.0.can_add_replicas(&[]));
 
     assert!(cluster.drain(4, &[3]).into_result().is_err(), "node 3 is only down");
     let _ = (cluster.drain(3, &[]), cluster.drain(4, &[]));
@@ -253,7 +253,7 @@ fn racks_and_rebalances_keep_their_stored_form() {
         r#"{"continue_rebalance":{"number":1,"moves":[{"group":1,"after":0,"to":[4,2,3]}],"waiting":1}}"#,
         r#"{"cancel_move":{"group":1,"move_id":1}}"#,
         r#"{"undrain_node":{"node":1}}"#,
-        r#"{"grow_group_shards":{"unreachable":[2]}}"#,
+        r#"{"add_replicas":{"unreachable":[2]}}"#,
         r#"{"finish_rebalance":{"number":1}}"#,
         r#"{"cancel_rebalance":{"number":1}}"#,
     ];

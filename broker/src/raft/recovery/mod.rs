@@ -8,3 +8,4 @@ pub mod repair;
 pub(crate) mod replay;
 pub mod replica_tombstone;
 pub(crate) mod rollback;
+pub(crate) mod single_voter;

@@ -1,5 +1,5 @@
-//! The number of replicas of the consumer group shards. Nobody chooses it, so from feature level 2 it follows the size
-//! of the cluster, up to three.
+//! Replica counts that follow the size of the cluster, from feature level 2: consumer group shards get up to three
+//! replicas, and a recovered partition gets back those that it had.
 
 use busbar_proto::{GroupId, NodeId};
 
@@ -9,15 +9,15 @@ use super::{Catalog, FeatureLevel, Outcome, Partition, count, placement::Load};
 const SHARD_REPLICAS: usize = 3;
 
 impl Catalog {
-    /// Whether [`Command::GrowGroupShards`](super::Command::GrowGroupShards) would start a move.
-    pub fn can_grow_group_shards(&self, unreachable: &[NodeId]) -> bool {
-        self.growing_shards(unreachable).next().is_some()
+    /// Whether [`Command::AddReplicas`](super::Command::AddReplicas) would start a move.
+    pub fn can_add_replicas(&self, unreachable: &[NodeId]) -> bool {
+        self.lacking_replicas(unreachable).next().is_some()
     }
 
-    pub(super) fn grow_group_shards(&mut self, unreachable: &[NodeId]) -> Outcome {
+    pub(super) fn add_replicas(&mut self, unreachable: &[NodeId]) -> Outcome {
         let mut load = Load::new(self, self.eligible_nodes(unreachable));
-        let grow = |shard: &Partition| (shard.group, load.extend(shard.replicas.clone(), SHARD_REPLICAS));
-        let targets: Vec<(GroupId, Vec<NodeId>)> = self.growing_shards(unreachable).map(grow).collect();
+        let grow = |(known, wanted): (&Partition, usize)| (known.group, load.extend(known.replicas.clone(), wanted));
+        let targets: Vec<(GroupId, Vec<NodeId>)> = self.lacking_replicas(unreachable).map(grow).collect();
         let moves = count(targets.len());
         for (group, to) in targets {
             self.start_move(group, to);
@@ -26,7 +26,7 @@ impl Catalog {
             self.count_shard_replicas();
             self.version += 1;
         }
-        Outcome::GroupShardsGrown { moves }
+        Outcome::ReplicasAdded { moves }
     }
 
     /// The target of a shard without `leaving`, if every other node that is not draining has a replica of it.
@@ -52,11 +52,13 @@ impl Catalog {
         self.groups_topic().into_iter().flat_map(|topic| &topic.partitions).filter_map(|group| self.partition(*group))
     }
 
-    fn growing_shards(&self, unreachable: &[NodeId]) -> impl Iterator<Item = &Partition> {
-        let eligible = self.eligible_nodes(unreachable);
-        self.shards().filter(move |shard| {
-            let has_candidate = eligible.iter().any(|node| !shard.replicas.contains(node));
-            shard.moving_to.is_none() && shard.replicas.len() < SHARD_REPLICAS && has_candidate
+    /// The partitions that can get a replica which they lack, and how many they should have.
+    fn lacking_replicas(&self, unreachable: &[NodeId]) -> impl Iterator<Item = (&Partition, usize)> {
+        let (eligible, shards) = (self.eligible_nodes(unreachable), self.groups_topic().map(|topic| topic.id));
+        self.partitions().filter_map(move |known| {
+            let wanted = if Some(known.topic) == shards { SHARD_REPLICAS } else { known.replicas_wanted? as usize };
+            let has_candidate = || eligible.iter().any(|node| !known.replicas.contains(node));
+            (known.moving_to.is_none() && known.replicas.len() < wanted && has_candidate()).then_some((known, wanted))
         })
     }
 }

@@ -1,20 +1,27 @@
-//! Read-only access to the data directory of a stopped node. It maps log entries to topics, partitions and offsets.
+//! The data directory of a stopped node: inspection, export and recovery. It maps log entries to topics, partitions and
+//! offsets.
+
+mod export;
+mod recover;
+mod replay;
 
 use std::{fmt, ops::Range, path::Path, sync::Arc};
 
-use busbar_machine::catalog::Catalog;
-use busbar_proto::{GroupId, LogPosition};
+use busbar_machine::catalog::{Catalog, TopicKind};
+use busbar_proto::GroupId;
 use busbar_storage::{InspectedLog, Inspection, OpenError, vfs::real::RealVfs};
 
 pub use crate::controller::offset_range::Offsets;
 use crate::{
     data_dir::DataDir,
-    env::OpenState,
+    env::{OpenState, StateStore},
     raft::{
-        Machine as _,
-        adapter::{checkpoint, convert},
+        Machine,
+        recovery::conflict::archive::{Archive, Description},
     },
 };
+pub use export::{Exported, export};
+pub use recover::{RecoveredPartition, Recovery, RecoveryReport};
 
 /// Bytes per read.
 const READ_BYTES: usize = 4 << 20;
@@ -53,8 +60,13 @@ impl fmt::Display for Owner {
 
 /// The data directory of a stopped node, opened read-only.
 pub struct Offline {
+    dir: DataDir,
     inspection: Inspection,
-    catalog: Option<Catalog>,
+    store: Option<Arc<dyn StateStore>>,
+    /// The catalog, or why it can't be read.
+    catalog: Result<Catalog, String>,
+    /// Set if the directory is the archive of a conflict, which has one log and no catalog.
+    conflict: Option<Description>,
 }
 
 impl Offline {
@@ -69,9 +81,30 @@ impl Offline {
         }
         let files = Arc::new(RealVfs::default());
         let dir = DataDir::open(files.clone(), data).map_err(io)?;
-        let inspection = Inspection::open(files, &dir.log())?;
-        let catalog = catalog(&dir, &inspection, open_state);
-        Ok(Self { inspection, catalog })
+        let inspection = Inspection::open(files.clone(), &dir.log())?;
+        let store = dir.state().is_dir().then(|| open_state(&dir.state()).ok()).flatten();
+        let log = inspection.groups().into_iter().find(|log| log.id().0 == GroupId::CATALOG.get());
+        let catalog = log.ok_or_else(|| "its log is missing".to_owned());
+        let catalog = catalog.and_then(|log| replay::replay(&log, store.as_deref()));
+        let conflict = Archive::open(files, data.to_owned()).map(|archive| archive.description);
+        Ok(Self { dir, inspection, store, catalog, conflict })
+    }
+
+    /// The number of partitions of a topic with records; `None` in the archive of a conflict.
+    ///
+    /// # Errors
+    /// There is no such topic, or the catalog can't be read.
+    pub fn partition_count(&self, topic: &str) -> Result<Option<u32>, String> {
+        if self.conflict.is_some() {
+            return Ok(None);
+        }
+        let catalog = self.catalog.as_ref().map_err(|why| format!("the catalog can't be read: {why}"))?;
+        let found = catalog.topic_by_name(topic).filter(|found| found.kind == TopicKind::Records);
+        found.map(|found| Some(found.partition_count())).ok_or_else(|| catalog.unknown_topic(topic).message)
+    }
+
+    fn replay<M: Machine>(&self, log: &InspectedLog) -> Result<M, String> {
+        replay::replay(log, self.store.as_deref())
     }
 
     /// The inspected log directory.
@@ -82,11 +115,12 @@ impl Offline {
     /// The group, topic and partition of a log.
     pub fn owner(&self, log: &InspectedLog) -> Owner {
         let group = GroupId::new(log.id().0);
-        let partition = self.catalog.as_ref().and_then(|catalog| {
+        let partition = self.catalog.as_ref().ok().and_then(|catalog| {
             let found = catalog.partition(group)?;
             Some((catalog.topic_by_id(found.topic)?.name.to_string(), found.partition.get()))
         });
-        Owner { group, partition }
+        let archived = self.conflict.as_ref().map(|conflict| (conflict.topic.clone(), conflict.partition));
+        Owner { group, partition: partition.or(archived) }
     }
 
     /// Finds all damage in one log. Blocks while it reads the whole log.
@@ -99,28 +133,4 @@ impl Offline {
         };
         log.corruptions().into_iter().map(finding).collect()
     }
-}
-
-/// Rebuilds the catalog from the newest checkpoint and the committed entries after it, if they are readable.
-fn catalog(dir: &DataDir, inspection: &Inspection, open_state: OpenState) -> Option<Catalog> {
-    let log = inspection.groups().into_iter().find(|log| log.id().0 == GroupId::CATALOG.get())?;
-    let (state, committed) = (log.state(), log.committed()?.index);
-    let mut catalog = Catalog::new();
-    let mut next = state.first?;
-    if let Ok(store) = open_state(&dir.state()) {
-        let newest = checkpoint::newest(&*store, GroupId::CATALOG, state.last.map(|at| at.index));
-        if let Some(row) = newest.unwrap_or_default() {
-            catalog.restore(&row.state, false).ok()?;
-            next = row.at.index() + 1;
-        }
-    }
-    while next <= committed {
-        let entries = log.read(next, committed + 1, READ_BYTES).ok()?;
-        next += entries.len() as u64;
-        for entry in entries.iter().filter(|entry| convert::is_normal(entry.kind)) {
-            let head = entry.payload.get(..entry.head_len as usize)?;
-            crate::raft::Machine::apply(&mut catalog, LogPosition::new(entry.term, entry.index), head).ok()?;
-        }
-    }
-    Some(catalog)
 }

@@ -1,4 +1,4 @@
-//! Gives the shards of consumer groups more replicas when a small cluster grows.
+//! Gives consumer group shards and recovered partitions more replicas when a small cluster grows.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,11 +9,11 @@ use crate::cluster::{LocalNode, placement::Excluded};
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Acts on the catalog's leader only.
-pub(crate) struct ShardGrowth {
+pub(crate) struct ReplicaGrowth {
     node: Arc<LocalNode>,
 }
 
-impl ShardGrowth {
+impl ReplicaGrowth {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
         Self { node }
     }
@@ -23,8 +23,8 @@ impl ShardGrowth {
             tokio::time::sleep(CHECK_INTERVAL).await;
             let Some(command) = self.next_command() else { continue };
             match self.node.catalog.propose(command.encode()).await {
-                Ok(outcome) => tracing::info!(?outcome, "adding replicas to the shards of consumer groups"),
-                Err(refusal) => tracing::debug!(%refusal, "the shards of consumer groups got no replicas"),
+                Ok(outcome) => tracing::info!(?outcome, "adding the replicas that partitions lack"),
+                Err(refusal) => tracing::debug!(%refusal, "no replicas were added"),
             }
         }
     }
@@ -39,8 +39,8 @@ impl ShardGrowth {
             let nodes = catalog.nodes().map(|node| node.id);
             let unreachable: Vec<_> =
                 nodes.filter(|node| excluded.contains(*node) || !self.node.leaders.is_alive(*node, now)).collect();
-            (catalog.feature_level() >= FeatureLevel::V2 && catalog.can_grow_group_shards(&unreachable))
-                .then_some(Command::GrowGroupShards { unreachable })
+            (catalog.feature_level() >= FeatureLevel::V2 && catalog.can_add_replicas(&unreachable))
+                .then_some(Command::AddReplicas { unreachable })
         })
     }
 }

@@ -1,4 +1,6 @@
-//! `busbar log verify | dump`: inspects the data directory of a stopped node, read-only.
+//! `busbar log verify | dump | export`: reads the data directory of a stopped node.
+
+mod export;
 
 use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
@@ -29,6 +31,10 @@ enum Command {
     Verify(VerifyArgs),
     /// Print the log entries of a stopped node, without the records
     Dump(DumpArgs),
+    /// Print a topic's records from a stopped node, in the JSON of `sub -o json`
+    ///
+    /// `busbar pub --input json` loads the output. The exit code is 1 if some records can't be read.
+    Export(export::ExportArgs),
 }
 
 #[derive(clap::Args)]
@@ -95,10 +101,11 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::Verify(args) => verify(&args),
         Command::Dump(args) => dump(&args),
+        Command::Export(args) => export::run(&args),
     }
 }
 
-fn open(dir: &std::path::Path) -> anyhow::Result<Offline> {
+pub(crate) fn open(dir: &std::path::Path) -> anyhow::Result<Offline> {
     Offline::open(dir, |dir| Ok(Arc::new(RocksState::open_read_only(dir)?)))
         .with_context(|| format!("can't read {} as a node's data directory", dir.display()))
 }

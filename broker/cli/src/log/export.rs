@@ -1,0 +1,121 @@
+//! `busbar log export`: prints a stopped node's records in the JSON of `busbar sub -o json`.
+
+use std::{
+    io::{self, BufWriter, Write},
+    path::PathBuf,
+    process::ExitCode,
+};
+
+use anyhow::bail;
+use busbar_broker::service::offline::{Exported, Offline, export};
+use busbar_proto::batch::{self, BatchError};
+
+use crate::{
+    output::{Format, diagnose, list},
+    record::{RecordView, json},
+};
+
+#[derive(clap::Args)]
+pub(super) struct ExportArgs {
+    /// The data directory of a stopped node, or a directory in its `conflicts`
+    dir: PathBuf,
+    /// The topic
+    #[arg(long, value_name = "TOPIC")]
+    topic: String,
+    /// Only this partition
+    #[arg(long, value_name = "N")]
+    partition: Option<u32>,
+    /// Accepted for symmetry with `sub`: the output is always JSON lines
+    #[arg(short, long, value_enum, hide = true)]
+    output: Option<Format>,
+}
+
+pub(super) fn run(args: &ExportArgs) -> anyhow::Result<ExitCode> {
+    let offline = super::open(&args.dir)?;
+    let logs = offline.inspection().groups().into_iter().filter_map(|log| {
+        let (topic, partition) = offline.owner(&log).partition?;
+        (topic == args.topic && args.partition.is_none_or(|wanted| wanted == partition)).then_some((partition, log))
+    });
+    let logs: Vec<_> = logs.collect();
+    check_partitions(args, &offline, &logs.iter().map(|(partition, _)| *partition).collect::<Vec<_>>())?;
+    let (mut out, mut is_complete) = (BufWriter::new(io::stdout().lock()), true);
+    for (partition, log) in &logs {
+        let say = |text: &str| diagnose(format_args!("{}/{partition}: {text}", args.topic));
+        export(&offline, log, |exported| {
+            let failure = match exported {
+                Exported::Batch { batch, from } => print_batch(&mut out, &args.topic, *partition, batch, from.get())?
+                    .err()
+                    .map(|error| format!("a batch can't be decoded: {error}")),
+                Exported::Unreadable(why) => Some(why),
+                Exported::Uncommitted(offset) => {
+                    say(&format!(
+                        "the node had not noted whether the records from offset {offset} on were acknowledged"
+                    ));
+                    None
+                }
+                Exported::Unfiltered => {
+                    say(
+                        "the log has no checkpoint, so refused batches and records past their retention are printed too",
+                    );
+                    None
+                }
+            };
+            if let Some(failure) = failure {
+                is_complete = false;
+                say(&format!("records are missing: {failure}"));
+            }
+            anyhow::Ok(())
+        })?;
+    }
+    out.flush()?;
+    Ok(if is_complete { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Fails if there is nothing to export, and names the partitions that are on other nodes.
+fn check_partitions(args: &ExportArgs, offline: &Offline, found: &[u32]) -> anyhow::Result<()> {
+    let (dir, topic) = (args.dir.display(), &args.topic);
+    let count = offline.partition_count(topic).map_err(|why| anyhow::anyhow!("can't export from {dir}: {why}"))?;
+    let wanted = args.partition.map_or_else(|| (0..count.unwrap_or(0)).collect(), |only| vec![only]);
+    let missing: Vec<u32> = wanted.into_iter().filter(|partition| !found.contains(partition)).collect();
+    match (found.is_empty(), missing.is_empty()) {
+        (true, true) => bail!("{dir} has no replica of topic {topic}"),
+        (true, false) => bail!("{dir} has no replica of topic {topic}, partition {}", list(&missing)),
+        (false, false) => {
+            diagnose(format_args!("{dir} has no replica of partition {}: see the other nodes", list(&missing)))
+        }
+        (false, true) => {}
+    }
+    Ok(())
+}
+
+/// The outer error is of the output, the inner one of the batch.
+fn print_batch(
+    out: &mut impl Write,
+    topic: &str,
+    partition: u32,
+    batch: bytes::Bytes,
+    from: u64,
+) -> io::Result<Result<(), BatchError>> {
+    let records = match batch::verify_stored(&batch).and_then(|_| batch::records(batch)) {
+        Ok(records) => records,
+        Err(error) => return Ok(Err(error)),
+    };
+    for record in records {
+        let record = match record {
+            Ok(record) if record.offset.get() < from => continue,
+            Ok(record) => record,
+            Err(error) => return Ok(Err(error)),
+        };
+        let view = RecordView {
+            topic,
+            partition,
+            offset: record.offset.get(),
+            timestamp_ms: record.timestamp_ms,
+            key: record.key.as_deref(),
+            headers: record.headers.iter().map(|header| (header.key(), header.value.as_deref())).collect(),
+            value: record.value.as_deref(),
+        };
+        writeln!(out, "{}", json::line(&view))?;
+    }
+    Ok(Ok(()))
+}

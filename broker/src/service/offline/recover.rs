@@ -1,0 +1,188 @@
+//! Makes one stopped node a cluster of its own, after the quorum is lost for good.
+//!
+//! The node keeps its id and its cluster's id. The other nodes become removed nodes, so it refuses them if they return.
+//! Recovery only appends to logs, and can be repeated. The node does not start while a recovery is unfinished.
+
+use std::{collections::BTreeMap, io, sync::Arc};
+
+use busbar_machine::{
+    catalog::{Catalog, Command, Partition, TopicKind},
+    group::{self, GroupShard, PartitionKey, ResetEntry, TopicView},
+    partition::PartitionMachine,
+};
+use busbar_proto::{GroupId, NodeId, Offset};
+use busbar_storage::{InspectedLog, LogEngine, LogOptions, Threading, vfs::real::RealVfs};
+use serde::Serialize;
+
+use super::Offline;
+use crate::{
+    config::Config,
+    data_dir::DataDir,
+    env::OpenState,
+    raft::recovery::single_voter::{Takeover, take_over},
+};
+
+/// What a recovery keeps and what it may lose. The field names are the JSON keys of `busbar cluster recover`.
+#[derive(Clone, Debug, Serialize)]
+pub struct RecoveryReport {
+    /// The cluster's name.
+    pub cluster: String,
+    /// The survivor.
+    pub node: NodeId,
+    /// The nodes that are removed.
+    pub removed_nodes: Vec<NodeId>,
+    /// Every partition of every topic.
+    pub partitions: Vec<RecoveredPartition>,
+    /// The number of consumer group shards that the survivor has no usable replica of. Their groups are lost.
+    pub lost_group_shards: u32,
+    /// Consumer groups whose offsets lay beyond the surviving records. They are moved back to the end.
+    pub rewound_groups: Vec<String>,
+}
+
+/// One partition after a recovery.
+#[derive(Clone, Debug, Serialize)]
+pub struct RecoveredPartition {
+    /// The topic's name.
+    pub topic: String,
+    /// The partition's number.
+    pub partition: u32,
+    /// Whether the survivor has a replica. If not, the partition starts empty.
+    pub has_replica: bool,
+    /// Whether other nodes had replicas, which may hold records from `next_offset` on.
+    pub may_lose_records: bool,
+    /// The offset of the next record; `None` if the replica is damaged.
+    pub next_offset: Option<u64>,
+    /// Why the replica can't be read.
+    pub damage: Option<String>,
+}
+
+/// A planned recovery. Nothing has been written yet.
+pub struct Recovery {
+    offline: Offline,
+    report: RecoveryReport,
+    takeovers: Vec<Takeover>,
+}
+
+impl Recovery {
+    /// Reads what the node has.
+    ///
+    /// # Errors
+    /// The directory belongs to no registered node, or its catalog can't be read.
+    pub fn plan(offline: Offline) -> io::Result<Self> {
+        let identity = offline.dir.identity()?.ok_or_else(|| io::Error::other("it has no node.json"))?;
+        let catalog = offline.catalog.as_ref().map_err(|why| io::Error::other(format!("the catalog: {why}")))?;
+        let node = identity.node;
+        if catalog.node(node).is_none() {
+            return Err(io::Error::other(catalog.unknown_node(node).message));
+        }
+        let report = RecoveryReport {
+            cluster: identity.cluster,
+            node,
+            removed_nodes: catalog.nodes().map(|known| known.id).filter(|other| *other != node).collect(),
+            partitions: Vec::new(),
+            lost_group_shards: 0,
+            rewound_groups: Vec::new(),
+        };
+        let logs = offline.inspection.groups().into_iter().filter(|log| log.state().last.is_some());
+        let logs = logs.map(|log| (GroupId::new(log.id().0), log)).collect();
+        let mut planner = Planner { offline: &offline, logs, ends: BTreeMap::new(), report };
+        let mut takeovers = planner.plan_all(catalog);
+        let commands = vec![Command::Recover { survivor: node }.encode()];
+        takeovers.push(Takeover { group: GroupId::CATALOG, mark: 0, commands });
+        let Planner { report, .. } = planner;
+        Ok(Self { offline, report, takeovers })
+    }
+
+    /// What the recovery keeps and may lose.
+    pub fn report(&self) -> &RecoveryReport {
+        &self.report
+    }
+
+    /// Rewrites the membership of the catalog and of every partition. Blocks.
+    ///
+    /// # Errors
+    /// A node has started on the directory meanwhile, or it can't be written.
+    pub fn apply(self, open_state: OpenState) -> io::Result<RecoveryReport> {
+        let Self { offline, report, takeovers } = self;
+        let dir: DataDir = offline.dir.clone();
+        drop(offline);
+        let file_bytes = Config::default().log.journal_file_bytes.get();
+        let options =
+            LogOptions { file_bytes, reserve_disk_bytes: 0, threading: Threading::Manual, ..LogOptions::default() };
+        let (engine, _) =
+            LogEngine::open(Arc::new(RealVfs::default()), &dir.log(), options).map_err(io::Error::other)?;
+        let store = open_state(&dir.state()).map_err(io::Error::other)?;
+        dir.set_recovering(true)?;
+        let taken = takeovers.into_iter().try_for_each(|takeover| take_over(&engine, &*store, report.node, takeover));
+        engine.close();
+        taken?;
+        dir.set_recovering(false)?;
+        Ok(report)
+    }
+}
+
+struct Planner<'a> {
+    offline: &'a Offline,
+    /// The logs that are not empty.
+    logs: BTreeMap<GroupId, InspectedLog>,
+    /// The next offset of each partition that is not damaged.
+    ends: BTreeMap<PartitionKey, Offset>,
+    report: RecoveryReport,
+}
+
+impl Planner<'_> {
+    /// Partitions come first, because the shards need their ends.
+    fn plan_all(&mut self, catalog: &Catalog) -> Vec<Takeover> {
+        let mut takeovers = Vec::new();
+        for kind in [TopicKind::Records, TopicKind::Groups] {
+            for topic in catalog.topics().filter(|topic| topic.kind == kind) {
+                for partition in topic.partitions.iter().filter_map(|group| catalog.partition(*group)) {
+                    takeovers.push(match kind {
+                        TopicKind::Records => self.plan_partition(topic.name.as_str(), partition),
+                        TopicKind::Groups => self.plan_shard(partition.group),
+                    });
+                }
+            }
+        }
+        takeovers
+    }
+
+    fn plan_partition(&mut self, topic: &str, partition: &Partition) -> Takeover {
+        let log = self.logs.get(&partition.group);
+        let machine = log.map_or_else(|| Ok(PartitionMachine::new()), |log| self.offline.replay(log));
+        let end = machine.as_ref().ok().map(PartitionMachine::next_offset);
+        self.ends.extend(end.map(|end| (PartitionKey { topic: partition.topic, partition: partition.partition }, end)));
+        self.report.partitions.push(RecoveredPartition {
+            topic: topic.to_owned(),
+            partition: partition.partition.get(),
+            has_replica: log.is_some(),
+            may_lose_records: self.report.removed_nodes.iter().any(|node| partition.involves(*node)),
+            next_offset: end.map(Offset::get),
+            damage: machine.err(),
+        });
+        Takeover { group: partition.group, mark: end.map_or(0, Offset::get), commands: Vec::new() }
+    }
+
+    /// A group whose offset lies beyond a partition's end would skip the records that take those offsets next.
+    fn plan_shard(&mut self, group: GroupId) -> Takeover {
+        let shard = self.logs.get(&group).and_then(|log| self.offline.replay::<GroupShard>(log).ok());
+        self.report.lost_group_shards += u32::from(shard.is_none());
+        let (shard, mut commands) = (shard.unwrap_or_default(), Vec::new());
+        for (name, state) in shard.groups() {
+            let rewind = |(key, position): (&PartitionKey, &group::Position)| {
+                let (committed, end) = (position.committed.as_ref()?, *self.ends.get(key)?);
+                // The state may acknowledge records beyond the offset. Without it they are delivered again.
+                let offset = committed.offset.min(end);
+                (offset < committed.offset || !committed.state.is_empty()).then_some(ResetEntry { key: *key, offset })
+            };
+            let entries: Vec<ResetEntry> = state.partitions().iter().filter_map(rewind).collect();
+            if !entries.is_empty() {
+                self.report.rewound_groups.push(name.to_string());
+                let topics =
+                    TopicView { catalog_version: shard.catalog_version(), known: Vec::new(), gone: Vec::new() };
+                commands.push(group::Command::Reset { group: name.clone(), entries, force: true, topics }.encode());
+            }
+        }
+        Takeover { group, mark: 0, commands }
+    }
+}

@@ -1,0 +1,41 @@
+//! Computes the state of a stopped node's replica.
+
+use busbar_proto::{GroupId, LogPosition};
+use busbar_storage::InspectedLog;
+
+use super::READ_BYTES;
+use crate::{
+    env::StateStore,
+    raft::{
+        Machine,
+        adapter::{checkpoint, convert},
+    },
+};
+
+/// The machine after the last entry of `log`, from the newest checkpoint on. That includes entries which are not marked
+/// as committed: the stored commit index of a killed node is behind what it has acknowledged.
+///
+/// # Errors
+/// A checkpoint or an entry is missing or damaged.
+pub(super) fn replay<M: Machine>(log: &InspectedLog, store: Option<&dyn StateStore>) -> Result<M, String> {
+    let (state, mut machine, mut next) = (log.state(), M::default(), 0);
+    let (group, last) = (GroupId::new(log.id().0), state.last.map(|at| at.index));
+    if let Some(row) = store.and_then(|store| checkpoint::newest(store, group, last).ok()?) {
+        machine.restore(&row.state, row.installed).map_err(|error| error.to_string())?;
+        next = row.at.index() + 1;
+    }
+    if state.first.or(last.map(|last| last + 1)).is_some_and(|first| first > next) {
+        return Err("the checkpoint at the start of the log is missing".to_owned());
+    }
+    let end = last.map_or(0, |last| last + 1);
+    while next < end {
+        for entry in log.read(next, end, READ_BYTES).map_err(|error| error.to_string())? {
+            next = entry.index + 1;
+            if convert::is_normal(entry.kind) {
+                let head = entry.payload.get(..entry.head_len as usize).unwrap_or_default();
+                machine.apply(LogPosition::new(entry.term, entry.index), head).map_err(|error| error.to_string())?;
+            }
+        }
+    }
+    Ok(machine)
+}

@@ -1,0 +1,103 @@
+//! After two of three nodes are lost for good: `busbar log export` and `busbar cluster recover`.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use busbar_tests::{
+    cli::{self, CommandOutput},
+    process::{ProcessCluster, partition_state},
+    wait::eventually,
+};
+use serde_json::{Value, json};
+
+const LIMIT: Duration = Duration::from_secs(60);
+
+/// Runs a command against the cluster. It must succeed.
+async fn busbar(cluster: &ProcessCluster, line: &str) -> anyhow::Result<CommandOutput> {
+    let servers = cluster.servers();
+    cli::run(&line.split(' ').chain(["--server", &servers]).collect::<Vec<_>>()).await?.success()
+}
+
+/// Runs a command on the data directory of node 1.
+async fn offline(cluster: &ProcessCluster, line: &str) -> anyhow::Result<CommandOutput> {
+    let dir = cluster.node(1)?.data();
+    cli::run(&line.split(' ').chain(dir.to_str()).collect::<Vec<_>>()).await
+}
+
+async fn wait_for_replicas(cluster: &ProcessCluster, topic: &str, replicas: &[u64]) -> anyhow::Result<()> {
+    let client = cluster.client().await?;
+    eventually(LIMIT, "the replicas are in place", || async {
+        let mut state = partition_state(&client, topic, 0).await?;
+        state.in_sync.sort_unstable();
+        ensure!(state.in_sync == replicas && state.moving_to.is_empty(), "{state:?}");
+        Ok(())
+    })
+    .await
+}
+
+fn partition<'a>(report: &'a Value, topic: &str) -> anyhow::Result<&'a Value> {
+    let mut partitions = report["partitions"].as_array().into_iter().flatten();
+    partitions.find(|partition| partition["topic"] == topic).context("the report lacks a topic")
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_export_of_a_killed_node_is_what_sub_prints() -> anyhow::Result<()> {
+    let mut cluster = ProcessCluster::start(1).await?;
+    busbar(&cluster, "topic create t --partitions 2").await?;
+    busbar(&cluster, "pub t --partition 0 -k key -H h=v a b").await?;
+    busbar(&cluster, "pub t --partition 1 c").await?;
+    let mut read = busbar(&cluster, "sub t -n 3 -o json").await?.json_lines()?;
+    read.sort_by_key(|record| record["partition"].as_u64());
+    let running = offline(&cluster, "log export --topic t").await?;
+    ensure!(running.code == Some(1) && running.stdout.is_empty(), "{running:?}");
+
+    cluster.kill(1).await?;
+    assert_eq!(offline(&cluster, "log export --topic t").await?.success()?.json_lines()?, read);
+    assert_eq!(offline(&cluster, "log export --topic t --partition 1").await?.success()?.json_lines()?, read[2..]);
+    let unknown = offline(&cluster, "log export --topic tt").await?;
+    ensure!(unknown.code == Some(1) && unknown.stderr.contains("'t'"), "{unknown:?}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_survivor_becomes_a_cluster_and_grows_back() -> anyhow::Result<()> {
+    let mut cluster = ProcessCluster::start_with(3, &[("groups.shards", "1")]).await?;
+    for line in ["topic create t", "topic create elsewhere --replicas 1", "pub t a b", "pub elsewhere x"] {
+        busbar(&cluster, line).await?;
+    }
+    for line in ["cluster move elsewhere/0 --to 2 --wait", "sub t --group g -n 1", "sub elsewhere --group h -n 1"] {
+        busbar(&cluster, line).await?;
+    }
+    // A move of the shard makes sure that node 1 has the groups' commits.
+    busbar(&cluster, "cluster move __groups/0 --to 1,2 --wait").await?;
+    cluster.caught_up(&cluster.client().await?, "t").await?;
+    cluster.kill_all().await?;
+
+    let shown = offline(&cluster, "cluster recover").await?;
+    ensure!(shown.code == Some(1) && shown.stdout.contains("from offset 2 on may be lost"), "{shown:?}");
+    let report = offline(&cluster, "cluster recover --accept-data-loss -o json").await?.success()?.json()?;
+    assert_eq!((&report["removed_nodes"], &partition(&report, "t")?["next_offset"]), (&json!([2, 3]), &json!(2)));
+    let lost = partition(&report, "elsewhere")?;
+    // Node 1 may have had the first replica, and not yet have deleted it.
+    let kept = lost["next_offset"] == 1;
+    assert_eq!((&lost["has_replica"], &lost["may_lose_records"]), (&json!(kept), &json!(true)));
+    assert_eq!(report["rewound_groups"], if kept { json!([]) } else { json!(["h"]) });
+    offline(&cluster, "cluster recover --accept-data-loss").await?.success().context("it can be repeated")?;
+
+    cluster.restart(1).await?;
+    for line in ["pub t c", "pub elsewhere y", "topic create later"] {
+        busbar(&cluster, line).await?;
+    }
+    assert_eq!(busbar(&cluster, "sub t --group g -n 2").await?.stdout, "b\nc\n");
+    assert_eq!(busbar(&cluster, "sub elsewhere --group h -n 1").await?.stdout, "y\n", "the group skips nothing");
+
+    let (status, log) = cluster.restart_expecting_exit(2).await?;
+    ensure!(!status.success() && log.contains("removed"), "{status}: {log}");
+
+    let new = [cluster.add_node().await?, cluster.add_node().await?];
+    wait_for_replicas(&cluster, "t", &[1, new[0], new[1]]).await?;
+    cluster.caught_up(&cluster.client().await?, "t").await?;
+    cluster.kill(1).await?;
+    assert_eq!(busbar(&cluster, "sub t -n 3").await?.stdout, "a\nb\nc\n");
+    cluster.finish().await
+}
