@@ -255,7 +255,9 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
     };
     eventually(LIMIT, "the partition is not served", is_stopped).await?;
     let archive = archive_of(&cluster, 1)?;
-    assert_eq!(dumped_offsets(&archive, &[]).await?, [3, 4]);
+    let exported = cli::run(&["log", "export", &archive.to_string_lossy(), "--topic", TOPIC]).await?.success()?;
+    let offsets: Vec<_> = exported.json_lines()?.iter().map(|record| record["offset"].as_u64()).collect();
+    assert_eq!(offsets, [Some(2), Some(3)]);
     client.admin().create_topic("other", TopicOptions::default()).await?;
     publish(&client, "other", &["served"]).await?;
 

@@ -34,7 +34,7 @@ const RULES: &[Rule] = &[
     Rule {
         names: &["tonic"],
         within: PRODUCT,
-        except: &["proto/", "client/", "broker/src/listener/", "broker/src/raft/network/"],
+        except: &["proto/", "client/", "broker/peer/", "broker/src/listener/", "broker/src/raft/network/"],
         why: "gRPC ends at the listeners and at the peer links",
     },
     Rule {
@@ -201,7 +201,7 @@ mod tests {
             ("broker/src/raft/group.rs", "fn f() -> tonic::Status {}", 1),
             ("broker/src/raft/network/link.rs", "use tonic::Status;", 0),
             ("broker/machine/src/a.rs", "use busbar_proto::{Reason, v1};", 1),
-            ("broker/src/partition/a.rs", "use busbar_proto::{Offset, peer};", 1),
+            ("broker/src/partition/a.rs", "use {busbar_peer, busbar_proto::Offset};", 1),
             ("broker/src/partition/a.rs", "use busbar_proto::{Offset, v1::Error};", 1),
             ("broker/src/partition/a.rs", "fn f(peer: busbar_peer::Cleaned) {}", 1),
             ("broker/src/partition/a.rs", "let peer = busbar_proto::NodeId::new(1);", 0),

@@ -6,7 +6,7 @@
 //!                                resolve         created by the operator: replace the replica with the leader's
 //!                                resolved        that file, once the replica is replaced
 //! ```
-//! `busbar log dump` reads the directory like that of a stopped node. An interrupted copy continues where it ended.
+//! `busbar log export` reads the directory like that of a stopped node. An interrupted copy continues where it ended.
 
 use std::{
     io::{self, IoSlice},
@@ -68,18 +68,20 @@ impl Archive {
         Ok(Self { files, dir, description })
     }
 
+    /// The archive in `dir`; `None` if it has no readable description.
+    pub(crate) fn open(files: Arc<dyn Vfs>, dir: PathBuf) -> Option<Self> {
+        let mut text = vec![0; DESCRIPTION_BYTES_MAX];
+        let len = files.open(&dir.join(DESCRIPTION), Open::Existing).ok()?.read_at(&mut text, 0).ok()?;
+        Some(Self { files, description: serde_json::from_slice(&text[..len]).ok()?, dir })
+    }
+
     /// The archives in a data directory whose replicas were not replaced yet. An unreadable one is skipped: its
     /// replica is compared with the leader again.
     pub(crate) fn unresolved(files: &Arc<dyn Vfs>, data: &Path) -> Vec<Self> {
-        let open = |dir: PathBuf| {
-            let mut text = vec![0; DESCRIPTION_BYTES_MAX];
-            let len = files.open(&dir.join(DESCRIPTION), Open::Existing).ok()?.read_at(&mut text, 0).ok()?;
-            Some(Self { files: files.clone(), description: serde_json::from_slice(&text[..len]).ok()?, dir })
-        };
         let parent = data.join(ARCHIVES);
         let mut names = files.list(&parent).unwrap_or_default();
         names.sort_unstable();
-        let archives = names.into_iter().filter_map(|name| open(parent.join(name)));
+        let archives = names.into_iter().filter_map(|name| Self::open(files.clone(), parent.join(name)));
         archives.filter(|archive| files.file_len(&archive.dir.join(RESOLVED)).is_err()).collect()
     }
 
