@@ -1,7 +1,7 @@
 //! The clock that all parts of a node read. It is the injected clock while that runs evenly and agrees with the peers'
 //! clocks. Otherwise [`super::time_filter`] decides the time, and the node logs a warning.
 //!
-//! The time is saved in the state store, so that the next start can tell how far the clock has moved.
+//! The time and its steps are saved in the state store, so that the next start can tell how far the clock has moved.
 
 use std::{
     mem::discriminant,
@@ -21,7 +21,8 @@ use super::{
     time_filter::{SAVE_INTERVAL_MS, Status, TOLERANCE_MS, TimeFilter},
 };
 
-/// The key in the state store. The value is milliseconds since the Unix epoch, 8 bytes, big-endian.
+/// The key in the state store. The value is the time and then two numbers for each forward step, all in milliseconds,
+/// 8 bytes each, big-endian.
 const KEY: &[u8] = b"time";
 /// How often the system clock is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
@@ -45,8 +46,9 @@ impl NodeClock {
         step_delay_ms: u64,
         tasks: &Tasks,
     ) -> Arc<dyn Clock> {
-        let saved = store.get(KEY).ok().flatten().and_then(|bytes| bytes.try_into().ok()).map(i64::from_be_bytes);
-        let (started, filter) = (system.now(), TimeFilter::new(system.unix_ms(), saved, step_delay_ms));
+        let (saved, steps) = decode(&store.get(KEY).ok().flatten().unwrap_or_default());
+        let (started, mut filter) = (system.now(), TimeFilter::new(system.unix_ms(), saved, step_delay_ms));
+        filter.restore_steps(&steps);
         let clock = Arc::new(Self { system, started, offset: filter.offset().into(), filter: Mutex::new(filter) });
         tasks.spawn("check clock", clock.clone().check());
         tasks.spawn("save time", clock.clone().save(store.clone(), tasks.clone()));
@@ -79,16 +81,31 @@ impl NodeClock {
         }
     }
 
+    fn value_to_save(&self) -> Vec<u8> {
+        let (filter, uptime) = (self.filter.lock(), self.uptime_ms());
+        encode(filter.time_to_save(uptime), &filter.steps_to_save(uptime))
+    }
+
     async fn save(self: Arc<Self>, store: Arc<dyn StateStore>, tasks: Tasks) {
         loop {
-            let (store, time_ms) = (store.clone(), self.filter.lock().time_to_save(self.uptime_ms()));
+            let (store, value) = (store.clone(), self.value_to_save());
             // An older time only makes the next start more careful.
-            if let Ok(Err(error)) = tasks.spawn_blocking(move || store.put(KEY, &time_ms.to_be_bytes())).await {
+            if let Ok(Err(error)) = tasks.spawn_blocking(move || store.put(KEY, &value)).await {
                 tracing::debug!(%error, "can't save the time");
             }
             tokio::time::sleep(Duration::from_millis(SAVE_INTERVAL_MS.unsigned_abs())).await;
         }
     }
+}
+
+fn encode(time_ms: i64, steps: &[[i64; 2]]) -> Vec<u8> {
+    std::iter::once(time_ms).chain(steps.iter().flatten().copied()).flat_map(i64::to_be_bytes).collect()
+}
+
+fn decode(value: &[u8]) -> (Option<i64>, Vec<[i64; 2]>) {
+    let number = |bytes: &[u8]| bytes.first_chunk::<8>().copied().map(i64::from_be_bytes);
+    let steps = value.get(8..).unwrap_or_default().chunks_exact(16);
+    (number(value), steps.filter_map(|step| Some([number(step)?, number(&step[8..])?])).collect())
 }
 
 fn log(status: Status) {
@@ -133,5 +150,19 @@ impl Clock for NodeClock {
 
     fn record_report(&self, peer: NodeId, report: TimeReport) {
         self.update(|filter| filter.record_report(self.uptime_ms(), peer, report));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn golden_bytes() {
+        let value = encode(258, &[[3, 4]]);
+        assert_eq!(value, [0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0, 0, 0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 4]);
+        assert_eq!(decode(&value), (Some(258), vec![[3, 4]]));
+        assert_eq!(decode(&value[..8]), (Some(258), vec![]));
+        assert_eq!(decode(&[]), (None, vec![]));
     }
 }

@@ -182,6 +182,20 @@ impl TimeFilter {
         uptime + if self.unconfirmed_since.is_some() { self.offset.min(self.resumed) } else { self.offset }
     }
 
+    /// The forward steps, for the next run: what the time would be now without each, and how long ago it happened.
+    pub(super) fn steps_to_save(&self, uptime: i64) -> Vec<[i64; 2]> {
+        self.earlier.iter().map(|step| [uptime + step.offset, uptime - step.at]).collect()
+    }
+
+    /// Takes over the last [`TimeFilter::steps_to_save`] of the previous run. Its saved time includes these steps, so
+    /// without them a restart would age everything by them.
+    pub(super) fn restore_steps(&mut self, steps: &[[i64; 2]]) {
+        for step in steps {
+            let [offset, ago] = step.map(|time| time.clamp(0, TIME_MAX_MS));
+            self.remember(Step { offset, at: -ago });
+        }
+    }
+
     pub(super) fn report(&self, uptime: i64) -> TimeReport {
         let is_trusted = self.unconfirmed_since.is_none() && self.local == self.offset;
         TimeReport { unix_ms: uptime + self.local, is_trusted }

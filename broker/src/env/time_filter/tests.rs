@@ -67,6 +67,24 @@ fn a_lasting_step_is_followed_but_ages_nothing() {
 }
 
 #[test]
+fn a_followed_step_ages_nothing_after_a_restart() {
+    let mut before = Node::start(0, 0);
+    before.run(DELAY + MINUTE, YEAR, &[]);
+    // The clock is corrected for the restart, or stays wrong. The true time at this start is `START + uptime`.
+    let (uptime, saved) = (before.uptime, before.filter.time_to_save(before.uptime));
+    for error in [0, YEAR] {
+        let mut filter = TimeFilter::new(START + uptime + error, Some(saved), DELAY as u64);
+        filter.restore_steps(&before.filter.steps_to_save(uptime));
+        let mut node = Node { filter, uptime: 0 };
+        assert_eq!(node.early_by(1_000, Downtime::Counts), uptime + YEAR, "later records expire by the new time");
+        for _ in 0..3 {
+            assert_eq!(node.early_by(DAY, Downtime::Counts), uptime, "{error} at {}", node.uptime);
+            node.run(DELAY, uptime + error, &[]);
+        }
+    }
+}
+
+#[test]
 fn the_peers_outvote_a_wrong_clock_however_long_it_lasts() {
     for error in [YEAR, -YEAR] {
         for peers in [&[0][..], &[0, 0], &[0, 0, 0, error]] {
