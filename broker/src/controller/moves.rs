@@ -168,7 +168,9 @@ impl MoveController {
         let mut next = target.clone();
         next.insert(self.node.id()); // if it is not a target, until leadership is transferred
         if next != step.voters || is_joint {
-            if !self.is_still_wanted(&step).await || !is_safe_change(&joining, &target, &self.responding(group)) {
+            // Checked before too: asking the catalog writes an entry there, and an unsafe move may wait for long.
+            let is_safe = || is_safe_change(&joining, &target, &self.responding(group));
+            if !(is_safe() && self.is_still_wanted(&step).await && is_safe()) {
                 return Ok(());
             }
             group.set_voters(next).await?;
