@@ -24,7 +24,7 @@ const SPAN_MAX: u64 = 1 << 16;
 pub(crate) enum Search<T> {
     Found(T),
     Absent,
-    /// The part of the log that could hold the record was removed by retention, or can't be decoded.
+    /// The part of the log that could hold the record was removed by retention.
     Unknown,
 }
 
@@ -79,7 +79,7 @@ impl<T: Clone> StoredRecords<T> {
         })
     }
 
-    /// Describes the producer's records from `from` up to `read_from`, and returns whether all of them were readable.
+    /// Describes the producer's records from `from` up to `read_from`, and returns whether retention has left them all.
     async fn read(
         &self,
         producer: &ResumableProducer,
@@ -88,12 +88,19 @@ impl<T: Clone> StoredRecords<T> {
     ) -> Result<(Vec<Option<(u64, T)>>, bool), ClientError> {
         let (partition, waited, id) = (self.partition, producer.request_timeout(), producer.id());
         let mut consumer = producer.read(partition, from, OnLoss::Earliest).await?;
-        let (mut records, mut next) = (Vec::new(), from);
+        let (mut records, mut next, mut is_complete) = (Vec::new(), from, true);
         while next < self.read_from {
             let record = match tokio::time::timeout(waited, consumer.next()).await {
                 Ok(Ok(record)) => record.ok_or(ClientError::Closed)?,
                 Ok(Err(ConsumeError::Refused { refusal, .. })) => return Err(ClientError::Refused(refusal)),
-                Ok(Err(_)) => return Ok((Vec::new(), false)),
+                // The batch is another producer's, because this one's can be decoded.
+                Ok(Err(ConsumeError::Undecodable { next_offset, .. })) => {
+                    is_complete &= consumer.skipped() == 0;
+                    next = next_offset;
+                    consumer = producer.read(partition, next, OnLoss::Earliest).await?;
+                    continue;
+                }
+                Ok(Err(error)) => return Err(ClientError::Protocol(error.to_string())),
                 // Retention has removed the rest.
                 Err(_) if consumer.positions().get(&partition).is_some_and(|&next| next >= self.read_from) => break,
                 Err(_) => {
@@ -106,6 +113,6 @@ impl<T: Clone> StoredRecords<T> {
                 records.push(describe(&record));
             }
         }
-        Ok((records, consumer.skipped() == 0))
+        Ok((records, is_complete && consumer.skipped() == 0))
     }
 }

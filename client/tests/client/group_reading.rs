@@ -22,7 +22,7 @@ use crate::{
 const HOUR: Duration = Duration::from_secs(3600);
 
 /// Stores an intact batch of three records with these attributes and extra bytes, and returns its records section.
-fn store(cluster: &Cluster, attributes: u16, extra: &[u8]) -> Vec<u8> {
+pub(crate) fn store(cluster: &Cluster, attributes: u16, extra: &[u8]) -> Vec<u8> {
     let mut builder = BatchBuilder::new(BatchOptions::default());
     (0..3).for_each(|_| builder.push(0, None, Some(b"x"), NO_HEADERS).expect("fits"));
     let batch = builder.build(ProducerState::NONE);

@@ -8,6 +8,7 @@ use parking_lot::Mutex;
 
 use crate::{
     fake::{Cluster, numbers},
+    group_reading::store,
     groups::until,
     outbox::{finish, relay},
     soon,
@@ -120,4 +121,15 @@ async fn stored_rows_are_found_among_the_records_of_other_relays() {
     cluster.edit(0, |partition| partition.log.start = 100);
     let outbox = outbox_of(numbers(3));
     assert_eq!(finish(&client, outbox.clone(), &outbox).await.sent, 3);
+}
+
+#[tokio::test]
+async fn stored_rows_are_found_behind_an_undecodable_batch() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    store(&cluster, 1, &[]);
+    for want in [(3, 0), (0, 3)] {
+        let outbox = outbox_of(numbers(3));
+        let stats = finish(&client, outbox.clone(), &outbox).await;
+        assert_eq!((stats.sent, stats.stored_before), want);
+    }
 }
