@@ -1,11 +1,11 @@
 //! Tests of clients while their topic grows. No record is lost or stored twice, also if a relay or a replay is
 //! interrupted at the old partition count and resumed at the new one.
 
-use std::time::Duration;
+use std::{convert::Infallible, time::Duration};
 
 use busbar_client::{
-    Client, DeadLetterFilter, MemoryOutbox, OUTBOX_SEQUENCE_HEADER, Reason, Record, RelayError, StartAt, TrySendError,
-    partition_of_key,
+    Client, DeadLetterFilter, MemoryOutbox, OUTBOX_SEQUENCE_HEADER, OutboxRow, OutboxStore, Reason, Record, RelayError,
+    StartAt, TrySendError, partition_of_key,
 };
 
 use crate::{
@@ -190,6 +190,38 @@ async fn a_running_relay_switches_to_the_new_count() {
     let (ended, rows) = soon("the end", async { tokio::join!(relay.run(), application) }).await;
     ended.expect("stopped");
     assert_each_once(&cluster, rows);
+}
+
+/// A store whose first response was read a while ago.
+struct Outdated(Option<Vec<OutboxRow>>, MemoryOutbox);
+
+impl OutboxStore for Outdated {
+    type Error = Infallible;
+
+    async fn pending(&mut self, after: u64, limit: usize) -> Result<Vec<OutboxRow>, Infallible> {
+        match self.0.take() {
+            Some(rows) => Ok(rows),
+            None => self.1.pending(after, limit).await,
+        }
+    }
+
+    async fn done(&mut self, up_to: u64) -> Result<(), Infallible> {
+        self.1.done(up_to).await
+    }
+}
+
+#[tokio::test]
+async fn a_relay_does_not_resend_rows_that_its_predecessor_finished_before_it_switched_counts() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let mut outbox = outbox_of(16);
+    let Ok(fetched) = outbox.pending(0, 16).await;
+    finish(&client, outbox.clone(), &outbox).await;
+    cluster.grow("t", 4);
+    outbox.push("t", keyed(16)).expect("room");
+    finish(&client, outbox.clone(), &outbox).await;
+    outbox.push("t", keyed(17)).expect("room");
+    finish(&client, Outdated(Some(fetched), outbox.clone()), &outbox).await;
+    assert_each_once(&cluster, 18);
 }
 
 const LETTERS: usize = 40;

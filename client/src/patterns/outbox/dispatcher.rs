@@ -38,6 +38,8 @@ pub(super) struct Dispatcher {
     topics: BTreeMap<Arc<str>, TopicProgress>,
     /// The sequence of the last delivered row, and a stored row with that sequence or a later one.
     delivered: Option<(u64, StoredRow)>,
+    /// See [`Self::take_opened_grown_topic`].
+    opened_grown_topic: bool,
 }
 
 /// A row prepared for delivery.
@@ -63,7 +65,13 @@ pub(super) struct Relayed {
 
 impl Dispatcher {
     pub(super) fn new(cluster: Arc<Cluster>, relay: String) -> Self {
-        Self { cluster, relay, topics: BTreeMap::new(), delivered: None }
+        Self { cluster, relay, topics: BTreeMap::new(), delivered: None, opened_grown_topic: false }
+    }
+
+    /// Whether a topic that has grown was opened since the last call. Rows that were fetched before are then outdated:
+    /// until it was fenced, the previous relay may have finished them and switched to another partition count.
+    pub(super) fn take_opened_grown_topic(&mut self) -> bool {
+        std::mem::take(&mut self.opened_grown_topic)
     }
 
     /// Checks the outbox's first row. If its sequence has been delivered, the database has gone back.
@@ -156,7 +164,8 @@ impl Dispatcher {
 
     /// Adopts a topic's partition count. The first call opens its producer, which fences earlier relays.
     async fn prepare_topic(&mut self, topic: &Arc<str>, sequence: u64) -> Result<(), RelayError> {
-        if !self.topics.contains_key(topic) {
+        let is_first = !self.topics.contains_key(topic);
+        if is_first {
             if self.topics.len() >= TOPICS_MAX {
                 return Err(RelayError::TooManyTopics { sequence, topic: topic.to_string(), limit: TOPICS_MAX });
             }
@@ -169,6 +178,7 @@ impl Dispatcher {
         while let Err(error) = opened(&mut self.topics, topic).adopt_count().await {
             retry.back_off(error).await.map_err(|error| refused(&self.relay, topic, sequence, error))?;
         }
+        self.opened_grown_topic |= is_first && self.topics[topic].has_grown();
         Ok(())
     }
 

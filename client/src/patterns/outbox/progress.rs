@@ -142,6 +142,11 @@ impl TopicProgress {
         Ok(())
     }
 
+    /// Whether the topic has had more than one partition count.
+    pub(super) fn has_grown(&self) -> bool {
+        self.counts.len() > 1
+    }
+
     /// The partition counts that a row may have been sent with, and is sent with.
     fn counts_of(&self, sequence: u64) -> &[u32] {
         match &self.earlier {

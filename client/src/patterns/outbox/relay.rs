@@ -183,6 +183,9 @@ impl<S: OutboxStore> Relay<S> {
             let mut rest = &rows[..];
             while !rest.is_empty() && !self.shared.stop.is_cancelled() {
                 let batch = dispatcher.next_batch(rest).await?;
+                if dispatcher.take_opened_grown_topic() {
+                    break;
+                }
                 let (taken, later) = rest.split_at(batch.len());
                 for check in dispatcher.resume_checks(&batch) {
                     self.verify(check).await?;
