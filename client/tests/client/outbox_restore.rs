@@ -133,3 +133,31 @@ async fn stored_rows_are_found_behind_an_undecodable_batch() {
         assert_eq!((stats.sent, stats.stored_before), want);
     }
 }
+
+/// A store that gives each row a new event id at each read.
+struct NewIds(MemoryOutbox, u64);
+
+impl OutboxStore for NewIds {
+    type Error = Infallible;
+
+    async fn pending(&mut self, after: u64, limit: usize) -> Result<Vec<OutboxRow>, Infallible> {
+        let mut rows = self.0.pending(after, limit).await?;
+        for row in &mut rows {
+            self.1 += 1;
+            row.record.headers.push(("ce_id".to_owned(), self.1.to_string().into()));
+        }
+        Ok(rows)
+    }
+
+    async fn done(&mut self, up_to: u64) -> Result<(), Infallible> {
+        self.0.done(up_to).await
+    }
+}
+
+#[tokio::test]
+async fn rows_that_differ_at_each_read_are_not_taken_for_a_restore() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let outbox = outbox_of(numbers(40));
+    finish(&client, NewIds(outbox.clone(), 0), &outbox).await;
+    assert_eq!(cluster.values(0), numbers(40));
+}

@@ -33,6 +33,25 @@ impl OutboxRow {
     fn is_same_event(&self, other: &Self) -> bool {
         self.topic == other.topic && Content::of_row(&self.record) == Content::of_row(&other.record)
     }
+
+    /// The row with this sequence among `rows`, which are in order.
+    fn find_in<'a>(&self, rows: &'a [Self]) -> Option<&'a Self> {
+        rows.binary_search_by_key(&self.sequence, |row| row.sequence).ok().map(|index| &rows[index])
+    }
+
+    /// Whether `rows` has another event with this sequence.
+    fn differs_in(&self, rows: &[Self]) -> bool {
+        self.find_in(rows).is_some_and(|row| !row.is_same_event(self))
+    }
+
+    /// Whether this row is one of `stored`. Some stores make a new value or event id at each read, which `read_again`
+    /// shows. Then only the topic and the key can be compared.
+    fn was_stored(&self, stored: &[Self], read_again: &[Self]) -> bool {
+        self.find_in(stored).is_some_and(|row| {
+            row.is_same_event(self)
+                || (self.differs_in(read_again) && row.topic == self.topic && row.record.key == self.record.key)
+        })
+    }
 }
 
 /// The outbox table of the application's database, as a [`Relay`](super::Relay) uses it. The application inserts rows
@@ -86,12 +105,11 @@ pub trait OutboxStore: Send {
     /// compare and delete in one transaction, which saves the read and leaves no moment for a restore in between.
     fn done_rows(&mut self, rows: &[OutboxRow]) -> impl Future<Output = Result<(), Self::Error>> + Send {
         async move {
-            let was_stored = |row: &&OutboxRow| {
-                let found = rows.binary_search_by_key(&row.sequence, |stored| stored.sequence);
-                found.is_ok_and(|index| rows[index].is_same_event(row))
-            };
             let first_rows = self.pending(0, rows.len()).await?;
-            match first_rows.iter().take_while(was_stored).last().map(|row| row.sequence) {
+            let has_changed = first_rows.iter().any(|row| row.differs_in(rows));
+            let read_again = if has_changed { self.pending(0, rows.len()).await? } else { Vec::new() };
+            let up_to = first_rows.iter().take_while(|row| row.was_stored(rows, &read_again)).last();
+            match up_to.map(|row| row.sequence) {
                 Some(up_to) => self.done(up_to).await,
                 None => Ok(()),
             }
