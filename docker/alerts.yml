@@ -79,6 +79,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "{{ $value }} entries on {{ $labels.instance }} are damaged, and no replica supplies a copy."
+      - alert: BusbarConflictingHistories
+        expr: busbar_conflicting_replicas > 0
+        for: 30s
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $value }} partitions have another history on {{ $labels.instance }} and are not served."
       - alert: BusbarDamageRepaired
         expr: increase(busbar_repaired_entries_total[1h]) > 0
         labels: {severity: warning}

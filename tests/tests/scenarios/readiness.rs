@@ -8,7 +8,7 @@ use busbar_client::{Client, TopicOptions};
 use busbar_tests::{
     cli::run,
     http::{HTTP_PORT, Scrape, get},
-    node::{ServerNode, free_addresses},
+    node::{ServerNode, free_address, free_addresses},
     process::{ProcessCluster, SMALL_LOG},
     wait::eventually,
 };
@@ -139,4 +139,23 @@ async fn a_draining_node_is_not_ready_and_http_is_off_by_default() -> anyhow::Re
     .await?;
     run(&["health", "--ready", "--server", &cluster.servers()]).await?.success()?;
     cluster.finish().await
+}
+
+/// The node joins through an address that never responds, which keeps it in its start.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_node_is_live_before_it_has_started() -> anyhow::Result<()> {
+    let (dir, http) = (tempfile::tempdir()?, free_address()?);
+    let silent = std::net::TcpListener::bind("127.0.0.1:0")?;
+    let mut node = ServerNode::new(0, dir.path().to_owned(), free_addresses()?)?;
+    let small: String = SMALL_LOG.iter().map(|(key, value)| format!("{key} = {value:?}\n")).collect();
+    let (data, join, ServerNode { address, peer_address, .. }) = (node.data(), silent.local_addr()?, &node);
+    node.configure(&format!(
+        "{small}node.data_dir = {data:?}\ncluster.join = '{join}'\nlisten.http_address = {http:?}\n\
+         listen.address = {address:?}\nlisten.peer_address = {peer_address:?}\n"
+    ))?;
+    node.spawn()?;
+    assert_eq!(eventually(LIMIT, "the port responds", || get(&http, "/livez")).await?, (200, "ok\n".to_owned()));
+    let (status, body) = get(&http, "/readyz").await?;
+    ensure!(status == 503 && body.starts_with("[-]started failed: "), "{status}: {body}");
+    Ok(())
 }

@@ -16,7 +16,7 @@ const REMOVAL_TIMEOUT: Duration = Duration::from_secs(10);
 /// The timeout of one request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// The readiness checks that may fail until an operator acts, for which the cluster must be running.
-const OPERATOR_CHECKS: &[&str] = &["disk", "draining"];
+const OPERATOR_CHECKS: &[&str] = &["restore", "conflict", "disk", "draining"];
 
 /// Whether a node responds now.
 pub(super) async fn responds(node: &NodeEntry) -> bool {

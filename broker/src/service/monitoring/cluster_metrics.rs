@@ -63,6 +63,16 @@ fn export_partitions(node: &LocalNode, out: &mut Exposition) {
     out.gauge("busbar_hibernating_replicas", "Open replicas that are asleep.", asleep);
     let help = "Replicas that are assigned to this node and are not open or have failed.";
     out.gauge("busbar_unavailable_replicas", help, unavailable_replicas(node));
+    let help = "Replicas that have not caught up since this node was restored from an older copy.";
+    out.gauge("busbar_catching_up_replicas", help, catching_up_replicas(node));
+    let help = "Replicas on this node whose history differs from their leader's.";
+    out.gauge("busbar_conflicting_replicas", help, node.registry.conflicts().groups().len());
+}
+
+/// The number of replicas, including the catalog's, that may lack entries which they have acknowledged.
+pub(super) fn catching_up_replicas(node: &LocalNode) -> usize {
+    let partitions = node.replicas.all().iter().filter(|replica| replica.group().is_catching_up()).count();
+    partitions + usize::from(node.catalog.group().is_catching_up())
 }
 
 /// The number of replicas that this node should have and that are not running.

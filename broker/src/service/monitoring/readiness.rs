@@ -1,12 +1,16 @@
 //! The readiness checks. To add one, write its function, list it in [`CHECKS`] and describe it in `docs/MONITORING.md`.
 //!
-//! Invariant: no check depends on a single partition's leader or on whether a partition is asleep. One leaderless
-//! partition must not take every node out of a load balancer.
+//! Invariant: no check depends on whether a partition has a leader or is asleep. One leaderless partition must not
+//! take every node out of a load balancer.
 
 use busbar_proto::{Reason, Refusal, ops};
 
-use super::startup::Recovery;
-use crate::{cluster::LocalNode, telemetry::exposition::Exposition};
+use super::{cluster_metrics::catching_up_replicas, startup::Recovery};
+use crate::{
+    cluster::{LocalNode, quorum},
+    controller::registration::is_registered,
+    telemetry::exposition::Exposition,
+};
 
 /// Passes once the log is recovered and the other checks can run.
 const STARTED: &str = "started";
@@ -27,6 +31,8 @@ const CHECKS: &[Check] = &[
     Check { name: "registered", run: registered, is_part_of_start: true },
     Check { name: "catalog", run: catalog, is_part_of_start: true },
     Check { name: "replicas", run: replicas, is_part_of_start: true },
+    Check { name: "restore", run: restore, is_part_of_start: false },
+    Check { name: "conflict", run: conflict, is_part_of_start: false },
     Check { name: "disk", run: disk, is_part_of_start: false },
     Check { name: "draining", run: draining, is_part_of_start: false },
     Check { name: "shutdown", run: shutdown, is_part_of_start: false },
@@ -110,7 +116,7 @@ fn require(holds: bool, otherwise: &str) -> Outcome {
 
 fn quorum(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
     let catalog = node.catalog.group();
-    if crate::cluster::quorum::confirmed_leader(catalog, |peer| node.is_in_contact(peer)).is_some() {
+    if quorum::confirmed_leader(catalog, |peer| node.is_in_contact(peer)).is_some() {
         return Ok(());
     }
     let (voters, _) = catalog.members();
@@ -126,7 +132,7 @@ fn registered(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
     if let Some(reason) = node.refusal_to_serve() {
         return Err(reason);
     }
-    let is_current = node.catalog.read(|catalog| crate::controller::registration::is_registered(node, catalog));
+    let is_current = node.catalog.read(|catalog| is_registered(node, catalog));
     require(is_current, "the catalog does not have this node with its current addresses")
 }
 
@@ -136,6 +142,18 @@ fn catalog(state: &NodeState<'_>) -> Outcome {
 
 fn replicas(state: &NodeState<'_>) -> Outcome {
     require(state.recovery.has_replicas(), "this node has not opened its replicas yet")
+}
+
+fn restore(state: &NodeState<'_>) -> Outcome {
+    match catching_up_replicas(state.node) {
+        0 => Ok(()),
+        count => Err(format!("this node was restored from an older copy; replicas that have not caught up: {count}")),
+    }
+}
+
+fn conflict(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
+    let Some(group) = node.registry.conflicts().groups().into_iter().next() else { return Ok(()) };
+    Err(format!("{} has another history here than on its leader: see this node's log", node.display_name(group)))
 }
 
 fn disk(state: &NodeState<'_>) -> Outcome {
