@@ -19,6 +19,8 @@ const ROUND_BACKOFF: Backoff = Backoff::new(Duration::from_millis(20), Duration:
 const CONCURRENT_STEPS: usize = 256;
 /// How often the node logs which replicas still wait.
 const LOG_INTERVAL: Duration = Duration::from_secs(10);
+/// The file in the data directory with which an operator ends the wait for a node that will not return.
+const ACCEPT_DATA_LOSS: &str = "accept-data-loss";
 
 /// Advances the replicas that are in doubt.
 pub(crate) struct RollbackController {
@@ -35,17 +37,31 @@ impl RollbackController {
         loop {
             self.rollback.wait_active().await;
             let is_new_rollback = self.rollback.doubts_all_groups();
+            // A file from before the rollback says nothing about it.
+            self.take_acceptance();
             // Separately, because the catalog may take long to respond.
-            tokio::join!(self.advance_replicas(), self.limit_doubt());
-            if is_new_rollback {
+            let (has_caught_up, ()) = tokio::join!(self.advance_replicas(), self.limit_doubt());
+            if is_new_rollback && has_caught_up {
                 tracing::info!("all replicas on this node have caught up after its restore");
             }
         }
     }
 
-    async fn advance_replicas(&self) {
+    /// Removes the operator's file, and returns whether it was there.
+    fn take_acceptance(&self) -> bool {
+        self.node.files.remove_file(&self.node.config.node.data_dir.join(ACCEPT_DATA_LOSS)).is_ok()
+    }
+
+    /// Runs until no replica is in doubt. Returns false if the operator has ended that.
+    async fn advance_replicas(&self) -> bool {
         let (mut backoff, mut logged_at) = (ROUND_BACKOFF, self.node.clock.now());
         while self.rollback.is_active() {
+            if self.take_acceptance() {
+                let replicas = self.node.registry.recovering().catching_up.len();
+                tracing::warn!(replicas, "found {ACCEPT_DATA_LOSS}: replicas vote although they have not caught up");
+                self.rollback.end_doubt();
+                return false;
+            }
             let mut has_advanced = self.advance(self.node.catalog.group()).await;
             let mut steps = stream::iter(self.node.replicas.all())
                 .map(|replica| async move { self.advance(replica.group()).await })
@@ -66,6 +82,7 @@ impl RollbackController {
             }
             tokio::time::sleep(backoff.next_delay()).await;
         }
+        true
     }
 
     /// Returns whether the replica has reached its next phase.

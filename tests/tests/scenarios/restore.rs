@@ -189,6 +189,25 @@ async fn a_cluster_that_is_restored_from_backups_of_different_times_continues_fr
     cluster.finish().await
 }
 
+/// The highest counter of this kind for `peer` in a data directory.
+fn counter(data: &Path, kind: &str, peer: &str) -> Option<u64> {
+    let read = |name: &str| {
+        let text = fs::read_to_string(data.join(name)).ok()?;
+        serde_json::from_str::<serde_json::Value>(text.split_once(' ')?.1).ok()?["state"][kind][peer].as_u64()
+    };
+    read("log/counters-0").max(read("log/counters-1"))
+}
+
+/// Sends records until node 1 knows a later state of node 3 than the one in `copy`.
+async fn write_until_noticed(cluster: &ProcessCluster, copy: &Path, producer: &Producer) -> anyhow::Result<()> {
+    eventually(LIMIT, "node 1 stores a later counter of node 3", || async {
+        send(producer, &["filler"]).await?;
+        ensure!(counter(&cluster.node(1)?.data(), "seen", "3") > counter(copy, "own", "1"), "not yet");
+        Ok(())
+    })
+    .await
+}
+
 /// What the history of node 1 has after the copy.
 #[derive(Clone, Copy, PartialEq)]
 enum Lost {
@@ -205,11 +224,16 @@ async fn fork(cluster: &mut ProcessCluster, lost: Lost) -> anyhow::Result<Client
     let client = cluster.client().await?;
     let producer = client.producer(TOPIC).build().await?;
     send(&producer, &["shared"]).await?;
+    client.admin().create_topic("busy", TopicOptions::default()).await?;
+    let busy = client.producer("busy").build().await?;
+    send(&busy, &["shared"]).await?;
     let copy = snapshot_of(cluster, 3)?;
     if lost == Lost::TopicAndRecords {
         client.admin().create_topic("lost", TopicOptions::default()).await?;
+        write_until_noticed(cluster, &copy, &busy).await?;
     }
     if lost == Lost::LastRecord {
+        write_until_noticed(cluster, &copy, &busy).await?;
         send(&producer, &["lost"]).await?;
         cluster.kill_together(&[1, 3]).await?;
     } else {
@@ -225,7 +249,10 @@ async fn fork(cluster: &mut ProcessCluster, lost: Lost) -> anyhow::Result<Client
 }
 
 fn archive_of(cluster: &ProcessCluster, id: u64) -> anyhow::Result<PathBuf> {
-    Ok(fs::read_dir(cluster.node(id)?.data().join("conflicts"))?.next().context("no archive")??.path())
+    let is_of_topic =
+        |dir: &PathBuf| fs::read_to_string(dir.join("conflict.json")).is_ok_and(|text| text.contains(TOPIC));
+    let archives = fs::read_dir(cluster.node(id)?.data().join("conflicts"))?;
+    archives.flatten().map(|entry| entry.path()).find(is_of_topic).context("no archive")
 }
 
 /// The offsets after the records of each entry with data, as `busbar log dump` prints them.
@@ -245,7 +272,7 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
     let (mut cluster, _) = start(SLOW_ELECTIONS).await?;
     let client = fork(&mut cluster, Lost::Records).await?;
 
-    let told = logged(&cluster, 1, "has two histories", 1).await?;
+    let told = logged(&cluster, 1, "topic orders, partition 0 has two histories", 1).await?;
     assert!(told.contains("ERROR") && told.contains("topic orders, partition 0"), "{told}");
     assert!(told.contains("offsets 2 to 3"), "{told}");
     let is_stopped = || async {
@@ -263,7 +290,7 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
 
     cluster.kill(1).await?;
     cluster.restart_together(&[1]).await?;
-    logged(&cluster, 1, "has two histories", 2).await?;
+    logged(&cluster, 1, "topic orders, partition 0 has two histories", 2).await?;
     eventually(LIMIT, "the partition is still not served", is_stopped).await?;
     fs::write(archive.join("resolve"), "")?;
     cluster.caught_up(&client, TOPIC).await?;
@@ -278,20 +305,24 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
 async fn a_record_that_was_acknowledged_just_before_a_kill_is_kept_too() -> anyhow::Result<()> {
     let (mut cluster, _) = start(SLOW_ELECTIONS).await?;
     fork(&mut cluster, Lost::LastRecord).await?;
-    let told = logged(&cluster, 1, "two histories", 1).await?;
-    assert!(told.contains("ERROR") && told.contains("offsets 2 to 2"), "{told}");
+    let told = logged(&cluster, 1, "topic orders, partition 0", 1).await?;
+    assert!(told.contains("ERROR") && told.contains("two histories") && told.contains("offsets 2 to 2"), "{told}");
     assert_eq!(dumped_offsets(&archive_of(&cluster, 1)?, &[]).await?, [3]);
     cluster.finish().await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_node_with_another_catalog_names_its_records_and_exits_with_its_data() -> anyhow::Result<()> {
-    let (mut cluster, _) = start(&[]).await?;
+    let (mut cluster, _) = start(SLOW_ELECTIONS).await?;
     let client = fork(&mut cluster, Lost::TopicAndRecords).await?;
     let (status, log) = cluster.wait_for_exit(1).await?;
     assert!(!status.success() && log.contains("the catalog has two histories"), "{log}");
     assert!(log.contains("topic orders, partition 0 has two histories: the records at offsets 2 to 3"), "{log}");
     assert_eq!(dumped_offsets(&cluster.node(1)?.data(), &["--topic", TOPIC]).await?, [1, 2, 3, 4]);
+
+    // Node 1 has told node 3 of its restore. In the groups that node 3 led, it now waits for node 1.
+    logged(&cluster, 3, DETECTED, 1).await?;
+    fs::write(cluster.node(3)?.data().join("accept-data-loss"), "")?;
     expect_records(&client, TOPIC, &["old", "shared", "new"]).await?;
     cluster.finish().await
 }

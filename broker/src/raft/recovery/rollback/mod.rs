@@ -130,6 +130,12 @@ impl Rollback {
         self.update(|state| state.limit_to(epoch, newest, local));
     }
 
+    /// Lets all replicas vote with the logs that they have.
+    pub(crate) fn end_doubt(&self) {
+        self.update(State::end_doubt);
+        self.must_save.notify_one();
+    }
+
     /// Forgets the groups that are no longer on this node.
     pub(crate) fn retain(&self, is_local: impl Fn(GroupId) -> bool) {
         self.update(|state| state.retain(is_local));

@@ -222,6 +222,13 @@ impl State {
         self.phases.retain(|_, phase| *phase != Phase::Current);
     }
 
+    pub(super) fn end_doubt(&mut self) {
+        self.stored.all = false;
+        self.stored.groups.clear();
+        self.phases.clear();
+        self.epoch += 1;
+    }
+
     pub(super) fn retain(&mut self, is_local: impl Fn(GroupId) -> bool) {
         self.stored.groups.retain(|group| is_local(GroupId::new(*group)));
     }
