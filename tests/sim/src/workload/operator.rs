@@ -55,7 +55,7 @@ impl Workload {
     }
 }
 
-/// Redirects moves that target a lost node. The node cannot be drained before that (see OPERATIONS.md).
+/// Redirects moves that target a lost node, as an operator must before a drain at feature level 1.
 async fn redirect_moves(client: &Client, ours: &BTreeSet<u64>) {
     let Ok(cluster) = client.admin().describe_cluster().await else { return };
     for partition in cluster.partitions {
