@@ -1,15 +1,25 @@
 //! Explains why a topic can't be read or written, for commands that wait for it.
 
+use std::fmt::Display;
+
 use busbar_client::{Client, v1};
 use busbar_proto::TopicName;
 
 use crate::output::list;
 
+/// The client's advice when no broker responds. It suits only a command that has never reached its cluster.
+const START_ADVICE: &str = "; start one with `busbar dev up` or give the right --server";
+
+/// The text of an error in the middle of a run. The advice can also be in an error that this one quotes.
+pub(crate) fn outage_text(error: &impl Display) -> String {
+    error.to_string().replace(START_ADVICE, "")
+}
+
 /// What keeps the topic from being used; `None` if all its partitions have a leader.
 pub(crate) async fn problem(client: &Client, topic: &TopicName) -> Option<String> {
     match client.admin().describe_topic(topic.as_str()).await {
         Ok(topic) => leaderless(&topic.partitions),
-        Err(error) => Some(error.to_string()),
+        Err(error) => Some(outage_text(&error)),
     }
 }
 

@@ -73,7 +73,8 @@ async fn an_outage_is_reported_and_loses_lines_only_with_a_timeout() -> anyhow::
 
     cluster.restart(1).await?;
     kept.wait_for_stderr("kept accepts records again").await?;
-    kept.finish().await?.success()?;
+    let ended = kept.finish().await?.success()?;
+    ensure!(!ended.stderr.contains("dev up"), "{ended:?}");
     ensure!(busbar.text(&["sub", "kept", "--until", "end"]).await? == format!("before\n{during}"));
     assert_eq!(timed.finish().await?.code, Some(1));
     assert_eq!(busbar.text(&["sub", "timed", "--until", "end"]).await?, "before\n");

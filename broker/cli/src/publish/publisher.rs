@@ -22,7 +22,7 @@ use super::{
     outage::OutageWatch,
     tally::{Failure, Tally},
 };
-use crate::{output, progress::Progress, signals::ShutdownSignals, units::duration_text};
+use crate::{availability, output, progress::Progress, signals::ShutdownSignals, units::duration_text};
 
 /// The most records in flight.
 const IN_FLIGHT_MAX: usize = 16 << 10;
@@ -175,7 +175,9 @@ fn failure(error: &DeliveryError, is_abandoned: bool) -> Failure {
         DeliveryError::Closed { .. } | DeliveryError::Unknown { .. } if is_abandoned => {
             "interrupted by a signal".to_owned()
         }
-        DeliveryError::Rejected { refusal, .. } | DeliveryError::Unknown { last: refusal, .. } => refusal.to_string(),
+        DeliveryError::Rejected { refusal, .. } | DeliveryError::Unknown { last: refusal, .. } => {
+            availability::outage_text(refusal)
+        }
         _ => error.to_string(),
     };
     Failure { cause, may_be_stored: !error.has_no_side_effects() }

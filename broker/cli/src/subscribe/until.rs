@@ -159,7 +159,7 @@ impl<'a> Limit<'a> {
         let mut reported = None;
         loop {
             let problem = match self.client.admin().describe_topic(self.topic.as_str()).await {
-                Err(error) if error.is_retryable() => error.to_string(),
+                Err(error) if error.is_retryable() => availability::outage_text(&error),
                 described => {
                     let mut states = described?.partitions;
                     states.retain(|state| self.partition.is_none_or(|only| only == state.partition));
