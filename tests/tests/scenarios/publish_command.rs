@@ -110,6 +110,7 @@ async fn a_deleted_topic_ends_an_idle_run() -> anyhow::Result<()> {
         publish.signal(Signal::CONT)?;
         let ended = publish.wait().await?;
         ensure!(ended.code == Some(1) && ended.stderr.contains(&format!("{topic:?} was deleted")), "{ended:?}");
+        ensure!(!ended.stderr.contains("--skip"), "resuming would leave out the deleted line: {ended:?}");
     }
     cluster.finish().await
 }

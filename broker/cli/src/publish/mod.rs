@@ -57,7 +57,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     tally.report();
     tally.summary.seconds = started.elapsed().as_secs_f64();
     let is_complete = sent.is_ok() && tally.summary.failed == 0;
-    tally.summary.resume_after = (!is_complete).then_some(tally.last_line);
+    tally.summary.resume_after = (!is_complete).then_some(tally.resume_after());
     let printed = match args.output.format {
         Format::Text => {
             output::diagnose(tally.summary.text());

@@ -77,11 +77,14 @@ impl Publisher<'_> {
         in_flight: mpsc::Sender<InFlight>,
         signals: &mut ShutdownSignals,
     ) -> (anyhow::Result<()>, bool) {
-        let producer = self.producer.clone();
+        let (producer, tally) = (self.producer.clone(), self.tally);
         tokio::select! {
             biased;
             () = signals.next() => {}
-            () = producer.topic_deleted() => return (Err(anyhow!(deleted(producer.topic()))), false),
+            () = producer.topic_deleted() => {
+                tally.borrow_mut().is_topic_deleted = true;
+                return (Err(anyhow!(deleted(producer.topic()))), false);
+            }
             sent = self.send_all(&in_flight) => return (sent, false),
         }
         match self.input.has_more().await {
@@ -126,6 +129,7 @@ impl Publisher<'_> {
             SendError::TopicGone { topic } => deleted(topic),
             _ => error.to_string(),
         };
+        self.tally.borrow_mut().is_topic_deleted |= matches!(error, SendError::TopicGone { .. });
         self.tally.borrow_mut().failed(line, Failure { cause: cause.clone(), may_be_stored: false });
         match error {
             SendError::TopicGone { .. } | SendError::Fenced { .. } | SendError::Closed => bail!(cause),
@@ -144,7 +148,10 @@ async fn collect(
     while let Some((line, delivery)) = in_flight.recv().await {
         match outage.outcome(line, delivery).await {
             Ok(delivered) => tally.borrow_mut().acknowledged(line, delivered.duplicate),
-            Err(error) => tally.borrow_mut().failed(line, failure(&error, is_abandoned.get())),
+            Err(error) => {
+                tally.borrow_mut().is_topic_deleted |= matches!(error, DeliveryError::TopicGone { .. });
+                tally.borrow_mut().failed(line, failure(&error, is_abandoned.get()));
+            }
         }
     }
 }

@@ -87,7 +87,9 @@ impl FailedLines {
 pub(super) struct Tally {
     pub(super) summary: Summary,
     /// The last line that was acknowledged or skipped.
-    pub(super) last_line: u64,
+    last_line: u64,
+    /// The acknowledged lines are gone too.
+    pub(super) is_topic_deleted: bool,
     unreported: Option<FailedLines>,
     first_failed: Option<u64>,
     last_uncertain: u64,
@@ -127,8 +129,16 @@ impl Tally {
         }
     }
 
+    /// The value of `--skip` that resumes the run.
+    pub(super) fn resume_after(&self) -> u64 {
+        if self.is_topic_deleted { 0 } else { self.last_line }
+    }
+
     /// How far the run got in the input `name`, and how to continue.
     pub(super) fn progress_text(&self, name: &str) -> String {
+        if self.is_topic_deleted {
+            return format!("no line of {name} is stored any more; a new topic needs the whole input");
+        }
         let last = self.last_line;
         let mut text = match last {
             0 => format!("no line of {name} was acknowledged"),
@@ -176,5 +186,8 @@ mod tests {
         tally.failed(9, failure(true));
         let text = tally.progress_text("f");
         assert!(text.contains("line 8, except the lines named") && text.ends_with("can store it twice"), "{text}");
+        assert_eq!(tally.resume_after(), 8);
+        tally.is_topic_deleted = true;
+        assert!(tally.resume_after() == 0 && !tally.progress_text("f").contains("--skip"));
     }
 }
