@@ -144,11 +144,15 @@ impl Tally {
             0 => format!("no line of {name} was acknowledged"),
             _ => format!("published {name} up to line {last}"),
         };
-        if self.first_failed.is_some_and(|first| first < last) {
+        let has_gaps = self.first_failed.is_some_and(|first| first < last);
+        if has_gaps {
             text += ", except the lines named above";
         }
         if last > 0 {
             text += &format!("; to resume, give the same input with --skip {last}");
+        }
+        if has_gaps {
+            text += &format!("; that leaves out the failed lines before line {last}, so publish them separately first");
         }
         if self.last_uncertain > last {
             text += "; sending a line again that may have been published can store it twice";
@@ -186,6 +190,7 @@ mod tests {
         tally.failed(9, failure(true));
         let text = tally.progress_text("f");
         assert!(text.contains("line 8, except the lines named") && text.ends_with("can store it twice"), "{text}");
+        assert!(text.contains("--skip 8; that leaves out the failed lines before line 8"), "{text}");
         assert_eq!(tally.resume_after(), 8);
         tally.is_topic_deleted = true;
         assert!(tally.resume_after() == 0 && !tally.progress_text("f").contains("--skip"));
