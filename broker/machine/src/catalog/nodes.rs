@@ -143,8 +143,8 @@ impl Catalog {
         let id = wanted.unwrap_or(self.next_node_id);
         if self.removed_nodes.contains(&id) {
             let message = format!(
-                "node {id} was removed from the cluster, and its id is not used again: let the node join with an \
-                 empty data directory, as a new node"
+                "node {id} was removed from the cluster, and its id is not used again: let the node join as a new \
+                 node, with a new node.data_dir and without node.id"
             );
             return Err(refusal(Reason::FailedPrecondition, message));
         }
