@@ -69,13 +69,13 @@ enum Command {
     Request(request::Args),
     /// Reply to requests with the output of a shell command
     Reply(reply::Args),
-    /// Show the cluster's status, move partitions, drain and remove nodes
+    /// Show the cluster's status, rebalance, move partitions, drain and remove nodes, recover from a lost quorum
     Cluster(cluster::Args),
     /// List, describe, reset and delete consumer groups
     Group(group::Args),
     /// List, show and replay dead letters
     Dlq(dlq::Args),
-    /// Verify or dump the stored logs of a stopped node
+    /// Verify or dump the stored logs of a stopped node, or export its records
     Log(log::Args),
     /// Exit with 0 if a node responds
     Health(health::Args),
