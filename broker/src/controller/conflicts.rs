@@ -204,7 +204,7 @@ impl ConflictController {
         let message = format!(
             "the catalog has two histories: entry {index} differs between this node and node {leader}, as after the \
              restore of a node that no running peer could detect. Keep {data}: it may hold acknowledged records that \
-             no other node has, and `busbar log export` prints them. See \"Two histories\" in OPERATIONS.md"
+             no other node has, and `busbar log export` prints them. See \"Two histories\" in RECOVERY.md"
         );
         tracing::error!("{message}");
         self.node.registry.conflicts().fail(message);

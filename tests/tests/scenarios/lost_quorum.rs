@@ -43,7 +43,7 @@ fn partition<'a>(report: &'a Value, topic: &str) -> anyhow::Result<&'a Value> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_export_of_a_killed_node_is_what_sub_prints() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start(1).await?;
-    busbar(&cluster, "topic create t --partitions 2").await?;
+    busbar(&cluster, "topic create t --partitions 2 --replicas 1").await?;
     busbar(&cluster, "pub t --partition 0 -k key -H h=v a b").await?;
     busbar(&cluster, "pub t --partition 1 c").await?;
     let mut read = busbar(&cluster, "sub t -n 3 -o json").await?.json_lines()?;
@@ -85,7 +85,7 @@ async fn a_survivor_becomes_a_cluster_and_grows_back() -> anyhow::Result<()> {
     offline(&cluster, "cluster recover --accept-data-loss").await?.success().context("it can be repeated")?;
 
     cluster.restart(1).await?;
-    for line in ["pub t c", "pub elsewhere y", "topic create later"] {
+    for line in ["pub t c", "pub elsewhere y", "topic create later --replicas 1"] {
         busbar(&cluster, line).await?;
     }
     assert_eq!(busbar(&cluster, "sub t --group g -n 2").await?.stdout, "b\nc\n");
