@@ -208,6 +208,12 @@ impl<H: PeerHooks> PeerServer<H> {
             received.store(true, Ordering::Relaxed);
             self.watch.liveness.record_message(peer, self.watch.clock.now());
             match frame.body {
+                // The peer was removed after its hello, or connected before the catalog was open. Its next hello fails.
+                Some(Body::Append(_) | Body::Checkpoint(_) | Body::Vote(_) | Body::Leaders(_))
+                    if !streams.contains_key(&frame.stream) && self.hooks.is_removed(peer) =>
+                {
+                    return;
+                }
                 Some(Body::Append(append)) => {
                     let (group, sequence, stream) = (GroupId::new(frame.group), frame.sequence, frame.stream);
                     let has_space = group == GroupId::CATALOG || !has_records(&append) || self.hooks.has_disk_space();
@@ -247,12 +253,8 @@ impl<H: PeerHooks> PeerServer<H> {
                 }
                 Some(Body::Beat(_)) => drop(output.try_send(frame)),
                 Some(Body::CloseStream(_)) => drop(streams.remove(&frame.stream)),
-                // The peer still runs although it was removed. Disconnect it, so that its next hello is refused.
-                Some(Body::Leaders(_)) if self.hooks.is_removed(NodeId::new(hello.node)) => return,
-                Some(Body::Leaders(report)) => self.hooks.leaders(NodeId::new(hello.node), report),
-                Some(Body::Cleaned(report)) => {
-                    self.hooks.compaction_progress(NodeId::new(hello.node), GroupId::new(frame.group), report)
-                }
+                Some(Body::Leaders(report)) => self.hooks.leaders(peer, report),
+                Some(Body::Cleaned(report)) => self.hooks.compaction_progress(peer, GroupId::new(frame.group), report),
                 Some(body) => self.spawn_request(frame.group, frame.sequence, body, output.clone()),
                 None => return,
             }
