@@ -87,6 +87,10 @@ impl DataDir {
         }
     }
 
+    pub(crate) fn path(&self) -> &Path {
+        &self.path
+    }
+
     /// The log engine's directory.
     pub fn log(&self) -> PathBuf {
         self.path.join("log")

@@ -302,6 +302,19 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_recovered_survivor_serves_a_partition_that_was_in_conflict() -> anyhow::Result<()> {
+    let (mut cluster, _) = start(SLOW_ELECTIONS).await?;
+    fork(&mut cluster, Lost::Records).await?;
+    logged(&cluster, 1, "topic orders, partition 0 has two histories", 1).await?;
+    cluster.kill_all().await?;
+    let data = cluster.node(1)?.data();
+    cli::run(&["cluster", "recover", &data.to_string_lossy(), "--accept-data-loss"]).await?.success()?;
+    cluster.restart(1).await?;
+    expect_records(&cluster.client().await?, TOPIC, &["old", "shared", "lost 1", "lost 2"]).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_record_that_was_acknowledged_just_before_a_kill_is_kept_too() -> anyhow::Result<()> {
     let (mut cluster, _) = start(SLOW_ELECTIONS).await?;
     fork(&mut cluster, Lost::LastRecord).await?;

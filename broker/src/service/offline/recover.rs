@@ -11,7 +11,10 @@ use busbar_machine::{
     partition::PartitionMachine,
 };
 use busbar_proto::{GroupId, NodeId, Offset};
-use busbar_storage::{InspectedLog, LogEngine, LogOptions, Threading, vfs::real::RealVfs};
+use busbar_storage::{
+    InspectedLog, LogEngine, LogOptions, Threading,
+    vfs::{Vfs, real::RealVfs},
+};
 use serde::Serialize;
 
 use super::Offline;
@@ -19,7 +22,10 @@ use crate::{
     config::Config,
     data_dir::DataDir,
     env::OpenState,
-    raft::recovery::single_voter::{Takeover, take_over},
+    raft::recovery::{
+        conflict::archive::Archive,
+        single_voter::{Takeover, take_over},
+    },
 };
 
 /// What a recovery keeps and what it may lose. The field names are the JSON keys of `busbar cluster recover`.
@@ -109,13 +115,15 @@ impl Recovery {
         let file_bytes = Config::default().log.journal_file_bytes.get();
         let options =
             LogOptions { file_bytes, reserve_disk_bytes: 0, threading: Threading::Manual, ..LogOptions::default() };
-        let (engine, _) =
-            LogEngine::open(Arc::new(RealVfs::default()), &dir.log(), options).map_err(io::Error::other)?;
+        let files: Arc<dyn Vfs> = Arc::new(RealVfs::default());
+        let (engine, _) = LogEngine::open(files.clone(), &dir.log(), options).map_err(io::Error::other)?;
         let store = open_state(&dir.state()).map_err(io::Error::other)?;
         dir.set_recovering(true)?;
         let taken = takeovers.into_iter().try_for_each(|takeover| take_over(&engine, &*store, report.node, takeover));
         engine.close();
         taken?;
+        // The survivor's history continues. A replica in conflict would wait for a leader that no longer exists.
+        Archive::unresolved(&files, dir.path()).iter().try_for_each(Archive::mark_resolved)?;
         dir.set_recovering(false)?;
         Ok(report)
     }
