@@ -71,7 +71,13 @@ fn export_partitions(node: &LocalNode, out: &mut Exposition) {
 
 /// The number of replicas, including the catalog's, that may lack entries which they have acknowledged.
 pub(super) fn catching_up_replicas(node: &LocalNode) -> usize {
-    let partitions = node.replicas.all().iter().filter(|replica| replica.group().is_catching_up()).count();
+    // Long after a restore, the new replica of a move starts in doubt too. No quorum depends on it yet.
+    let is_placed_here = |group: GroupId| {
+        node.catalog.read(|catalog| catalog.partition(group).is_some_and(|known| known.replicas.contains(&node.id())))
+    };
+    let replicas = node.replicas.all();
+    let in_doubt = replicas.iter().filter(|replica| replica.group().is_catching_up());
+    let partitions = in_doubt.filter(|replica| is_placed_here(replica.group_id())).count();
     partitions + usize::from(node.catalog.group().is_catching_up())
 }
 
