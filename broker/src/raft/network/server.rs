@@ -424,8 +424,12 @@ pub(crate) async fn vote(
         && leader_is_alive
         && (was_asleep || control.lease.is_probe_pending() || control.lease.is_renewed().await)
     {
-        let vote = Some(convert::vote_to_wire(&control.core.vote()));
-        return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last: None }));
+        // The vote may have changed meanwhile. Without a leader in it, a restored peer would take the log for empty.
+        let ours = control.core.vote();
+        if ours.is_committed() {
+            let vote = Some(convert::vote_to_wire(&ours));
+            return Ok(Body::VoteReply(wire::VoteReply { vote, granted: false, last: None }));
+        }
     }
     let request = VoteRequest::<TypeConfig> { vote, last_log_id, leadership_transfer: message.transfer };
     let response = if message.pre_vote { raft.pre_vote(request).await } else { raft.vote(request).await };
