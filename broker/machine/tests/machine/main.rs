@@ -5,6 +5,7 @@
 mod catalog_model;
 mod catalog_placement;
 mod catalog_planner;
+mod catalog_recovery;
 mod catalog_rules;
 mod catalog_trace;
 mod compaction_model;
