@@ -11,7 +11,7 @@ use busbar_tests::{process::ProcessCluster, wait::eventually};
 async fn a_new_feature_waits_for_the_last_node() -> anyhow::Result<()> {
     let mut cluster = ProcessCluster::start_with(2, &[("cluster.feature_level_max", "1")]).await?;
     let client = cluster.client().await?;
-    client.admin().create_topic("t", TopicOptions::default()).await?;
+    client.admin().create_topic("t", TopicOptions { replicas: 2, ..TopicOptions::default() }).await?;
     for id in [1, 2] {
         let refused = client.admin().grow_topic("t", 2).await.expect_err("a node is at level 1");
         ensure!(refused.reason() == Some(Reason::FailedPrecondition), "{refused}");
