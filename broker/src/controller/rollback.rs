@@ -38,7 +38,9 @@ impl RollbackController {
             self.rollback.wait_active().await;
             let is_new_rollback = self.rollback.doubts_all_groups();
             // A file from before the rollback says nothing about it.
-            self.take_acceptance();
+            if self.take_acceptance() {
+                tracing::warn!("removed {ACCEPT_DATA_LOSS}, which counts only if it is created while replicas wait");
+            }
             // Separately, because the catalog may take long to respond.
             let (has_caught_up, ()) = tokio::join!(self.advance_replicas(), self.limit_doubt());
             if is_new_rollback && has_caught_up {

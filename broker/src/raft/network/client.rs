@@ -270,8 +270,8 @@ struct AppendStream<'a, S> {
     link: Link,
     view: &'a mut LeaderView,
     followers: &'a FollowerStatuses,
-    /// Whether a request was sent on this stream.
-    is_started: bool,
+    /// The connection of the last request. An idle stream can outlast it, and is then new to the follower.
+    connection: Option<u64>,
     number: u64,
     input: S,
     input_ended: bool,
@@ -381,10 +381,8 @@ impl<S: Stream<Item = Request> + Unpin> AppendStream<'_, S> {
     }
 
     async fn send(&mut self, request: Request) -> Result<(), LinkError> {
-        if !self.link.is_up() {
-            return Err(LinkError::Down { peer: self.link.peer() }); // before the log is read for nothing
-        }
-        let is_first = !std::mem::replace(&mut self.is_started, true);
+        let connection = self.link.connection().ok_or(LinkError::Down { peer: self.link.peer() })?;
+        let is_first = self.connection.replace(connection) != Some(connection);
         let start = if is_first { Some(self.view.stream_start(request.prev_log_id).await) } else { None };
         let sent = request.entries.last().map(|entry| entry.log_id());
         let last = sent.or(request.prev_log_id);
@@ -471,7 +469,7 @@ impl NetStreamAppend<TypeConfig> for Network {
             link,
             view: &mut self.view,
             followers: &self.followers,
-            is_started: false,
+            connection: None,
             input,
             input_ended: false,
             in_flight: VecDeque::new(),

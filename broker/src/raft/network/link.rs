@@ -93,6 +93,8 @@ struct Inner {
     pending: Pending,
     sequence: AtomicU64,
     up: AtomicBool,
+    /// The number of connections so far.
+    connections: AtomicU64,
     /// Interrupts the backoff between two connection attempts.
     redial: Notify,
     /// The hello of the process at the other end, while the link is up.
@@ -147,6 +149,7 @@ impl Link {
             pending: Pending::default(),
             sequence: AtomicU64::new(1),
             up: AtomicBool::new(false),
+            connections: AtomicU64::new(0),
             redial: Notify::new(),
             remote: Mutex::default(),
             closed_streams: Mutex::default(),
@@ -159,6 +162,11 @@ impl Link {
 
     pub(crate) fn is_up(&self) -> bool {
         self.0.up.load(Ordering::Acquire)
+    }
+
+    /// The number of the current connection, or `None` while the link is down.
+    pub(super) fn connection(&self) -> Option<u64> {
+        self.is_up().then(|| self.0.connections.load(Ordering::Relaxed))
     }
 
     /// Skips the current backoff delay, or the next one if the link is not waiting.
@@ -262,6 +270,7 @@ impl Link {
                     backoff.reset();
                     last_error = None;
                     *self.0.remote.lock() = Some(theirs);
+                    self.0.connections.fetch_add(1, Ordering::Relaxed);
                     self.0.up.store(true, Ordering::Release);
                     tracing::info!(%peer, ?lane, "peer link is up");
                     let reason = self.exchange_frames(&mut frames, connection).await;

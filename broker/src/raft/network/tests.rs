@@ -58,6 +58,8 @@ async fn run_script(script: Script, mut socket: TcpStream) -> std::io::Result<()
                 let peer_address = PEER_ANNOUNCES.to_owned();
                 Some(Body::Hello(Hello { protocol: PROTOCOL, node: PEER.get(), peer_address, ..Hello::default() }))
             }
+            // This lets a test break the connection.
+            Some(Body::Done(_)) => return Ok(()),
             Some(body) => script(&body),
             None => None,
         };
@@ -210,6 +212,35 @@ async fn responses_arrive_in_order_until_one_is_missing() {
     let indexes: Vec<_> =
         got.iter().map(|response| response.as_ref().ok()?.as_ref().ok()?.map(|id| id.index())).collect();
     assert_eq!(indexes, [Some(3), Some(4), None]);
+}
+
+/// The follower may have been restored meanwhile, and detects that only from the start of a stream.
+#[tokio::test]
+async fn an_idle_stream_names_the_acknowledged_entry_again_on_a_new_connection() {
+    static STARTS: parking_lot::Mutex<Vec<Option<u64>>> = parking_lot::Mutex::new(Vec::new());
+    let record_starts: Script = |body| {
+        let Body::Append(append) = body else { return None };
+        STARTS.lock().extend(append.start.map(|start| start.acknowledged.map(|at| at.index)));
+        Some(matched(3))
+    };
+    let links = links(record_starts, Duration::from_secs(20)).await;
+    let (link, group) = (links.get(PEER, Lane::Bulk), GroupId::new(7));
+    let mut network =
+        NetworkFactory::new(group, links, None).new_client(PEER.get(), &openraft::impls::EmptyNode {}).await;
+    let (requests, input) = tokio::sync::mpsc::channel(1);
+    let input = tokio_stream::wrappers::ReceiverStream::new(input);
+    let mut responses = network.stream_append(input, RPCOption::new(Duration::from_secs(60))).await.unwrap();
+    for breaks in [false, true, false] {
+        requests.send(append(Some(3))).await.unwrap();
+        assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
+        if breaks {
+            link.notify(group, 0, Body::Done(wire::Done {}));
+            while link.connection() != Some(2) {
+                tokio::time::sleep(Duration::from_millis(5)).await;
+            }
+        }
+    }
+    assert_eq!(*STARTS.lock(), [None, Some(3)]);
 }
 
 /// Otherwise each entry would cost a follower two requests at low rates.

@@ -41,7 +41,7 @@ pub struct RecoveryReport {
     pub partitions: Vec<RecoveredPartition>,
     /// The number of consumer group shards that the survivor has no usable replica of. Their groups are lost.
     pub lost_group_shards: u32,
-    /// Consumer groups whose offsets lay beyond the surviving records. They are moved back to the end.
+    /// Consumer groups that go back: to a partition's end if their offset lay beyond it, else to their offset.
     pub rewound_groups: Vec<String>,
 }
 
