@@ -1,5 +1,5 @@
 //! The clock that all parts of a node read. It is the injected clock while that runs evenly and agrees with the peers'
-//! clocks. Otherwise [`super::time_filter`] decides the time, and the node logs a warning.
+//! clocks. Otherwise `time_filter` decides the time, and the node logs a warning.
 //!
 //! The time and its steps are saved in the state store, so that the next start can tell how far the clock has moved.
 
