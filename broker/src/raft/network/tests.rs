@@ -59,7 +59,7 @@ async fn run_script(script: Script, mut socket: TcpStream) -> std::io::Result<()
                 Some(Body::Hello(Hello { protocol: PROTOCOL, node: PEER.get(), peer_address, ..Hello::default() }))
             }
             // This lets a test break the connection.
-            Some(Body::Done(_)) => return Ok(()),
+            Some(Body::Failed(_)) => return Ok(()),
             Some(body) => script(&body),
             None => None,
         };
@@ -234,7 +234,7 @@ async fn an_idle_stream_names_the_acknowledged_entry_again_on_a_new_connection()
         requests.send(append(Some(3))).await.unwrap();
         assert!(matches!(responses.next().await, Some(Ok(Ok(_)))));
         if breaks {
-            link.notify(group, 0, Body::Done(wire::Done {}));
+            link.notify(group, 0, Body::Failed(wire::Failed::default()));
             while link.connection() != Some(2) {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
