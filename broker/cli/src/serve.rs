@@ -58,22 +58,22 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
     abort_on_panic();
     start_logging(args.log_format)?;
     let runtime = crate::runtime().context("can't start the runtime: out of threads or memory")?;
-    match runtime.block_on(serve(config))? {
+    let code = match runtime.block_on(serve(config))? {
         Stop::Graceful => {
             runtime.shutdown_timeout(TASK_EXIT_TIMEOUT);
-            Ok(ExitCode::SUCCESS)
+            0
         }
         Stop::Forced => {
             output::diagnose("stopped immediately on the second signal");
-            runtime.shutdown_background();
-            Ok(ExitCode::FAILURE)
+            1
         }
         Stop::Fatal(reason) => {
             output::diagnose(format_args!("error: the node stopped on a fatal error: {reason}"));
-            runtime.shutdown_background();
-            Ok(ExitCode::FAILURE)
+            1
         }
-    }
+    };
+    // A normal exit would run RocksDB's static destructors, and a thread that still uses it would abort the process.
+    signal_hook::low_level::exit(code)
 }
 
 async fn serve(config: Config) -> anyhow::Result<Stop> {
