@@ -22,7 +22,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How long the links to running nodes may take to come up. Without a quorum after that, there is nothing to wait for.
 const CONNECT_WAIT: Duration = Duration::from_secs(1);
 /// The longest wait if a quorum of nodes is running. It covers a bootstrap without the first node. Beyond it the
-/// cluster needs another node or an operator, and whoever starts that node may be waiting for this one.
+/// cluster needs another node or an operator, and a script that starts that node may be waiting for this one.
 const CLUSTER_WAIT: Duration = Duration::from_secs(6);
 /// If no replica opens for this long, the remaining ones have failed. They must not keep the node unready for good.
 const OPEN_STALL: Duration = Duration::from_secs(5);
