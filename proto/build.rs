@@ -9,8 +9,17 @@ const FROZEN: &[&str] =
     &["busbar/v1/broker.proto", "busbar/v1/admin.proto", "busbar/v1/groups.proto", "busbar/peer/v1/peer.proto"];
 
 /// Their messages can gain fields, and their services calls.
-const EXTENSIBLE: &[&str] =
-    &["busbar/ops/v1/placement.proto", "busbar/ops/v1/status.proto", "busbar/ops/v1/topics.proto"];
+const EXTENSIBLE: &[&str] = &[
+    "busbar/ops/v1/acls.proto",
+    "busbar/ops/v1/canaries.proto",
+    "busbar/ops/v1/deliveries.proto",
+    "busbar/ops/v1/placement.proto",
+    "busbar/ops/v1/policies.proto",
+    "busbar/ops/v1/quotas.proto",
+    "busbar/ops/v1/status.proto",
+    "busbar/ops/v1/topics.proto",
+    "busbar/ops/v1/users.proto",
+];
 
 fn main() -> Result<(), Box<dyn Error>> {
     compile(FROZEN, tonic_prost_build::configure())?;

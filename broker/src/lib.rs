@@ -22,6 +22,7 @@ pub mod partition;
 pub mod raft;
 pub mod service;
 pub mod telemetry;
+pub mod tls;
 pub mod util;
 
 pub use node::{Node, StartError};

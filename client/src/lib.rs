@@ -118,10 +118,10 @@ mod test_support;
 pub use cloudevents;
 
 pub use busbar_proto::{
-    Reason, Refusal,
+    ErrorCode, Reason, Refusal,
     batch::Compression,
     filter::{DigestNameError, Filter, FilterError},
-    ops, partition_of_key, v1,
+    ops, partition_of_key, policy, v1,
 };
 
 pub use self::{

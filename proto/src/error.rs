@@ -6,7 +6,7 @@ use std::time::Duration;
 use tonic::{Code, Status};
 use tonic_types::{ErrorDetails, StatusExt};
 
-use crate::{ids::NodeId, v1};
+use crate::{ErrorCode, ids::NodeId, v1};
 
 /// Domain of Busbar's `google.rpc.ErrorInfo`.
 pub const ERROR_DOMAIN: &str = "busbar";
@@ -160,6 +160,11 @@ impl Refusal {
         self
     }
 
+    /// The exact cause, if the reason does not tell it.
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        ErrorCode::of(self)
+    }
+
     /// Converts to the error of one element on a stream that stays open.
     pub fn to_wire(&self) -> v1::Error {
         v1::Error {
@@ -184,16 +189,19 @@ impl Refusal {
     /// Converts to the status of a failed call, with `ErrorInfo` and, if there is a retry delay, `RetryInfo`.
     pub fn to_status(&self) -> Status {
         let mut details = ErrorDetails::new();
-        let metadata = self.leader.map(|leader| ("leader".to_owned(), leader.to_string()));
+        let error_code = self.error_code();
+        let leader = self.leader.map(|leader| ("leader".to_owned(), leader.to_string()));
+        let metadata = leader.into_iter().chain(error_code.map(|code| ("code".to_owned(), code.as_str().to_owned())));
         details.set_error_info(
             self.reason.as_str(),
             ERROR_DOMAIN,
-            metadata.into_iter().collect::<std::collections::HashMap<_, _>>(),
+            metadata.collect::<std::collections::HashMap<_, _>>(),
         );
         if let Some(wait) = self.retry_after {
             details.set_retry_info(Some(wait));
         }
-        Status::with_error_details(self.reason.code(), self.message.clone(), details)
+        let code = error_code.map_or(self.reason.code(), ErrorCode::grpc_code);
+        Status::with_error_details(code, self.message.clone(), details)
     }
 
     /// Converts from the status of a failed call; `None` if it has no Busbar reason (a transport failure).

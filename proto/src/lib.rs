@@ -7,7 +7,8 @@
 //! | [`offset`] | record offsets, Raft indexes and terms |
 //! | [`keys`] | the mapping from key to partition |
 //! | [`limits`] | every limit that a peer or a user can reach |
-//! | [`error`] | error codes, classified by what the caller can do |
+//! | [`error`], [`error_code`] | reasons, classified by what the caller can do, and the codes that refine them |
+//! | [`pattern`], [`policy`] | name patterns; policy documents |
 //! | [`headers`] | the gRPC metadata that identifies a cluster and a node |
 //! | [`batch`] | the RecordBatch v2 codec |
 //! | [`codec`] | the gRPC message codec |
@@ -22,12 +23,15 @@ pub mod batch;
 pub mod codec;
 pub mod compaction;
 pub mod error;
+pub mod error_code;
 pub mod filter;
 pub mod headers;
 pub mod ids;
 pub mod keys;
 pub mod limits;
 pub mod offset;
+pub mod pattern;
+pub mod policy;
 #[cfg(test)]
 mod testing;
 pub mod varint;
@@ -52,9 +56,14 @@ pub mod peer {
 }
 
 pub use error::{Reason, Refusal};
+pub use error_code::ErrorCode;
 pub use ids::{
     ClaimId, CommitNumber, Generation, GroupId, GroupName, MemberId, NodeId, PartitionId, ProducerEpoch, ProducerId,
     Sequence, TopicId, TopicName,
 };
 pub use keys::partition_of_key;
 pub use offset::{LogIndex, LogPosition, Offset, Term};
+pub use pattern::NamePattern;
+
+/// The principal of a client without credentials.
+pub const ANONYMOUS: &str = "anonymous";

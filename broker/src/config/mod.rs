@@ -17,6 +17,7 @@
 pub mod error;
 mod key;
 pub mod schema;
+mod security;
 pub mod units;
 mod validate;
 
@@ -29,6 +30,7 @@ pub use error::{ConfigError, ConfigErrors};
 use key::Raw;
 pub use key::{Key, Setting};
 pub use schema::{Cluster, Compaction, Config, Groups, Limits, Listen, Log, Node, Raft, Retention};
+pub use security::SecurityMode;
 pub use units::{ByteSize, HostPort, InitialNode, Millis};
 
 /// Variables with this prefix and a `__` are configuration; `BUSBAR_LOG` or `BUSBAR_SERVER` are not.

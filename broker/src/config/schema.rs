@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use busbar_proto::limits;
 
 use super::{
+    SecurityMode,
     key::schema,
     units::{ByteSize, HostPort, InitialNode, Millis},
 };
@@ -51,6 +52,49 @@ schema! {
         advertise_peer: Option<HostPort> = None;
         /// Address to listen on for HTTP: `/livez`, `/readyz` and `/metrics`. If not set, the node serves no HTTP.
         http_address: Option<HostPort> = None;
+    }
+
+    /// Authentication and access control. Use the same values on all nodes.
+    security: Security {
+        /// `open` allows every request. `enforced` requires TLS, credentials and rights. `permissive` is the step
+        /// between them: it accepts TLS and plaintext, and logs the requests that `enforced` would deny.
+        mode: SecurityMode = SecurityMode::Open;
+        /// Principals that may do everything, whatever the ACLs say.
+        admins: Vec<String> = Vec::new();
+    }
+
+    /// Certificates and keys, in PEM files. The node reloads them when they change.
+    tls: Tls {
+        /// Certificate chain for the client and HTTP ports. If set, these ports require TLS.
+        cert_file: Option<PathBuf> = None;
+        /// Private key of `tls.cert_file`.
+        key_file: Option<PathBuf> = None;
+        /// CAs whose client certificates name a principal. If not set, clients are not asked for a certificate.
+        client_ca_file: Option<PathBuf> = None;
+        /// Certificate chain for connections to and from other nodes. If set, the peer port requires mutual TLS.
+        peer_cert_file: Option<PathBuf> = None;
+        /// Private key of `tls.peer_cert_file`.
+        peer_key_file: Option<PathBuf> = None;
+        /// CAs of the nodes. Whoever has a certificate from one of them is trusted as a node of the cluster.
+        peer_ca_file: Option<PathBuf> = None;
+    }
+
+    /// JSON Web Tokens from an identity provider.
+    jwt: Jwt {
+        /// File with the provider's public keys, as a JWK set. The node reloads it when it changes.
+        jwks_file: Option<PathBuf> = None;
+        /// URL of the provider's JWK set: `https`, or `http` on loopback.
+        jwks_url: Option<String> = None;
+        /// CAs to trust for `jwt.jwks_url`. Defaults to those of the system.
+        jwks_ca_file: Option<PathBuf> = None;
+        /// The required value of the claim `iss`.
+        issuer: Option<String> = None;
+        /// A value that the claim `aud` must contain.
+        audience: Option<String> = None;
+        /// The claim that names the principal.
+        principal_claim: String = "sub".to_owned();
+        /// Text put before that name, so that the provider's subjects can't be mistaken for Busbar's users.
+        principal_prefix: String = "jwt:".to_owned();
     }
 
     /// The log engine: one journal shared by all partitions, and segments for each partition.

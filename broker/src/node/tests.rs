@@ -23,7 +23,11 @@ use crate::{
     service::{Broker, ClientProtocol, RequestContext},
 };
 
-pub(crate) const CONTEXT: RequestContext = RequestContext { protocol: ClientProtocol::Grpc, remote_address: None };
+pub(crate) const CONTEXT: RequestContext = RequestContext {
+    protocol: ClientProtocol::Grpc,
+    remote_address: None,
+    caller: crate::service::authentication::Caller::ANONYMOUS,
+};
 pub(crate) const TOPIC: TopicId = TopicId::from_bytes([1; 16]);
 /// Long enough that only a hang reaches it.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(60);

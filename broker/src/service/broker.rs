@@ -3,6 +3,9 @@
 use std::sync::Arc;
 
 use super::{
+    audit::Audit,
+    authentication::Authenticator,
+    authorization::Authorizer,
     cluster_admin::ClusterAdminHandler,
     describe::DescribeHandler,
     fetch::FetchHandler,
@@ -25,6 +28,12 @@ use crate::{
 /// One handler for each kind of request. All listeners of a node share one `Broker`, and so its limits.
 pub struct Broker {
     node: Arc<LocalNode>,
+    /// Checks credentials.
+    pub authenticator: Arc<Authenticator>,
+    /// Checks requests against the ACLs.
+    pub authorizer: Arc<Authorizer>,
+    /// Writes audit records.
+    pub audit: Arc<Audit>,
     pub(crate) publish: PublishHandler,
     pub(crate) producers: ProducerHandler,
     pub(crate) fetch: FetchHandler,
@@ -41,6 +50,9 @@ pub struct Broker {
 
 impl Broker {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        let audit = Arc::new(Audit {});
+        let authenticator = Arc::new(Authenticator {});
+        let authorizer = Arc::new(Authorizer {});
         Self {
             publish: PublishHandler::new(node.clone()),
             producers: ProducerHandler::new(node.clone()),
@@ -53,6 +65,9 @@ impl Broker {
             topics: TopicHandler::new(node.clone()),
             cluster_admin: ClusterAdminHandler::new(node.clone()),
             monitoring: MonitoringHandler::new(node.clone()),
+            authenticator,
+            authorizer,
+            audit,
             node,
         }
     }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use super::authentication::Caller;
+
 /// The protocol in which a request arrived.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
@@ -17,4 +19,6 @@ pub struct RequestContext {
     pub protocol: ClientProtocol,
     /// The caller's address, as the listener saw it; `None` if the request did not arrive on a connection.
     pub remote_address: Option<Arc<str>>,
+    /// The principal and its credentials.
+    pub caller: Caller,
 }

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `broker` | [`Broker`]: the handlers of one node |
 //! | `context` | what is known about the caller |
+//! | [`authentication`], [`authorization`], [`audit`] | who the caller is, what it may do, and the record of both |
 //! | `validate` | the names and limits that every listener checks while it translates |
 //! | `publish`, `producers` | publishes; producer ids, names and state |
 //! | `fetch` | offset lookups and the read loop of a subscription |
@@ -17,6 +18,9 @@
 //! | `peers` | requests from other nodes, except Raft's |
 //! | [`offline`] | read-only access to a stopped node's data directory |
 
+pub mod audit;
+pub mod authentication;
+pub mod authorization;
 mod broker;
 mod cluster_admin;
 mod context;

@@ -7,6 +7,7 @@ pub(crate) mod clock;
 pub(crate) mod connect;
 pub(crate) mod error;
 pub(crate) mod growth;
+pub(crate) mod policies;
 pub(crate) mod pool;
 pub(crate) mod topic;
 pub(crate) mod watch;
@@ -30,6 +31,7 @@ use crate::{
         channel::Channel,
         clock::ClusterClock,
         error::{ClientError, TransportError},
+        policies::PolicyStore,
         pool::Pool,
         watch_state::WatchRegistry,
     },
@@ -58,6 +60,7 @@ pub(crate) struct Cluster {
     pub(crate) env: Env,
     pub(crate) pool: Pool,
     pub(crate) tasks: Tasks,
+    pub(crate) policies: PolicyStore,
     pub(crate) request_timeout: Duration,
     bootstrap: Vec<Address>,
     nodes: Arc<Mutex<Nodes>>,
@@ -155,6 +158,7 @@ impl Cluster {
             pool: Pool::new(connect_timeout, env.dialer()),
             env,
             tasks,
+            policies: PolicyStore::default(),
             request_timeout,
             bootstrap,
             nodes: Arc::default(),

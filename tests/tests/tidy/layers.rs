@@ -106,7 +106,7 @@ const RULES: &[Rule] = &[
 
 /// The broker's own modules, lowest layer first. A module may use its own layer and those before it.
 const BROKER_LAYERS: &[&[&str]] = &[
-    &["util", "env", "config", "data_dir", "telemetry"],
+    &["util", "env", "config", "data_dir", "telemetry", "tls"],
     &["raft", "admission"],
     &["partition", "groups"],
     &["cluster"],

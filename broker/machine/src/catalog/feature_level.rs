@@ -20,11 +20,13 @@ pub enum FeatureLevel {
     V1 = 1,
     /// Racks, rebalancing, cancelled moves and drains, and growing topics.
     V2 = 2,
+    /// Users, ACLs, policies and canary consumers.
+    V3 = 3,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V2;
+    pub const LATEST: Self = Self::V3;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -49,6 +51,7 @@ impl TryFrom<u32> for FeatureLevel {
         match number {
             1 => Ok(Self::V1),
             2 => Ok(Self::V2),
+            3 => Ok(Self::V3),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST

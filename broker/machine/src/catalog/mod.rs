@@ -13,6 +13,7 @@
 //! The catalog records the desired state. The nodes reconcile their replicas with it, and report a completed move with
 //! [`Command::FinishMove`].
 
+mod acls;
 mod changes;
 mod claims;
 mod command;
@@ -24,6 +25,7 @@ mod names;
 mod nodes;
 mod placement;
 mod planner;
+mod policies;
 mod racks;
 mod rebalance;
 mod recovery;
@@ -39,12 +41,14 @@ use serde::{Deserialize, Serialize};
 use nodes::JoiningNode;
 use topics::NewTopic;
 
+pub use acls::Access;
 pub use changes::{Changes, ConfigChange};
 pub use claims::NamedProducer;
 pub use command::{Command, Outcome};
 pub use config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig};
 pub use feature_level::FeatureLevel;
 pub use planner::Layout;
+pub use policies::Policies;
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
 pub use rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState};
 
@@ -192,6 +196,7 @@ pub struct Catalog {
     partitions: BTreeMap<GroupId, Partition>,
     producers: claims::NamedProducers,
     rebalance: Option<Rebalance>,
+    policies: Policies,
 }
 
 /// Distinguishes this cluster from others.
@@ -226,6 +231,7 @@ impl Catalog {
             partitions: BTreeMap::new(),
             producers: claims::NamedProducers::default(),
             rebalance: None,
+            policies: Policies::default(),
         }
     }
 
@@ -281,6 +287,11 @@ impl Catalog {
     /// The random text chosen at bootstrap. It distinguishes clusters with the same name.
     pub fn incarnation(&self) -> Option<&str> {
         self.cluster.as_ref().map(|identity| identity.incarnation.as_str())
+    }
+
+    /// The policies.
+    pub fn policies(&self) -> &Policies {
+        &self.policies
     }
 
     /// The number of changes so far.

@@ -144,6 +144,7 @@ impl Catalog {
             partitions: BTreeMap::new(),
             producers: NamedProducers::default(),
             rebalance: snapshot.rebalance,
+            policies: super::Policies::default(),
         };
         for node in snapshot.nodes {
             catalog.restore_node(node)?;

@@ -32,7 +32,14 @@ use crate::{
 /// Splits a call into the caller's context and its message.
 pub(super) fn split<T>(request: Request<T>) -> (RequestContext, T) {
     let remote_address = request.extensions().get::<Arc<TrackedConnection>>().map(|tracked| tracked.peer().clone());
-    (RequestContext { protocol: ClientProtocol::Grpc, remote_address }, request.into_inner())
+    (
+        RequestContext {
+            protocol: ClientProtocol::Grpc,
+            remote_address,
+            caller: crate::service::authentication::Caller::ANONYMOUS,
+        },
+        request.into_inner(),
+    )
 }
 
 /// Decodes a topic id.

@@ -1,0 +1,51 @@
+//! A policy document: its name, its selectors and its sections.
+
+use serde::{Deserialize, Serialize};
+
+use super::{Breaker, Canary, Fault, RateLimit, Redelivery, Retries, Shadow, Split, Timeouts};
+use crate::NamePattern;
+
+/// Settings for the topics, principals and groups that the selectors match. An empty selector matches all.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Policy {
+    /// The name, unique in the cluster.
+    pub name: String,
+    /// Topic names or prefixes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub topics: Vec<NamePattern>,
+    /// Principal names or prefixes.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub principals: Vec<NamePattern>,
+    /// Consumer group names or prefixes. A policy that names groups does not apply to producers.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub groups: Vec<NamePattern>,
+    /// Timeouts of producers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub timeouts: Option<Timeouts>,
+    /// How producers retry.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub retries: Option<Retries>,
+    /// Circuit breakers of producers and group members.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub breaker: Option<Breaker>,
+    /// How groups redeliver records.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub redelivery: Option<Redelivery>,
+    /// Rate limits and quotas.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rate_limit: Option<RateLimit>,
+    /// Records that go to other topics instead.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub split: Vec<Split>,
+    /// Copies that also go to another topic.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shadow: Option<Shadow>,
+    /// Injected faults.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub fault: Option<Fault>,
+    /// A canary version of a consumer group.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub canary: Option<Canary>,
+}

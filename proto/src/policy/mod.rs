@@ -1,0 +1,25 @@
+//! Policies: settings that are declared on the cluster, and that clients and brokers enforce. `docs/POLICIES.md` is the
+//! manual.
+//!
+//! These types ignore unknown fields, so that an older client can read a newer document. The broker rejects unknown
+//! fields when a document is applied.
+
+mod canary;
+mod document;
+mod fault;
+mod rate_limit;
+mod redelivery;
+mod resilience;
+mod routing;
+mod set;
+mod units;
+
+pub use canary::Canary;
+pub use document::Policy;
+pub use fault::{Fault, FaultTarget};
+pub use rate_limit::{LimitKey, RateLimit};
+pub use redelivery::Redelivery;
+pub use resilience::{Breaker, Retries, Timeouts};
+pub use routing::{Shadow, Split};
+pub use set::{ActivePolicy, PolicyRef, PolicySet, Scope};
+pub use units::{Percent, Period};

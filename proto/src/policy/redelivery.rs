@@ -1,0 +1,18 @@
+//! The section for the redelivery of records to consumer groups.
+
+use serde::{Deserialize, Serialize};
+
+use super::Period;
+
+/// How a consumer group redelivers records.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[non_exhaustive]
+pub struct Redelivery {
+    /// Deliveries of a record before it becomes a dead letter.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub max_deliveries: Option<u32>,
+    /// How long a handler may hold a record before it is delivered again.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub lease: Option<Period>,
+}
