@@ -1,22 +1,35 @@
-//! Requests from other nodes, except Raft's own: forwarded catalog commands, joins, reports and repair data.
+//! Requests from other nodes, except Raft's own: forwarded catalog commands, joins, reports, repair data, and the
+//! parts of clients' requests that only this node can handle.
+//!
+//! Nothing is authorized or audited here: peers are trusted, and the node that a client called has done both.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Command, FeatureLevel, Outcome};
+use busbar_machine::{
+    catalog::{Command, FeatureLevel, Outcome},
+    group::{PartitionKey, ResetEntry},
+};
 use busbar_peer::{
     Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
     Leaders as LeaderReport, PeerNode,
 };
-use busbar_proto::{GroupId, LogIndex, NodeId, Reason, Refusal, Term};
+use busbar_proto::{GroupId, LogIndex, NodeId, Offset, PartitionId, Reason, Refusal, Term, TopicId, v1};
 use busbar_storage::LogEngine;
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use tokio::sync::OnceCell;
 
+use super::{
+    groups::admin::{LedGroups, ResetOffsets},
+    replica_states, validate,
+};
 use crate::{
     cluster::LocalNode,
     controller::{stale_replica, tombstones},
-    raft::{network::PeerHooks, recovery::repair},
+    raft::{
+        network::{PeerHooks, rpc_client::Callee},
+        recovery::repair,
+    },
 };
 
 /// How long a join waits for the cluster's bootstrap to reach this node.
@@ -45,6 +58,35 @@ impl PeerHandler {
 fn attached(cell: &OnceCell<Arc<LocalNode>>) -> Result<Arc<LocalNode>, Refusal> {
     let starting = || Refusal::new(Reason::NoLeader, "the node is starting").retry_after(Duration::from_millis(100));
     cell.get().cloned().ok_or_else(starting)
+}
+
+/// The node, if it serves clients. Until then its state may be that of a lost data directory.
+fn serving(cell: &OnceCell<Arc<LocalNode>>) -> Result<Arc<LocalNode>, Refusal> {
+    let local = attached(cell)?;
+    local.refusal_to_serve().map_or(Ok(local), |reason| Err(Refusal::new(Reason::ShuttingDown, reason)))
+}
+
+/// The addresses of a registered node.
+pub(super) fn callee(local: &LocalNode, node: NodeId) -> Option<Callee> {
+    let (client_address, registered) = local
+        .catalog
+        .read(|catalog| catalog.node(node).map(|found| (found.address.clone(), found.peer_address.clone())))?;
+    Some(Callee { node, peer_address: local.addresses.get(node).unwrap_or(registered), client_address })
+}
+
+fn topic_id(bytes: &[u8]) -> Result<TopicId, Refusal> {
+    let invalid = || Refusal::new(Reason::InvalidArgument, format!("a topic id has 16 bytes, not {}", bytes.len()));
+    TopicId::from_slice(bytes).ok_or_else(invalid)
+}
+
+fn reset_offsets(request: &v1::ResetGroupRequest) -> Result<ResetOffsets, Refusal> {
+    validate::reset_size(request.entries.len())?;
+    let entry = |entry: &v1::reset_group_request::Entry| {
+        let key = PartitionKey { topic: topic_id(&entry.topic_id)?, partition: PartitionId::new(entry.partition) };
+        Ok(ResetEntry { key, offset: Offset::new(entry.offset) })
+    };
+    let entries = request.entries.iter().map(entry).collect::<Result<_, Refusal>>()?;
+    Ok(ResetOffsets { group: validate::group_name(&request.group)?, entries, force: request.force })
 }
 
 impl PeerHooks for PeerHandler {
@@ -97,6 +139,30 @@ impl PeerHooks for PeerHandler {
     fn join(&self, request: JoinRequest) -> BoxFuture<'static, Result<JoinResponse, Refusal>> {
         let cell = self.local.clone();
         Box::pin(async move { join(&*attached(&cell)?, request).await })
+    }
+
+    fn describe_replicas(&self, topic: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal> {
+        let topic = (!topic.is_empty()).then(|| topic_id(topic)).transpose()?;
+        Ok(v1::DescribeReplicasResponse { replicas: replica_states::local_states(&*serving(&self.local)?, topic) })
+    }
+
+    fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal> {
+        Ok(LedGroups::new(serving(&self.local)?).list())
+    }
+
+    fn describe_group(&self, group: String) -> BoxFuture<'static, Result<v1::DescribeGroupResponse, Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move { LedGroups::new(serving(&cell)?).describe(&validate::group_name(&group)?).await })
+    }
+
+    fn reset_group(&self, request: v1::ResetGroupRequest) -> BoxFuture<'static, Result<(), Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move { LedGroups::new(serving(&cell)?).reset(&reset_offsets(&request)?).await })
+    }
+
+    fn delete_group(&self, group: String) -> BoxFuture<'static, Result<(), Refusal>> {
+        let cell = self.local.clone();
+        Box::pin(async move { LedGroups::new(serving(&cell)?).delete(&validate::group_name(&group)?).await })
     }
 }
 

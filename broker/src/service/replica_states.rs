@@ -12,6 +12,7 @@ use busbar_proto::{NodeId, PartitionId, TopicId, v1};
 use bytes::Bytes;
 use futures::future::join_all;
 
+use super::peers;
 use crate::{
     cluster::{LocalNode, LocalReplica, leaders::REPORT_TIMEOUT, quorum},
     raft::Lag,
@@ -71,13 +72,11 @@ pub(super) fn replica_state(local: &LocalNode, replica: &LocalReplica) -> v1::Re
 /// Asks every node for its replicas and keeps, for each partition, the state from the newest leader.
 pub(super) async fn gather(local: &LocalNode, topic: Option<TopicId>) -> Gathered {
     let topic_id = topic.map(|id| Bytes::copy_from_slice(id.as_bytes())).unwrap_or_default();
-    let others: Vec<(NodeId, String)> = local.catalog.read(|catalog| {
-        let others = catalog.nodes().filter(|node| node.id != local.id());
-        others.map(|node| (node.id, node.address.clone())).collect()
-    });
-    let calls = others.iter().map(|(node, address)| {
+    let nodes: Vec<NodeId> = local.catalog.read(|catalog| catalog.nodes().map(|node| node.id).collect());
+    let others = nodes.into_iter().filter(|node| *node != local.id()).filter_map(|node| peers::callee(local, node));
+    let calls = others.map(|callee| {
         let topic_id = topic_id.clone();
-        async move { (*node, local.rpc.describe_replicas(*node, address, topic_id, GATHER_TIMEOUT).await) }
+        async move { (callee.node, local.rpc.describe_replicas(&callee, topic_id, GATHER_TIMEOUT).await) }
     });
     let mut responses = vec![(local.id(), local_states(local, topic))];
     for (node, result) in join_all(calls).await {

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 
 use busbar_peer::{
-    DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse, FetchEntriesRequest,
-    FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, Hello, JoinRequest, JoinResponse,
-    LocateRequest, LocateResponse,
+    DescribeReplicasCall, DropFormerRequest, DropFormerResponse, FetchCheckpointRequest, FetchCheckpointResponse,
+    FetchEntriesRequest, FetchEntriesResponse, ForwardCommandRequest, ForwardCommandResponse, GroupCall, Hello,
+    JoinRequest, JoinResponse, ListGroupsCall, LocateRequest, LocateResponse, ResetGroupCall,
     peer_server::{Peer, PeerServer as GrpcServer},
 };
-use busbar_proto::{GroupId, LogIndex, limits};
+use busbar_proto::{GroupId, LogIndex, limits, v1};
 use tonic::{Request, Response, Status};
 
 use super::{hooks::PeerHooks, server::PeerServer};
@@ -80,5 +80,39 @@ impl<H: PeerHooks> Peer for PeerService<H> {
     async fn locate(&self, request: Request<LocateRequest>) -> Result<Response<LocateResponse>, Status> {
         let hello = request.into_inner().hello.ok_or_else(|| Status::invalid_argument("the request has no hello"))?;
         Ok(Response::new(self.server.locate(&hello)))
+    }
+
+    async fn describe_replicas(
+        &self,
+        request: Request<DescribeReplicasCall>,
+    ) -> Result<Response<v1::DescribeReplicasResponse>, Status> {
+        let DescribeReplicasCall { hello, topic_id } = request.into_inner();
+        self.check(hello.as_ref())?;
+        Ok(Response::new(self.hooks.describe_replicas(&topic_id)?))
+    }
+
+    async fn list_groups(&self, request: Request<ListGroupsCall>) -> Result<Response<v1::ListGroupsResponse>, Status> {
+        self.check(request.get_ref().hello.as_ref())?;
+        Ok(Response::new(self.hooks.list_groups()?))
+    }
+
+    async fn describe_group(&self, request: Request<GroupCall>) -> Result<Response<v1::DescribeGroupResponse>, Status> {
+        let GroupCall { hello, group } = request.into_inner();
+        self.check(hello.as_ref())?;
+        Ok(Response::new(self.hooks.describe_group(group).await?))
+    }
+
+    async fn reset_group(&self, request: Request<ResetGroupCall>) -> Result<Response<v1::ResetGroupResponse>, Status> {
+        let ResetGroupCall { hello, request } = request.into_inner();
+        self.check(hello.as_ref())?;
+        self.hooks.reset_group(request.unwrap_or_default()).await?;
+        Ok(Response::new(v1::ResetGroupResponse {}))
+    }
+
+    async fn delete_group(&self, request: Request<GroupCall>) -> Result<Response<v1::DeleteGroupResponse>, Status> {
+        let GroupCall { hello, group } = request.into_inner();
+        self.check(hello.as_ref())?;
+        self.hooks.delete_group(group).await?;
+        Ok(Response::new(v1::DeleteGroupResponse {}))
     }
 }

@@ -4,7 +4,7 @@ use busbar_peer::{
     Checkpoint, Cleaned, DropFormerRequest, FetchEntriesRequest, FetchEntriesResponse, JoinRequest, JoinResponse,
     Leaders,
 };
-use busbar_proto::{GroupId, LogIndex, NodeId, Refusal};
+use busbar_proto::{GroupId, LogIndex, NodeId, Refusal, v1};
 use bytes::Bytes;
 use futures::future::BoxFuture;
 
@@ -28,4 +28,14 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn entries(&self, request: FetchEntriesRequest) -> BoxFuture<'static, FetchEntriesResponse>;
     /// Drops this node's replica of an earlier membership, at the request of a leader in this cluster.
     fn drop_stale_replica(&self, request: DropFormerRequest) -> BoxFuture<'static, Result<(), Refusal>>;
+    /// Describes this node's replicas of one topic or, with an empty id, of all.
+    fn describe_replicas(&self, topic_id: &[u8]) -> Result<v1::DescribeReplicasResponse, Refusal>;
+    /// Lists the consumer groups of the shards that this node leads.
+    fn list_groups(&self) -> Result<v1::ListGroupsResponse, Refusal>;
+    /// Describes a consumer group whose shard this node leads.
+    fn describe_group(&self, group: String) -> BoxFuture<'static, Result<v1::DescribeGroupResponse, Refusal>>;
+    /// Sets the offsets of a consumer group whose shard this node leads.
+    fn reset_group(&self, request: v1::ResetGroupRequest) -> BoxFuture<'static, Result<(), Refusal>>;
+    /// Deletes a consumer group whose shard this node leads.
+    fn delete_group(&self, group: String) -> BoxFuture<'static, Result<(), Refusal>>;
 }

@@ -1,5 +1,7 @@
 //! The client for the infrequent unary calls between nodes, such as forwarding a catalog command, joining, and
 //! collecting replica states for `describe`. Each call has a deadline. Connections are opened on demand and cached.
+//!
+//! Calls go to the peer port. Only a node of release 0.1.0 is called on its client port, for the calls that it lacks.
 
 use std::{
     collections::BTreeMap,
@@ -10,11 +12,13 @@ use std::{
 };
 
 use busbar_peer::{
-    Checkpoint, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest, FetchEntriesResponse,
-    ForwardCommandRequest, Hello, JoinRequest, JoinResponse, LocateRequest, LocateResponse, peer_client::PeerClient,
+    Checkpoint, DescribeReplicasCall, DropFormerRequest, FetchCheckpointRequest, FetchEntriesRequest,
+    FetchEntriesResponse, ForwardCommandRequest, GroupCall, Hello, JoinRequest, JoinResponse, ListGroupsCall,
+    LocateRequest, LocateResponse, ResetGroupCall, peer_client::PeerClient,
 };
 use busbar_proto::{
     GroupId, LogIndex, NodeId, Reason, Refusal, headers,
+    limits::MESSAGE_BYTES_MAX,
     v1::{
         DeleteGroupRequest, DescribeGroupRequest, DescribeGroupResponse, DescribeReplicasRequest,
         DescribeReplicasResponse, ListGroupsRequest, ListGroupsResponse, ResetGroupRequest, admin_client::AdminClient,
@@ -25,7 +29,7 @@ use bytes::Bytes;
 use hyper_util::rt::TokioIo;
 use parking_lot::Mutex;
 use tonic::{
-    ConnectError, Status,
+    Code, ConnectError, Response, Status,
     codegen::{Service, http::Uri},
     transport::{Channel, Endpoint},
 };
@@ -47,7 +51,50 @@ pub struct RpcClient {
     net: Arc<dyn Net>,
     /// This node's identity. It is not known yet when the node joins.
     identity: OnceLock<Arc<Identity>>,
-    channels: Mutex<BTreeMap<String, Channel>>,
+    channels: Mutex<BTreeMap<(Purpose, String), Channel>>,
+}
+
+/// Each purpose has its own connection to a peer, because a connection has a limited number of streams. So clients
+/// can't delay the cluster's own calls, and descriptions of groups can't use up the streams that they wait for.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum Purpose {
+    Cluster,
+    Replicas,
+    Groups,
+}
+
+/// A node that is called for a client's request.
+#[derive(Clone, Debug)]
+pub struct Callee {
+    /// No other node handles the call, even if it has these addresses now.
+    pub node: NodeId,
+    /// The address of its peer port.
+    pub peer_address: String,
+    /// The address of its client port.
+    pub client_address: String,
+}
+
+impl Callee {
+    /// Awaits `on_peer_port` and, only if the node lacks that call, `on_client_port`.
+    async fn call<T>(
+        &self,
+        on_peer_port: impl Future<Output = Result<Response<T>, Status>>,
+        on_client_port: impl Future<Output = Result<Response<T>, Status>>,
+    ) -> Result<T, Refusal> {
+        let response = match on_peer_port.await {
+            Err(status) if status.code() == Code::Unimplemented => {
+                on_client_port.await.map_err(|status| refusal(&self.client_address, &status))
+            }
+            response => response.map_err(|status| refusal(&self.peer_address, &status)),
+        };
+        response.map(Response::into_inner)
+    }
+
+    /// Limits a call that changes nothing to `limit`.
+    async fn within<T>(&self, limit: Duration, call: impl Future<Output = Result<T, Refusal>>) -> Result<T, Refusal> {
+        let late = || Refusal::new(Reason::NoLeader, format!("node {} did not respond in time", self.node));
+        tokio::time::timeout(limit, call).await.unwrap_or_else(|_| Err(late()))
+    }
 }
 
 fn refusal(address: &str, status: &Status) -> Refusal {
@@ -98,24 +145,31 @@ impl RpcClient {
         self.identity.get().map(|identity| identity.hello())
     }
 
-    /// A request for a client port, which only this cluster and, if given, only `node` may handle.
-    fn request<T>(&self, message: T, node: Option<NodeId>) -> tonic::Request<T> {
+    fn hello_to(&self, callee: &Callee) -> Option<Hello> {
+        self.hello().map(|hello| Hello { to_node: callee.node.get(), ..hello })
+    }
+
+    /// A request for a client port, which only `callee` of this cluster may handle.
+    fn request<T>(&self, message: T, callee: &Callee) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
         if let Some(cluster_id) = self.identity.get().and_then(|identity| identity.cluster_id()?.parse().ok()) {
             request.metadata_mut().insert(headers::CLUSTER_ID, cluster_id);
         }
-        if let Some(node) = node {
-            request.metadata_mut().insert(headers::NODE_ID, node.get().into());
-        }
+        request.metadata_mut().insert(headers::NODE_ID, callee.node.get().into());
         request
     }
 
-    fn channel(&self, address: &str) -> Result<Channel, Refusal> {
-        if let Some(channel) = self.channels.lock().get(address) {
+    fn peer(&self, purpose: Purpose, address: &str) -> Result<PeerClient<Channel>, Refusal> {
+        Ok(PeerClient::new(self.channel(purpose, address)?).max_decoding_message_size(MESSAGE_BYTES_MAX))
+    }
+
+    fn channel(&self, purpose: Purpose, address: &str) -> Result<Channel, Refusal> {
+        let key = (purpose, address.to_owned());
+        if let Some(channel) = self.channels.lock().get(&key) {
             return Ok(channel.clone());
         }
         let channel = self.new_channel(address)?;
-        self.channels.lock().insert(address.to_owned(), channel.clone());
+        self.channels.lock().insert(key, channel.clone());
         Ok(channel)
     }
 
@@ -137,21 +191,21 @@ impl RpcClient {
         let mut client = PeerClient::new(self.new_channel(peer_address)?);
         let response = tokio::time::timeout(LOCATE_TIMEOUT, client.locate(LocateRequest { hello: Some(hello) })).await;
         let response = response.unwrap_or_else(|_| Err(Status::deadline_exceeded("timed out")));
-        response.map(tonic::Response::into_inner).map_err(|status| refusal(peer_address, &status))
+        response.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
     }
 
     /// Forwards a catalog command to the node at `peer_address`, which must lead the catalog. Returns the encoded
     /// outcome.
     pub async fn forward(&self, peer_address: &str, command: Bytes) -> Result<Bytes, Refusal> {
-        let mut client = PeerClient::new(self.channel(peer_address)?);
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
         let response = client.forward_command(ForwardCommandRequest { command, hello: self.hello() }).await;
         response.map(|done| done.into_inner().outcome).map_err(|status| refusal(peer_address, &status))
     }
 
     /// Asks the node at `peer_address` to add this node to the cluster.
     pub async fn join(&self, peer_address: &str, request: JoinRequest) -> Result<JoinResponse, Refusal> {
-        let mut client = PeerClient::new(self.channel(peer_address)?);
-        client.join(request).await.map(tonic::Response::into_inner).map_err(|status| refusal(peer_address, &status))
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
+        client.join(request).await.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
     }
 
     /// Fetches a group's state from the node at `peer_address`, at entry `from` or the earliest later entry that it can
@@ -162,8 +216,7 @@ impl RpcClient {
         group: GroupId,
         from: LogIndex,
     ) -> Result<Option<Checkpoint>, Refusal> {
-        let mut client = PeerClient::new(self.channel(peer_address)?)
-            .max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX);
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
         let request = FetchCheckpointRequest { group: group.get(), from_index: from.get(), hello: self.hello() };
         let response = client.fetch_checkpoint(request).await;
         response.map(|done| done.into_inner().checkpoint).map_err(|status| refusal(peer_address, &status))
@@ -175,75 +228,73 @@ impl RpcClient {
         peer_address: &str,
         request: FetchEntriesRequest,
     ) -> Result<FetchEntriesResponse, Refusal> {
-        let mut client = PeerClient::new(self.channel(peer_address)?)
-            .max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX);
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
         let response = client.fetch_entries(request).await;
-        response.map(tonic::Response::into_inner).map_err(|status| refusal(peer_address, &status))
+        response.map(Response::into_inner).map_err(|status| refusal(peer_address, &status))
     }
 
     /// Asks the node at `peer_address` to drop its replica of an earlier membership.
     pub async fn drop_stale_replica(&self, peer_address: &str, request: DropFormerRequest) -> Result<(), Refusal> {
-        let mut client = PeerClient::new(self.channel(peer_address)?);
+        let mut client = self.peer(Purpose::Cluster, peer_address)?;
         client.drop_former(request).await.map(drop).map_err(|status| refusal(peer_address, &status))
     }
 
-    /// Describes the replicas on `node`, which must be at this client address.
+    /// Describes the replicas on `callee`: those of one topic or, with an empty id, all.
     pub async fn describe_replicas(
         &self,
-        node: NodeId,
-        address: &str,
+        callee: &Callee,
         topic_id: Bytes,
         limit: Duration,
     ) -> Result<DescribeReplicasResponse, Refusal> {
-        let mut client =
-            AdminClient::new(self.channel(address)?).max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX);
-        let mut request = self.request(DescribeReplicasRequest { topic_id }, Some(node));
-        request.set_timeout(limit);
-        let response = tokio::time::timeout(limit, client.describe_replicas(request)).await;
-        match response {
-            Ok(Ok(response)) => Ok(response.into_inner()),
-            Ok(Err(status)) => Err(refusal(address, &status)),
-            Err(_) => Err(Refusal::new(Reason::NoLeader, format!("the node at {address} did not respond in time"))),
-        }
+        let call = DescribeReplicasCall { hello: self.hello_to(callee), topic_id: topic_id.clone() };
+        let on_peer_port = async { self.peer(Purpose::Replicas, &callee.peer_address)?.describe_replicas(call).await };
+        let on_client_port = async {
+            let channel = self.channel(Purpose::Replicas, &callee.client_address)?;
+            let mut client = AdminClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX);
+            client.describe_replicas(self.request(DescribeReplicasRequest { topic_id }, callee)).await
+        };
+        callee.within(limit, callee.call(on_peer_port, on_client_port)).await
     }
 
-    fn groups(&self, address: &str) -> Result<GroupsClient<Channel>, Refusal> {
-        let client = GroupsClient::new(self.channel(address)?);
-        Ok(client
-            .max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX))
+    fn groups(&self, callee: &Callee) -> Result<GroupsClient<Channel>, Refusal> {
+        let channel = self.channel(Purpose::Groups, &callee.client_address)?;
+        Ok(GroupsClient::new(channel).max_decoding_message_size(MESSAGE_BYTES_MAX))
     }
 
-    /// Lists the consumer groups of the shards that the node at this client address leads.
-    pub async fn list_groups(&self, address: &str, limit: Duration) -> Result<ListGroupsResponse, Refusal> {
-        let mut request = self.request(ListGroupsRequest { direct: true }, None);
-        request.set_timeout(limit);
-        let mut client = self.groups(address)?;
-        match tokio::time::timeout(limit, client.list_groups(request)).await {
-            Ok(response) => response.map(tonic::Response::into_inner).map_err(|status| refusal(address, &status)),
-            Err(_) => Err(Refusal::new(Reason::NoLeader, format!("the node at {address} did not respond in time"))),
-        }
+    /// Lists the consumer groups of the shards that `callee` leads.
+    pub async fn list_groups(&self, callee: &Callee, limit: Duration) -> Result<ListGroupsResponse, Refusal> {
+        let call = ListGroupsCall { hello: self.hello_to(callee) };
+        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.list_groups(call).await };
+        let request = ListGroupsRequest { direct: true };
+        let on_client_port = async { self.groups(callee)?.list_groups(self.request(request, callee)).await };
+        callee.within(limit, callee.call(on_peer_port, on_client_port)).await
     }
 
-    /// Describes a consumer group. The node at this client address must lead its shard.
-    pub async fn describe_group(&self, address: &str, group: String) -> Result<DescribeGroupResponse, Refusal> {
-        let request = self.request(DescribeGroupRequest { group, direct: true }, None);
-        let response = self.groups(address)?.describe_group(request).await;
-        response.map(tonic::Response::into_inner).map_err(|status| refusal(address, &status))
+    /// Describes a consumer group whose shard `callee` leads.
+    pub async fn describe_group(&self, callee: &Callee, group: String) -> Result<DescribeGroupResponse, Refusal> {
+        let call = GroupCall { hello: self.hello_to(callee), group: group.clone() };
+        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.describe_group(call).await };
+        let request = DescribeGroupRequest { group, direct: true };
+        let on_client_port = async { self.groups(callee)?.describe_group(self.request(request, callee)).await };
+        callee.call(on_peer_port, on_client_port).await
     }
 
-    /// Sets a consumer group's offsets at the node at this client address, which must lead its shard.
-    pub async fn reset_group(&self, address: &str, request: ResetGroupRequest) -> Result<(), Refusal> {
-        let request = self.request(ResetGroupRequest { direct: true, ..request }, None);
-        let response = self.groups(address)?.reset_group(request).await;
-        response.map(drop).map_err(|status| refusal(address, &status))
+    /// Sets the offsets of a consumer group whose shard `callee` leads.
+    pub async fn reset_group(&self, callee: &Callee, request: ResetGroupRequest) -> Result<(), Refusal> {
+        let request = ResetGroupRequest { direct: true, ..request };
+        let call = ResetGroupCall { hello: self.hello_to(callee), request: Some(request.clone()) };
+        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.reset_group(call).await };
+        let on_client_port = async { self.groups(callee)?.reset_group(self.request(request, callee)).await };
+        callee.call(on_peer_port, on_client_port).await.map(drop)
     }
 
-    /// Deletes a consumer group at the node at this client address, which must lead its shard.
-    pub async fn delete_group(&self, address: &str, group: String) -> Result<(), Refusal> {
-        let request = self.request(DeleteGroupRequest { group, direct: true }, None);
-        let response = self.groups(address)?.delete_group(request).await;
-        response.map(drop).map_err(|status| refusal(address, &status))
+    /// Deletes a consumer group whose shard `callee` leads.
+    pub async fn delete_group(&self, callee: &Callee, group: String) -> Result<(), Refusal> {
+        let call = GroupCall { hello: self.hello_to(callee), group: group.clone() };
+        let on_peer_port = async { self.peer(Purpose::Groups, &callee.peer_address)?.delete_group(call).await };
+        let request = DeleteGroupRequest { group, direct: true };
+        let on_client_port = async { self.groups(callee)?.delete_group(self.request(request, callee)).await };
+        callee.call(on_peer_port, on_client_port).await.map(drop)
     }
 }
 
@@ -260,6 +311,16 @@ mod tests {
         for (status, certain) in [(interrupted, false), (unreachable, true)] {
             let reason = refusal("a:1", &status).reason;
             assert_eq!((reason.is_retryable(), reason.has_no_side_effects()), (true, certain), "{status}");
+        }
+    }
+
+    /// Otherwise a reset whose response was lost would be repeated in plaintext, and without credentials.
+    #[tokio::test]
+    async fn the_client_port_is_called_only_if_the_peer_port_lacks_the_call() {
+        let callee = Callee { node: NodeId::new(2), peer_address: "a:2".into(), client_address: "a:1".into() };
+        for code in [Code::Unimplemented, Code::Unavailable, Code::PermissionDenied, Code::Unknown] {
+            let called = callee.call(async { Err(Status::new(code, "")) }, async { Ok(Response::new(())) }).await;
+            assert_eq!(called.is_ok(), code == Code::Unimplemented, "{code}");
         }
     }
 }

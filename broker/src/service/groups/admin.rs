@@ -8,15 +8,16 @@ use std::{
 };
 
 use busbar_machine::group::{Command, ResetEntry};
-use busbar_proto::{GroupId, GroupName, MemberId, NodeId, Reason, Refusal, TopicId, v1};
+use busbar_proto::{GroupId, GroupName, MemberId, NodeId, Refusal, TopicId, v1};
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::router::ShardRouter;
+use super::router::{ShardRouter, unknown_group};
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
     groups::{Shard, shard::no_leader},
-    service::{RequestContext, replica_states},
+    raft::network::rpc_client::Callee,
+    service::{RequestContext, peers, replica_states},
 };
 
 const LIST_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,52 +35,45 @@ pub(crate) struct ResetOffsets {
     pub(crate) force: bool,
 }
 
-/// Lists, describes, resets and deletes consumer groups.
+/// Lists, describes, resets and deletes consumer groups for clients.
 pub(crate) struct GroupAdminHandler {
     node: Arc<LocalNode>,
     router: ShardRouter,
+    led: LedGroups,
 }
 
 impl GroupAdminHandler {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { router: ShardRouter::new(node.clone()), node }
+        Self { router: ShardRouter::new(node.clone()), led: LedGroups::new(node.clone()), node }
     }
 
     /// Lists the groups of all shards or, with `direct`, of the shards that this node leads.
     pub(crate) async fn list(&self, _context: &RequestContext, direct: bool) -> v1::ListGroupsResponse {
-        let shards = self.node.catalog.read(|catalog| catalog.groups_topic().map(|topic| topic.partitions.clone()));
-        let shards = shards.unwrap_or_default();
-        let mut groups = Vec::new();
-        let mut missing: BTreeMap<u32, GroupId> = (0..).zip(shards).collect();
-        missing.retain(|number, group| {
-            let Some(shard) = self.node.replicas.shard(*group).filter(|shard| shard.require_leading().is_ok()) else {
-                return true;
-            };
-            groups.extend(summaries(*number, &shard));
-            false
-        });
+        let mut listing = self.led.list();
         if !direct {
-            let leaders: BTreeSet<NodeId> =
-                missing.values().filter_map(|group| Some(self.node.leaders.leader(*group)?.0)).collect();
-            let addresses: Vec<String> = self
-                .node
-                .catalog
-                .read(|catalog| leaders.iter().filter_map(|node| Some(catalog.node(*node)?.address.clone())).collect());
-            let requested = addresses.iter().map(|address| self.node.rpc.list_groups(address, LIST_TIMEOUT));
-            for (address, response) in addresses.iter().zip(join_all(requested).await) {
-                match response {
-                    Ok(response) => {
-                        let responded = |shard: &u32| !response.unanswered_shards.contains(shard);
-                        let listed = response.groups.into_iter().filter(|group| missing.contains_key(&group.shard));
-                        groups.extend(listed);
-                        missing.retain(|shard, _| !responded(shard));
-                    }
-                    Err(refusal) => tracing::debug!(%address, %refusal, "a node did not list its groups"),
+            self.list_other_shards(&mut listing).await;
+        }
+        listing.groups.sort_by(|a, b| a.group.cmp(&b.group));
+        listing
+    }
+
+    /// Asks the leaders of the unanswered shards, and adds their groups.
+    async fn list_other_shards(&self, listing: &mut v1::ListGroupsResponse) {
+        let shards = all_shards(&self.node);
+        let leader = |number: &u32| Some(self.node.leaders.leader(*shards.get(*number as usize)?)?.0);
+        let leaders: BTreeSet<NodeId> = listing.unanswered_shards.iter().filter_map(leader).collect();
+        let callees: Vec<Callee> = leaders.into_iter().filter_map(|node| peers::callee(&self.node, node)).collect();
+        let requested = callees.iter().map(|callee| self.node.rpc.list_groups(callee, LIST_TIMEOUT));
+        for (callee, response) in callees.iter().zip(join_all(requested).await) {
+            match response {
+                Ok(response) => {
+                    let missing = &mut listing.unanswered_shards;
+                    listing.groups.extend(response.groups.into_iter().filter(|group| missing.contains(&group.shard)));
+                    missing.retain(|shard| response.unanswered_shards.contains(shard));
                 }
+                Err(refusal) => tracing::debug!(node = %callee.node, %refusal, "a node did not list its groups"),
             }
         }
-        groups.sort_by(|a, b| a.group.cmp(&b.group));
-        v1::ListGroupsResponse { groups, unanswered_shards: missing.into_keys().collect() }
     }
 
     /// Describes a group's members, assignments and committed offsets.
@@ -90,11 +84,61 @@ impl GroupAdminHandler {
         direct: bool,
     ) -> Result<v1::DescribeGroupResponse, Refusal> {
         let remote_call =
-            |address: String| async move { self.node.rpc.describe_group(&address, group.as_str().to_owned()).await };
-        self.router.at_leader(group, direct, |shard| self.describe_local(shard, group), remote_call).await
+            |leader: Callee| async move { self.node.rpc.describe_group(&leader, group.as_str().to_owned()).await };
+        self.router.at_leader(group, direct, || self.led.describe(group), remote_call).await
     }
 
-    async fn describe_local(&self, shard: Arc<Shard>, name: &GroupName) -> Result<v1::DescribeGroupResponse, Refusal> {
+    /// Sets a group's committed offsets. Idempotent.
+    pub(crate) async fn reset(
+        &self,
+        _context: &RequestContext,
+        request: ResetOffsets,
+        direct: bool,
+    ) -> Result<(), Refusal> {
+        let request = &request;
+        let remote_call =
+            |leader: Callee| async move { self.node.rpc.reset_group(&leader, forwarded_reset(request)).await };
+        self.router.at_leader(&request.group, direct, || self.led.reset(request), remote_call).await
+    }
+
+    /// Deletes a group that has no members.
+    pub(crate) async fn delete(
+        &self,
+        _context: &RequestContext,
+        group: &GroupName,
+        direct: bool,
+    ) -> Result<(), Refusal> {
+        let remote_call =
+            |leader: Callee| async move { self.node.rpc.delete_group(&leader, group.as_str().to_owned()).await };
+        self.router.at_leader(group, direct, || self.led.delete(group), remote_call).await
+    }
+}
+
+/// The groups of the shards that this node leads. The node that a client called has authorized each request.
+pub(crate) struct LedGroups {
+    node: Arc<LocalNode>,
+    router: ShardRouter,
+}
+
+impl LedGroups {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { router: ShardRouter::new(node.clone()), node }
+    }
+
+    /// The shards that this node does not lead are reported as unanswered.
+    pub(crate) fn list(&self) -> v1::ListGroupsResponse {
+        let mut listing = v1::ListGroupsResponse::default();
+        for (number, group) in (0..).zip(all_shards(&self.node)) {
+            match self.node.replicas.shard(group).filter(|shard| shard.require_leading().is_ok()) {
+                Some(shard) => listing.groups.extend(summaries(number, &shard)),
+                None => listing.unanswered_shards.push(number),
+            }
+        }
+        listing
+    }
+
+    pub(crate) async fn describe(&self, name: &GroupName) -> Result<v1::DescribeGroupResponse, Refusal> {
+        let shard = self.router.led_shard_of_existing(name)?;
         let mut response = self.describe_applied(&shard, name)?;
         let topics: BTreeSet<TopicId> =
             response.partitions.iter().filter_map(|partition| TopicId::from_slice(&partition.topic_id)).collect();
@@ -120,8 +164,7 @@ impl GroupAdminHandler {
     fn describe_applied(&self, shard: &Shard, name: &GroupName) -> Result<v1::DescribeGroupResponse, Refusal> {
         let now = self.node.clock.now();
         let machine = shard.read();
-        let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no consumer group '{name}'"));
-        let group = machine.group(name).ok_or_else(unknown)?;
+        let group = machine.group(name).ok_or_else(|| unknown_group(name))?;
         let sessions = shard.sessions().lock();
         let members = group.members().iter().map(|(id, member)| {
             let silence = sessions.get(name, *id).map(|session| now.saturating_duration_since(session.last_seen));
@@ -162,41 +205,25 @@ impl GroupAdminHandler {
         })
     }
 
-    /// Sets a group's committed offsets. Idempotent.
-    pub(crate) async fn reset(
-        &self,
-        _context: &RequestContext,
-        request: ResetOffsets,
-        direct: bool,
-    ) -> Result<(), Refusal> {
-        let (group, entries, force) = (&request.group, &request.entries, request.force);
-        let local_call = |shard: Arc<Shard>| async move {
-            let ids: BTreeSet<TopicId> = entries.iter().map(|entry| entry.key.topic).collect();
-            let topics = self.node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids));
-            let topics = topics.ok_or_else(no_leader)?;
-            let command = Command::Reset { group: group.clone(), entries: entries.clone(), force, topics };
-            shard.propose(&command).await.map(drop)
-        };
-        let remote_call = |address: String| {
-            let request = forwarded_reset(&request);
-            async move { self.node.rpc.reset_group(&address, request).await }
-        };
-        self.router.at_leader(group, direct, local_call, remote_call).await
+    pub(crate) async fn reset(&self, request: &ResetOffsets) -> Result<(), Refusal> {
+        let ResetOffsets { group, entries, force } = request;
+        let shard = self.router.led_shard_of_existing(group)?;
+        let ids: BTreeSet<TopicId> = entries.iter().map(|entry| entry.key.topic).collect();
+        let topics = self.node.catalog.read(|catalog| topic_updates(catalog, &shard.read(), [], ids));
+        let topics = topics.ok_or_else(no_leader)?;
+        let command = Command::Reset { group: group.clone(), entries: entries.clone(), force: *force, topics };
+        shard.propose(&command).await.map(drop)
     }
 
-    /// Deletes a group that has no members.
-    pub(crate) async fn delete(
-        &self,
-        _context: &RequestContext,
-        group: &GroupName,
-        direct: bool,
-    ) -> Result<(), Refusal> {
-        let local_call =
-            |shard: Arc<Shard>| async move { shard.propose(&Command::Delete { group: group.clone() }).await.map(drop) };
-        let remote_call =
-            |address: String| async move { self.node.rpc.delete_group(&address, group.as_str().to_owned()).await };
-        self.router.at_leader(group, direct, local_call, remote_call).await
+    pub(crate) async fn delete(&self, group: &GroupName) -> Result<(), Refusal> {
+        let shard = self.router.led_shard_of_existing(group)?;
+        shard.propose(&Command::Delete { group: group.clone() }).await.map(drop)
     }
+}
+
+/// The Raft groups of the shards, by number.
+fn all_shards(node: &LocalNode) -> Vec<GroupId> {
+    node.catalog.read(|catalog| catalog.groups_topic().map(|topic| topic.partitions.clone())).unwrap_or_default()
 }
 
 /// The request that forwards a reset to the shard's leader.

@@ -11,7 +11,8 @@ use crate::{
         Shard,
         shard::{no_leader, not_leader},
     },
-    raft::Leadership,
+    raft::{Leadership, network::rpc_client::Callee},
+    service::peers,
 };
 
 /// How long a call is retried while the shard has no leader.
@@ -73,49 +74,54 @@ impl ShardRouter {
         Ok(shard)
     }
 
-    /// Runs `local_call` if this node leads the group's shard, and otherwise `remote_call` with the leader's client
-    /// address. Retries up to a deadline while there is no leader.
+    /// As [`Self::led_shard`], for a group that must exist. None does until the shards are created.
+    pub(crate) fn led_shard_of_existing(&self, name: &GroupName) -> Result<Arc<Shard>, Refusal> {
+        self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(|| unknown_group(name))?;
+        self.led_shard(name)
+    }
+
+    /// Runs `local_call` if this node leads the group's shard, and otherwise `remote_call` with the leader. Retries up
+    /// to a deadline while there is no leader. With `direct`, only runs `local_call`, once.
     pub(crate) async fn at_leader<T, H, E>(
         &self,
         name: &GroupName,
         direct: bool,
-        local_call: impl Fn(Arc<Shard>) -> H,
-        remote_call: impl Fn(String) -> E,
+        local_call: impl Fn() -> H,
+        remote_call: impl Fn(Callee) -> E,
     ) -> Result<T, Refusal>
     where
         H: Future<Output = Result<T, Refusal>>,
         E: Future<Output = Result<T, Refusal>>,
     {
-        let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no consumer group '{name}'"));
-        let (_, group) = self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(unknown)?;
+        if direct {
+            return local_call().await;
+        }
+        let (_, group) =
+            self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(|| unknown_group(name))?;
         let deadline = self.node.clock.now() + CALL_TIMEOUT;
         loop {
-            let refusal = match self.led_shard(name) {
-                Ok(shard) => match local_call(shard).await {
-                    Err(refusal) if refusal.reason.is_retryable() => refusal,
-                    done => return done,
-                },
-                Err(refusal) if direct => return Err(refusal),
+            let outcome = match self.led_shard(name) {
+                Ok(_) => local_call().await,
                 Err(refusal) => {
                     let leader = refusal.leader.or(self.node.leaders.leader(group).map(|(node, _)| node));
                     let leader = leader.filter(|node| *node != self.node.id());
-                    let address = leader
-                        .and_then(|node| self.node.catalog.read(|catalog| Some(catalog.node(node)?.address.clone())));
-                    match address {
-                        Some(address) => match remote_call(address).await {
-                            Err(refusal) if refusal.reason.is_retryable() => refusal,
-                            done => return done,
-                        },
-                        None => refusal,
+                    match leader.and_then(|node| peers::callee(&self.node, node)) {
+                        Some(callee) => remote_call(callee).await,
+                        None => Err(refusal),
                     }
                 }
             };
-            if direct || self.node.clock.now() + RETRY_DELAY >= deadline {
-                return Err(refusal);
+            match outcome {
+                Err(refusal) if refusal.reason.is_retryable() && self.node.clock.now() + RETRY_DELAY < deadline => {}
+                done => return done,
             }
             tokio::time::sleep(RETRY_DELAY).await;
         }
     }
+}
+
+pub(super) fn unknown_group(name: &GroupName) -> Refusal {
+    Refusal::new(Reason::UnknownGroup, format!("there is no consumer group '{name}'"))
 }
 
 /// The shard of a group. `None` until the shards are created.
