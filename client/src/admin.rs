@@ -341,6 +341,11 @@ impl Admin {
         Placement::new(self.cluster.clone())
     }
 
+    /// The calls that apply, list and delete policies.
+    pub fn policies(&self) -> crate::Policies {
+        crate::Policies::new(self.cluster.clone())
+    }
+
     /// Removes a node that holds no replica. Its id is never reused.
     ///
     /// # Errors

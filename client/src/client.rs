@@ -99,6 +99,14 @@ impl Client {
         DeadLetters::new(self.cluster.clone(), topic.into())
     }
 
+    /// The policies that this client runs, and their changes.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub async fn policies(&self) -> Result<crate::RunningPolicies, ClientError> {
+        crate::RunningPolicies::open(&self.cluster).await
+    }
+
     /// The handle for administration.
     pub fn admin(&self) -> Admin {
         Admin::new(self.cluster.clone())

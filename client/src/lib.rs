@@ -105,6 +105,7 @@ mod partition_table;
 mod partitioner;
 mod patterns;
 mod placement;
+mod policies;
 mod producer;
 mod record;
 mod report;
@@ -151,6 +152,7 @@ pub use self::{
         },
     },
     placement::Placement,
+    policies::{NodePolicyStatus, Policies, RunningPolicies},
     producer::{Delivered, Delivery, LastStored, Producer, ProducerBuilder, ProducerStats},
     record::Record,
     report::{Attempt, AttemptOutcome, DeliveryReport, RetryDecision},

@@ -18,6 +18,7 @@ mod group;
 mod health;
 mod log;
 mod output;
+mod policy;
 mod progress;
 mod publish;
 mod record;
@@ -73,6 +74,8 @@ enum Command {
     Cluster(cluster::Args),
     /// List, describe, reset and delete consumer groups
     Group(group::Args),
+    /// Apply, list and explain policies: timeouts, retries, limits, splits and faults for running clients
+    Policy(policy::Args),
     /// List, show and replay dead letters
     Dlq(dlq::Args),
     /// Verify or dump the stored logs of a stopped node, or export its records
@@ -101,6 +104,7 @@ fn main() -> ExitCode {
         Command::Reply(args) => block_on(reply::run(args)),
         Command::Cluster(args) => block_on(cluster::run(args)),
         Command::Group(args) => block_on(group::run(args)),
+        Command::Policy(args) => block_on(policy::run(args)),
         Command::Dlq(args) => block_on(dlq::run(args)),
         Command::Log(args) => log::run(args),
         Command::Health(args) => block_on(health::run(args)),

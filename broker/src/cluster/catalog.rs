@@ -26,7 +26,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long a command waits for the feature level that it needs. A new cluster reaches its level within this time.
 const LEVEL_WAIT: Duration = Duration::from_secs(3);
 /// The maximum size of a command. The longest names plus a thousand unreachable nodes take a quarter of it.
-const COMMAND_BYTES_MAX: usize = 64 << 10;
+pub(crate) const COMMAND_BYTES_MAX: usize = 64 << 10;
 
 /// The catalog's Raft group and the route to its leader.
 pub struct ReplicatedCatalog {

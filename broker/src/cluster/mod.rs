@@ -22,6 +22,7 @@ pub(crate) mod replicas;
 pub(crate) mod serving;
 pub(crate) mod shard_topics;
 
+pub(crate) use catalog::COMMAND_BYTES_MAX;
 pub use catalog::ReplicatedCatalog;
 pub(crate) use local_node::LocalNode;
 pub(crate) use replicas::LocalReplica;

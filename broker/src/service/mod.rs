@@ -15,6 +15,7 @@
 //! | [`monitoring`] | readiness, metrics and versions |
 //! | `placement` | rebalance; cancel moves and drains |
 //! | `views`, `replica_states` | the `v1` structs in those responses |
+//! | [`policies`] | policy documents, their administration and their distribution to clients |
 //! | `peers` | requests from other nodes, except Raft's |
 //! | [`offline`] | read-only access to a stopped node's data directory |
 
@@ -32,6 +33,7 @@ pub mod monitoring;
 pub mod offline;
 pub(crate) mod peers;
 mod placement;
+pub mod policies;
 pub(crate) mod producers;
 mod publish;
 mod replica_states;

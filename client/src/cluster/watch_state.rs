@@ -1,7 +1,7 @@
 //! The state of topic watches. It is separate from `watch`, whose tasks need the `Cluster` that holds this registry.
 
 use std::{
-    collections::HashMap,
+    collections::{BTreeSet, HashMap},
     sync::{
         Arc, Weak,
         atomic::{AtomicBool, Ordering},
@@ -27,6 +27,13 @@ impl WatchRegistry {
         let (state, running) = self.by_name.get(name)?;
         let (running, state) = (running.upgrade()?, state.upgrade()?);
         state.follows(id).then_some((state, running))
+    }
+
+    /// The names of the first `limit` watched topics, in alphabetical order.
+    pub(super) fn first_names(&self, limit: usize) -> Vec<String> {
+        let running = self.by_name.iter().filter(|(_, (_, running))| running.strong_count() > 0);
+        let names: BTreeSet<&String> = running.map(|(name, _)| name).collect();
+        names.into_iter().take(limit).cloned().collect()
     }
 
     pub(super) fn insert(&mut self, state: &Arc<WatchState>, running: &Arc<DropGuard>) {

@@ -11,6 +11,8 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 pub(crate) enum Kind {
     /// Watches one topic's leaders.
     TopicWatch,
+    /// Watches the policies.
+    PolicyWatch,
     /// Refreshes the list of nodes.
     NodeRefresh,
     /// One Publish stream to one node.

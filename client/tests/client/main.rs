@@ -21,6 +21,7 @@ mod outbox;
 mod outbox_examples;
 mod outbox_restore;
 mod parked;
+mod policies;
 mod postgres;
 mod producer;
 mod readme;

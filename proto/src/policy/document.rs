@@ -49,3 +49,23 @@ pub struct Policy {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub canary: Option<Canary>,
 }
+
+impl Policy {
+    /// Reads the JSON form. Unknown fields are ignored.
+    ///
+    /// # Errors
+    /// It is no JSON, or a known field has a value that this version can't read.
+    pub fn from_json(json: &str) -> Result<Self, UnreadablePolicy> {
+        serde_json::from_str(json).map_err(|error| UnreadablePolicy(error.to_string()))
+    }
+
+    /// The JSON form. Equal policies have equal JSON.
+    pub fn to_json(&self) -> String {
+        serde_json::to_string(self).unwrap_or_else(|error| unreachable!("a policy has only texts as keys: {error}"))
+    }
+}
+
+/// A text is not the JSON form of a policy.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("unreadable policy: {0}")]
+pub struct UnreadablePolicy(String);

@@ -7,6 +7,7 @@
 mod canary;
 mod document;
 mod fault;
+pub mod limits;
 mod rate_limit;
 mod redelivery;
 mod resilience;
@@ -15,7 +16,7 @@ mod set;
 mod units;
 
 pub use canary::Canary;
-pub use document::Policy;
+pub use document::{Policy, UnreadablePolicy};
 pub use fault::{Fault, FaultTarget};
 pub use rate_limit::{LimitKey, RateLimit};
 pub use redelivery::Redelivery;
@@ -23,3 +24,7 @@ pub use resilience::{Breaker, Retries, Timeouts};
 pub use routing::{Shadow, Split};
 pub use set::{ActivePolicy, PolicyRef, PolicySet, Scope};
 pub use units::{Percent, Period};
+
+/// Stands for the target of a split or shadow in the document of a client that may not see that topic. No topic can
+/// have this name.
+pub const HIDDEN_TOPIC: &str = "(hidden)";

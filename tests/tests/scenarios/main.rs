@@ -35,6 +35,7 @@ mod metrics;
 mod named_producers;
 mod no_space;
 mod placement;
+mod policies;
 mod prometheus;
 mod publish_command;
 mod publish_subscribe;

@@ -193,6 +193,8 @@ pub enum Command {
         /// The rebalance.
         number: u64,
     },
+    /// Changes policies.
+    Policies(super::PolicyCommand),
     /// Removes a drained node.
     RemoveNode {
         /// The node.
@@ -298,6 +300,8 @@ pub enum Outcome {
         /// The number of moves that this command cancelled.
         cancelled: u32,
     },
+    /// The policies are as requested.
+    Policies(super::PolicyOutcome),
     /// The node is removed.
     NodeRemoved {
         /// Its id.
@@ -354,6 +358,7 @@ impl Command {
             | Self::ContinueRebalance { .. }
             | Self::FinishRebalance { .. }
             | Self::CancelRebalance { .. } => FeatureLevel::V2,
+            Self::Policies(_) => FeatureLevel::V3,
             Self::JoinNode { supports, .. } => *supports,
             // Its gate is the list of nodes: see `Catalog::require_support`.
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,

@@ -48,7 +48,10 @@ pub use command::{Command, Outcome};
 pub use config::{Cleanup, Durability, MAX_BATCH_BYTES_MIN, TopicConfig};
 pub use feature_level::FeatureLevel;
 pub use planner::Layout;
-pub use policies::Policies;
+pub use policies::{
+    Authorship, Footprint, Policies, PolicyAction, PolicyChange, PolicyCommand, PolicyDocument, PolicyOutcome,
+    PolicyVersion,
+};
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
 pub use rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState};
 
@@ -270,6 +273,7 @@ impl Catalog {
             }
             Command::FinishRebalance { number } => Ok(self.end_rebalance(number, RebalanceState::Finished)),
             Command::CancelRebalance { number } => Ok(self.end_rebalance(number, RebalanceState::Cancelled)),
+            Command::Policies(command) => self.change_policies(command),
             Command::RemoveNode { node } => self.remove_node(node),
             Command::AllocateProducerIds { count } => self.allocate_producer_ids(count),
             Command::ClaimProducer { name, instance, renews, now_ms } => {

@@ -77,6 +77,8 @@ struct Snapshot {
     named_producers: Vec<NamedProducer>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rebalance: Option<Rebalance>,
+    #[serde(default, skip_serializing_if = "super::Policies::is_unused")]
+    policies: super::Policies,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -120,6 +122,7 @@ impl Catalog {
             partitions: self.partitions.values().cloned().collect(),
             named_producers: self.producers.iter().cloned().collect(),
             rebalance: self.rebalance.clone(),
+            policies: self.policies.clone(),
         })
     }
 
@@ -144,7 +147,7 @@ impl Catalog {
             partitions: BTreeMap::new(),
             producers: NamedProducers::default(),
             rebalance: snapshot.rebalance,
-            policies: super::Policies::default(),
+            policies: snapshot.policies,
         };
         for node in snapshot.nodes {
             catalog.restore_node(node)?;

@@ -151,6 +151,7 @@ impl Catalog {
             return Ok(Outcome::TopicDeleted { id });
         }
         let id = self.require_user_topic(name, expected)?.id;
+        self.policies.check_topic_deletion(name)?;
         if let Some(topic) = self.topics.remove(&id) {
             self.topic_ids.remove(&topic.name);
             for group in &topic.partitions {

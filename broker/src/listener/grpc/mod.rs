@@ -6,6 +6,7 @@ mod data;
 mod groups;
 mod monitoring;
 mod placement;
+mod policies;
 mod publish;
 
 mod subscribe;
@@ -62,6 +63,7 @@ pub(crate) fn serve_clients(
         .add_service(topics)
         .add_service(monitoring)
         .add_service(placement)
+        .add_service(policies::server(broker.clone()))
         .prepare();
     let routes = target::checked(routes, broker);
     let inner = tasks.clone();

@@ -11,13 +11,20 @@ mod stream;
 
 use std::sync::{Arc, atomic::AtomicBool};
 
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, limits, v1};
+use busbar_proto::{ErrorCode, NodeId, PartitionId, Reason, Refusal, limits, policy::HIDDEN_TOPIC, v1};
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
 use self::{refresh::MetadataRefresh, stream::WatchStream};
 use crate::{
-    cluster::{Call, Cluster, Repeat, error::ClientError, pool, topic::TopicView, watch_state::WatchState},
+    cluster::{
+        Call, Cluster, Repeat,
+        error::ClientError,
+        policies::{self, ClientPolicies, PolicyStore},
+        pool,
+        topic::TopicView,
+        watch_state::WatchState,
+    },
     resilience::RETRY_BACKOFF,
     runtime::task::Kind,
 };
@@ -28,15 +35,23 @@ pub(crate) struct TopicWatch {
     pub(crate) name: Arc<str>,
     state: Arc<WatchState>,
     _running: Arc<DropGuard>,
+    /// Keeps the client's policies current.
+    _policies: watch::Receiver<ClientPolicies>,
 }
 
 impl TopicWatch {
-    /// The topic's watch, which is started if none is running.
+    /// The topic's watch, which is started if none is running. When it returns, the client has the cluster's policies.
     ///
     /// # Errors
     /// The topic does not exist (the broker suggests the closest name), or no broker responds.
     pub(crate) async fn open(cluster: &Arc<Cluster>, name: &str) -> Result<Arc<Self>, ClientError> {
+        if name == HIDDEN_TOPIC {
+            let message = "this principal is not allowed to publish to the topic that the policy names";
+            return Err(ClientError::Refused(ErrorCode::PermissionDenied.refusal(message)));
+        }
+        let policies = PolicyStore::start(cluster);
         let topic = first_metadata(cluster, name).await?;
+        policies::wait_loaded(cluster).await?;
         let view = TopicView::new(&topic).ok_or_else(|| {
             ClientError::Protocol(format!("the metadata of topic {name:?} has an invalid id or partition count"))
         })?;
@@ -44,7 +59,7 @@ impl TopicWatch {
         if let Some((state, running)) = topics.find(name, view.id) {
             // The running watch may not have heard of a change that the caller has just made.
             state.view.send_if_modified(|view| view.merge(&topic));
-            return Ok(Arc::new(Self { name: name.into(), state, _running: running }));
+            return Ok(Arc::new(Self { name: name.into(), state, _running: running, _policies: policies }));
         }
         let state = Arc::new(WatchState {
             name: name.to_owned(),
@@ -61,7 +76,8 @@ impl TopicWatch {
         });
         let running = Arc::new(stop.drop_guard());
         topics.insert(&state, &running);
-        Ok(Arc::new(Self { name: name.into(), state, _running: running }))
+        cluster.policies.report_topics();
+        Ok(Arc::new(Self { name: name.into(), state, _running: running, _policies: policies }))
     }
 
     /// The current metadata. It holds a read lock, so drop it promptly.

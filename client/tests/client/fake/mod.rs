@@ -7,6 +7,7 @@ mod groups;
 mod growth;
 mod log;
 mod node;
+mod policies;
 mod publish;
 mod service;
 mod subscribe;
@@ -144,6 +145,7 @@ pub(crate) struct State {
     pub(crate) no_producer_ids: bool,
     /// This node does not know any topic yet.
     pub(crate) lagging: Option<u64>,
+    pub(crate) policies: policies::Policies,
     pub(crate) coordinator: groups::Coordinator,
     /// How far the brokers' clock is ahead; negative if it is behind.
     pub(crate) clock_ahead_ms: i64,

@@ -4,7 +4,7 @@ use std::{net::SocketAddr, sync::Arc};
 
 use busbar_proto::{
     limits,
-    ops::topics_server::TopicsServer,
+    ops::{policies_server::PoliciesServer, topics_server::TopicsServer},
     v1::{admin_server::AdminServer, broker_server::BrokerServer, groups_server::GroupsServer},
 };
 use tokio::{
@@ -41,6 +41,7 @@ impl Node {
         let serve = windows
             .add_service(broker)
             .add_service(TopicsServer::new(service.clone()))
+            .add_service(PoliciesServer::new(service.clone()))
             .add_service(AdminServer::new(service.clone()))
             .add_service(GroupsServer::new(service).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
         let server = tokio::spawn(async move {

@@ -1,0 +1,152 @@
+//! The stored versions of all policies, within their limits. The serde names are stored data.
+//!
+//! Invariants: each name has at least one version; its versions ascend; a version in force is never dropped; and a new
+//! version is higher than any that its name had.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use busbar_proto::{
+    Reason, Refusal,
+    policy::limits::{IN_FORCE_BYTES_MAX, POLICIES_MAX, STORED_BYTES_MAX, VERSIONS_KEPT},
+};
+use serde::{Deserialize, Serialize};
+
+use super::PolicyDocument;
+use crate::catalog::snapshot;
+
+/// One version of a policy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct PolicyVersion {
+    /// Counted from 1.
+    pub version: u64,
+    /// The change that made it.
+    pub applied: Authorship,
+    /// The version that a rollback copied.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub rollback_of: Option<u64>,
+    /// The change that deleted the policy at this version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub deleted: Option<Authorship>,
+    /// The document.
+    pub document: PolicyDocument,
+}
+
+/// Who made a change, and when.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Authorship {
+    /// The principal.
+    pub author: String,
+    /// Milliseconds since the Unix epoch.
+    pub at_ms: i64,
+    /// The revision of the policies after the change.
+    pub revision: u64,
+}
+
+impl PolicyVersion {
+    /// Whether it has a fault that has ended.
+    pub(super) fn has_expired(&self, now_ms: i64) -> bool {
+        let lasts = self.document.footprint.expires_after_ms;
+        lasts.is_some_and(|lasts| now_ms >= self.applied.at_ms.saturating_add_unsigned(lasts))
+    }
+}
+
+/// A version and its encoded size.
+#[derive(Clone, Debug, PartialEq, Eq)]
+struct Stored {
+    version: Arc<PolicyVersion>,
+    bytes: usize,
+}
+
+/// The versions of each name, oldest first.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(super) struct History {
+    by_name: BTreeMap<String, Vec<Stored>>,
+    /// The highest version of any name that was dropped. New names start above it.
+    pub(super) dropped_version: u64,
+}
+
+impl History {
+    pub(super) fn of(&self, name: &str) -> impl DoubleEndedIterator<Item = &Arc<PolicyVersion>> + use<'_> {
+        self.by_name.get(name).into_iter().flatten().map(|stored| &stored.version)
+    }
+
+    pub(super) fn all(&self) -> impl Iterator<Item = &Arc<PolicyVersion>> {
+        self.by_name.values().flatten().map(|stored| &stored.version)
+    }
+
+    pub(super) fn current(&self, name: &str) -> Option<&Arc<PolicyVersion>> {
+        self.of(name).next_back().filter(|last| last.deleted.is_none())
+    }
+
+    pub(super) fn in_force(&self) -> impl Iterator<Item = &Arc<PolicyVersion>> {
+        self.stored_in_force().map(|stored| &stored.version)
+    }
+
+    fn stored_in_force(&self) -> impl Iterator<Item = &Stored> {
+        self.by_name.values().filter_map(|versions| versions.last()).filter(|last| last.version.deleted.is_none())
+    }
+
+    pub(super) fn next_version(&self, name: &str) -> u64 {
+        self.of(name).next_back().map_or(self.dropped_version, |last| last.version).saturating_add(1)
+    }
+
+    /// Adds a version, or replaces the last one if it has the same number.
+    pub(super) fn put(&mut self, version: PolicyVersion) {
+        let versions = self.by_name.entry(version.document.name.clone()).or_default();
+        versions.pop_if(|last| last.version.version == version.version);
+        versions.push(Stored { bytes: snapshot::to_json(&version).len(), version: Arc::new(version) });
+    }
+
+    /// Checks the limits on the versions in force.
+    pub(super) fn check_limits(&self) -> Result<(), Refusal> {
+        let bytes: usize = self.stored_in_force().map(|stored| stored.bytes).sum();
+        let limit = if self.in_force().count() > POLICIES_MAX {
+            format!("{POLICIES_MAX} policies")
+        } else if bytes > IN_FORCE_BYTES_MAX {
+            format!("{IN_FORCE_BYTES_MAX} bytes of policies, and these would take {bytes}")
+        } else {
+            return Ok(());
+        };
+        Err(Refusal::new(Reason::LimitReached, format!("a cluster has at most {limit}: merge or shorten some")))
+    }
+
+    /// Drops the oldest versions that are not in force until the history is within its limits.
+    pub(super) fn trim(&mut self) {
+        for versions in self.by_name.values_mut() {
+            versions.drain(..versions.len().saturating_sub(VERSIONS_KEPT));
+        }
+        while self.by_name.len() - self.in_force().count() > POLICIES_MAX {
+            let last = self.by_name.values().filter_map(|versions| Some(&versions.last()?.version));
+            let deleted = last.filter_map(|last| Some((last.deleted.as_ref()?.revision, &last.document.name)));
+            let Some(name) = deleted.min().map(|(_, name)| name.clone()) else { break };
+            while self.drop_first(&name).is_some() {}
+        }
+        let mut bytes: usize = self.by_name.values().flatten().map(|stored| stored.bytes).sum();
+        while bytes > STORED_BYTES_MAX {
+            let Some(dropped) = self.ended_first().and_then(|name| self.drop_first(&name)) else { break };
+            bytes -= dropped;
+        }
+    }
+
+    /// The name whose oldest version has been out of force for the longest time.
+    fn ended_first(&self) -> Option<String> {
+        let ended = self.by_name.iter().filter_map(|(name, versions)| {
+            let replaced = versions.get(1).map(|next| &next.version.applied);
+            Some((versions.first()?.version.deleted.as_ref().or(replaced)?.revision, name))
+        });
+        ended.min().map(|(_, name)| name.clone())
+    }
+
+    /// Drops the oldest version of a name, and returns its size.
+    fn drop_first(&mut self, name: &str) -> Option<usize> {
+        let versions = self.by_name.get_mut(name)?;
+        let dropped = versions.remove(0);
+        if versions.is_empty() {
+            self.by_name.remove(name);
+            self.dropped_version = self.dropped_version.max(dropped.version.version);
+        }
+        Some(dropped.bytes)
+    }
+}

@@ -1,0 +1,191 @@
+//! The rules for one document that its types don't express: ranges, and sections that could never apply.
+
+use std::time::Duration;
+
+use busbar_proto::{
+    GroupName, NamePattern, TopicName,
+    filter::Filter,
+    policy::{
+        Canary, Fault, FaultTarget, LimitKey, Percent, Period, Policy, RateLimit,
+        limits::{FAULT_DURATION_MAX, NAME_BYTES_MAX, SELECTOR_PATTERNS_MAX, SPLITS_MAX},
+    },
+};
+
+use super::quoted;
+
+/// The range of every duration. A longer one is probably a mistake, such as `1M` (a month) for `1m`.
+const PERIOD_MIN: Duration = Duration::from_millis(1);
+const PERIOD_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
+/// The shortest lease that a group member accepts.
+const LEASE_MIN: Duration = Duration::from_millis(10);
+const ONLY_PRODUCERS: &str = "it can never apply: it is for producers, and a policy that names groups selects none";
+
+/// A broken rule.
+pub(super) struct Violation {
+    /// Such as `split.0.topic`.
+    pub(super) path: String,
+    pub(super) message: String,
+}
+
+type Checked = Result<(), Violation>;
+
+fn violation(path: &str, message: impl ToString) -> Violation {
+    Violation { path: path.to_owned(), message: message.to_string() }
+}
+
+fn require(holds: bool, path: &str, message: impl ToString) -> Checked {
+    if holds { Ok(()) } else { Err(violation(path, message)) }
+}
+
+/// The keys of the sections that `policy` has.
+pub(super) fn sections(policy: &Policy) -> impl Iterator<Item = &'static str> {
+    let all = [
+        ("timeouts", policy.timeouts.is_some()),
+        ("retries", policy.retries.is_some()),
+        ("breaker", policy.breaker.is_some()),
+        ("redelivery", policy.redelivery.is_some()),
+        ("rate_limit", policy.rate_limit.is_some()),
+        ("split", !policy.split.is_empty()),
+        ("shadow", policy.shadow.is_some()),
+        ("fault", policy.fault.is_some()),
+        ("canary", policy.canary.is_some()),
+    ];
+    all.into_iter().filter_map(|(key, is_set)| is_set.then_some(key))
+}
+
+/// The topics that the splits and the shadow of `policy` write to.
+pub(super) fn targets(policy: &Policy) -> impl Iterator<Item = &str> {
+    policy.split.iter().map(|split| split.topic.as_str()).chain(policy.shadow.iter().map(|shadow| &*shadow.topic))
+}
+
+pub(super) fn limit_key(policy: &Policy, limit: &RateLimit) -> LimitKey {
+    limit.per.unwrap_or(if policy.principals.is_empty() { LimitKey::Topic } else { LimitKey::Principal })
+}
+
+/// Whether `name` is a valid name of a policy.
+pub(in crate::service::policies) fn is_policy_name(name: &str) -> bool {
+    name.len() <= NAME_BYTES_MAX && !name.starts_with('-') && name.parse::<TopicName>().is_ok()
+}
+
+pub(super) fn check(policy: &Policy) -> Checked {
+    let name_rule = format!("a name has 1 to {NAME_BYTES_MAX} of a-z A-Z 0-9 . _ -, and does not start with -");
+    require(is_policy_name(&policy.name), "name", name_rule)?;
+    check_selectors(policy)?;
+    for section in sections(policy).filter(|key| matches!(*key, "timeouts" | "retries" | "split" | "shadow")) {
+        require(policy.groups.is_empty(), section, ONLY_PRODUCERS)?;
+    }
+    check_client_settings(policy)?;
+    check_routing(policy)?;
+    policy.rate_limit.iter().try_for_each(|limit| check_rate_limit(policy, limit))?;
+    policy.fault.iter().try_for_each(|fault| check_fault(policy, fault))?;
+    policy.canary.iter().try_for_each(|canary| check_canary(policy, canary))
+}
+
+fn check_selectors(policy: &Policy) -> Checked {
+    for (key, patterns) in [("topics", &policy.topics), ("principals", &policy.principals), ("groups", &policy.groups)]
+    {
+        let limit = format!("a selector has at most {SELECTOR_PATTERNS_MAX} entries: use a prefix, such as orders*");
+        require(patterns.len() <= SELECTOR_PATTERNS_MAX, key, limit)?;
+        // A principal's name may have any character.
+        for (at, pattern) in patterns.iter().enumerate().filter(|_| key != "principals") {
+            let name = pattern.as_str().replace('*', "a");
+            let rule =
+                format!("{} matches no name: names have 1 to 249 of a-z A-Z 0-9 . _ -", quoted(pattern.as_str()));
+            require(name.parse::<TopicName>().is_ok(), &format!("{key}.{at}"), rule)?;
+        }
+    }
+    Ok(())
+}
+
+fn check_period(path: &str, period: Option<Period>, min: Duration, max: Duration) -> Checked {
+    let Some(period) = period.filter(|period| !(min..=max).contains(&period.get())) else { return Ok(()) };
+    Err(violation(path, format!("{period} is out of range: write {} to {}", Period::from(min), Period::from(max))))
+}
+
+fn check_positive(path: &str, number: Option<impl Into<u64>>) -> Checked {
+    require(number.is_none_or(|number| number.into() > 0), path, "it must be at least 1; or leave the key out")
+}
+
+fn check_not_empty<T: Default + PartialEq>(key: &str, section: &T) -> Checked {
+    require(*section != T::default(), key, "it sets nothing: add a key, or remove the section")
+}
+
+fn check_client_settings(policy: &Policy) -> Checked {
+    if let Some(timeouts) = &policy.timeouts {
+        check_not_empty("timeouts", timeouts)?;
+        check_period("timeouts.delivery", timeouts.delivery, PERIOD_MIN, PERIOD_MAX)?;
+    }
+    if let Some(retries) = &policy.retries {
+        check_not_empty("retries", retries)?;
+        check_period("retries.backoff", retries.backoff, PERIOD_MIN, PERIOD_MAX)?;
+        let first = retries.backoff.map_or(PERIOD_MIN, Period::get);
+        check_period("retries.backoff_max", retries.backoff_max, first, PERIOD_MAX)?;
+    }
+    if let Some(breaker) = &policy.breaker {
+        check_not_empty("breaker", breaker)?;
+        check_positive("breaker.failures", breaker.failures)?;
+        check_period("breaker.open_for", breaker.open_for, PERIOD_MIN, PERIOD_MAX)?;
+    }
+    if let Some(redelivery) = &policy.redelivery {
+        check_not_empty("redelivery", redelivery)?;
+        check_positive("redelivery.max_deliveries", redelivery.max_deliveries)?;
+        check_period("redelivery.lease", redelivery.lease, LEASE_MIN, PERIOD_MAX)?;
+    }
+    Ok(())
+}
+
+fn check_routing(policy: &Policy) -> Checked {
+    require(policy.split.len() <= SPLITS_MAX, "split", format!("it has at most {SPLITS_MAX} entries"))?;
+    let mut total = 0;
+    for (at, split) in policy.split.iter().enumerate() {
+        let path = |key: &str| format!("split.{at}.{key}");
+        split.topic.parse::<TopicName>().map_err(|error| violation(&path("topic"), error))?;
+        require(split.percent.is_some() || split.when.is_some(), &path(""), "an entry needs `percent` or `when`")?;
+        match &split.when {
+            Some(when) => drop(when.parse::<Filter>().map_err(|error| violation(&path("when"), error))?),
+            None => total += split.percent.map_or(0, Percent::per_million),
+        }
+        let sum = format!("the entries add up to {} percent, and 100 is the most", f64::from(total) / 10_000.0);
+        require(total <= Percent::ALL.per_million(), &path("percent"), sum)?;
+    }
+    if let Some(shadow) = &policy.shadow {
+        shadow.topic.parse::<TopicName>().map_err(|error| violation("shadow.topic", error))?;
+    }
+    let is_target = |pattern: &NamePattern| targets(policy).any(|target| target == pattern.as_str());
+    let key = if policy.split.is_empty() { "shadow" } else { "split" };
+    let cycle = "it would form a cycle: each topic that the policy selects is one of its own targets";
+    require(policy.topics.is_empty() || !policy.topics.iter().all(is_target), key, cycle)
+}
+
+fn check_rate_limit(policy: &Policy, limit: &RateLimit) -> Checked {
+    let mut limits = limit.clone();
+    limits.per = None;
+    check_not_empty("rate_limit", &limits)?;
+    for (key, value) in [
+        ("publish_records_per_second", limit.publish_records_per_second),
+        ("publish_bytes_per_second", limit.publish_bytes_per_second),
+        ("consume_records_per_second", limit.consume_records_per_second),
+        ("consume_bytes_per_second", limit.consume_bytes_per_second),
+        ("connections", limit.connections.map(u64::from)),
+    ] {
+        check_positive(&format!("rate_limit.{key}"), value)?;
+    }
+    require(policy.groups.is_empty(), "rate_limit", "it can never apply: limits hold per topic or principal, not group")
+}
+
+fn check_fault(policy: &Policy, fault: &Fault) -> Checked {
+    check_period("fault.expires_after", Some(fault.expires_after), PERIOD_MIN, FAULT_DURATION_MAX)?;
+    check_period("fault.delay", fault.delay, PERIOD_MIN, FAULT_DURATION_MAX)?;
+    require(fault.delay.is_some() || fault.delay_percent.is_none(), "fault.delay_percent", "it needs a `delay`")?;
+    let acts = fault.delay.is_some() || fault.abort_percent.is_some() || fault.duplicate_percent.is_some();
+    require(acts, "fault", "it injects nothing: add `delay`, `abort_percent` or `duplicate_percent`")?;
+    let on_publish = matches!(fault.applies_to, Some(FaultTarget::Publish | FaultTarget::Both));
+    require(policy.groups.is_empty() || !on_publish, "fault.applies_to", ONLY_PRODUCERS)
+}
+
+fn check_canary(policy: &Policy, canary: &Canary) -> Checked {
+    canary.group.parse::<GroupName>().map_err(|error| violation("canary.group", error))?;
+    let is_selected = policy.groups.is_empty() || policy.groups.iter().any(|pattern| pattern.matches(&canary.group));
+    require(is_selected, "canary.group", "it can never apply: `groups` does not select this group")?;
+    require(!canary.version.is_empty(), "canary.version", "it is empty")
+}

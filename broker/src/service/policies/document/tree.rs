@@ -1,0 +1,190 @@
+//! Parses YAML, and so JSON, into trees whose nodes know their line.
+//!
+//! Depth and size are checked before a node is built. An alias counts as a copy of what it refers to.
+
+use std::{collections::BTreeMap, rc::Rc};
+
+use busbar_proto::policy::limits::{DOCUMENTS_PER_FILE_MAX, TEXT_BYTES_MAX};
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, Span, StrInput};
+
+use super::{Problem, quoted};
+
+/// Levels of lists and mappings. A valid document has three.
+const DEPTH_MAX: usize = 8;
+/// The size of a file with its aliases expanded: one for each node, plus the bytes of its scalars.
+const EXPANDED_SIZE_MAX: usize = 2 * TEXT_BYTES_MAX;
+
+/// One document of a file.
+pub(super) struct Tree {
+    pub(super) root: Node,
+    /// Its part of the file, with the comments around it.
+    pub(super) text: String,
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Node {
+    pub(super) line: usize,
+    pub(super) value: Rc<Value>,
+}
+
+#[derive(Debug)]
+pub(super) enum Value {
+    /// Nothing is written where a value belongs.
+    Blank,
+    Null,
+    Scalar(String),
+    List(Vec<Node>),
+    Mapping(Vec<Entry>),
+}
+
+#[derive(Debug)]
+pub(super) struct Entry {
+    pub(super) key: String,
+    /// The line of the key.
+    pub(super) line: usize,
+    pub(super) value: Node,
+}
+
+impl Node {
+    /// The line of a path such as `split.0.topic`, or of as much of it as exists.
+    pub(super) fn line_of(&self, path: &str) -> usize {
+        let (step, rest) = path.split_once('.').unwrap_or((path, ""));
+        let found = match &*self.value {
+            Value::Mapping(entries) => entries.iter().find(|entry| entry.key == step).map(|e| (e.line, &e.value)),
+            Value::List(items) => step.parse().ok().and_then(|at: usize| items.get(at)).map(|item| (item.line, item)),
+            _ => None,
+        };
+        found.map_or(self.line, |(line, node)| if rest.is_empty() { line } else { node.line_of(rest) })
+    }
+}
+
+/// The documents of `text`, except empty ones.
+pub(super) fn parse(text: &str) -> Result<Vec<Tree>, Problem> {
+    let mut reader = Reader { parser: Parser::new_from_str(text), anchors: BTreeMap::new(), size: 0 };
+    // Each document's root, and the line at which its text starts.
+    let mut roots = Vec::new();
+    loop {
+        let start = match reader.next()? {
+            (Event::StreamEnd { .. }, _) => break,
+            (Event::DocumentStart { .. }, span) if !roots.is_empty() => span.start.line(),
+            (Event::DocumentStart { .. }, _) => 1,
+            _ => continue,
+        };
+        let first = reader.next()?;
+        let root = reader.node(first, 0)?;
+        if !matches!(*root.value, Value::Blank) {
+            roots.push((root, start));
+        }
+        if roots.len() > DOCUMENTS_PER_FILE_MAX {
+            return Err(Problem::new(format!("a file has at most {DOCUMENTS_PER_FILE_MAX} documents")).at(start));
+        }
+    }
+    let ends = roots.iter().skip(1).map(|(_, start)| *start).chain([usize::MAX]);
+    let tree = |((root, start), end): (&(Node, usize), usize)| Tree {
+        root: root.clone(),
+        text: text.split_inclusive('\n').take(end - 1).skip(start - 1).collect(),
+    };
+    Ok(roots.iter().zip(ends).map(tree).collect())
+}
+
+struct Reader<'a> {
+    parser: Parser<'a, StrInput<'a>>,
+    /// The value and the expanded size of each anchor.
+    anchors: BTreeMap<usize, (Rc<Value>, usize)>,
+    size: usize,
+}
+
+impl<'a> Reader<'a> {
+    fn next(&mut self) -> Result<(Event<'a>, Span), Problem> {
+        loop {
+            match self.parser.next_event() {
+                Some(Ok((Event::Comment { .. }, _))) => {}
+                Some(Ok(event)) => return Ok(event),
+                Some(Err(error)) => {
+                    let (line, column) = (error.marker().line(), error.marker().col() + 1);
+                    return Err(
+                        Problem::new(format!("invalid YAML or JSON at column {column}: {}", error.info())).at(line)
+                    );
+                }
+                None => return Err(Problem::new("the file ends inside a document")),
+            }
+        }
+    }
+
+    /// Reads the node that starts with this event.
+    fn node(&mut self, (event, span): (Event<'a>, Span), depth: usize) -> Result<Node, Problem> {
+        let (line, size_before, anchor) = (span.start.line(), self.size, event.anchor_id());
+        let fail = |message: &str| Err(Problem::new(message).at(line));
+        if depth > DEPTH_MAX {
+            return fail(&format!("lists and mappings are nested more than {DEPTH_MAX} deep"));
+        }
+        if let Some(tag) = event.tag().filter(|tag| !tag.is_yaml_core_schema()) {
+            return fail(&format!(
+                "the tag {} is not supported: quote a text that starts with !",
+                quoted(&tag.original())
+            ));
+        }
+        self.grow(1 + event.scalar().map_or(0, |(text, _)| text.len()), line)?;
+        let value = match event {
+            Event::Alias { anchor_id, .. } => {
+                let Some((value, size)) = self.anchors.get(&anchor_id).cloned() else {
+                    return fail("an alias refers to a value that contains it");
+                };
+                self.grow(size, line)?;
+                value
+            }
+            Event::Scalar { value, style, .. } => Rc::new(scalar(&value, style)),
+            Event::SequenceStart { .. } => Rc::new(self.list(depth + 1)?),
+            Event::MappingStart { .. } => Rc::new(self.mapping(depth + 1)?),
+            _ => return fail("a value is missing"),
+        };
+        if let Some(anchor) = anchor {
+            self.anchors.insert(anchor, (value.clone(), self.size - size_before));
+        }
+        Ok(Node { line, value })
+    }
+
+    fn grow(&mut self, size: usize, line: usize) -> Result<(), Problem> {
+        self.size += size;
+        match self.size <= EXPANDED_SIZE_MAX {
+            true => Ok(()),
+            false => Err(Problem::new(format!("aliases expand the file beyond {EXPANDED_SIZE_MAX} bytes")).at(line)),
+        }
+    }
+
+    fn list(&mut self, depth: usize) -> Result<Value, Problem> {
+        let mut items = Vec::new();
+        loop {
+            match self.next()? {
+                (Event::SequenceEnd { .. }, _) => return Ok(Value::List(items)),
+                event => items.push(self.node(event, depth)?),
+            }
+        }
+    }
+
+    fn mapping(&mut self, depth: usize) -> Result<Value, Problem> {
+        let mut entries = Vec::new();
+        let mut lines = BTreeMap::new();
+        loop {
+            let Node { line, value: key } = match self.next()? {
+                (Event::MappingEnd { .. }, _) => return Ok(Value::Mapping(entries)),
+                event => self.node(event, depth)?,
+            };
+            let Value::Scalar(key) = &*key else { return Err(Problem::new("a key must be a word").at(line)) };
+            if let Some(first) = lines.insert(key.clone(), line) {
+                return Err(Problem::new(format!("duplicate key {}: it is also in line {first}", quoted(key))).at(line));
+            }
+            let event = self.next()?;
+            entries.push(Entry { key: key.clone(), line, value: self.node(event, depth)? });
+        }
+    }
+}
+
+/// The type of a field decides what a scalar means, so `version: 2` is a text and `topics: [no]` a name.
+fn scalar(text: &str, style: ScalarStyle) -> Value {
+    match text {
+        _ if style.is_omitted() => Value::Blank,
+        "~" | "null" | "Null" | "NULL" if style.is_plain() => Value::Null,
+        _ => Value::Scalar(text.to_owned()),
+    }
+}

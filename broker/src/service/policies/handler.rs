@@ -1,0 +1,217 @@
+//! Administration of policies. Every call needs [`Access::Admin`]: a policy can redirect any topic's records.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_machine::catalog::{
+    Access, Command, FeatureLevel, Outcome, Policies, PolicyAction, PolicyCommand, PolicyOutcome, PolicyVersion,
+};
+use busbar_proto::{ErrorCode, Reason, Refusal, ops};
+
+use super::{clients::Clients, document, watch::PolicyWatch};
+use crate::{
+    cluster::{COMMAND_BYTES_MAX, LocalNode},
+    service::{RequestContext, audit::Audit, authentication::Authenticator, authorization::Authorizer},
+};
+
+/// How long this node waits to apply a change that the catalog's leader has committed.
+const APPLIED_WAIT: Duration = Duration::from_secs(10);
+/// How long a caller may wait for a revision that this node lacks.
+const REVISION_WAIT: Duration = Duration::from_secs(1);
+
+/// Changes policies through the catalog, and reads them from this node's copy.
+pub(crate) struct PolicyHandler {
+    node: Arc<LocalNode>,
+    authenticator: Arc<Authenticator>,
+    authorizer: Arc<Authorizer>,
+    audit: Arc<Audit>,
+    clients: Arc<Clients>,
+}
+
+impl PolicyHandler {
+    pub(crate) fn new(
+        node: Arc<LocalNode>,
+        authenticator: Arc<Authenticator>,
+        authorizer: Arc<Authorizer>,
+        audit: Arc<Audit>,
+    ) -> Self {
+        Self { node, authenticator, authorizer, audit, clients: Arc::default() }
+    }
+
+    /// Stores all documents of a file, or none.
+    pub(crate) async fn apply(
+        &self,
+        context: &RequestContext,
+        file: &[u8],
+        options: ops::PolicyChangeOptions,
+    ) -> Result<ops::PolicyChanges, Refusal> {
+        self.authorizer.authorize(context, Access::Admin)?;
+        let documents = document::read(file).and_then(|documents| match (documents.len(), options.expected_version) {
+            (2.., Some(_)) => Err(Refusal::new(Reason::InvalidArgument, "an expected version needs a single document")),
+            _ => Ok(documents),
+        });
+        let names: Vec<&str> = documents.iter().flatten().map(|document| document.name.as_str()).collect();
+        let names = names.join(",");
+        self.change(context, "policy.apply", &names, documents.map(PolicyAction::Apply), options).await
+    }
+
+    /// Applies an earlier version again.
+    pub(crate) async fn rollback(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        to: Option<u64>,
+        options: ops::PolicyChangeOptions,
+    ) -> Result<ops::PolicyChanges, Refusal> {
+        self.authorizer.authorize(context, Access::Admin)?;
+        let action = PolicyAction::Rollback { name: valid_name(name)?.to_owned(), to };
+        self.change(context, "policy.rollback", name, Ok(action), options).await
+    }
+
+    pub(crate) async fn delete(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        options: ops::PolicyChangeOptions,
+    ) -> Result<ops::PolicyChanges, Refusal> {
+        self.authorizer.authorize(context, Access::Admin)?;
+        let action = PolicyAction::Delete { name: valid_name(name)?.to_owned() };
+        self.change(context, "policy.delete", name, Ok(action), options).await
+    }
+
+    /// Runs or tries an action, and audits it under `verb` unless it is a dry run.
+    async fn change(
+        &self,
+        context: &RequestContext,
+        verb: &str,
+        names: &str,
+        action: Result<PolicyAction, Refusal>,
+        options: ops::PolicyChangeOptions,
+    ) -> Result<ops::PolicyChanges, Refusal> {
+        let command = action.and_then(|action| self.command(context, action, options.expected_version));
+        if options.dry_run {
+            return self.dry_run(command?).await;
+        }
+        let outcome = async { self.submit(command?).await }.await;
+        self.audit.change(context, verb, names, &outcome);
+        let outcome = outcome?;
+        self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.policies().revision() >= outcome.revision).await;
+        Ok(self.node.catalog.read(|catalog| describe(catalog.policies(), &outcome)))
+    }
+
+    fn command(
+        &self,
+        context: &RequestContext,
+        action: PolicyAction,
+        expected_version: Option<u64>,
+    ) -> Result<PolicyCommand, Refusal> {
+        let (author, now_ms) = (context.caller.principal().to_owned(), self.node.clock.unix_ms());
+        let command = PolicyCommand { number: rand::random(), author, now_ms, expected_version, action };
+        let bytes = Command::Policies(command.clone()).encode().len();
+        if bytes > COMMAND_BYTES_MAX {
+            let message =
+                format!("the documents take {bytes} bytes when stored, and one change {COMMAND_BYTES_MAX} at most");
+            return Err(Refusal::new(Reason::InvalidArgument, message));
+        }
+        Ok(command)
+    }
+
+    async fn submit(&self, command: PolicyCommand) -> Result<PolicyOutcome, Refusal> {
+        match self.node.catalog.submit(Command::Policies(command)).await? {
+            Outcome::Policies(outcome) => Ok(outcome),
+            other => Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}"))),
+        }
+    }
+
+    async fn dry_run(&self, command: PolicyCommand) -> Result<ops::PolicyChanges, Refusal> {
+        self.node.catalog.require_level(FeatureLevel::V3).await?;
+        let (policies, outcome) = self.node.catalog.read(|catalog| catalog.policies().after(command, catalog))?;
+        Ok(describe(&policies, &outcome))
+    }
+
+    pub(crate) fn list(&self, context: &RequestContext) -> Result<ops::ListPoliciesResponse, Refusal> {
+        self.authorizer.authorize(context, Access::Admin)?;
+        let mut response = ops::ListPoliciesResponse::default();
+        response.time_ms = self.node.clock.unix_ms();
+        self.node.catalog.read(|catalog| {
+            response.revision = catalog.policies().revision();
+            response.policies = catalog.policies().in_force().map(|version| view(version)).collect();
+        });
+        Ok(response)
+    }
+
+    /// The versions that are kept of a policy, oldest first.
+    pub(crate) fn history(&self, context: &RequestContext, name: &str) -> Result<Vec<ops::PolicyVersion>, Refusal> {
+        self.authorizer.authorize(context, Access::Admin)?;
+        let name = valid_name(name)?;
+        self.node.catalog.read(|catalog| {
+            let versions: Vec<_> = catalog.policies().versions(name).map(|version| view(version)).collect();
+            if versions.is_empty() { Err(catalog.policies().not_found(name)) } else { Ok(versions) }
+        })
+    }
+
+    /// Waits briefly for a revision, and returns this node's.
+    pub(crate) async fn await_revision(&self, context: &RequestContext, revision: u64) -> Result<u64, Refusal> {
+        self.authorizer.authorize(context, Access::Admin)?;
+        self.node.catalog.wait_until(REVISION_WAIT, |catalog| catalog.policies().revision() >= revision).await;
+        Ok(self.revision())
+    }
+
+    /// The clients that watch on this node.
+    pub(crate) fn clients(&self, context: &RequestContext) -> Result<ops::ListPolicyClientsResponse, Refusal> {
+        self.authorizer.authorize(context, Access::Admin)?;
+        let mut response = self.clients.list();
+        (response.node, response.revision) = (self.node.id().get(), self.revision());
+        Ok(response)
+    }
+
+    /// Starts a client's watch. It needs no right, because it shows only what the caller may see.
+    pub(crate) fn watch(&self, context: RequestContext) -> PolicyWatch {
+        let registration = self.clients.register(&context);
+        PolicyWatch::new(self.node.clone(), self.authenticator.clone(), self.authorizer.clone(), context, registration)
+    }
+
+    fn revision(&self) -> u64 {
+        self.node.catalog.read(|catalog| catalog.policies().revision())
+    }
+}
+
+fn valid_name(name: &str) -> Result<&str, Refusal> {
+    let unknown = || {
+        ErrorCode::NotFound.refusal(format!("no policy can have the name '{:.80}'", name.escape_debug().to_string()))
+    };
+    document::is_policy_name(name).then_some(name).ok_or_else(unknown)
+}
+
+/// Adds the documents to an outcome. A version that this node lacks has only its number.
+fn describe(policies: &Policies, outcome: &PolicyOutcome) -> ops::PolicyChanges {
+    let mut described = ops::PolicyChanges::default();
+    described.revision = outcome.revision;
+    for change in &outcome.changes {
+        let find = |number: u64| {
+            let stored = policies.versions(&change.name).find(|stored| stored.version == number);
+            let mut version = stored.map(|stored| view(stored)).unwrap_or_default();
+            (version.name, version.version) = (change.name.clone(), number);
+            version
+        };
+        let mut entry = ops::PolicyChange::default();
+        (entry.name, entry.before, entry.after) =
+            (change.name.clone(), change.before.map(find), change.after.map(find));
+        described.changes.push(entry);
+    }
+    described
+}
+
+fn view(stored: &PolicyVersion) -> ops::PolicyVersion {
+    let mut version = ops::PolicyVersion::default();
+    version.name = stored.document.name.clone();
+    version.version = stored.version;
+    version.document = stored.document.json.clone();
+    version.text = stored.document.text.clone();
+    version.applied_at_ms = stored.applied.at_ms;
+    version.author = stored.applied.author.clone();
+    version.rollback_of = stored.rollback_of;
+    if let Some(deleted) = &stored.deleted {
+        (version.deleted_at_ms, version.deleted_by) = (Some(deleted.at_ms), deleted.author.clone());
+    }
+    version
+}

@@ -1,0 +1,198 @@
+//! The policies that a client runs. Producers and consumers read them here and watch for changes.
+//!
+//! One stream keeps them current. It runs while anything holds a receiver from [`PolicyStore::watch`], so a receiver
+//! must not be stored in the [`Cluster`]: the stream would keep a dropped client alive.
+
+mod stream;
+
+use std::sync::Arc;
+
+use busbar_proto::{
+    ANONYMOUS, Refusal, ops,
+    policy::{ActivePolicy, Policy, PolicyRef, PolicySet, Scope},
+};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, watch};
+
+use crate::{cluster::Cluster, error::ClientError, runtime::task::Kind};
+
+/// The last good policies from the cluster, and the principal that they are matched against.
+#[derive(Clone, Debug)]
+pub(crate) struct ClientPolicies {
+    pub(crate) set: Arc<PolicySet>,
+    pub(crate) principal: Arc<str>,
+}
+
+impl ClientPolicies {
+    /// The scope of this client's producer or consumer of `topic`.
+    pub(crate) fn scope<'a>(&'a self, topic: &'a str, group: Option<&'a str>) -> Scope<'a> {
+        Scope::new(topic, &self.principal, group)
+    }
+}
+
+/// The state of the stream.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Phase {
+    Stopped,
+    /// No node has responded since it started, so the policies may be old.
+    Loading,
+    /// A node has sent its policies, or is too old to have any.
+    Loaded,
+    /// A node has refused the client's credentials.
+    Denied(Refusal),
+}
+
+/// Holds the current [`ClientPolicies`].
+#[derive(Debug)]
+pub(crate) struct PolicyStore {
+    current: watch::Sender<ClientPolicies>,
+    phase: watch::Sender<Phase>,
+    /// The documents of the current revision that could not be read.
+    skipped: Mutex<Vec<PolicyRef>>,
+    /// Why the last stream ended.
+    last_error: Mutex<String>,
+    /// The client has started to use another topic.
+    new_topic: Notify,
+}
+
+impl Default for PolicyStore {
+    fn default() -> Self {
+        Self {
+            current: watch::Sender::new(ClientPolicies { set: Arc::default(), principal: ANONYMOUS.into() }),
+            phase: watch::Sender::new(Phase::Stopped),
+            skipped: Mutex::default(),
+            last_error: Mutex::default(),
+            new_topic: Notify::new(),
+        }
+    }
+}
+
+impl PolicyStore {
+    /// Starts the stream unless it runs. The receiver keeps it running.
+    pub(crate) fn start(cluster: &Arc<Cluster>) -> watch::Receiver<ClientPolicies> {
+        let receiver = cluster.policies.watch();
+        let mut was_stopped = false;
+        cluster.policies.phase.send_modify(|phase| {
+            was_stopped = *phase == Phase::Stopped;
+            if *phase != Phase::Loaded {
+                *phase = Phase::Loading;
+            }
+        });
+        if was_stopped {
+            let owned = cluster.clone();
+            cluster.tasks.spawn(Kind::PolicyWatch, async move {
+                tokio::select! {
+                    biased;
+                    () = owned.policies.stop_when_unused() => {}
+                    () = stream::run(&owned) => {}
+                }
+            });
+        }
+        receiver
+    }
+
+    /// Waits until the policies have this revision, if the stream runs.
+    pub(crate) async fn reached(&self, revision: u64) {
+        if *self.phase.borrow() != Phase::Stopped {
+            drop(self.watch().wait_for(|policies| policies.set.revision() >= revision).await);
+        }
+    }
+
+    /// The current policies, and each change.
+    pub(crate) fn watch(&self) -> watch::Receiver<ClientPolicies> {
+        self.current.subscribe()
+    }
+
+    /// Notifies the receivers only if something differs.
+    pub(crate) fn replace(&self, policies: ClientPolicies) {
+        self.current.send_if_modified(|current| {
+            let differs = current.set != policies.set || current.principal != policies.principal;
+            if differs {
+                *current = policies;
+            }
+            differs
+        });
+    }
+
+    /// Has the stream report the client's topics again.
+    pub(crate) fn report_topics(&self) {
+        self.new_topic.notify_one();
+    }
+
+    async fn stop_when_unused(&self) {
+        // Under the phase's lock, so that `start` either finds the stream stopped or is counted here.
+        let stop = |phase: &mut Phase| {
+            let is_unused = self.current.is_closed();
+            if is_unused {
+                *phase = Phase::Stopped;
+            }
+            is_unused
+        };
+        while !self.phase.send_if_modified(stop) {
+            self.current.closed().await;
+        }
+    }
+
+    /// Takes an update, unless its revision is lower than the current one.
+    fn accept(&self, update: ops::PolicyUpdate) -> bool {
+        let known = self.current.borrow().set.clone();
+        if update.revision < known.revision() {
+            return false;
+        }
+        let (mut policies, mut skipped) = (Vec::new(), Vec::new());
+        for version in update.policies {
+            match Policy::from_json(&version.document) {
+                Ok(policy) => {
+                    let active = ActivePolicy::new(policy, version.version, version.applied_at_ms);
+                    let same = known.policies().iter().find(|known| ***known == active);
+                    policies.push(same.cloned().unwrap_or_else(|| Arc::new(active)));
+                }
+                Err(error) => {
+                    let policy = PolicyRef::new(version.name, version.version);
+                    if !self.skipped.lock().contains(&policy) {
+                        tracing::warn!(%policy, %error, "skipping a policy that this client can't read; upgrade it");
+                    }
+                    skipped.push(policy);
+                }
+            }
+        }
+        *self.skipped.lock() = skipped;
+        let set = Arc::new(PolicySet::new(update.revision, policies));
+        self.replace(ClientPolicies { set, principal: update.principal.into() });
+        true
+    }
+
+    /// What this client runs.
+    fn report(&self) -> ops::PolicyReport {
+        let to_wire = |policy: &PolicyRef| {
+            let mut id = ops::PolicyId::default();
+            (id.name, id.version) = (policy.name.to_string(), policy.version);
+            id
+        };
+        let set = self.current.borrow().set.clone();
+        let mut report = ops::PolicyReport::default();
+        report.revision = set.revision();
+        report.running = set.policies().iter().map(|active| to_wire(&active.id)).collect();
+        report.skipped = self.skipped.lock().iter().map(to_wire).collect();
+        report.library = concat!(env!("CARGO_PKG_NAME"), " ", env!("CARGO_PKG_VERSION")).to_owned();
+        report
+    }
+}
+
+/// Waits until the started stream has brought the cluster's policies, or has found that the cluster has none.
+///
+/// # Errors
+/// No node sends them. To go on without them could send records to the wrong topic.
+pub(crate) async fn wait_loaded(cluster: &Cluster) -> Result<(), ClientError> {
+    let (mut phase, waited) = (cluster.policies.phase.subscribe(), cluster.request_timeout);
+    match tokio::time::timeout(waited, phase.wait_for(|phase| *phase != Phase::Loading)).await {
+        Ok(phase) => match phase.as_deref() {
+            Ok(Phase::Denied(refusal)) => Err(ClientError::Refused(refusal.clone())),
+            _ => Ok(()),
+        },
+        Err(_) => {
+            let last = cluster.policies.last_error.lock().clone();
+            Err(ClientError::Timeout { what: "read the policies".to_owned(), waited, last })
+        }
+    }
+}

@@ -1,0 +1,108 @@
+//! The stream behind a client's policies: WatchPolicies from one node, and from another when it breaks, goes silent,
+//! lags or is cut off. It uses the metadata connection, whose pings detect a frozen node within a second.
+
+use std::time::Duration;
+
+use busbar_proto::{
+    Refusal,
+    backoff::Backoff,
+    limits,
+    ops::{self, policies_client::PoliciesClient},
+};
+use tokio::{sync::watch, time::Instant};
+use tokio_stream::wrappers::WatchStream;
+use tonic::{Code, Status};
+
+use super::Phase;
+use crate::cluster::{Cluster, address::Address};
+
+/// The delay before the next node is tried.
+const BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_millis(500));
+/// The timeout for a stream's first update. Each failed round over all nodes doubles it.
+const FIRST_UPDATE_TIMEOUT: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(8));
+/// A stream that lasted this long was healthy. A node that is cut off ends its streams sooner.
+const HEALTHY_AFTER: Duration = Duration::from_secs(2);
+/// How often a broker without policies is asked again. It may have been upgraded.
+const OLD_BROKER_DELAY: Duration = Duration::from_secs(1);
+/// How long refused credentials are not tried again, unless another producer or consumer starts.
+const DENIED_DELAY: Duration = Duration::from_secs(10);
+/// The topics that a report names.
+const REPORTED_TOPICS_MAX: usize = 8;
+
+/// Runs until it is dropped.
+pub(super) async fn run(cluster: &Cluster) {
+    let store = &cluster.policies;
+    let (mut backoff, mut timeout) = (BACKOFF, FIRST_UPDATE_TIMEOUT);
+    loop {
+        for address in cluster.candidates() {
+            let mut first_update = None;
+            let Err(status) = follow(cluster, &address, timeout.delay(), &mut first_update).await;
+            tracing::debug!(%address, %status, "policy stream ended");
+            *store.last_error.lock() = format!("{address}: {}", status.message());
+            if let Some(at) = first_update {
+                timeout.reset();
+                if cluster.env.now().saturating_duration_since(at) >= HEALTHY_AFTER {
+                    backoff.reset();
+                }
+            }
+            match (status.code(), Refusal::from_status(&status)) {
+                // A cluster with an old node has no policies.
+                (Code::Unimplemented, _) => {
+                    store.phase.send_replace(Phase::Loaded);
+                    tokio::time::sleep(OLD_BROKER_DELAY).await;
+                }
+                // A stream that ended when its token expired is opened again at once, with the next token.
+                (Code::Unauthenticated | Code::PermissionDenied, Some(refusal)) if first_update.is_none() => {
+                    store.phase.send_replace(Phase::Denied(refusal));
+                    let mut phase = store.phase.subscribe();
+                    drop(tokio::time::timeout(DENIED_DELAY, phase.wait_for(|phase| *phase == Phase::Loading)).await);
+                }
+                _ => tokio::time::sleep(backoff.next_jittered(cluster.env.random(), None)).await,
+            }
+        }
+        timeout.next_delay();
+    }
+}
+
+/// Reads one stream from one node until it fails. Sets `first_update` to the time of the first update that it takes.
+async fn follow(
+    cluster: &Cluster,
+    address: &Address,
+    timeout: Duration,
+    first_update: &mut Option<Instant>,
+) -> Result<std::convert::Infallible, Status> {
+    let store = &cluster.policies;
+    let (channel, _permit) =
+        cluster.pool.metadata_stream(address).map_err(|error| Status::unavailable(error.to_string()))?;
+    let mut stub = PoliciesClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
+    let (reports, latest) = watch::channel(report(cluster));
+    let open = async {
+        let mut updates = stub.watch_policies(WatchStream::new(latest)).await?.into_inner();
+        Ok::<_, Status>((updates.message().await?, updates))
+    };
+    let silent = |_| Status::deadline_exceeded("the node has not responded");
+    let (mut update, mut updates) = tokio::time::timeout(timeout, open).await.map_err(silent)??;
+    loop {
+        let is_taken = store.accept(update.ok_or_else(|| Status::unavailable("the node closed the stream"))?);
+        // A node that lags shows that the client's policies are at least as new.
+        store.phase.send_replace(Phase::Loaded);
+        if !is_taken {
+            return Err(Status::unavailable("the node has older policies than this client"));
+        }
+        first_update.get_or_insert_with(|| cluster.env.now());
+        update = loop {
+            reports.send_replace(report(cluster));
+            tokio::select! {
+                biased;
+                update = updates.message() => break update?,
+                () = store.new_topic.notified() => {}
+            }
+        };
+    }
+}
+
+fn report(cluster: &Cluster) -> ops::PolicyReport {
+    let mut report = cluster.policies.report();
+    report.topics = cluster.topics.lock().first_names(REPORTED_TOPICS_MAX);
+    report
+}

@@ -1,0 +1,280 @@
+//! Administration of policies, and the view of those that a client runs.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{
+    ErrorCode, Reason, Refusal, limits,
+    ops::{self, policies_client::PoliciesClient},
+    policy::{PolicySet, limits::FILE_BYTES_MAX},
+    v1,
+};
+use bytes::Bytes;
+use futures::future::join_all;
+use tokio::sync::watch;
+use tonic::{Code, Response, Status};
+
+use crate::{
+    cluster::{
+        Call, Cluster, Repeat,
+        address::Address,
+        channel::Channel,
+        policies::{self, ClientPolicies, PolicyStore},
+        pool,
+    },
+    error::ClientError,
+};
+
+/// The timeout for a change, which the catalog's leader must replicate first.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// How long a change waits for the other nodes to have it. One that takes longer does not fail the change.
+const SPREAD_TIMEOUT: Duration = Duration::from_millis(500);
+/// How long each node has to list its clients.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Applies, lists and deletes policies; see [`Admin::policies`](crate::Admin::policies). Cheap to clone.
+///
+/// A change returns when the nodes that respond have it, so a producer or consumer that starts afterwards runs it. Until
+/// all nodes run a version that has policies, changes fail with [`Reason::FailedPrecondition`].
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// let policies = client.admin().policies();
+/// let document = "{name: orders, topics: [orders], timeouts: {delivery: 10s}}";
+/// policies.clone().dry_run(true).apply(document).await?;
+/// policies.apply(document).await?;
+/// println!("version {}", policies.get("orders").await?.version);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Policies {
+    cluster: Arc<Cluster>,
+    options: ops::PolicyChangeOptions,
+}
+
+/// One node's part of [`Policies::status`].
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct NodePolicyStatus {
+    /// The node's id.
+    pub node: u64,
+    /// The clients that get their policies from it, or why it did not list them.
+    pub clients: Result<ops::ListPolicyClientsResponse, ClientError>,
+}
+
+impl Policies {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster, options: ops::PolicyChangeOptions::default() }
+    }
+
+    /// Makes this handle's changes run all checks and return their result, but store nothing.
+    #[must_use]
+    pub fn dry_run(mut self, dry_run: bool) -> Self {
+        self.options.dry_run = dry_run;
+        self
+    }
+
+    /// Makes this handle's changes fail with [`ErrorCode::VersionConflict`] unless this version of the policy is in
+    /// force; 0 = unless none is.
+    #[must_use]
+    pub fn expect_version(mut self, version: impl Into<Option<u64>>) -> Self {
+        self.options.expected_version = version.into();
+        self
+    }
+
+    /// Stores the documents of a YAML or JSON file: all of them or none. An unchanged document gets no new version,
+    /// unless its fault has expired.
+    ///
+    /// # Errors
+    /// [`Reason::InvalidArgument`] names the line of a mistake. [`Reason::FailedPrecondition`]: a topic is missing, or
+    /// the policy conflicts with another.
+    pub async fn apply(&self, file: impl AsRef<[u8]>) -> Result<ops::PolicyChanges, ClientError> {
+        let mut request = ops::ApplyPoliciesRequest::default();
+        // One byte too many is enough for the broker to refuse the file and state its limit.
+        let file = file.as_ref();
+        request.file = Bytes::copy_from_slice(&file[..file.len().min(FILE_BYTES_MAX + 1)]);
+        request.options = Some(self.options);
+        let request = &request;
+        self.change("apply the policy", |mut stub| async move { stub.apply_policies(request.clone()).await }).await
+    }
+
+    /// Applies an earlier version again, as a new version. The default is the version before the one in force, or the
+    /// last one of a deleted policy.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`]; the errors of [`Self::apply`].
+    pub async fn rollback(&self, name: impl Into<String>, to: Option<u64>) -> Result<ops::PolicyChanges, ClientError> {
+        let mut request = ops::RollbackPolicyRequest::default();
+        (request.name, request.to_version, request.options) = (name.into(), to, Some(self.options));
+        let request = &request;
+        self.change("roll the policy back", |mut stub| async move { stub.rollback_policy(request.clone()).await }).await
+    }
+
+    /// Ends a policy. Its history stays, so [`Self::rollback`] can restore it.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`].
+    pub async fn delete(&self, name: impl Into<String>) -> Result<ops::PolicyChanges, ClientError> {
+        let mut request = ops::DeletePolicyRequest::default();
+        (request.name, request.options) = (name.into(), Some(self.options));
+        let request = &request;
+        self.change("delete the policy", |mut stub| async move { stub.delete_policy(request.clone()).await }).await
+    }
+
+    /// The policies in force.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub async fn list(&self) -> Result<ops::ListPoliciesResponse, ClientError> {
+        let request = ops::ListPoliciesRequest::default();
+        self.call(self.read("list policies"), |mut stub| async move { stub.list_policies(request).await }).await
+    }
+
+    /// The version of a policy that is in force.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`].
+    pub async fn get(&self, name: impl Into<String>) -> Result<ops::PolicyVersion, ClientError> {
+        let name = name.into();
+        let last = self.history(&name).await?.pop().filter(|last| last.deleted_at_ms.is_none());
+        last.ok_or_else(|| ClientError::Refused(ErrorCode::NotFound.refusal(format!("policy '{name}' was deleted"))))
+    }
+
+    /// The versions that are kept of a policy, oldest first. It may be deleted.
+    ///
+    /// # Errors
+    /// [`ErrorCode::NotFound`].
+    pub async fn history(&self, name: impl Into<String>) -> Result<Vec<ops::PolicyVersion>, ClientError> {
+        let mut request = ops::GetPolicyHistoryRequest::default();
+        request.name = name.into();
+        let (request, call) = (&request, self.read("read a policy"));
+        Ok(self.call(call, |mut stub| async move { stub.get_policy_history(request.clone()).await }).await?.versions)
+    }
+
+    /// Asks every node which clients get their policies from it, and what they run.
+    ///
+    /// # Errors
+    /// No node lists its clients.
+    pub async fn status(&self) -> Result<Vec<NodePolicyStatus>, ClientError> {
+        let call = Call { what: "list the clients' policies", repeat: Repeat::Safe, timeout: STATUS_TIMEOUT };
+        // No topic can have these names. No name would return all topics, and a single one an error.
+        let request = || v1::MetadataRequest { topics: vec![String::new(), " ".to_owned()] };
+        let list_nodes = |channel| async move { pool::broker(channel).metadata(request()).await };
+        let nodes = self.cluster.call(self.read("list the nodes"), list_nodes).await?.nodes;
+        let ask = |node: v1::Node| async move {
+            let send = |channel: Channel| async move {
+                let request = ops::ListPolicyClientsRequest::default();
+                let response =
+                    stub(channel.only(busbar_proto::NodeId::new(node.id))).list_policy_clients(request).await;
+                response.map_err(|status| explain_old_broker(call, status))
+            };
+            let clients = async { self.cluster.call_at(call, &node.address.parse::<Address>()?, send).await }.await;
+            NodePolicyStatus { node: node.id, clients }
+        };
+        let statuses = join_all(nodes.into_iter().map(ask)).await;
+        let errors: Vec<_> = statuses.iter().filter_map(|status| status.clients.as_ref().err()).collect();
+        // A refusal says more than an unreachable node.
+        match errors.iter().max_by_key(|error| error.reason().is_some()) {
+            Some(&error) if errors.len() == statuses.len() => Err(error.clone()),
+            _ => Ok(statuses),
+        }
+    }
+
+    fn read(&self, what: &'static str) -> Call {
+        Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
+    }
+
+    async fn change<F>(
+        &self,
+        what: &'static str,
+        send: impl Fn(PoliciesClient<Channel>) -> F,
+    ) -> Result<ops::PolicyChanges, ClientError>
+    where
+        F: Future<Output = Result<Response<ops::PolicyChanges>, Status>>,
+    {
+        if self.options.dry_run {
+            return self.call(self.read(what), send).await;
+        }
+        let changes = self.call(Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }, send).await?;
+        drop(tokio::time::timeout(SPREAD_TIMEOUT, self.await_revision(changes.revision)).await);
+        Ok(changes)
+    }
+
+    /// Waits until each reachable node, and this client, has the revision.
+    async fn await_revision(&self, revision: u64) {
+        let mut request = ops::AwaitPolicyRevisionRequest::default();
+        request.revision = revision;
+        let channels = self.cluster.members().into_iter().filter_map(|node| self.cluster.pool.channel(&node).ok());
+        join_all(channels.map(|channel| async move { stub(channel).await_policy_revision(request).await })).await;
+        self.cluster.policies.reached(revision).await;
+    }
+
+    async fn call<T, F>(&self, call: Call, send: impl Fn(PoliciesClient<Channel>) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let send = |channel| {
+            let response = send(stub(channel));
+            async move { response.await.map_err(|status| explain_old_broker(call, status)) }
+        };
+        self.cluster.call(call, send).await
+    }
+}
+
+fn stub(channel: Channel) -> PoliciesClient<Channel> {
+    PoliciesClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
+}
+
+fn explain_old_broker(call: Call, status: Status) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    let message = format!("the broker's version is too old to {}: upgrade all nodes", call.what);
+    Refusal::new(Reason::FailedPrecondition, message).to_status()
+}
+
+/// The policies that a client runs; see [`Client::policies`](crate::Client::policies). They are kept current while this
+/// handle, a producer or a consumer of the client exists.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// let mut running = client.policies().await?;
+/// loop {
+///     for active in running.current().policies() {
+///         println!("{} runs {}", running.principal(), active.id);
+///     }
+///     running.changed().await;
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug)]
+pub struct RunningPolicies {
+    current: watch::Receiver<ClientPolicies>,
+}
+
+impl RunningPolicies {
+    pub(crate) async fn open(cluster: &Arc<Cluster>) -> Result<Self, ClientError> {
+        let mut current = PolicyStore::start(cluster);
+        policies::wait_loaded(cluster).await?;
+        current.mark_unchanged();
+        Ok(Self { current })
+    }
+
+    /// The policies that can apply to this client, without the names that it may not see.
+    pub fn current(&self) -> Arc<PolicySet> {
+        self.current.borrow().set.clone()
+    }
+
+    /// The client's principal, which a policy's `principals` are matched against.
+    pub fn principal(&self) -> Arc<str> {
+        self.current.borrow().principal.clone()
+    }
+
+    /// Waits for a change since this handle was created or this method last returned. Cancel safe.
+    pub async fn changed(&mut self) -> Arc<PolicySet> {
+        if self.current.changed().await.is_err() {
+            // The client's runtime has shut down.
+            std::future::pending::<()>().await;
+        }
+        self.current()
+    }
+}

@@ -1,0 +1,122 @@
+//! The fake's policies: tests set them, and clients watch them. Nothing is validated.
+
+use std::collections::BTreeMap;
+
+use busbar_client::{Reason, Refusal};
+use busbar_proto::{ANONYMOUS, ops};
+use serde_json::Value;
+use tokio::sync::mpsc;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming, codegen::BoxStream};
+
+use super::{Cluster, State, service::Service};
+
+#[derive(Default)]
+pub(crate) struct Policies {
+    pub(crate) revision: u64,
+    pub(crate) in_force: Vec<ops::PolicyVersion>,
+    /// The last version of each name.
+    versions: BTreeMap<String, u64>,
+    /// The principal that clients are told; `None` = anonymous.
+    pub(crate) principal: Option<String>,
+    /// While set, new streams are refused with this status.
+    pub(crate) refuse_with: Option<Status>,
+    /// This node has no contact with the catalog's leader.
+    pub(crate) cut_off: Option<u64>,
+    /// The node and the last report of each open stream.
+    pub(crate) streams: BTreeMap<usize, (u64, ops::PolicyReport)>,
+    /// Streams requested so far.
+    pub(crate) requests: usize,
+}
+
+impl Policies {
+    fn update(&self) -> ops::PolicyUpdate {
+        let mut update = ops::PolicyUpdate::default();
+        (update.revision, update.policies) = (self.revision, self.in_force.clone());
+        update.principal = self.principal.as_deref().unwrap_or(ANONYMOUS).to_owned();
+        update
+    }
+}
+
+impl Cluster {
+    /// Replaces all policies with these JSON documents, and waits until each client that watches them has them. A
+    /// document that differs from the one in force gets the next version of its name.
+    pub(crate) async fn set_policies(&self, documents: impl IntoIterator<Item = Value>) {
+        let revision = self.edit_all(|state| {
+            let (now_ms, policies) = (state.time_ms(), &mut state.policies);
+            let before = std::mem::take(&mut policies.in_force);
+            for document in documents {
+                let mut version = ops::PolicyVersion::default();
+                version.name = document["name"].as_str().expect("a policy has a name").to_owned();
+                (version.document, version.applied_at_ms) = (document.to_string(), now_ms);
+                let same = before.iter().find(|known| known.document == version.document).cloned();
+                policies.in_force.push(same.unwrap_or_else(|| {
+                    version.version =
+                        *policies.versions.entry(version.name.clone()).and_modify(|last| *last += 1).or_insert(1);
+                    version
+                }));
+            }
+            policies.revision += 1;
+            policies.revision
+        });
+        let have_it = |state: &mut State| {
+            state.policies.streams.values().all(|(_, report)| report.revision >= revision).then_some(())
+        };
+        crate::soon("the clients have the policies", self.shared.until(have_it)).await;
+    }
+}
+
+#[tonic::async_trait]
+impl ops::policies_server::Policies for Service {
+    async fn watch_policies(
+        &self,
+        request: Request<Streaming<ops::PolicyReport>>,
+    ) -> Result<Response<BoxStream<ops::PolicyUpdate>>, Status> {
+        let (id, refusal) = {
+            let policies = &mut self.shared.state.lock().policies;
+            policies.requests += 1;
+            if policies.refuse_with.is_none() {
+                policies.streams.insert(policies.requests, (self.node, ops::PolicyReport::default()));
+            }
+            (policies.requests, policies.refuse_with.clone())
+        };
+        self.shared.changed();
+        refusal.map_or(Ok(()), Err)?;
+        let (updates, stream) = mpsc::channel(8);
+        let service = self.clone();
+        tokio::spawn(async move {
+            serve(&service, id, request.into_inner(), updates).await;
+            service.shared.state.lock().policies.streams.remove(&id);
+            service.shared.changed();
+        });
+        Ok(Response::new(Box::pin(ReceiverStream::new(stream))))
+    }
+}
+
+async fn serve(
+    service: &Service,
+    id: usize,
+    mut reports: Streaming<ops::PolicyReport>,
+    updates: mpsc::Sender<Result<ops::PolicyUpdate, Status>>,
+) {
+    let mut sent = None;
+    loop {
+        let next = |state: &mut State| match state.policies.cut_off == Some(service.node) {
+            true => Some(Err(Status::from(Refusal::new(Reason::NoLeader, "this node is cut off")))),
+            false => Some(state.policies.update()).filter(|update| sent.as_ref() != Some(update)).map(Ok),
+        };
+        tokio::select! {
+            update = service.shared.until(next) => {
+                sent = update.clone().ok();
+                if updates.send(update).await.is_err() || sent.is_none() {
+                    return;
+                }
+            }
+            report = reports.message() => {
+                let Ok(Some(report)) = report else { return };
+                service.shared.state.lock().policies.streams.insert(id, (service.node, report));
+                service.shared.changed();
+            }
+        }
+    }
+}
