@@ -30,6 +30,7 @@ mod signals;
 mod subscribe;
 mod topic;
 mod units;
+mod user;
 mod view;
 
 use std::{future::Future, io, process::ExitCode};
@@ -76,6 +77,10 @@ enum Command {
     Group(group::Args),
     /// Apply, list and explain policies: timeouts, retries, limits, splits and faults for running clients
     Policy(policy::Args),
+    /// Create, list and delete users, and rotate their tokens
+    User(user::Args),
+    /// Show the principal that the cluster knows this client as
+    Whoami(user::CommonArgs),
     /// List, show and replay dead letters
     Dlq(dlq::Args),
     /// Verify or dump the stored logs of a stopped node, or export its records
@@ -105,6 +110,8 @@ fn main() -> ExitCode {
         Command::Cluster(args) => block_on(cluster::run(args)),
         Command::Group(args) => block_on(group::run(args)),
         Command::Policy(args) => block_on(policy::run(args)),
+        Command::User(args) => block_on(user::run(args)),
+        Command::Whoami(args) => block_on(user::whoami(args)),
         Command::Dlq(args) => block_on(dlq::run(args)),
         Command::Log(args) => log::run(args),
         Command::Health(args) => block_on(health::run(args)),

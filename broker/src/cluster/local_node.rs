@@ -15,7 +15,7 @@ use super::{
 use crate::{
     admission::Admission,
     config::Config,
-    env::{Clock, StateStore, Tasks},
+    env::{Clock, Net, StateStore, Tasks},
     partition::Replica,
     raft::{
         Registry,
@@ -34,6 +34,8 @@ pub(crate) struct LocalNode {
     pub(crate) engine: LogEngine,
     /// The file system of the data directory.
     pub(crate) files: Arc<dyn Vfs>,
+    /// The network, for connections to other services than nodes.
+    pub(crate) net: Arc<dyn Net>,
     /// Stores checkpoints.
     pub(crate) store: Arc<dyn StateStore>,
     /// The peer addresses of the other nodes.

@@ -76,7 +76,8 @@ impl Node {
         let seed_addresses: Vec<String> = config.cluster.join.iter().map(ToString::to_string).collect();
         engine.set_repair_source(wiring::repair_source(&identity, &addresses, &seed_addresses, &rpc));
         let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
-        let links = Arc::new(Links::new(identity.clone(), addresses.clone(), net, tasks.child(), reply_deadline));
+        let links =
+            Arc::new(Links::new(identity.clone(), addresses.clone(), net.clone(), tasks.child(), reply_deadline));
         Rollback::start(&links, disk.files(), &dir.log(), &engine, &tasks);
         let (registry, hooks) = (Arc::new(Registry::default()), Arc::new(PeerHandler::new(engine.clone())));
         let watch = wiring::watch_peers(&config, membership.node, &registry, &links, &clock, &tasks);
@@ -108,6 +109,7 @@ impl Node {
             serving: Serving::default(),
             advertised: listeners.advertised,
             files: disk.files(),
+            net,
             config,
             identity,
             clock,

@@ -17,6 +17,7 @@ use super::{
     producers::ProducerHandler,
     publish::PublishHandler,
     topics::TopicHandler,
+    users::UserHandler,
 };
 use crate::{
     cluster::{LocalNode, ReplicatedCatalog},
@@ -45,6 +46,7 @@ pub struct Broker {
     pub(crate) policies: PolicyHandler,
     pub(crate) describe: DescribeHandler,
     pub(crate) topics: TopicHandler,
+    pub(crate) users: UserHandler,
     pub(crate) cluster_admin: ClusterAdminHandler,
     /// Readiness, metrics and versions.
     pub monitoring: MonitoringHandler,
@@ -53,7 +55,7 @@ pub struct Broker {
 impl Broker {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
         let audit = Arc::new(Audit {});
-        let authenticator = Arc::new(Authenticator {});
+        let authenticator = Arc::new(Authenticator::new(node.clone(), audit.clone()));
         let authorizer = Arc::new(Authorizer {});
         Self {
             publish: PublishHandler::new(node.clone()),
@@ -68,6 +70,7 @@ impl Broker {
             topics: TopicHandler::new(node.clone()),
             cluster_admin: ClusterAdminHandler::new(node.clone()),
             monitoring: MonitoringHandler::new(node.clone()),
+            users: UserHandler::new(node.clone(), authorizer.clone(), audit.clone()),
             authenticator,
             authorizer,
             audit,

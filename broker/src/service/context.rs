@@ -10,6 +10,8 @@ use super::authentication::Caller;
 pub enum ClientProtocol {
     /// `busbar.v1` over gRPC.
     Grpc,
+    /// The HTTP port.
+    Http,
 }
 
 /// The caller of a request. A listener creates one for each call or stream and passes it to the handlers.

@@ -16,6 +16,7 @@
 //! | `placement` | rebalance; cancel moves and drains |
 //! | `views`, `replica_states` | the `v1` structs in those responses |
 //! | [`policies`] | policy documents, their administration and their distribution to clients |
+//! | `users` | administration of users; the caller's identity |
 //! | `peers` | requests from other nodes, except Raft's |
 //! | [`offline`] | read-only access to a stopped node's data directory |
 
@@ -38,6 +39,7 @@ pub(crate) mod producers;
 mod publish;
 mod replica_states;
 mod topics;
+mod users;
 pub(crate) mod validate;
 pub(crate) mod views;
 

@@ -200,6 +200,8 @@ pub enum Command {
         /// The node.
         node: NodeId,
     },
+    /// Creates or deletes a user, or replaces its token.
+    ChangeUser(super::UserCommand),
     /// Allocates a block of producer ids.
     AllocateProducerIds {
         /// The size of the block.
@@ -307,6 +309,11 @@ pub enum Outcome {
         /// Its id.
         node: NodeId,
     },
+    /// The user is as requested.
+    UserChanged {
+        /// The number of ACL rules that were removed with it.
+        rules_removed: u32,
+    },
     /// A block of producer ids is allocated to the proposer.
     ProducerIds {
         /// The first id of the block.
@@ -359,6 +366,7 @@ impl Command {
             | Self::FinishRebalance { .. }
             | Self::CancelRebalance { .. } => FeatureLevel::V2,
             Self::Policies(_) => FeatureLevel::V3,
+            Self::ChangeUser(_) => FeatureLevel::V3,
             Self::JoinNode { supports, .. } => *supports,
             // Its gate is the list of nodes: see `Catalog::require_support`.
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,

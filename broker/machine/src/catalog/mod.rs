@@ -32,6 +32,8 @@ mod recovery;
 mod replica_counts;
 mod snapshot;
 mod topics;
+mod users;
+mod verifiers;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -54,6 +56,8 @@ pub use policies::{
 };
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
 pub use rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState};
+pub use users::{USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
+pub use verifiers::{Octets, ScramKeys, TokenVerifiers};
 
 /// Partitions of all topics together.
 pub const PARTITIONS_MAX: usize = 100_000;
@@ -198,6 +202,7 @@ pub struct Catalog {
     deleted_topics: VecDeque<TopicId>,
     partitions: BTreeMap<GroupId, Partition>,
     producers: claims::NamedProducers,
+    users: Users,
     rebalance: Option<Rebalance>,
     policies: Policies,
 }
@@ -233,6 +238,7 @@ impl Catalog {
             deleted_topics: VecDeque::new(),
             partitions: BTreeMap::new(),
             producers: claims::NamedProducers::default(),
+            users: Users::default(),
             rebalance: None,
             policies: Policies::default(),
         }
@@ -275,6 +281,7 @@ impl Catalog {
             Command::CancelRebalance { number } => Ok(self.end_rebalance(number, RebalanceState::Cancelled)),
             Command::Policies(command) => self.change_policies(command),
             Command::RemoveNode { node } => self.remove_node(node),
+            Command::ChangeUser(command) => self.change_user(command),
             Command::AllocateProducerIds { count } => self.allocate_producer_ids(count),
             Command::ClaimProducer { name, instance, renews, now_ms } => {
                 self.claim_producer(name, claims::Claim { instance, renews, now_ms })

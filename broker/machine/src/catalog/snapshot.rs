@@ -75,6 +75,8 @@ struct Snapshot {
     partitions: Vec<Partition>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     named_producers: Vec<NamedProducer>,
+    #[serde(default, skip_serializing_if = "super::Users::is_unused")]
+    users: super::Users,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rebalance: Option<Rebalance>,
     #[serde(default, skip_serializing_if = "super::Policies::is_unused")]
@@ -121,6 +123,7 @@ impl Catalog {
             deleted_topics: self.deleted_topics.clone(),
             partitions: self.partitions.values().cloned().collect(),
             named_producers: self.producers.iter().cloned().collect(),
+            users: self.users.clone(),
             rebalance: self.rebalance.clone(),
             policies: self.policies.clone(),
         })
@@ -146,9 +149,11 @@ impl Catalog {
             deleted_topics: snapshot.deleted_topics,
             partitions: BTreeMap::new(),
             producers: NamedProducers::default(),
+            users: snapshot.users,
             rebalance: snapshot.rebalance,
             policies: snapshot.policies,
         };
+        ensure(catalog.users.is_valid(), "users at revision", catalog.users.revision())?;
         for node in snapshot.nodes {
             catalog.restore_node(node)?;
         }

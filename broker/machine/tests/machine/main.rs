@@ -8,6 +8,7 @@ mod catalog_planner;
 mod catalog_recovery;
 mod catalog_rules;
 mod catalog_trace;
+mod catalog_users;
 mod compaction_model;
 mod compaction_rules;
 mod compaction_space;

@@ -1,7 +1,5 @@
 //! Translation between `busbar.v1` messages and the domain types of [`crate::service`].
 
-use std::sync::Arc;
-
 use busbar_machine::{
     catalog::{Cleanup, ConfigChange, Durability, TopicConfig},
     group::{CommitEntry, Committed, HeldClaim, PartitionKey, ResetEntry},
@@ -19,27 +17,19 @@ use busbar_proto::{
 use bytes::Bytes;
 use tonic::Request;
 
-use crate::{
-    listener::connection::tracker::TrackedConnection,
-    service::{
-        ClientProtocol, RequestContext,
-        fetch::{FetchEvent, FetchRequest, StartAt},
-        groups::{admin::ResetOffsets, handler::JoinGroup, membership::Assignment},
-        validate,
-    },
+use crate::service::{
+    ClientProtocol, RequestContext,
+    authentication::Caller,
+    fetch::{FetchEvent, FetchRequest, StartAt},
+    groups::{admin::ResetOffsets, handler::JoinGroup, membership::Assignment},
+    validate,
 };
 
 /// Splits a call into the caller's context and its message.
 pub(super) fn split<T>(request: Request<T>) -> (RequestContext, T) {
-    let remote_address = request.extensions().get::<Arc<TrackedConnection>>().map(|tracked| tracked.peer().clone());
-    (
-        RequestContext {
-            protocol: ClientProtocol::Grpc,
-            remote_address,
-            caller: crate::service::authentication::Caller::ANONYMOUS,
-        },
-        request.into_inner(),
-    )
+    // `target` gives every request a context. If one had none, it would get no rights.
+    let anonymous = RequestContext { protocol: ClientProtocol::Grpc, remote_address: None, caller: Caller::ANONYMOUS };
+    (request.extensions().get().cloned().unwrap_or(anonymous), request.into_inner())
 }
 
 /// Decodes a topic id.

@@ -13,6 +13,7 @@ mod subscribe;
 mod target;
 mod topics;
 pub(crate) mod transport;
+mod users;
 
 use std::sync::Arc;
 
@@ -61,6 +62,7 @@ pub(crate) fn serve_clients(
         .add_service(groups)
         .add_service(admin)
         .add_service(topics)
+        .add_service(users::server(broker.clone()))
         .add_service(monitoring)
         .add_service(placement)
         .add_service(policies::server(broker.clone()))

@@ -1,5 +1,5 @@
-//! Checks the cluster id and the node id in the metadata of every client request, and sends this node's with the
-//! response.
+//! Checks every client request before its body is read: the cluster id and the node id in its metadata, and then its
+//! credentials. Sends this node's ids with the response.
 
 use std::sync::Arc;
 
@@ -12,7 +12,11 @@ use axum::{
 use busbar_proto::{NodeId, Reason, Refusal, headers};
 use tonic::service::Routes;
 
-use crate::{cluster::serving::Target, service::Broker};
+use crate::{
+    cluster::serving::Target,
+    listener::authenticate,
+    service::{Broker, ClientProtocol},
+};
 
 /// Puts the check in front of all services in `routes`.
 pub(super) fn checked(routes: Routes, broker: Arc<Broker>) -> Routes {
@@ -21,9 +25,8 @@ pub(super) fn checked(routes: Routes, broker: Arc<Broker>) -> Routes {
 
 async fn check(State(broker): State<Arc<Broker>>, request: Request, next: Next) -> Response {
     let (node, cluster_id) = broker.metadata.identify().await;
-    let admitted = parse(request.headers()).and_then(|target| broker.metadata.admit(&target, cluster_id.as_deref()));
-    let mut response = match admitted {
-        Ok(()) => next.run(request).await,
+    let mut response = match admit(&broker, request, cluster_id.as_deref()).await {
+        Ok(request) => next.run(request).await,
         Err(refusal) => refusal.to_status().into_http(),
     };
     response.headers_mut().insert(headers::NODE_ID, node.get().into());
@@ -31,6 +34,16 @@ async fn check(State(broker): State<Arc<Broker>>, request: Request, next: Next) 
         response.headers_mut().insert(headers::CLUSTER_ID, cluster_id);
     }
     response
+}
+
+/// Returns the request with its `RequestContext`. The ids come first, because a client that has reached another cluster
+/// must try its other addresses, and would not after a refusal of its credentials.
+async fn admit(broker: &Broker, request: Request, cluster_id: Option<&str>) -> Result<Request, Refusal> {
+    let (mut head, body) = request.into_parts();
+    broker.metadata.admit(&parse(&head.headers)?, cluster_id)?;
+    let context = authenticate::context(broker, ClientProtocol::Grpc, &head).await?;
+    head.extensions.insert(context);
+    Ok(Request::from_parts(head, body))
 }
 
 fn parse(metadata: &HeaderMap) -> Result<Target, Refusal> {

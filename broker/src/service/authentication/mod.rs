@@ -1,30 +1,26 @@
-//! Authentication: finds the principal of a request from its credentials.
+//! Authentication: finds the principal of a request from its credentials. A token wins over a certificate.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `authenticator` | [`Authenticator`], which listeners call for each request, and what each security mode refuses |
+//! | `caller` | [`Caller`]: the principal, and how it was proven |
+//! | `user_token`, `user_verifier` | the form and the verifiers of a user's token; its check against the catalog |
+//! | `jwt` | tokens from an identity provider |
+//! | `refresh` | the rate-limited refresh that precedes the refusal of an unknown token |
+//! | `failures` | the delay of failed logins |
+//!
+//! Invariants:
+//! - No message quotes any part of a token, or tells whether a user exists.
+//! - A node that may only be behind never says that a token is wrong. It refuses with a reason that clients retry.
 
-use busbar_proto::{ANONYMOUS, Refusal};
+mod authenticator;
+mod caller;
+mod failures;
+mod jwt;
+mod refresh;
+mod user_token;
+mod user_verifier;
 
-/// Who made a request, and with which credentials.
-#[derive(Clone, Debug)]
-pub struct Caller {}
-
-impl Caller {
-    /// A caller without credentials.
-    pub const ANONYMOUS: Self = Self {};
-
-    /// The name that ACLs and policies match.
-    pub fn principal(&self) -> &str {
-        ANONYMOUS
-    }
-}
-
-/// Checks credentials.
-pub struct Authenticator {}
-
-impl Authenticator {
-    /// Checks that the credentials of `caller` have not expired and were not revoked since it authenticated.
-    ///
-    /// # Errors
-    /// `EXPIRED_CREDENTIALS` or `BAD_CREDENTIALS`.
-    pub fn revalidate(&self, _caller: &Caller) -> Result<(), Refusal> {
-        Ok(())
-    }
-}
+pub use authenticator::{Authenticator, Credentials};
+pub use caller::Caller;
+pub(crate) use user_token::issue as issue_token;

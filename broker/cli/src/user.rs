@@ -1,0 +1,163 @@
+//! `busbar user create | list | rotate | delete`, and `busbar whoami`.
+
+use std::{
+    process::ExitCode,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use busbar_client::{IssuedToken, Users};
+use clap::Subcommand;
+use serde::Serialize;
+
+use crate::{
+    output::{self, Format, OutputArgs, Table, count},
+    server::ServerArgs,
+};
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    #[command(subcommand)]
+    command: Command,
+}
+
+#[derive(Subcommand)]
+enum Command {
+    /// Create a user and print its token, which is shown only once
+    Create(NameArgs),
+    /// List the users
+    List(CommonArgs),
+    /// Print a new token for a user; the old one stops working at once
+    Rotate(NameArgs),
+    /// Delete a user, and the ACL rules that allow something to exactly its name
+    Delete(NameArgs),
+}
+
+#[derive(clap::Args)]
+pub(crate) struct CommonArgs {
+    #[command(flatten)]
+    server: ServerArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(clap::Args)]
+struct NameArgs {
+    /// The user's name: 1 to 64 characters of a-z A-Z 0-9 . _ -
+    name: String,
+    #[command(flatten)]
+    common: CommonArgs,
+}
+
+#[derive(Serialize)]
+struct TokenView<'a> {
+    name: &'a str,
+    token: &'a str,
+}
+
+#[derive(Serialize)]
+struct UsersView<'a> {
+    users: Vec<UserView<'a>>,
+}
+
+#[derive(Serialize)]
+struct UserView<'a> {
+    name: &'a str,
+    created_at_ms: i64,
+    token_issued_at_ms: i64,
+}
+
+#[derive(Serialize)]
+struct DeletedView {
+    deleted: String,
+    rules_removed: u32,
+}
+
+#[derive(Serialize)]
+struct CallerView {
+    principal: String,
+    method: String,
+    expires_at_ms: Option<i64>,
+    security_mode: String,
+    credentials_error: Option<String>,
+}
+
+pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    match args.command {
+        Command::Create(NameArgs { name, common }) => {
+            print_token(&common.users().await?.create(name).await?, "created user", common.output)?;
+        }
+        Command::Rotate(NameArgs { name, common }) => {
+            print_token(&common.users().await?.rotate(name).await?, "replaced the token of user", common.output)?;
+        }
+        Command::List(common) => list(&common).await?,
+        Command::Delete(NameArgs { name, common }) => {
+            let rules_removed = common.users().await?.delete(&name).await?.rules_removed;
+            common.output.print(&DeletedView { deleted: name, rules_removed }, |view| {
+                format!("deleted user {} and {}", view.deleted, count(view.rules_removed, "ACL rule"))
+            })?;
+        }
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+pub(crate) async fn whoami(args: CommonArgs) -> anyhow::Result<ExitCode> {
+    let caller = args.server.connect().await?.whoami().await?;
+    let view = CallerView {
+        principal: caller.principal,
+        method: caller.method,
+        expires_at_ms: Some(caller.expires_at_ms).filter(|at| *at != 0),
+        security_mode: caller.security_mode,
+        credentials_error: Some(caller.credentials_error).filter(|error| !error.is_empty()),
+    };
+    args.output.print(&view, |view| {
+        let lines = [
+            ("principal", Some(view.principal.clone())),
+            ("credentials", Some(view.method.clone())),
+            ("not accepted", view.credentials_error.clone()),
+            ("expires", view.expires_at_ms.map(time_text)),
+            ("security mode", Some(view.security_mode.clone())),
+        ];
+        lines.into_iter().filter_map(|(label, value)| Some(format!("{label:13}  {}\n", value?))).collect()
+    })?;
+    Ok(ExitCode::SUCCESS)
+}
+
+impl CommonArgs {
+    async fn users(&self) -> anyhow::Result<Users> {
+        Ok(self.server.connect().await?.admin().users())
+    }
+}
+
+/// As text, stdout gets only the token, so that a script can capture it.
+fn print_token(issued: &IssuedToken, done: &str, output: OutputArgs) -> std::io::Result<()> {
+    if output.format == Format::Text {
+        output::diagnose(format_args!("{done} {}; the token, for BUSBAR_TOKEN, is shown only now:", issued.name));
+    }
+    output.print(&TokenView { name: &issued.name, token: &issued.token }, |view| view.token.to_owned())
+}
+
+async fn list(common: &CommonArgs) -> anyhow::Result<()> {
+    let users = common.users().await?.list().await?;
+    let views = users.iter().map(|user| UserView {
+        name: &user.name,
+        created_at_ms: user.created_at_ms,
+        token_issued_at_ms: user.token_issued_at_ms,
+    });
+    Ok(common.output.print(&UsersView { users: views.collect() }, |UsersView { users: views }| {
+        if views.is_empty() {
+            return "no users; create one with `busbar user create NAME`".to_owned();
+        }
+        let mut table = Table::new(["user", "created", "token issued"]);
+        for view in views {
+            table.row([view.name.to_owned(), time_text(view.created_at_ms), time_text(view.token_issued_at_ms)]);
+        }
+        table.to_string()
+    })?)
+}
+
+fn time_text(unix_ms: i64) -> String {
+    /// The end of the year 9999, the last time that RFC 3339 can express.
+    const LAST_MS: i64 = 253_402_300_799_000;
+    let time = UNIX_EPOCH + Duration::from_millis(unix_ms.clamp(0, LAST_MS).unsigned_abs());
+    humantime::format_rfc3339_seconds(time).to_string()
+}

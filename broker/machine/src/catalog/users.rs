@@ -1,0 +1,168 @@
+//! The cluster's users, each with the verifiers of its token.
+//!
+//! Invariant: a token that was replaced, or whose user was deleted, never becomes valid again. A late copy of a command
+//! could restore one, so each command names the revision that its proposer saw, and is refused if its user may have
+//! changed since.
+
+use std::collections::BTreeMap;
+
+use busbar_proto::{ANONYMOUS, ErrorCode, Reason, Refusal};
+use serde::{Deserialize, Serialize};
+
+use super::{Catalog, Outcome, TokenVerifiers, refusal};
+
+/// The number of users. Each takes up to 700 bytes of the catalog's snapshot, which travels in one message.
+pub const USERS_MAX: usize = 2_000;
+const USER_NAME_BYTES_MAX: usize = 64;
+
+/// A change of one user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct UserCommand {
+    /// The user's name; checked when the command is applied.
+    pub name: String,
+    /// [`Users::revision`] as the proposer saw it.
+    pub seen: u64,
+    /// The proposer's clock, in milliseconds since the Unix epoch.
+    pub now_ms: i64,
+    /// What to do.
+    pub change: UserChange,
+}
+
+/// What a [`UserCommand`] does. A command with the verifiers that the user already has is a retry.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum UserChange {
+    /// Creates the user.
+    Create(Box<TokenVerifiers>),
+    /// Replaces its token.
+    Rotate(Box<TokenVerifiers>),
+    /// Deletes it, if it exists.
+    Delete,
+}
+
+/// One user.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct User {
+    /// Milliseconds since the Unix epoch.
+    pub created_at_ms: i64,
+    /// When its current token was issued.
+    pub token_issued_at_ms: i64,
+    /// The verifiers of that token.
+    pub token: TokenVerifiers,
+    /// The revision of its last change.
+    revision: u64,
+}
+
+/// All users.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct Users {
+    revision: u64,
+    /// The revision of the last deletion of any user.
+    last_deletion: u64,
+    by_name: BTreeMap<String, User>,
+}
+
+impl Users {
+    /// The number of changes to users so far.
+    pub fn revision(&self) -> u64 {
+        self.revision
+    }
+
+    /// The user of that name.
+    pub fn get(&self, name: &str) -> Option<&User> {
+        self.by_name.get(name)
+    }
+
+    /// The user of that name.
+    ///
+    /// # Errors
+    /// `NOT_FOUND`.
+    pub fn require(&self, name: &str) -> Result<&User, Refusal> {
+        let unknown = || format!("there is no user '{name}': `busbar user list` shows them");
+        self.get(name).ok_or_else(|| ErrorCode::NotFound.refusal(unknown()))
+    }
+
+    /// Every user, by name.
+    pub fn iter(&self) -> impl Iterator<Item = (&str, &User)> {
+        self.by_name.iter().map(|(name, user)| (name.as_str(), user))
+    }
+
+    pub(super) fn is_unused(&self) -> bool {
+        self.revision == 0
+    }
+
+    /// Whether decoded users satisfy the invariants.
+    pub(super) fn is_valid(&self) -> bool {
+        let is_valid = |(name, user): (&str, &User)| check_user_name(name).is_ok() && user.revision <= self.revision;
+        self.last_deletion <= self.revision && self.by_name.len() <= USERS_MAX && self.iter().all(is_valid)
+    }
+
+    /// Returns whether anything changed.
+    fn apply(&mut self, UserCommand { name, seen, now_ms, change }: UserCommand) -> Result<bool, Refusal> {
+        check_user_name(&name)?;
+        let (token, created_at_ms) = match (change, self.by_name.get(&name)) {
+            (UserChange::Create(token) | UserChange::Rotate(token), Some(user)) if user.token == *token => {
+                return Ok(false);
+            }
+            (UserChange::Delete, None) => return Ok(false),
+            (UserChange::Create(_), Some(_)) => {
+                let message = format!("user '{name}' exists: `busbar user rotate {name}` gives it a new token");
+                return Err(ErrorCode::AlreadyExists.refusal(message));
+            }
+            (UserChange::Create(_), None) if self.last_deletion > seen => return Err(conflict(&name)),
+            (UserChange::Create(_), None) if self.by_name.len() >= USERS_MAX => {
+                let message = format!("the cluster has {USERS_MAX} users: delete some, or use certificates or JWTs");
+                return Err(refusal(Reason::LimitReached, message));
+            }
+            (UserChange::Create(token), None) => (*token, now_ms),
+            (_, Some(user)) if user.revision > seen => return Err(conflict(&name)),
+            (UserChange::Rotate(token), _) => (*token, self.require(&name)?.created_at_ms),
+            (UserChange::Delete, Some(_)) => {
+                self.by_name.remove(&name);
+                self.revision += 1;
+                self.last_deletion = self.revision;
+                return Ok(true);
+            }
+        };
+        self.revision += 1;
+        self.by_name.insert(name, User { created_at_ms, token_issued_at_ms: now_ms, token, revision: self.revision });
+        Ok(true)
+    }
+}
+
+impl Catalog {
+    /// The users.
+    pub fn users(&self) -> &Users {
+        &self.users
+    }
+
+    pub(super) fn change_user(&mut self, command: UserCommand) -> Result<Outcome, Refusal> {
+        self.version += u64::from(self.users.apply(command)?);
+        Ok(Outcome::UserChanged { rules_removed: 0 })
+    }
+}
+
+/// Checks a user's name. A token contains it, so it has no character that a shell or an HTTP header treats specially.
+///
+/// # Errors
+/// [`Reason::InvalidName`]. The message does not quote the name, which may be a token that was given by mistake.
+pub fn check_user_name(name: &str) -> Result<(), Refusal> {
+    if name == ANONYMOUS {
+        return Err(refusal(Reason::InvalidName, format!("'{ANONYMOUS}' is reserved for clients without credentials")));
+    }
+    let is_allowed = |c: char| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-');
+    let starts_well = name.starts_with(|c: char| c.is_ascii_alphanumeric());
+    if starts_well && name.len() <= USER_NAME_BYTES_MAX && name.chars().all(is_allowed) {
+        return Ok(());
+    }
+    let rule = format!("a user's name has 1 to {USER_NAME_BYTES_MAX} of a-z A-Z 0-9 . _ -, a letter or digit first");
+    Err(refusal(Reason::InvalidName, rule))
+}
+
+fn conflict(name: &str) -> Refusal {
+    ErrorCode::VersionConflict
+        .refusal(format!("another request has changed the users meanwhile: check '{name}' and retry"))
+}

@@ -1,0 +1,115 @@
+//! Tests of the users in the catalog: retries, late commands, limits and the stored format.
+
+use busbar_machine::catalog::{
+    Catalog, Command, FeatureLevel, Octets, Outcome, ScramKeys, TokenVerifiers, USERS_MAX, UserChange, UserCommand,
+};
+use busbar_proto::{ErrorCode, Reason, Refusal};
+
+fn token(number: u8) -> Box<TokenVerifiers> {
+    Box::new(TokenVerifiers {
+        salt: Octets([number; 16]),
+        bearer: Octets([2; 32]),
+        iterations: 4096,
+        scram_sha_256: ScramKeys { stored_key: Octets([3; 32]), server_key: Octets([4; 32]) },
+        scram_sha_512: ScramKeys { stored_key: Octets([5; 64]), server_key: Octets([6; 64]) },
+    })
+}
+
+/// The command of a proposer that has seen all of `catalog`.
+fn command(catalog: &Catalog, name: &str, change: UserChange) -> Command {
+    let seen = catalog.users().revision();
+    Command::ChangeUser(UserCommand { name: name.to_owned(), seen, now_ms: 1_000 + seen as i64, change })
+}
+
+fn run(catalog: &mut Catalog, name: &str, change: UserChange) -> Result<Outcome, Refusal> {
+    catalog.apply(command(catalog, name, change)).into_result()
+}
+
+#[test]
+fn a_retry_or_a_late_copy_of_any_command_changes_nothing() {
+    let (mut catalog, mut history) = (Catalog::new(), Vec::new());
+    for (change, salt) in [
+        (UserChange::Create(token(1)), Some(1)),
+        (UserChange::Rotate(token(2)), Some(2)),
+        (UserChange::Rotate(token(3)), Some(3)),
+        (UserChange::Delete, None),
+        (UserChange::Create(token(4)), Some(4)),
+    ] {
+        let command = command(&catalog, "shop", change);
+        let outcome = catalog.apply(command.clone()).into_result().unwrap();
+        assert_eq!(catalog.users().get("shop").map(|user| user.token.salt.0[0]), salt);
+        let before = catalog.clone();
+        assert_eq!(catalog.apply(command.clone()), outcome, "a retry succeeds");
+        history.push(command);
+        for late in &history {
+            let _ = catalog.apply(late.clone());
+            assert_eq!(catalog, before, "{late:?}");
+        }
+        assert_eq!(Catalog::decode(&catalog.encode()).unwrap(), catalog);
+    }
+}
+
+#[test]
+fn changes_of_different_users_do_not_conflict() {
+    let mut catalog = Catalog::new();
+    for change in [UserChange::Create(token(1)), UserChange::Rotate(token(2)), UserChange::Delete] {
+        for command in ["a", "b"].map(|name| command(&catalog, name, change.clone())) {
+            let _ = catalog.apply(command).into_result().unwrap();
+        }
+    }
+    assert_eq!(catalog.users().revision(), 6);
+}
+
+#[test]
+fn refusals_name_their_cause() {
+    let mut catalog = Catalog::new();
+    let _ = run(&mut catalog, "shop", UserChange::Create(token(1))).unwrap();
+    let exists = run(&mut catalog, "shop", UserChange::Create(token(2))).unwrap_err();
+    assert_eq!(exists.error_code(), Some(ErrorCode::AlreadyExists));
+    let unknown = run(&mut catalog, "other", UserChange::Rotate(token(2))).unwrap_err();
+    assert_eq!(unknown.error_code(), Some(ErrorCode::NotFound));
+    for name in ["", "anonymous", "jwt:a", "a b", "a*", "-a", "größe", &"a".repeat(65)] {
+        assert_eq!(run(&mut catalog, name, UserChange::Create(token(2))).unwrap_err().reason, Reason::InvalidName);
+    }
+}
+
+#[test]
+fn the_number_of_users_is_bounded() {
+    let mut catalog = Catalog::new();
+    for number in 0..USERS_MAX {
+        let _ = run(&mut catalog, &format!("{number:064}"), UserChange::Create(token(1))).unwrap();
+    }
+    assert_eq!(run(&mut catalog, "more", UserChange::Create(token(1))).unwrap_err().reason, Reason::LimitReached);
+    assert!(catalog.encode().len() < USERS_MAX * 700);
+}
+
+#[test]
+fn the_stored_format_is_pinned() {
+    const TOKEN: &str = concat!(
+        r#"{"salt":"AQEBAQEBAQEBAQEBAQEBAQ==","bearer":"AgICAgICAgICAgICAgICAgICAgICAgICAgICAgICAgI=","#,
+        r#""iterations":4096,"scram_sha_256":{"stored_key":"AwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMDAwMDAwM=","#,
+        r#""server_key":"BAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQEBAQ="},"scram_sha_512":{"stored_key":"#,
+        r#""BQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQUFBQ==","server_key":"#,
+        r#""BgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBgYGBg=="}}"#,
+    );
+    let text = |bytes: bytes::Bytes| String::from_utf8(bytes.to_vec()).unwrap();
+    let mut catalog = Catalog::new();
+    assert!(!text(catalog.encode()).contains("users"), "older nodes refuse unknown fields");
+    for (change, json) in [
+        (UserChange::Create(token(1)), format!(r#"{{"create":{TOKEN}}}"#)),
+        (UserChange::Rotate(token(1)), format!(r#"{{"rotate":{TOKEN}}}"#)),
+        (UserChange::Delete, r#""delete""#.to_owned()),
+    ] {
+        let command = command(&catalog, "shop", change);
+        let body = format!(r#"{{"change_user":{{"name":"shop","seen":0,"now_ms":1000,"change":{json}}}}}"#);
+        assert_eq!(text(command.encode()), format!(r#"{{"version":1,"body":{body}}}"#));
+        assert_eq!(Command::decode(&command.encode()).unwrap(), command);
+        assert_eq!(command.required_level(), FeatureLevel::V3);
+    }
+    let _ = run(&mut catalog, "shop", UserChange::Create(token(1))).unwrap();
+    let user = format!(r#"{{"created_at_ms":1000,"token_issued_at_ms":1000,"token":{TOKEN},"revision":1}}"#);
+    let snapshot = text(catalog.encode());
+    assert!(snapshot.contains(&format!(r#""users":{{"revision":1,"last_deletion":0,"by_name":{{"shop":{user}}}}}"#)));
+    assert!(Catalog::decode(snapshot.replace("shop", "anonymous").as_bytes()).is_err());
+    assert!(Catalog::decode(snapshot.replace("AQEBAQ==", "").as_bytes()).is_err());
+}

@@ -1,0 +1,206 @@
+//! Checks the credentials of each request, and decides by the security mode what follows if they fail.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{ErrorCode, Refusal};
+use parking_lot::Mutex;
+
+use super::{
+    caller::{Caller, Proof},
+    failures::{Failures, Source, TokenDigest},
+    jwt::{JwtError, JwtVerifier},
+    user_token,
+    user_verifier::UserVerifier,
+};
+use crate::{
+    cluster::LocalNode,
+    config::SecurityMode,
+    service::{RequestContext, audit::Audit},
+    tls::ClientCertificate,
+};
+
+const TOKEN_BYTES_MAX: usize = 12 << 10;
+/// The longest wait of a source with failed logins before a signature is checked for it. It is short, because valid
+/// clients at that address wait too, once for each new token.
+const SIGNATURE_DELAY_MAX: Duration = Duration::from_millis(100);
+
+/// What a request presents.
+#[derive(Clone, Copy, Default)]
+pub struct Credentials<'a> {
+    /// The value of the header `authorization`.
+    pub authorization: Option<&'a [u8]>,
+    /// The verified certificate of the connection.
+    pub certificate: Option<&'a ClientCertificate>,
+}
+
+/// Checks credentials.
+pub struct Authenticator {
+    node: Arc<LocalNode>,
+    audit: Arc<Audit>,
+    users: Arc<UserVerifier>,
+    jwts: Option<Arc<JwtVerifier>>,
+    failures: Mutex<Failures>,
+}
+
+impl Authenticator {
+    pub(crate) fn new(node: Arc<LocalNode>, audit: Arc<Audit>) -> Self {
+        let (users, jwts) = (UserVerifier::start(node.clone()), JwtVerifier::start(&node));
+        Self { node, audit, users, jwts, failures: Mutex::default() }
+    }
+
+    /// Returns `context` with the caller that `credentials` prove. Unless the mode is enforced, a caller without valid
+    /// credentials goes on as `anonymous`. Cancel safe.
+    ///
+    /// # Errors
+    /// `NO_CREDENTIALS`, `BAD_CREDENTIALS` or `EXPIRED_CREDENTIALS`; a retryable reason if a token can't be checked now.
+    pub async fn authenticate(
+        &self,
+        mut context: RequestContext,
+        credentials: Credentials<'_>,
+    ) -> Result<RequestContext, Refusal> {
+        let mode = self.node.config.security.mode;
+        let refusal = match self.identify(&context, credentials).await {
+            Ok(Some(caller)) => return Ok(RequestContext { caller, ..context }),
+            Ok(None) if mode == SecurityMode::Open => return Ok(context),
+            Ok(None) => ErrorCode::NoCredentials.refusal(
+                "this cluster requires a token (BUSBAR_TOKEN) or a client certificate (BUSBAR_TLS_CERT, BUSBAR_TLS_KEY)",
+            ),
+            Err(refusal) => {
+                context.caller = Caller::refused(refusal.clone());
+                refusal
+            }
+        };
+        if mode != SecurityMode::Open && refusal.error_code().is_some() {
+            self.audit.denial(&context, &refusal);
+        }
+        if mode != SecurityMode::Enforced {
+            return Ok(context);
+        }
+        if refusal.error_code() == Some(ErrorCode::BadCredentials) {
+            let source = Source::of(context.remote_address.as_deref());
+            let delay = self.failures.lock().record(source, self.node.clock.now());
+            tokio::time::sleep(delay).await;
+        }
+        Err(refusal)
+    }
+
+    /// Checks that the credentials of `caller` have not expired and were not revoked since it authenticated. Costs at
+    /// most one lookup. The result does not depend on the security mode.
+    ///
+    /// # Errors
+    /// `EXPIRED_CREDENTIALS` or `BAD_CREDENTIALS`.
+    pub fn revalidate(&self, caller: &Caller) -> Result<(), Refusal> {
+        let expired = |what: &str, at_ms: i64| match self.node.clock.unix_ms().saturating_sub(at_ms) {
+            ..0 => Ok(()),
+            age_ms => Err(ErrorCode::ExpiredCredentials.refusal(format_args!(
+                "the {what} expired {} ago, by the node's clock: get a new one",
+                humantime::format_duration(Duration::from_secs(age_ms.unsigned_abs() / 1000))
+            ))),
+        };
+        match caller.proof() {
+            Some(Proof::UserToken { salt }) if !self.users.is_current(caller.principal(), salt) => {
+                Err(ErrorCode::BadCredentials.refusal("the token was rotated, or its user was deleted"))
+            }
+            Some(Proof::Jwt { key, .. }) if key.is_removed() => {
+                Err(ErrorCode::BadCredentials.refusal("the key that signed the JWT was removed from the key set"))
+            }
+            Some(Proof::Jwt { expires_at_ms, .. }) => expired("JWT", *expires_at_ms),
+            Some(Proof::Certificate { expires_at_ms }) => expired("client certificate", *expires_at_ms),
+            Some(Proof::UserToken { .. } | Proof::Refused(_)) | None => Ok(()),
+        }
+    }
+
+    /// The caller; `None` if the request has no credentials.
+    async fn identify(
+        &self,
+        context: &RequestContext,
+        credentials: Credentials<'_>,
+    ) -> Result<Option<Caller>, Refusal> {
+        let caller = match (bearer_token(credentials.authorization.unwrap_or_default())?, credentials.certificate) {
+            // Boxed, so that calls without a token do not pay for the size of this future.
+            (Some(token), _) => Box::pin(self.verify_token(context, token)).await?,
+            (None, Some(ClientCertificate { name, expires_at_ms })) => {
+                Caller::new(name, Proof::Certificate { expires_at_ms: *expires_at_ms })?
+            }
+            (None, None) => return Ok(None),
+        };
+        self.revalidate(&caller).map(|()| Some(caller))
+    }
+
+    async fn verify_token(&self, context: &RequestContext, token: &str) -> Result<Caller, Refusal> {
+        if let Some(name) = user_token::user_of(token) {
+            if let Ok(caller) = self.users.verify(name, token) {
+                return Ok(caller);
+            }
+            self.refresh_once(TokenDigest::of(token), self.users.refresh(name, token)).await?;
+            return self.users.verify(name, token);
+        }
+        let Some(jwts) = &self.jwts else {
+            let message = "the token is not a user's token (busbar_...), or is incomplete; this node accepts no JWTs";
+            return Err(ErrorCode::BadCredentials.refusal(message));
+        };
+        let digest = TokenDigest::of(token);
+        if let Some(caller) = jwts.cached(digest) {
+            return Ok(caller);
+        }
+        let source = Source::of(context.remote_address.as_deref());
+        let delay = self.failures.lock().last_delay(source, self.node.clock.now());
+        if !delay.is_zero() {
+            tokio::time::sleep(delay.min(SIGNATURE_DELAY_MAX)).await;
+        }
+        match jwts.verify(token, digest).await {
+            Err(JwtError::UnknownKey) => jwts.request_keys(),
+            verified => return Ok(verified?),
+        }
+        self.refresh_once(digest, jwts.wait_for_keys()).await?;
+        Ok(jwts.verify(token, digest).await?)
+    }
+
+    /// Waits for `refresh`, unless this token has done so before.
+    async fn refresh_once(
+        &self,
+        token: TokenDigest,
+        refresh: impl Future<Output = Result<(), Refusal>>,
+    ) -> Result<(), Refusal> {
+        if self.failures.lock().remembers(token) {
+            return Ok(());
+        }
+        let refreshed = refresh.await;
+        // A node that refuses nothing must not delay every call of a client while it can't refresh.
+        if refreshed.is_ok() || self.node.config.security.mode != SecurityMode::Enforced {
+            self.failures.lock().remember(token);
+        }
+        refreshed
+    }
+}
+
+/// The token in the value of an `authorization` header; `None` if it is empty.
+fn bearer_token(value: &[u8]) -> Result<Option<&str>, Refusal> {
+    let malformed = || {
+        let limit = TOKEN_BYTES_MAX >> 10;
+        ErrorCode::BadCredentials.refusal(format_args!("send `authorization: Bearer TOKEN`, with at most {limit} KiB"))
+    };
+    let value = str::from_utf8(value).map_err(|_| malformed())?.trim();
+    let (scheme, token) = value.split_once(' ').unwrap_or((value, ""));
+    if !(value.is_empty() || scheme.eq_ignore_ascii_case("bearer")) || token.len() > TOKEN_BYTES_MAX {
+        return Err(malformed());
+    }
+    Ok(Some(token.trim_start()).filter(|token| !token.is_empty()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_bearer_tokens_are_read() {
+        for (value, token) in [("", None), ("Bearer ", None), ("Bearer a.b", Some("a.b")), ("bEARER  a ", Some("a"))] {
+            assert_eq!(bearer_token(value.as_bytes()), Ok(token));
+        }
+        let long = format!("Bearer {}", "secret".repeat(TOKEN_BYTES_MAX));
+        for value in [&b"secret"[..], b"Basic secret", b"Bearer secret\xff", long.as_bytes()] {
+            let refusal = bearer_token(value).unwrap_err();
+            assert!(refusal.error_code() == Some(ErrorCode::BadCredentials) && !refusal.message.contains("secret"));
+        }
+    }
+}

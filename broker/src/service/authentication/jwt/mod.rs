@@ -1,0 +1,19 @@
+//! JSON Web Tokens from an identity provider, checked against its published keys.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `keys` | the key set, and the signature algorithms that each kind of key allows |
+//! | `token` | the check of one token: header, signature and claims |
+//! | `source` | reading the key set from a file or a URL |
+//! | `verifier` | [`JwtVerifier`]: keeps the keys current, and caches the tokens that it has verified |
+
+mod keys;
+mod source;
+#[cfg(test)]
+mod tests;
+mod token;
+mod verifier;
+
+pub(super) use keys::Key;
+pub(super) use token::JwtError;
+pub(super) use verifier::JwtVerifier;

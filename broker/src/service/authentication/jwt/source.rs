@@ -1,0 +1,155 @@
+//! Reads the provider's key set from a file or a URL, within limits on size and time. Redirects are not followed.
+
+use std::{
+    error::Error,
+    fmt,
+    fs::File,
+    io::Read as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use bytes::Bytes;
+use http_body_util::{BodyExt as _, Empty, Limited};
+use hyper::{Request, StatusCode, Uri, client::conn::http1, header};
+use hyper_util::rt::TokioIo;
+use rustls::{
+    ClientConfig, RootCertStore,
+    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
+};
+use tokio_rustls::TlsConnector;
+
+use crate::{
+    config::schema::Jwt,
+    env::{Net, Tasks, net::Stream},
+    telemetry::VERSION,
+};
+
+const KEY_SET_BYTES_MAX: usize = 512 << 10;
+const CA_FILE_BYTES_MAX: usize = 4 << 20;
+const READ_TIMEOUT: Duration = Duration::from_secs(10);
+
+type ReadError = Box<dyn Error + Send + Sync>;
+
+/// Where the key set is.
+pub(super) struct KeySource {
+    location: Location,
+    net: Arc<dyn Net>,
+    tasks: Tasks,
+}
+
+enum Location {
+    File(PathBuf),
+    Url { url: Uri, ca_file: Option<PathBuf> },
+}
+
+impl KeySource {
+    /// `None` if no key set is configured.
+    pub(super) fn of(config: &Jwt, net: Arc<dyn Net>, tasks: Tasks) -> Option<Self> {
+        let location = match &config.jwks_file {
+            Some(path) => Location::File(path.clone()),
+            None => {
+                Location::Url { url: config.jwks_url.as_ref()?.parse().ok()?, ca_file: config.jwks_ca_file.clone() }
+            }
+        };
+        Some(Self { location, net, tasks })
+    }
+
+    /// The pause after each read, and how much later the set is read again even if no token asks for it.
+    pub(super) fn pace(&self) -> (Duration, Duration) {
+        match self.location {
+            Location::File(_) => (Duration::from_millis(100), Duration::from_millis(400)),
+            Location::Url { .. } => (Duration::from_secs(2), Duration::from_secs(28)),
+        }
+    }
+
+    pub(super) async fn read(&self) -> Result<Bytes, String> {
+        let read = async {
+            match &self.location {
+                Location::File(path) => {
+                    let path = path.clone();
+                    Ok(self.tasks.spawn_blocking(move || read_file(&path, KEY_SET_BYTES_MAX)).await??.into())
+                }
+                Location::Url { url, ca_file } => get(self.connect(url, ca_file.clone()).await?, url).await,
+            }
+        };
+        let read = tokio::time::timeout(READ_TIMEOUT, read).await;
+        read.map_err(|_| format!("no result within {READ_TIMEOUT:?}"))?.map_err(|error| error.to_string())
+    }
+
+    async fn connect(&self, url: &Uri, ca_file: Option<PathBuf>) -> Result<Stream, ReadError> {
+        let (host, is_https) = (url.host().unwrap_or_default(), url.scheme_str() != Some("http"));
+        let port = url.port_u16().unwrap_or(if is_https { 443 } else { 80 });
+        let stream = self.net.dial(&format!("{host}:{port}")).await?;
+        if !is_https {
+            return Ok(stream);
+        }
+        let roots = self.tasks.spawn_blocking(move || trusted_roots(ca_file.as_deref())).await??;
+        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
+        let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
+        Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
+    }
+}
+
+impl fmt::Display for KeySource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match &self.location {
+            Location::File(path) => write!(f, "{}", path.display()),
+            // The other parts may hold a secret.
+            Location::Url { url, .. } => write!(f, "{}{}", host_and_port(url), url.path()),
+        }
+    }
+}
+
+async fn get(stream: Stream, uri: &Uri) -> Result<Bytes, ReadError> {
+    let target = uri.query().map_or_else(|| uri.path().to_owned(), |query| format!("{}?{query}", uri.path()));
+    let request = Request::get(target)
+        .header(header::HOST, host_and_port(uri))
+        .header(header::ACCEPT, "application/jwk-set+json, application/json")
+        .header(header::USER_AGENT, format!("busbar/{VERSION}"))
+        .body(Empty::<Bytes>::new())?;
+    let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
+    let exchange = async {
+        let response = sender.send_request(request).await?;
+        if response.status() != StatusCode::OK {
+            return Err(ReadError::from(format!("the server responded with {}", response.status())));
+        }
+        let body = Limited::new(response.into_body(), KEY_SET_BYTES_MAX).collect().await;
+        let body =
+            body.map_err(|error| format!("can't read a response of at most {KEY_SET_BYTES_MAX} bytes: {error}"))?;
+        Ok(body.to_bytes())
+    };
+    // The connection may close before the response is read. If it fails, the exchange does too.
+    tokio::select! {
+        biased;
+        body = exchange => body,
+        Err(error) = connection => Err(error.into()),
+    }
+}
+
+fn host_and_port(url: &Uri) -> &str {
+    url.authority().and_then(|authority| authority.as_str().rsplit('@').next()).unwrap_or_default()
+}
+
+fn trusted_roots(ca_file: Option<&Path>) -> Result<RootCertStore, ReadError> {
+    let certificates = match ca_file {
+        Some(path) => CertificateDer::pem_slice_iter(&read_file(path, CA_FILE_BYTES_MAX)?).flatten().collect(),
+        None => rustls_native_certs::load_native_certs().certs,
+    };
+    let mut roots = RootCertStore::empty();
+    match roots.add_parsable_certificates(certificates) {
+        (0, _) => Err("found no CA certificate to trust: set jwt.jwks_ca_file to a PEM file".into()),
+        _ => Ok(roots),
+    }
+}
+
+fn read_file(path: &Path, bytes_max: usize) -> Result<Vec<u8>, ReadError> {
+    let mut bytes = Vec::new();
+    let read = File::open(path).and_then(|file| file.take(bytes_max as u64 + 1).read_to_end(&mut bytes));
+    match read.map_err(|error| format!("can't read {}: {error}", path.display()))? > bytes_max {
+        true => Err(format!("{} has more than {bytes_max} bytes", path.display()).into()),
+        false => Ok(bytes),
+    }
+}

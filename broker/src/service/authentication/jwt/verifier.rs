@@ -1,0 +1,128 @@
+//! Keeps the provider's keys current, and verifies each JWT once. While the key set can't be read, the last good one
+//! stays in use.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use arc_swap::ArcSwap;
+use busbar_proto::{Reason, Refusal};
+use parking_lot::Mutex;
+
+use super::{
+    keys::KeySet,
+    source::KeySource,
+    token::{self, JwtError},
+};
+use crate::{
+    cluster::LocalNode,
+    service::authentication::{
+        caller::{Caller, Proof},
+        failures::TokenDigest,
+        refresh::Refresh,
+    },
+    telemetry::LogRateLimiter,
+};
+
+const CACHED_MAX: usize = 16_384;
+/// Shorter than the time for which a client waits for one node.
+const KEYS_WAIT: Duration = Duration::from_secs(4);
+
+/// Checks JWTs.
+pub(in crate::service::authentication) struct JwtVerifier {
+    node: Arc<LocalNode>,
+    keys: ArcSwap<KeySet>,
+    reload: Refresh,
+    reload_failures: LogRateLimiter,
+    verified: Mutex<BTreeMap<TokenDigest, Caller>>,
+    /// Signatures are checked one at a time, so that any number of forged tokens takes at most one core.
+    verifying: Arc<tokio::sync::Mutex<()>>,
+}
+
+impl JwtVerifier {
+    /// Starts to load the keys. `None` if no key set is configured.
+    pub(in crate::service::authentication) fn start(node: &Arc<LocalNode>) -> Option<Arc<Self>> {
+        let source = KeySource::of(&node.config.jwt, node.net.clone(), node.tasks.clone())?;
+        let (keys, reload, reload_failures, verified, verifying) = Default::default();
+        let verifier = Arc::new(Self { node: node.clone(), keys, reload, reload_failures, verified, verifying });
+        verifier.request_keys();
+        let this = verifier.clone();
+        node.tasks.spawn("load JWT keys", async move {
+            let (pause, idle_max) = source.pace();
+            this.reload.serve(pause, Some(idle_max), || this.load(&source)).await;
+        });
+        Some(verifier)
+    }
+
+    async fn load(&self, source: &KeySource) -> bool {
+        let previous = self.keys.load_full();
+        match source.read().await.and_then(|json| KeySet::parse(&json)) {
+            Ok(mut keys) => {
+                if keys.succeed(&previous) {
+                    tracing::info!(%source, usable_keys = keys.len(), "loaded the keys for JWTs");
+                    self.keys.store(Arc::new(keys));
+                }
+                true
+            }
+            Err(error) => {
+                if self.reload_failures.note(self.node.clock.now()).is_some() {
+                    tracing::warn!(%source, error, keys_in_use = previous.len(), "can't load the keys for JWTs");
+                }
+                false
+            }
+        }
+    }
+
+    /// The caller of a token that was verified with a key which is still in the set. It may have expired.
+    pub(in crate::service::authentication) fn cached(&self, token: TokenDigest) -> Option<Caller> {
+        let has_key = |caller: &&Caller| matches!(caller.proof(), Some(Proof::Jwt { key, .. }) if !key.is_removed());
+        self.verified.lock().get(&token).filter(has_key).cloned()
+    }
+
+    /// Verifies a token with the current keys. The caller may have expired. Cancel safe.
+    pub(in crate::service::authentication) async fn verify(
+        self: &Arc<Self>,
+        token: &str,
+        digest: TokenDigest,
+    ) -> Result<Caller, JwtError> {
+        let turn = self.verifying.clone().lock_owned().await;
+        // A client starts many calls with a new token at once.
+        if let Some(caller) = self.cached(digest) {
+            return Ok(caller);
+        }
+        let (this, token) = (self.clone(), token.to_owned());
+        let verified = self.node.tasks.spawn_blocking(move || {
+            let (_turn, now_ms) = (turn, this.node.clock.unix_ms());
+            let caller = token::verify(&token, &this.keys.load(), &this.node.config.jwt, now_ms)?;
+            this.cache(digest, caller.clone(), now_ms);
+            Ok(caller)
+        });
+        let stopping = |_| JwtError::Refused(Refusal::new(Reason::ShuttingDown, "the node is stopping"));
+        verified.await.map_err(stopping)?
+    }
+
+    fn cache(&self, token: TokenDigest, caller: Caller, now_ms: i64) {
+        let mut verified = self.verified.lock();
+        if verified.len() >= CACHED_MAX {
+            verified.retain(|_, caller| caller.expires_at_ms() > Some(now_ms));
+            // Digests are in no meaningful order, so this drops tokens at random.
+            while verified.len() > CACHED_MAX * 3 / 4 {
+                verified.pop_first();
+            }
+        }
+        verified.insert(token, caller);
+    }
+
+    /// Has the key set read again, as soon as the rate limit allows.
+    pub(in crate::service::authentication) fn request_keys(&self) {
+        self.reload.request();
+    }
+
+    /// Waits until the key set has been read again.
+    ///
+    /// # Errors
+    /// `OVERLOADED`, which a client retries.
+    pub(in crate::service::authentication) async fn wait_for_keys(&self) -> Result<(), Refusal> {
+        let message = "this node does not know the JWT's key, and can't load the identity provider's keys: see its log";
+        let unavailable = || Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1));
+        self.reload.wait(KEYS_WAIT).await.then_some(()).ok_or_else(unavailable)
+    }
+}

@@ -1,0 +1,90 @@
+//! Checks users' tokens against this node's replica of the catalog, which may lag.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use busbar_machine::catalog::{Catalog, Octets};
+use busbar_proto::{ErrorCode, Reason, Refusal};
+
+use super::{
+    caller::{Caller, Proof},
+    refresh::Refresh,
+    user_token,
+};
+use crate::cluster::LocalNode;
+
+/// Catching up writes a catalog entry, so wrong tokens cause at most one for each node in this time.
+const CATCH_UP_PAUSE: Duration = Duration::from_secs(1);
+/// Shorter than the time for which a client waits for one node.
+const CATCH_UP_LIMIT: Duration = Duration::from_secs(3);
+
+/// Checks the tokens of users.
+pub(super) struct UserVerifier {
+    node: Arc<LocalNode>,
+    /// Whether the catalog has caught up since the node started. Until then it may have tokens that were long revoked.
+    has_recovered: AtomicBool,
+    catch_up: Refresh,
+}
+
+impl UserVerifier {
+    pub(super) fn start(node: Arc<LocalNode>) -> Arc<Self> {
+        let verifier = Arc::new(Self { node, has_recovered: AtomicBool::new(false), catch_up: Refresh::default() });
+        verifier.node.tasks.spawn("catch up for tokens", verifier.clone().run());
+        verifier
+    }
+
+    async fn run(self: Arc<Self>) {
+        let catalog = &self.node.catalog;
+        loop {
+            match catalog.group().wait_recovered(CATCH_UP_LIMIT).await {
+                Ok(true) => break,
+                Ok(false) => {}
+                Err(_) => return, // the node is stopping
+            }
+        }
+        self.has_recovered.store(true, Ordering::Release);
+        self.catch_up.serve(CATCH_UP_PAUSE, None, || catalog.catch_up()).await;
+    }
+
+    /// Checks a token against the catalog as this node has it now.
+    pub(super) fn verify(&self, name: &str, token: &str) -> Result<Caller, Refusal> {
+        // One message for both cases, so that it does not tell which users exist.
+        let wrong = || ErrorCode::BadCredentials.refusal("the token is wrong, was rotated, or its user was deleted");
+        let salt = self.node.catalog.read(|catalog| self.matching_salt(catalog, name, token)).ok_or_else(wrong)?;
+        Caller::new(name, Proof::UserToken { salt })
+    }
+
+    /// Waits until the catalog has the token, or has everything that was committed before this call. A token is shown
+    /// only after it is committed, so one that is missing then is wrong for good.
+    ///
+    /// # Errors
+    /// `NO_LEADER`, which a client retries.
+    pub(super) async fn refresh(&self, name: &str, token: &str) -> Result<(), Refusal> {
+        let has_token = |catalog: &Catalog| self.matching_salt(catalog, name, token).is_some();
+        let is_current = tokio::select! {
+            biased;
+            true = self.node.catalog.wait_until(CATCH_UP_LIMIT, has_token) => true,
+            has_caught_up = self.catch_up.wait(CATCH_UP_LIMIT) => has_caught_up,
+        };
+        let message = "this node can't check the token, because it can't catch up with the catalog: is a quorum of the \
+                       cluster's nodes running?";
+        is_current.then_some(()).ok_or_else(|| Refusal::new(Reason::NoLeader, message))
+    }
+
+    /// Whether the user still has the token with this salt.
+    pub(super) fn is_current(&self, name: &str, salt: &Octets<16>) -> bool {
+        self.node.catalog.read(|catalog| catalog.users().get(name).is_some_and(|user| user.token.salt == *salt))
+    }
+
+    fn matching_salt(&self, catalog: &Catalog, name: &str, token: &str) -> Option<Octets<16>> {
+        let user = catalog.users().get(name).filter(|_| self.has_recovered.load(Ordering::Acquire));
+        let verifiers = user.map(|user| &user.token);
+        let is_match = user_token::matches(token, verifiers);
+        verifiers.filter(|_| is_match).map(|verifiers| verifiers.salt)
+    }
+}

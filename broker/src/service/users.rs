@@ -1,0 +1,124 @@
+//! Administration of users, and the caller's own identity.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_machine::catalog::{Access, Command, FeatureLevel, Outcome, UserChange, UserCommand, check_user_name};
+use busbar_proto::{ErrorCode, Reason, Refusal, ops};
+
+use super::{RequestContext, audit::Audit, authentication::issue_token, authorization::Authorizer};
+use crate::cluster::LocalNode;
+
+/// How long a listing or a completed change waits for this node's catalog to catch up.
+const CATCH_UP_WAIT: Duration = Duration::from_secs(2);
+/// The deletion of any other user makes a concurrent creation start again.
+const CREATE_ATTEMPTS_MAX: u32 = 10;
+
+/// Submits changes of users to the catalog.
+pub(crate) struct UserHandler {
+    node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
+    audit: Arc<Audit>,
+}
+
+impl UserHandler {
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>, audit: Arc<Audit>) -> Self {
+        Self { node, authorizer, audit }
+    }
+
+    /// Creates a user, and returns its token.
+    pub(crate) async fn create(&self, context: &RequestContext, name: &str) -> Result<String, Refusal> {
+        self.admit(context, name)?;
+        let (token, verifiers) = issue_token(name, &mut rand::rng());
+        self.change(context, "user.create", name, UserChange::Create(verifiers.into())).await.map(|_| token)
+    }
+
+    /// Replaces a user's token, and returns the new one.
+    pub(crate) async fn rotate(&self, context: &RequestContext, name: &str) -> Result<String, Refusal> {
+        self.admit(context, name)?;
+        let (token, verifiers) = issue_token(name, &mut rand::rng());
+        self.change(context, "user.rotate", name, UserChange::Rotate(verifiers.into())).await.map(|_| token)
+    }
+
+    /// Deletes a user. Returns the number of ACL rules that were removed with it.
+    pub(crate) async fn delete(&self, context: &RequestContext, name: &str) -> Result<u32, Refusal> {
+        self.admit(context, name)?;
+        self.change(context, "user.delete", name, UserChange::Delete).await
+    }
+
+    /// The users. Without a quorum, those that this node knows.
+    pub(crate) async fn list(&self, context: &RequestContext) -> Result<Vec<ops::User>, Refusal> {
+        self.authorizer.authorize(context, Access::Admin)?;
+        self.try_catch_up().await;
+        Ok(self.node.catalog.read(|catalog| {
+            let users = catalog.users().iter().map(|(name, user)| {
+                let mut entry = ops::User::default();
+                entry.name = name.to_owned();
+                (entry.created_at_ms, entry.token_issued_at_ms) = (user.created_at_ms, user.token_issued_at_ms);
+                entry
+            });
+            users.collect()
+        }))
+    }
+
+    /// The caller's principal. Needs no right.
+    pub(crate) fn who_am_i(&self, RequestContext { caller, .. }: &RequestContext) -> ops::WhoAmIResponse {
+        let mut response = ops::WhoAmIResponse::default();
+        (response.principal, response.method) = (caller.principal().to_owned(), caller.method().to_owned());
+        response.expires_at_ms = caller.expires_at_ms().unwrap_or_default();
+        response.security_mode = self.node.config.security.mode.as_str().to_owned();
+        response.credentials_error = caller.credentials_error().map(ToString::to_string).unwrap_or_default();
+        response
+    }
+
+    /// An invalid name is not audited, because it may be a token that was given by mistake.
+    fn admit(&self, context: &RequestContext, name: &str) -> Result<(), Refusal> {
+        self.authorizer.authorize(context, Access::Admin)?;
+        check_user_name(name)
+    }
+
+    async fn change(
+        &self,
+        context: &RequestContext,
+        action: &str,
+        name: &str,
+        change: UserChange,
+    ) -> Result<u32, Refusal> {
+        let mut attempts_left = if matches!(change, UserChange::Create(_)) { CREATE_ATTEMPTS_MAX } else { 1 };
+        let result = loop {
+            attempts_left -= 1;
+            match self.submit(name, change.clone()).await {
+                Err(refusal) if refusal.error_code() == Some(ErrorCode::VersionConflict) && attempts_left > 0 => {}
+                result => break result,
+            }
+        };
+        self.audit.change(context, action, name, &result);
+        if result.is_ok() {
+            // Followers learn of a commit with the next entry. This is one, so a revocation reaches them at once.
+            self.try_catch_up().await;
+        }
+        result
+    }
+
+    async fn submit(&self, name: &str, change: UserChange) -> Result<u32, Refusal> {
+        let catalog = &self.node.catalog;
+        catalog.require_level(FeatureLevel::V3).await?;
+        if !catalog.catch_up().await {
+            let message = "this node can't catch up with the catalog: is a quorum of the cluster's nodes running?";
+            return Err(Refusal::new(Reason::NoLeader, message));
+        }
+        let seen = catalog.read(|catalog| match change {
+            // The catalog accepts the deletion of an unknown user, because it may be a retry.
+            UserChange::Delete => catalog.users().require(name).map(|_| catalog.users().revision()),
+            _ => Ok(catalog.users().revision()),
+        })?;
+        let command = UserCommand { name: name.to_owned(), seen, now_ms: self.node.clock.unix_ms(), change };
+        match catalog.submit(Command::ChangeUser(command)).await? {
+            Outcome::UserChanged { rules_removed } => Ok(rules_removed),
+            other => Err(Refusal::new(Reason::Internal, format!("unexpected response from the catalog: {other:?}"))),
+        }
+    }
+
+    async fn try_catch_up(&self) {
+        drop(tokio::time::timeout(CATCH_UP_WAIT, self.node.catalog.catch_up()).await);
+    }
+}
