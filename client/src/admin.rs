@@ -346,6 +346,11 @@ impl Admin {
         crate::Policies::new(self.cluster.clone())
     }
 
+    /// The calls that create, list and delete users.
+    pub fn users(&self) -> crate::Users {
+        crate::Users::new(self.cluster.clone())
+    }
+
     /// Removes a node that holds no replica. Its id is never reused.
     ///
     /// # Errors

@@ -1,10 +1,12 @@
 //! The entry point: a [`Client`] connects to a cluster and creates producers, consumers and the admin handle.
 
-use std::{sync::Arc, time::Duration};
+use std::{fmt, path::PathBuf, sync::Arc, time::Duration};
+
+use busbar_proto::ops;
 
 use crate::{
     admin::Admin,
-    cluster::{Cluster, address, connect},
+    cluster::{Cluster, address, connect, pool::Pool, token_source::TokenSource, tokens::Tokens},
     consumer::ConsumerBuilder,
     error::ClientError,
     group::GroupBuilder,
@@ -19,6 +21,7 @@ use crate::{
         env::{Env, FAR},
         task::Tasks,
     },
+    users::Users,
 };
 
 /// A connection to a cluster, through the given nodes and all others that it discovers.
@@ -56,6 +59,14 @@ impl Client {
     /// client uses only nodes with this id. `None` while the cluster is forming, or if its brokers do not report one.
     pub fn cluster_id(&self) -> Option<&str> {
         self.cluster.pool.pin.id()
+    }
+
+    /// The principal that the cluster knows this client as, and how it was authenticated.
+    ///
+    /// # Errors
+    /// The credentials are refused, no broker responds, or the broker is too old.
+    pub async fn whoami(&self) -> Result<ops::WhoAmIResponse, ClientError> {
+        Users::new(self.cluster.clone()).whoami().await
     }
 
     /// A producer for a topic.
@@ -137,6 +148,8 @@ pub struct ClientBuilder {
     connect_timeout: Duration,
     request_timeout: Duration,
     env: Env,
+    token: Option<TokenSource>,
+    uses_environment: bool,
 }
 
 impl Default for ClientBuilder {
@@ -147,6 +160,8 @@ impl Default for ClientBuilder {
             connect_timeout: Duration::from_secs(5),
             request_timeout: Duration::from_secs(15),
             env: Env::system(),
+            token: None,
+            uses_environment: true,
         }
     }
 }
@@ -177,6 +192,49 @@ impl ClientBuilder {
         self
     }
 
+    /// A user's token or a JWT, sent with each call. Default: the variable `BUSBAR_TOKEN`. A token is sent only over TLS
+    /// or to loopback.
+    pub fn token(mut self, token: impl Into<String>) -> Self {
+        self.token = Some(TokenSource::Constant(token.into()));
+        self
+    }
+
+    /// Gets the token from `fetch`: when the client connects, and whenever a broker refuses the last one as expired or
+    /// revoked. Streams then reopen with the new token, and nothing is lost or doubled. If the new token is refused too,
+    /// the application gets the error, so `fetch` should not return a token from a cache.
+    ///
+    /// If `fetch` fails or takes more than 10 s while the client connects, `build` fails. Later, it is called again every
+    /// second, and calls wait as they do for a broker that is down.
+    ///
+    /// ```no_run
+    /// # async fn log_in() -> std::io::Result<String> { Ok(String::new()) }
+    /// # async fn example() -> Result<(), busbar_client::ClientError> {
+    /// let client = busbar_client::Client::builder().token_source(|| async { log_in().await }).build().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn token_source<F, E>(mut self, fetch: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<String, E>> + Send + 'static,
+        E: fmt::Display,
+    {
+        self.token = Some(TokenSource::function(fetch));
+        self
+    }
+
+    /// A [token source](Self::token_source) that reads a file which something else keeps current, such as a projected
+    /// token of a Kubernetes service account.
+    pub fn token_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.token = Some(TokenSource::file(path.into()));
+        self
+    }
+
+    /// Ignores the variables `BUSBAR_TOKEN`, `BUSBAR_TLS_CA`, `BUSBAR_TLS_CERT` and `BUSBAR_TLS_KEY`, which otherwise
+    /// supply what the code does not set.
+    pub fn without_environment(mut self) -> Self {
+        self.uses_environment = false;
+        self
+    }
+
     /// The clock, randomness and dialer, for simulations, tests and tunnels.
     pub fn env(mut self, env: Env) -> Self {
         self.env = env;
@@ -187,12 +245,17 @@ impl ClientBuilder {
     ///
     /// # Errors
     /// The list is invalid, or no broker responds. `WRONG_CLUSTER` if no server has the expected cluster id, or if the
-    /// servers belong to two clusters and neither is clearly the one to use.
+    /// servers belong to two clusters and neither is clearly the one to use. `NO_CREDENTIALS`,
+    /// `BAD_CREDENTIALS` or `EXPIRED_CREDENTIALS` if the cluster does not accept the client.
     pub async fn build(self) -> Result<Client, ClientError> {
-        let Self { servers, cluster_id, connect_timeout, request_timeout, env } = self;
+        let Self { servers, cluster_id, connect_timeout, request_timeout, env, token, uses_environment } = self;
         let request_timeout = request_timeout.min(FAR);
         let bootstrap = address::parse_list(&servers)?;
-        let cluster = Cluster::new(env, Tasks::new(), bootstrap, connect_timeout, request_timeout);
+        let mut pool = Pool::new(connect_timeout, env.dialer());
+        if let Some(source) = token.or_else(|| uses_environment.then(TokenSource::from_environment)?) {
+            pool.tokens = Some(Tokens::new(source, env.clone()).await?);
+        }
+        let cluster = Cluster::new(env, Tasks::new(), bootstrap, pool, request_timeout);
         connect::connect(&cluster, cluster_id.as_deref()).await?;
         Ok(Client { cluster })
     }

@@ -114,6 +114,7 @@ mod runtime;
 mod schedule;
 #[cfg(test)]
 mod test_support;
+mod users;
 
 #[cfg(feature = "cloudevents")]
 pub use cloudevents;
@@ -162,6 +163,7 @@ pub use self::{
         budget::RetryBudget,
     },
     schedule::ScheduleTime,
+    users::{IssuedToken, Users},
 };
 
 #[cfg(feature = "cloudevents")]

@@ -165,6 +165,24 @@ impl Refusal {
         ErrorCode::of(self)
     }
 
+    /// Whether the caller lacks credentials or a right: see [`ErrorCode::denies_access`].
+    pub fn denies_access(&self) -> bool {
+        self.error_code().is_some_and(ErrorCode::denies_access)
+    }
+
+    /// The most exact stable text: the error code if there is one, otherwise the reason.
+    pub fn label(&self) -> &'static str {
+        self.error_code().map_or(self.reason.as_str(), ErrorCode::as_str)
+    }
+
+    /// The message with its [label](Self::label) in front, once: `DISK_FULL: ...`, `PERMISSION_DENIED: ...`.
+    pub fn labeled(&self) -> String {
+        match self.error_code() {
+            Some(_) => self.message.clone(),
+            None => format!("{}: {}", self.reason.as_str(), self.message),
+        }
+    }
+
     /// Converts to the error of one element on a stream that stays open.
     pub fn to_wire(&self) -> v1::Error {
         v1::Error {
@@ -235,6 +253,14 @@ mod tests {
             assert_eq!(Refusal::from_wire(refusal.to_wire()), refusal);
             assert_eq!(Refusal::from_status(&refusal.to_status()).unwrap(), refusal);
         }
+    }
+
+    #[test]
+    fn the_label_is_shown_once() {
+        assert_eq!(Refusal::new(Reason::DiskFull, "why").labeled(), "DISK_FULL: why");
+        let denied = ErrorCode::PermissionDenied.refusal("why");
+        assert_eq!((denied.label(), denied.labeled().as_str()), ("PERMISSION_DENIED", "PERMISSION_DENIED: why"));
+        assert!(denied.denies_access() && !ErrorCode::NotFound.refusal("why").denies_access());
     }
 
     #[test]

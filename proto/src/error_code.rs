@@ -75,6 +75,11 @@ impl ErrorCode {
         Refusal::new(self.reason(), format!("{}: {message}", self.as_str()))
     }
 
+    /// Whether the caller lacks credentials or a right. A retry with the same credentials fails again.
+    pub const fn denies_access(self) -> bool {
+        matches!(self, Self::NoCredentials | Self::BadCredentials | Self::ExpiredCredentials | Self::PermissionDenied)
+    }
+
     pub(crate) fn of(refusal: &Refusal) -> Option<Self> {
         let (text, _) = refusal.message.split_once(": ")?;
         Self::ALL.iter().copied().find(|code| code.as_str() == text && code.reason() == refusal.reason)

@@ -1,25 +1,29 @@
-//! The channel that all calls use. It names the cluster, and for some calls the node, in each request's metadata.
+//! The channel that all calls use. It puts the client's token in each request's metadata, and names the cluster and, for
+//! some calls, the node.
 //!
 //! Another node may have taken an address: one of the same cluster, or one that has lost its data and bootstrapped a
 //! new cluster. Such a node refuses the request unread. The caller sees that as a failure to connect, and does what it
 //! does when a node is down.
 
 use std::{
+    net::IpAddr,
     sync::{Arc, OnceLock},
     task::{Context, Poll},
 };
 
-use busbar_proto::{NodeId, headers};
+use busbar_proto::{ErrorCode, NodeId, Refusal, address, headers};
 use futures::future::BoxFuture;
 use tonic::{
     ConnectError,
     body::Body,
     codegen::{
         Service, StdError,
-        http::{HeaderMap, HeaderValue, Request, Response},
+        http::{HeaderMap, HeaderValue, Request, Response, header::AUTHORIZATION},
     },
     transport,
 };
+
+use super::{address::Address, tokens::Tokens};
 
 /// The id of a client's cluster. Invariant: once set, it never changes.
 #[derive(Debug, Default)]
@@ -57,11 +61,25 @@ pub(crate) struct Channel {
     connection: transport::Channel,
     pin: Arc<ClusterPin>,
     node: Option<NodeId>,
+    /// An error if the client has a token that this connection must not carry.
+    tokens: Option<Result<Arc<Tokens>, Arc<Refusal>>>,
 }
 
 impl Channel {
     pub(super) fn new(connection: transport::Channel, pin: Arc<ClusterPin>) -> Self {
-        Self { connection, pin, node: None }
+        Self { connection, pin, node: None, tokens: None }
+    }
+
+    /// Sends a token with each call. If it would leave this host in plaintext, each call fails unsent.
+    pub(super) fn with_tokens(self, tokens: Option<&Arc<Tokens>>, address: &Address, is_encrypted: bool) -> Self {
+        let tokens = tokens.map(|tokens| match is_encrypted || is_loopback(address) {
+            true => Ok(tokens.clone()),
+            false => Err(Arc::new(ErrorCode::NoCredentials.refusal(format_args!(
+                "the token is not sent to {address}, because the connection is neither TLS nor loopback: set \
+                 BUSBAR_TLS_CA, or unset BUSBAR_TOKEN"
+            )))),
+        });
+        Self { tokens, ..self }
     }
 
     /// Lets only `node` handle the calls.
@@ -87,16 +105,33 @@ impl Service<Request<Body>> for Channel {
         if let Some(node) = node {
             request.headers_mut().insert(headers::NODE_ID, node.get().into());
         }
-        let response = self.connection.call(request);
+        // The clone is not ready for a call, so it stays here.
+        let clone = self.connection.clone();
+        let (mut connection, tokens) = (std::mem::replace(&mut self.connection, clone), self.tokens.clone());
         Box::pin(async move {
-            let response = response.await?;
+            let token = match tokens {
+                Some(Ok(tokens)) => Some(tokens.for_call().await.map_err(|refusal| refusal.to_status())?),
+                Some(Err(refusal)) => return Err(refusal.to_status().into()),
+                None => None,
+            };
+            request.headers_mut().extend(token.as_ref().map(|token| (AUTHORIZATION, token.header.clone())));
+            let response = connection.call(request).await?;
             if let Some(found) = mismatch(response.headers(), cluster_id.as_ref(), node) {
                 return Err(ConnectError(found.into()).into());
             }
             pin.observe(response.headers());
-            Ok(response)
+            Ok(match token {
+                Some(token) => token.watch(response),
+                None => response,
+            })
         })
     }
+}
+
+fn is_loopback(address: &Address) -> bool {
+    address::parse_lenient(address.as_str(), 0).is_ok_and(|(host, _)| {
+        host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+    })
 }
 
 /// Describes the sender of a response, if it is not the one that the request named.

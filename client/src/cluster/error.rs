@@ -30,7 +30,7 @@ pub enum ClientError {
     #[error(transparent)]
     Address(#[from] InvalidAddress),
     /// A broker refused the call.
-    #[error("{}: {}", .0.reason.as_str(), .0.message)]
+    #[error("{}", .0.labeled())]
     Refused(Refusal),
     /// No broker responded.
     #[error(
@@ -107,6 +107,14 @@ impl ClientError {
             Self::Interrupted { .. } | Self::Timeout { .. } | Self::Protocol(_) => false,
             Self::Address(_) | Self::Closed => true,
             Self::InvalidOption { .. } | Self::Digest(_) | Self::Filter(_) => true,
+        }
+    }
+
+    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
+    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+        match self {
+            Self::Refused(refusal) => refusal.error_code(),
+            _ => None,
         }
     }
 

@@ -9,6 +9,8 @@ pub(crate) mod error;
 pub(crate) mod growth;
 pub(crate) mod policies;
 pub(crate) mod pool;
+pub(crate) mod token_source;
+pub(crate) mod tokens;
 pub(crate) mod topic;
 pub(crate) mod watch;
 mod watch_state;
@@ -151,11 +153,11 @@ impl Cluster {
         env: Env,
         tasks: Tasks,
         bootstrap: Vec<Address>,
-        connect_timeout: Duration,
+        pool: Pool,
         request_timeout: Duration,
     ) -> Arc<Self> {
         Arc::new(Self {
-            pool: Pool::new(connect_timeout, env.dialer()),
+            pool,
             env,
             tasks,
             policies: PolicyStore::default(),

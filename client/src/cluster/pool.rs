@@ -24,6 +24,7 @@ use crate::{
         address::Address,
         channel::{Channel, ClusterPin},
         error::ClientError,
+        tokens::Tokens,
     },
     runtime::env::Dialer,
 };
@@ -84,6 +85,7 @@ struct Connections {
 
 pub(crate) struct Pool {
     pub(crate) pin: Arc<ClusterPin>,
+    pub(crate) tokens: Option<Arc<Tokens>>,
     connect_timeout: Duration,
     dialer: Option<Arc<dyn Dialer>>,
     /// Grows with the number of node addresses and of concurrently open streams.
@@ -92,7 +94,7 @@ pub(crate) struct Pool {
 
 impl Pool {
     pub(crate) fn new(connect_timeout: Duration, dialer: Option<Arc<dyn Dialer>>) -> Self {
-        Self { pin: Arc::default(), connect_timeout, dialer, connections: Mutex::new(HashMap::new()) }
+        Self { pin: Arc::default(), tokens: None, connect_timeout, dialer, connections: Mutex::new(HashMap::new()) }
     }
 
     /// The channel to a broker for short calls. It connects on first use. Must be called inside the runtime.
@@ -160,7 +162,7 @@ impl Pool {
                 }))
             }
         };
-        Ok(Channel::new(connection, self.pin.clone()))
+        Ok(Channel::new(connection, self.pin.clone()).with_tokens(self.tokens.as_ref(), address, false))
     }
 }
 

@@ -384,6 +384,16 @@ impl Core {
         });
     }
 
+    /// Ends every subscription on a stream that the node has denied.
+    pub(crate) fn stream_denied(self: &Arc<Self>, stream: StreamId, refusal: &Refusal) {
+        for subscription in self.all() {
+            let mut subscription = subscription.lock();
+            if subscription.stream_id() == Some(stream) {
+                self.ended(&mut subscription, stream.node, refusal.clone());
+            }
+        }
+    }
+
     /// Handles a closed stream, which ends every subscription on it.
     pub(crate) fn stream_lost(self: &Arc<Self>, stream: StreamId) {
         {

@@ -3,13 +3,17 @@
 
 use std::sync::Arc;
 
-use busbar_proto::v1::{
-    SubscribeRequest,
-    subscribe_request::{Action, Close, Open, open::From},
+use busbar_proto::{
+    Refusal,
+    v1::{
+        SubscribeRequest,
+        subscribe_request::{Action, Close, Open, open::From},
+    },
 };
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
+use tonic::Status;
 
 use crate::{
     cluster::pool,
@@ -88,13 +92,21 @@ async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequ
     };
     let mut events = match pool::broker(channel.only(id.node)).subscribe(ReceiverStream::new(queue)).await {
         Ok(events) => events.into_inner(),
-        Err(status) => return TransportError::of(&status).to_string(),
+        Err(status) => return failed(core, id, &status),
     };
     loop {
         match events.message().await {
             Ok(Some(event)) => core.handle_response(id, event),
             Ok(None) => return "the node closed it".to_owned(),
-            Err(status) => return TransportError::of(&status).to_string(),
+            Err(status) => return failed(core, id, &status),
         }
     }
+}
+
+/// Passes a denial on to the subscriptions, which would otherwise reopen for ever. Returns the cause.
+fn failed(core: &Arc<Core>, id: StreamId, status: &Status) -> String {
+    if let Some(refusal) = Refusal::from_status(status).filter(Refusal::denies_access) {
+        core.stream_denied(id, &refusal);
+    }
+    TransportError::of(status).to_string()
 }

@@ -21,7 +21,7 @@ use busbar_proto::{Offset, PartitionId, Refusal, batch::BatchError};
 #[non_exhaustive]
 pub enum ConsumeError {
     /// A broker closed the subscription permanently.
-    #[error("partition {partition} of {topic:?}, at offset {position}: {}: {}", .refusal.reason.as_str(), .refusal.message)]
+    #[error("partition {partition} of {topic:?}, at offset {position}: {}", .refusal.labeled())]
     Refused {
         /// The topic.
         topic: String,
@@ -78,6 +78,14 @@ impl ConsumeError {
             Self::Refused { refusal, .. } => refusal.reason.is_retryable(),
             Self::Corrupt { .. } => true,
             Self::Undecodable { .. } => false,
+        }
+    }
+
+    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
+    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+        match self {
+            Self::Refused { refusal, .. } => refusal.error_code(),
+            _ => None,
         }
     }
 

@@ -174,10 +174,18 @@ impl DeliveryError {
     /// A short name for the error, for metric labels: the error code, or `closed`.
     pub fn kind(&self) -> &'static str {
         match self {
-            Self::Rejected { refusal, .. } | Self::Fenced { refusal, .. } => refusal.reason.as_str(),
-            Self::Unknown { last, .. } => last.reason.as_str(),
+            Self::Rejected { refusal, .. } | Self::Fenced { refusal, .. } => refusal.label(),
+            Self::Unknown { last, .. } => last.label(),
             Self::TopicGone { .. } => Reason::UnknownTopic.as_str(),
             Self::Closed { .. } => "closed",
+        }
+    }
+
+    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
+    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+        match self {
+            Self::Rejected { refusal, .. } | Self::Unknown { last: refusal, .. } => refusal.error_code(),
+            _ => None,
         }
     }
 

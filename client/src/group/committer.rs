@@ -219,6 +219,10 @@ impl Committer {
         match refusal.reason {
             Reason::UnknownMember => self.request_rejoin(member_id),
             Reason::FencedMember => self.fenced(),
+            _ if refusal.denies_access() => {
+                self.member
+                    .fail(GroupError::Refused { group: self.member.options.group.clone(), refusal: refusal.clone() });
+            }
             _ => {}
         }
     }

@@ -12,7 +12,7 @@ use super::{
     assigned_partition::AssignedPartition, dead_letter::OMIT_ORDER, error::GroupError, member::Member,
     partition_reader::BufferedRecord, window::DlqEntry,
 };
-use crate::error::SendError;
+use crate::error::{DeliveryError, SendError};
 
 /// The limit on dead letters in flight per member.
 const IN_FLIGHT_MAX: usize = 256;
@@ -61,6 +61,10 @@ impl DlqTask {
                     Ok(_) => {
                         self.member.counters.dead_lettered.add(1);
                         return self.dead_lettered(&owned, offset);
+                    }
+                    Err(DeliveryError::Rejected { refusal, .. }) if refusal.denies_access() => {
+                        let group = self.member.options.group.clone();
+                        return self.member.fail(GroupError::Refused { group, refusal });
                     }
                     Err(error) => error.to_string(),
                 },

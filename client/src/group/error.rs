@@ -33,7 +33,7 @@ pub enum GroupError {
         member_name: String,
     },
     /// The coordinator refused the member permanently.
-    #[error("group {group:?}: {}: {}", .refusal.reason.as_str(), .refusal.message)]
+    #[error("group {group:?}: {}", .refusal.labeled())]
     Refused {
         /// The group.
         group: String,
@@ -71,6 +71,15 @@ impl GroupError {
         !matches!(self, Self::Uncommitted { .. })
     }
 
+    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
+    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+        match self {
+            Self::Refused { refusal, .. } => refusal.error_code(),
+            Self::Consume(error) => error.error_code(),
+            _ => None,
+        }
+    }
+
     /// The broker's error code, if a broker refused.
     pub fn reason(&self) -> Option<Reason> {
         match self {
@@ -87,6 +96,9 @@ impl From<GroupError> for ClientError {
     fn from(error: GroupError) -> Self {
         match error {
             GroupError::Refused { refusal, .. } => Self::Refused(refusal),
+            GroupError::Consume(ConsumeError::Refused { refusal, .. }) if refusal.denies_access() => {
+                Self::Refused(refusal)
+            }
             other => Self::Refused(Refusal::new(other.reason().unwrap_or(Reason::Internal), other.to_string())),
         }
     }

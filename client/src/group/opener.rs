@@ -67,6 +67,10 @@ impl PartitionOpener {
             drop(permit);
             match opened {
                 Ok(()) => return,
+                Err(ClientError::Refused(refusal)) if refusal.denies_access() => {
+                    let group = self.member.options.group.clone();
+                    return self.member.fail(super::GroupError::Refused { group, refusal });
+                }
                 Err(error) => {
                     let (topic, partition) = (&owned.topic, owned.claim.partition);
                     tracing::debug!(%topic, %partition, %error, "cannot open the partition yet");

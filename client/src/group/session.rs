@@ -399,6 +399,7 @@ impl Session {
             Reason::UnknownTopic => {
                 StreamEnd::Lost { cause: refusal.message, retry_after: refusal.retry_after, unknown_topic: true }
             }
+            _ if refusal.denies_access() => StreamEnd::Fatal(GroupError::Refused { group, refusal }),
             // `FailedPrecondition` means that an earlier join that timed out was accepted after this one.
             reason if reason.is_retryable() || reason == Reason::FailedPrecondition => {
                 StreamEnd::Lost { cause: refusal.message, retry_after: refusal.retry_after, unknown_topic: false }

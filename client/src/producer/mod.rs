@@ -24,6 +24,7 @@ mod builder;
 mod clock_skew;
 mod completion;
 mod core;
+mod denial;
 mod enqueue;
 mod growth;
 mod identity;

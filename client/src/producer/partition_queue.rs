@@ -348,6 +348,19 @@ impl PartitionQueue {
         }
     }
 
+    /// Fails the batches that wait, and those on `stream`, because the producer lacks credentials or a right.
+    pub(crate) fn denied(&mut self, stream: Option<StreamId>, refusal: &Refusal, clock: Clock) -> Vec<FinishedBatch> {
+        let refused = self.window.entries_mut().filter(|entry| stream.is_some_and(|stream| entry.is_on(stream)));
+        refused.for_each(|entry| entry.batch.attempt_log.refused(refusal, clock.now));
+        let denied = self.window.denied(stream, clock.now).into_iter();
+        let mut finished: Vec<_> = denied.map(|entry| self.failed(entry, refusal.clone(), clock)).collect();
+        while let Some(pending) = self.batcher.take() {
+            let refusal = refusal.clone();
+            finished.push(self.unsent(pending, clock, |report| DeliveryError::Rejected { refusal, report }));
+        }
+        finished
+    }
+
     /// Fails all remaining batches when the producer stops.
     pub(crate) fn abandon(&mut self, reason: &AbortReason, clock: Clock, finish: &mut Vec<FinishedBatch>) {
         let entries: Vec<_> = self.window.drain().collect();

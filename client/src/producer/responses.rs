@@ -117,6 +117,10 @@ impl ResponseHandler<'_> {
         let Self { core, node } = *self;
         tracing::debug!(%node, %cause, "publish stream ended");
         core.streams.remove(id, node);
+        // Only a denial at the start keeps its code. After a later one, the next stream is denied at its start.
+        if cause.denies_access() {
+            super::denial::stream_denied(core, id, &cause);
+        }
         let now = core.cluster.env.now();
         // A lost stream is one failure, however many partitions it carried. Count it before anything is resent.
         let (mut lost, mut unsent_retries) = (Vec::new(), 0);

@@ -21,6 +21,8 @@ use crate::{
 /// doubles it, because all nodes may be slow at once.
 const FIRST_RESPONSE_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const FIRST_RESPONSE_TIMEOUT_MAX: Duration = Duration::from_secs(8);
+/// The pause after a denial. The application gets that from its own calls, and a refresh still finds new leaders.
+const DENIAL_PAUSE: Duration = Duration::from_secs(15);
 
 pub(super) struct WatchStream {
     pub(super) cluster: Arc<Cluster>,
@@ -43,6 +45,9 @@ impl WatchStream {
             for address in self.cluster.candidates() {
                 if let Err(cause) = self.follow(&address, &mut retry).await {
                     tracing::debug!(topic = self.state.name, %address, %cause, "metadata stream ended");
+                    if cause.downcast_ref().and_then(Refusal::from_status).is_some_and(|why| why.denies_access()) {
+                        tokio::time::sleep(DENIAL_PAUSE).await;
+                    }
                 }
                 self.cluster.avoid(&address);
                 tokio::time::sleep(retry.backoff.next_jittered(self.cluster.env.random(), None)).await;

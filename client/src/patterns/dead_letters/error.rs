@@ -62,6 +62,16 @@ pub enum DeadLetterError {
 }
 
 impl DeadLetterError {
+    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
+    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+        match self {
+            Self::Client(error) => error.error_code(),
+            Self::Consume(error) => error.error_code(),
+            Self::Undelivered { source, .. } => source.error_code(),
+            _ => None,
+        }
+    }
+
     /// Whether a retry may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {

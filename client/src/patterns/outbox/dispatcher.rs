@@ -283,7 +283,15 @@ fn undelivered(relay: &str, topic: &str, sequence: u64, error: Undelivered) -> R
     }
     let source: Arc<dyn Error + Send + Sync> = match error {
         Undelivered::Refused(error) => Arc::new(error),
-        Undelivered::Failed(error) => Arc::new(*error),
+        Undelivered::Failed(error) => match *error {
+            // Nothing is wrong with the row, so the error must not advise deleting it.
+            crate::DeliveryError::Rejected { refusal, .. } | crate::DeliveryError::Unknown { last: refusal, .. }
+                if refusal.denies_access() =>
+            {
+                return RelayError::Topic { sequence, topic, source: refusal.into() };
+            }
+            error => Arc::new(error),
+        },
     };
     RelayError::Row { sequence, topic, source }
 }

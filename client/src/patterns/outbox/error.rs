@@ -99,6 +99,14 @@ pub enum RelayError {
 }
 
 impl RelayError {
+    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
+    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+        match self {
+            Self::Topic { source, .. } => source.error_code(),
+            _ => None,
+        }
+    }
+
     /// Whether a new relay may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {

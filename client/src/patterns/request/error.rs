@@ -74,6 +74,17 @@ impl RequestError {
         }
     }
 
+    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
+    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+        match self {
+            Self::RepliesLost(error) => error.error_code(),
+            _ => match self.report()?.status() {
+                super::RequestStatus::Failed(error) => error.error_code(),
+                _ => None,
+            },
+        }
+    }
+
     /// How far the request got, for the `Undelivered` and `Deadline` errors.
     pub fn report(&self) -> Option<&RequestReport> {
         match self {
@@ -105,6 +116,14 @@ impl From<GroupError> for ResponderError {
 }
 
 impl ResponderError {
+    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
+    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+        match self {
+            Self::Consume(error) => error.error_code(),
+            Self::Group(error) => error.error_code(),
+        }
+    }
+
     /// Whether a retry may succeed without intervention.
     pub fn is_retryable(&self) -> bool {
         match self {
@@ -132,7 +151,8 @@ impl ResponderError {
 
     /// Whether every later call will fail too.
     pub(super) fn is_final(&self) -> bool {
-        matches!(self, Self::Group(_)) || self.reason() == Some(Reason::UnknownTopic)
+        let is_denied = self.error_code().is_some_and(crate::ErrorCode::denies_access);
+        matches!(self, Self::Group(_)) || self.reason() == Some(Reason::UnknownTopic) || is_denied
     }
 }
 
@@ -180,6 +200,14 @@ impl ReplyError {
         match self {
             Self::Topic { source, .. } => source.is_retryable(),
             Self::NotAsked | Self::Address(_) | Self::Send(_) | Self::Closed => false,
+        }
+    }
+
+    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
+    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+        match self {
+            Self::Topic { source, .. } => source.error_code(),
+            _ => None,
         }
     }
 

@@ -51,7 +51,7 @@ fn deliver_reply(core: &Core, reply: ConsumedRecord) {
     counter.fetch_add(1, Ordering::Relaxed);
 }
 
-/// Whether the reply topic was deleted. A new topic with the same name does not replace it.
+/// Whether the reply topic may not be read, or was deleted. A new topic with the same name does not replace it.
 fn is_final(error: &ConsumeError) -> bool {
-    matches!(error, ConsumeError::Refused { refusal, .. } if refusal.reason == Reason::UnknownTopic)
+    matches!(error, ConsumeError::Refused { refusal, .. } if refusal.reason == Reason::UnknownTopic || refusal.denies_access())
 }

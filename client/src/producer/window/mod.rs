@@ -116,6 +116,10 @@ impl<B: Sealed> Entry<B> {
         self.maybe_stored || (self.in_flight.is_some() && self.batch.may_have_been_sent())
     }
 
+    pub(crate) fn is_on(&self, stream_id: StreamId) -> bool {
+        self.in_flight.is_some_and(|in_flight| in_flight.stream_id == stream_id)
+    }
+
     pub(crate) fn attempt_id(&self) -> AttemptId {
         AttemptId { serial: self.serial.0 as u32, attempt: self.attempts as u16 }
     }
@@ -349,6 +353,19 @@ impl<B: Sealed> Window<B> {
         expired.reverse();
         self.finish_draining(now);
         expired
+    }
+
+    /// Removes the batches that wait, and those on a stream that the broker has refused unread. Oldest first.
+    pub(crate) fn denied(&mut self, stream_id: Option<StreamId>, now: Instant) -> Vec<Entry<B>> {
+        let mut denied = Vec::new();
+        for at in (0..self.entries.len()).rev() {
+            if self.entries[at].in_flight.is_none_or(|in_flight| Some(in_flight.stream_id) == stream_id) {
+                self.entries[at].end_attempt(true);
+                denied.extend(self.remove(at));
+            }
+        }
+        self.finish_draining(now);
+        denied.into_iter().rev().collect()
     }
 
     /// Ends the backoff if it has elapsed.

@@ -1,0 +1,139 @@
+//! Administration of users and their tokens, and the client's own identity.
+
+use std::{fmt, sync::Arc, time::Duration};
+
+use busbar_proto::{
+    Reason, Refusal,
+    ops::{self, users_client::UsersClient},
+};
+use tonic::{Code, Response, Status};
+
+use crate::{
+    cluster::{Call, Cluster, Repeat, channel::Channel},
+    error::ClientError,
+};
+
+/// The timeout for a change, which the catalog's leader must replicate first.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Creates, lists and deletes users; see [`Admin::users`](crate::Admin::users). Cheap to clone.
+///
+/// Every call needs the right to administer the cluster. Until all nodes run a version that has users, changes fail with
+/// [`Reason::FailedPrecondition`].
+///
+/// ```no_run
+/// # async fn example(admin: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// use busbar_client::Client;
+///
+/// let issued = admin.admin().users().create("shop").await?;
+/// let shop = Client::builder().token(issued.token).build().await?;
+/// assert_eq!(shop.whoami().await?.principal, "shop");
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Users {
+    cluster: Arc<Cluster>,
+}
+
+/// A user's new token. The cluster does not store it, so this is the only copy. `Debug` does not show it.
+#[derive(Clone)]
+#[non_exhaustive]
+pub struct IssuedToken {
+    /// The user.
+    pub name: String,
+    /// For [`ClientBuilder::token`](crate::ClientBuilder::token) or `BUSBAR_TOKEN`.
+    pub token: String,
+}
+
+impl fmt::Debug for IssuedToken {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("IssuedToken").field("name", &self.name).finish_non_exhaustive()
+    }
+}
+
+impl Users {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster }
+    }
+
+    /// Creates a user. Its token works at once, on every node.
+    ///
+    /// # Errors
+    /// `ALREADY_EXISTS`; the name is invalid; the cluster has too many users.
+    pub async fn create(&self, name: impl Into<String>) -> Result<IssuedToken, ClientError> {
+        let mut request = ops::CreateUserRequest::default();
+        request.name = name.into();
+        let sent = &request;
+        let created =
+            self.call(change("create the user"), |mut stub| async move { stub.create_user(sent.clone()).await });
+        let token = created.await?.token;
+        Ok(IssuedToken { name: request.name, token })
+    }
+
+    /// The users, by name.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub async fn list(&self) -> Result<Vec<ops::User>, ClientError> {
+        let request = ops::ListUsersRequest::default();
+        Ok(self
+            .call(self.read("list the users"), |mut stub| async move { stub.list_users(request).await })
+            .await?
+            .users)
+    }
+
+    /// Replaces a user's token. The old one stops working, and the streams that were opened with it end.
+    ///
+    /// # Errors
+    /// `NOT_FOUND`.
+    pub async fn rotate(&self, name: impl Into<String>) -> Result<IssuedToken, ClientError> {
+        let mut request = ops::RotateUserTokenRequest::default();
+        request.name = name.into();
+        let (call, sent) = (change("rotate the token"), &request);
+        let token = self.call(call, |mut stub| async move { stub.rotate_user_token(sent.clone()).await }).await?.token;
+        Ok(IssuedToken { name: request.name, token })
+    }
+
+    /// Deletes a user and ends its streams. The ACL rules that allow something to exactly its name are removed with it.
+    ///
+    /// # Errors
+    /// `NOT_FOUND`.
+    pub async fn delete(&self, name: impl Into<String>) -> Result<ops::DeleteUserResponse, ClientError> {
+        let mut request = ops::DeleteUserRequest::default();
+        request.name = name.into();
+        let request = &request;
+        self.call(change("delete the user"), |mut stub| async move { stub.delete_user(request.clone()).await }).await
+    }
+
+    pub(crate) async fn whoami(&self) -> Result<ops::WhoAmIResponse, ClientError> {
+        let request = ops::WhoAmIRequest::default();
+        self.call(self.read("identify the caller"), |mut stub| async move { stub.who_am_i(request).await }).await
+    }
+
+    fn read(&self, what: &'static str) -> Call {
+        Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
+    }
+
+    async fn call<T, F>(&self, call: Call, send: impl Fn(UsersClient<Channel>) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let send = |channel| {
+            let response = send(UsersClient::new(channel));
+            async move { response.await.map_err(|status| explain_old_broker(call, status)) }
+        };
+        self.cluster.call(call, send).await
+    }
+}
+
+fn change(what: &'static str) -> Call {
+    Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
+}
+
+fn explain_old_broker(call: Call, status: Status) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    let message = format!("the broker's version is too old to {}: upgrade all nodes", call.what);
+    Refusal::new(Reason::FailedPrecondition, message).to_status()
+}
