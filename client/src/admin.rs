@@ -7,6 +7,7 @@ use busbar_proto::{NodeId, TopicId, v1};
 use bytes::Bytes;
 
 use crate::{
+    acls::Acls,
     cluster::{Call, Cluster, Repeat, channel::Channel, growth, pool},
     error::ClientError,
     placement::Placement,
@@ -349,6 +350,11 @@ impl Admin {
     /// The calls that create, list and delete users.
     pub fn users(&self) -> crate::Users {
         crate::Users::new(self.cluster.clone())
+    }
+
+    /// The calls that change and inspect access control rules.
+    pub fn acls(&self) -> Acls {
+        Acls::new(self.cluster.clone())
     }
 
     /// Removes a node that holds no replica. Its id is never reused.

@@ -91,6 +91,7 @@
 // Pure state machines, without I/O or a clock: the windows, batcher, send_slots, subscription, partitioner, breaker,
 // budget.
 
+mod acls;
 mod admin;
 mod client;
 mod cluster;
@@ -120,13 +121,14 @@ mod users;
 pub use cloudevents;
 
 pub use busbar_proto::{
-    ErrorCode, Reason, Refusal,
+    ErrorCode, NamePattern, Reason, Refusal,
     batch::Compression,
     filter::{DigestNameError, Filter, FilterError},
     ops, partition_of_key, policy, v1,
 };
 
 pub use self::{
+    acls::{Acls, Permission},
     admin::{Admin, Cleanup, Durability, TopicChanges, TopicOptions, UnknownDurability},
     client::{Client, ClientBuilder},
     cluster::address::{Address, DEFAULT_PORT, InvalidAddress},

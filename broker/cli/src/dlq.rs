@@ -8,7 +8,7 @@ use std::{
 };
 
 use anyhow::ensure;
-use busbar_client::{DeadLetterFilter, DeadLetterMetadata, DeadLetterRecord, ReplayReport};
+use busbar_client::{DeadLetterFilter, DeadLetterMetadata, DeadLetterRecord, Permission, ReplayReport};
 use busbar_proto::{GroupName, TopicName};
 use clap::Subcommand;
 use serde::Serialize;
@@ -177,6 +177,11 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
     };
     let mut topics = Vec::new();
     for topic in names {
+        // The caller may see a topic that it may not read.
+        let checked = client.admin().acls().check(None, Permission::Subscribe(topic.clone())).await;
+        if args.topic.is_empty() && checked.is_ok_and(|checked| checked.enforced && !checked.allowed) {
+            continue;
+        }
         let mut letters = client.dead_letters(&topic).read(DeadLetterFilter::all().newest(args.newest)).await?;
         let mut groups: BTreeMap<(String, String), GroupView> = BTreeMap::new();
         while let Some(letter) = letters.next().await? {
@@ -332,6 +337,7 @@ struct Replayed<'a> {
     taken_up: u64,
     left_out: u64,
     homeless: u64,
+    unverified: u64,
     others: u64,
     to: Vec<Target<'a>>,
 }
@@ -364,7 +370,7 @@ async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
     }
     let one = args.selection.offset;
     ensure!(
-        one.is_none() || report.replayed() + report.left_out + report.homeless > 0,
+        one.is_none() || report.replayed() + report.left_out + report.homeless + report.unverified > 0,
         "no dead letter to replay at that offset; check it with `busbar dlq show`, or replay it again with --all"
     );
     let done = Replayed {
@@ -374,6 +380,7 @@ async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
         taken_up: report.taken_up,
         left_out: report.left_out,
         homeless: report.homeless,
+        unverified: report.unverified,
         others: report.others,
         to: report.to.iter().map(|(topic, &letters)| Target { topic, letters }).collect(),
     };
@@ -392,6 +399,7 @@ fn replayed_text(done: &Replayed<'_>) -> String {
         (done.taken_up, "of them were resumed from an interrupted replay"),
         (done.left_out, "can't be replayed: they are too large, truncated or undecodable, or lack a required key"),
         (done.homeless, "came from deleted topics: replay them to another topic with --to"),
+        (done.unverified, "have no matching original record: if you trust them, name the topic with --to"),
         (done.others, "records are not dead letters"),
     ] {
         if count > 0 {
@@ -416,8 +424,8 @@ mod tests {
     fn replay_summaries_are_formatted() {
         let done = |to: Vec<Target<'static>>, taken_up, left_out, dry_run| {
             let replayed = to.iter().map(|target| target.letters).sum();
-            let (topic, homeless, others) = ("t.dlq", 0, 0);
-            replayed_text(&Replayed { topic, dry_run, replayed, taken_up, left_out, homeless, others, to })
+            let (topic, homeless, unverified, others) = ("t.dlq", 0, 0, 0);
+            replayed_text(&Replayed { topic, dry_run, replayed, taken_up, left_out, homeless, unverified, others, to })
         };
         let target = |topic, letters| Target { topic, letters };
         assert_eq!(done(vec![], 0, 0, false), "0 letters replayed");

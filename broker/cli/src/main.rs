@@ -4,6 +4,7 @@
 //! Invariants: every error is one message that says what failed, where, and what to do; all printing goes through
 //! `output`, results to stdout and diagnostics to stderr; a closed stdout makes the command exit quietly.
 
+mod acl;
 mod availability;
 mod cluster;
 mod completions;
@@ -83,6 +84,8 @@ enum Command {
     Whoami(user::CommonArgs),
     /// List, show and replay dead letters
     Dlq(dlq::Args),
+    /// Allow and deny access to topics, groups and the cluster
+    Acl(acl::Args),
     /// Verify or dump the stored logs of a stopped node, or export its records
     Log(log::Args),
     /// Exit with 0 if a node responds
@@ -113,6 +116,7 @@ fn main() -> ExitCode {
         Command::User(args) => block_on(user::run(args)),
         Command::Whoami(args) => block_on(user::whoami(args)),
         Command::Dlq(args) => block_on(dlq::run(args)),
+        Command::Acl(args) => block_on(acl::run(args)),
         Command::Log(args) => log::run(args),
         Command::Health(args) => block_on(health::run(args)),
         Command::Demo(args) => block_on(demo::run(args)),

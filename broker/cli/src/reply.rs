@@ -7,7 +7,7 @@
 use std::{process::ExitCode, time::Duration};
 
 use busbar_client::{Client, Reason, Record, ReplyError, Request, Responder, ResponderError, StartAt};
-use busbar_proto::{GroupName, TopicName};
+use busbar_proto::{GroupName, NamePattern, TopicName};
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
 
@@ -50,6 +50,9 @@ pub(crate) struct Args {
     /// Only this partition [default: all]
     #[arg(long, value_name = "N")]
     partition: Option<u32>,
+    /// Also reply to this topic, or prefix followed by *; may be repeated. Needed only if the cluster enforces ACLs
+    #[arg(long, value_name = "TOPIC")]
+    reply_topic: Vec<NamePattern>,
     /// Exit with 0 after N requests [default: run until Ctrl-C]
     #[arg(long, short = 'n', value_name = "N")]
     count: Option<u64>,
@@ -75,7 +78,7 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 
 async fn build(args: &Args) -> anyhow::Result<Responder> {
     let client: Client = args.server.connect().await?;
-    let mut builder = client.responder(args.topic.as_str()).from(args.from);
+    let mut builder = client.responder(args.topic.as_str()).from(args.from).reply_topics(args.reply_topic.clone());
     if let Some(partition) = args.partition {
         builder = builder.partitions([partition]);
     }

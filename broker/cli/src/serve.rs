@@ -10,6 +10,7 @@ use busbar_broker::{
     env::{Env, SystemDisk},
     listener::http::HttpServer,
     node::Node,
+    service::audit,
 };
 use busbar_rocks::RocksState;
 use tracing_subscriber::{EnvFilter, fmt};
@@ -142,6 +143,11 @@ fn start_logging(format: LogFormat) -> anyhow::Result<()> {
     let filter = EnvFilter::builder().parse(wanted).with_context(|| {
         format!("{LOG_VARIABLE}={wanted:?} is not a valid log filter: write `info` or `busbar_broker=debug`")
     })?;
+    // Only a filter that names the audit records can hide them.
+    let filter = match wanted.split(',').any(|directive| directive.trim().starts_with(audit::TARGET)) {
+        true => filter,
+        false => filter.add_directive(format!("{}=info", audit::TARGET).parse()?),
+    };
     let layer = fmt().with_env_filter(filter).with_writer(std::io::stderr).with_ansi(std::io::stderr().is_terminal());
     match format {
         LogFormat::Text => layer.init(),

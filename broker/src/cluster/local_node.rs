@@ -118,13 +118,16 @@ impl LocalNode {
     }
 }
 
+/// The error for an id that no topic has.
+pub(crate) fn unknown_topic_id(topic: TopicId) -> Refusal {
+    let message =
+        format!("no topic has the id {topic}: it was deleted, or has only just been created; look it up by name");
+    Refusal::new(Reason::UnknownTopic, message)
+}
+
 /// The Raft group of a partition.
 fn group_of(catalog: &Catalog, topic: TopicId, partition: PartitionId) -> Result<GroupId, Refusal> {
-    let Some(found) = catalog.topic_by_id(topic) else {
-        let message =
-            format!("no topic has the id {topic}: it was deleted, or has only just been created; look it up by name");
-        return Err(Refusal::new(Reason::UnknownTopic, message));
-    };
+    let found = catalog.topic_by_id(topic).ok_or_else(|| unknown_topic_id(topic))?;
     match catalog.partition_of_topic(topic, partition) {
         Some(partition) => Ok(partition.group),
         None => Err(Catalog::unknown_partition(found, partition)),

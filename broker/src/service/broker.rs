@@ -5,11 +5,11 @@ use std::sync::Arc;
 use super::{
     audit::Audit,
     authentication::Authenticator,
-    authorization::Authorizer,
+    authorization::{AclHandler, Authorizer},
     cluster_admin::ClusterAdminHandler,
     describe::DescribeHandler,
     fetch::FetchHandler,
-    groups::{admin::GroupAdminHandler, handler::GroupHandler},
+    groups::{authorized_admin::AuthorizedGroupAdmin, handler::GroupHandler},
     metadata::MetadataHandler,
     monitoring::MonitoringHandler,
     placement::PlacementHandler,
@@ -40,7 +40,8 @@ pub struct Broker {
     pub(crate) producers: ProducerHandler,
     pub(crate) fetch: FetchHandler,
     pub(crate) groups: GroupHandler,
-    pub(crate) group_admin: GroupAdminHandler,
+    pub(crate) group_admin: AuthorizedGroupAdmin,
+    pub(crate) acls: AclHandler,
     pub(crate) metadata: MetadataHandler,
     pub(crate) placement: PlacementHandler,
     pub(crate) policies: PolicyHandler,
@@ -54,22 +55,23 @@ pub struct Broker {
 
 impl Broker {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        let audit = Arc::new(Audit {});
+        let audit = Audit::start(&node);
         let authenticator = Arc::new(Authenticator::new(node.clone(), audit.clone()));
-        let authorizer = Arc::new(Authorizer {});
+        let authorizer = Authorizer::start(node.clone(), authenticator.clone(), audit.clone());
         Self {
             publish: PublishHandler::new(node.clone()),
-            producers: ProducerHandler::new(node.clone()),
-            fetch: FetchHandler::new(node.clone()),
-            groups: GroupHandler::new(node.clone()),
-            group_admin: GroupAdminHandler::new(node.clone()),
-            metadata: MetadataHandler::new(node.clone()),
-            placement: PlacementHandler::new(node.clone()),
+            producers: ProducerHandler::new(node.clone(), authorizer.clone()),
+            fetch: FetchHandler::new(node.clone(), authorizer.clone()),
+            groups: GroupHandler::new(node.clone(), authorizer.clone()),
+            group_admin: AuthorizedGroupAdmin::new(node.clone(), authorizer.clone()),
+            acls: AclHandler::new(authorizer.clone()),
+            metadata: MetadataHandler::new(node.clone(), authorizer.clone()),
+            placement: PlacementHandler::new(node.clone(), authorizer.clone()),
+            describe: DescribeHandler::new(node.clone(), authorizer.clone()),
+            topics: TopicHandler::new(node.clone(), authorizer.clone()),
+            cluster_admin: ClusterAdminHandler::new(node.clone(), authorizer.clone()),
+            monitoring: MonitoringHandler::new(node.clone(), authorizer.clone()),
             policies: PolicyHandler::new(node.clone(), authenticator.clone(), authorizer.clone(), audit.clone()),
-            describe: DescribeHandler::new(node.clone()),
-            topics: TopicHandler::new(node.clone()),
-            cluster_admin: ClusterAdminHandler::new(node.clone()),
-            monitoring: MonitoringHandler::new(node.clone()),
             users: UserHandler::new(node.clone(), authorizer.clone(), audit.clone()),
             authenticator,
             authorizer,

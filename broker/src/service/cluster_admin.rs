@@ -2,10 +2,10 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Command, Outcome};
+use busbar_machine::catalog::{Access, Command, Outcome};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal};
 
-use super::context::RequestContext;
+use super::{authorization::Authorizer, context::RequestContext};
 use crate::cluster::{LocalNode, placement::wait_for_racks};
 
 /// How long a removal waits for the node to leave the catalog's voters.
@@ -14,27 +14,33 @@ const CATALOG_LEAVE_WAIT: Duration = Duration::from_secs(10);
 /// Submits placement changes to the catalog. The controllers carry them out.
 pub(crate) struct ClusterAdminHandler {
     node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
 }
 
 impl ClusterAdminHandler {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { node, authorizer }
     }
 
     /// Starts to move a partition.
     pub(crate) async fn move_partition(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         topic: String,
         partition: PartitionId,
         to: Vec<NodeId>,
     ) -> Result<(), Refusal> {
-        let command = Command::MovePartition { topic, partition, to };
-        self.node.catalog.submit(command).await.map(drop)
+        let resource = format!("{topic}/{partition}");
+        let start = self.node.catalog.submit(Command::MovePartition { topic, partition, to });
+        self.authorizer.change(context, Access::Admin, ("partition.move", &resource), start).await.map(drop)
     }
 
     /// Starts to move all replicas off a node. Returns the number of moves.
-    pub(crate) async fn drain_node(&self, _context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
+    pub(crate) async fn drain_node(&self, context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
+        self.authorizer.change(context, Access::Admin, ("node.drain", &node.to_string()), self.drain(node)).await
+    }
+
+    async fn drain(&self, node: NodeId) -> Result<u32, Refusal> {
         wait_for_racks(&self.node).await;
         let (catalog, unreachable) = (&self.node.catalog, self.node.unreachable_nodes());
         let mut redirected = 0;
@@ -50,7 +56,11 @@ impl ClusterAdminHandler {
 
     /// Removes a node that has no replicas. Peers reject it from then on, so it must first leave the catalog's voters,
     /// or the rest might have no quorum. A draining node leaves them automatically, and this waits for that.
-    pub(crate) async fn remove_node(&self, _context: &RequestContext, node: NodeId) -> Result<(), Refusal> {
+    pub(crate) async fn remove_node(&self, context: &RequestContext, node: NodeId) -> Result<(), Refusal> {
+        self.authorizer.change(context, Access::Admin, ("node.remove", &node.to_string()), self.remove(node)).await
+    }
+
+    async fn remove(&self, node: NodeId) -> Result<(), Refusal> {
         let draining = self.node.catalog.read(|catalog| catalog.node(node).is_some_and(|node| node.draining));
         if draining {
             let group = self.node.catalog.group();

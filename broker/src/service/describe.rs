@@ -2,10 +2,15 @@
 
 use std::sync::Arc;
 
-use busbar_proto::{NodeId, Refusal, TopicId, v1};
+use busbar_machine::catalog::Access;
+use busbar_proto::{NodeId, Reason, Refusal, TopicId, v1};
 use bytes::Bytes;
 
-use super::{context::RequestContext, replica_states, views};
+use super::{
+    authorization::{Authorizer, topics::unknown_topic},
+    context::RequestContext,
+    replica_states, views,
+};
 use crate::{
     cluster::{LocalNode, quorum},
     telemetry::VERSION,
@@ -14,26 +19,39 @@ use crate::{
 /// Describes replicas. Topic and cluster descriptions call every node.
 pub(crate) struct DescribeHandler {
     node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
 }
 
 impl DescribeHandler {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { node, authorizer }
     }
 
     /// The replicas on this node, of one topic or of all.
-    pub(crate) fn replicas(&self, _context: &RequestContext, topic: Option<TopicId>) -> Vec<v1::ReplicaState> {
-        replica_states::local_states(&self.node, topic)
+    pub(crate) async fn replicas(
+        &self,
+        context: &RequestContext,
+        topic: Option<TopicId>,
+    ) -> Result<Vec<v1::ReplicaState>, Refusal> {
+        match topic {
+            None => self.authorizer.require(context, Access::Monitor).await?,
+            Some(id) => match self.authorizer.require_topic(context, id, |name| Access::DescribeTopic(name)).await {
+                Err(refusal) if refusal.reason == Reason::UnknownTopic => return Ok(Vec::new()),
+                checked => drop(checked?),
+            },
+        }
+        Ok(replica_states::local_states(&self.node, topic))
     }
 
     /// Describes a topic and the state of its partitions.
     pub(crate) async fn topic(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         name: &str,
     ) -> Result<v1::DescribeTopicResponse, Refusal> {
-        let (id, config) =
-            self.node.catalog.read(|catalog| catalog.require_topic(name).map(|topic| (topic.id, topic.config)))?;
+        self.authorizer.require(context, Access::DescribeTopic(name)).await?;
+        let found = self.node.catalog.read(|catalog| catalog.topic_by_name(name).map(|topic| (topic.id, topic.config)));
+        let (id, config) = found.ok_or_else(|| unknown_topic(&self.authorizer, context, name))?;
         let gathered = replica_states::gather(&self.node, Some(id)).await;
         let partitions = replica_states::partition_states(&self.node, &gathered, Some(id))
             .into_iter()
@@ -47,7 +65,8 @@ impl DescribeHandler {
     }
 
     /// Describes all nodes and partitions.
-    pub(crate) async fn cluster(&self, _context: &RequestContext) -> v1::DescribeClusterResponse {
+    pub(crate) async fn cluster(&self, context: &RequestContext) -> Result<v1::DescribeClusterResponse, Refusal> {
+        self.authorizer.require(context, Access::Monitor).await?;
         let gathered = replica_states::gather(&self.node, None).await;
         let partitions = replica_states::partition_states(&self.node, &gathered, None);
         let is_up = |node| gathered.responded.contains(&node);
@@ -60,13 +79,13 @@ impl DescribeHandler {
             answered: is_up(NodeId::new(node.id)),
             node: Some(v1::Node { alive: node.alive && is_up(NodeId::new(node.id)), ..node }),
         });
-        v1::DescribeClusterResponse {
+        Ok(v1::DescribeClusterResponse {
             cluster: self.node.config.cluster.name.clone(),
             catalog_leader,
             nodes: nodes.collect(),
             version: VERSION.to_owned(),
             partitions,
-        }
+        })
     }
 }
 

@@ -2,21 +2,30 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use busbar_machine::catalog::TopicKind;
+use busbar_machine::catalog::{Access, TopicKind};
 use busbar_proto::{NodeId, Reason, Refusal, v1};
-use tokio::sync::watch;
+use futures::Stream;
 
-use super::{context::RequestContext, views};
+use super::{
+    authorization::{
+        Authorizer,
+        topics::{is_visible, unknown_topic},
+    },
+    context::RequestContext,
+    views,
+};
 use crate::cluster::{LocalNode, serving::Target};
 
 /// Responds to metadata requests from this node's state, without calling other nodes.
+#[derive(Clone)]
 pub(crate) struct MetadataHandler {
     node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
 }
 
 impl MetadataHandler {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { node, authorizer }
     }
 
     /// This node's id, and its cluster's if it serves one. Waits briefly while the node starts. Cancel safe.
@@ -33,9 +42,64 @@ impl MetadataHandler {
         }
     }
 
-    /// The cluster as this node sees it, limited to `topics` unless that is empty. Unknown names are left out. Internal
-    /// topics are included only by name.
-    pub(crate) fn get(&self, _context: &RequestContext, topics: &[String]) -> v1::MetadataResponse {
+    /// The cluster as this node sees it, limited to `topics` unless that is empty. Unknown topics, and those that the
+    /// caller may not see, are left out. Internal topics are included only by name.
+    ///
+    /// # Errors
+    /// The only requested topic would be left out.
+    pub(crate) async fn get(
+        &self,
+        context: &RequestContext,
+        topics: &[String],
+    ) -> Result<v1::MetadataResponse, Refusal> {
+        self.authorize(context, topics).await?;
+        let response = self.current(context, topics);
+        match topics {
+            [only] if response.topics.is_empty() => {
+                self.authorizer.authorize(context, Access::DescribeTopic(only))?;
+                Err(unknown_topic(&self.authorizer, context, only))
+            }
+            _ => Ok(response),
+        }
+    }
+
+    /// The metadata now and after each change. Ends with an error when the caller loses its credentials, or the right
+    /// to the only requested topic.
+    pub(crate) async fn watch(
+        &self,
+        context: RequestContext,
+        topics: Vec<String>,
+    ) -> Result<impl Stream<Item = Result<v1::MetadataResponse, Refusal>> + Send + use<>, Refusal> {
+        self.authorize(&context, &topics).await?;
+        let mut versions = self.node.leaders.watch();
+        versions.mark_changed();
+        Ok(futures::stream::unfold(Some((self.clone(), context, topics, versions)), |state| async {
+            let (handler, context, topics, mut versions) = state?;
+            let access = access_to(&topics);
+            tokio::select! {
+                biased;
+                refusal = handler.authorizer.revoked(&context, access.as_slice()) => return Some((Err(refusal), None)),
+                changed = versions.changed() => changed.ok()?,
+            }
+            let response = handler.current(&context, &topics);
+            // A client takes a response without its topic for a deletion.
+            if let Some(access) = access.filter(|_| response.topics.is_empty())
+                && let Err(refusal) = handler.authorizer.authorize(&context, access)
+            {
+                return Some((Err(refusal), None));
+            }
+            Some((Ok(response), Some((handler, context, topics, versions))))
+        }))
+    }
+
+    async fn authorize(&self, context: &RequestContext, topics: &[String]) -> Result<(), Refusal> {
+        match access_to(topics) {
+            Some(access) => self.authorizer.require(context, access).await,
+            None => self.authorizer.admit(context).await,
+        }
+    }
+
+    fn current(&self, context: &RequestContext, topics: &[String]) -> v1::MetadataResponse {
         let wanted: BTreeSet<&str> = topics.iter().map(String::as_str).collect();
         let version = *self.node.leaders.watch().borrow();
         self.node.catalog.read(|catalog| {
@@ -43,6 +107,7 @@ impl MetadataHandler {
                 true => topic.kind == TopicKind::Records,
                 false => wanted.contains(topic.name.as_str()),
             });
+            let topics = topics.filter(|topic| is_visible(&self.authorizer, context, topic.name.as_str()));
             v1::MetadataResponse {
                 cluster: self.node.config.cluster.name.clone(),
                 version,
@@ -53,14 +118,9 @@ impl MetadataHandler {
             }
         })
     }
+}
 
-    /// The error for an unknown topic. It suggests the closest existing name.
-    pub(crate) fn unknown_topic(&self, _context: &RequestContext, name: &str) -> Refusal {
-        self.node.catalog.read(|catalog| catalog.unknown_topic(name))
-    }
-
-    /// A version that changes whenever the metadata may have changed.
-    pub(crate) fn watch(&self, _context: &RequestContext) -> watch::Receiver<u64> {
-        self.node.leaders.watch()
-    }
+/// A request for one topic needs the right to see it. Any other request is filtered.
+fn access_to(topics: &[String]) -> Option<Access<'_>> {
+    if let [only] = topics { Some(Access::DescribeTopic(only)) } else { None }
 }

@@ -2,10 +2,10 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Catalog, Command, FeatureLevel, Outcome, PlannedMove, RebalanceState};
+use busbar_machine::catalog::{Access, Catalog, Command, FeatureLevel, Outcome, PlannedMove, RebalanceState};
 use busbar_proto::{NodeId, PartitionId, Reason, Refusal, ops};
 
-use super::context::RequestContext;
+use super::{authorization::Authorizer, context::RequestContext};
 use crate::cluster::{
     LocalNode,
     placement::{Excluded, plan_rebalance, wait_for_racks},
@@ -21,29 +21,39 @@ const APPLIED_WAIT: Duration = Duration::from_secs(5);
 /// Plans rebalances and submits placement changes to the catalog. The controllers carry them out.
 pub(crate) struct PlacementHandler {
     node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
 }
 
 impl PlacementHandler {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { node, authorizer }
     }
 
     /// Describes the nodes' racks and loads, and the latest rebalance.
-    pub(crate) fn describe(&self, _context: &RequestContext) -> ops::DescribePlacementResponse {
+    pub(crate) async fn describe(&self, context: &RequestContext) -> Result<ops::DescribePlacementResponse, Refusal> {
+        self.authorizer.require(context, Access::Monitor).await?;
         let mut response = ops::DescribePlacementResponse::default();
         self.node.catalog.read(|catalog| {
             response.nodes = node_placements(catalog).into_values().collect();
             response.rebalance = rebalance_progress(catalog);
         });
-        response
+        Ok(response)
     }
 
     /// Plans a rebalance, and starts it unless this is a dry run or there is nothing to move.
     pub(crate) async fn rebalance(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         dry_run: bool,
     ) -> Result<ops::RebalanceResponse, Refusal> {
+        if dry_run {
+            self.authorizer.require(context, Access::Admin).await?;
+            return self.plan(true).await;
+        }
+        self.authorizer.change(context, Access::Admin, ("rebalance.start", "cluster"), self.plan(false)).await
+    }
+
+    async fn plan(&self, dry_run: bool) -> Result<ops::RebalanceResponse, Refusal> {
         let catalog = &self.node.catalog;
         match dry_run {
             true => drop(tokio::time::timeout(DRY_RUN_WAIT, catalog.catch_up()).await),
@@ -68,7 +78,11 @@ impl PlacementHandler {
     }
 
     /// Cancels the running rebalance. Returns the number of cancelled moves, or `None` if no rebalance is running.
-    pub(crate) async fn cancel_rebalance(&self, _context: &RequestContext) -> Result<Option<u32>, Refusal> {
+    pub(crate) async fn cancel_rebalance(&self, context: &RequestContext) -> Result<Option<u32>, Refusal> {
+        self.authorizer.change(context, Access::Admin, ("rebalance.cancel", "cluster"), self.end_rebalance()).await
+    }
+
+    async fn end_rebalance(&self) -> Result<Option<u32>, Refusal> {
         self.catch_up().await?;
         let catalog = &self.node.catalog;
         let running = |catalog: &Catalog| catalog.running_rebalance().map(|running| running.number);
@@ -82,10 +96,15 @@ impl PlacementHandler {
     /// Cancels a partition's move. Returns the replicas that it returns to.
     pub(crate) async fn cancel_move(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         topic: &str,
         partition: PartitionId,
     ) -> Result<Vec<NodeId>, Refusal> {
+        let (resource, cancel) = (format!("{topic}/{partition}"), self.end_move(topic, partition));
+        self.authorizer.change(context, Access::Admin, ("partition.cancel_move", &resource), cancel).await
+    }
+
+    async fn end_move(&self, topic: &str, partition: PartitionId) -> Result<Vec<NodeId>, Refusal> {
         self.catch_up().await?;
         let catalog = &self.node.catalog;
         let known = catalog.read(|catalog| {
@@ -101,7 +120,11 @@ impl PlacementHandler {
     }
 
     /// Ends a node's drain. Returns the number of cancelled moves.
-    pub(crate) async fn undrain_node(&self, _context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
+    pub(crate) async fn undrain_node(&self, context: &RequestContext, node: NodeId) -> Result<u32, Refusal> {
+        self.authorizer.change(context, Access::Admin, ("node.undrain", &node.to_string()), self.end_drain(node)).await
+    }
+
+    async fn end_drain(&self, node: NodeId) -> Result<u32, Refusal> {
         let catalog = &self.node.catalog;
         let outcome = catalog.submit(Command::UndrainNode { node }).await?;
         let Outcome::DrainEnded { cancelled } = outcome else { return Err(unexpected(&outcome)) };

@@ -5,11 +5,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Catalog, Command, Outcome};
-use busbar_proto::{PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, TopicId};
+use busbar_machine::catalog::{Access, AclCommand, Catalog, Command, FeatureLevel, Outcome, PrincipalTag};
+use busbar_proto::{ANONYMOUS, ErrorCode, PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, TopicId};
 use parking_lot::Mutex;
 
-use super::context::RequestContext;
+use super::{authorization::Authorizer, context::RequestContext};
 use crate::{cluster::LocalNode, partition::claims::LastStored};
 
 /// Producer ids taken from the catalog at a time.
@@ -32,17 +32,19 @@ pub(crate) struct ProducerInstance {
 /// Allocates producer ids and epochs, and reports a producer's state in a partition.
 pub(crate) struct ProducerHandler {
     node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
     /// The unused ids of the block that this node took last.
     producer_ids: Mutex<std::ops::Range<i64>>,
 }
 
 impl ProducerHandler {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node, producer_ids: Mutex::new(0..0) }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { node, authorizer, producer_ids: Mutex::new(0..0) }
     }
 
     /// Allocates a unique producer id.
-    pub(crate) async fn allocate(&self, _context: &RequestContext) -> Result<ProducerId, Refusal> {
+    pub(crate) async fn allocate(&self, context: &RequestContext) -> Result<ProducerId, Refusal> {
+        self.authorizer.admit(context).await?;
         loop {
             if let Some(id) = self.producer_ids.lock().next() {
                 return Ok(ProducerId::new(id));
@@ -58,14 +60,29 @@ impl ProducerHandler {
     /// Returns the name's id and a new epoch for this instance. The previous holder of the name is fenced.
     pub(crate) async fn claim(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         instance: ProducerInstance,
     ) -> Result<(ProducerId, ProducerEpoch), Refusal> {
         let ProducerInstance { name, number, renews } = instance;
+        self.authorizer.require(context, Access::Producer(&name)).await?;
+        let (principal, now_ms) = (context.caller.principal(), self.node.clock.unix_ms());
+        let has_owner = principal != ANONYMOUS && self.node.catalog.read(Catalog::feature_level) >= FeatureLevel::V3;
         // The command is idempotent, because the number identifies the instance. An instance without a number gets the
         // epoch of the last run, and earlier ones stay unused.
-        let command = Command::ClaimProducer { name, instance: number, renews, now_ms: self.node.clock.unix_ms() };
-        match self.node.catalog.submit(command).await? {
+        let command = match has_owner {
+            false => Command::ClaimProducer { name, instance: number, renews, now_ms },
+            true => {
+                let (owner, may_take_over) =
+                    (PrincipalTag::of(principal), self.authorizer.may_take_over(context, &name));
+                Command::Acl(AclCommand::ClaimProducer { name, instance: number, renews, now_ms, owner, may_take_over })
+            }
+        };
+        let claimed = self.node.catalog.submit(command).await.inspect_err(|refusal| {
+            if refusal.error_code() == Some(ErrorCode::PermissionDenied) {
+                self.authorizer.audit().denial(context, refusal);
+            }
+        });
+        match claimed? {
             Outcome::ProducerClaimed { id, epoch } => Ok((id, epoch)),
             other => Err(Refusal::new(Reason::Internal, format!("unexpected response to a claim: {other:?}"))),
         }
@@ -78,12 +95,13 @@ impl ProducerHandler {
     /// was never allocated.
     pub(crate) async fn state(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         topic: TopicId,
         partition: PartitionId,
         producer: ProducerId,
         epoch: ProducerEpoch,
     ) -> Result<Option<LastStored>, Refusal> {
+        self.authorizer.require_topic(context, topic, |name| Access::Publish(name)).await?;
         let replica = self.node.replica(topic, partition)?;
         replica.require_leading()?;
         // Once the local catalog has the claim, batches with an older epoch of the name are refused before sequencing,
@@ -98,6 +116,7 @@ impl ProducerHandler {
                 format!("producer id {producer} with epoch {epoch} was never allocated: allocate an id first");
             return Err(Refusal::new(Reason::FailedPrecondition, message));
         }
+        self.authorizer.require_producer(context, producer).await?;
         let named =
             |catalog: &Catalog| catalog.named_producer(producer).and_then(|named| named.replaces(producer, epoch));
         if let Some(newer) = self.node.catalog.read(named) {

@@ -28,7 +28,7 @@ impl PublishHandler {
     }
 
     /// Stores a batch and calls `respond` once with the result. Waits while the byte budgets are exhausted. Not cancel
-    /// safe.
+    /// safe. The batch must have passed its stream's [`PublishGuard`](super::authorization::PublishGuard).
     pub(crate) async fn publish(
         &self,
         _context: &RequestContext,

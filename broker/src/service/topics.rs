@@ -2,10 +2,17 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Command, ConfigChange, Outcome, Topic, TopicConfig, TopicKind};
+use busbar_machine::catalog::{Access, Command, ConfigChange, Outcome, Topic, TopicConfig, TopicKind};
 use busbar_proto::{Reason, Refusal, TopicId, TopicName, v1};
 
-use super::{context::RequestContext, views};
+use super::{
+    authorization::{
+        Authorizer,
+        topics::{filter_hint, is_visible, require_creation},
+    },
+    context::RequestContext,
+    views,
+};
 use crate::cluster::{LocalNode, placement::wait_for_racks};
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
@@ -17,21 +24,23 @@ const LEADERS_WAIT: Duration = Duration::from_secs(10);
 /// Changes topics through the catalog.
 pub(crate) struct TopicHandler {
     node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
 }
 
 impl TopicHandler {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { node, authorizer }
     }
 
     /// Creates a topic and waits until its partitions have leaders.
     pub(crate) async fn create(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         name: TopicName,
         partitions: u32,
         config: TopicConfig,
     ) -> Result<v1::Topic, Refusal> {
+        require_creation(&self.authorizer, context, name.as_str(), partitions, &config).await?;
         wait_for_racks(&self.node).await;
         let id = TopicId::from_bytes(rand::random());
         let command = Command::CreateTopic {
@@ -42,7 +51,7 @@ impl TopicHandler {
             unreachable: self.node.unreachable_nodes(),
             node_replicas_max: Some(self.node.config.limits.replicas_max),
         };
-        let _: Outcome = self.node.catalog.submit(command).await?;
+        let _: Outcome = self.submit(context, "topic.create", name.as_str(), command).await?;
         self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topic_by_id(id).is_some()).await;
         self.wait_for_leaders(id).await;
         let gone = || Refusal::new(Reason::UnknownTopic, format!("topic {name} was deleted meanwhile"));
@@ -52,16 +61,17 @@ impl TopicHandler {
     }
 
     /// Adds partitions to the topic that currently has this name, and waits until they have leaders.
-    pub(crate) async fn grow(&self, _context: &RequestContext, name: String, partitions: u32) -> Result<(), Refusal> {
+    pub(crate) async fn grow(&self, context: &RequestContext, name: String, partitions: u32) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::ManageTopic(&name)).await?;
         wait_for_racks(&self.node).await;
         let command = Command::GrowTopic {
             id: self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id)),
-            name,
+            name: name.clone(),
             partitions,
             unreachable: self.node.unreachable_nodes(),
             node_replicas_max: self.node.config.limits.replicas_max,
         };
-        let id = match self.node.catalog.submit(command).await? {
+        let id = match self.submit(context, "topic.grow", &name, command).await? {
             Outcome::TopicGrown { id } => id,
             other => return Err(unexpected(&other)),
         };
@@ -72,13 +82,27 @@ impl TopicHandler {
     }
 
     /// Every partition count that a topic has had, with each growth that was committed before this call.
-    pub(crate) async fn partition_counts(&self, _context: &RequestContext, id: TopicId) -> Result<Vec<u32>, Refusal> {
+    pub(crate) async fn partition_counts(&self, context: &RequestContext, id: TopicId) -> Result<Vec<u32>, Refusal> {
+        self.authorizer.admit(context).await?;
         if !self.node.catalog.catch_up().await {
             let message = "this node can't confirm that its catalog is current: is a quorum of the nodes running?";
             return Err(Refusal::new(Reason::NoLeader, message));
         }
+        self.authorizer.require_topic(context, id, |name| Access::DescribeTopic(name)).await?;
         let counts = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(id)?.partition_counts().collect()));
         counts.ok_or_else(|| Refusal::new(Reason::UnknownTopic, format!("no topic has the id {id}: it was deleted")))
+    }
+
+    /// Runs and audits an authorized change of a topic.
+    async fn submit(
+        &self,
+        context: &RequestContext,
+        action: &str,
+        name: &str,
+        command: Command,
+    ) -> Result<Outcome, Refusal> {
+        let submitted = self.authorizer.audit().record(context, action, name, self.node.catalog.submit(command)).await;
+        submitted.map_err(|refusal| filter_hint(&self.authorizer, context, name, refusal))
     }
 
     async fn wait_for_leaders(&self, topic: TopicId) {
@@ -94,28 +118,31 @@ impl TopicHandler {
         })
     }
 
-    /// Lists all topics except the internal ones.
-    pub(crate) fn list(&self, _context: &RequestContext) -> v1::ListTopicsResponse {
-        self.node.catalog.read(|catalog| v1::ListTopicsResponse {
+    /// Lists the topics that the caller may see, except the internal ones.
+    pub(crate) async fn list(&self, context: &RequestContext) -> Result<v1::ListTopicsResponse, Refusal> {
+        self.authorizer.admit(context).await?;
+        Ok(self.node.catalog.read(|catalog| v1::ListTopicsResponse {
             topics: catalog
                 .topics()
                 .filter(|topic| topic.kind == TopicKind::Records)
+                .filter(|topic| is_visible(&self.authorizer, context, topic.name.as_str()))
                 .map(|topic| views::topic(&self.node, catalog, topic))
                 .collect(),
-        })
+        }))
     }
 
     /// Changes the settings of the topic that currently has this name, and waits until this node has applied the
     /// change.
     pub(crate) async fn alter(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         name: String,
         change: ConfigChange,
     ) -> Result<v1::Topic, Refusal> {
+        self.authorizer.require(context, Access::ManageTopic(&name)).await?;
         let id = self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id));
         let command = Command::AlterTopic { name: name.clone(), id, number: rand::random(), change };
-        let (id, changes) = match self.node.catalog.submit(command).await? {
+        let (id, changes) = match self.submit(context, "topic.alter", &name, command).await? {
             Outcome::TopicAltered { id, changes } => (id, changes),
             other => return Err(unexpected(&other)),
         };
@@ -135,9 +162,10 @@ impl TopicHandler {
     }
 
     /// Deletes the topic that currently has this name.
-    pub(crate) async fn delete(&self, _context: &RequestContext, name: String) -> Result<(), Refusal> {
+    pub(crate) async fn delete(&self, context: &RequestContext, name: String) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::ManageTopic(&name)).await?;
         let id = self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id));
-        self.node.catalog.submit(Command::DeleteTopic { name, id }).await.map(drop)
+        self.submit(context, "topic.delete", &name, Command::DeleteTopic { name: name.clone(), id }).await.map(drop)
     }
 }
 

@@ -19,6 +19,7 @@ use busbar_proto::{
 };
 use bytes::Bytes;
 
+use super::access::{self, OwnRecords};
 use crate::{
     cluster::{Cluster, growth},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, StartAt},
@@ -161,6 +162,10 @@ impl ResumableProducer {
     /// Another producer has taken the name, or no broker responds.
     pub(crate) async fn resume_point(&self, partition: u32) -> Result<ResumePoint, ClientError> {
         let Some(last) = self.producer.last_stored(partition).await? else { return Ok(ResumePoint::Start) };
+        if let Some(own) = self.own_records(partition).await? {
+            let (mut records, _) = own.read(last.offset..last.offset + 1, |record| record).await?;
+            return Ok(records.pop().map_or(ResumePoint::Removed { offset: last.offset }, ResumePoint::Record));
+        }
         let mut consumer = self.read(partition, last.offset, OnLoss::Fail).await?;
         let waited = self.cluster.request_timeout;
         let read = tokio::time::timeout(waited, consumer.next()).await;
@@ -182,6 +187,14 @@ impl ResumableProducer {
             Err(ConsumeError::Refused { refusal, .. }) => Err(ClientError::Refused(refusal)),
             Err(error) => Err(ClientError::Protocol(error.to_string())),
         }
+    }
+
+    /// A reader of this name's records, if the cluster may deny [`Self::read`].
+    pub(super) async fn own_records(&self, partition: u32) -> Result<Option<OwnRecords<'_>>, ClientError> {
+        let is_restricted = !access::profile(&self.cluster).await?.reply_suffix.is_empty();
+        let (cluster, topic, topic_id) = (&*self.cluster, self.topic().into(), self.producer.topic_id());
+        let producer = self.id().filter(|_| is_restricted);
+        Ok(producer.map(|producer| OwnRecords { cluster, topic, topic_id, partition, producer }))
     }
 
     /// Starts to read a partition at an offset.

@@ -86,6 +86,9 @@ impl<T: Clone> StoredRecords<T> {
         from: u64,
         describe: &(impl Fn(&ConsumedRecord) -> Option<(u64, T)> + Sync),
     ) -> Result<(Vec<Option<(u64, T)>>, bool), ClientError> {
+        if let Some(own) = producer.own_records(self.partition).await? {
+            return own.read(from..self.read_from, |record| describe(&record)).await;
+        }
         let (partition, waited, id) = (self.partition, producer.request_timeout(), producer.id());
         let mut consumer = producer.read(partition, from, OnLoss::Earliest).await?;
         let (mut records, mut next, mut is_complete) = (Vec::new(), from, true);

@@ -7,7 +7,7 @@ use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, Reas
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{ConfigChange, FeatureLevel, PlannedMove, TopicConfig, snapshot};
+use super::{AclCommand, ConfigChange, FeatureLevel, PlannedMove, TopicConfig, snapshot};
 use crate::codec::DecodeError;
 
 /// A change of the catalog.
@@ -195,6 +195,8 @@ pub enum Command {
     },
     /// Changes policies.
     Policies(super::PolicyCommand),
+    /// Changes the access control rules, or claims a producer name for a principal.
+    Acl(AclCommand),
     /// Removes a drained node.
     RemoveNode {
         /// The node.
@@ -304,6 +306,11 @@ pub enum Outcome {
     },
     /// The policies are as requested.
     Policies(super::PolicyOutcome),
+    /// The access control rules are as requested.
+    AclsApplied {
+        /// The catalog's version.
+        version: u64,
+    },
     /// The node is removed.
     NodeRemoved {
         /// Its id.
@@ -367,6 +374,7 @@ impl Command {
             | Self::CancelRebalance { .. } => FeatureLevel::V2,
             Self::Policies(_) => FeatureLevel::V3,
             Self::ChangeUser(_) => FeatureLevel::V3,
+            Self::Acl(_) => FeatureLevel::V3,
             Self::JoinNode { supports, .. } => *supports,
             // Its gate is the list of nodes: see `Catalog::require_support`.
             Self::RaiseFeatureLevel { .. } => FeatureLevel::V1,

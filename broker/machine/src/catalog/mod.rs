@@ -35,7 +35,10 @@ mod topics;
 mod users;
 mod verifiers;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::{
+    collections::{BTreeMap, BTreeSet, VecDeque},
+    sync::Arc,
+};
 
 use busbar_proto::{GroupId, NodeId, PartitionId, ProducerId, Reason, Refusal, TopicId, TopicName};
 use serde::{Deserialize, Serialize};
@@ -43,7 +46,10 @@ use serde::{Deserialize, Serialize};
 use nodes::JoiningNode;
 use topics::NewTopic;
 
-pub use acls::Access;
+pub use acls::{
+    Access, AclCommand, Acls, Decision, DerivedTopic, Effect, Permission, PrincipalTag, RULES_MAX,
+    RULES_PER_COMMAND_MAX, Right, Rights, Rule, RuleId,
+};
 pub use changes::{Changes, ConfigChange};
 pub use claims::NamedProducer;
 pub use command::{Command, Outcome};
@@ -203,6 +209,8 @@ pub struct Catalog {
     partitions: BTreeMap<GroupId, Partition>,
     producers: claims::NamedProducers,
     users: Users,
+    producer_owners: acls::ProducerOwners,
+    acls: Arc<Acls>,
     rebalance: Option<Rebalance>,
     policies: Policies,
 }
@@ -239,6 +247,8 @@ impl Catalog {
             partitions: BTreeMap::new(),
             producers: claims::NamedProducers::default(),
             users: Users::default(),
+            producer_owners: acls::ProducerOwners::default(),
+            acls: Arc::default(),
             rebalance: None,
             policies: Policies::default(),
         }
@@ -280,6 +290,7 @@ impl Catalog {
             Command::FinishRebalance { number } => Ok(self.end_rebalance(number, RebalanceState::Finished)),
             Command::CancelRebalance { number } => Ok(self.end_rebalance(number, RebalanceState::Cancelled)),
             Command::Policies(command) => self.change_policies(command),
+            Command::Acl(command) => self.apply_acl(command),
             Command::RemoveNode { node } => self.remove_node(node),
             Command::ChangeUser(command) => self.change_user(command),
             Command::AllocateProducerIds { count } => self.allocate_producer_ids(count),

@@ -7,6 +7,10 @@ use super::{Catalog, Partition, Topic, TopicKind, refusal};
 impl Catalog {
     /// The name of the topic that was probably meant: at most a third of the characters differ.
     pub fn closest_topic_name(&self, name: &str) -> Option<&str> {
+        self.closest_name_among(name, |_| true)
+    }
+
+    fn closest_name_among(&self, name: &str, is_visible: impl Fn(&str) -> bool) -> Option<&str> {
         let differences_max = (name.chars().count() / 3).max(1);
         let names = self.topics().filter(|topic| topic.kind == TopicKind::Records).map(|topic| topic.name.as_str());
         let near = names.filter(|known| {
@@ -14,15 +18,20 @@ impl Catalog {
             known.len().abs_diff(name.len()) <= differences_max * 4
         });
         near.map(|known| (strsim::osa_distance(&known.to_lowercase(), &name.to_lowercase()), known))
-            .filter(|&(differences, _)| differences <= differences_max)
+            .filter(|&(differences, known)| differences <= differences_max && is_visible(known))
             .min()
             .map(|(_, known)| known)
     }
 
     /// The error for an unknown topic, with a suggestion if a name is close.
     pub fn unknown_topic(&self, name: &str) -> Refusal {
+        self.unknown_topic_among(name, |_| true)
+    }
+
+    /// Like [`Self::unknown_topic`], but suggests only a name for which `is_visible` holds.
+    pub fn unknown_topic_among(&self, name: &str, is_visible: impl Fn(&str) -> bool) -> Refusal {
         let shown: String = name.chars().take(busbar_proto::limits::TOPIC_NAME_BYTES_MAX).collect();
-        let advice = match self.closest_topic_name(&shown) {
+        let advice = match self.closest_name_among(&shown, is_visible) {
             Some(closest) => format!("did you mean '{closest}'?"),
             None => "list the topics, or create it".to_owned(),
         };

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Catalog, Changes, FeatureLevel, Identity, NamedProducer, Node, Partition, Rebalance, Topic, TopicConfig, TopicKind,
-    claims::NamedProducers, topics::DELETED_TOPICS_KEPT,
+    Acls, Catalog, Changes, FeatureLevel, Identity, NamedProducer, Node, Partition, Rebalance, Topic, TopicConfig,
+    TopicKind, acls::ProducerOwners, claims::NamedProducers, topics::DELETED_TOPICS_KEPT,
 };
 use crate::codec::DecodeError;
 
@@ -77,6 +77,10 @@ struct Snapshot {
     named_producers: Vec<NamedProducer>,
     #[serde(default, skip_serializing_if = "super::Users::is_unused")]
     users: super::Users,
+    #[serde(default, skip_serializing_if = "ProducerOwners::is_empty")]
+    producer_owners: ProducerOwners,
+    #[serde(default, skip_serializing_if = "Acls::is_unused")]
+    acls: Acls,
     #[serde(default, skip_serializing_if = "Option::is_none")]
     rebalance: Option<Rebalance>,
     #[serde(default, skip_serializing_if = "super::Policies::is_unused")]
@@ -124,6 +128,8 @@ impl Catalog {
             partitions: self.partitions.values().cloned().collect(),
             named_producers: self.producers.iter().cloned().collect(),
             users: self.users.clone(),
+            producer_owners: self.producer_owners.clone(),
+            acls: Acls::clone(&self.acls),
             rebalance: self.rebalance.clone(),
             policies: self.policies.clone(),
         })
@@ -150,6 +156,8 @@ impl Catalog {
             partitions: BTreeMap::new(),
             producers: NamedProducers::default(),
             users: snapshot.users,
+            producer_owners: snapshot.producer_owners,
+            acls: snapshot.acls.into(),
             rebalance: snapshot.rebalance,
             policies: snapshot.policies,
         };

@@ -2,6 +2,7 @@
 //! models.
 #![allow(missing_docs, clippy::unwrap_used)]
 
+mod catalog_acls;
 mod catalog_model;
 mod catalog_placement;
 mod catalog_planner;

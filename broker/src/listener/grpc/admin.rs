@@ -66,7 +66,7 @@ impl Admin for AdminService {
 
     async fn list_topics(&self, request: Request<ListTopicsRequest>) -> Result<Response<ListTopicsResponse>, Status> {
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.topics.list(&context)))
+        Ok(Response::new(self.broker.topics.list(&context).await?))
     }
 
     async fn describe_cluster(
@@ -74,7 +74,7 @@ impl Admin for AdminService {
         request: Request<DescribeClusterRequest>,
     ) -> Result<Response<DescribeClusterResponse>, Status> {
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.describe.cluster(&context).await))
+        Ok(Response::new(self.broker.describe.cluster(&context).await?))
     }
 
     async fn describe_replicas(
@@ -83,7 +83,7 @@ impl Admin for AdminService {
     ) -> Result<Response<DescribeReplicasResponse>, Status> {
         let (context, DescribeReplicasRequest { topic_id: id }) = convert::split(request);
         let topic = if id.is_empty() { None } else { Some(convert::topic_id(&id)?) };
-        Ok(Response::new(DescribeReplicasResponse { replicas: self.broker.describe.replicas(&context, topic) }))
+        Ok(Response::new(DescribeReplicasResponse { replicas: self.broker.describe.replicas(&context, topic).await? }))
     }
 
     async fn move_partition(

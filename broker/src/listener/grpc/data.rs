@@ -11,7 +11,7 @@ use busbar_proto::{
         SubscribeRequest, SubscribeResponse, broker_server, producer_state_response::Last,
     },
 };
-use futures::Stream;
+use futures::{Stream, TryStreamExt as _};
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
 use super::{convert, publish, subscribe, transport::publish_decoder::RawBody};
@@ -75,13 +75,7 @@ impl broker_server::Broker for DataService {
     async fn metadata(&self, request: Request<MetadataRequest>) -> Result<Response<MetadataResponse>, Status> {
         let (context, request) = convert::split(request);
         let topics = validate::metadata_topics(request.topics)?;
-        let response = self.broker.metadata.get(&context, &topics);
-        // If the only requested topic is unknown, suggest the closest name.
-        if let [only] = topics.as_slice()
-            && response.topics.is_empty()
-        {
-            return Err(self.broker.metadata.unknown_topic(&context, only).to_status());
-        }
+        let response = self.broker.metadata.get(&context, &topics).await?;
         Ok(Response::new(MetadataResponse { time_ms: self.broker.clock().unix_ms(), ..response }))
     }
 
@@ -91,18 +85,7 @@ impl broker_server::Broker for DataService {
     ) -> Result<Response<Self::WatchMetadataStream>, Status> {
         let (context, request) = convert::split(request);
         let topics = validate::metadata_topics(request.topics)?;
-        let broker = self.broker.clone();
-        let mut versions = broker.metadata.watch(&context);
-        versions.mark_changed();
-        let responses = futures::stream::unfold(
-            (broker, context, versions, topics),
-            |(broker, context, mut versions, topics)| async {
-                versions.changed().await.ok()?;
-                versions.borrow_and_update();
-                let response = broker.metadata.get(&context, &topics);
-                Some((Ok(response), (broker, context, versions, topics)))
-            },
-        );
+        let responses = self.broker.metadata.watch(context, topics).await?.map_err(Status::from);
         Ok(Response::new(Box::pin(responses)))
     }
 

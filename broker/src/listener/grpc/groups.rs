@@ -93,7 +93,7 @@ impl Groups for GroupsService {
 
     async fn list_groups(&self, request: Request<ListGroupsRequest>) -> Result<Response<ListGroupsResponse>, Status> {
         let (context, request) = convert::split(request);
-        Ok(Response::new(self.broker.group_admin.list(&context, request.direct).await))
+        Ok(Response::new(self.broker.group_admin.list(&context, request.direct).await?))
     }
 
     async fn describe_group(
@@ -150,7 +150,21 @@ async fn serve(
         Some(_) => return Err(Refusal::new(Reason::InvalidArgument, "a member's stream must start with Join")),
         None => return Ok(()),
     };
-    let mut membership = broker.groups.join(context, convert::join_request(join)?).await?;
+    let request = convert::join_request(join)?;
+    let membership = broker.groups.join(context, request.clone()).await?;
+    tokio::select! {
+        biased;
+        refusal = broker.groups.revoked(context, &request) => Err(refusal),
+        ended = serve_member(broker, membership, requests, events) => ended,
+    }
+}
+
+async fn serve_member(
+    broker: &Broker,
+    mut membership: Membership,
+    requests: &mut Requests,
+    events: &Events,
+) -> Result<(), Refusal> {
     let mut coordinator = membership.watch_coordinator();
     let joined = Joined {
         member_id: membership.member().get(),

@@ -1,5 +1,6 @@
 //! `busbar.v1` over gRPC: the servers for clients and for peers, with their limits.
 
+mod acls;
 mod admin;
 mod convert;
 mod data;
@@ -59,6 +60,7 @@ pub(crate) fn serve_clients(
         .max_decoding_message_size(1 << 20)
         .max_encoding_message_size(MESSAGE_BYTES_MAX);
     let routes = Routes::new(data)
+        .add_service(acls::server(broker.clone()))
         .add_service(groups)
         .add_service(admin)
         .add_service(topics)

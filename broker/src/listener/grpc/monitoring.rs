@@ -38,6 +38,6 @@ impl Monitoring for MonitoringService {
         request: Request<GetVersionsRequest>,
     ) -> Result<Response<GetVersionsResponse>, Status> {
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.monitoring.versions(&context)))
+        Ok(Response::new(self.broker.monitoring.versions(&context).await?))
     }
 }

@@ -37,7 +37,7 @@ impl Placement for PlacementService {
         request: Request<DescribePlacementRequest>,
     ) -> Result<Response<DescribePlacementResponse>, Status> {
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.placement.describe(&context)))
+        Ok(Response::new(self.broker.placement.describe(&context).await?))
     }
 
     async fn rebalance(&self, request: Request<RebalanceRequest>) -> Result<Response<RebalanceResponse>, Status> {

@@ -28,7 +28,7 @@ use super::{
 use crate::{
     listener::connection::tracker::{PoolKind, TrackedConnection},
     partition::{PublishBatch, PublishResult},
-    service::{Broker, RequestContext, validate},
+    service::{Broker, RequestContext, authorization::PublishGuard, validate},
     util::coalesce::coalesced,
 };
 
@@ -61,32 +61,45 @@ pub(super) fn run(
     let (responses, receiver) = mpsc::channel(PENDING_RESPONSES_MAX + 1);
     let permits = Arc::new(Semaphore::new(PENDING_RESPONSES_MAX));
     let in_flight = Arc::new(AtomicUsize::new(0));
-    broker.tasks().clone().spawn("publish stream", async move {
-        let mut targets = StreamTargets::default();
-        loop {
-            let arrival = match requests.next().await {
-                Ok(Some(arrival)) => arrival,
-                Ok(None) => return,
-                Err(status) => {
-                    drop(responses.try_send((Err(status), None)));
-                    return;
+    let guard = PublishGuard::new(broker.authorizer.clone(), context.clone());
+    let (tasks, last_response) = (broker.tasks().clone(), responses.clone());
+    let end = move |refusal: busbar_proto::Refusal| drop(last_response.try_send((Err(refusal.to_status()), None)));
+    tasks.spawn(
+        "publish stream",
+        guard.clone().run(end, async move {
+            let mut targets = StreamTargets::default();
+            loop {
+                let arrival = match requests.next().await {
+                    Ok(Some(arrival)) => arrival,
+                    Ok(None) => return,
+                    Err(status) => {
+                        drop(responses.try_send((Err(status), None)));
+                        return;
+                    }
+                };
+                let Ok(permit) = permits.clone().acquire_owned().await else { return };
+                let (responses, in_flight, connection) = (responses.clone(), in_flight.clone(), connection.clone());
+                let (correlation, bytes) = (arrival.request.correlation, arrival.batch.len());
+                if let Err(denial) = guard.check(&arrival.request.topic_id, &arrival.batch).await {
+                    let held = Some((permit, connection.reserve(PoolKind::Untaken, RESPONSE_BYTES)));
+                    denial.respond(move |refusal| {
+                        drop(responses.try_send((Ok(response(correlation, Err(refusal))), held)))
+                    });
+                    continue;
                 }
-            };
-            let Ok(permit) = permits.clone().acquire_owned().await else { return };
-            let (responses, in_flight, connection) = (responses.clone(), in_flight.clone(), connection.clone());
-            let (correlation, bytes) = (arrival.request.correlation, arrival.batch.len());
-            let fair_permit =
-                broker.publish.admit(&context, bytes, in_flight.fetch_add(bytes, Ordering::Relaxed) + bytes).await;
-            let respond = move |result: PublishResult| {
-                in_flight.fetch_sub(bytes, Ordering::Relaxed);
-                drop(fair_permit);
-                let reservation = connection.reserve(PoolKind::Untaken, RESPONSE_BYTES);
-                // The queue has a slot for each response, so this fails only if the client has disconnected.
-                drop(responses.try_send((Ok(response(correlation, result)), Some((permit, reservation)))));
-            };
-            handle(&broker, &context, &mut targets, arrival, respond).await;
-        }
-    });
+                let fair_permit =
+                    broker.publish.admit(&context, bytes, in_flight.fetch_add(bytes, Ordering::Relaxed) + bytes).await;
+                let respond = move |result: PublishResult| {
+                    in_flight.fetch_sub(bytes, Ordering::Relaxed);
+                    drop(fair_permit);
+                    let reservation = connection.reserve(PoolKind::Untaken, RESPONSE_BYTES);
+                    // The queue has a slot for each response, so this fails only if the client has disconnected.
+                    drop(responses.try_send((Ok(response(correlation, result)), Some((permit, reservation)))));
+                };
+                handle(&broker, &context, &mut targets, arrival, respond).await;
+            }
+        }),
+    );
     coalesced(receiver).map(|(response, _permit)| response)
 }
 

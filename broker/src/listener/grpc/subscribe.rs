@@ -91,7 +91,12 @@ pub(super) fn run(
     let demand = queue.demand();
     let (fail, failure) = oneshot::channel();
     broker.tasks().clone().spawn("subscribe stream", async move {
-        if let Err(status) = serve(&broker, &context, &connection, requests, &queue).await {
+        let served = tokio::select! {
+            biased;
+            refusal = broker.authorizer.revoked(&context, &[]) => Err(refusal.to_status()),
+            served = serve(&broker, &context, &connection, requests, &queue) => served,
+        };
+        if let Err(status) = served {
             drop(fail.send(too_large::correct_status(status)));
         }
     });

@@ -1,24 +1,25 @@
 //! Authorization: checks requests against the ACLs in the catalog.
+//!
+//! | module | job |
+//! |---|---|
+//! | `authorizer` | [`Authorizer`]: decides requests in each mode, and ends streams that have lost their rights |
+//! | `rules` | this node's copy of the rules, and confirming that it is current |
+//! | `publish_guard` | the cached decisions of a publish stream |
+//! | `topics` | what a caller may learn about topics, and which it may create without the right to manage them |
+//! | `handler` | requests to change, list and check the rules |
+//!
+//! Invariants of an enforcing node:
+//! - It serves nothing until it has caught up with the catalog once, so a restart brings back no revoked right.
+//! - It denies a request only after it has caught up again, so a new rule works at once on every node. If it can't, the
+//!   error is retryable.
+//! - It allows a request by the rules that it has. Cut off from the quorum, it misses revocations until it is back.
 
-use busbar_machine::catalog::Access;
-use busbar_proto::Refusal;
+mod authorizer;
+mod handler;
+mod publish_guard;
+mod rules;
+pub(crate) mod topics;
 
-use super::RequestContext;
-
-/// Decides what callers may do.
-pub struct Authorizer {}
-
-impl Authorizer {
-    /// Checks a request. A denial is audited.
-    ///
-    /// # Errors
-    /// `PERMISSION_DENIED`.
-    pub fn authorize(&self, _context: &RequestContext, _access: Access<'_>) -> Result<(), Refusal> {
-        Ok(())
-    }
-
-    /// Whether the caller has `access`, for filtering a listing. Nothing is audited.
-    pub fn allows(&self, _context: &RequestContext, _access: Access<'_>) -> bool {
-        true
-    }
-}
+pub use authorizer::Authorizer;
+pub(crate) use handler::{AclHandler, RuleSelection};
+pub(crate) use publish_guard::PublishGuard;

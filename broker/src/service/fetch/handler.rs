@@ -1,17 +1,24 @@
 //! The handler of fetch requests: opens readers and owns the node-wide limits of subscriptions.
 
-use std::{sync::Arc, time::Duration};
+use std::{ops::Range, sync::Arc, time::Duration};
 
-use busbar_proto::{Offset, PartitionId, Reason, Refusal, TopicId, filter::Filter};
+use busbar_machine::catalog::{Access, Catalog};
+use busbar_proto::{Offset, PartitionId, ProducerId, Reason, Refusal, TopicId, filter::Filter};
+use bytes::Bytes;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
-    credit::Credit, read_ahead::ReadAheadBuffer, sink::FetchSink, subscription::Subscription, throttle::ReadThrottle,
+    credit::Credit,
+    producer_batches::{self, ProducerBatches},
+    read_ahead::ReadAheadBuffer,
+    sink::FetchSink,
+    subscription::Subscription,
+    throttle::ReadThrottle,
 };
 use crate::{
     cluster::LocalNode,
     partition::{Replica, reader::Reader, sequencer::not_leader},
-    service::RequestContext,
+    service::{RequestContext, authorization::Authorizer},
 };
 
 /// The read-ahead buffer is `limits.untaken_bytes` divided by this.
@@ -61,17 +68,18 @@ pub(crate) struct PartitionOffsets {
 /// Serves the subscriptions and offset lookups of all listeners.
 pub(crate) struct FetchHandler {
     node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
     subscriptions: Arc<Semaphore>,
     throttle: ReadThrottle,
     read_ahead: ReadAheadBuffer,
 }
 
 impl FetchHandler {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
         let read_ahead =
             ReadAheadBuffer::new(node.config.limits.untaken_bytes.as_usize() / READ_AHEAD_DIVISOR, READ_AHEAD_TIMEOUT);
         let subscriptions = Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX));
-        Self { throttle: ReadThrottle::new(node.clone()), node, subscriptions, read_ahead }
+        Self { throttle: ReadThrottle::new(node.clone()), node, authorizer, subscriptions, read_ahead }
     }
 
     /// Counts a subscription against the node's limit until the permit is dropped.
@@ -82,16 +90,26 @@ impl FetchHandler {
         })
     }
 
-    /// Sends a partition's records to `sink` as `credit` allows. Returns `Ok` when the client is gone.
+    /// Sends a partition's records to `sink` as `credit` allows. Returns `Ok` when the client is gone, and an error
+    /// when the caller loses the right to the topic. The listener guards the credentials, once for the whole stream.
     pub(crate) async fn subscribe(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         request: FetchRequest,
         credit: &Credit,
         sink: &impl FetchSink,
     ) -> Result<(), Refusal> {
         let topic = request.topic;
-        let ended = self.serve(request, credit, sink).await;
+        let ended = async {
+            let name = self.authorizer.require_topic(context, topic, |name| Access::Subscribe(name)).await?;
+            let accesses = [Access::Subscribe(name.as_str())];
+            tokio::select! {
+                biased;
+                refusal = self.authorizer.rights_revoked(context, &accesses) => Err(refusal),
+                ended = self.serve(request, credit, sink) => ended,
+            }
+        };
+        let ended = ended.await;
         ended.inspect_err(|refusal| self.node.metrics.topic(topic).read.add_error(refusal.reason))
     }
 
@@ -113,11 +131,12 @@ impl FetchHandler {
     /// The bounds of a partition and, for `at_time_ms`, the first offset at or after that time. Only on the leader.
     pub(crate) async fn offsets(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         topic: TopicId,
         partition: PartitionId,
         at_time_ms: Option<i64>,
     ) -> Result<PartitionOffsets, Refusal> {
+        self.authorizer.require_topic(context, topic, |name| Access::DescribeTopic(name)).await?;
         let replica = self.node.replica(topic, partition)?;
         // A follower that was offline for hours would report the high watermark of that time.
         replica.require_leading()?;
@@ -127,6 +146,37 @@ impl FetchHandler {
         };
         let (log_start, high_watermark) = replica.bounds();
         Ok(PartitionOffsets { log_start, high_watermark, at_time })
+    }
+
+    /// A named producer's batches in the first part of `offsets`. Only on the leader.
+    pub(crate) async fn producer_batches(
+        &self,
+        context: &RequestContext,
+        topic: TopicId,
+        partition: PartitionId,
+        producer: ProducerId,
+        offsets: Range<Offset>,
+    ) -> Result<ProducerBatches, Refusal> {
+        self.authorizer.require_topic(context, topic, |name| Access::ReadBack(name)).await?;
+        let replica = self.node.replica(topic, partition)?;
+        replica.require_leading()?;
+        // Nothing ties an unnamed producer to a principal.
+        let is_named = |catalog: &Catalog| catalog.named_producer(producer).is_some();
+        if !self.node.catalog.wait_until(FOLLOWER_LAG_WAIT, is_named).await {
+            return Err(Refusal::new(Reason::FailedPrecondition, format!("producer {producer} has no name")));
+        }
+        self.authorizer.require_producer(context, producer).await?;
+        let (log_start, high_watermark) = replica.bounds();
+        if offsets.end > high_watermark {
+            let message = format!("offset {} is beyond the high watermark {high_watermark}", offsets.end);
+            return Err(Refusal::new(Reason::OffsetOutOfRange, message));
+        }
+        if offsets.start.max(log_start) >= offsets.end {
+            return Ok(ProducerBatches { batches: Bytes::new(), next_offset: offsets.end, log_start });
+        }
+        let mut reader = replica.reader(offsets.start.max(log_start))?;
+        let batches = producer_batches::read(&self.throttle, &mut reader, producer, offsets).await?;
+        Ok(ProducerBatches { batches, next_offset: reader.next_offset(), log_start })
     }
 
     /// Opens a reader of a partition. This node must be the leader unless `any_replica` is set.

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::Catalog,
+    catalog::{Access, Catalog},
     group::{Command, CommitEntry, Join, Outcome, PartitionKey},
 };
 use busbar_proto::{CommitNumber, GroupName, MemberId, NodeId, PartitionId, Reason, Refusal, Term, TopicName, limits};
@@ -17,7 +17,13 @@ use super::{
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
     groups::shard::no_leader,
-    service::RequestContext,
+    service::{
+        RequestContext,
+        authorization::{
+            Authorizer,
+            topics::{require_readable, unknown_topic},
+        },
+    },
 };
 
 /// How long a join waits for its topics to appear in the local catalog. They may have just been created.
@@ -33,6 +39,7 @@ pub(crate) struct Coordinator {
 }
 
 /// A request to join a group, or to resume a membership on a new stream.
+#[derive(Clone)]
 pub(crate) struct JoinGroup {
     pub(crate) group: GroupName,
     pub(crate) topics: BTreeSet<TopicName>,
@@ -46,6 +53,13 @@ pub(crate) struct JoinGroup {
     pub(crate) session_timeout_ms: Option<u64>,
 }
 
+impl JoinGroup {
+    fn accesses(&self) -> Vec<Access<'_>> {
+        let topics = self.topics.iter().map(|topic| Access::Subscribe(topic.as_str()));
+        [Access::Group(self.group.as_str())].into_iter().chain(topics).collect()
+    }
+}
+
 /// A member's request to commit offsets.
 pub(crate) struct CommitOffsets {
     pub(crate) group: GroupName,
@@ -57,20 +71,22 @@ pub(crate) struct CommitOffsets {
 /// Serves the members of consumer groups.
 pub(crate) struct GroupHandler {
     node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
     router: ShardRouter,
 }
 
 impl GroupHandler {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { router: ShardRouter::new(node.clone()), node }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { router: ShardRouter::new(node.clone()), node, authorizer }
     }
 
     /// Finds a group's shard and its leader. Creates the shards if there are none.
     pub(crate) async fn find_coordinator(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         name: &GroupName,
     ) -> Result<Coordinator, Refusal> {
+        self.authorizer.require(context, Access::Group(name.as_str())).await?;
         self.router.ensure_shards().await?;
         let (shard, group) = self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(no_leader)?;
         let led = self.node.leaders.leader(group);
@@ -83,17 +99,26 @@ impl GroupHandler {
     }
 
     /// Fails unless this node leads the group's shard.
-    pub(crate) fn require_coordinator(&self, _context: &RequestContext, group: &GroupName) -> Result<(), Refusal> {
+    pub(crate) fn require_coordinator(&self, context: &RequestContext, group: &GroupName) -> Result<(), Refusal> {
+        self.authorizer.authorize(context, Access::Group(group.as_str()))?;
         self.router.led_shard(group).map(drop)
     }
 
+    /// Resolves when a member that joined with `request` loses its credentials, its group or one of its topics.
+    pub(crate) async fn revoked(&self, context: &RequestContext, request: &JoinGroup) -> Refusal {
+        self.authorizer.revoked(context, &request.accesses()).await
+    }
+
     /// Adds a member, or resumes its membership on a new stream. Only on the leader of the group's shard.
-    pub(crate) async fn join(&self, _context: &RequestContext, request: JoinGroup) -> Result<Membership, Refusal> {
+    pub(crate) async fn join(&self, context: &RequestContext, request: JoinGroup) -> Result<Membership, Refusal> {
+        for access in request.accesses() {
+            self.authorizer.require(context, access).await?;
+        }
         let JoinGroup { group, topics, member, member_name: name, instance, session_timeout_ms } = request;
         self.router.ensure_shards().await?;
         let shard = self.router.led_shard(&group)?;
         match member {
-            None => self.require_topics(&topics).await?,
+            None => self.require_topics(context, &topics).await?,
             // The join fails without a quorum, but it counts as a heartbeat, so that the member is not expired later.
             Some(member) => shard.touch(&group, member),
         }
@@ -134,7 +159,7 @@ impl GroupHandler {
     }
 
     /// Checks that a new member's topics exist, waiting briefly for them.
-    async fn require_topics(&self, topics: &BTreeSet<TopicName>) -> Result<(), Refusal> {
+    async fn require_topics(&self, context: &RequestContext, topics: &BTreeSet<TopicName>) -> Result<(), Refusal> {
         let missing = |catalog: &Catalog| {
             let missing = topics.iter().find(|name| catalog.require_records_topic(name.as_str()).is_err());
             missing.cloned()
@@ -142,19 +167,19 @@ impl GroupHandler {
         if self.node.catalog.wait_until(TOPIC_WAIT, |catalog| missing(catalog).is_none()).await {
             return Ok(());
         }
-        self.node.catalog.read(|catalog| match missing(catalog) {
-            Some(name) => catalog.require_records_topic(name.as_str()).map(drop),
-            None => Ok(()),
-        })
+        let missing = self.node.catalog.read(missing);
+        missing.map_or(Ok(()), |name| Err(unknown_topic(&self.authorizer, context, name.as_str())))
     }
 
     /// Commits a member's offsets and returns one result for each entry. Only on the leader of the group's shard.
     pub(crate) async fn commit(
         &self,
-        _context: &RequestContext,
+        context: &RequestContext,
         request: CommitOffsets,
     ) -> Result<Vec<Result<(), Refusal>>, Refusal> {
         let CommitOffsets { group, member, number, entries } = request;
+        self.authorizer.require(context, Access::Group(group.as_str())).await?;
+        require_readable(&self.authorizer, context, entries.iter().map(|entry| entry.held.key.topic).collect()).await?;
         let shard = self.router.led_shard(&group)?;
 
         // Check concurrently: each check may wait, and the member's request has a deadline.

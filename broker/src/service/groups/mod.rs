@@ -6,10 +6,12 @@
 //! | `handler` | requests from members: find the coordinator, join, commit |
 //! | `membership` | one member's session on the coordinator |
 //! | `admin` | list, describe, reset and delete groups, from any node |
+//! | `authorized_admin` | the rights that those calls need |
 //!
 //! The coordinator's background work is in `controller/group_coordinator.rs`.
 
 pub(crate) mod admin;
+pub(crate) mod authorized_admin;
 pub(crate) mod handler;
 pub(crate) mod membership;
 mod router;

@@ -5,7 +5,8 @@ use std::sync::{
     atomic::{AtomicBool, Ordering::Relaxed},
 };
 
-use busbar_proto::ops;
+use busbar_machine::catalog::Access;
+use busbar_proto::{Refusal, ops};
 
 use super::{
     cluster_metrics,
@@ -16,7 +17,7 @@ use super::{
 };
 use crate::{
     cluster::LocalNode,
-    service::RequestContext,
+    service::{RequestContext, authorization::Authorizer},
     telemetry::{exposition::Exposition, metrics::ConnectionStats},
 };
 
@@ -25,6 +26,7 @@ type ConnectionSource = Box<dyn Fn() -> ConnectionStats + Send + Sync>;
 /// Reports the state of one node.
 pub struct MonitoringHandler {
     node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
     recovery: Arc<Recovery>,
     is_stopping: AtomicBool,
     groups: GroupMetrics,
@@ -32,10 +34,10 @@ pub struct MonitoringHandler {
 }
 
 impl MonitoringHandler {
-    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
         let (recovery, is_stopping, groups, connections) = Default::default();
         node.tasks.spawn("track recovery", Recovery::track(Arc::clone(&recovery), node.clone()));
-        Self { node, recovery, is_stopping, groups, connections }
+        Self { node, authorizer, recovery, is_stopping, groups, connections }
     }
 
     /// Waits until a topic can be created through this node. Returns early if it can't reach a quorum, because the
@@ -66,10 +68,12 @@ impl MonitoringHandler {
         node_metrics::export(&self.node, out);
         node_metrics::export_connections(self.connections.get().map(|source| source()).unwrap_or_default(), out);
         self.groups.export(&self.node, out);
+        self.authorizer.audit().export(out);
     }
 
     /// The cluster's id and feature level, and what each node last reported about its build.
-    pub(crate) fn versions(&self, _context: &RequestContext) -> ops::GetVersionsResponse {
+    pub(crate) async fn versions(&self, context: &RequestContext) -> Result<ops::GetVersionsResponse, Refusal> {
+        self.authorizer.require(context, Access::Monitor).await?;
         let mut response = ops::GetVersionsResponse::default();
         let nodes: Vec<_> = self.node.catalog.read(|catalog| {
             response.cluster_id = catalog.incarnation().unwrap_or_default().to_owned();
@@ -82,6 +86,6 @@ impl MonitoringHandler {
             (entry.version, entry.supported_level) = self.node.leaders.build_of(node).unwrap_or_default();
             response.nodes.push(entry);
         }
-        response
+        Ok(response)
     }
 }

@@ -8,6 +8,7 @@ use busbar_proto::{Reason, Refusal, ops};
 use super::{cluster_metrics::catching_up_replicas, startup::Recovery};
 use crate::{
     cluster::{LocalNode, quorum},
+    config::SecurityMode,
     controller::registration::is_registered,
     telemetry::exposition::Exposition,
 };
@@ -153,7 +154,10 @@ fn restore(state: &NodeState<'_>) -> Outcome {
 
 fn conflict(&NodeState { node, .. }: &NodeState<'_>) -> Outcome {
     let Some(group) = node.registry.conflicts().groups().into_iter().next() else { return Ok(()) };
-    Err(format!("{} has another history here than on its leader: see this node's log", node.display_name(group)))
+    // Probes need no rights, so an enforcing node names no topic.
+    let is_enforcing = node.config.security.mode == SecurityMode::Enforced;
+    let replica = if is_enforcing { "a replica".to_owned() } else { node.display_name(group) };
+    Err(format!("{replica} has another history here than on its leader: see this node's log"))
 }
 
 fn disk(state: &NodeState<'_>) -> Outcome {

@@ -49,6 +49,14 @@ pub enum DeadLetterError {
         /// The delivery error.
         source: Box<DeliveryError>,
     },
+    /// The journal has an unfinished replay that this one did not ask for. Anyone who may replay can write the journal.
+    #[error(
+        "an interrupted replay to {to:?} is unfinished: if that is intended, finish it with a replay to that topic"
+    )]
+    Unfinished {
+        /// The topic that it publishes to.
+        to: String,
+    },
     /// The replay journal contains a record that no replay wrote.
     #[error("offset {offset} of {journal:?}: {fault}; cannot determine which dead letters were already replayed")]
     Journal {
@@ -78,7 +86,7 @@ impl DeadLetterError {
             Self::Client(error) => error.is_retryable(),
             Self::Consume(error) => error.is_retryable(),
             Self::Undelivered { source, .. } => source.is_retryable(),
-            Self::Fenced { .. } | Self::Refused { .. } | Self::Journal { .. } => false,
+            Self::Fenced { .. } | Self::Refused { .. } | Self::Unfinished { .. } | Self::Journal { .. } => false,
         }
     }
 }

@@ -6,11 +6,13 @@
 //! | `reader` | reads the dead letters that a topic holds now |
 //! | `journal` | the record of past replays (pure) |
 //! | `replay` | republishes each dead letter once |
+//! | `originals` | finds forged dead letters |
 //! | `routing` | the partition that a dead letter is replayed to, and which ones an interrupted replay stored |
 //! | `error` | the error type |
 
 mod error;
 mod journal;
+mod originals;
 mod reader;
 mod record;
 mod replay;

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use crate::{consumer::ConsumedRecord, record::Record};
 
 /// The prefix of every metadata header.
-const HEADER_PREFIX: &str = "busbar-dlq-";
+pub(super) const HEADER_PREFIX: &str = "busbar-dlq-";
 /// The header of a replayed record that holds the dead letter's `TOPIC/PARTITION/OFFSET`. Each replay adds one, so a
 /// record that fails repeatedly shows its history.
 pub(super) const REPLAYED_HEADER: &str = "busbar-dlq-replayed";

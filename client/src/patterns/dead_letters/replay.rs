@@ -17,6 +17,7 @@ use super::{
     DeadLetters,
     error::DeadLetterError,
     journal::{self, Batch, Entry, History},
+    originals::{Original, Originals},
     reader::{self, DeadLetterFilter, DeadLetterReader, Scan, Span},
     record::{DeadLetterRecord, ENTRY_HEADER},
     routing::{Interrupted, partition_of},
@@ -26,7 +27,10 @@ use crate::{
     cluster::Cluster,
     error::ClientError,
     group::Ranges,
-    patterns::resumable::{BatchSet, ResumableProducer, ResumePoint, Undelivered},
+    patterns::{
+        access,
+        resumable::{BatchSet, ResumableProducer, ResumePoint, Undelivered},
+    },
     record::Record,
     resilience::RETRY_BACKOFF,
 };
@@ -60,6 +64,9 @@ pub struct ReplayReport {
     pub left_out: u64,
     /// Dead letters whose original topic no longer exists. They stay pending and can be replayed to another topic.
     pub homeless: u64,
+    /// Dead letters whose original record was removed, differs, or may not be read. Only a cluster that enforces ACLs
+    /// has these. They stay pending, and can be replayed by naming the target topic.
+    pub unverified: u64,
     /// Records that are not dead letters.
     pub others: u64,
 }
@@ -83,11 +90,14 @@ impl DeadLetters {
     /// week old; otherwise up to 1000 dead letters may be published again. Only dead letters that exist when the replay
     /// starts are replayed, so records that fail again wait for the next replay.
     ///
+    /// In a cluster that enforces ACLs, dead letters and the journal may be forged by principals that can't publish to
+    /// the target. So without `to`, a dead letter is replayed only if its original record still exists and is the same.
+    ///
     /// # Errors
     /// [`DeadLetterError`]. Replay again to resume.
     pub async fn replay(&self, filter: DeadLetterFilter, to: Option<String>) -> Result<ReplayReport, DeadLetterError> {
         let mut replay = Replay::open(self).await?;
-        replay.resume_unfinished().await?;
+        replay.resume_unfinished(to.as_deref()).await?;
         // Use the history already read: another node may not know a new journal topic yet.
         let mut letters = self.read_with(replay.history.clone(), filter).await?;
         replay.run(&mut letters, to.as_deref()).await?;
@@ -109,6 +119,8 @@ struct Replay<'a> {
     journal: ResumableProducer,
     history: History,
     producers: BTreeMap<String, ResumableProducer>,
+    /// Set if the cluster enforces ACLs.
+    originals: Option<Originals>,
     report: ReplayReport,
 }
 
@@ -148,11 +160,12 @@ impl<'a> Replay<'a> {
         let (_, described) = reader::bounds(cluster, &dead.topic).await?;
         let id = reader::id_of(&described)?;
         let history = reader::history(cluster, &name, spans, id).await?;
-        Ok(Self { dead, id, journal, history, producers: BTreeMap::new(), report: ReplayReport::default() })
+        let originals = access::profile(cluster).await?.enforced.then(|| Originals::new(cluster.clone()));
+        Ok(Self { dead, id, journal, history, producers: BTreeMap::new(), originals, report: ReplayReport::default() })
     }
 
     /// Finishes the last entry of an interrupted replay.
-    async fn resume_unfinished(&mut self) -> Result<(), DeadLetterError> {
+    async fn resume_unfinished(&mut self, to: Option<&str>) -> Result<(), DeadLetterError> {
         let Some((entry, batch)) = self.history.unfinished().cloned() else { return Ok(()) };
         let Some(producer) = self.producer_if_exists(&batch.to).await? else {
             // The records already stored were deleted with the topic.
@@ -165,6 +178,9 @@ impl<'a> Replay<'a> {
             counts = vec![count];
         }
         let letters = self.letters_of(&batch).await?;
+        if to != Some(&batch.to) && !self.are_from(&batch.to, &letters).await? {
+            return Err(DeadLetterError::Unfinished { to: batch.to });
+        }
         let interrupted = Interrupted { topic: &self.dead.topic, entry, counts: &counts };
         let missing =
             interrupted.missing(&producer, letters).await.map_err(|error| fenced_or(error, &self.dead.topic))?;
@@ -184,6 +200,17 @@ impl<'a> Replay<'a> {
         self.history.add(self.id, offset, left);
         self.publish(&batch.to, &missing).await?;
         self.end().await
+    }
+
+    /// Whether all these dead letters are copies of records in `topic`, if that needs a check.
+    async fn are_from(&mut self, topic: &str, letters: &[DeadLetterRecord]) -> Result<bool, DeadLetterError> {
+        let Some(originals) = &mut self.originals else { return Ok(true) };
+        for letter in letters {
+            if letter.metadata().topic != topic || originals.compare(letter).await? != Original::Same {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     async fn letters_of(&self, batch: &Batch) -> Result<Vec<DeadLetterRecord>, DeadLetterError> {
@@ -209,8 +236,17 @@ impl<'a> Replay<'a> {
                 continue;
             }
             let destination = to.unwrap_or(&letter.metadata().topic).to_owned();
+            let original = match self.originals.as_mut().filter(|_| to.is_none()) {
+                Some(originals) => Some(originals.compare(&letter).await?),
+                None => None,
+            };
+            if original == Some(Original::Unverified) {
+                self.report.unverified += 1;
+                continue;
+            }
             // A deleted topic must not block the dead letters that follow.
-            if to.is_none() && (gone.contains(&destination) || !self.topic_exists(&destination).await?) {
+            let is_gone = original == Some(Original::TopicGone) || gone.contains(&destination);
+            if to.is_none() && (is_gone || !self.topic_exists(&destination).await?) {
                 self.report.homeless += 1;
                 gone.insert(destination);
                 continue;

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use busbar_proto::limits;
+use busbar_proto::{NamePattern, limits};
 
 use super::{
     replier::Replier,
@@ -54,7 +54,9 @@ impl RequesterBuilder {
     }
 
     /// Sets the reply topic, which must exist. Requesters may share one: each reads one randomly chosen partition.
-    /// Default: `<topic>.replies`, which [`Self::build`] creates if it is missing.
+    /// Default: `<topic>.replies`, which [`Self::build`] creates if it is missing. In a cluster with access control,
+    /// each principal has its own `<topic>.replies.<tag>`, and responders must list any other topic
+    /// ([`ResponderBuilder::reply_topics`]).
     pub fn reply_topic(mut self, name: impl Into<String>) -> Self {
         self.reply_topic = Some(name.into());
         self
@@ -100,7 +102,7 @@ impl RequesterBuilder {
                 (name, partitions)
             }
             None => {
-                let name = reply_topic::name_for(&topic);
+                let name = reply_topic::name_for(&cluster, &topic).await?;
                 let partitions = reply_topic::find_or_create(&cluster, &name, &topic, reply_topic_options).await?;
                 (name, partitions)
             }
@@ -146,11 +148,20 @@ pub struct ResponderBuilder {
     partitions: Option<Vec<u32>>,
     credit_bytes: Option<usize>,
     group: Option<GroupBuilder>,
+    reply_topics: Vec<NamePattern>,
 }
 
 impl ResponderBuilder {
     pub(crate) fn new(cluster: Arc<Cluster>, topic: String) -> Self {
-        Self { cluster, topic, from: StartAt::Latest, partitions: None, credit_bytes: None, group: None }
+        Self {
+            cluster,
+            topic,
+            from: StartAt::Latest,
+            partitions: None,
+            credit_bytes: None,
+            group: None,
+            reply_topics: Vec::new(),
+        }
     }
 
     /// Shares the requests among the responders of this consumer group. Each request goes to one responder and is
@@ -208,14 +219,20 @@ impl ResponderBuilder {
         self
     }
 
+    /// Also replies to these topics; see [`Replier::reply_topics`].
+    pub fn reply_topics(mut self, topics: impl IntoIterator<Item = NamePattern>) -> Self {
+        self.reply_topics = topics.into_iter().collect();
+        self
+    }
+
     /// Looks up the topic and starts reading. The responder receives every request published after this returns.
     ///
     /// # Errors
     /// As [`ConsumerBuilder::build`], or with a group as [`GroupBuilder::build`]. Setting both partitions and a group
     /// is an error too.
     pub async fn build(self) -> Result<Responder, ClientError> {
-        let Self { cluster, topic, from, partitions, credit_bytes, group } = self;
-        let replier = Replier::new(cluster.clone());
+        let Self { cluster, topic, from, partitions, credit_bytes, group, reply_topics } = self;
+        let replier = Replier::new(cluster.clone()).reply_topics(reply_topics);
         let Some(mut group) = group else {
             let mut consumer = ConsumerBuilder::new(cluster, topic).from(from);
             if let Some(partitions) = partitions {

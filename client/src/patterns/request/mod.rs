@@ -13,12 +13,13 @@
 //! | `requester`, `reply_reader` | sending, waiting and deadlines; the task that reads replies |
 //! | `builder`, `reply_topic` | options of requesters and responders; finds or creates the reply topic |
 //! | `report`, `error` | the outcome of a failed request |
-//! | `replier` | one producer per reply topic |
+//! | `replier`, `destinations` | one producer per reply topic; the topics that a request may name |
 //! | `responder` | a consumer combined with a replier |
 //!
 //! Invariant: a reply is delivered only to the caller that sent its request.
 
 mod builder;
+mod destinations;
 mod error;
 mod headers;
 mod pending;

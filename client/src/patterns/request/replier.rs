@@ -13,11 +13,12 @@ use std::{
     },
 };
 
-use busbar_proto::{TopicName, limits};
+use busbar_proto::{NamePattern, TopicName, limits};
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 
 use super::{
+    destinations::Destinations,
     error::ReplyError,
     headers::{self, NoAddress, ReplyAddress},
 };
@@ -47,6 +48,7 @@ use crate::{
 #[derive(Clone, Debug)]
 pub struct Replier {
     core: Arc<Core>,
+    destinations: Arc<Destinations>,
 }
 
 /// The counters of a replier.
@@ -157,7 +159,15 @@ impl Replier {
         let tasks = cluster.tasks.child();
         let (replies, failures, refused) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
         let (producers, draining) = Default::default();
-        Self { core: Arc::new(Core { cluster, tasks, producers, draining, replies, failures, refused }) }
+        let core = Arc::new(Core { cluster, tasks, producers, draining, replies, failures, refused });
+        Self { core, destinations: Arc::default() }
+    }
+
+    /// Also replies to these topics. In a cluster that enforces ACLs, a reply otherwise goes only to a default reply
+    /// topic of its request's topic, so that a requester can't use the responder's rights to write elsewhere.
+    #[must_use]
+    pub fn reply_topics(self, topics: impl IntoIterator<Item = NamePattern>) -> Self {
+        Self { destinations: Arc::new(Destinations::new(topics.into_iter().collect())), ..self }
     }
 
     pub(super) fn cluster(&self) -> &Cluster {
@@ -252,6 +262,7 @@ impl Replier {
             NoAddress::Malformed(error) => ReplyError::Address(error),
         })?;
         let topic = address.topic.clone();
+        self.destinations.check(self.cluster(), to.topic(), topic.as_str()).await?;
         address.apply_to(&mut reply);
         let (slot, producer) = self.producer(&topic).await?;
         let sent = producer.send(reply).await;

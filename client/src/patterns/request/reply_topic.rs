@@ -8,19 +8,32 @@ use crate::{
     admin::{Admin, Durability, TopicOptions},
     cluster::{Call, Cluster, Repeat, pool, watch::TopicWatch},
     error::ClientError,
+    patterns::access,
     resilience::RETRY_BACKOFF,
 };
 
 /// The suffix that turns the request topic's name into the default reply topic's.
 const SUFFIX: &str = ".replies";
+/// The hexadecimal digits that stand for a principal in the name of its private reply topic.
+const TAG_DIGITS: usize = 32;
 /// The limit on partitions of a created reply topic. Each requester reads one of them.
 const PARTITIONS_MAX: u32 = 8;
 /// The retention of a created reply topic. It is short because replies are read only once.
 const RETENTION: Duration = Duration::from_secs(3600);
 
-/// Returns the default reply topic's name.
-pub(super) fn name_for(topic: &str) -> String {
-    format!("{topic}{SUFFIX}")
+/// Returns the default reply topic's name. A cluster with access control has one for each principal, because a
+/// requester can read all replies in its topic.
+pub(super) async fn name_for(cluster: &Cluster, topic: &str) -> Result<String, ClientError> {
+    let private = access::profile(cluster).await?.reply_suffix;
+    Ok(format!("{topic}{}", if private.is_empty() { SUFFIX } else { &private }))
+}
+
+/// Whether `name` is what [`name_for`] returns for `request_topic` and some principal.
+pub(super) fn is_default(name: &str, request_topic: &str) -> bool {
+    let is_tag =
+        |tag: &str| tag.len() == TAG_DIGITS && tag.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'));
+    let rest = name.strip_prefix(request_topic).and_then(|suffix| suffix.strip_prefix(SUFFIX));
+    rest.is_some_and(|rest| rest.is_empty() || rest.strip_prefix('.').is_some_and(is_tag))
 }
 
 /// Finds or creates the topic, and returns its partition count.
@@ -93,6 +106,15 @@ async fn topic_metadata(cluster: &Arc<Cluster>, name: &str) -> Result<v1::Topic,
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_a_topics_own_reply_topics_are_its_default_ones() {
+        let tag = "0f".repeat(16);
+        assert!(is_default("t.replies", "t") && is_default(&format!("t.replies.{tag}"), "t"));
+        for other in ["t", "u.replies", "t.replies.eu", "t.replies2", "t.u.replies", &format!("u.replies.{tag}")] {
+            assert!(!is_default(other, "t"), "{other}");
+        }
+    }
 
     #[test]
     fn a_reply_topic_mirrors_the_request_topic_with_short_retention() {

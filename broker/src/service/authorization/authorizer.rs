@@ -1,0 +1,274 @@
+//! Decides requests: applies the node's mode and `security.admins` to the decision of the rules, and audits denials.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_machine::catalog::{Access, Decision, DerivedTopic};
+use busbar_proto::{ANONYMOUS, ErrorCode, ProducerId, Refusal, TopicId, TopicName};
+
+use super::rules::{LocalRules, unconfirmed};
+use crate::{
+    cluster::{LocalNode, local_node::unknown_topic_id},
+    config::SecurityMode,
+    service::{RequestContext, audit::Audit, authentication::Authenticator},
+};
+
+/// How often the credentials of an open stream are checked.
+const REVALIDATE_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Turns a topic's name into a request, as [`Access::Publish`] does.
+pub(crate) type TopicAccess = for<'a> fn(&'a str) -> Access<'a>;
+
+/// Decides what callers may do.
+pub struct Authorizer {
+    pub(super) node: Arc<LocalNode>,
+    pub(super) rules: LocalRules,
+    pub(super) audit: Arc<Audit>,
+    authenticator: Arc<Authenticator>,
+}
+
+impl Authorizer {
+    /// Starts the tasks that keep the rules current.
+    pub(crate) fn start(node: Arc<LocalNode>, authenticator: Arc<Authenticator>, audit: Arc<Audit>) -> Arc<Self> {
+        let authorizer = Arc::new(Self { rules: LocalRules::new(node.clone()), node, audit, authenticator });
+        let (following, confirming) = (authorizer.clone(), authorizer.clone());
+        authorizer.node.tasks.spawn("follow ACLs", async move { following.rules.follow().await });
+        authorizer.node.tasks.spawn("confirm ACLs", async move { confirming.rules.serve_confirmations().await });
+        if authorizer.is_enforcing() {
+            authorizer.rules.request_confirmation();
+        }
+        authorizer
+    }
+
+    /// Checks a request that needs credentials and no right. A listing calls this before [`Self::allows`]. Cancel safe.
+    ///
+    /// # Errors
+    /// The credentials are missing or no longer valid; `NO_LEADER` if the node has not caught up since its start.
+    pub async fn admit(&self, context: &RequestContext) -> Result<(), Refusal> {
+        if !self.is_enforcing() {
+            return Ok(());
+        }
+        if !self.may_decide(context) {
+            self.rules.wait_confirmed().await?;
+        }
+        if context.caller.principal() == ANONYMOUS {
+            let refusal = ErrorCode::NoCredentials.refusal("this cluster requires a token or a client certificate");
+            return self.refuse(context, refusal);
+        }
+        // The caller may have authenticated before the node caught up.
+        self.authenticator.revalidate(&context.caller).or_else(|refusal| self.refuse(context, refusal))
+    }
+
+    /// Checks a request. A denial is audited. Cancel safe.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`; `NO_LEADER` if the node can't confirm a denial; those of [`Self::admit`].
+    pub async fn require(&self, context: &RequestContext, access: Access<'_>) -> Result<(), Refusal> {
+        self.admit(context).await?;
+        if self.is_enforcing() && self.denial(context, access).is_some() {
+            self.rules.confirm().await?;
+        }
+        self.authorize(context, access)
+    }
+
+    /// Like [`Self::require`], but by the rules that this node has now, which may lack one that was just added.
+    ///
+    /// # Errors
+    /// `PERMISSION_DENIED`; `NO_LEADER` if the node has not caught up since its start.
+    pub fn authorize(&self, context: &RequestContext, access: Access<'_>) -> Result<(), Refusal> {
+        if !self.may_decide(context) {
+            return Err(unconfirmed());
+        }
+        self.denial(context, access).map_or(Ok(()), |denial| self.refuse(context, denial))
+    }
+
+    /// Like [`Self::require`], for a topic that the request names by id. Returns its name.
+    ///
+    /// # Errors
+    /// Also `UNKNOWN_TOPIC`. A denial names the topic only to a caller that may see it.
+    pub(crate) async fn require_topic(
+        &self,
+        context: &RequestContext,
+        topic: TopicId,
+        access: TopicAccess,
+    ) -> Result<TopicName, Refusal> {
+        self.admit(context).await?;
+        let name = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(topic)?.name.clone()));
+        let name = name.ok_or_else(|| unknown_topic_id(topic))?;
+        match self.require(context, access(name.as_str())).await {
+            Ok(()) => Ok(name),
+            Err(refusal) if refusal.error_code() != Some(ErrorCode::PermissionDenied) => Err(refusal),
+            Err(refusal) if self.allows(context, Access::DescribeTopic(name.as_str())) => Err(refusal),
+            Err(_) => Err(not_allowed(context, access(&topic.to_string()), "the topic has this id")),
+        }
+    }
+
+    /// Like [`Self::require`], for a producer that the request names by id. An unnamed producer needs no right.
+    ///
+    /// # Errors
+    /// A denial does not reveal the producer's name.
+    pub(crate) async fn require_producer(&self, context: &RequestContext, producer: ProducerId) -> Result<(), Refusal> {
+        let name = self.node.catalog.read(|catalog| Some(catalog.named_producer(producer)?.name.clone()));
+        let Some(name) = name else { return Ok(()) };
+        self.require(context, Access::Producer(&name)).await.map_err(|refusal| match refusal.error_code() {
+            Some(code @ ErrorCode::PermissionDenied) => {
+                let principal = context.caller.principal();
+                code.refusal(format!("'{principal}' is not allowed to use the name of producer {producer}"))
+            }
+            _ => refusal,
+        })
+    }
+
+    /// Checks a request for a change, runs the change and audits it.
+    ///
+    /// # Errors
+    /// Those of [`Self::require`] and of `change`.
+    pub async fn change<T>(
+        &self,
+        context: &RequestContext,
+        access: Access<'_>,
+        (action, resource): (&str, &str),
+        change: impl Future<Output = Result<T, Refusal>>,
+    ) -> Result<T, Refusal> {
+        self.require(context, access).await?;
+        self.audit.record(context, action, resource, change).await
+    }
+
+    /// Whether the caller has `access`, for filtering a listing. Nothing is audited.
+    pub fn allows(&self, context: &RequestContext, access: Access<'_>) -> bool {
+        let principal = context.caller.principal();
+        !self.is_enforcing() || (self.may_decide(context) && self.decide(principal, access, |it| it.is_allowed()))
+    }
+
+    /// The guard of a stream: resolves when the caller's credentials expire or are revoked, or when it loses one of
+    /// `accesses`. Select it against the stream's work, and end the stream with the result. Cancel safe.
+    pub async fn revoked(&self, context: &RequestContext, accesses: &[Access<'_>]) -> Refusal {
+        tokio::select! {
+            biased;
+            refusal = self.credentials_revoked(context) => refusal,
+            refusal = self.rights_revoked(context, accesses) => refusal,
+        }
+    }
+
+    /// The part of [`Self::revoked`] that needs no timer, for one of many subscriptions on a guarded stream.
+    pub(crate) async fn rights_revoked(&self, context: &RequestContext, accesses: &[Access<'_>]) -> Refusal {
+        let mut changes = self.rules.watch();
+        // The rules may have changed since the request was checked. A permissive node would log that check twice.
+        if self.is_enforcing() {
+            changes.mark_changed();
+        }
+        while changes.changed().await.is_ok() {
+            if let Err(refusal) = accesses.iter().try_for_each(|access| self.authorize(context, *access)) {
+                return refusal;
+            }
+        }
+        std::future::pending().await
+    }
+
+    async fn credentials_revoked(&self, context: &RequestContext) -> Refusal {
+        while self.mode() != SecurityMode::Open && context.caller.principal() != ANONYMOUS {
+            if let Err(refusal) = self.authenticator.revalidate(&context.caller) {
+                match self.refuse(context, refusal) {
+                    Ok(()) => break,
+                    Err(refusal) => return refusal,
+                }
+            }
+            tokio::time::sleep(REVALIDATE_INTERVAL).await;
+        }
+        std::future::pending().await
+    }
+
+    pub(crate) fn audit(&self) -> &Audit {
+        &self.audit
+    }
+
+    pub(crate) fn mode(&self) -> SecurityMode {
+        self.node.config.security.mode
+    }
+
+    pub(crate) fn is_enforcing(&self) -> bool {
+        self.mode() == SecurityMode::Enforced
+    }
+
+    fn is_configured_admin(&self, principal: &str) -> bool {
+        self.node.config.security.admins.iter().any(|admin| admin == principal)
+    }
+
+    /// Whether a rule, or `security.admins`, lets the caller claim a producer name whoever has it.
+    pub(crate) fn may_take_over(&self, context: &RequestContext, producer: &str) -> bool {
+        let principal = context.caller.principal();
+        !self.is_enforcing()
+            || self.is_configured_admin(principal)
+            || self.rules.current().rights_of(principal).decide(Access::Producer(producer)).is_allowed()
+    }
+
+    /// Whether the node knows enough to decide this caller's requests. An admin can inspect a node without a quorum.
+    fn may_decide(&self, context: &RequestContext) -> bool {
+        !self.is_enforcing() || self.rules.is_confirmed() || self.is_configured_admin(context.caller.principal())
+    }
+
+    /// Why an enforcing node would deny the request.
+    pub(super) fn denial(&self, context: &RequestContext, access: Access<'_>) -> Option<Refusal> {
+        if self.mode() == SecurityMode::Open {
+            return None;
+        }
+        self.decide(context.caller.principal(), access, |verdict| match verdict {
+            Verdict::ByRules(Decision::Denied(rule)) => {
+                Some(not_allowed(context, access, &format!("ACL rule {} denies it", rule.id)))
+            }
+            Verdict::ByRules(Decision::NoRule) => Some(not_allowed(context, access, &no_rule(access))),
+            Verdict::ByRules(Decision::Allowed(_)) | Verdict::ConfiguredAdmin => None,
+        })
+    }
+
+    /// Decides as an enforcing node does.
+    pub(super) fn decide<T>(&self, principal: &str, access: Access<'_>, read: impl FnOnce(Verdict<'_>) -> T) -> T {
+        if self.is_configured_admin(principal) {
+            return read(Verdict::ConfiguredAdmin);
+        }
+        match access {
+            Access::Producer(_) => self.node.catalog.read(|it| read(Verdict::ByRules(it.decide(principal, access)))),
+            _ => read(Verdict::ByRules(self.rules.current().rights_of(principal).decide(access))),
+        }
+    }
+
+    /// Audits a denial, and returns it unless the node is permissive.
+    pub(super) fn refuse(&self, context: &RequestContext, denial: Refusal) -> Result<(), Refusal> {
+        self.audit.denial(context, &denial);
+        if self.is_enforcing() { Err(denial) } else { Ok(()) }
+    }
+}
+
+/// What decides a request.
+#[derive(Clone, Copy)]
+pub(super) enum Verdict<'a> {
+    /// The principal is in `security.admins`.
+    ConfiguredAdmin,
+    ByRules(Decision<'a>),
+}
+
+impl Verdict<'_> {
+    pub(super) fn is_allowed(self) -> bool {
+        matches!(self, Self::ConfiguredAdmin | Self::ByRules(Decision::Allowed(_)))
+    }
+}
+
+pub(super) fn not_allowed(context: &RequestContext, access: Access<'_>, cause: &str) -> Refusal {
+    ErrorCode::PermissionDenied
+        .refusal(format!("'{}' is not allowed to {access} ({cause})", context.caller.principal()))
+}
+
+/// Says that no rule applies, and why if a prefix seems to.
+pub(super) fn no_rule(access: Access<'_>) -> String {
+    let derived = match access {
+        Access::Publish(topic) | Access::Subscribe(topic) => DerivedTopic::of(topic),
+        _ => None,
+    };
+    let advice = match (access, derived) {
+        (_, Some(DerivedTopic::Replies { .. })) => ": a private reply topic needs a rule with its exact name",
+        (Access::Subscribe(_), Some(_)) => {
+            ": it needs the right to subscribe to its origin, or a rule with its exact name"
+        }
+        _ => "",
+    };
+    format!("no ACL rule allows it{advice}")
+}

@@ -1,0 +1,166 @@
+//! Authorizes the batches of one publish stream, each of which names its topic and producer.
+//!
+//! A decision is cached until the rules change, so an allowed batch costs a lookup. A denied topic does not affect the
+//! stream's other topics. The stream ends when its credentials do, or when it has lost the right to all its topics.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use busbar_machine::catalog::{Access, Acls};
+use busbar_proto::{
+    ErrorCode, Offset, ProducerId, Reason, Refusal, TopicId, TopicName,
+    batch::{self, BatchHeader, ChunkedBatch, HEADER_BYTES},
+};
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::Authorizer;
+use crate::{config::SecurityMode, service::RequestContext};
+
+/// The cached decisions and the remembered topics of one stream.
+const ENTRIES_MAX: usize = 256;
+
+/// The topic of a batch, and its producer unless the header is invalid.
+type Target = (TopicId, Option<ProducerId>);
+
+/// The guard of one publish stream. Cheap to clone.
+#[derive(Clone)]
+pub(crate) struct PublishGuard(Arc<Shared>);
+
+struct Shared {
+    authorizer: Arc<Authorizer>,
+    context: RequestContext,
+    state: Mutex<State>,
+}
+
+struct State {
+    rules: watch::Receiver<Arc<Acls>>,
+    is_allowed: BTreeMap<Target, bool>,
+    /// The topics that the stream was allowed to publish to.
+    topics: BTreeMap<TopicId, TopicName>,
+}
+
+/// A batch that is not stored.
+pub(crate) struct Denial(DenialKind);
+
+enum DenialKind {
+    Confirmed(Refusal),
+    /// The same was denied before. Confirming it again takes time, for which the stream does not wait.
+    Repeated(PublishGuard, Target),
+}
+
+impl PublishGuard {
+    pub(crate) fn new(authorizer: Arc<Authorizer>, context: RequestContext) -> Self {
+        let state = State { rules: authorizer.rules.watch(), is_allowed: BTreeMap::new(), topics: BTreeMap::new() };
+        Self(Arc::new(Shared { authorizer, context, state: Mutex::new(state) }))
+    }
+
+    /// Checks a batch. It is left to the listener to refuse a malformed `topic_id`. Cancel safe.
+    pub(crate) async fn check(&self, topic_id: &[u8], batch: &ChunkedBatch) -> Result<(), Denial> {
+        let is_open = self.0.authorizer.mode() == SecurityMode::Open;
+        let Some(topic) = TopicId::from_slice(topic_id).filter(|_| !is_open) else { return Ok(()) };
+        let target = (topic, producer_of(batch));
+        match self.cached(target) {
+            Some(true) => Ok(()),
+            Some(false) => Err(Denial(DenialKind::Repeated(self.clone(), target))),
+            // Boxed, because it is rare and would enlarge the future of every publish.
+            None => Box::pin(self.decide_and_cache(target)).await.map_err(|it| Denial(DenialKind::Confirmed(it))),
+        }
+    }
+
+    /// Runs the stream's task. If the stream must end, cancels the task and calls `end`. The outcome of the batches
+    /// without a response is then unknown, as on any broken stream.
+    pub(crate) async fn run(self, end: impl FnOnce(Refusal), stream: impl Future<Output = ()>) {
+        let Shared { authorizer, context, .. } = &*self.0;
+        if authorizer.mode() == SecurityMode::Open {
+            return stream.await;
+        }
+        tokio::select! {
+            biased;
+            refusal = authorizer.revoked(context, &[]) => end(refusal),
+            refusal = self.all_topics_revoked() => end(refusal),
+            () = stream => {}
+        }
+    }
+
+    fn cached(&self, target: Target) -> Option<bool> {
+        let mut state = self.0.state.lock();
+        if state.rules.has_changed().unwrap_or(true) {
+            state.rules.mark_unchanged();
+            state.is_allowed.clear();
+        }
+        state.is_allowed.get(&target).copied()
+    }
+
+    /// If the rules change meanwhile, the next batch clears the cache.
+    async fn decide_and_cache(&self, target: Target) -> Result<(), Refusal> {
+        let decided = self.decide(target).await;
+        if decided.as_ref().is_err_and(|refusal| refusal.error_code() != Some(ErrorCode::PermissionDenied)) {
+            return decided.map(drop);
+        }
+        let mut state = self.0.state.lock();
+        if state.is_allowed.len() >= ENTRIES_MAX {
+            state.is_allowed.clear();
+        }
+        state.is_allowed.insert(target, decided.is_ok());
+        let name = decided?;
+        if state.topics.len() >= ENTRIES_MAX {
+            state.topics.pop_first();
+        }
+        state.topics.insert(target.0, name);
+        Ok(())
+    }
+
+    async fn decide(&self, (topic, producer): Target) -> Result<TopicName, Refusal> {
+        let Shared { authorizer, context, .. } = &*self.0;
+        let name = authorizer.require_topic(context, topic, |name| Access::Publish(name)).await?;
+        if let Some(producer) = producer {
+            authorizer.require_producer(context, producer).await?;
+        }
+        Ok(name)
+    }
+
+    async fn all_topics_revoked(&self) -> Refusal {
+        let Shared { authorizer, context, state } = &*self.0;
+        let mut changes = authorizer.rules.watch();
+        while authorizer.is_enforcing() && changes.changed().await.is_ok() {
+            let topics: Vec<TopicName> = state.lock().topics.values().cloned().collect();
+            let denials = topics.iter().map(|topic| authorizer.denial(context, Access::Publish(topic.as_str())));
+            if let Some(denial) = denials.collect::<Option<Vec<_>>>().and_then(|mut denials| denials.pop()) {
+                authorizer.audit.denial(context, &denial);
+                return denial;
+            }
+        }
+        std::future::pending().await
+    }
+}
+
+impl Denial {
+    /// Calls `respond` with the error, at once or from another task.
+    pub(crate) fn respond(self, respond: impl FnOnce(Refusal) + Send + 'static) {
+        match self.0 {
+            DenialKind::Confirmed(refusal) => respond(refusal),
+            DenialKind::Repeated(guard, target) => {
+                guard.0.authorizer.node.tasks.clone().spawn("confirm denial", async move {
+                    let decided = guard.decide(target).await;
+                    respond(decided.err().unwrap_or_else(|| {
+                        guard.0.state.lock().is_allowed.remove(&target);
+                        Refusal::new(Reason::Overloaded, "the ACLs have just changed: send the batch again")
+                    }));
+                });
+            }
+        }
+    }
+}
+
+/// The partition refuses a batch without a valid header.
+fn producer_of(batch: &ChunkedBatch) -> Option<ProducerId> {
+    let (mut header, mut filled) = ([0; HEADER_BYTES], 0);
+    for chunk in batch.iter() {
+        let bytes = chunk.len().min(HEADER_BYTES - filled);
+        header[filled..filled + bytes].copy_from_slice(&chunk[..bytes]);
+        filled += bytes;
+    }
+    // The partition ignores the fields that it stamps, so they must not make the header invalid here.
+    batch::stamp(&mut header, Offset::ZERO, 0);
+    BatchHeader::parse(&header[..filled]).ok().map(|header| header.producer_id)
+}

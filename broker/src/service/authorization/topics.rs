@@ -1,0 +1,85 @@
+//! What a caller may learn about topics, and which topics it may create without the right to manage them.
+
+use std::collections::BTreeSet;
+
+use busbar_machine::catalog::{Access, Cleanup, DerivedTopic, Topic, TopicConfig};
+use busbar_proto::{Reason, Refusal, TopicId};
+
+use super::{Authorizer, authorizer::not_allowed};
+use crate::service::RequestContext;
+
+/// Whether the caller may see a topic.
+pub(crate) fn is_visible(authorizer: &Authorizer, context: &RequestContext, topic: &str) -> bool {
+    authorizer.allows(context, Access::DescribeTopic(topic))
+}
+
+/// The error for an unknown topic. It suggests the closest name that the caller may see.
+pub(crate) fn unknown_topic(authorizer: &Authorizer, context: &RequestContext, name: &str) -> Refusal {
+    authorizer.node.catalog.read(|catalog| catalog.unknown_topic_among(name, |it| is_visible(authorizer, context, it)))
+}
+
+/// Replaces the suggestion in an error from the catalog, which knows no caller.
+pub(crate) fn filter_hint(authorizer: &Authorizer, context: &RequestContext, name: &str, refusal: Refusal) -> Refusal {
+    let must_filter = refusal.reason == Reason::UnknownTopic && !authorizer.allows(context, Access::Monitor);
+    if must_filter { unknown_topic(authorizer, context, name) } else { refusal }
+}
+
+/// Checks that the caller may read the topics whose offsets it sets. It is left to the group to refuse an unknown id.
+pub(crate) async fn require_readable(
+    authorizer: &Authorizer,
+    context: &RequestContext,
+    topics: BTreeSet<TopicId>,
+) -> Result<(), Refusal> {
+    for topic in topics {
+        match authorizer.require_topic(context, topic, |name| Access::Subscribe(name)).await {
+            Err(refusal) if refusal.reason != Reason::UnknownTopic => return Err(refusal),
+            _ => {}
+        }
+    }
+    Ok(())
+}
+
+/// Checks the creation of a topic. By an implied right, a derived topic is created only for an origin that exists, and
+/// only with settings that can't harm the others who depend on it.
+pub(crate) async fn require_creation(
+    authorizer: &Authorizer,
+    context: &RequestContext,
+    name: &str,
+    partitions: u32,
+    config: &TopicConfig,
+) -> Result<(), Refusal> {
+    let access = Access::CreateTopic(name);
+    authorizer.require(context, access).await?;
+    let denial = || {
+        authorizer.denial(context, Access::ManageTopic(name))?;
+        let derived = DerivedTopic::of(name)?;
+        let fault = authorizer.node.catalog.read(|catalog| match catalog.topic_by_name(derived.origin()) {
+            Some(origin) => fault_of(derived, origin, partitions, config),
+            None => Some("its origin must exist"),
+        })?;
+        Some(not_allowed(context, access, &format!("without the right to manage it, {fault}")))
+    };
+    if authorizer.is_enforcing() && denial().is_some() {
+        authorizer.rules.confirm().await?;
+    }
+    denial().map_or(Ok(()), |denial| authorizer.refuse(context, denial))
+}
+
+fn fault_of(derived: DerivedTopic<'_>, origin: &Topic, partitions: u32, config: &TopicConfig) -> Option<&'static str> {
+    if partitions > origin.partition_count() {
+        return Some("it must have no more partitions than its origin");
+    }
+    if matches!(derived, DerivedTopic::Replies { .. }) {
+        return None;
+    }
+    if config.retention_ms.is_some() || config.retention_bytes.is_some() || config.cleanup != Cleanup::Delete {
+        return Some("it must have no retention limit and no compaction");
+    }
+    let batch_bytes_min = match derived {
+        DerivedTopic::DeadLetters { .. } => origin.config.max_batch_bytes,
+        _ => TopicConfig::default().max_batch_bytes,
+    };
+    let is_alike = (config.replicas, config.durability) == (origin.config.replicas, origin.config.durability);
+    (!is_alike || config.max_batch_bytes < batch_bytes_min)
+        .then_some("it must have its origin's replicas and durability, and no lower batch limit")
+}

@@ -1,0 +1,80 @@
+//! Authorizes and audits consumer group administration on the node that the client called, and removes from its
+//! responses the groups and topics that the caller may not see.
+
+use std::sync::Arc;
+
+use busbar_machine::catalog::Access;
+use busbar_proto::{GroupName, Refusal, v1};
+
+use super::admin::{GroupAdminHandler, ResetOffsets};
+use crate::{
+    cluster::LocalNode,
+    service::{
+        RequestContext,
+        authorization::{Authorizer, topics},
+    },
+};
+
+/// A [`GroupAdminHandler`] for clients.
+pub(crate) struct AuthorizedGroupAdmin {
+    admin: GroupAdminHandler,
+    authorizer: Arc<Authorizer>,
+}
+
+impl AuthorizedGroupAdmin {
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { admin: GroupAdminHandler::new(node), authorizer }
+    }
+
+    pub(crate) async fn list(&self, context: &RequestContext, direct: bool) -> Result<v1::ListGroupsResponse, Refusal> {
+        self.authorizer.admit(context).await?;
+        let mut listing = self.admin.list(context, direct).await;
+        listing.groups.retain(|summary| self.authorizer.allows(context, Access::DescribeGroup(&summary.group)));
+        for summary in &mut listing.groups {
+            summary.topics.retain(|topic| topics::is_visible(&self.authorizer, context, topic));
+        }
+        Ok(listing)
+    }
+
+    pub(crate) async fn describe(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        direct: bool,
+    ) -> Result<v1::DescribeGroupResponse, Refusal> {
+        self.authorizer.require(context, Access::DescribeGroup(group.as_str())).await?;
+        let mut described = self.admin.describe(context, group, direct).await?;
+        let is_visible = |topic: &String| topics::is_visible(&self.authorizer, context, topic);
+        described.partitions.retain(|partition| is_visible(&partition.topic));
+        described.members.iter_mut().for_each(|member| member.topics.retain(is_visible));
+        Ok(described)
+    }
+
+    pub(crate) async fn reset(
+        &self,
+        context: &RequestContext,
+        request: ResetOffsets,
+        direct: bool,
+    ) -> Result<(), Refusal> {
+        let group = request.group.clone();
+        self.authorizer.require(context, Access::Group(group.as_str())).await?;
+        topics::require_readable(
+            &self.authorizer,
+            context,
+            request.entries.iter().map(|entry| entry.key.topic).collect(),
+        )
+        .await?;
+        let reset = self.admin.reset(context, request, direct);
+        self.authorizer.audit().record(context, "group.reset", group.as_str(), reset).await
+    }
+
+    pub(crate) async fn delete(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        direct: bool,
+    ) -> Result<(), Refusal> {
+        let (name, delete) = (group.as_str(), self.admin.delete(context, group, direct));
+        self.authorizer.change(context, Access::Group(name), ("group.delete", name), delete).await
+    }
+}

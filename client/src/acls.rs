@@ -1,0 +1,215 @@
+//! Administration of access control rules.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{
+    Reason, Refusal, limits,
+    ops::{self, AclEffect, AclRight, acls_client::AclsClient},
+};
+use tonic::{Code, Response, Status};
+
+use crate::{
+    cluster::{Call, Cluster, Repeat, channel::Channel},
+    error::ClientError,
+};
+
+/// The timeout for a change, which the catalog's leader must replicate first.
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// What a rule allows or denies. A name may be a prefix followed by `*`.
+///
+/// ```
+/// let orders = busbar_client::Permission::Publish("orders*".into());
+/// ```
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Permission {
+    /// Publishing to these topics.
+    Publish(String),
+    /// Reading these topics.
+    Subscribe(String),
+    /// Creating, changing and deleting these topics.
+    Manage(String),
+    /// Using these consumer groups.
+    Group(String),
+    /// Using these producer names.
+    Producer(String),
+    /// Seeing the cluster's state and metrics, and the names of all topics and groups.
+    Monitor,
+    /// Everything, including changes to the cluster, its users, rules and policies.
+    Admin,
+}
+
+impl Permission {
+    fn into_wire(self) -> ops::AclPermission {
+        let (right, name) = match self {
+            Self::Publish(name) => (AclRight::Publish, name),
+            Self::Subscribe(name) => (AclRight::Subscribe, name),
+            Self::Manage(name) => (AclRight::Manage, name),
+            Self::Group(name) => (AclRight::Group, name),
+            Self::Producer(name) => (AclRight::Producer, name),
+            Self::Monitor => (AclRight::Monitor, String::new()),
+            Self::Admin => (AclRight::Admin, String::new()),
+        };
+        let mut wire = ops::AclPermission::default();
+        wire.set_right(right);
+        wire.name = name;
+        wire
+    }
+}
+
+/// Changes and inspects access control rules; see [`Admin::acls`](crate::Admin::acls). Cheap to clone.
+///
+/// Nothing is allowed without a rule, and a rule that denies wins. Only a cluster in the mode `enforced` acts on the
+/// rules. Until all nodes run a version that has these calls, changes fail with [`Reason::FailedPrecondition`].
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// use busbar_client::Permission;
+///
+/// let acls = client.admin().acls();
+/// acls.allow("shop", [Permission::Publish("orders*".into()), Permission::Group("shop-*".into())]).await?;
+/// assert!(acls.check(Some("shop"), Permission::Publish("orders.eu".into())).await?.allowed);
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct Acls {
+    cluster: Arc<Cluster>,
+}
+
+impl Acls {
+    pub(crate) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster }
+    }
+
+    /// Adds an allow rule for each permission unless it exists, and returns the rules. `principal` may be a prefix
+    /// followed by `*`.
+    ///
+    /// # Errors
+    /// A name is invalid, there are more than 100 permissions, or the cluster has its maximum of rules.
+    pub async fn allow(
+        &self,
+        principal: &str,
+        permissions: impl IntoIterator<Item = Permission>,
+    ) -> Result<Vec<ops::AclRule>, ClientError> {
+        self.add(AclEffect::Allow, principal, to_wire(permissions)).await
+    }
+
+    /// Like [`Self::allow`], with rules that deny. Open streams that they forbid end within a second.
+    ///
+    /// # Errors
+    /// As [`Self::allow`].
+    pub async fn deny(
+        &self,
+        principal: &str,
+        permissions: impl IntoIterator<Item = Permission>,
+    ) -> Result<Vec<ops::AclRule>, ClientError> {
+        self.add(AclEffect::Deny, principal, to_wire(permissions)).await
+    }
+
+    /// Removes the rules with exactly this principal and these permissions, and returns them. `effect` is needed only
+    /// if a permission is both allowed and denied.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if a permission has no rule. Nothing is removed then.
+    pub async fn remove(
+        &self,
+        principal: &str,
+        permissions: impl IntoIterator<Item = Permission>,
+        effect: Option<AclEffect>,
+    ) -> Result<Vec<ops::AclRule>, ClientError> {
+        let mut request = ops::RemoveAclRulesRequest::default();
+        (request.principal, request.permissions) = (principal.to_owned(), to_wire(permissions));
+        request.set_effect(effect.unwrap_or_default());
+        self.send_removal(&request).await
+    }
+
+    /// Removes rules by id, and returns them.
+    ///
+    /// # Errors
+    /// `NOT_FOUND` if an id has no rule. Nothing is removed then.
+    pub async fn remove_by_id(&self, ids: impl IntoIterator<Item = u64>) -> Result<Vec<ops::AclRule>, ClientError> {
+        let mut request = ops::RemoveAclRulesRequest::default();
+        request.ids = ids.into_iter().collect();
+        self.send_removal(&request).await
+    }
+
+    /// All rules, or those that apply to `principal`, by id.
+    ///
+    /// # Errors
+    /// No broker responds.
+    pub async fn list(&self, principal: Option<&str>) -> Result<Vec<ops::AclRule>, ClientError> {
+        let mut request = ops::ListAclRulesRequest::default();
+        request.principal = principal.unwrap_or_default().to_owned();
+        let request = &request;
+        let send = |mut stub: AclsClient<Channel>| async move { stub.list_acl_rules(request.clone()).await };
+        Ok(self.call(self.read("list the ACL rules"), send).await?.rules)
+    }
+
+    /// What an enforcing cluster decides for `principal`, and by which rule. `None` means the caller, which needs no
+    /// right to ask.
+    ///
+    /// # Errors
+    /// The permission's name is invalid or a prefix.
+    pub async fn check(
+        &self,
+        principal: Option<&str>,
+        permission: Permission,
+    ) -> Result<ops::CheckAccessResponse, ClientError> {
+        let mut request = ops::CheckAccessRequest::default();
+        (request.principal, request.permission) =
+            (principal.unwrap_or_default().to_owned(), Some(permission.into_wire()));
+        let request = &request;
+        self.call(self.read("check a permission"), |mut stub| async move { stub.check_access(request.clone()).await })
+            .await
+    }
+
+    async fn add(
+        &self,
+        effect: AclEffect,
+        principal: &str,
+        permissions: Vec<ops::AclPermission>,
+    ) -> Result<Vec<ops::AclRule>, ClientError> {
+        let mut request = ops::AddAclRulesRequest::default();
+        (request.principal, request.permissions) = (principal.to_owned(), permissions);
+        request.set_effect(effect);
+        let request = &request;
+        let send = |mut stub: AclsClient<Channel>| async move { stub.add_acl_rules(request.clone()).await };
+        Ok(self.call(change("add ACL rules"), send).await?.rules)
+    }
+
+    async fn send_removal(&self, request: &ops::RemoveAclRulesRequest) -> Result<Vec<ops::AclRule>, ClientError> {
+        let send = |mut stub: AclsClient<Channel>| async move { stub.remove_acl_rules(request.clone()).await };
+        Ok(self.call(change("remove ACL rules"), send).await?.rules)
+    }
+
+    fn read(&self, what: &'static str) -> Call {
+        Call { what, repeat: Repeat::Safe, timeout: self.cluster.request_timeout }
+    }
+
+    async fn call<T, F>(&self, call: Call, send: impl Fn(AclsClient<Channel>) -> F) -> Result<T, ClientError>
+    where
+        F: Future<Output = Result<Response<T>, Status>>,
+    {
+        let send = |channel| {
+            let response = send(AclsClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX));
+            async move { response.await.map_err(explain_old_broker) }
+        };
+        self.cluster.call(call, send).await
+    }
+}
+
+fn to_wire(permissions: impl IntoIterator<Item = Permission>) -> Vec<ops::AclPermission> {
+    permissions.into_iter().map(Permission::into_wire).collect()
+}
+
+fn change(what: &'static str) -> Call {
+    Call { what, repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT }
+}
+
+fn explain_old_broker(status: Status) -> Status {
+    if status.code() != Code::Unimplemented {
+        return status;
+    }
+    Refusal::new(Reason::FailedPrecondition, "the broker's version has no ACLs: upgrade all nodes").to_status()
+}

@@ -1,0 +1,87 @@
+//! The calls that let the patterns work within a cluster's access control rules. An open cluster needs none of them.
+
+use std::{ops::Range, sync::Arc};
+
+use busbar_proto::{
+    PartitionId, ProducerId, TopicId,
+    batch::{self, BatchError},
+    limits,
+    ops::{GetAccessProfileRequest, GetAccessProfileResponse, ReadProducerBatchesRequest, acls_client::AclsClient},
+};
+use bytes::Bytes;
+use tonic::{Code, Response};
+
+use crate::{
+    cluster::{Call, Cluster, Repeat},
+    consumer::ConsumedRecord,
+    error::ClientError,
+    record::BatchRecords,
+};
+
+/// Whether the cluster enforces rules, and the suffix of the caller's reply topics. An older broker counts as open.
+pub(super) async fn profile(cluster: &Cluster) -> Result<GetAccessProfileResponse, ClientError> {
+    let call = Call { what: "read the access profile", repeat: Repeat::Safe, timeout: cluster.request_timeout };
+    let send = |channel| async move {
+        match AclsClient::new(channel).get_access_profile(GetAccessProfileRequest::default()).await {
+            Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(Default::default())),
+            response => response,
+        }
+    };
+    cluster.call(call, send).await
+}
+
+/// The records of a named producer in one partition. Reading them takes only the right to publish.
+pub(super) struct OwnRecords<'a> {
+    pub(super) cluster: &'a Cluster,
+    pub(super) topic: Arc<str>,
+    pub(super) topic_id: TopicId,
+    pub(super) partition: u32,
+    pub(super) producer: ProducerId,
+}
+
+impl OwnRecords<'_> {
+    /// Applies `describe` to the producer's records in `offsets`. Also returns whether retention has left them all.
+    pub(super) async fn read<T>(
+        &self,
+        mut offsets: Range<u64>,
+        describe: impl Fn(ConsumedRecord) -> T,
+    ) -> Result<(Vec<T>, bool), ClientError> {
+        let (mut described, mut is_complete) = (Vec::new(), true);
+        let timeout = self.cluster.request_timeout;
+        let call = Call { what: "read a producer's records", repeat: Repeat::Safe, timeout };
+        while !offsets.is_empty() {
+            let mut request = ReadProducerBatchesRequest::default();
+            request.topic_id = Bytes::copy_from_slice(self.topic_id.as_bytes());
+            (request.partition, request.producer_id) = (self.partition, self.producer.get());
+            (request.from, request.to) = (offsets.start, offsets.end);
+            let send = |channel| {
+                let mut stub = AclsClient::new(channel).max_decoding_message_size(limits::MESSAGE_BYTES_MAX);
+                let request = request.clone();
+                async move { stub.read_producer_batches(request).await }
+            };
+            let response = self.cluster.call(call, send).await?;
+            if response.next_offset <= offsets.start {
+                return Err(ClientError::Protocol(format!("a read of {:?} made no progress", self.topic)));
+            }
+            let decoded = self.decode(response.batches, |record| {
+                if offsets.contains(&record.offset()) {
+                    described.push(describe(record));
+                }
+            });
+            decoded.map_err(|error| ClientError::Protocol(format!("a batch of {:?}: {error}", self.topic)))?;
+            is_complete &= response.log_start <= offsets.start;
+            offsets.start = response.next_offset;
+        }
+        Ok((described, is_complete))
+    }
+
+    fn decode(&self, batches: Bytes, mut visit: impl FnMut(ConsumedRecord)) -> Result<(), BatchError> {
+        for found in batch::split(batches) {
+            let (_, batch) = found?;
+            for view in BatchRecords::new(batch::verify_stored(&batch)?, batch) {
+                visit(ConsumedRecord::new(self.topic.clone(), PartitionId::new(self.partition), view?));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,143 @@
+//! Compares dead letters with the records that they name as their originals.
+//!
+//! Every group member that may read a topic can write to its dead-letter topic, and a replay publishes with the rights
+//! of whoever runs it. So in a cluster that enforces ACLs, a dead letter returns to the topic in its headers only if
+//! that topic has the same record at that offset.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use busbar_proto::{ErrorCode, Reason};
+use bytes::Bytes;
+
+use super::{
+    error::DeadLetterError,
+    reader::{self, Scan, Span},
+    record::{DeadLetterRecord, HEADER_PREFIX},
+};
+use crate::{
+    cluster::Cluster,
+    consumer::ConsumedRecord,
+    error::{ClientError, ConsumeError},
+    schedule::{DELIVER_AT, EXPIRES_AT},
+};
+
+/// The partitions that are read at one time.
+const CURSORS_MAX: usize = 8;
+/// The topics whose offsets are remembered.
+const TOPICS_MAX: usize = 1024;
+/// Up to this many records are skipped by reading on, instead of opening the partition again.
+const SKIPPED_MAX: u64 = 4096;
+/// Headers that publishing a dead letter changes.
+const CHANGED_HEADERS: [&str; 5] = [DELIVER_AT, EXPIRES_AT, "traceparent", "tracestate", "baggage"];
+
+/// The result for one dead letter.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Original {
+    Same,
+    /// It differs, was removed, or may not be read.
+    Unverified,
+    TopicGone,
+}
+
+/// Reads original records.
+pub(super) struct Originals {
+    cluster: Arc<Cluster>,
+    /// The offsets of each topic, or the result for all its dead letters.
+    topics: BTreeMap<String, Result<Vec<Span>, Original>>,
+    cursors: BTreeMap<(String, u32), Cursor>,
+}
+
+struct Cursor {
+    scan: Scan,
+    next_offset: u64,
+}
+
+impl Originals {
+    pub(super) fn new(cluster: Arc<Cluster>) -> Self {
+        Self { cluster, topics: BTreeMap::new(), cursors: BTreeMap::new() }
+    }
+
+    pub(super) async fn compare(&mut self, letter: &DeadLetterRecord) -> Result<Original, DeadLetterError> {
+        let (topic, partition, offset) =
+            (&letter.metadata().topic, letter.metadata().partition, letter.metadata().offset);
+        let has_offset = |span: &&Span| span.partition == partition && (span.from..span.to).contains(&offset);
+        let span = match self.spans(topic).await? {
+            Ok(spans) => spans.iter().find(has_offset).copied(),
+            Err(result) => return Ok(*result),
+        };
+        let Some(span) = span else { return Ok(Original::Unverified) };
+        match self.read(topic, Span { from: offset, ..span }).await {
+            Ok(Some(original)) if is_same(letter, &original) => Ok(Original::Same),
+            Ok(_) | Err(DeadLetterError::Consume(ConsumeError::Undecodable { .. })) => Ok(Original::Unverified),
+            Err(DeadLetterError::Client(error)) if is_denied(&error) => Ok(Original::Unverified),
+            Err(DeadLetterError::Consume(ConsumeError::Refused { refusal, .. }))
+                if refusal.error_code() == Some(ErrorCode::PermissionDenied) =>
+            {
+                Ok(Original::Unverified)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn spans(&mut self, topic: &str) -> Result<&Result<Vec<Span>, Original>, ClientError> {
+        if !self.topics.contains_key(topic) {
+            let spans = match reader::bounds(&self.cluster, topic).await {
+                Ok((spans, _)) => Ok(spans),
+                Err(error) if error.reason() == Some(Reason::UnknownTopic) => Err(Original::TopicGone),
+                Err(error) if is_denied(&error) => Err(Original::Unverified),
+                Err(error) => return Err(error),
+            };
+            if self.topics.len() >= TOPICS_MAX {
+                self.topics.clear();
+            }
+            self.topics.insert(topic.to_owned(), spans);
+        }
+        Ok(&self.topics[topic])
+    }
+
+    /// The record at the start of `span`, unless compaction has removed it.
+    async fn read(&mut self, topic: &str, span: Span) -> Result<Option<ConsumedRecord>, DeadLetterError> {
+        let key = (topic.to_owned(), span.partition);
+        let is_near = |cursor: &Cursor| span.from.checked_sub(cursor.next_offset).is_some_and(|gap| gap <= SKIPPED_MAX);
+        if let Some(mut cursor) = self.cursors.remove(&key).filter(is_near) {
+            // An error may be about a record that is skipped.
+            if let Ok(found) = cursor.advance_to(span.from).await {
+                self.cursors.insert(key, cursor);
+                return Ok(found);
+            }
+        }
+        let mut cursor = Cursor { scan: Scan::new(&self.cluster, topic, [span]), next_offset: span.from };
+        let found = cursor.advance_to(span.from).await?;
+        if self.cursors.len() >= CURSORS_MAX {
+            self.cursors.pop_first();
+        }
+        self.cursors.insert(key, cursor);
+        Ok(found)
+    }
+}
+
+impl Cursor {
+    async fn advance_to(&mut self, offset: u64) -> Result<Option<ConsumedRecord>, DeadLetterError> {
+        while let Some(record) = self.scan.next().await? {
+            self.next_offset = record.offset() + 1;
+            if record.offset() >= offset {
+                return Ok((record.offset() == offset).then_some(record));
+            }
+        }
+        self.next_offset = u64::MAX;
+        Ok(None)
+    }
+}
+
+fn is_denied(error: &ClientError) -> bool {
+    matches!(error, ClientError::Refused(refusal) if refusal.error_code() == Some(ErrorCode::PermissionDenied))
+}
+
+fn is_same(letter: &DeadLetterRecord, original: &ConsumedRecord) -> bool {
+    let is_kept = |(name, _): &(&str, &Bytes)| !name.starts_with(HEADER_PREFIX) && !CHANGED_HEADERS.contains(name);
+    // A dead letter has its time headers under other names, so a replay never sets them.
+    let has_times = letter.header(DELIVER_AT).or(letter.header(EXPIRES_AT)).is_some();
+    (letter.original_key(), letter.value(), letter.is_null()) == (original.key(), original.value(), original.is_null())
+        && letter.headers().filter(is_kept).eq(original.headers().filter(is_kept))
+        && !has_times
+}
