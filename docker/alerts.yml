@@ -91,6 +91,20 @@ groups:
         annotations:
           summary: "{{ $labels.instance }} has repaired damaged entries: check its disk."
 
+  - name: busbar-certificates
+    rules:
+      - alert: BusbarCertificateExpiring
+        expr: busbar_tls_certificate_expiry_time_seconds - time() < 14 * 86400
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.file }} of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
+      - alert: BusbarCertificateReloadFailing
+        expr: busbar_tls_reload_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} can't load its certificate files, and uses the previous ones."
+
   - name: busbar-clients
     rules:
       - alert: BusbarPublishErrors

@@ -6,7 +6,13 @@ use busbar_proto::ops;
 
 use crate::{
     admin::Admin,
-    cluster::{Cluster, address, connect, pool::Pool, token_source::TokenSource, tokens::Tokens},
+    cluster::{
+        Cluster, address, connect,
+        pool::Pool,
+        tls::{Pem, TlsOptions},
+        token_source::TokenSource,
+        tokens::Tokens,
+    },
     consumer::ConsumerBuilder,
     error::ClientError,
     group::GroupBuilder,
@@ -149,6 +155,7 @@ pub struct ClientBuilder {
     request_timeout: Duration,
     env: Env,
     token: Option<TokenSource>,
+    tls: TlsOptions,
     uses_environment: bool,
 }
 
@@ -161,6 +168,7 @@ impl Default for ClientBuilder {
             request_timeout: Duration::from_secs(15),
             env: Env::system(),
             token: None,
+            tls: TlsOptions::default(),
             uses_environment: true,
         }
     }
@@ -168,6 +176,7 @@ impl Default for ClientBuilder {
 
 impl ClientBuilder {
     /// A comma-separated list of `host:port`. Default `127.0.0.1:7400`.
+    /// `https://` before any of them implies [`Self::tls`].
     pub fn servers(mut self, servers: impl Into<String>) -> Self {
         self.servers = servers.into();
         self
@@ -189,6 +198,38 @@ impl ClientBuilder {
     /// The timeout for any request other than publishing, retries included. Default 15 s.
     pub fn request_timeout(mut self, timeout: Duration) -> Self {
         self.request_timeout = timeout;
+        self
+    }
+
+    /// Uses TLS. Unless a CA is given here or in `BUSBAR_TLS_CA`, the system's CAs are trusted.
+    pub fn tls(mut self) -> Self {
+        self.tls.is_required = true;
+        self
+    }
+
+    /// Uses TLS, and trusts only the CAs in this PEM file. It is read again for each new connection. Default
+    /// `BUSBAR_TLS_CA`.
+    pub fn tls_ca_file(mut self, path: impl Into<PathBuf>) -> Self {
+        self.tls.ca = Some(Pem::File(path.into()));
+        self
+    }
+
+    /// Like [`Self::tls_ca_file`], with the file's contents.
+    pub fn tls_ca_pem(mut self, pem: impl AsRef<[u8]>) -> Self {
+        self.tls.ca = Some(Pem::Text(pem.as_ref().to_vec()));
+        self
+    }
+
+    /// Uses TLS, and authenticates with the certificate chain and private key in these PEM files. They are read again
+    /// for each new connection, so they can be renewed in place. Default `BUSBAR_TLS_CERT` and `BUSBAR_TLS_KEY`.
+    pub fn tls_identity_files(mut self, certificate: impl Into<PathBuf>, key: impl Into<PathBuf>) -> Self {
+        self.tls.identity = Some((Pem::File(certificate.into()), Pem::File(key.into())));
+        self
+    }
+
+    /// Like [`Self::tls_identity_files`], with the files' contents.
+    pub fn tls_identity_pem(mut self, certificate: impl AsRef<[u8]>, key: impl AsRef<[u8]>) -> Self {
+        self.tls.identity = Some((Pem::Text(certificate.as_ref().to_vec()), Pem::Text(key.as_ref().to_vec())));
         self
     }
 
@@ -248,10 +289,12 @@ impl ClientBuilder {
     /// servers belong to two clusters and neither is clearly the one to use. `NO_CREDENTIALS`,
     /// `BAD_CREDENTIALS` or `EXPIRED_CREDENTIALS` if the cluster does not accept the client.
     pub async fn build(self) -> Result<Client, ClientError> {
-        let Self { servers, cluster_id, connect_timeout, request_timeout, env, token, uses_environment } = self;
+        let Self { servers, cluster_id, connect_timeout, request_timeout, env, token, tls, uses_environment } = self;
+        let variable = |name: &str| std::env::var_os(name).filter(|_| uses_environment);
+        let env = tls.or_variables(variable)?.apply(env, address::has_https(&servers))?;
         let request_timeout = request_timeout.min(FAR);
         let bootstrap = address::parse_list(&servers)?;
-        let mut pool = Pool::new(connect_timeout, env.dialer());
+        let mut pool = Pool::new(connect_timeout, &env);
         if let Some(source) = token.or_else(|| uses_environment.then(TokenSource::from_environment)?) {
             pool.tokens = Some(Tokens::new(source, env.clone()).await?);
         }

@@ -132,6 +132,7 @@ pub use self::{
     admin::{Admin, Cleanup, Durability, TopicChanges, TopicOptions, UnknownDurability},
     client::{Client, ClientBuilder},
     cluster::address::{Address, DEFAULT_PORT, InvalidAddress},
+    cluster::tls::{TlsError, TlsErrorKind},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, ReadFrom, StartAt},
     context::{MalformedTraceParent, TraceParent, malformed_contexts},
     error::{ClientError, ConsumeError, DeliveryError, SendError, TransportError, TrySendError},

@@ -25,7 +25,7 @@ impl AddressError {
     /// The error message.
     pub const fn as_str(self) -> &'static str {
         match self {
-            Self::Tls => "TLS is not supported",
+            Self::Tls => "it has the scheme https",
             Self::Scheme => "it has a scheme",
             Self::MissingHost => "the host is missing",
             Self::InvalidHost => "the host has an illegal character",

@@ -34,6 +34,9 @@ pub mod pattern;
 pub mod policy;
 #[cfg(test)]
 mod testing;
+#[cfg(feature = "tls")]
+#[doc(hidden)]
+pub mod tls;
 pub mod varint;
 
 /// The public protocol, `busbar.v1`.

@@ -11,6 +11,7 @@ use busbar_broker::{
     listener::http::HttpServer,
     node::Node,
     service::audit,
+    tls::Tls,
 };
 use busbar_rocks::RocksState;
 use tracing_subscriber::{EnvFilter, fmt};
@@ -80,12 +81,14 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 async fn serve(config: Config) -> anyhow::Result<Stop> {
     let mut signals = ShutdownSignals::listen().context("can't listen for signals")?;
     let env = Env::system(DISK);
-    let http = config.listen.http_address.as_ref().map(|address| HttpServer::start(address, &env)).transpose()?;
+    let tls = Tls::load(&config, &env)?;
+    let http_address = config.listen.http_address.as_ref();
+    let http = http_address.map(|address| HttpServer::start(address, &env, tls.clone())).transpose()?;
     // Recovery blocks this thread. The runtime's workers serve the HTTP port meanwhile.
     let node = tokio::select! {
         biased;
         () = signals.next() => return Ok(Stop::Graceful),
-        started = Node::start(config, env) => started?,
+        started = Node::start_with_tls(config, env, tls) => started?,
     };
     if let Some(http) = &http {
         http.attach(node.broker().clone());

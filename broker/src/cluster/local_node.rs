@@ -22,6 +22,7 @@ use crate::{
         network::{AddressBook, Identity, Links, rpc_client::RpcClient},
     },
     telemetry::Metrics,
+    tls::Tls,
 };
 
 /// Handles to this node's components. State that only one handler or controller needs does not belong here.
@@ -50,6 +51,7 @@ pub(crate) struct LocalNode {
     pub(crate) admission: Admission,
     pub(crate) metrics: Arc<Metrics>,
     pub(crate) serving: Serving,
+    pub(crate) tls: Arc<Tls>,
 }
 
 /// The addresses that this node tells clients and other nodes to connect to.

@@ -6,6 +6,7 @@
 //! | `key` | the key type, and the macro that generates sections from the schema |
 //! | [`units`] | the syntax of sizes, durations, addresses and nodes |
 //! | `validate` | constraints between keys |
+//! | `security` | the security modes, and the constraints between the security keys |
 //! | [`error`] | errors, each with the origin of the value |
 //!
 //! A key may have an alias, which every source accepts. One source may use only one name of a key. Output always uses

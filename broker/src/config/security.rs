@@ -1,6 +1,9 @@
-//! The values of the security keys.
+//! The values of the security keys, and the constraints between them. The `tls` module checks the files that they name.
 
-use super::Setting;
+use busbar_proto::ANONYMOUS;
+use hyper::Uri;
+
+use super::{Config, ConfigError, Setting, schema, units::is_loopback};
 
 /// How a node treats clients and peers that lack credentials or rights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -35,5 +38,111 @@ impl Setting for SecurityMode {
 
     fn to_toml(&self) -> Option<toml::Value> {
         Some(toml::Value::String(self.as_str().to_owned()))
+    }
+}
+
+pub(super) fn validate(config: &Config, errors: &mut Vec<ConfigError>) {
+    validate_tls(&config.tls, config.security.mode, errors);
+    validate_jwt(&config.jwt, errors);
+    for admin in config.security.admins.iter().filter(|admin| matches!(admin.trim(), "" | ANONYMOUS)) {
+        errors.push(ConfigError::new("security.admins", format!("{admin:?} can't be an admin: name a principal")));
+    }
+}
+
+fn validate_tls(tls: &schema::Tls, mode: SecurityMode, errors: &mut Vec<ConfigError>) {
+    let clients = [("tls.cert_file", &tls.cert_file), ("tls.key_file", &tls.key_file)];
+    let peers = [
+        ("tls.peer_cert_file", &tls.peer_cert_file),
+        ("tls.peer_key_file", &tls.peer_key_file),
+        ("tls.peer_ca_file", &tls.peer_ca_file),
+    ];
+    let client_ca = tls.client_ca_file.as_ref().map(|_| "tls.client_ca_file");
+    for (group, other) in [(&clients[..], client_ca), (&peers[..], None)] {
+        let set = group.iter().find(|(_, path)| path.is_some()).map(|(key, _)| *key).or(other);
+        let rule = match (set, mode) {
+            (Some(key), _) => format!("is required with {key}"),
+            (None, SecurityMode::Enforced) => "is required with security.mode = enforced, which needs TLS".to_owned(),
+            (None, _) => continue,
+        };
+        errors.extend(group.iter().filter(|(_, path)| path.is_none()).map(|(key, _)| ConfigError::new(*key, &rule)));
+    }
+}
+
+fn validate_jwt(jwt: &schema::Jwt, errors: &mut Vec<ConfigError>) {
+    let has_keys = jwt.jwks_file.is_some() || jwt.jwks_url.is_some();
+    if jwt.jwks_file.is_some() && jwt.jwks_url.is_some() {
+        errors.push(ConfigError::new("jwt.jwks_url", "can't be set together with jwt.jwks_file: choose one"));
+    }
+    for (key, value) in [("jwt.issuer", &jwt.issuer), ("jwt.audience", &jwt.audience)] {
+        match (has_keys, value.as_ref().is_some_and(|value| !value.is_empty())) {
+            (true, false) => {
+                let rule = "is required with a JWK set: otherwise a token for another service would be accepted";
+                errors.push(ConfigError::new(key, rule));
+            }
+            (false, true) => errors.push(ConfigError::new(key, "has no effect without jwt.jwks_file or jwt.jwks_url")),
+            _ => {}
+        }
+    }
+    match &jwt.jwks_url {
+        Some(url) if !is_protected_url(url) => {
+            errors.push(ConfigError::new("jwt.jwks_url", "must be an https URL, or an http URL on loopback"));
+        }
+        None if jwt.jwks_ca_file.is_some() => {
+            errors.push(ConfigError::new("jwt.jwks_ca_file", "has no effect without jwt.jwks_url"));
+        }
+        _ => {}
+    }
+    if jwt.principal_claim.is_empty() {
+        errors.push(ConfigError::new("jwt.principal_claim", "is empty: name a claim, such as sub"));
+    }
+}
+
+/// Whether nobody on the network can replace the response.
+fn is_protected_url(url: &str) -> bool {
+    let Ok(url) = url.parse::<Uri>() else { return false };
+    match (url.scheme_str(), url.host()) {
+        (Some("https"), Some(host)) => !host.is_empty(),
+        (Some("http"), Some(host)) => is_loopback(host.trim_matches(['[', ']'])),
+        _ => false,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CLIENTS: &str = "tls.cert_file=a tls.key_file=a";
+    const PEERS: &str = "tls.peer_cert_file=a tls.peer_key_file=a tls.peer_ca_file=a";
+    const CLAIMS: &str = "jwt.issuer=a jwt.audience=a";
+
+    /// The keys that have an error under these `key=value` settings.
+    fn faulty_keys(settings: &str) -> String {
+        let flags = settings.split(' ').filter_map(|setting| setting.split_once('='));
+        let flags: Vec<_> = flags.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+        let errors = Config::load(None, std::iter::empty(), &flags).err();
+        errors.iter().flat_map(|errors| errors.errors()).map(ConfigError::origin).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn incomplete_and_contradictory_security_keys_are_named() {
+        for (settings, keys) in [
+            ("security.mode=permissive".to_owned(), ""),
+            (format!("security.mode=enforced {CLIENTS} {PEERS}"), ""),
+            ("tls.cert_file=a".to_owned(), "tls.key_file"),
+            ("tls.client_ca_file=a".to_owned(), "tls.cert_file tls.key_file"),
+            ("tls.peer_key_file=a".to_owned(), "tls.peer_cert_file tls.peer_ca_file"),
+            (format!("security.mode=enforced {PEERS}"), "tls.cert_file tls.key_file"),
+            (format!("security.mode=enforced {CLIENTS}"), "tls.peer_cert_file tls.peer_key_file tls.peer_ca_file"),
+            ("security.admins=root,anonymous".to_owned(), "security.admins"),
+            ("jwt.jwks_file=a".to_owned(), "jwt.issuer jwt.audience"),
+            ("jwt.issuer=a jwt.jwks_ca_file=a".to_owned(), "jwt.issuer jwt.jwks_ca_file"),
+            (format!("{CLAIMS} jwt.jwks_file=a jwt.jwks_url=https://a/keys"), "jwt.jwks_url"),
+            (format!("{CLAIMS} jwt.jwks_url=https://a/keys"), ""),
+            (format!("{CLAIMS} jwt.jwks_url=http://[::1]:80/keys"), ""),
+            (format!("{CLAIMS} jwt.jwks_url=http://localhost.example/keys"), "jwt.jwks_url"),
+            (format!("{CLAIMS} jwt.jwks_url=a/keys"), "jwt.jwks_url"),
+        ] {
+            assert_eq!(faulty_keys(&settings), keys, "{settings}");
+        }
     }
 }

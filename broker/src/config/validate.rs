@@ -4,7 +4,7 @@ use std::collections::HashSet;
 
 use busbar_proto::limits;
 
-use super::{Config, ConfigError, HostPort};
+use super::{Config, ConfigError, HostPort, security};
 
 /// Missed heartbeats before an election. With fewer, one lost packet could depose a healthy leader.
 const HEARTBEATS_PER_ELECTION_MIN: u64 = 3;
@@ -20,6 +20,7 @@ impl Config {
         self.validate_sizes(errors);
         self.validate_groups(errors);
         self.validate_compaction(errors);
+        security::validate(self, errors);
     }
 
     fn validate_compaction(&self, errors: &mut Vec<ConfigError>) {

@@ -1,11 +1,11 @@
 //! The injected disk, which holds a node's log, state store and identity. It sits above the log engine's `Vfs` because
 //! it also decides what runs the engine's work: the engine's own threads or a simulation.
 
-use std::{path::Path, sync::Arc};
+use std::{io, path::Path, sync::Arc};
 
 use busbar_storage::{
     LogEngine, LogOptions, OpenError, RecoveryReport,
-    vfs::{Vfs, real::RealVfs},
+    vfs::{Open, Vfs, real::RealVfs},
 };
 
 use super::state::{StateError, StateStore};
@@ -18,6 +18,14 @@ pub trait Disk: Send + Sync {
     fn open_log(&self, dir: &Path, options: LogOptions) -> Result<(LogEngine, RecoveryReport), OpenError>;
     /// Opens the state store in `dir`.
     fn open_state(&self, dir: &Path) -> Result<Arc<dyn StateStore>, StateError>;
+    /// Reads a small file that the configuration names, such as a certificate. It need not be writable. Blocks.
+    fn read_config_file(&self, path: &Path) -> io::Result<Vec<u8>> {
+        let file = self.files().open(path, Open::Existing)?;
+        let mut bytes = vec![0; usize::try_from(file.len()?).map_err(io::Error::other)?];
+        let read = file.read_at(&mut bytes, 0)?;
+        bytes.truncate(read);
+        Ok(bytes)
+    }
 }
 
 /// Opens a state store in a directory. The binary supplies it, because this crate does not link RocksDB.
@@ -41,5 +49,9 @@ impl Disk for SystemDisk {
 
     fn open_state(&self, dir: &Path) -> Result<Arc<dyn StateStore>, StateError> {
         (self.open_state)(dir)
+    }
+
+    fn read_config_file(&self, path: &Path) -> io::Result<Vec<u8>> {
+        busbar_proto::tls::read_file(path)
     }
 }

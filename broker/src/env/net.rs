@@ -1,16 +1,18 @@
 //! The injected network, for listening and for connecting to other nodes. A connection is a bidirectional byte stream.
 //! Protocols and deadlines are up to the callers.
 
-use std::{fmt, io, net::SocketAddr};
+use std::{fmt, io, net::SocketAddr, time::Duration};
 
 use futures::future::BoxFuture;
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::{
-    io::{AsyncRead, AsyncWrite},
+    io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},
 };
 
 const BACKLOG: i32 = 1024;
+/// The most bytes that [`close_after_response`] discards.
+const DISCARDED_BYTES_MAX: u64 = 256 << 10;
 
 /// A bidirectional byte stream.
 pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -19,6 +21,56 @@ impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// An open connection.
 pub type Stream = Box<dyn ByteStream>;
+
+/// Closes a connection once the other side has, or after `timeout`. Closing it with unread bytes would reset it, and
+/// the other side might not get the last response.
+pub(crate) async fn close_after_response(mut stream: impl ByteStream, timeout: Duration) {
+    let discard = async {
+        stream.shutdown().await?;
+        tokio::io::copy(&mut (&mut stream).take(DISCARDED_BYTES_MAX), &mut tokio::io::sink()).await
+    };
+    drop(tokio::time::timeout(timeout, discard).await);
+}
+
+/// Implements `AsyncWrite`, with vectored writes, for a type that passes all writes to its field `stream`.
+macro_rules! forward_writes {
+    ($Type:ty) => {
+        const _: () = {
+            use std::{
+                io::{IoSlice, Result},
+                pin::Pin,
+                task::{Context, Poll},
+            };
+
+            impl tokio::io::AsyncWrite for $Type {
+                fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<Result<usize>> {
+                    Pin::new(&mut self.stream).poll_write(cx, bytes)
+                }
+
+                fn poll_write_vectored(
+                    mut self: Pin<&mut Self>,
+                    cx: &mut Context<'_>,
+                    slices: &[IoSlice<'_>],
+                ) -> Poll<Result<usize>> {
+                    Pin::new(&mut self.stream).poll_write_vectored(cx, slices)
+                }
+
+                fn is_write_vectored(&self) -> bool {
+                    self.stream.is_write_vectored()
+                }
+
+                fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<()>> {
+                    Pin::new(&mut self.stream).poll_flush(cx)
+                }
+
+                fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Result<()>> {
+                    Pin::new(&mut self.stream).poll_shutdown(cx)
+                }
+            }
+        };
+    };
+}
+pub(crate) use forward_writes;
 
 /// A network.
 pub trait Net: Send + Sync + fmt::Debug {

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::http::{header::AUTHORIZATION, request::Parts};
-use busbar_proto::Refusal;
+use busbar_proto::{ANONYMOUS, Refusal};
 
 use super::connection::tracker::TrackedConnection;
 use crate::{
@@ -33,5 +33,8 @@ pub(super) async fn context(
     let remote_address = tracked.map(|tracked| tracked.peer().clone());
     let anonymous = RequestContext { protocol, remote_address, caller: Caller::ANONYMOUS };
     let context = broker.authenticator.authenticate(anonymous, credentials(head)).await?;
+    if let Some(tracked) = tracked.filter(|_| context.caller.principal() != ANONYMOUS) {
+        tracked.mark_authenticated();
+    }
     Ok(context)
 }

@@ -5,6 +5,7 @@ use std::io;
 use busbar_storage::OpenError;
 
 use crate::{
+    config::ConfigErrors,
     env::{StateError, descriptors::LimitTooLow},
     raft::GroupError,
 };
@@ -15,6 +16,9 @@ pub enum StartError {
     /// A file or socket operation failed.
     #[error("{0}")]
     Io(#[from] io::Error),
+    /// A certificate file can't be used.
+    #[error(transparent)]
+    Tls(#[from] ConfigErrors),
     /// The log engine did not open.
     #[error("{0}")]
     Log(#[from] OpenError),

@@ -32,6 +32,7 @@ use crate::{
     },
     service::{Broker, peers::PeerHandler},
     telemetry::Metrics,
+    tls::{PeerNet, Tls},
 };
 use bootstrap::initialize_stored;
 use guard::Guard;
@@ -54,17 +55,25 @@ pub struct Node {
 impl Node {
     /// Starts a node. When this returns the node accepts requests, though many of them need a quorum of the cluster.
     pub async fn start(config: Config, env: Env) -> Result<Self, StartError> {
+        let tls = Tls::load(&config, &env)?;
+        Self::start_with_tls(config, env, tls).await
+    }
+
+    /// Like [`Self::start`], with certificates that the HTTP port already uses. The node reloads them for both.
+    pub async fn start_with_tls(config: Config, env: Env, tls: Arc<Tls>) -> Result<Self, StartError> {
         let Env { clock, disk, net, blocking } = env;
+        let peer_net = PeerNet::wrap(net.clone(), &tls);
         let (config, segments_max) = wiring::fit_descriptor_limit(config)?;
         let tasks = Tasks::with_blocking(blocking);
         let dir = DataDir::open(disk.files(), &config.node.data_dir)?;
         dir.check_not_refused().and_then(|()| dir.check_not_recovering())?;
         let listeners = wiring::listen(&config, &*net, &*clock)?;
+        wiring::watch_security(&config, &tls, &tasks);
         dir.check_log()?;
         let (engine, report) = disk.open_log(&dir.log(), wiring::log_options(&config, segments_max))?;
         tracing::info!(?report, "log opened");
         let (failed, fatal) = wiring::watch_fatal(&engine);
-        let rpc = Arc::new(RpcClient::new(net.clone()));
+        let rpc = Arc::new(RpcClient::new(peer_net.clone()));
         let membership = join::find_membership(&config, &dir, &listeners.advertised, &rpc).await?;
         let store = disk.open_state(&dir.state())?;
         let clock = NodeClock::start(clock, &store, config.clock.step_delay_ms.get(), &tasks);
@@ -76,13 +85,12 @@ impl Node {
         let seed_addresses: Vec<String> = config.cluster.join.iter().map(ToString::to_string).collect();
         engine.set_repair_source(wiring::repair_source(&identity, &addresses, &seed_addresses, &rpc));
         let reply_deadline = Duration::from_millis(config.raft.election_max_ms.get() * REPLY_DEADLINE_ELECTIONS);
-        let links =
-            Arc::new(Links::new(identity.clone(), addresses.clone(), net.clone(), tasks.child(), reply_deadline));
+        let links = Arc::new(Links::new(identity.clone(), addresses.clone(), peer_net, tasks.child(), reply_deadline));
         Rollback::start(&links, disk.files(), &dir.log(), &engine, &tasks);
         let (registry, hooks) = (Arc::new(Registry::default()), Arc::new(PeerHandler::new(engine.clone())));
         let watch = wiring::watch_peers(&config, membership.node, &registry, &links, &clock, &tasks);
         let peers = PeerServer::new(identity.clone(), registry.clone(), watch, tasks.clone(), hooks.clone());
-        grpc::serve_peers(listeners.peers, peers, clock.clone(), &tasks);
+        grpc::serve_peers(listeners.peers, peers, tls.clone(), clock.clone(), &tasks);
         let log = engine.group(busbar_storage::GroupId(GroupId::CATALOG.get()))?;
         let stored = StoredGroup { id: GroupId::CATALOG, log: log.clone(), store: store.clone() };
         let others = || [addresses.others(membership.node), seed_addresses.clone()].concat();
@@ -120,6 +128,7 @@ impl Node {
             links,
             rpc,
             registry,
+            tls,
         });
         hooks.attach(local.clone());
         let (initial_voters, listening_since) = (membership.initial_voters, listeners.since);
@@ -136,7 +145,7 @@ impl Node {
         let controllers = Controllers::start(local.clone());
         let broker = Arc::new(Broker::new(local.clone()));
         let tracker = wiring::start_client_tracker(&local.config, local.clock.clone(), &local.tasks);
-        grpc::serve_clients(clients, broker.clone(), tracker, &local.tasks);
+        grpc::serve_clients(clients, broker.clone(), local.tls.clone(), tracker, &local.tasks);
         Self { local, broker, controllers, fatal }
     }
 

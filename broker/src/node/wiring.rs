@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::{error::StartError, join::Membership};
 use crate::{
     cluster::local_node::AdvertisedAddresses,
-    config::{Config, HostPort},
+    config::{Config, HostPort, SecurityMode},
     controller::rebuild,
     env::{Clock, Net, Tasks, descriptors, net::Listener},
     listener::connection::{
@@ -30,6 +30,7 @@ use crate::{
         network::{AddressBook, Identity, Links, Source, rpc_client::RpcClient, server::PeerWatch},
         recovery::{rebuild::StoredGroup, repair::PeerRepairSource},
     },
+    tls::Tls,
 };
 
 /// How many times, and with what delay, the other nodes are asked for a lost catalog checkpoint.
@@ -53,6 +54,21 @@ pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Resul
     let client = advertised(listen.advertise.as_ref(), &listen.address, &*clients)?;
     let peer = advertised(listen.advertise_peer.as_ref(), &listen.peer_address, &*peers)?;
     Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer }, since: clock.now() })
+}
+
+/// Starts the reload of certificates, and warns if other machines can use this node without credentials.
+pub(super) fn watch_security(config: &Config, tls: &Arc<Tls>, tasks: &Tasks) {
+    let listen = &config.listen;
+    tls.watch_files(listen.advertise.as_ref().unwrap_or(&listen.address).host().to_owned(), tasks);
+    let bound = [&listen.address, &listen.peer_address].into_iter().chain(&listen.http_address);
+    let exposed: Vec<_> = bound.filter(|address| !address.is_loopback()).map(ToString::to_string).collect();
+    if config.security.mode == SecurityMode::Open && !exposed.is_empty() {
+        tracing::warn!(
+            addresses = exposed.join(","),
+            "security.mode is open and this node listens beyond loopback: whoever can connect to it has full access; \
+             see docs/SECURITY.md"
+        );
+    }
 }
 
 /// The address that others connect to. A host name is kept, because it may resolve to another IP address later.
@@ -94,6 +110,7 @@ pub(super) fn start_client_tracker(config: &Config, clock: Arc<dyn Clock>, tasks
         connections_max: config.limits.connections_max as usize,
         unfinished_bytes: config.limits.unfinished_bytes.as_usize(),
         untaken_bytes: config.limits.untaken_bytes.as_usize(),
+        requires_authentication: config.security.mode == SecurityMode::Enforced,
     };
     ConnectionTracker::start(limits, clock, tasks)
 }

@@ -1,6 +1,34 @@
-//! TLS for the client, peer and HTTP ports.
+//! TLS for the client, peer and HTTP ports. It wraps the streams of the injected network, and verifies certificates by
+//! the injected clock.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `store` | [`Tls`]: what each port accepts, the current credentials, and their reload |
+//! | `files` | the contents of the files that `tls.*` names |
+//! | `credentials` | the checks of those files, and the rustls configurations made from them |
+//! | `certificate` | the name and the validity period in a certificate |
+//! | `peer_verifier` | which certificates prove that a node belongs to the cluster |
+//! | `handshake` | both sides of a handshake, and [`PeerNet`], through which a node dials its peers |
+//! | `stream` | an encrypted connection |
+//!
+//! Invariants: a certificate that is valid for a client is never valid for a peer. Only a permissive node that has a
+//! certificate for a port also uses plaintext on it.
+
+mod certificate;
+mod credentials;
+mod files;
+mod handshake;
+mod peer_verifier;
+mod store;
+mod stream;
 
 use std::sync::Arc;
+
+pub use self::store::{Tls, check_files};
+pub(crate) use self::{
+    handshake::{HandshakeError, PeerNet, accept},
+    store::{Port, Transports},
+};
 
 /// What the transport proves about the other side of a connection. Listeners put it in each request's extensions.
 #[derive(Clone, Debug, Default)]

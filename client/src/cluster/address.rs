@@ -62,10 +62,22 @@ impl FromStr for Address {
     }
 }
 
-/// Parses a comma-separated list of at least one address.
+/// The address in an `https://` URL.
+fn strip_https(text: &str) -> Option<&str> {
+    let (scheme, rest) = text.trim().split_once("://")?;
+    scheme.eq_ignore_ascii_case("https").then(|| rest.strip_suffix('/').unwrap_or(rest))
+}
+
+/// Whether a list of servers asks for TLS. One `https://` is enough, because the client finds other nodes by itself.
+pub(crate) fn has_https(list: &str) -> bool {
+    list.split(',').any(|part| strip_https(part).is_some())
+}
+
+/// Parses a comma-separated list of at least one address. Each may start with `https://`.
 pub(crate) fn parse_list(text: &str) -> Result<Vec<Address>, InvalidAddress> {
+    let parts = text.split(',').filter(|part| !part.trim().is_empty());
     let addresses: Vec<Address> =
-        text.split(',').filter(|part| !part.trim().is_empty()).map(str::parse).collect::<Result<_, _>>()?;
+        parts.map(|part| strip_https(part).unwrap_or(part).parse()).collect::<Result<_, _>>()?;
     match addresses.is_empty() {
         true => Err(InvalidAddress { text: text.to_owned(), reason: "the list is empty" }),
         false => Ok(addresses),
@@ -103,5 +115,8 @@ mod tests {
         assert_eq!(parse_list("a:1, b:2,").map(|list| list.len()), Ok(2));
         assert!(parse_list(" , ").is_err());
         assert!(parse_list("a:1,b:c").is_err());
+        assert_eq!(parse_list("https://a:1/, HTTPS://b"), parse_list("a:1,b"));
+        assert!(has_https("a:1, https://b:2") && !has_https("https:1"));
+        assert!(parse_list("https://a:1/path").is_err() && parse_list("https://").is_err());
     }
 }

@@ -38,7 +38,7 @@ pub(crate) async fn connect(cluster: &Cluster, expected: Option<&str>) -> Result
     let call = Call { what: "connect", repeat: Repeat::Safe, timeout: cluster.request_timeout };
     let send = |channel| read_view(cluster, channel);
     let servers = cluster.candidates();
-    let mut views = vec![cluster.call(call, send).await?];
+    let mut views = vec![cluster.call(call, send).await.map_err(ClientError::at_first_connect)?];
     let is_settled = |views: &[View]| views.last().is_some_and(|view| view.is_conclusive(servers.len(), expected));
     if servers.len() > 1 && !is_settled(&views) {
         let timeout = if expected.is_some() { call.timeout } else { call.timeout.min(SECOND_RESPONSE_TIMEOUT) };

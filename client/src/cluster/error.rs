@@ -5,10 +5,14 @@ use std::{error::Error, io, time::Duration};
 use busbar_proto::{
     Reason, Refusal,
     filter::{DigestNameError, FilterError},
+    tls::TLS_REQUIRED,
 };
 use tonic::Status;
 
-use super::address::{Address, InvalidAddress};
+use super::{
+    address::{Address, InvalidAddress},
+    tls::{TlsError, TlsErrorKind},
+};
 
 /// A call to the cluster failed: connecting, metadata, administration.
 ///
@@ -33,16 +37,17 @@ pub enum ClientError {
     #[error("{}", .0.labeled())]
     Refused(Refusal),
     /// No broker responded.
-    #[error(
-        "no broker responded at {}: {source}; start one with `busbar dev up` or give the right --server",
-        join(.addresses)
-    )]
+    #[error("no broker responded at {}: {source}{}", join(.addresses), .source.advice())]
     Unreachable {
         /// Where the call was sent.
         addresses: Vec<Address>,
         /// The last connection error, or that of a connection on which the call may have been received.
         source: TransportError,
     },
+    /// The TLS options are invalid, or TLS kept the client from connecting to its cluster. Once it has connected, a
+    /// node with the wrong certificate counts as [unreachable](Self::Unreachable): see [`TransportError::tls_kind`].
+    #[error(transparent)]
+    Tls(#[from] TlsError),
     /// The connection broke during the call, so the operation may or may not have been applied.
     #[error("{what}: the connection to {address} broke: {source}; it may have been applied, so check before retrying")]
     Interrupted {
@@ -94,7 +99,7 @@ impl ClientError {
             Self::Refused(refusal) => refusal.reason.is_retryable(),
             Self::Unreachable { .. } | Self::Interrupted { .. } | Self::Timeout { .. } => true,
             Self::Address(_) | Self::InvalidOption { .. } | Self::Digest(_) | Self::Filter(_) => false,
-            Self::Protocol(_) | Self::Closed => false,
+            Self::Protocol(_) | Self::Tls(_) | Self::Closed => false,
         }
     }
 
@@ -105,7 +110,7 @@ impl ClientError {
             // A call without a response may still have been received.
             Self::Unreachable { source, .. } => !source.was_connected(),
             Self::Interrupted { .. } | Self::Timeout { .. } | Self::Protocol(_) => false,
-            Self::Address(_) | Self::Closed => true,
+            Self::Address(_) | Self::Tls(_) | Self::Closed => true,
             Self::InvalidOption { .. } | Self::Digest(_) | Self::Filter(_) => true,
         }
     }
@@ -123,6 +128,23 @@ impl ClientError {
         match self {
             Self::Refused(refusal) => Some(refusal.reason),
             _ => None,
+        }
+    }
+
+    /// Whether this error of one node says more than the `later` one of a node that could not be reached. A node that
+    /// may have executed the call comes first, then one with which TLS failed.
+    pub(super) fn outranks(&self, later: &Self) -> bool {
+        let is_tls = matches!(self, Self::Unreachable { source, .. } if source.tls.is_some());
+        !self.has_no_side_effects() || is_tls && later.has_no_side_effects()
+    }
+
+    /// A TLS failure of a client that has never connected is a mistake in its options, which no retry corrects.
+    pub(super) fn at_first_connect(self) -> Self {
+        match self {
+            Self::Unreachable { addresses, source: TransportError { tls: Some(kind), text, .. } } => {
+                TlsError::new(kind, format!("can't connect to {}: {text}", join(&addresses))).into()
+            }
+            other => other,
         }
     }
 }
@@ -149,16 +171,24 @@ impl From<Refusal> for ClientError {
 pub struct TransportError {
     text: String,
     connected: bool,
+    tls: Option<TlsErrorKind>,
 }
 
 impl TransportError {
     /// The error for a status that carries no refusal.
     pub(crate) fn of(status: &Status) -> Self {
+        if status.metadata().contains_key(TLS_REQUIRED) {
+            return Self::of_tls(&TlsError::tls_required());
+        }
         let mut connected = true;
         let mut text = status.message().to_owned();
         let mut next = status.source();
         while let Some(cause) = next {
             connected &= !cause.is::<tonic::ConnectError>();
+            // On an established connection, a request may have been received.
+            if let Some(error) = cause.downcast_ref().and_then(TlsError::of).filter(|_| !connected) {
+                return Self::of_tls(&error);
+            }
             text = match cause.downcast_ref::<io::Error>().map(io::Error::kind) {
                 Some(io::ErrorKind::ConnectionRefused) => "connection refused".to_owned(),
                 Some(io::ErrorKind::ConnectionReset) => "connection reset".to_owned(),
@@ -167,16 +197,30 @@ impl TransportError {
             };
             next = cause.source();
         }
-        Self { text, connected }
+        Self { text, connected, tls: None }
+    }
+
+    fn of_tls(error: &TlsError) -> Self {
+        Self { text: error.to_string(), connected: false, tls: Some(error.kind()) }
     }
 
     pub(crate) fn timed_out(waited: Duration) -> Self {
-        Self { text: format!("no response within {waited:?}"), connected: true }
+        Self { text: format!("no response within {waited:?}"), connected: true, tls: None }
     }
 
     /// Whether a connection was established, so that the request may have been received.
     pub fn was_connected(&self) -> bool {
         self.connected
+    }
+
+    /// The cause, if it is a failure of TLS.
+    pub fn tls_kind(&self) -> Option<TlsErrorKind> {
+        self.tls
+    }
+
+    /// The text of a TLS failure has advice of its own.
+    fn advice(&self) -> &'static str {
+        if self.tls.is_some() { "" } else { "; start one with `busbar dev up` or give the right --server" }
     }
 }
 
@@ -191,7 +235,7 @@ mod tests {
     #[test]
     fn unreachable_says_what_where_and_what_to_do() {
         let address: Address = "127.0.0.1:7400".parse().expect("an address");
-        let source = TransportError { text: "connection refused".into(), connected: false };
+        let source = TransportError { text: "connection refused".into(), connected: false, tls: None };
         assert_eq!(
             ClientError::Unreachable { addresses: vec![address], source }.to_string(),
             "no broker responded at 127.0.0.1:7400: connection refused; start one with `busbar dev up` or give the right --server"
@@ -200,7 +244,7 @@ mod tests {
 
     #[test]
     fn a_call_that_connected_may_have_had_effects() {
-        let refused = TransportError { text: "connection refused".into(), connected: false };
+        let refused = TransportError { text: "connection refused".into(), connected: false, tls: None };
         for (source, certain) in [(refused, true), (TransportError::timed_out(Duration::from_secs(1)), false)] {
             let error = ClientError::Unreachable { addresses: Vec::new(), source };
             assert_eq!((error.is_retryable(), error.has_no_side_effects()), (true, certain), "{error}");

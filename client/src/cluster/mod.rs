@@ -9,6 +9,7 @@ pub(crate) mod error;
 pub(crate) mod growth;
 pub(crate) mod policies;
 pub(crate) mod pool;
+pub(crate) mod tls;
 pub(crate) mod token_source;
 pub(crate) mod tokens;
 pub(crate) mod topic;
@@ -351,8 +352,7 @@ impl Cluster {
                     round.any_reachable |= !unreachable;
                     round.known |= !unreachable;
                     round.wait = round.wait.max(wait);
-                    // The error of a node that may have executed the call outranks those of unreachable nodes.
-                    let seen = round.last.take().filter(|last| unreachable && !last.has_no_side_effects());
+                    let seen = round.last.take().filter(|last| unreachable && last.outranks(&error));
                     round.last = Some(seen.unwrap_or(error));
                 }
                 None => {}

@@ -26,13 +26,15 @@ use crate::{
         error::ClientError,
         tokens::Tokens,
     },
-    runtime::env::Dialer,
+    runtime::env::{Dialer, Env},
 };
 
 /// The receive window of one stream. It exceeds the bandwidth-delay product of a fast network, so it never stalls.
 const STREAM_WINDOW_BYTES: u32 = 8 << 20;
 /// The receive window of a whole connection.
 const CONNECTION_WINDOW_BYTES: u32 = 16 << 20;
+/// With its header, a frame of the default size is slightly larger than a TLS record, and would always take two.
+const TLS_FRAME_BYTES: u32 = 128_000;
 /// A peer that disappears silently is detected after one interval and one timeout.
 const DATA_KEEP_ALIVE: KeepAlive =
     KeepAlive { interval: Duration::from_secs(5), timeout: Duration::from_secs(5), while_idle: true };
@@ -88,13 +90,15 @@ pub(crate) struct Pool {
     pub(crate) tokens: Option<Arc<Tokens>>,
     connect_timeout: Duration,
     dialer: Option<Arc<dyn Dialer>>,
+    uses_tls: bool,
     /// Grows with the number of node addresses and of concurrently open streams.
     connections: Mutex<HashMap<(Address, Lane), Connections>>,
 }
 
 impl Pool {
-    pub(crate) fn new(connect_timeout: Duration, dialer: Option<Arc<dyn Dialer>>) -> Self {
-        Self { pin: Arc::default(), tokens: None, connect_timeout, dialer, connections: Mutex::new(HashMap::new()) }
+    pub(crate) fn new(connect_timeout: Duration, env: &Env) -> Self {
+        let (dialer, uses_tls) = (env.dialer(), env.uses_tls());
+        Self { pin: Arc::default(), tokens: None, connect_timeout, dialer, uses_tls, connections: Mutex::default() }
     }
 
     /// The channel to a broker for short calls. It connects on first use. Must be called inside the runtime.
@@ -149,6 +153,7 @@ impl Pool {
             .connect_timeout(self.connect_timeout)
             .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+            .max_frame_size(self.uses_tls.then_some(TLS_FRAME_BYTES))
             .http2_keep_alive_interval(keep_alive.interval)
             .keep_alive_timeout(keep_alive.timeout)
             .keep_alive_while_idle(keep_alive.while_idle);
@@ -162,7 +167,7 @@ impl Pool {
                 }))
             }
         };
-        Ok(Channel::new(connection, self.pin.clone()).with_tokens(self.tokens.as_ref(), address, false))
+        Ok(Channel::new(connection, self.pin.clone()).with_tokens(self.tokens.as_ref(), address, self.uses_tls))
     }
 }
 
@@ -199,7 +204,7 @@ mod tests {
 
     #[tokio::test]
     async fn excess_streams_get_a_connection_that_closes_with_them() {
-        let pool = Pool::new(Duration::from_secs(1), None);
+        let pool = Pool::new(Duration::from_secs(1), &Env::system());
         let address: Address = "127.0.0.1:1".parse().expect("an address");
         let open = || pool.stream(&address).expect("connected when used").1;
         let mut first: Vec<StreamPermit> = (0..STREAMS_MAX).map(|_| open()).collect();

@@ -94,7 +94,7 @@ pub type Dialing = Pin<Box<dyn Future<Output = io::Result<Box<dyn Connection>>> 
 /// # let _: &dyn Dialer = &Sockets;
 /// ```
 pub trait Dialer: Send + Sync {
-    /// Connects to a broker's `host:port`. The client's connect timeout still applies.
+    /// Connects to a broker's `host:port`. The client's connect timeout still applies, and it adds TLS itself.
     fn dial(&self, address: &str) -> Dialing;
 }
 
@@ -114,6 +114,7 @@ pub struct Env {
     clock: Arc<dyn Clock>,
     entropy: Arc<dyn Entropy>,
     dialer: Option<Arc<dyn Dialer>>,
+    uses_tls: bool,
 }
 
 impl Env {
@@ -124,13 +125,22 @@ impl Env {
 
     /// An environment with this clock and randomness.
     pub fn new(clock: Arc<dyn Clock>, entropy: Arc<dyn Entropy>) -> Self {
-        Self { clock, entropy, dialer: None }
+        Self { clock, entropy, dialer: None, uses_tls: false }
     }
 
     /// Reaches brokers through `dialer` instead of plain TCP.
     #[must_use]
     pub fn with_dialer(self, dialer: Arc<dyn Dialer>) -> Self {
         Self { dialer: Some(dialer), ..self }
+    }
+
+    /// Replaces the dialer with one that adds TLS to it.
+    pub(crate) fn with_tls_dialer(self, dialer: Arc<dyn Dialer>) -> Self {
+        Self { uses_tls: true, ..self.with_dialer(dialer) }
+    }
+
+    pub(crate) fn uses_tls(&self) -> bool {
+        self.uses_tls
     }
 
     pub(crate) fn dialer(&self) -> Option<Arc<dyn Dialer>> {

@@ -47,3 +47,6 @@ mod retention;
 mod simulation;
 mod stock_grpc;
 mod subscribe_command;
+mod tls;
+mod tls_peers;
+mod tls_support;

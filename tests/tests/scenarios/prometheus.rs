@@ -14,6 +14,8 @@ use busbar_tests::{
 use serde_json::Value;
 use tokio::process::{Child, Command};
 
+use crate::tls_support::{Pki, path_text};
+
 const LIMIT: Duration = Duration::from_secs(90);
 const CONFIG: &str = include_str!("../../../docker/prometheus.yml");
 const ALERTS: &str = include_str!("../../../docker/alerts.yml");
@@ -110,7 +112,12 @@ async fn check_rules(prometheus: &Prometheus) -> anyhow::Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn prometheus_scrapes_a_cluster_and_fires_when_a_node_is_killed() -> anyhow::Result<()> {
-    let mut cluster = ProcessCluster::start_with(3, &[HTTP_PORT, ("groups.shards", "1")]).await?;
+    // A certificate gives its alert a series. Permissive nodes still accept plaintext.
+    let pki = Pki::new()?;
+    let (cert, key) = (pki.path("cert_file"), pki.path("key_file"));
+    let tls =
+        [("security.mode", "permissive"), ("tls.cert_file", path_text(&cert)?), ("tls.key_file", path_text(&key)?)];
+    let mut cluster = ProcessCluster::start_with(3, &[&[HTTP_PORT, ("groups.shards", "1")], &tls[..]].concat()).await?;
     let (dir, servers) = (tempfile::tempdir()?, cluster.servers());
     let prometheus = Prometheus::start(dir.path(), &cluster.http_addresses())?;
     run(&["topic", "create", "orders", "--server", &servers]).await?.success()?;

@@ -25,24 +25,26 @@ use busbar_proto::{
 use tonic::service::Routes;
 
 use super::connection::{
-    accept::{self, Protocol},
+    accept,
+    preface::Protocol,
     tracker::{ConnectionLimits, ConnectionTracker},
 };
 use crate::{
     env::{Clock, Tasks, net::Listener},
     raft::network::{PeerHooks, grpc::PeerService, server::PeerServer},
     service::Broker,
+    tls::{Port, Tls, Transports},
 };
 
 /// Limits of the peer port. Each node needs two links and an occasional call.
-const PEER_LIMITS: ConnectionLimits =
-    ConnectionLimits { connections_max: 1024, unfinished_bytes: 64 << 20, untaken_bytes: 64 << 20 };
+const PEER_LIMITS: ConnectionLimits = ConnectionLimits::new(1024, 64 << 20, 64 << 20);
 const PEER_STREAMS_MAX: u32 = 64;
 
 /// Serves clients until the tasks are cancelled. All client listeners of a node share `tracker`.
 pub(crate) fn serve_clients(
     listener: Box<dyn Listener>,
     broker: Arc<Broker>,
+    tls: Arc<Tls>,
     tracker: Arc<ConnectionTracker>,
     tasks: &Tasks,
 ) {
@@ -71,12 +73,12 @@ pub(crate) fn serve_clients(
         .prepare();
     let routes = target::checked(routes, broker);
     let inner = tasks.clone();
-    accept::serve(listener, tracker, tasks, move |connection, protocol| {
+    accept::serve(listener, (Port::Client, tls), tracker, tasks, move |connection, protocol| {
         let (routes, tasks) = (routes.clone(), inner.clone());
         async move {
             match protocol {
                 Protocol::Http2 => transport::connection::serve(connection, routes, streams_max, tasks).await,
-                Protocol::Frames => tracing::debug!("closing a peer link that connected to the client port"),
+                _ => tracing::debug!("closing a peer link that connected to the client port"),
             }
         }
     });
@@ -87,13 +89,16 @@ pub(crate) fn serve_clients(
 pub fn serve_peers<H: PeerHooks>(
     listener: Box<dyn Listener>,
     peers: PeerServer<H>,
+    tls: Arc<Tls>,
     clock: Arc<dyn Clock>,
     tasks: &Tasks,
 ) {
     let routes = Routes::new(PeerService::new(peers.clone())).prepare();
     let inner = tasks.clone();
-    let tracker = ConnectionTracker::start(PEER_LIMITS, clock, tasks);
-    accept::serve(listener, tracker, tasks, move |connection, protocol| {
+    let limits =
+        ConnectionLimits { requires_authentication: tls.transports(Port::Peer) == Transports::Tls, ..PEER_LIMITS };
+    let tracker = ConnectionTracker::start(limits, clock, tasks);
+    accept::serve(listener, (Port::Peer, tls), tracker, tasks, move |connection, protocol| {
         let (routes, tasks, peers) = (routes.clone(), inner.clone(), peers.clone());
         async move {
             if protocol == Protocol::Http2 {

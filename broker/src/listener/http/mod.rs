@@ -21,12 +21,13 @@ use crate::{
     config::HostPort,
     env::{Env, Tasks},
     service::Broker,
+    tls::{Port, Tls},
 };
 use routes::Endpoints;
 
 /// The connections fit into the file descriptors that a node keeps for its own use. They reserve no memory: request
 /// bodies are not read, and a connection holds one response at a time.
-const LIMITS: ConnectionLimits = ConnectionLimits { connections_max: 64, unfinished_bytes: 0, untaken_bytes: 0 };
+const LIMITS: ConnectionLimits = ConnectionLimits::new(64, 0, 0);
 
 /// Serves the HTTP port until it is dropped.
 pub struct HttpServer {
@@ -40,15 +41,15 @@ impl HttpServer {
     ///
     /// # Errors
     /// The address can't be bound.
-    pub fn start(address: &HostPort, env: &Env) -> io::Result<Self> {
+    pub fn start(address: &HostPort, env: &Env, tls: Arc<Tls>) -> io::Result<Self> {
         let listener = accept::bind(&*env.net, &address.to_string(), "HTTP")?;
         let address = listener.address()?;
         let tasks = Tasks::with_blocking(env.blocking);
         let endpoints = Arc::new(Endpoints::new(tasks.clone(), env.clock.unix_ms()));
         let router = routes::router(endpoints.clone());
         let tracker = ConnectionTracker::new(LIMITS, env.clock.clone());
-        let serve = move |stream, permit| transport::serve(stream, permit, router.clone());
-        accept::serve_streams(listener, tracker, &tasks, serve);
+        let serve = move |connection, _| transport::serve(connection, router.clone());
+        accept::serve(listener, (Port::Http, tls), tracker, &tasks, serve);
         Ok(Self { address, endpoints, tasks })
     }
 

@@ -9,13 +9,15 @@ use tokio::{
 
 use super::{transport::HEAD_BYTES_MAX, *};
 use crate::{
+    config::Config,
     env::{SystemClock, state::MemoryState},
+    listener::connection::preface::Connection,
     node::tests::{TIMEOUT, TestDisk},
 };
 
 fn start() -> HttpServer {
     let env = Env::system(TestDisk::new(Arc::new(MemoryState::default())));
-    HttpServer::start(&HostPort::new("127.0.0.1", 0), &env).unwrap()
+    HttpServer::start(&HostPort::new("127.0.0.1", 0), &env, Tls::load(&Config::default(), &env).unwrap()).unwrap()
 }
 
 /// Sends the bytes and returns what arrives until the server closes the connection.
@@ -80,7 +82,10 @@ async fn a_client_that_stops_sending_or_reading_is_disconnected() {
         // Too small for a response.
         let (mut client, server) = tokio::io::duplex(32);
         client.write_all(sent.as_bytes()).await.unwrap();
-        let served = transport::serve(Box::new(server), tracker.try_admit("a".to_owned()).unwrap(), router.clone());
+        let served = transport::serve(
+            Connection::new(Box::new(server), tracker.try_admit("a".to_owned()).unwrap()),
+            router.clone(),
+        );
         assert!(tokio::time::timeout(Duration::from_secs(120), served).await.is_ok(), "{sent:?}");
     }
     assert_eq!(tracker.stats().open, 0);

@@ -7,7 +7,7 @@ use hyper::{body::Incoming, server::conn::http1, service::service_fn};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use tower::ServiceExt as _;
 
-use crate::{env::net::Stream, listener::connection::tracker::ConnectionPermit};
+use crate::listener::connection::preface::Connection;
 
 /// The limit of a request line and its headers. A longer one gets the status 431.
 pub(super) const HEAD_BYTES_MAX: usize = 16 << 10;
@@ -19,9 +19,11 @@ const AGE_MAX: Duration = Duration::from_secs(60);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Serves a connection until it closes, is evicted or is too old.
-pub(super) async fn serve(stream: Stream, permit: ConnectionPermit, router: Router) {
-    let tracked = permit.tracked().clone();
-    let service = service_fn(move |request: Request<Incoming>| {
+pub(super) async fn serve(connection: Connection, router: Router) {
+    let (tracked, security) = (connection.tracked().clone(), connection.security().clone());
+    let service = service_fn(|mut request: Request<Incoming>| {
+        request.extensions_mut().insert(tracked.clone());
+        request.extensions_mut().insert(security.clone());
         // A connection with a request in flight is not evicted as idle.
         let (in_flight, response) = (tracked.try_start_request(), router.clone().oneshot(request));
         tracked.record_request();
@@ -35,7 +37,7 @@ pub(super) async fn serve(stream: Stream, permit: ConnectionPermit, router: Rout
     http.timer(TokioTimer::new()).header_read_timeout(HEAD_TIMEOUT).max_buf_size(HEAD_BYTES_MAX);
     // Some probes shut down their side of the connection after the request.
     http.half_close(true);
-    let served = http.serve_connection(TokioIo::new(stream), service);
+    let served = http.serve_connection(TokioIo::new(connection), service);
     tokio::pin!(served);
     tokio::select! {
         ended = &mut served => {
@@ -43,7 +45,7 @@ pub(super) async fn serve(stream: Stream, permit: ConnectionPermit, router: Rout
                 tracing::debug!(%error, "an HTTP connection failed");
             }
         }
-        () = permit.tracked().evicted() => {}
+        () = tracked.evicted() => {}
         () = tokio::time::sleep(AGE_MAX) => {
             served.as_mut().graceful_shutdown();
             drop(tokio::time::timeout(CLOSE_TIMEOUT, served).await);

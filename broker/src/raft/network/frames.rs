@@ -77,10 +77,11 @@ impl Outgoing {
         }
     }
 
-    /// Writes all frames.
+    /// Writes all frames, and flushes: TLS would hold back their end until the next write.
     async fn write_to(&mut self, socket: &mut (impl AsyncWrite + Unpin)) -> io::Result<()> {
         self.close();
-        socket.write_all_buf(self).await
+        socket.write_all_buf(self).await?;
+        socket.flush().await
     }
 }
 
@@ -333,6 +334,19 @@ mod tests {
             let cut = cut.min(bytes.len() - 1);
             prop_assert_eq!(read(bytes[..cut].to_vec(), 512), vec![Err(io::ErrorKind::UnexpectedEof)]);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_buffering_socket_is_flushed_before_the_writer_waits() {
+        let (near, far) = tokio::io::duplex(1 << 10);
+        let (mut near, mut incoming) = (tokio::io::BufWriter::new(near), Incoming::untrusted(far));
+        let (sender, mut queue) = channel(1);
+        let limit = std::time::Duration::from_secs(1);
+        write_frame(&mut near, heartbeat(1)).await.unwrap();
+        assert_eq!(tokio::time::timeout(limit, incoming.next()).await.unwrap().unwrap(), Some(heartbeat(1)));
+        sender.send(heartbeat(2)).await.expect("the queue has space");
+        assert!(tokio::time::timeout(limit, write_queued(&mut queue, &mut near)).await.is_err(), "it waits for more");
+        assert_eq!(tokio::time::timeout(limit, incoming.next()).await.unwrap().unwrap(), Some(heartbeat(2)));
     }
 
     #[test]

@@ -69,6 +69,7 @@ impl MonitoringHandler {
         node_metrics::export_connections(self.connections.get().map(|source| source()).unwrap_or_default(), out);
         self.groups.export(&self.node, out);
         self.authorizer.audit().export(out);
+        self.node.tls.export(out);
     }
 
     /// The cluster's id and feature level, and what each node last reported about its build.

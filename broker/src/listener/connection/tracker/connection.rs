@@ -22,6 +22,9 @@ pub(crate) struct TrackedConnection {
     pub(super) idle_since_ms: AtomicU64,
     has_sent_message: AtomicBool,
     is_refused: AtomicBool,
+    is_authenticated: AtomicBool,
+    /// Cancelled when `is_authenticated` is set.
+    authentication: CancellationToken,
     unfinished: Usage,
     untaken: Usage,
 }
@@ -29,6 +32,8 @@ pub(crate) struct TrackedConnection {
 impl TrackedConnection {
     pub(super) fn new(tracker: Arc<ConnectionTracker>, id: u64, peer: String, now_ms: u64) -> Self {
         Self {
+            is_authenticated: AtomicBool::new(!tracker.requires_authentication),
+            authentication: CancellationToken::new(),
             tracker,
             id,
             peer: peer.into(),
@@ -65,6 +70,26 @@ impl TrackedConnection {
         self.eviction.cancelled().await;
     }
 
+    /// Records that the other side has shown valid credentials, which lifts the limits on a new connection.
+    pub(crate) fn mark_authenticated(&self) {
+        if !self.is_authenticated() {
+            self.is_authenticated.store(true, Relaxed);
+            self.authentication.cancel();
+        }
+    }
+
+    /// Whether the connection was marked as authenticated, or its port requires no authentication.
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Relaxed)
+    }
+
+    /// Resolves once [`Self::is_authenticated`] holds. Cancel safe.
+    pub(crate) async fn authenticated(&self) {
+        if !self.is_authenticated() {
+            self.authentication.cancelled().await;
+        }
+    }
+
     /// Whether no request is in flight.
     pub(crate) fn is_idle(&self) -> bool {
         self.requests.load(Relaxed) == 0
@@ -83,7 +108,7 @@ impl TrackedConnection {
     /// Whether an evicted connection gets a graceful shutdown: the client is likely to respond, and the connection
     /// holds no memory that others are waiting for.
     pub(crate) fn may_close_gracefully(&self) -> bool {
-        self.has_sent_message() && (self.is_idle() || self.is_refused())
+        self.is_authenticated() && self.has_sent_message() && (self.is_idle() || self.is_refused())
     }
 
     /// Whether the connection was evicted at its first message. None of its requests is processed then.

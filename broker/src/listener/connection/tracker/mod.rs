@@ -8,7 +8,8 @@
 //!     └─ pool over three quarters full: evict the connections with the most bytes stalled for the longest time
 //! ```
 //! No connection is evicted while there is capacity for all: a client that does not read simply receives nothing more.
-//! An evicted client may reconnect at once.
+//! An evicted client may reconnect at once. On a port that requires authentication, connections that have not
+//! authenticated compete for slots only with each other, and take nothing from the limit on requests.
 //!
 //! Invariants: there are never more connections than slots; reserved bytes are released when their `Reservation` is
 //! dropped.
@@ -65,11 +66,21 @@ pub struct ConnectionLimits {
     pub unfinished_bytes: usize,
     /// Bytes of responses, sent or read for sending, that clients have not accepted yet.
     pub untaken_bytes: usize,
+    /// Whether a connection is limited until it is marked as authenticated.
+    pub requires_authentication: bool,
+}
+
+impl ConnectionLimits {
+    /// The limits of a port that requires no authentication.
+    pub const fn new(connections_max: usize, unfinished_bytes: usize, untaken_bytes: usize) -> Self {
+        Self { connections_max, unfinished_bytes, untaken_bytes, requires_authentication: false }
+    }
 }
 
 /// Admits connections, accounts for their requests and memory, and evicts them.
 pub(crate) struct ConnectionTracker {
     slots: usize,
+    requires_authentication: bool,
     clock: Arc<dyn Clock>,
     started: Instant,
     table: Mutex<ConnectionTable>,
@@ -98,6 +109,7 @@ impl ConnectionTracker {
     pub(crate) fn new(limits: ConnectionLimits, clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
             slots: limits.connections_max,
+            requires_authentication: limits.requires_authentication,
             started: clock.now(),
             clock,
             table: Mutex::default(),
@@ -167,7 +179,11 @@ impl ConnectionTracker {
         let now = self.now_ms();
         let spare = (self.slots / 16).min(SPARE_SLOTS_MAX);
         let mut table = self.table.lock();
-        table.free_slots(self.slots, spare, now)?;
+        match self.requires_authentication {
+            true => table.free_slots_for_logins(self.slots, spare, now),
+            false => table.free_slots(self.slots, spare, now),
+        }
+        table.check_free(self.slots)?;
         Ok(table.insert(|id| TrackedConnection::new(self.clone(), id, peer, now)))
     }
 

@@ -10,23 +10,28 @@ const REQUESTS_MAX: usize = 16_384;
 const REQUESTS_GUARANTEED: usize = 8;
 
 /// Counts one request as in flight until it is dropped.
-pub(crate) struct RequestPermit(Arc<TrackedConnection>);
+pub(crate) struct RequestPermit {
+    tracked: Arc<TrackedConnection>,
+    /// Its part of the node's count. That is 0 before authentication, so that a flood can't use up the limit.
+    counted: usize,
+}
 
 impl RequestPermit {
     /// Returns `None` if the node is at its limit and the connection has used up its guaranteed requests.
     pub(super) fn try_acquire(tracked: &Arc<TrackedConnection>) -> Option<Self> {
+        let counted = usize::from(tracked.is_authenticated());
         let own = tracked.requests.fetch_add(1, Relaxed);
-        let all = tracked.tracker.requests.fetch_add(1, Relaxed);
+        let all = tracked.tracker.requests.fetch_add(counted, Relaxed);
         // Created even if it is refused, so that its drop restores the counts.
-        let permit = Self(tracked.clone());
+        let permit = Self { tracked: tracked.clone(), counted };
         (all < REQUESTS_MAX || own < REQUESTS_GUARANTEED).then_some(permit)
     }
 }
 
 impl Drop for RequestPermit {
     fn drop(&mut self) {
-        let tracked = &self.0;
-        tracked.tracker.requests.fetch_sub(1, Relaxed);
+        let tracked = &self.tracked;
+        tracked.tracker.requests.fetch_sub(self.counted, Relaxed);
         if tracked.requests.fetch_sub(1, Relaxed) == 1 {
             tracked.idle_since_ms.store(tracked.tracker.now_ms(), Relaxed);
         }

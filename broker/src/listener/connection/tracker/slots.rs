@@ -1,6 +1,7 @@
 //! Connection slots: the table of open connections, and eviction of idle ones to keep some slots free.
 
 use std::{
+    cmp::Reverse,
     collections::BTreeMap,
     sync::{Arc, atomic::Ordering::Relaxed},
 };
@@ -9,6 +10,8 @@ use super::TrackedConnection;
 
 /// Delay before the next scan for idle connections, after a scan that found none.
 pub(super) const IDLE_SCAN_DELAY_MS: u64 = 100;
+/// At most this fraction (1/n) of the unauthenticated connections is evicted at once.
+const LOGINS_EVICTED_DIVISOR: usize = 8;
 
 /// All slots are taken.
 #[derive(Clone, Copy, Debug)]
@@ -32,11 +35,41 @@ pub(super) struct ConnectionTable {
 }
 
 impl ConnectionTable {
-    /// Evicts idle connections if at most `spare` of the `slots` would be free. Fails if no slot is free right now.
-    pub(super) fn free_slots(&mut self, slots: usize, spare: usize, now_ms: u64) -> Result<(), Full> {
-        if self.open.len() - self.closing + spare >= slots && now_ms >= self.next_scan_ms {
+    /// Evicts idle connections if at most `spare` of the `slots` would be free.
+    pub(super) fn free_slots(&mut self, slots: usize, spare: usize, now_ms: u64) {
+        if self.open.len() - self.closing + spare >= slots {
             self.evict_idle(spare.max(1), now_ms);
         }
+    }
+
+    /// Frees slots on a port that requires authentication, if none would be free. Idle authenticated connections give
+    /// way only until `spare` slots are there for logins.
+    pub(super) fn free_slots_for_logins(&mut self, slots: usize, spare: usize, now_ms: u64) {
+        if self.open.len() - self.closing < slots {
+            return;
+        }
+        let (spare, logins) = (spare.max(1), self.unauthenticated());
+        if logins.len() >= spare || self.evict_idle(spare - logins.len(), now_ms) == 0 {
+            let count = logins.len().div_ceil(LOGINS_EVICTED_DIVISOR).min(spare);
+            logins.into_iter().take(count).for_each(|id| drop(self.evict(id)));
+        }
+    }
+
+    /// The connections that have not authenticated, in the order of eviction: a host's newest connection goes only
+    /// after the older ones of all hosts, so a flood from a few hosts evicts only itself.
+    fn unauthenticated(&self) -> Vec<u64> {
+        let mut newer: BTreeMap<&str, usize> = BTreeMap::new();
+        let mut ranked = Vec::new();
+        for (&id, tracked) in self.open.iter().rev().filter(|(_, tracked)| !tracked.is_authenticated()) {
+            let host = tracked.peer.rsplit_once(':').map_or(&*tracked.peer, |(host, _)| host);
+            ranked.push((Reverse(*newer.entry(host).and_modify(|count| *count += 1).or_default()), id));
+        }
+        ranked.sort_unstable();
+        ranked.into_iter().map(|(_, id)| id).collect()
+    }
+
+    /// Fails if no slot is free right now.
+    pub(super) fn check_free(&self, slots: usize) -> Result<(), Full> {
         if self.open.len() >= slots {
             return Err(Full { closing: self.closing });
         }
@@ -52,8 +85,14 @@ impl ConnectionTable {
         ConnectionPermit { tracked }
     }
 
-    fn evict_idle(&mut self, count: usize, now_ms: u64) {
-        let is_idle = |tracked: &TrackedConnection| tracked.is_idle() || !tracked.has_sent_message();
+    /// Evicts up to `count` idle connections that are authenticated or need not be, and returns how many.
+    fn evict_idle(&mut self, count: usize, now_ms: u64) -> usize {
+        if now_ms < self.next_scan_ms {
+            return 0;
+        }
+        let is_idle = |tracked: &TrackedConnection| {
+            tracked.is_authenticated() && (tracked.is_idle() || !tracked.has_sent_message())
+        };
         let evictable = self.open.iter().filter(|(_, tracked)| !tracked.eviction.is_cancelled() && is_idle(tracked));
         let by_use = |(&id, tracked): (&u64, &Arc<TrackedConnection>)| {
             (tracked.has_sent_message(), tracked.idle_since_ms.load(Relaxed), id)
@@ -64,9 +103,10 @@ impl ConnectionTable {
         }
         idle.sort_unstable();
         idle.truncate(count);
-        for (_, _, id) in idle {
+        for &(_, _, id) in &idle {
             self.evict(id);
         }
+        idle.len()
     }
 
     /// Evicts a connection and returns its peer address; `None` if it is closed or already evicted.

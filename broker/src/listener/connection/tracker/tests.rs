@@ -24,7 +24,7 @@ impl Clock for ManualClock {
 
 fn tracker(slots: usize) -> (Arc<ConnectionTracker>, Arc<ManualClock>) {
     let clock = Arc::new(ManualClock(Mutex::new(Instant::now())));
-    let limits = ConnectionLimits { connections_max: slots, unfinished_bytes: 1_000, untaken_bytes: 1_000 };
+    let limits = ConnectionLimits::new(slots, 1_000, 1_000);
     (ConnectionTracker::new(limits, clock.clone()), clock)
 }
 

@@ -261,7 +261,7 @@ mod tests {
 
     #[tokio::test]
     async fn partial_and_overdue_messages_time_out() {
-        let limits = ConnectionLimits { connections_max: 1, unfinished_bytes: 1_000, untaken_bytes: 1_000 };
+        let limits = ConnectionLimits::new(1, 1_000, 1_000);
         let permit =
             ConnectionTracker::new(limits, Arc::new(SystemClock)).try_admit("a test".to_owned()).expect("a slot");
         let half: &[u8] = &[0, 0, 0, 0, 9, 1, 2, 3];

@@ -21,7 +21,8 @@ use super::{
 };
 use crate::{
     env::Tasks,
-    listener::connection::{accept::Connection, tracker::TrackedConnection},
+    listener::connection::{preface::Connection, tracker::TrackedConnection},
+    tls::ConnectionSecurity,
 };
 
 /// The ping interval, and how long a client has to respond to a ping.
@@ -54,6 +55,7 @@ impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Execut
 struct ConnectionService {
     routes: Routes,
     tracked: Arc<TrackedConnection>,
+    security: ConnectionSecurity,
 }
 
 impl Service<Request<Incoming>> for ConnectionService {
@@ -79,6 +81,7 @@ impl Service<Request<Incoming>> for ConnectionService {
             Body::new(body)
         };
         head.extensions.insert(tracked.clone());
+        head.extensions.insert(self.security.clone());
         let timeout = deadline::timeout_of(&head.headers);
         let call = self.routes.clone().oneshot(Request::from_parts(head, body));
         Box::pin(async move {
@@ -104,8 +107,8 @@ pub(crate) async fn serve(connection: Connection, routes: Routes, streams_max: u
         // Bytes that one stream may have in flight; the rest waits at the sender.
         .initial_stream_window_size((window / 4).max(STREAM_WINDOW_MIN))
         .initial_connection_window_size(window);
-    let served =
-        http.serve_connection(TokioIo::new(connection), ConnectionService { routes, tracked: tracked.clone() });
+    let service = ConnectionService { routes, tracked: tracked.clone(), security: connection.security().clone() };
+    let served = http.serve_connection(TokioIo::new(connection), service);
     tokio::pin!(served);
     tokio::select! {
         ended = &mut served => {

@@ -293,7 +293,7 @@ mod tests {
     }
 
     fn stream() -> (impl Fn(Bytes), PublishDecoder<ChannelBody>) {
-        let limits = ConnectionLimits { connections_max: 1, unfinished_bytes: 64 << 20, untaken_bytes: 1_000 };
+        let limits = ConnectionLimits::new(1, 64 << 20, 1_000);
         let permit =
             ConnectionTracker::new(limits, Arc::new(SystemClock)).try_admit("a test".to_owned()).expect("a slot");
         let (chunks, body) = channel(1 << 20);

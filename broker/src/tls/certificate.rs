@@ -1,0 +1,42 @@
+//! Reads from an X.509 certificate what rustls does not expose: its name and its validity period.
+
+use std::ops::RangeInclusive;
+
+use x509_parser::{certificate::X509Certificate, extensions::GeneralName, parse_x509_certificate};
+
+use super::ClientCertificate;
+
+const SPIFFE_SCHEME: &str = "spiffe://";
+/// The limit that SPIFFE sets for its ids.
+const NAME_BYTES_MAX: usize = 2048;
+
+/// When a certificate is valid, in milliseconds since the Unix epoch; `None` if it can't be parsed.
+pub(super) fn validity(der: &[u8]) -> Option<RangeInclusive<i64>> {
+    let (_, certificate) = parse_x509_certificate(der).ok()?;
+    let validity = certificate.validity();
+    Some(validity.not_before.timestamp().saturating_mul(1000)..=validity.not_after.timestamp().saturating_mul(1000))
+}
+
+/// The identity in a client's certificate; `None` if it does not have exactly one usable name.
+pub(super) fn identity(der: &[u8]) -> Option<ClientCertificate> {
+    let (_, certificate) = parse_x509_certificate(der).ok()?;
+    let name = name(&certificate)?;
+    let is_usable = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
+    let expires_at_ms = *validity(der)?.end();
+    is_usable.then(|| ClientCertificate { name: name.into(), expires_at_ms })
+}
+
+fn name<'a>(certificate: &'a X509Certificate<'a>) -> Option<&'a str> {
+    let alternative_names = certificate.subject_alternative_name().ok()?;
+    let spiffe_id = |name: &GeneralName<'a>| match name {
+        GeneralName::URI(uri) if uri.starts_with(SPIFFE_SCHEME) => Some(*uri),
+        _ => None,
+    };
+    let names = alternative_names.iter().flat_map(|names| &names.value.general_names);
+    match names.filter_map(spiffe_id).collect::<Vec<_>>().as_slice() {
+        // A subject goes from the general to the specific, as in DC=example, CN=Users, CN=shop.
+        [] => certificate.subject().iter_common_name().last()?.as_str().ok(),
+        [only] => Some(only),
+        _ => None,
+    }
+}

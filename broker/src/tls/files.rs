@@ -1,0 +1,60 @@
+//! The files that the `tls.*` keys name, read together. A reload compares their contents, because modification times
+//! miss a swapped symbolic link or a copy that keeps its time.
+
+use std::{
+    fmt::Display,
+    io,
+    path::{Path, PathBuf},
+};
+
+use crate::config::{ConfigError, schema};
+
+/// One file. It has no `Debug`, because it may hold a private key.
+#[derive(PartialEq, Eq)]
+pub(super) struct File {
+    /// The configuration key that names it.
+    pub(super) key: &'static str,
+    path: PathBuf,
+    contents: Result<Vec<u8>, String>,
+}
+
+impl File {
+    /// Parses the contents. An error names the key and the path.
+    pub(super) fn parse<T, E: Display>(&self, parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, ConfigError> {
+        let contents = self.contents.as_ref().map_err(|error| self.error(format_args!("can't be read: {error}")))?;
+        parse(contents).map_err(|error| self.error(error))
+    }
+
+    /// An error whose sentence starts with the path and continues with `problem`.
+    pub(super) fn error(&self, problem: impl Display) -> ConfigError {
+        ConfigError::new(self.key, format!("{} {problem}", self.path.display()))
+    }
+}
+
+/// All files of a node; `None` where the key is not set.
+#[derive(PartialEq, Eq)]
+pub(super) struct Files {
+    pub(super) cert: Option<File>,
+    pub(super) key: Option<File>,
+    pub(super) client_ca: Option<File>,
+    pub(super) peer_cert: Option<File>,
+    pub(super) peer_key: Option<File>,
+    pub(super) peer_ca: Option<File>,
+}
+
+impl Files {
+    pub(super) fn read(paths: &schema::Tls, read: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Self {
+        let file = |key, path: &Option<PathBuf>| {
+            let path = path.clone()?;
+            Some(File { key, contents: read(&path).map_err(|error| error.to_string()), path })
+        };
+        Self {
+            cert: file("tls.cert_file", &paths.cert_file),
+            key: file("tls.key_file", &paths.key_file),
+            client_ca: file("tls.client_ca_file", &paths.client_ca_file),
+            peer_cert: file("tls.peer_cert_file", &paths.peer_cert_file),
+            peer_key: file("tls.peer_key_file", &paths.peer_key_file),
+            peer_ca: file("tls.peer_ca_file", &paths.peer_ca_file),
+        }
+    }
+}

@@ -1,0 +1,122 @@
+//! An encrypted connection, with reads and writes that are as large as those of a plain one.
+//!
+//! A write may leave bytes in rustls's buffer, so a writer must flush before it waits.
+
+use std::{
+    io,
+    pin::{Pin, pin},
+    sync::Arc,
+    task::{Context, Poll, ready},
+};
+
+use busbar_proto::tls::unix_time;
+use bytes::{Buf as _, BytesMut};
+use rustls::pki_types::UnixTime;
+use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
+use tokio_rustls::TlsStream;
+
+use super::{Port, Tls};
+use crate::env::net::{Stream, forward_writes};
+
+/// The size of a read while a connection is busy.
+const READ_AHEAD_BYTES: usize = 64 << 10;
+/// The most encrypted bytes that wait for the socket, and so the size of a write. A stalled client holds that many.
+const CLIENT_WRITE_BYTES: usize = 128 << 10;
+const PEER_WRITE_BYTES: usize = 512 << 10;
+
+/// A connection after its handshake. It fails at its next read once a reload has removed the other side's CA.
+pub(super) struct EncryptedStream {
+    stream: TlsStream<ReadAhead>,
+    tls: Arc<Tls>,
+    port: Port,
+    /// The credentials against which the other side was last verified.
+    generation: u64,
+    established_at: UnixTime,
+}
+
+impl EncryptedStream {
+    pub(super) fn new(mut stream: TlsStream<ReadAhead>, tls: Arc<Tls>, port: Port, generation: u64) -> Self {
+        let limit = Some(if port == Port::Peer { PEER_WRITE_BYTES } else { CLIENT_WRITE_BYTES });
+        match &mut stream {
+            TlsStream::Client(stream) => stream.get_mut().1.set_buffer_limit(limit),
+            TlsStream::Server(stream) => stream.get_mut().1.set_buffer_limit(limit),
+        }
+        Self { stream, established_at: unix_time(tls.clock.unix_ms()), tls, port, generation }
+    }
+
+    /// Verifies the other side as of the handshake, so that a reload does not end a connection only for its age.
+    #[cold]
+    fn verify_again(&mut self) -> io::Result<()> {
+        let (credentials, at) = (self.tls.current(), self.established_at);
+        if let Some([leaf, chain @ ..]) = self.stream.get_ref().1.peer_certificates() {
+            let is_trusted = match self.port {
+                Port::Peer => {
+                    credentials.peers.iter().any(|peers| peers.verifier.verify_both_roles(leaf, chain, at).is_ok())
+                }
+                Port::Client | Port::Http => {
+                    credentials.clients.iter().any(|side| side.verifier.verify_client_cert(leaf, chain, at).is_ok())
+                }
+            };
+            if !is_trusted {
+                return Err(io::Error::other("the CA of its certificate is no longer trusted"));
+            }
+        }
+        self.generation = credentials.generation;
+        Ok(())
+    }
+}
+
+impl AsyncRead for EncryptedStream {
+    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        if self.generation < self.tls.generation() {
+            self.verify_again()?;
+        }
+        match ready!(Pin::new(&mut self.stream).poll_read(cx, buffer)) {
+            // Few programs send TLS's closing alert. Every protocol here detects a truncated message by its length.
+            Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => Poll::Ready(Ok(())),
+            read => Poll::Ready(read),
+        }
+    }
+}
+
+forward_writes!(EncryptedStream);
+
+/// Reads ahead of rustls, which would make a system call for every 4 KiB. An idle connection has no buffer.
+pub(super) struct ReadAhead {
+    stream: Stream,
+    buffer: BytesMut,
+    /// Whether a read has filled the caller's buffer since the socket was last empty.
+    is_busy: bool,
+}
+
+impl ReadAhead {
+    /// Returns the bytes `read` before those of the stream.
+    pub(super) fn new(read: &[u8], stream: Stream) -> Self {
+        Self { stream, buffer: read.into(), is_busy: false }
+    }
+}
+
+impl AsyncRead for ReadAhead {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, out: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        let Self { stream, buffer, is_busy } = self.get_mut();
+        if buffer.is_empty() {
+            if !*is_busy {
+                ready!(Pin::new(stream).poll_read(cx, out))?;
+                *is_busy = out.remaining() == 0;
+                return Poll::Ready(Ok(()));
+            }
+            buffer.reserve(READ_AHEAD_BYTES);
+            let read = pin!(stream.read_buf(buffer)).poll(cx)?;
+            if read.is_pending() {
+                (*buffer, *is_busy) = (BytesMut::new(), false);
+                return Poll::Pending;
+            }
+        }
+        let bytes = buffer.len().min(out.remaining());
+        out.put_slice(&buffer[..bytes]);
+        buffer.advance(bytes);
+        Poll::Ready(Ok(()))
+    }
+}
+
+forward_writes!(ReadAhead);

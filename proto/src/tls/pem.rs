@@ -1,0 +1,192 @@
+//! Reads certificates and keys from PEM files, as people save them: with a byte order mark, in UTF-16, with any line
+//! ends or none, indented, concatenated, or with text between the blocks.
+//!
+//! Invariant: no error quotes a file's contents, which may be a private key.
+
+use std::{
+    fs::File,
+    io::{self, Read as _},
+    path::Path,
+};
+
+use rustls::{
+    RootCertStore,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject},
+    sign::CertifiedKey,
+};
+
+use super::{describe_certificate_error, provider};
+
+/// Many times the size of a system's CA bundle.
+const FILE_BYTES_MAX: u64 = 4 << 20;
+const BEGIN: &str = "-----BEGIN ";
+const DASHES: &str = "-----";
+/// The first two bytes of a DER sequence that is 128 to 65,535 bytes long.
+const DER_STARTS: [&[u8]; 2] = [&[0x30, 0x81], &[0x30, 0x82]];
+
+/// What is wrong with a file. Each message continues a sentence that starts with the file's name.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[non_exhaustive]
+pub enum PemError {
+    /// The file has no block of the wanted kind.
+    #[error("has no {0} in PEM format")]
+    Missing(&'static str),
+    /// The file is binary.
+    #[error("is in DER or PKCS#12 format: convert it to PEM, with `openssl x509`, `openssl pkey` or `openssl pkcs12`")]
+    Binary,
+    /// A block is cut off, or is not base64.
+    #[error("has an incomplete or damaged PEM block at line {0}")]
+    Damaged(usize),
+    /// The key needs a password.
+    #[error("has an encrypted private key: decrypt it with `openssl pkey -in FILE -out NEW_FILE`")]
+    EncryptedKey,
+    /// It is not clear which key is meant.
+    #[error("has more than one private key")]
+    SeveralKeys,
+    /// The key's algorithm or size is not supported.
+    #[error("has a private key that can't be used: use ECDSA P-256 or P-384, Ed25519, or RSA of 2048 to 4096 bits")]
+    UnsupportedKey,
+    /// The key belongs to no certificate of the chain.
+    #[error("has a private key that does not match the certificate")]
+    KeyMismatch,
+    /// A certificate can't be used.
+    #[error("has a certificate that {0}")]
+    InvalidCertificate(String),
+}
+
+impl PemError {
+    /// Whether an error of [`certified_key`] is about the key's file, as opposed to the certificate's.
+    pub fn is_about_key(&self) -> bool {
+        matches!(self, Self::UnsupportedKey | Self::KeyMismatch)
+    }
+
+    fn invalid(error: rustls::Error) -> Self {
+        Self::InvalidCertificate(match error {
+            rustls::Error::InvalidCertificate(error) => describe_certificate_error(&error),
+            other => format!("is not valid: {other}"),
+        })
+    }
+}
+
+/// Reads a file of keys or certificates.
+///
+/// # Errors
+/// The file can't be read, or is too large to be one.
+pub fn read_file(path: &Path) -> io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    File::open(path)?.take(FILE_BYTES_MAX + 1).read_to_end(&mut bytes)?;
+    match bytes.len() as u64 > FILE_BYTES_MAX {
+        true => Err(io::Error::other(format!("it is larger than {} MiB", FILE_BYTES_MAX >> 20))),
+        false => Ok(bytes),
+    }
+}
+
+/// The certificates of a file, in its order. Other blocks are ignored.
+///
+/// # Errors
+/// The file is damaged, or has no certificate.
+pub fn certificates(file: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
+    let blocks = blocks(file)?;
+    let found = blocks.iter().filter(|block| block.label == "CERTIFICATE").map(Block::decode);
+    let found = found.collect::<Result<Vec<_>, _>>()?;
+    if found.is_empty() { Err(PemError::Missing("certificate")) } else { Ok(found) }
+}
+
+/// The private key of a file, in PKCS#8, PKCS#1 or SEC1. Other blocks are ignored.
+///
+/// # Errors
+/// The file is damaged, or does not have exactly one unencrypted key.
+pub fn private_key(file: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
+    let mut keys = blocks(file)?;
+    keys.retain(|block| block.label.ends_with("PRIVATE KEY"));
+    match keys.as_slice() {
+        [] => Err(PemError::Missing("private key")),
+        [key] if key.label.starts_with("ENCRYPTED") || key.body.contains("Proc-Type:") => Err(PemError::EncryptedKey),
+        [key] if matches!(&*key.label, "PRIVATE KEY" | "RSA PRIVATE KEY" | "EC PRIVATE KEY") => key.decode(),
+        [_] => Err(PemError::UnsupportedKey),
+        _ => Err(PemError::SeveralKeys),
+    }
+}
+
+/// Pairs a key with its chain. The key's own certificate is moved to the front, where TLS needs it.
+///
+/// # Errors
+/// The key can't be used, or belongs to none of the certificates.
+pub fn certified_key(
+    mut chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+) -> Result<CertifiedKey, PemError> {
+    let key = provider().key_provider.load_private_key(key).map_err(|_| PemError::UnsupportedKey)?;
+    let mut failure = PemError::KeyMismatch;
+    for at in 0..chain.len() {
+        match CertifiedKey::new(vec![chain[at].clone()], key.clone()).keys_match() {
+            Ok(()) => {
+                chain[..=at].rotate_right(1);
+                return Ok(CertifiedKey::new(chain, key));
+            }
+            Err(rustls::Error::InconsistentKeys(_)) => {}
+            Err(error) => failure = PemError::invalid(error),
+        }
+    }
+    Err(failure)
+}
+
+/// Trusts all of these CAs.
+///
+/// # Errors
+/// One of them is not a valid certificate.
+pub fn root_store(certificates: &[CertificateDer<'static>]) -> Result<RootCertStore, PemError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates {
+        roots.add(certificate.clone()).map_err(PemError::invalid)?;
+    }
+    Ok(roots)
+}
+
+/// One `BEGIN` to `END` block.
+struct Block {
+    label: String,
+    /// Without whitespace.
+    body: String,
+    /// The line at which it begins, from 1.
+    line: usize,
+}
+
+impl Block {
+    fn decode<T: PemObject>(&self) -> Result<T, PemError> {
+        let Self { label, body, line } = self;
+        let canonical = format!("{BEGIN}{label}{DASHES}\n{body}\n-----END {label}{DASHES}\n");
+        T::from_pem_slice(canonical.as_bytes()).map_err(|_| PemError::Damaged(*line))
+    }
+}
+
+/// The blocks of a file, except those that are commented out with `#`.
+fn blocks(file: &[u8]) -> Result<Vec<Block>, PemError> {
+    // A block that was copied out of JSON has its line ends escaped.
+    let text = decode_text(file).replace("\r\n", "\n").replace('\r', "\n").replace("\\r", " ").replace("\\n", " ");
+    let (mut blocks, mut line, mut is_comment) = (Vec::new(), 1, false);
+    for (index, part) in text.split(BEGIN).enumerate() {
+        if index > 0 && !is_comment {
+            let (label, rest) = part.split_once(DASHES).ok_or(PemError::Damaged(line))?;
+            let (body, _) = rest.split_once(&format!("-----END {label}{DASHES}")).ok_or(PemError::Damaged(line))?;
+            blocks.push(Block { label: label.to_owned(), body: body.split_whitespace().collect(), line });
+        }
+        line += part.matches('\n').count();
+        if index == 0 || part.contains('\n') {
+            let last_line = part.rsplit('\n').next().unwrap_or_default();
+            is_comment = last_line.trim_start_matches(['\u{feff}', ' ', '\t']).starts_with('#');
+        }
+    }
+    let is_binary = blocks.is_empty() && DER_STARTS.iter().any(|start| file.starts_with(start));
+    if is_binary { Err(PemError::Binary) } else { Ok(blocks) }
+}
+
+/// Decodes UTF-8, or UTF-16 with a byte order mark, which Windows PowerShell writes.
+fn decode_text(file: &[u8]) -> String {
+    let unit: fn([u8; 2]) -> u16 = match file {
+        [0xff, 0xfe, ..] => u16::from_le_bytes,
+        [0xfe, 0xff, ..] => u16::from_be_bytes,
+        _ => return String::from_utf8_lossy(file).into_owned(),
+    };
+    String::from_utf16_lossy(&file.as_chunks().0.iter().copied().map(unit).collect::<Vec<_>>())
+}

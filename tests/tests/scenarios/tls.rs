@@ -1,0 +1,149 @@
+//! TLS on the client port and the HTTP port: what each mistake looks like, and the renewal of certificates.
+
+use anyhow::{bail, ensure};
+use busbar_client::{Client, ClientBuilder, ClientError, TlsErrorKind, TopicOptions};
+use busbar_proto::v1::{MetadataRequest, broker_client::BrokerClient};
+use busbar_tests::{
+    cli::{command, run, wait_for_output},
+    http::get,
+    wait::eventually,
+};
+
+use crate::tls_support::{Ca, FUTURE, HOST, LIMIT, PAST, Pair, Pki, https_get, path_text, wait_for_log};
+
+async fn expect_failure(builder: ClientBuilder, kind: TlsErrorKind, words: &str) -> anyhow::Result<()> {
+    match builder.build().await {
+        Err(ClientError::Tls(error)) if error.kind() == kind && error.to_string().contains(words) => Ok(()),
+        other => bail!("expected {kind:?} with {words:?}, got {:?}", other.map(drop)),
+    }
+}
+
+/// A clock after the expiry of all certificates.
+struct LateClock;
+
+impl busbar_client::env::Clock for LateClock {
+    fn now(&self) -> tokio::time::Instant {
+        tokio::time::Instant::now()
+    }
+
+    fn unix_ms(&self) -> i64 {
+        5_000_000_000_000
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn each_mistake_with_tls_has_its_own_error() -> anyhow::Result<()> {
+    use TlsErrorKind::*;
+    use busbar_client::env::{Env, SystemEntropy};
+
+    let (pki, stranger) = (Pki::new()?, Ca::new("stranger")?);
+    let sections = pki.sections("open");
+    let (node, plain) = tokio::try_join!(pki.start_node("tls", &sections), pki.start_node("plain", ""))?;
+    let (at, bare) = (node.address.as_str(), || Client::builder().without_environment());
+    pki.anonymous(at).build().await?.admin().create_topic("orders", TopicOptions::default()).await?;
+    assert_eq!(pki.admin(&format!("https://{at}")).await?.admin().describe_topic("orders").await?.partitions.len(), 1);
+
+    let with = |Pair { chain, key }| pki.anonymous(at).tls_identity_pem(chain, key);
+    let late = Env::new(std::sync::Arc::new(LateClock), std::sync::Arc::new(SystemEntropy));
+    let mismatched = Pair { key: stranger.issue("a", FUTURE)?.key, ..pki.clients.issue("a", FUTURE)? };
+    // A node that is down must not hide the cause.
+    let with_one_down = format!("{at},{}", busbar_tests::node::free_address()?);
+    for (builder, kind, words) in [
+        (pki.anonymous(&with_one_down).tls_ca_pem(stranger.pem()), UnknownCa, "unknown CA"),
+        (pki.anonymous(at).tls_ca_pem(Ca::new("clients")?.pem()), UnknownCa, "unknown CA"),
+        (bare().servers(format!("https://{at}")), UnknownCa, "unknown CA"),
+        (pki.anonymous(&at.replace(HOST, "localhost")), WrongHostName, "host name localhost: it is for 127.0.0.1"),
+        (pki.anonymous(at).env(late), ExpiredCertificate, "expired at 2101-01-01T00:00:00Z"),
+        (with(stranger.issue("a", FUTURE)?), ClientCertificateRejected, "unknown CA"),
+        (with(pki.clients.issue("a", PAST)?), ClientCertificateRejected, "expired"),
+        (with(mismatched), InvalidOptions, "does not match"),
+        (bare().tls_ca_file(pki.path("missing")), InvalidOptions, "missing can't be read"),
+        (pki.anonymous(&plain.address), PlaintextPort, "does not use TLS"),
+        (bare().servers(at), TlsRequired, "requires TLS"),
+    ] {
+        expect_failure(builder, kind, words).await?;
+    }
+
+    let status = BrokerClient::connect(format!("http://{at}")).await?.metadata(MetadataRequest::default()).await;
+    assert!(status.is_err_and(|status| status.message().contains("requires TLS")));
+    for address in [at, node.http_address()?] {
+        let (status, body) = get(address, "/livez").await?;
+        assert!(status == 400 && body.contains("requires TLS"), "{status} {body}");
+    }
+    let mut list = command(&["topic", "list", "--server", at]);
+    let listed = wait_for_output(list.env("BUSBAR_TLS_CA", pki.path("client_ca_file")).spawn()?, "list").await?;
+    assert!(listed.success()?.stdout.contains("orders"));
+    assert!(!plain.log().contains("beyond loopback"));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificates_and_cas_are_replaced_without_a_restart() -> anyhow::Result<()> {
+    let (pki, next) = (Pki::new()?, Ca::new("next")?);
+    let node = pki.start_node("node", &pki.sections("open")).await?;
+    let (admin, renewed) = (pki.clients.issue("admin", FUTURE)?, next.issue(HOST, FUTURE + 1)?);
+    let expiry =
+        |seconds: u64| format!("busbar_tls_certificate_expiry_time_seconds{{file=\"tls.cert_file\"}} {seconds}\n");
+    let metrics = https_get(&node, &pki.clients, &admin, "/metrics").await?;
+    ensure!(metrics.contains(&expiry(4_133_980_800)) && metrics.contains("busbar_tls_reload_failing 0"), "{metrics}");
+    pki.write("trusted", pki.clients.pem() + &next.pem())?;
+    pki.write_pair("own_", &admin)?;
+    let builder = pki.anonymous(&node.address).tls_ca_file(pki.path("trusted"));
+    let client = builder.tls_identity_files(pki.path("own_cert_file"), pki.path("own_key_file")).build().await?;
+
+    pki.write("cert_file", &renewed.chain)?;
+    wait_for_log(&node, "does not match the certificate").await?;
+    ensure!(https_get(&node, &pki.clients, &admin, "/metrics").await?.contains("busbar_tls_reload_failing 1"));
+    pki.write("key_file", &renewed.key)?;
+    wait_for_log(&node, "reloaded the certificate files").await?;
+    let metrics = https_get(&node, &next, &admin, "/metrics").await?;
+    ensure!(metrics.contains(&expiry(4_165_516_800)) && metrics.contains("busbar_tls_reload_failing 0"), "{metrics}");
+    client.admin().describe_cluster().await?;
+
+    // Removing a CA also ends the connections that exist. The client comes back with its renewed files.
+    pki.write("client_ca_file", next.pem())?;
+    eventually(LIMIT, "the client is rejected", || async {
+        match client.admin().describe_cluster().await {
+            Err(ClientError::Unreachable { source, .. }) if source.tls_kind().is_some() => Ok(()),
+            other => bail!("{:?}", other.map(drop)),
+        }
+    })
+    .await?;
+    pki.write_pair("own_", &next.issue("admin", FUTURE)?)?;
+    eventually(LIMIT, "the client is back", || async { Ok(client.admin().describe_cluster().await.map(drop)?) }).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn check_config_names_the_file_that_is_wrong() -> anyhow::Result<()> {
+    let pki = Pki::new()?;
+    let config = pki.configure_node("node", &pki.sections("enforced"))?.config_file();
+    let check = ["check-config", "--config", path_text(&config)?];
+    run(&check).await?.success()?;
+    let (expired, other) = (pki.clients.issue(HOST, PAST)?, pki.clients.issue(HOST, FUTURE)?);
+    let encrypted = other.key.replace("PRIVATE", "ENCRYPTED PRIVATE");
+    for (files, key, words) in [
+        (vec![("key_file", other.key.clone())], "key_file", "does not match"),
+        (vec![("key_file", encrypted)], "key_file", "encrypted private key"),
+        (vec![("cert_file", other.key.clone())], "cert_file", "has no certificate"),
+        (vec![("cert_file", expired.chain), ("key_file", expired.key)], "cert_file", "expired at 2001-01-01"),
+        (vec![("client_ca_file", pki.clients.pem() + &pki.peers.pem())], "client_ca_file", "could act as a node"),
+        (vec![("peer_ca_file", Ca::new("other")?.pem())], "peer_cert_file", "unknown CA"),
+    ] {
+        let mut arguments: Vec<String> = check.map(str::to_owned).into();
+        for (key, contents) in files {
+            pki.write(&format!("bad_{key}"), contents)?;
+            arguments.push(format!("--tls.{key}={}", pki.path(&format!("bad_{key}")).display()));
+        }
+        let output = run(&arguments.iter().map(String::as_str).collect::<Vec<_>>()).await?;
+        let is_named = output.stderr.contains(&format!("tls.{key}: ")) && output.stderr.contains(words);
+        assert!(output.code != Some(0) && is_named, "{key} {words}: {}", output.stderr);
+    }
+    // One file with a byte order mark and CRLF, in which the CA comes before the certificate and the key.
+    let all = format!("\u{feff}{}{}{}", pki.clients.pem(), other.chain, other.key).replace('\n', "\r\n");
+    pki.write_pair("", &Pair { chain: all.clone(), key: all })?;
+    run(&check).await?.success()?;
+    std::fs::remove_file(pki.path("peer_key_file"))?;
+    let output = run(&["serve", "--config", path_text(&config)?]).await?;
+    assert!(output.code != Some(0) && output.stderr.contains("peer_key_file can't be read"), "{}", output.stderr);
+    Ok(())
+}
