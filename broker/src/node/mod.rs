@@ -68,17 +68,13 @@ impl Node {
         let dir = DataDir::open(disk.files(), &config.node.data_dir)?;
         dir.check_not_refused().and_then(|()| dir.check_not_recovering())?;
         let listeners = wiring::listen(&config, &*net, &*clock)?;
-        wiring::watch_security(&config, &tls, &tasks);
-        dir.check_log()?;
-        let (engine, report) = disk.open_log(&dir.log(), wiring::log_options(&config, segments_max))?;
-        tracing::info!(?report, "log opened");
+        let engine = wiring::open_log(&config, &*disk, &dir, segments_max)?;
         let (failed, fatal) = wiring::watch_fatal(&engine);
         let rpc = Arc::new(RpcClient::new(peer_net.clone()));
         let membership = join::find_membership(&config, &dir, &listeners.advertised, &rpc).await?;
         let store = disk.open_state(&dir.state())?;
         let clock = NodeClock::start(clock, &store, config.clock.step_delay_ms.get(), &tasks);
-        let lost = failed.clone();
-        store.on_lost(Box::new(move |reason: &str| drop(lost.send_replace(Some(reason.to_owned())))));
+        wiring::watch_store(&*store, failed.clone());
         let identity = Arc::new(membership.identity(&config, &listeners.advertised));
         rpc.set_identity(identity.clone());
         let addresses = wiring::address_book(&membership, &listeners.advertised);
@@ -138,6 +134,7 @@ impl Node {
     /// The last step of the start: background work, then clients.
     fn serve(guard: Guard, fatal: watch::Receiver<Option<String>>, clients: Box<dyn Listener>) -> Self {
         let local = guard.local.clone();
+        wiring::watch_security(&local.config, &local.tls, &local.tasks);
         discovery::learn_from_catalog(&local);
         tracing::info!(node = %local.id(), cluster_id = local.identity.cluster_id(), "starting to serve");
         local.tasks.spawn("persist cluster id", join::persist_cluster_id(local.clone(), guard.dir.clone()));

@@ -15,7 +15,8 @@ use crate::{
     cluster::local_node::AdvertisedAddresses,
     config::{Config, HostPort, SecurityMode},
     controller::rebuild,
-    env::{Clock, Net, Tasks, descriptors, net::Listener},
+    data_dir::DataDir,
+    env::{Clock, Disk, Net, StateStore, Tasks, descriptors, net::Listener},
     listener::connection::{
         accept,
         tracker::{ConnectionLimits, ConnectionTracker},
@@ -133,7 +134,20 @@ pub(super) fn fit_descriptor_limit(mut config: Config) -> Result<(Arc<Config>, u
     Ok((Arc::new(config), shares.segments))
 }
 
-pub(super) fn log_options(config: &Config, open_segments_max: usize) -> LogOptions {
+/// Opens the log, which recovers it. Blocks.
+pub(super) fn open_log(
+    config: &Config,
+    disk: &dyn Disk,
+    dir: &DataDir,
+    open_segments_max: usize,
+) -> Result<LogEngine, StartError> {
+    dir.check_log()?;
+    let (engine, report) = disk.open_log(&dir.log(), log_options(config, open_segments_max))?;
+    tracing::info!(?report, "log opened");
+    Ok(engine)
+}
+
+fn log_options(config: &Config, open_segments_max: usize) -> LogOptions {
     let log = &config.log;
     LogOptions {
         file_bytes: log.journal_file_bytes.get(),
@@ -158,6 +172,11 @@ pub(super) fn watch_fatal(engine: &LogEngine) -> (watch::Sender<Option<String>>,
         log_failed.send_replace(Some(reason.to_owned()));
     });
     (failed, fatal)
+}
+
+/// Reports the loss of the state store as the node's fatal error.
+pub(super) fn watch_store(store: &dyn StateStore, failed: watch::Sender<Option<String>>) {
+    store.on_lost(Box::new(move |reason: &str| drop(failed.send_replace(Some(reason.to_owned())))));
 }
 
 /// Starts node heartbeats, failover, tick suppression and hibernation.

@@ -40,3 +40,30 @@ fn name<'a>(certificate: &'a X509Certificate<'a>) -> Option<&'a str> {
         _ => None,
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use rcgen::{CertificateParams, DistinguishedName, DnType, KeyPair, SanType};
+
+    use super::*;
+
+    #[test]
+    fn a_spiffe_id_comes_before_the_common_name() {
+        for (common_name, uris, name) in [
+            (Some("shop"), &[][..], Some("shop")),
+            (Some("shop"), &["https://example.org"], Some("shop")),
+            (Some("shop"), &["https://example.org", "spiffe://example.org/a"], Some("spiffe://example.org/a")),
+            (Some("shop"), &["spiffe://example.org/a", "spiffe://example.org/b"], None),
+            (Some("shop\nadmin"), &[], None),
+            (None, &[], None),
+        ] {
+            let mut params = CertificateParams::default();
+            params.distinguished_name = DistinguishedName::new();
+            common_name.into_iter().for_each(|name| params.distinguished_name.push(DnType::CommonName, name));
+            params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
+            params.not_after = rcgen::date_time_ymd(2001, 1, 1);
+            let found = identity(params.self_signed(&KeyPair::generate().unwrap()).unwrap().der());
+            assert_eq!(found, name.map(|name| ClientCertificate { name: name.into(), expires_at_ms: 978_307_200_000 }));
+        }
+    }
+}

@@ -40,7 +40,12 @@ async fn each_mistake_with_tls_has_its_own_error() -> anyhow::Result<()> {
     let sections = pki.sections("open");
     let (node, plain) = tokio::try_join!(pki.start_node("tls", &sections), pki.start_node("plain", ""))?;
     let (at, bare) = (node.address.as_str(), || Client::builder().without_environment());
-    pki.anonymous(at).build().await?.admin().create_topic("orders", TopicOptions::default()).await?;
+    pki.anonymous(at)
+        .build()
+        .await?
+        .admin()
+        .create_topic("orders", TopicOptions { replicas: 1, ..TopicOptions::default() })
+        .await?;
     assert_eq!(pki.admin(&format!("https://{at}")).await?.admin().describe_topic("orders").await?.partitions.len(), 1);
 
     let with = |Pair { chain, key }| pki.anonymous(at).tls_identity_pem(chain, key);

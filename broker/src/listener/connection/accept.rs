@@ -13,7 +13,7 @@ use crate::{
         net::{Listener, Stream},
     },
     telemetry::LogRateLimiter,
-    tls::{Port, Tls},
+    tls::{ConnectionSecurity, Port, Tls},
 };
 
 /// A connection must complete its TLS handshake, if any, and send its preface within this time.
@@ -46,7 +46,7 @@ pub(crate) fn serve<F: Future<Output = ()> + Send + 'static>(
         let (handler, rejections, tracker, tls) = (handler.clone(), rejections.clone(), tracker.clone(), tls.clone());
         async move {
             let tracked = permit.tracked().clone();
-            let opening = preface::open(Connection::new(stream, permit), &tls, port);
+            let opening = preface::open(Connection::new(stream, ConnectionSecurity::default(), permit), &tls, port);
             let opened = tokio::select! {
                 opened = tokio::time::timeout(PREFACE_TIMEOUT, opening) => opened,
                 () = tracked.evicted() => return,

@@ -51,9 +51,9 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// A plaintext connection of which nothing has been read.
-    pub(crate) fn new(stream: Stream, permit: ConnectionPermit) -> Self {
-        Self { unread: Bytes::new(), stream, security: ConnectionSecurity::default(), permit }
+    /// A connection of which nothing has been read.
+    pub(crate) fn new(stream: Stream, security: ConnectionSecurity, permit: ConnectionPermit) -> Self {
+        Self { unread: Bytes::new(), stream, security, permit }
     }
 
     /// The connection's accounting handle.
@@ -138,7 +138,7 @@ pub(super) async fn open(
             if port == Port::Peer {
                 permit.tracked().mark_authenticated();
             }
-            connection = Connection { security, ..Connection::new(stream, permit) };
+            connection = Connection::new(stream, security, permit);
             protocol = connection.detect_protocol().await?;
         }
         (_, Transports::Tls) => {

@@ -4,7 +4,7 @@
 //! sent a complete message can leave bytes unread, because everything before that is read at once. A window therefore
 //! counts against the budget from the first message on, and silent connections take nothing from later ones. Very
 //! recent connections may still become active, so the more there are, the smaller the next grant. Usually all of them
-//! then fit.
+//! then fit. An encrypted connection instead gets its window when it is authenticated and in use.
 //!
 //! ```text
 //!   grant ──▶ granted ── first message ──▶ counted until closed; if the budget is spent, the client must reconnect

@@ -83,7 +83,7 @@ async fn a_client_that_stops_sending_or_reading_is_disconnected() {
         let (mut client, server) = tokio::io::duplex(32);
         client.write_all(sent.as_bytes()).await.unwrap();
         let served = transport::serve(
-            Connection::new(Box::new(server), tracker.try_admit("a".to_owned()).unwrap()),
+            Connection::new(Box::new(server), Default::default(), tracker.try_admit("a".to_owned()).unwrap()),
             router.clone(),
         );
         assert!(tokio::time::timeout(Duration::from_secs(120), served).await.is_ok(), "{sent:?}");

@@ -65,6 +65,15 @@ impl TrackedConnection {
         u32::try_from(window).unwrap_or(u32::MAX)
     }
 
+    /// Like [`Self::grant_window`], for a connection that is in use already: the window counts against the budget at
+    /// once, and always fits.
+    pub(crate) fn grant_active_window(&self) -> u32 {
+        let mut windows = self.tracker.windows.lock();
+        let window = windows.grant(self.id, self.tracker.now_ms());
+        windows.activate(self.id);
+        u32::try_from(window).unwrap_or(u32::MAX)
+    }
+
     /// Resolves once the connection is evicted. Cancel safe.
     pub(crate) async fn evicted(&self) {
         self.eviction.cancelled().await;

@@ -26,6 +26,14 @@ impl RequestPermit {
         let permit = Self { tracked: tracked.clone(), counted };
         (all < REQUESTS_MAX || own < REQUESTS_GUARANTEED).then_some(permit)
     }
+
+    /// Adds a request to the node's count, if its connection has authenticated since it started.
+    pub(crate) fn count_if_authenticated(&mut self) {
+        if self.counted == 0 && self.tracked.is_authenticated() {
+            self.counted = 1;
+            self.tracked.tracker.requests.fetch_add(1, Relaxed);
+        }
+    }
 }
 
 impl Drop for RequestPermit {

@@ -154,3 +154,43 @@ fn a_connection_whose_window_exceeds_the_budget_is_evicted() {
     drop(permits);
     assert_eq!(admit(&tracker).tracked().grant_window(), 16 << 20);
 }
+
+fn tracker_with_logins(slots: usize) -> Arc<ConnectionTracker> {
+    let limits = ConnectionLimits { requires_authentication: true, ..ConnectionLimits::new(slots, 1_000, 1_000) };
+    ConnectionTracker::new(limits, Arc::new(ManualClock(Mutex::new(Instant::now()))))
+}
+
+/// Opens 1,000 connections from one host. Each has a request in flight and never authenticates.
+fn flood(tracker: &Arc<ConnectionTracker>, others: &mut Vec<ConnectionPermit>) {
+    let mut flood: Vec<(ConnectionPermit, _)> = Vec::new();
+    for port in 0..1_000 {
+        let admit = || tracker.try_admit(format!("flood:{port}"));
+        let permit = admit().unwrap_or_else(|_| {
+            flood.retain(|(permit, _)| !is_evicted(permit));
+            others.retain(|permit| !is_evicted(permit));
+            admit().expect("the evicted connections have closed")
+        });
+        permit.tracked().record_activity();
+        let request = permit.tracked().try_start_request();
+        flood.push((permit, request));
+    }
+    assert_eq!(tracker.stats().requests, 0, "its requests do not count");
+}
+
+#[test]
+fn a_flood_evicts_neither_idle_authenticated_connections_nor_the_logins_of_other_hosts() {
+    let tracker = tracker_with_logins(64);
+    let mut others: Vec<ConnectionPermit> = (0..51).map(|_| admit(&tracker)).collect();
+    others[..50].iter().for_each(|permit| permit.tracked().mark_authenticated());
+    flood(&tracker, &mut others);
+    assert_eq!(others.len(), 51);
+}
+
+#[test]
+fn idle_authenticated_connections_give_up_only_the_slots_for_logins() {
+    let tracker = tracker_with_logins(64);
+    let mut others: Vec<ConnectionPermit> = (0..64).map(|_| admit(&tracker)).collect();
+    others.iter().for_each(|permit| permit.tracked().mark_authenticated());
+    flood(&tracker, &mut others);
+    assert_eq!(others.len(), 60);
+}

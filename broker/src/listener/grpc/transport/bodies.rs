@@ -18,14 +18,13 @@ use std::{
 use busbar_proto::{Reason, Refusal};
 use bytes::Bytes;
 use http_body::{Body, Frame, SizeHint};
-use hyper::body::Incoming;
 use tokio::time::Sleep;
 use tonic::{
     Status,
     codegen::{StdError, http::Response},
 };
 
-use super::queue::Demand;
+use super::{queue::Demand, stream::RequestBody};
 use crate::{
     env::clock::deadline_after,
     listener::connection::tracker::{PoolKind, RequestPermit, Reservation, TrackedConnection},
@@ -78,7 +77,7 @@ impl MessageCursor {
 }
 
 /// A request body that reserves memory for a partial message and limits the time to complete it.
-pub(crate) struct MeteredRequestBody<B = Incoming> {
+pub(crate) struct MeteredRequestBody<B = RequestBody> {
     body: B,
     tracked: Arc<TrackedConnection>,
     cursor: MessageCursor,

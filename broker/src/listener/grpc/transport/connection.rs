@@ -1,128 +1,181 @@
-//! Serves one HTTP/2 connection: stream limits, keep-alive, and shutdown on eviction.
+//! Serves one HTTP/2 connection: its window, stream limits, keep-alive, and shutdown.
+//!
+//! It uses h2 without hyper, which can't enlarge a window later. An encrypted connection starts with the smallest
+//! window, and gets its share of the budget once it has sent a request and is authenticated.
 
-use std::{convert::Infallible, future::Future, sync::Arc, time::Duration};
-
-use busbar_proto::{Reason, Refusal};
-use futures::future::BoxFuture;
-use hyper::{body::Incoming, server::conn::http2, service::Service};
-use hyper_util::rt::{TokioIo, TokioTimer};
-use tonic::{
-    body::Body,
-    codegen::http::{Request, Response},
-    service::Routes,
+use std::{
+    future::poll_fn,
+    sync::Arc,
+    task::{Context, Poll},
+    time::Duration,
 };
-use tower::ServiceExt as _;
+
+use bytes::Bytes;
+use h2::{RecvStream, server::SendResponse};
+use tonic::{codegen::http::Request, service::Routes};
 
 use super::{
-    bodies::{MeteredRequestBody, MeteredResponseBody},
-    deadline,
-    publish_decoder::RawBody,
-    too_large,
+    keep_alive::KeepAlive,
+    login::{self, Logins},
+    router::Router,
+    stream::{self, RequestBody},
 };
 use crate::{
     env::Tasks,
     listener::connection::{preface::Connection, tracker::TrackedConnection},
-    tls::ConnectionSecurity,
 };
 
-/// The ping interval, and how long a client has to respond to a ping.
-const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// The largest frame. With a smaller window, a frame is at most a quarter of it.
 const FRAME_BYTES: u32 = 256 << 10;
 const FRAME_BYTES_MIN: u32 = 16 << 10;
-/// HTTP/2's default stream window.
-const STREAM_WINDOW_MIN: u32 = 65_535;
-/// Time allowed from the start of a message to its end: enough for the largest message at 5 Mbit/s.
-const MESSAGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// HTTP/2's default window. It is also the largest frame of an encrypted connection, which can't be raised later.
+const WINDOW_MIN: u32 = 65_535;
 /// How long an evicted client has to react to GOAWAY.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
-/// The RPC whose messages this crate decodes itself.
-const PUBLISH: &str = "/busbar.v1.Broker/Publish";
-/// Streaming RPCs, whose messages may come at any time. Every other RPC starts with a message.
-const STREAMS: [&str; 3] = [PUBLISH, "/busbar.v1.Broker/Subscribe", "/busbar.v1.Groups/Member"];
 
-/// Runs hyper's tasks in the node's task set.
-#[derive(Clone)]
-struct Executor(Tasks);
+type Accepted = (Request<RecvStream>, SendResponse<Bytes>);
 
-impl<F: Future<Output: Send> + Send + 'static> hyper::rt::Executor<F> for Executor {
-    fn execute(&self, future: F) {
-        self.0.spawn("request", async move { drop(future.await) });
-    }
-}
-
-/// Routes one connection's requests to the gRPC services.
-struct ConnectionService {
-    routes: Routes,
-    tracked: Arc<TrackedConnection>,
-    security: ConnectionSecurity,
-}
-
-impl Service<Request<Incoming>> for ConnectionService {
-    type Response = Response<MeteredResponseBody>;
-    type Error = Infallible;
-    type Future = BoxFuture<'static, Result<Response<MeteredResponseBody>, Infallible>>;
-
-    fn call(&self, request: Request<Incoming>) -> Self::Future {
-        let tracked = self.tracked.clone();
-        let Some(permit) = tracked.try_start_request() else {
-            let message = "this node has reached its limit of requests in flight";
-            let refusal = Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1));
-            let refused = MeteredResponseBody::wrap(refusal.to_status().into_http::<Body>(), tracked, None);
-            return Box::pin(std::future::ready(Ok(refused)));
-        };
-        let (mut head, body) = request.into_parts();
-        let is_stream = STREAMS.contains(&head.uri.path());
-        let body = MeteredRequestBody::new(body, tracked.clone(), !is_stream, MESSAGE_TIMEOUT);
-        let body = if head.uri.path() == PUBLISH {
-            head.extensions.insert(RawBody::new(body));
-            Body::empty()
-        } else {
-            Body::new(body)
-        };
-        head.extensions.insert(tracked.clone());
-        head.extensions.insert(self.security.clone());
-        let timeout = deadline::timeout_of(&head.headers);
-        let call = self.routes.clone().oneshot(Request::from_parts(head, body));
-        Box::pin(async move {
-            let mut response = deadline::limit(timeout, call).await?;
-            too_large::correct_headers(response.headers_mut());
-            Ok(MeteredResponseBody::wrap(response, tracked, Some(permit)))
-        })
-    }
-}
-
-/// Serves a connection until it closes or is evicted.
+/// Serves a connection until it closes, is evicted, stops responding or fails to authenticate in time.
 pub(crate) async fn serve(connection: Connection, routes: Routes, streams_max: u32, tasks: Tasks) {
     let tracked = connection.tracked().clone();
-    let window = tracked.grant_window();
-    let mut http = http2::Builder::new(Executor(tasks));
-    http.timer(TokioTimer::new())
-        .max_concurrent_streams(streams_max)
-        .keep_alive_interval(KEEP_ALIVE)
-        .keep_alive_timeout(KEEP_ALIVE)
-        .max_pending_accept_reset_streams(64)
-        .max_header_list_size(16 << 10)
-        .max_frame_size((window / 4).clamp(FRAME_BYTES_MIN, FRAME_BYTES))
-        // Bytes that one stream may have in flight; the rest waits at the sender.
-        .initial_stream_window_size((window / 4).max(STREAM_WINDOW_MIN))
-        .initial_connection_window_size(window);
-    let service = ConnectionService { routes, tracked: tracked.clone(), security: connection.security().clone() };
-    let served = http.serve_connection(TokioIo::new(connection), service);
-    tokio::pin!(served);
+    let started = tokio::select! {
+        biased;
+        started = Server::start(connection, routes, streams_max, tasks) => started,
+        () = tracked.evicted() => return,
+    };
+    let mut server = match started {
+        Ok(server) => server,
+        Err(error) => return tracing::debug!(%error, "a connection failed"),
+    };
+    let (keep_alive, pings) = (server.keep_alive.clone(), server.http.ping_pong());
     tokio::select! {
-        ended = &mut served => {
-            if let Err(error) = ended {
-                tracing::debug!(%error, "a connection failed");
-            }
-            return;
-        }
+        biased;
+        () = server.run_with_login_deadline() => return,
+        () = keep_alive.timed_out(pings) => return tracing::debug!("closing a connection that ignores pings"),
         () = tracked.evicted() => {}
     }
     // Skip GOAWAY if the connection never sent a request: it may not respond, and its slot is needed.
     if tracked.may_close_gracefully() {
         // After a graceful shutdown the client simply reconnects for its next request.
-        served.as_mut().graceful_shutdown();
-        drop(tokio::time::timeout(GOAWAY_TIMEOUT, served).await);
+        server.http.graceful_shutdown();
+        drop(tokio::time::timeout(GOAWAY_TIMEOUT, server.run()).await);
+    }
+}
+
+/// The state of a connection's flow-control window.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Window {
+    AwaitsRequest,
+    AwaitsAuthentication,
+    /// The connection's window is raised. That of its streams can follow when the client has acknowledged the first
+    /// settings.
+    AwaitsSettings(u32),
+    Granted,
+}
+
+struct Server {
+    http: h2::server::Connection<Connection, Bytes>,
+    window: Window,
+    tracked: Arc<TrackedConnection>,
+    router: Arc<Router>,
+    logins: Logins,
+    keep_alive: KeepAlive,
+    tasks: Tasks,
+}
+
+/// Bytes that one stream may have in flight; the rest waits at the sender.
+fn stream_window(connection_window: u32) -> u32 {
+    (connection_window / 4).max(WINDOW_MIN)
+}
+
+impl Server {
+    async fn start(connection: Connection, routes: Routes, streams_max: u32, tasks: Tasks) -> Result<Self, h2::Error> {
+        let (tracked, security) = (connection.tracked().clone(), connection.security().clone());
+        let (window, window_bytes, frame_bytes) = if security.is_encrypted {
+            (Window::AwaitsRequest, WINDOW_MIN, WINDOW_MIN)
+        } else {
+            let bytes = tracked.grant_window();
+            (Window::Granted, bytes, (bytes / 4).clamp(FRAME_BYTES_MIN, FRAME_BYTES))
+        };
+        let handshake = h2::server::Builder::new()
+            .max_concurrent_streams(streams_max)
+            .max_pending_accept_reset_streams(64)
+            .max_header_list_size(16 << 10)
+            .max_frame_size(frame_bytes)
+            .initial_window_size(stream_window(window_bytes))
+            .initial_connection_window_size(window_bytes)
+            .handshake(connection);
+        let (http, router) = (handshake.await?, Arc::new(Router::new(routes, tracked.clone(), security)));
+        Ok(Self { http, window, tracked, router, logins: Logins::new(), keep_alive: KeepAlive::new(), tasks })
+    }
+
+    /// Like [`Self::run`], but closes a connection that does not authenticate in time. Its requests get their
+    /// responses first.
+    async fn run_with_login_deadline(&mut self) {
+        let tracked = self.tracked.clone();
+        for timeout in [login::TIMEOUT, login::CLOSE_TIMEOUT] {
+            tokio::select! {
+                biased;
+                () = self.run() => return,
+                () = login::missed(&tracked, timeout) => self.http.graceful_shutdown(),
+            }
+        }
+    }
+
+    /// Serves requests until the connection ends. Cancel safe.
+    async fn run(&mut self) {
+        let tracked = self.tracked.clone();
+        loop {
+            let awaits_authentication = self.window == Window::AwaitsAuthentication;
+            tokio::select! {
+                biased;
+                () = tracked.authenticated(), if awaits_authentication => {
+                    let bytes = tracked.grant_active_window();
+                    self.http.set_target_window_size(bytes);
+                    self.window = Window::AwaitsSettings(stream_window(bytes));
+                }
+                accepted = poll_fn(|cx| self.poll_accept(cx)) => match accepted {
+                    Some(Ok(accepted)) => self.start_request(accepted),
+                    Some(Err(error)) => return tracing::debug!(%error, "a connection failed"),
+                    None => return,
+                },
+            }
+        }
+    }
+
+    fn poll_accept(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Accepted, h2::Error>>> {
+        let accepted = self.http.poll_accept(cx);
+        if let (Poll::Pending, Window::AwaitsSettings(bytes)) = (&accepted, self.window)
+            && self.http.set_initial_window_size(bytes).is_ok()
+        {
+            self.window = Window::Granted;
+            return self.http.poll_accept(cx);
+        }
+        accepted
+    }
+
+    fn start_request(&mut self, (request, mut responder): Accepted) {
+        self.keep_alive.record_activity();
+        if self.window == Window::AwaitsRequest {
+            self.window = Window::AwaitsAuthentication;
+        }
+        let login = (!self.tracked.is_authenticated()).then(|| self.logins.admit(&request, &self.tracked));
+        if let Some(None) = login {
+            // This tells the client that nothing was processed, and gRPC libraries send the call again.
+            return responder.send_reset(h2::Reason::REFUSED_STREAM);
+        }
+        let (router, request) = (self.router.clone(), request.map(|body| RequestBody::new(body, &self.keep_alive)));
+        self.tasks.spawn("request", async move {
+            let call = async {
+                let _turn = match login.flatten() {
+                    Some(login) => Some(Box::pin(login.wait_for_turn()).await),
+                    None => None,
+                };
+                router.call(request).await
+            };
+            if let Err(error) = stream::respond(responder, call).await {
+                tracing::trace!(%error, "a response was not sent completely");
+            }
+        });
     }
 }

@@ -3,6 +3,12 @@
 pub(crate) mod bodies;
 pub(crate) mod connection;
 mod deadline;
+mod keep_alive;
+mod login;
 pub(crate) mod publish_decoder;
 pub(crate) mod queue;
+mod router;
+mod stream;
+#[cfg(test)]
+mod tests;
 pub(crate) mod too_large;

@@ -21,7 +21,6 @@ use std::{
 use busbar_proto::{batch::ChunkedBatch, limits::MESSAGE_BYTES_MAX, v1::PublishRequest};
 use bytes::{Buf, BufMut as _, Bytes, BytesMut};
 use http_body::Body;
-use hyper::body::Incoming;
 use parking_lot::Mutex;
 use prost::{
     DecodeError, Message as _,
@@ -30,7 +29,7 @@ use prost::{
 use tokio::time::Sleep;
 use tonic::{Code, Status, codegen::StdError};
 
-use super::bodies::MeteredRequestBody;
+use super::{bodies::MeteredRequestBody, stream::RequestBody};
 use crate::env::clock::deadline_after;
 
 /// The gRPC message prefix: a compression flag and the length.
@@ -163,7 +162,7 @@ impl DecodedPublish {
 }
 
 /// Decodes the requests of one publish stream.
-pub(crate) struct PublishDecoder<B = Incoming> {
+pub(crate) struct PublishDecoder<B = RequestBody> {
     body: MeteredRequestBody<B>,
     buffered: Buffered,
     /// The length of the next message, once its prefix is read.
