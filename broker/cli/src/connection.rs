@@ -2,16 +2,19 @@
 
 use std::time::Duration;
 
-use busbar_client::{Client, ClientError};
+use busbar_client::Client;
+
+use crate::credentials::Credentials;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Connects to the cluster through any of `servers` (comma-separated).
-pub(crate) async fn connect(servers: &str) -> Result<Client, ClientError> {
-    Client::builder().servers(servers).connect_timeout(CONNECT_TIMEOUT).build().await
+pub(crate) async fn connect(servers: &str, credentials: &Credentials) -> anyhow::Result<Client> {
+    Ok(credentials.apply(Client::builder().servers(servers).connect_timeout(CONNECT_TIMEOUT))?.build().await?)
 }
 
 /// Connects in order to check that one of `servers` responds. The connection and each request are limited to `timeout`.
-pub(crate) async fn probe(servers: &str, timeout: Duration) -> Result<Client, ClientError> {
-    Client::builder().servers(servers).connect_timeout(timeout).request_timeout(timeout).build().await
+pub(crate) async fn probe(servers: &str, credentials: &Credentials, timeout: Duration) -> anyhow::Result<Client> {
+    let builder = Client::builder().servers(servers).connect_timeout(timeout).request_timeout(timeout);
+    Ok(credentials.apply(builder)?.build().await?)
 }

@@ -10,8 +10,9 @@ use serde::Serialize;
 
 use crate::{
     connection,
+    credentials::Credentials,
     output::{self, Format, OutputArgs},
-    server::ServerArgs,
+    server::{ServerArgs, Target},
     units,
 };
 
@@ -55,11 +56,11 @@ struct Check {
 }
 
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
-    let servers = args.server.servers()?;
+    let Target { servers, credentials } = args.server.target()?;
     if args.ready {
-        return require_ready(&args, &servers).await;
+        return require_ready(&args, &servers, &credentials).await;
     }
-    connection::probe(&servers, args.timeout).await?;
+    connection::probe(&servers, &credentials, args.timeout).await?;
     let several = servers.contains(',');
     args.output.print(&Health { healthy: true, server: &servers }, |health| {
         format!("{}{} is responding", if several { "one of " } else { "" }, health.server)
@@ -68,9 +69,9 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 /// Asks all servers at once, and succeeds with the first one that is ready.
-async fn require_ready(args: &Args, servers: &str) -> anyhow::Result<ExitCode> {
+async fn require_ready(args: &Args, servers: &str, credentials: &Credentials) -> anyhow::Result<ExitCode> {
     let servers = servers.split(',').map(str::trim).filter(|server| !server.is_empty());
-    let mut responses: FuturesUnordered<_> = servers.map(|server| ask(args, server)).collect();
+    let mut responses: FuturesUnordered<_> = servers.map(|server| ask(args, server, credentials)).collect();
     let (mut unready, mut failure) = (None, anyhow::anyhow!("--server names no node"));
     while let Some(response) = responses.next().await {
         match response {
@@ -91,10 +92,11 @@ async fn require_ready(args: &Args, servers: &str) -> anyhow::Result<ExitCode> {
     bail!("{} is not ready:{}", readiness.server, readiness.checks.iter().filter_map(line).collect::<String>())
 }
 
-async fn ask(args: &Args, server: &str) -> anyhow::Result<Readiness> {
+async fn ask(args: &Args, server: &str, credentials: &Credentials) -> anyhow::Result<Readiness> {
     let address: Address = server.parse()?;
     let exclude: Vec<&str> = args.exclude.iter().map(String::as_str).collect();
-    let response = connection::probe(server, args.timeout).await?.monitoring().readiness(&address, &exclude).await?;
+    let client = connection::probe(server, credentials, args.timeout).await?;
+    let response = client.monitoring().readiness(&address, &exclude).await?;
     let checks = response.checks.into_iter().map(|check| {
         let reason = (!check.ok).then_some(check.reason);
         Check { name: check.name, ok: check.ok, reason }

@@ -6,11 +6,13 @@
 
 mod acl;
 mod availability;
+mod cert;
 mod cluster;
 mod completions;
 mod config_flags;
 mod connection;
 mod context;
+mod credentials;
 mod demo;
 mod dev;
 mod dlq;
@@ -20,6 +22,7 @@ mod health;
 mod log;
 mod output;
 mod policy;
+mod private_file;
 mod progress;
 mod publish;
 mod record;
@@ -86,6 +89,8 @@ enum Command {
     Dlq(dlq::Args),
     /// Allow and deny access to topics, groups and the cluster
     Acl(acl::Args),
+    /// Create the CAs and certificates of a secure cluster
+    Cert(cert::Args),
     /// Verify or dump the stored logs of a stopped node, or export its records
     Log(log::Args),
     /// Exit with 0 if a node responds
@@ -117,6 +122,7 @@ fn main() -> ExitCode {
         Command::Whoami(args) => block_on(user::whoami(args)),
         Command::Dlq(args) => block_on(dlq::run(args)),
         Command::Acl(args) => block_on(acl::run(args)),
+        Command::Cert(args) => cert::run(args),
         Command::Log(args) => log::run(args),
         Command::Health(args) => block_on(health::run(args)),
         Command::Demo(args) => block_on(demo::run(args)),

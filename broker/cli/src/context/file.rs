@@ -5,6 +5,8 @@
 //!
 //! [contexts.prod]
 //! server = "broker-1:7400,broker-2:7400"
+//! tls_ca = "/etc/busbar/ca.pem"
+//! token_file = "prod.token"
 //! ```
 //! Invariants: the file is replaced atomically, by one writer at a time, and only its owner can read it; keys of a
 //! context that this version does not know are kept; no message quotes a line of the file, which may hold secrets.
@@ -22,6 +24,7 @@ use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 
 use crate::{
+    credentials::Credentials,
     output::{UsageError, list},
     units,
 };
@@ -34,7 +37,21 @@ pub(crate) struct Context {
     /// As for `--server`.
     pub(crate) server: String,
     #[serde(flatten)]
+    pub(super) credentials: Credentials,
+    #[serde(flatten)]
     others: toml::Table,
+}
+
+impl Context {
+    /// Its credentials. A relative path in the file starts at the file's directory.
+    pub(crate) fn credentials(&self) -> Credentials {
+        self.credentials.clone().relative_to(&path().unwrap_or_default().with_file_name(""))
+    }
+
+    /// Whether all of `servers` (comma-separated) are addresses of this context.
+    pub(crate) fn has_all(&self, servers: &str) -> bool {
+        servers.split(',').all(|server| self.server.split(',').any(|own| own.trim() == server.trim()))
+    }
 }
 
 /// The content of the file. A misspelt `current` is refused, because commands would go to another cluster.
@@ -142,7 +159,7 @@ mod tests {
 
     use super::*;
 
-    const SAMPLE: &str = "current = \"a\"\n\n[contexts.a]\nserver = \"a:1\"\ntoken = \"secret\"\n";
+    const SAMPLE: &str = "current = \"a\"\n\n[contexts.a]\nserver = \"a:1\"\ntoken = \"secret\"\nlater = 1\n";
 
     fn add(path: &Path, name: String) {
         Contexts::update_at(path, |file| Ok(file.contexts.insert(name, Context::default()))).unwrap();

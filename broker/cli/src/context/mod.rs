@@ -2,10 +2,10 @@
 
 mod file;
 
-use std::process::ExitCode;
+use std::{path::PathBuf, process::ExitCode};
 
-use anyhow::bail;
-use busbar_client::Address;
+use anyhow::{Context as _, bail};
+use busbar_client::{Address, Client};
 use busbar_proto::TopicName;
 use clap::Subcommand;
 use serde::Serialize;
@@ -13,6 +13,7 @@ use serde_json::json;
 
 pub(crate) use self::file::Contexts;
 use crate::{
+    credentials::Credentials,
     output::{self, OutputArgs, Table},
     server::{CONTEXT_VARIABLE, SERVER_VARIABLE},
 };
@@ -25,7 +26,7 @@ pub(crate) struct Args {
 
 #[derive(Subcommand)]
 enum Command {
-    /// Save a cluster's addresses under a name
+    /// Save a cluster's addresses and credentials under a name
     Add(AddArgs),
     /// Make a context the current one, which commands use unless a flag or variable names a cluster
     Use(UseArgs),
@@ -48,11 +49,16 @@ struct AddArgs {
     /// Also make it the current context
     #[arg(long = "use")]
     make_current: bool,
-    /// If the context exists, change its addresses
+    /// If the context exists, change its addresses; new credentials replace all of its old ones
     #[arg(long)]
     force: bool,
+    /// Save the values of BUSBAR_TOKEN, BUSBAR_TLS_CA, BUSBAR_TLS_CERT and BUSBAR_TLS_KEY
+    #[arg(long)]
+    from_env: bool,
     #[command(flatten)]
     output: OutputArgs,
+    #[command(flatten)]
+    credentials: Credentials,
 }
 
 #[derive(clap::Args)]
@@ -88,12 +94,42 @@ struct ContextView {
     name: String,
     server: String,
     current: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    credentials: Option<CredentialsView>,
+}
+
+/// A context's credentials, without the token.
+#[derive(Serialize)]
+struct CredentialsView {
+    has_token: bool,
+    token_file: Option<PathBuf>,
+    tls: bool,
+    tls_ca: Option<PathBuf>,
+    tls_cert: Option<PathBuf>,
+    tls_key: Option<PathBuf>,
+}
+
+impl CredentialsView {
+    fn of(Credentials { token, token_file, tls, tls_ca, tls_cert, tls_key }: Credentials) -> Self {
+        let (has_token, tls) = (token.is_some() || token_file.is_some(), tls || tls_ca.is_some() || tls_cert.is_some());
+        Self { has_token, token_file, tls, tls_ca, tls_cert, tls_key }
+    }
+
+    fn summary(&self) -> String {
+        let kinds = [(self.tls, "TLS"), (self.tls_cert.is_some(), "certificate"), (self.has_token, "token")];
+        output::list(&kinds.iter().filter(|(has, _)| *has).map(|(_, kind)| kind).collect::<Vec<_>>())
+    }
 }
 
 impl ContextView {
     fn of(file: &Contexts, name: &str) -> anyhow::Result<Self> {
-        let server = file.get(name)?.server.clone();
-        Ok(Self { name: name.to_owned(), server, current: file.current.as_deref() == Some(name) })
+        let context = file.get(name)?;
+        Ok(Self {
+            name: name.to_owned(),
+            server: context.server.clone(),
+            current: file.current.as_deref() == Some(name),
+            credentials: Some(context.credentials()).filter(|saved| !saved.is_empty()).map(CredentialsView::of),
+        })
     }
 }
 
@@ -115,12 +151,19 @@ pub(crate) fn run(args: Args) -> anyhow::Result<ExitCode> {
 }
 
 fn add(args: AddArgs) -> anyhow::Result<()> {
-    let AddArgs { name, server, make_current, force, output } = args;
+    let AddArgs { name, server, make_current, force, from_env, output, credentials } = args;
+    let credentials = credentials_to_save(credentials, from_env)?;
     let added = Contexts::update(|file| {
         if !force && file.contexts.contains_key(&name) {
             bail!("the context {name:?} exists; --force changes its addresses");
         }
-        file.contexts.entry(name.clone()).or_default().server = server;
+        let context = file.contexts.entry(name.clone()).or_default();
+        if !credentials.is_empty() {
+            context.credentials = credentials;
+        } else if !context.credentials.is_empty() && !context.has_all(&server) {
+            output::diagnose("warning: the context keeps its credentials, which now go to the new addresses");
+        }
+        context.server = server;
         if make_current {
             file.current = Some(name.clone());
         }
@@ -134,6 +177,18 @@ fn add(args: AddArgs) -> anyhow::Result<()> {
         warn_if_overridden();
     }
     Ok(())
+}
+
+/// The credentials of `context add`, with paths that hold in any directory.
+fn credentials_to_save(flags: Credentials, from_env: bool) -> anyhow::Result<Credentials> {
+    let credentials = if from_env { flags.or(Credentials::from_environment()) } else { flags };
+    if credentials.is_empty() {
+        anyhow::ensure!(!from_env, "none of the variables that --from-env saves is set");
+        return Ok(credentials);
+    }
+    // This also keeps a token that was given in place of its file out of the context, where it would be shown.
+    credentials.apply(Client::builder()).map(drop)?;
+    Ok(credentials.relative_to(&std::env::current_dir().context("can't find the current directory")?))
 }
 
 fn make_current(args: UseArgs) -> anyhow::Result<()> {
@@ -189,9 +244,10 @@ fn remove(args: RemoveArgs) -> anyhow::Result<()> {
 }
 
 fn table(contexts: &[ContextView]) -> String {
-    let mut table = Table::new(["context", "server", "current"]);
-    for ContextView { name, server, current } in contexts {
-        table.row([name.clone(), server.clone(), if *current { "yes" } else { "" }.to_owned()]);
+    let mut table = Table::new(["context", "server", "current", "credentials"]);
+    for ContextView { name, server, current, credentials } in contexts {
+        let credentials = credentials.as_ref().map(CredentialsView::summary).unwrap_or_default();
+        table.row([name.clone(), server.clone(), if *current { "yes" } else { "" }.to_owned(), credentials]);
     }
     table.to_string()
 }

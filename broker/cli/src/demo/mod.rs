@@ -17,6 +17,7 @@ use rustix::process::Signal;
 
 use crate::{
     connection,
+    credentials::Credentials,
     dev::{self, Layout, LocalCluster, Options, Ports},
     output::{self, Format, OutputArgs},
     signals::ShutdownSignals,
@@ -56,7 +57,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     let dir = tempfile::Builder::new().prefix("busbar-demo-").tempdir()?;
     let layout = Layout::at(dir.path())?;
     let ports = Ports::first_free(args.base_port, NODES)?;
-    let mut cluster = LocalCluster::claim(&layout)?.start(Options { nodes: NODES, ports, ephemeral: true }).await?;
+    let options = Options { nodes: NODES, ports, ephemeral: true, secure: false };
+    let mut cluster = LocalCluster::claim(&layout)?.start(options).await?;
     let format = args.output.format;
     let outcome = tokio::select! {
         biased;
@@ -76,7 +78,7 @@ async fn run_scenario(args: &Args, layout: &Layout, cluster: &mut LocalCluster) 
     let progress = Progress::new(args.output.format);
     progress.print(format_args!("started {NODES} brokers, each a process with its own data directory"));
     cluster.ready().await?;
-    let client = connection::connect(&cluster.file().servers()).await?;
+    let client = connection::connect(&cluster.file().servers(), &Credentials::default()).await?;
     let options = TopicOptions {
         partitions: 1,
         replicas: u32::from(NODES),

@@ -22,6 +22,9 @@ pub(crate) struct ClusterFile {
     pub(super) base_port: u16,
     /// Whether the directory is removed when the cluster stops.
     pub(super) ephemeral: bool,
+    /// Whether the nodes require TLS and credentials.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub(super) secure: bool,
 }
 
 /// One node of a local cluster.
@@ -54,7 +57,7 @@ impl ClusterFile {
             removed: false,
         };
         let nodes = (1..=u64::from(count)).map(entry).collect();
-        Self { nodes, supervisor: std::process::id(), base_port: ports.base(), ephemeral }
+        Self { nodes, supervisor: std::process::id(), base_port: ports.base(), ephemeral, secure: false }
     }
 
     /// Reads the cluster file; `None` if the directory has none.

@@ -12,7 +12,7 @@ use super::{
     cluster_file::{ClusterFile, Lock, NodeEntry},
     local,
     process::{self, Process},
-    ready,
+    ready, secure,
 };
 use crate::output::{OutputArgs, Table};
 
@@ -25,6 +25,8 @@ const REMOVED: &str = "removed";
 struct Status {
     /// The pid of the running `dev up`; `null` if there is none.
     supervisor: Option<u32>,
+    /// Whether the nodes require TLS and credentials.
+    secure: bool,
     nodes: Vec<NodeStatus>,
 }
 
@@ -39,17 +41,18 @@ struct NodeStatus {
 pub(super) async fn status(layout: &Layout, output: OutputArgs) -> anyhow::Result<ExitCode> {
     let file = ClusterFile::load(layout)?;
     let supervisor = supervisor(layout, &file)?.map(|process| process.pid);
+    let (secure, credentials) = (file.secure, &secure::credentials(layout, &file));
     let nodes = file.nodes.into_iter().map(|entry| async move {
         let state = match Process::of_node(layout, entry.id, entry.pid) {
             None if entry.removed => REMOVED,
             None => STOPPED,
-            Some(_) if ready::responds(&entry).await => "running",
+            Some(_) if ready::responds(&entry, credentials).await => "running",
             Some(_) => "not answering",
         };
         NodeStatus { entry, state }
     });
     let nodes = futures::future::join_all(nodes).await;
-    output.print(&Status { supervisor, nodes }, |status| {
+    output.print(&Status { supervisor, secure, nodes }, |status| {
         let mut table = Table::new(["node", "address", "pid", "state"]);
         for NodeStatus { entry, state } in &status.nodes {
             let pid = entry.pid.filter(|_| ![STOPPED, REMOVED].contains(state));
@@ -107,10 +110,11 @@ pub(crate) async fn start_node(layout: &Layout, id: u64) -> anyhow::Result<u32> 
     let child = process::spawn_node(layout, id, file.members().count())?;
     ClusterFile::set_pid(layout, id, child.id())?;
     let process = process::just_started(id, child.id())?;
+    let credentials = secure::credentials(layout, &file);
     tokio::select! {
         biased;
         exited = process::fail_on_exit(layout, id, &process) => match exited? {},
-        responded = ready::wait_for_response(node) => responded?,
+        responded = ready::wait_for_response(node, &credentials) => responded?,
     }
     Ok(process.pid)
 }

@@ -3,8 +3,8 @@
 //! ```text
 //! DIR/cluster.json       nodes and their processes         DIR/up.lock       held while `dev up` runs
 //! DIR/node-1/node.toml   configuration                     DIR/cluster.lock  held while cluster.json changes
-//! DIR/node-1/data/       data directory
-//! DIR/node-1/log.txt     the process's output
+//! DIR/node-1/data/       data directory                    DIR/certs/        with --secure: the certificates
+//! DIR/node-1/log.txt     the process's output              DIR/admin.env     with --secure: the admin's variables
 //! ```
 
 use std::{
@@ -15,7 +15,8 @@ use std::{
 
 use anyhow::{Context, bail};
 
-use super::cluster_file::NodeEntry;
+use super::cluster_file::{ClusterFile, NodeEntry};
+use crate::cert::CertDir;
 
 /// The default client port of node 1. The other nodes follow.
 pub(crate) const BASE_PORT_DEFAULT: u16 = 7400;
@@ -67,8 +68,20 @@ impl Layout {
         self.dir.join("up.lock")
     }
 
+    pub(super) fn certificates(&self) -> CertDir {
+        CertDir::at(self.dir.join("certs"))
+    }
+
+    pub(super) fn admin_env(&self) -> PathBuf {
+        self.dir.join("admin.env")
+    }
+
+    pub(super) fn node_name(id: u64) -> String {
+        format!("node-{id}")
+    }
+
     fn node_dir(&self, id: u64) -> PathBuf {
-        self.dir.join(format!("node-{id}"))
+        self.dir.join(Self::node_name(id))
     }
 
     pub(super) fn node_config(&self, id: u64) -> PathBuf {
@@ -84,18 +97,18 @@ impl Layout {
     }
 
     /// Creates the directories and configuration files of the nodes.
-    pub(super) fn write_configs(&self, nodes: &[NodeEntry]) -> anyhow::Result<()> {
-        for node in nodes {
+    pub(super) fn write_configs(&self, cluster: &ClusterFile) -> anyhow::Result<()> {
+        for node in &cluster.nodes {
             let dir = self.node_dir(node.id);
             fs::create_dir_all(&dir).with_context(|| format!("can't create the directory {}", dir.display()))?;
             let path = self.node_config(node.id);
-            fs::write(&path, self.config_text(node, nodes))
+            fs::write(&path, self.config_text(node, cluster))
                 .with_context(|| format!("can't write {}", path.display()))?;
         }
         Ok(())
     }
 
-    fn config_text(&self, node: &NodeEntry, nodes: &[NodeEntry]) -> String {
+    fn config_text(&self, node: &NodeEntry, cluster: &ClusterFile) -> String {
         let NodeEntry { id, address, peer_address: peer, .. } = node;
         // A path may contain quotes and backslashes, so let the TOML writer escape it.
         let data = toml::Value::String(self.node_data(*id).display().to_string());
@@ -105,10 +118,13 @@ impl Layout {
              [listen]\naddress = \"{address}\"\npeer_address = \"{peer}\"\nhttp_address = \"{http}\"\n\n\
              [cluster]\nname = \"{CLUSTER_NAME}\"\n"
         );
-        for NodeEntry { id, address, peer_address: peer, .. } in nodes {
+        for NodeEntry { id, address, peer_address: peer, .. } in &cluster.nodes {
             text.push_str(&format!(
                 "\n[[cluster.initial_nodes]]\nid = {id}\naddress = \"{address}\"\npeer_address = \"{peer}\"\n"
             ));
+        }
+        if cluster.secure {
+            text.push_str(&format!("\n{}", self.certificates().node_config(&Self::node_name(*id))));
         }
         text
     }
@@ -194,15 +210,16 @@ impl Ports {
 mod tests {
     use busbar_broker::config::Config;
 
-    use super::{super::ClusterFile, *};
+    use super::*;
 
     #[test]
     fn the_written_configuration_is_valid() {
         let dir = tempfile::tempdir().unwrap();
         let layout = Layout::at(&dir.path().join("a \"quoted\" directory")).unwrap();
         let ports = Ports::from_base(17_400).unwrap();
-        let nodes = ClusterFile::new(&layout, ports, 3, false).nodes;
-        layout.write_configs(&nodes).unwrap();
+        let cluster = ClusterFile::new(&layout, ports, 3, false);
+        layout.write_configs(&cluster).unwrap();
+        let nodes = cluster.nodes;
         for id in 1..=3 {
             let config = Config::load(Some(&layout.node_config(id)), std::iter::empty(), &[]).unwrap();
             assert_eq!(config.node.id, Some(id));

@@ -11,8 +11,9 @@ use super::{
     cluster_file::{ClusterFile, Lock, NodeEntry},
     layout::{Layout, Ports},
     process::{self, Process},
-    ready,
+    ready, secure,
 };
+use crate::credentials::Credentials;
 
 /// The options for starting a local cluster.
 pub(crate) struct Options {
@@ -20,6 +21,8 @@ pub(crate) struct Options {
     pub(crate) ports: Ports,
     /// Whether the directory is removed at the end. It is only recorded here, for `dev down`.
     pub(crate) ephemeral: bool,
+    /// Require TLS and credentials. A cluster that has done so once always does.
+    pub(crate) secure: bool,
 }
 
 /// A node whose process has exited.
@@ -32,6 +35,7 @@ pub(crate) struct Exited {
 pub(crate) struct LocalCluster {
     layout: Layout,
     file: ClusterFile,
+    credentials: Credentials,
     children: JoinSet<std::io::Result<Exited>>,
     _up: Lock,
 }
@@ -58,12 +62,17 @@ impl LocalCluster {
         &self.file
     }
 
-    /// Waits until the cluster has formed. If a node exits first, fails with the end of its log.
+    /// Waits until the cluster has formed and, if it is secure, has its admin. If a node exits first, fails with the
+    /// end of its log.
     pub(crate) async fn ready(&mut self) -> anyhow::Result<()> {
         loop {
-            let Self { layout, file, children, .. } = self;
+            let Self { layout, file, credentials, children, .. } = self;
+            let formed = async {
+                ready::cluster_formed(file, credentials).await?;
+                if file.secure { secure::write_admin_env(layout, file).await } else { Ok(()) }
+            };
             let Exited { node, status } = tokio::select! {
-                formed = ready::cluster_formed(file) => return formed,
+                formed = formed => return formed,
                 Some(exit) = children.join_next() => exit.context("can't watch a node")?.context("can't await a node")?,
             };
             let (log, tail) = (layout.node_log(node), process::log_tail(layout, node));
@@ -76,7 +85,7 @@ impl LocalCluster {
 
     /// Checks whether an exited node was removed from the cluster, and records that if so.
     pub(crate) async fn record_if_removed(&mut self, node: u64) -> anyhow::Result<bool> {
-        if !ready::was_removed(&self.file, node).await {
+        if !ready::was_removed(&self.file, &self.credentials, node).await {
             return Ok(false);
         }
         ClusterFile::set_removed(&self.layout, node)?;
@@ -118,10 +127,15 @@ impl Claim {
     /// Starts the nodes without waiting for them to respond. On failure, kills those already started.
     pub(crate) async fn start(self, options: Options) -> anyhow::Result<LocalCluster> {
         let Self { layout, lock, earlier } = self;
-        let Options { nodes, ports, ephemeral } = options;
+        let Options { nodes, ports, ephemeral, secure } = options;
         ports.check_free(nodes)?;
         let mut file = ClusterFile::new(&layout, ports, nodes, ephemeral);
-        layout.write_configs(&file.nodes)?;
+        // `admin.env` still tells after `cluster.json` was removed as damaged.
+        file.secure = secure || earlier.as_ref().map_or_else(|| layout.admin_env().exists(), |file| file.secure);
+        if file.secure {
+            secure::issue_certificates(&layout, &file)?;
+        }
+        layout.write_configs(&file)?;
         let removed = |id| earlier.iter().flat_map(|file| &file.nodes).any(|node| node.id == id && node.removed);
         file.nodes.iter_mut().for_each(|node| node.removed = removed(node.id));
         file.store(&layout)?;
@@ -132,7 +146,7 @@ impl Claim {
             stop_nodes(&layout, Signal::KILL).await?;
             return Err(error);
         }
-        Ok(LocalCluster { layout, file, children, _up: lock })
+        Ok(LocalCluster { credentials: secure::credentials(&layout, &file), layout, file, children, _up: lock })
     }
 }
 

@@ -6,6 +6,7 @@
 //! | `cluster_file` | `cluster.json`: the nodes and their process ids |
 //! | `process` | starting, finding, signalling and awaiting a node's process |
 //! | `ready` | waiting until nodes respond and have formed a cluster |
+//! | `secure` | the certificates and the admin user of `dev up --secure` |
 //! | `local` | the supervised cluster that `dev up` and `demo` run |
 //! | `commands` | `status`, `stop`, `start` and `down`, from another terminal |
 //!
@@ -18,6 +19,7 @@ mod layout;
 mod local;
 mod process;
 mod ready;
+mod secure;
 mod up;
 
 use std::{path::PathBuf, process::ExitCode};

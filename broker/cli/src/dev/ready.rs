@@ -6,7 +6,7 @@ use std::{collections::HashSet, time::Duration};
 use anyhow::bail;
 
 use super::cluster_file::{ClusterFile, NodeEntry};
-use crate::connection;
+use crate::{connection, credentials::Credentials};
 
 /// How long a cluster may take to form, with cold disks and few cores.
 const READY_TIMEOUT: Duration = Duration::from_secs(60);
@@ -19,14 +19,14 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const OPERATOR_CHECKS: &[&str] = &["restore", "conflict", "disk", "draining"];
 
 /// Whether a node responds now.
-pub(super) async fn responds(node: &NodeEntry) -> bool {
-    connection::probe(&node.address, REQUEST_TIMEOUT).await.is_ok()
+pub(super) async fn responds(node: &NodeEntry, credentials: &Credentials) -> bool {
+    connection::probe(&node.address, credentials, REQUEST_TIMEOUT).await.is_ok()
 }
 
 /// Waits until a node responds. Cancel safe.
-pub(super) async fn wait_for_response(node: &NodeEntry) -> anyhow::Result<()> {
+pub(super) async fn wait_for_response(node: &NodeEntry, credentials: &Credentials) -> anyhow::Result<()> {
     let poll = async {
-        while !responds(node).await {
+        while !responds(node, credentials).await {
             tokio::time::sleep(POLL).await;
         }
     };
@@ -41,25 +41,35 @@ pub(super) async fn wait_for_response(node: &NodeEntry) -> anyhow::Result<()> {
 }
 
 /// Waits until every node is ready and sees all the others. Cancel safe.
-pub(super) async fn cluster_formed(cluster: &ClusterFile) -> anyhow::Result<()> {
-    let mut missing = String::from("no node was polled yet");
-    let poll = async {
-        for node in cluster.members() {
-            while let Err(reason) = sees_all(node, cluster).await {
-                missing = crate::output::explain(&reason);
-                tokio::time::sleep(POLL).await;
-            }
-        }
-    };
-    if tokio::time::timeout(READY_TIMEOUT, poll).await.is_err() {
-        bail!("the cluster has not formed after {READY_TIMEOUT:?} ({missing}): see the nodes' logs");
+pub(super) async fn cluster_formed(cluster: &ClusterFile, credentials: &Credentials) -> anyhow::Result<()> {
+    for node in cluster.members() {
+        retry("the cluster has not formed", || sees_all(node, cluster, credentials)).await?;
     }
     Ok(())
 }
 
+/// Repeats a step of a cluster's start until it succeeds. The error has `failure` and the last cause. Cancel safe.
+pub(super) async fn retry<T, F>(failure: &str, step: impl Fn() -> F) -> anyhow::Result<T>
+where
+    F: Future<Output = anyhow::Result<T>>,
+{
+    let mut cause = String::from("no response");
+    let poll = async {
+        loop {
+            match step().await {
+                Ok(done) => return done,
+                Err(error) => cause = crate::output::explain(&error),
+            }
+            tokio::time::sleep(POLL).await;
+        }
+    };
+    let done = tokio::time::timeout(READY_TIMEOUT, poll).await;
+    done.or_else(|_| bail!("{failure} after {READY_TIMEOUT:?} ({cause}): see the nodes' logs"))
+}
+
 /// Checks that `node` sees the whole cluster. The error says what is missing.
-async fn sees_all(node: &NodeEntry, cluster: &ClusterFile) -> anyhow::Result<()> {
-    let client = connection::probe(&node.address, REQUEST_TIMEOUT).await?;
+async fn sees_all(node: &NodeEntry, cluster: &ClusterFile, credentials: &Credentials) -> anyhow::Result<()> {
+    let client = connection::probe(&node.address, credentials, REQUEST_TIMEOUT).await?;
     let readiness = client.monitoring().readiness(&node.address.parse()?, OPERATOR_CHECKS).await?;
     if let Some(check) = readiness.checks.iter().find(|check| !check.ok) {
         bail!("node {} is not ready: {}", node.id, check.reason);
@@ -77,11 +87,11 @@ async fn sees_all(node: &NodeEntry, cluster: &ClusterFile) -> anyhow::Result<()>
 
 /// Asks the other nodes whether the node `id` is absent from the cluster. Polls until one of them knows, and returns
 /// false after [`REMOVAL_TIMEOUT`]. Cancel safe.
-pub(super) async fn was_removed(cluster: &ClusterFile, id: u64) -> bool {
+pub(super) async fn was_removed(cluster: &ClusterFile, credentials: &Credentials, id: u64) -> bool {
     let ask = async {
         loop {
             for node in cluster.members().filter(|node| node.id != id) {
-                if let Ok(known) = knows(node, id).await {
+                if let Ok(known) = knows(node, credentials, id).await {
                     return !known;
                 }
             }
@@ -91,8 +101,9 @@ pub(super) async fn was_removed(cluster: &ClusterFile, id: u64) -> bool {
     tokio::time::timeout(REMOVAL_TIMEOUT, ask).await.unwrap_or(false)
 }
 
-async fn knows(node: &NodeEntry, id: u64) -> anyhow::Result<bool> {
-    let state = connection::probe(&node.address, REQUEST_TIMEOUT).await?.admin().describe_cluster().await?;
+async fn knows(node: &NodeEntry, credentials: &Credentials, id: u64) -> anyhow::Result<bool> {
+    let state =
+        connection::probe(&node.address, credentials, REQUEST_TIMEOUT).await?.admin().describe_cluster().await?;
     if state.catalog_leader == 0 {
         bail!("node {} knows no catalog leader", node.id);
     }

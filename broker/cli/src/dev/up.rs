@@ -31,6 +31,9 @@ pub(crate) struct Args {
     /// Use a temporary directory and remove it on exit
     #[arg(long, conflicts_with = "dir")]
     ephemeral: bool,
+    /// Require TLS and credentials, also at later starts; `. DIR/admin.env` makes a shell's commands those of the admin
+    #[arg(long)]
+    secure: bool,
     #[command(flatten)]
     dir: DirArgs,
     #[command(flatten)]
@@ -43,6 +46,9 @@ struct Up<'a> {
     ready: bool,
     dir: &'a std::path::Path,
     nodes: &'a [NodeEntry],
+    /// The file with the admin's variables, if the cluster is secure.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    admin_env: Option<std::path::PathBuf>,
 }
 
 pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
@@ -55,7 +61,7 @@ pub(super) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     };
     let claim = LocalCluster::claim(&layout)?;
     let (ports, nodes) = plan(claim.earlier()?, args.base_port, args.nodes)?;
-    let mut cluster = claim.start(Options { nodes, ports, ephemeral: args.ephemeral }).await?;
+    let mut cluster = claim.start(Options { nodes, ports, ephemeral: args.ephemeral, secure: args.secure }).await?;
     let outcome = supervise(&mut cluster, &layout, args.output.format, &mut signals).await;
     let stopped = tokio::select! {
         stopped = cluster.stop(Signal::TERM) => stopped,
@@ -98,9 +104,13 @@ async fn supervise(
         () = signals.next() => return Ok(()),
         ready = cluster.ready() => ready?,
     }
+    let admin_env = cluster.file().secure.then(|| layout.admin_env());
+    if let (Format::Text, Some(path)) = (format, &admin_env) {
+        output::diagnose(format_args!("the cluster is secure; for the admin's credentials, run: . {}", path.display()));
+    }
     match format {
         Format::Text => output::line("ready")?,
-        Format::Json => output::json(&Up { ready: true, dir: layout.dir(), nodes: &nodes })?,
+        Format::Json => output::json(&Up { ready: true, dir: layout.dir(), nodes: &nodes, admin_env })?,
     }
     loop {
         tokio::select! {
