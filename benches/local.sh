@@ -1,17 +1,34 @@
 #!/bin/sh
 # busbar-bench against a fresh local three-node cluster, which is removed afterwards. `make bench` calls it.
-#   benches/local.sh [busbar-bench options]
+#   benches/local.sh [--secure] [busbar-bench options]
+# With --secure, all ports use TLS, and the load comes from a user whose ACL rules allow only topics named bench*.
 set -eu
 
 bin="${CARGO_TARGET_DIR:-target}/release"
 port=17600
-out=$(mktemp)
-"$bin/busbar" dev up -n 3 --ephemeral --base-port "$port" >"$out" &
-up=$!
-trap 'kill "$up" 2>/dev/null; wait "$up" || true; rm -f "$out"' EXIT
+secure=""
+if [ "${1:-}" = --secure ]; then
+    secure=$1
+    shift
+fi
+unset BUSBAR_TOKEN BUSBAR_TLS_CA BUSBAR_TLS_CERT BUSBAR_TLS_KEY
 
-until grep -q '^ready$' "$out"; do
+dir=$(mktemp -d)
+: >"$dir/out"
+"$bin/busbar" dev up -n 3 --dir "$dir/cluster" --base-port "$port" ${secure:+"$secure"} >"$dir/out" &
+up=$!
+trap 'kill "$up" 2>/dev/null; wait "$up" || true; rm -rf "$dir"' EXIT
+trap 'exit 1' INT TERM
+
+until grep -q '^ready$' "$dir/out"; do
     kill -0 "$up" 2>/dev/null || exit 1
     sleep 0.2
 done
+if [ -n "$secure" ]; then
+    # shellcheck source=/dev/null
+    . "$dir/cluster/admin.env"
+    "$bin/busbar" acl allow bench --manage 'bench*' --publish 'bench*' --subscribe 'bench*' --monitor >/dev/null
+    user=$("$bin/busbar" user create bench -o json)
+    BUSBAR_TOKEN=$(echo "$user" | sed 's/.*"token":"\([^"]*\)".*/\1/')
+fi
 "$bin/busbar-bench" --server "127.0.0.1:$port" "$@"

@@ -12,7 +12,7 @@
 //!
 //! | module | contents |
 //! |---|---|
-//! | [`options`] | the command line |
+//! | [`options`], [`credentials`] | the command line |
 //! | [`clock`] | the run's clock, precise timers, CPU time |
 //! | [`schedule`] | when each record is due, and the phases |
 //! | [`payload`] | the contents of a record |
@@ -26,6 +26,7 @@
 //! | [`report`] | the printed output |
 
 pub(crate) mod clock;
+pub(crate) mod credentials;
 pub(crate) mod lanes;
 pub(crate) mod ledger;
 pub(crate) mod meter;

@@ -9,7 +9,7 @@ use busbar_proto::limits::BATCH_BYTES_DEFAULT;
 use clap::{Parser, ValueEnum};
 use serde::Serialize;
 
-use super::payload::HEADER_BYTES;
+use super::{credentials::Credentials, payload::HEADER_BYTES};
 
 /// The upper bound of `--size`: the largest batch that a topic can be configured to accept.
 pub(crate) const SIZE_MAX: i64 = busbar_proto::limits::BATCH_BYTES_MAX as i64;
@@ -127,6 +127,9 @@ pub(crate) struct Options {
     /// Send records to the partitions round-robin, instead of letting the client choose
     #[arg(long, conflicts_with = "keyed")]
     pub(crate) even: bool,
+
+    #[command(flatten)]
+    pub(crate) credentials: Credentials,
 }
 
 /// The broker under test.

@@ -11,6 +11,7 @@ use clap::{Args, ValueEnum};
 
 use super::grid::{Cell, Size};
 use crate::load::{
+    credentials::Credentials,
     options::{
         BUFFER_BYTES_DEFAULT, BUFFER_BYTES_MAX, BUFFER_BYTES_MIN, Compression, Durability, Options as Load, Output,
         PARTITIONS_MAX, REPLICAS_MAX, SERVERS_DEFAULT, SIZE_MAX, TargetKind, WORKERS_MAX, duration, positive_duration,
@@ -97,6 +98,8 @@ pub(crate) struct Options {
     /// Directory for matrix.md, matrix.json and the plots; created if missing
     #[arg(long, default_value = "matrix", value_name = "DIR")]
     pub(super) out: PathBuf,
+    #[command(flatten)]
+    credentials: Credentials,
 }
 
 /// How records are assigned to partitions.
@@ -140,6 +143,7 @@ impl Options {
             nats_unacknowledged: 5_000,
             keyed: false,
             even: self.spread == Spread::Even,
+            credentials: self.credentials.clone(),
         }
     }
 }

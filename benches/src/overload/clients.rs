@@ -6,6 +6,8 @@ use anyhow::{Context as _, ensure};
 use serde::{Deserialize, Serialize};
 use tokio::{process::Command, time::timeout};
 
+use crate::load::credentials;
+
 /// Time to connect and warm up the disks before measuring.
 const WARM_UP: Duration = Duration::from_secs(2);
 /// Time after measuring to read all acknowledged records.
@@ -89,6 +91,10 @@ impl Run<'_> {
         }
         if let Some(rate) = rate {
             command.args(["--rate", &rate.to_string()]);
+        }
+        // The cluster is open, whatever credentials the user has for another.
+        for variable in credentials::VARIABLES {
+            command.env_remove(variable);
         }
         command.stdin(Stdio::null()).kill_on_drop(true);
         let ended = timeout(WARM_UP + duration + DRAIN + SLACK, command.output()).await;

@@ -59,7 +59,7 @@ async fn run_phases(
     options: &Options,
     print: &mut (dyn FnMut(&str) + Send),
 ) -> anyhow::Result<Report> {
-    let client = Client::connect(cluster.servers()).await?;
+    let client = Client::builder().servers(cluster.servers()).without_environment().build().await?;
     let nodes: Vec<String> = cluster.addresses().map(str::to_owned).collect();
     let none = HostileCounts { sleepers: 0, knocks: 0, drips: 0 };
     let &Options { times, sleepers, knocks, drips, .. } = options;
