@@ -5,6 +5,7 @@ SHELL := /bin/sh
 # Read when a recipe runs, not when make starts: `deps` may have changed what it finds.
 ENV := . ./.ci/env
 CARGO := $(ENV); cargo
+RUFF := busbar-python -m ruff
 PACKAGES := $(if $(P),--package $(P),--workspace)
 
 .DEFAULT_GOAL := help
@@ -33,6 +34,7 @@ check: lint ## format, lints and the quick tests (P=crate: that crate, with all 
 lint: deps ## format and lints; never writes to the tree
 	$(CARGO) fmt $(if $(P),--package $(P),--all) --check
 	$(CARGO) clippy --locked $(PACKAGES) --all-targets -- -D warnings
+	$(ENV); $(RUFF) format --no-cache --quiet --check tests/python && $(RUFF) check --no-cache --quiet tests/python
 
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
 test: lint build ## lints, documentation, and every test but the long ones of `soak`
@@ -46,6 +48,7 @@ test: lint build ## lints, documentation, and every test but the long ones of `s
 fix: deps ## format and apply clippy's suggestions
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
+	$(ENV); $(RUFF) format --no-cache --quiet tests/python
 
 compat: build ## against the last release: public API, old and new clients and brokers, a rolling upgrade
 	@.ci/deps compat
@@ -63,7 +66,7 @@ installcheck: dist ## try the tarball, the Debian package, the packaged crates a
 deny: ## check the dependencies' licences, sources and bans against deny.toml (needs cargo-deny)
 	cargo deny --locked check bans licenses sources
 
-bench: build ## a local three-node cluster under full load for 10 s (ARGS: options of busbar-bench)
+bench: build ## a local three-node cluster under full load for 10 s (ARGS: --secure, then options of busbar-bench)
 	@$(ENV); benches/local.sh $(ARGS)
 
 soak: deps build ## HOURS=8 of simulated and real clusters under faults, then the other long tests; writes soak.md
