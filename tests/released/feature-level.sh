@@ -75,6 +75,17 @@ eventually "$old" topic describe mixed --server "$(address 3)"
 "$old" pub t --partition 0 during
 start "$new" 1 --node.rack rack1
 
+# Old and new nodes call each other for a client. These groups are in several shards, so both versions lead some.
+for n in 1 3; do
+    for group in a b c d e f; do
+        "$new" sub t --group $group --from earliest -n 1 >/dev/null
+        for call in "describe $group" list "reset $group --to earliest" "delete $group"; do
+            # shellcheck disable=SC2086
+            "$new" group $call --server "$(address $n)" >"$dir/said" 2>&1 || fail "group $call: $(cat "$dir/said")"
+        done
+    done
+done
+
 stop 3
 start "$new" 3 --node.rack rack3
 eventually "$new" topic set t --partitions 3

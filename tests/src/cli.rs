@@ -13,7 +13,7 @@ use tokio::{
     process::{Child, ChildStderr, ChildStdin, Command},
 };
 
-use crate::{node::busbar, wait::within};
+use crate::{node::busbar, secure::Credentials, wait::within};
 
 /// Timeout for a command that exits by itself.
 const COMMAND_LIMIT: Duration = Duration::from_secs(90);
@@ -88,11 +88,14 @@ pub async fn run(arguments: &[&str]) -> anyhow::Result<CommandOutput> {
 /// # Errors
 /// As [`run`].
 pub async fn run_with_input(arguments: &[&str], input: impl AsRef<[u8]>) -> anyhow::Result<CommandOutput> {
-    let mut child = command(arguments).stdin(Stdio::piped()).spawn()?;
+    feed(command(arguments), &arguments.join(" "), input.as_ref().to_owned()).await
+}
+
+async fn feed(mut command: Command, name: &str, input: Vec<u8>) -> anyhow::Result<CommandOutput> {
+    let mut child = command.stdin(Stdio::piped()).spawn()?;
     let mut stdin = child.stdin.take().context("no stdin")?;
-    let input = input.as_ref().to_owned();
     let writing = tokio::spawn(async move { stdin.write_all(&input).await });
-    let ran = wait_for_output(child, &arguments.join(" ")).await?;
+    let ran = wait_for_output(child, name).await?;
     // A command may exit without reading all its input. Only its exit code matters then.
     drop(writing.await?);
     Ok(ran)
@@ -111,12 +114,19 @@ pub async fn wait_for_output(child: Child, name: &str) -> anyhow::Result<Command
 #[derive(Clone, Debug)]
 pub struct Busbar {
     servers: String,
+    credentials: Credentials,
 }
 
 impl Busbar {
     /// Every command gets `--server` with these addresses.
     pub fn new(servers: String) -> Self {
-        Self { servers }
+        Self { servers, credentials: Credentials::default() }
+    }
+
+    /// Every command also gets these credentials, in its environment.
+    #[must_use]
+    pub fn with(&self, credentials: Credentials) -> Self {
+        Self { servers: self.servers.clone(), credentials }
     }
 
     /// As [`run`].
@@ -124,7 +134,7 @@ impl Busbar {
     /// # Errors
     /// As [`run`].
     pub async fn run(&self, arguments: &[&str]) -> anyhow::Result<CommandOutput> {
-        run(&self.with_server(arguments)).await
+        wait_for_output(self.command(arguments).spawn()?, &arguments.join(" ")).await
     }
 
     /// As [`run_with_input`].
@@ -132,7 +142,7 @@ impl Busbar {
     /// # Errors
     /// As [`run`].
     pub async fn run_with_input(&self, arguments: &[&str], input: &[u8]) -> anyhow::Result<CommandOutput> {
-        run_with_input(&self.with_server(arguments), input).await
+        feed(self.command(arguments), &arguments.join(" "), input.to_owned()).await
     }
 
     /// Runs a command and returns its stdout.
@@ -148,13 +158,15 @@ impl Busbar {
     /// # Errors
     /// The command can't start.
     pub fn start(&self, arguments: &[&str]) -> anyhow::Result<Running> {
-        let mut child = command(&self.with_server(arguments)).stdin(Stdio::piped()).spawn()?;
+        let mut child = self.command(arguments).stdin(Stdio::piped()).spawn()?;
         let (stdin, stderr) = (child.stdin.take(), child.stderr.take().context("no stderr")?);
         Ok(Running { child, stdin, stderr: BufReader::new(stderr), stderr_so_far: String::new() })
     }
 
-    fn with_server<'a>(&'a self, arguments: &[&'a str]) -> Vec<&'a str> {
-        [arguments, &["--server", &self.servers]].concat()
+    fn command(&self, arguments: &[&str]) -> Command {
+        let mut command = command(arguments);
+        command.args(["--server", &self.servers]).envs(self.credentials.variables());
+        command
     }
 }
 

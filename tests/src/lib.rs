@@ -6,6 +6,7 @@
 //! | [`node`] | one such process, its directory and its ports |
 //! | [`relocate`] | changing the addresses of stopped nodes, and replacing them |
 //! | [`rot`] | corruption of a stopped node's files |
+//! | [`secure`] | the certificates of a secure cluster, and credentials for it |
 //! | [`cli`] | running the `busbar` command and capturing its output |
 //! | [`groups`] | consumer group members that use the RPCs directly |
 //! | [`hostile`] | clients that never finish a request or never read a response |
@@ -27,6 +28,7 @@ mod ports;
 pub mod process;
 pub mod relocate;
 pub mod rot;
+pub mod secure;
 pub mod verify;
 pub mod wait;
 pub mod wire;

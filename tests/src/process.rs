@@ -14,6 +14,7 @@ use tempfile::TempDir;
 
 use crate::{
     node::{ServerNode, free_addresses},
+    secure::{Certificates, Credentials},
     wait::eventually,
 };
 
@@ -37,6 +38,7 @@ pub struct ProcessCluster {
     dir: Option<TempDir>,
     nodes: Vec<ServerNode>,
     settings: BTreeMap<String, String>,
+    certificates: Option<Certificates>,
     finished: bool,
 }
 
@@ -57,6 +59,15 @@ impl ProcessCluster {
         Self::start_custom(count, &[SMALL_LOG, settings].concat(), |_| Ok(())).await
     }
 
+    /// Like [`Self::start_with`], but with TLS on all ports and `security.mode = enforced`.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_secure(count: u64, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
+        let certificates = Some(Certificates::new().await?);
+        Self::start_with_certificates(count, certificates, &[SMALL_LOG, settings].concat(), |_| Ok(())).await
+    }
+
     /// Like [`Self::start_with`], but without [`SMALL_LOG`]. `prepare` can change each node's addresses and binary
     /// before any node starts. The harness's own readiness checks bypass the advertised addresses.
     ///
@@ -65,12 +76,26 @@ impl ProcessCluster {
     pub async fn start_custom(
         count: u64,
         settings: &[(&str, &str)],
+        prepare: impl FnMut(&mut ServerNode) -> anyhow::Result<()>,
+    ) -> anyhow::Result<Self> {
+        Self::start_with_certificates(count, None, settings, prepare).await
+    }
+
+    /// Like [`Self::start_custom`]. With `certificates`, the cluster is secure, as far as `settings` don't change that.
+    ///
+    /// # Errors
+    /// As [`Self::start_custom`].
+    pub async fn start_with_certificates(
+        count: u64,
+        certificates: Option<Certificates>,
+        settings: &[(&str, &str)],
         mut prepare: impl FnMut(&mut ServerNode) -> anyhow::Result<()>,
     ) -> anyhow::Result<Self> {
         let dir = tempfile::Builder::new().prefix("busbar-test-").tempdir()?;
-        let defaults = [("cluster.name", "test")];
-        let settings = defaults.iter().chain(settings).map(|&(key, value)| (key.to_owned(), value.to_owned()));
-        let mut cluster = Self { dir: None, nodes: Vec::new(), settings: settings.collect(), finished: false };
+        let secure = certificates.iter().flat_map(|certificates| certificates.settings("enforced"));
+        let given = [("cluster.name", "test")].iter().chain(settings).map(|&(key, value)| (key, value.to_owned()));
+        let settings = secure.chain(given).map(|(key, value)| (key.to_owned(), value)).collect();
+        let mut cluster = Self { dir: None, nodes: Vec::new(), settings, certificates, finished: false };
         for id in 1..=count {
             let mut node = ServerNode::new(id, dir.path().join(format!("node-{id}")), free_addresses()?)?;
             prepare(&mut node)?;
@@ -113,12 +138,25 @@ impl ProcessCluster {
         Ok(id)
     }
 
-    /// Connects a client that knows every node's address.
+    /// Connects a client that knows every node's address. In a secure cluster, it is the admin's.
     ///
     /// # Errors
     /// No node responds.
     pub async fn client(&self) -> anyhow::Result<Client> {
-        Ok(Client::connect(self.servers()).await?)
+        self.admin().connect(&self.servers()).await
+    }
+
+    /// The certificates of a secure cluster.
+    ///
+    /// # Errors
+    /// The cluster was started open.
+    pub fn certificates(&self) -> anyhow::Result<&Certificates> {
+        self.certificates.as_ref().context("the cluster is not secure")
+    }
+
+    /// Credentials that may do everything.
+    pub fn admin(&self) -> Credentials {
+        self.certificates.as_ref().map(Certificates::admin).unwrap_or_default()
     }
 
     /// The advertised client addresses of all nodes, comma-separated.
@@ -312,7 +350,7 @@ impl ProcessCluster {
         let running: Vec<u64> = self.nodes.iter().filter(|node| node.is_running()).map(|node| node.id).collect();
         for node in self.nodes.iter().filter(|node| node.is_running()) {
             eventually(FORM_LIMIT, &format!("node {} sees the cluster", node.id), || async {
-                let state = Client::connect(node.address.clone()).await?.admin().describe_cluster().await?;
+                let state = self.admin().connect(&node.address).await?.admin().describe_cluster().await?;
                 ensure!(state.catalog_leader != 0, "the catalog has no leader");
                 let responding = state.nodes.iter().filter(|node| node.answered);
                 let seen: Vec<u64> = responding.filter_map(|state| Some(state.node.as_ref()?.id)).collect();

@@ -17,7 +17,7 @@ use tokio::{
 };
 use tonic::{Streaming, transport::Channel};
 
-use crate::wait::within;
+use crate::{secure::Credentials, wait::within};
 
 /// Timeout for one request and its response.
 const RESPONSE_LIMIT: Duration = Duration::from_secs(20);
@@ -27,7 +27,11 @@ const RESPONSE_LIMIT: Duration = Duration::from_secs(20);
 /// # Errors
 /// The node does not respond.
 pub async fn connect(address: &str) -> anyhow::Result<BrokerClient<Channel>> {
-    let channel = Channel::from_shared(format!("http://{address}"))?.connect().await?;
+    connect_as(&Credentials::default(), address).await
+}
+
+async fn connect_as(credentials: &Credentials, address: &str) -> anyhow::Result<BrokerClient<Channel>> {
+    let channel = credentials.channel(address).await?;
     Ok(BrokerClient::new(channel).max_decoding_message_size(busbar_proto::limits::MESSAGE_BYTES_MAX))
 }
 
@@ -123,7 +127,13 @@ impl Subscription {
 /// # Errors
 /// The node does not respond.
 pub async fn subscribe(address: &str, open: subscribe_request::Open) -> anyhow::Result<Subscription> {
-    let mut client = connect(address).await?;
+    subscribe_on(connect(address).await?, open).await
+}
+
+async fn subscribe_on(
+    mut client: BrokerClient<Channel>,
+    open: subscribe_request::Open,
+) -> anyhow::Result<Subscription> {
     let (requests, sent) = tokio::sync::mpsc::channel(4);
     let action = Some(subscribe_request::Action::Open(open));
     requests.send(v1::SubscribeRequest { subscription: 1, action }).await?;
@@ -137,7 +147,8 @@ pub async fn subscribe(address: &str, open: subscribe_request::Open) -> anyhow::
 /// The node has no such replica, or its log does not reach `end`.
 pub async fn replica_bytes(address: &str, topic_id: &Bytes, partition: u32, end: u64) -> anyhow::Result<Bytes> {
     let mut stored = BytesMut::new();
-    read_replica(address, topic_id, partition, end, |_, batch| stored.extend_from_slice(&batch)).await?;
+    let each = |_, batch: Bytes| stored.extend_from_slice(&batch);
+    read_replica(&Credentials::default(), address, topic_id, partition, end, each).await?;
     Ok(stored.freeze())
 }
 
@@ -147,6 +158,7 @@ pub async fn replica_bytes(address: &str, topic_id: &Bytes, partition: u32, end:
 /// # Errors
 /// The node has no such replica, or its log does not reach `end`.
 pub async fn read_replica(
+    credentials: &Credentials,
     address: &str,
     topic_id: &Bytes,
     partition: u32,
@@ -161,7 +173,7 @@ pub async fn read_replica(
         any_replica: true,
         filter: String::new(),
     };
-    let mut subscription = subscribe(address, open).await?;
+    let mut subscription = subscribe_on(connect_as(credentials, address).await?, open).await?;
     let mut next = None;
     while next.is_none_or(|next| next < end) {
         match subscription.next().await? {

@@ -44,6 +44,9 @@ pub struct Options {
     /// one, stopping them alternately with SIGTERM and SIGKILL
     #[arg(long, value_name = "PATH", conflicts_with_all = ["kills", "faults", "stretch", "single"])]
     pub upgrade_from: Option<PathBuf>,
+    /// Busbar only: use TLS on all ports, and run the load as a user that has only the ACL rules that it needs
+    #[arg(long, conflicts_with = "upgrade_from")]
+    pub secure: bool,
 
     /// Number of nodes
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u64).range(1..=7))]

@@ -61,6 +61,7 @@ impl Outcome {
             ("unavailability after a leader was killed", unavailable.to_string()),
             ("anomalies", found),
             ("cluster", format!("{}: {nodes} nodes, {partitions} partitions", self.options.target.text())),
+            ("security", if self.options.secure { "TLS, a user and ACLs" } else { "none" }.to_owned()),
             ("load", format!("{producers} producers, {rate} records/s of {size} bytes")),
             ("time", format!("{seconds:.0} s, {} runs", self.runs)),
             ("seeds", format!("{} and the {} after it", self.seed, self.runs - 1)),

@@ -72,6 +72,7 @@ async fn run_once(options: &Options, seed: u64, print: Print<'_>) -> anyhow::Res
         }
         #[cfg(feature = "nats")]
         Target::Nats | Target::NatsSync => {
+            anyhow::ensure!(!options.secure, "--secure needs --target busbar");
             let sync_always = options.target == Target::NatsSync;
             let (nodes, clients) = crate::target::nats::NatsNodes::start(options, sync_always).await?;
             run_faults(nodes, &clients, options, seed, print).await

@@ -10,15 +10,24 @@ const FAULTS: &str = "kill-leader,kill,kill-all,pause,cut";
 
 #[tokio::test]
 async fn five_kills_lose_duplicate_and_reorder_nothing() -> anyhow::Result<()> {
+    kills_leave_a_clean_history(KILLS, &[]).await
+}
+
+#[tokio::test]
+async fn kills_in_a_secure_cluster_lose_duplicate_and_reorder_nothing() -> anyhow::Result<()> {
+    kills_leave_a_clean_history(2, &["--secure"]).await
+}
+
+async fn kills_leave_a_clean_history(kills_min: u64, flags: &[&str]) -> anyhow::Result<()> {
     // The seed fixes the fault schedule. Its effects depend on the machine. Every wait of the program has a deadline.
-    let arguments = ["--seed", "1", "--minutes", "0", "--kills", &KILLS.to_string(), "--faults", FAULTS];
-    let output = Command::new(release_binary("busbar-chaos")).args(arguments).output().await?;
+    let arguments = ["--seed", "1", "--minutes", "0", "--kills", &kills_min.to_string(), "--faults", FAULTS];
+    let output = Command::new(release_binary("busbar-chaos")).args(arguments).args(flags).output().await?;
     let report = String::from_utf8_lossy(&output.stdout) + String::from_utf8_lossy(&output.stderr);
     ensure!(output.status.success() && report.contains("verdict      clean"), "{report}");
 
     let kills = report.lines().find_map(|line| line.strip_prefix("killed ")?.split_whitespace().next());
     let kills: u64 = kills.with_context(|| format!("no count of kills in:\n{report}"))?.parse()?;
-    ensure!(kills >= KILLS, "{report}");
+    ensure!(kills >= kills_min, "{report}");
     Ok(())
 }
 

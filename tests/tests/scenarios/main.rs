@@ -44,6 +44,8 @@ mod released;
 mod request_reply;
 mod restore;
 mod retention;
+mod secure_commands;
+mod securing;
 mod simulation;
 mod stock_grpc;
 mod subscribe_command;

@@ -4,6 +4,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use anyhow::Context as _;
 use busbar_client::{Client, ConsumedRecord, Consumer, OnLoss, Producer, ReadFrom, Record, StartAt};
+use busbar_tests::secure::Credentials;
 use futures::future::{BoxFuture, FutureExt as _};
 
 use super::{
@@ -21,16 +22,21 @@ const MEMBERS: usize = 3;
 #[derive(Clone, Debug)]
 pub(crate) struct BusbarClients {
     servers: String,
+    credentials: Credentials,
     value_bytes: usize,
 }
 
 impl BusbarClients {
     pub(crate) fn new(servers: String, value_bytes: usize) -> Self {
-        Self { servers, value_bytes }
+        Self { servers, credentials: Credentials::default(), value_bytes }
+    }
+
+    pub(super) fn with(self, credentials: Credentials) -> Self {
+        Self { credentials, ..self }
     }
 
     pub(super) async fn connect(&self) -> anyhow::Result<Client> {
-        Ok(Client::connect(self.servers.clone()).await?)
+        self.credentials.connect(&self.servers).await
     }
 }
 

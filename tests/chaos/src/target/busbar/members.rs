@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::{TOPIC, clients::BusbarClients, clients::decode};
 use crate::{load::Stop, recorder::Recorder};
 
-const GROUP: &str = "chaos";
+pub(super) const GROUP: &str = "chaos";
 /// The session timeout, after which a member that disappeared is removed.
 const SESSION: Duration = Duration::from_secs(6);
 /// The lifetime of the first member. The others live for multiples of it, so that they leave at different times.

@@ -7,11 +7,12 @@ mod members;
 use std::{collections::BTreeMap, hash::Hasher as _, time::Duration};
 
 use anyhow::{Context as _, ensure};
-use busbar_client::{Client, TopicOptions};
+use busbar_client::{Client, Permission, TopicOptions};
 use busbar_tests::{
     node::free_addresses,
     process::{ProcessCluster, SMALL_LOG},
     rot::flip_bits,
+    secure::{self, Certificates, Credentials},
     wire,
 };
 use tokio::time::timeout;
@@ -26,6 +27,8 @@ use crate::{
 };
 
 pub(crate) const TOPIC: &str = "chaos";
+/// The principal of the load in a secure cluster.
+const USER: &str = "load";
 const REPLICAS: u32 = 3;
 /// Bits flipped in a node's log by one fault.
 const FLIPPED_BITS: usize = 3;
@@ -51,7 +54,8 @@ impl BusbarNodes {
         // The peer proxies need the directories of all nodes, so all proxies start when the last node is known.
         let mut dirs = Vec::new();
         let mut routes = Vec::new();
-        let cluster = ProcessCluster::start_custom(options.nodes, &settings, |node| {
+        let certificates = if options.secure { Some(Certificates::new().await?) } else { None };
+        let cluster = ProcessCluster::start_with_certificates(options.nodes, certificates, &settings, |node| {
             node.binary.clone_from(&options.upgrade_from);
             node.advertised = free_addresses()?;
             dirs.push((node.id, node.config_file().with_file_name("")));
@@ -65,7 +69,8 @@ impl BusbarNodes {
             Ok(())
         });
         let cluster = cluster.await?;
-        let clients = BusbarClients::new(cluster.servers(), options.size as usize);
+        let credentials = if options.secure { create_user(&cluster).await? } else { Credentials::default() };
+        let clients = BusbarClients::new(cluster.servers(), options.size as usize).with(credentials);
         let nodes = Self::with_topic(cluster, options.partitions).await?;
         Ok((Self { net, disk: Some(disk), ..nodes }, clients))
     }
@@ -84,6 +89,16 @@ impl BusbarNodes {
         ensure!(status.success(), "node {id} exited with {status} after SIGTERM");
         Ok(())
     }
+}
+
+async fn create_user(cluster: &ProcessCluster) -> anyhow::Result<Credentials> {
+    let rights = [
+        Permission::Publish(TOPIC.into()),
+        Permission::Subscribe(TOPIC.into()),
+        Permission::Group(members::GROUP.into()),
+    ];
+    let token = secure::create_user(&cluster.client().await?, USER, &rights).await?;
+    Ok(cluster.certificates()?.token(&token))
 }
 
 impl Nodes for BusbarNodes {
@@ -172,7 +187,7 @@ impl Nodes for BusbarNodes {
                 hash.write(&batch);
                 hashes.push((next - 1, hash.finish()));
             };
-            wire::read_replica(address, &described.id, partition, end, each).await?;
+            wire::read_replica(&self.cluster.admin(), address, &described.id, partition, end, each).await?;
             found.push((node, hashes));
         }
         Ok(found)
