@@ -107,6 +107,7 @@ mod partitioner;
 mod patterns;
 mod placement;
 mod policies;
+mod policy_effect;
 mod producer;
 mod record;
 mod report;
@@ -157,6 +158,7 @@ pub use self::{
     },
     placement::Placement,
     policies::{NodePolicyStatus, Policies, RunningPolicies},
+    policy_effect::{PolicyAction, PolicyEffect},
     producer::{Delivered, Delivery, LastStored, Producer, ProducerBuilder, ProducerStats},
     record::Record,
     report::{Attempt, AttemptOutcome, DeliveryReport, RetryDecision},

@@ -7,7 +7,9 @@ use std::{
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
-use busbar_proto::Reason;
+use busbar_proto::{ErrorCode, Reason, Refusal};
+
+use crate::policy_effect::{self, PolicyEffect};
 
 /// The attempts to deliver a record's batch. Cheap to clone; all records of a batch share it.
 ///
@@ -40,6 +42,9 @@ pub(crate) struct ReportInner {
     pub(crate) parked: Duration,
     pub(crate) attempts: Vec<Attempt>,
     pub(crate) total: u32,
+    pub(crate) effects: Vec<PolicyEffect>,
+    /// The code of the partition's last failure when the batch was given up.
+    pub(crate) last_code: Option<ErrorCode>,
 }
 
 /// One attempt to send a batch to one broker.
@@ -85,7 +90,7 @@ pub enum AttemptOutcome {
     Acknowledged,
     /// The broker had stored the batch already.
     Duplicate,
-    /// The broker refused the batch.
+    /// The broker refused the batch, or a policy injected a failure in its place.
     Refused {
         /// The stable error code.
         reason: Reason,
@@ -129,12 +134,20 @@ impl Attempt {
     }
 }
 
+impl AttemptOutcome {
+    /// The exact cause of a refusal, if its reason does not tell it.
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        let Self::Refused { reason, message } = self else { return None };
+        Refusal::new(*reason, message.as_str()).error_code()
+    }
+}
+
 impl DeliveryReport {
     pub(crate) fn new(inner: ReportInner) -> Self {
         Self(Arc::new(inner))
     }
 
-    /// The topic.
+    /// The topic that the batch was sent to. With a split, it may not be the producer's.
     pub fn topic(&self) -> &str {
         &self.0.topic
     }
@@ -178,11 +191,20 @@ impl DeliveryReport {
     pub fn attempt_count(&self) -> u32 {
         self.0.total
     }
+
+    /// What policies did to the batch, in the order in which they first acted.
+    pub fn policy_effects(&self) -> &[PolicyEffect] {
+        &self.0.effects
+    }
+
+    pub(crate) fn last_code(&self) -> Option<ErrorCode> {
+        self.0.last_code
+    }
 }
 
 impl fmt::Display for DeliveryReport {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ReportInner { topic, partition, took, parked, attempts, total, .. } = &*self.0;
+        let ReportInner { topic, partition, took, parked, attempts, total, effects, .. } = &*self.0;
         write!(f, "partition {partition} of {topic:?}: ")?;
         match attempts.first() {
             None => write!(f, "never sent, given up after {took:.1?}")?,
@@ -193,6 +215,9 @@ impl fmt::Display for DeliveryReport {
         }
         if !parked.is_zero() {
             write!(f, ", parked for {parked:.1?}")?;
+        }
+        if !effects.is_empty() {
+            write!(f, " ({})", policy_effect::describe(effects))?;
         }
         let mut expected = 1;
         for attempt in attempts {
@@ -214,7 +239,9 @@ impl fmt::Display for Attempt {
             AttemptOutcome::Acknowledged => write!(f, "acknowledged within {took:.1?}")?,
             AttemptOutcome::Duplicate => write!(f, "acknowledged as a duplicate within {took:.1?}")?,
             AttemptOutcome::Refused { reason, message } => {
-                write!(f, "{} within {took:.1?} ({message})", reason.as_str())?;
+                let coded = message.split_once(": ").filter(|_| verdict.error_code().is_some());
+                let (code, message) = coded.unwrap_or((reason.as_str(), message));
+                write!(f, "{code} within {took:.1?} ({message})")?;
             }
             AttemptOutcome::Unanswered { why } => write!(f, "no response within {took:.1?} ({why})")?,
         }

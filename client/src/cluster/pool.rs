@@ -62,12 +62,13 @@ struct KeepAlive {
 enum Lane {
     Data,
     Metadata,
+    Shadow,
 }
 
 impl Lane {
     const fn keep_alive(self) -> KeepAlive {
         match self {
-            Self::Data => DATA_KEEP_ALIVE,
+            Self::Data | Self::Shadow => DATA_KEEP_ALIVE,
             Self::Metadata => METADATA_KEEP_ALIVE,
         }
     }
@@ -109,6 +110,11 @@ impl Pool {
     /// The same for a stream, with its permit.
     pub(crate) fn stream(&self, address: &Address) -> Result<(Channel, StreamPermit), ClientError> {
         self.connection(address, Lane::Data, STREAMS_MAX)
+    }
+
+    /// As [`Self::stream`], for shadow copies: if they stall, they fill the window of no other connection.
+    pub(crate) fn shadow_stream(&self, address: &Address) -> Result<(Channel, StreamPermit), ClientError> {
+        self.connection(address, Lane::Shadow, STREAMS_MAX)
     }
 
     /// As [`Self::channel`], for metadata: the connection breaks soon after its node stops responding.

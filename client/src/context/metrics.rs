@@ -8,12 +8,16 @@
 //! | `messaging.client.sent.messages` | records whose outcome is known |
 //! | `messaging.client.consumed.messages` | records delivered to the application, redeliveries included |
 //! | `messaging.process.duration` | seconds spent processing a record |
+//! | `busbar.client.policy.messages` | records that a policy acted on |
 //!
 //! Invariant: the set of labels is closed: system, operation, topic, group and, for failures, the kind of error.
+//! Only the last metric has the policy's name, version and action.
 
 use std::time::Duration;
 
-use crate::error::DeliveryError;
+use busbar_proto::policy::PolicyRef;
+
+use crate::{error::DeliveryError, policy_effect::PolicyAction};
 
 /// Records the outcome of a batch.
 pub(crate) fn sent(topic: &str, records: u32, took: Duration, error: Option<&DeliveryError>) {
@@ -21,6 +25,14 @@ pub(crate) fn sent(topic: &str, records: u32, took: Duration, error: Option<&Del
     on::sent(topic, records, took, error.map(DeliveryError::kind));
     #[cfg(not(feature = "opentelemetry"))]
     let _ = (topic, records, took, error);
+}
+
+/// Counts records for `topic` that a policy acted on.
+pub(crate) fn policy_acted(topic: &str, policy: &PolicyRef, action: PolicyAction, records: u64) {
+    #[cfg(feature = "opentelemetry")]
+    on::policy_acted(topic, policy, action.as_str(), records);
+    #[cfg(not(feature = "opentelemetry"))]
+    let _ = (topic, policy, action, records);
 }
 
 /// Counts a record that a consumer returns.
@@ -44,6 +56,7 @@ pub(crate) fn processed(topic: &str, group: Option<&str>, took: Duration, error:
 mod on {
     use std::{sync::OnceLock, time::Duration};
 
+    use busbar_proto::policy::PolicyRef;
     use opentelemetry::{
         KeyValue, global,
         metrics::{Counter, Histogram},
@@ -57,6 +70,7 @@ mod on {
         sent: Counter<u64>,
         consumed: Counter<u64>,
         process: Histogram<f64>,
+        policy: Counter<u64>,
     }
 
     fn instruments() -> &'static Instruments {
@@ -70,6 +84,7 @@ mod on {
                 sent: messages("messaging.client.sent.messages"),
                 consumed: messages("messaging.client.consumed.messages"),
                 process: seconds("messaging.process.duration"),
+                policy: messages("busbar.client.policy.messages"),
             }
         })
     }
@@ -90,6 +105,16 @@ mod on {
         let labels = labels("send", topic, None, error);
         instruments().operation.record(took.as_secs_f64(), &labels);
         instruments().sent.add(records.into(), &labels);
+    }
+
+    pub(super) fn policy_acted(topic: &str, policy: &PolicyRef, action: &'static str, records: u64) {
+        let mut labels = labels("send", topic, None, None);
+        labels.extend([
+            KeyValue::new("busbar.policy.name", policy.name.clone()),
+            KeyValue::new("busbar.policy.version", i64::try_from(policy.version).unwrap_or(i64::MAX)),
+            KeyValue::new("busbar.policy.action", action),
+        ]);
+        instruments().policy.add(records, &labels);
     }
 
     pub(super) fn consumed(topic: &str, group: Option<&str>) {

@@ -1,6 +1,6 @@
 //! Errors of publishing: a record was not accepted, or was accepted and not acknowledged.
 
-use busbar_proto::{Reason, Refusal};
+use busbar_proto::{ErrorCode, Reason, Refusal, policy::PolicyRef};
 
 use crate::{record::Record, report::DeliveryReport};
 
@@ -62,6 +62,17 @@ pub enum SendError {
     TopicGone {
         /// The topic.
         topic: String,
+    },
+    /// A policy's split selects the record for a topic that can't be used: it does not exist, the principal may not
+    /// use it, or no broker responded in time. The producer still accepts other records.
+    #[error("{policy} splits the record to topic {topic:?}, which can't be used: {refusal}")]
+    SplitTarget {
+        /// The split's target.
+        topic: String,
+        /// The policy.
+        policy: PolicyRef,
+        /// The cause.
+        refusal: Refusal,
     },
 }
 
@@ -161,11 +172,19 @@ impl SendError {
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Closed => "closed",
-            Self::Fenced { refusal } => refusal.reason.as_str(),
+            Self::Fenced { refusal } | Self::SplitTarget { refusal, .. } => refusal.label(),
             Self::TooLarge { .. } => Reason::BatchTooLarge.as_str(),
             Self::UnknownPartition { .. } => Reason::UnknownPartition.as_str(),
             Self::KeyRequired { .. } => Reason::InvalidArgument.as_str(),
             Self::TopicGone { .. } => Reason::UnknownTopic.as_str(),
+        }
+    }
+
+    /// The exact cause, if a broker gave one, such as [`ErrorCode::PermissionDenied`].
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        match self {
+            Self::Fenced { refusal } | Self::SplitTarget { refusal, .. } => refusal.error_code(),
+            _ => None,
         }
     }
 }
@@ -181,11 +200,28 @@ impl DeliveryError {
         }
     }
 
-    /// The exact cause, such as `PERMISSION_DENIED`, if the refusal has one.
-    pub fn error_code(&self) -> Option<crate::ErrorCode> {
+    /// The exact cause, if the reason does not tell it, such as [`ErrorCode::PermissionDenied`]. After a timeout, it is
+    /// that of the last failure before, such as [`ErrorCode::FaultInjected`].
+    pub fn error_code(&self) -> Option<ErrorCode> {
+        let refusal = self.refusal()?;
+        refusal
+            .error_code()
+            .or_else(|| self.report().last_code().filter(|_| refusal.reason == Reason::DeadlineExceeded))
+    }
+
+    fn refusal(&self) -> Option<&Refusal> {
         match self {
-            Self::Rejected { refusal, .. } | Self::Unknown { last: refusal, .. } => refusal.error_code(),
-            _ => None,
+            Self::Rejected { refusal, .. } | Self::Fenced { refusal, .. } => Some(refusal),
+            Self::Unknown { last, .. } => Some(last),
+            Self::TopicGone { .. } | Self::Closed { .. } => None,
+        }
+    }
+
+    pub(crate) fn refusal_mut(&mut self) -> Option<&mut Refusal> {
+        match self {
+            Self::Rejected { refusal, .. } | Self::Fenced { refusal, .. } => Some(refusal),
+            Self::Unknown { last, .. } => Some(last),
+            Self::TopicGone { .. } | Self::Closed { .. } => None,
         }
     }
 
@@ -196,7 +232,8 @@ impl DeliveryError {
                 refusal.reason.is_retryable() || refusal.reason == Reason::DeadlineExceeded
             }
             Self::TopicGone { .. } | Self::Fenced { .. } => false,
-            Self::Unknown { .. } | Self::Closed { .. } => true,
+            Self::Unknown { last, .. } => !last.denies_access(),
+            Self::Closed { .. } => true,
         }
     }
 

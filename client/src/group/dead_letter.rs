@@ -106,10 +106,10 @@ impl DlqProducers {
                 return Err(ClientError::InvalidOption { option: "dead_letter", found: name, rule });
             }
             let created_if_missing = *policy == DeadLetterPolicy::Default;
-            let producer = match ProducerBuilder::new(cluster.clone(), name.clone()).build().await {
+            let producer = match ProducerBuilder::new(cluster.clone(), name.clone()).addressed().build().await {
                 Err(error) if created_if_missing && error.reason() == Some(Reason::UnknownTopic) => {
                     create(cluster, topic, &name).await?;
-                    ProducerBuilder::new(cluster.clone(), name).build().await?
+                    ProducerBuilder::new(cluster.clone(), name).addressed().build().await?
                 }
                 built => built?,
             };

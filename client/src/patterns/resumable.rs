@@ -24,7 +24,7 @@ use crate::{
     cluster::{Cluster, growth},
     consumer::{ConsumedRecord, Consumer, ConsumerBuilder, OnLoss, StartAt},
     error::{ClientError, ConsumeError, DeliveryError, SendError},
-    producer::{Producer, ProducerBuilder},
+    producer::{Producer, ProducerBuilder, Role},
     record::Record,
 };
 
@@ -89,7 +89,18 @@ impl ResumableProducer {
         name: String,
         timeout: Duration,
     ) -> Result<Self, ClientError> {
-        let builder = ProducerBuilder::new(cluster.clone(), topic.to_owned()).name(name);
+        Self::open_as(Role::Replay, cluster, topic, name, timeout).await
+    }
+
+    /// As [`Self::open`], which is for replays, with the exemptions from policies that `role` has.
+    pub(crate) async fn open_as(
+        role: Role,
+        cluster: &Arc<Cluster>,
+        topic: &str,
+        name: String,
+        timeout: Duration,
+    ) -> Result<Self, ClientError> {
+        let builder = ProducerBuilder::new(cluster.clone(), topic.to_owned()).name(name).role(role);
         let builder = builder.batch_bytes(BATCH_BYTES).steady().linger(LINGER).delivery_timeout(timeout);
         Ok(Self { cluster: cluster.clone(), producer: builder.build().await? })
     }
@@ -101,6 +112,11 @@ impl ResumableProducer {
     /// Whether the topic is compacted, so that the last stored record may disappear at any time.
     pub(crate) fn is_compacted(&self) -> bool {
         self.producer.is_compacted()
+    }
+
+    /// Waits a limited time for the copies that a policy's shadow has made.
+    pub(crate) async fn flush_shadows(&self) {
+        self.producer.flush_shadows().await;
     }
 
     /// The id under which the batches of this name are stored.
@@ -316,7 +332,7 @@ mod tests {
     #[test]
     fn fencing_is_detected_also_when_the_outcome_is_unknown() {
         let now = tokio::time::Instant::now();
-        let report = AttemptLog::new(now).failed(ReportContext { topic: "t".into(), partition: 0, now, now_ms: 0 });
+        let report = AttemptLog::new(now).failed(ReportContext::new("t".into(), 0, now, 0));
         for (reason, fenced) in [(Reason::ProducerFenced, true), (Reason::OutcomeUnknown, false)] {
             let error = DeliveryError::Unknown { last: Refusal::new(reason, "x"), report: report.clone() };
             assert_eq!(Undelivered::Failed(Box::new(error)).is_fenced(), fenced, "{reason:?}");

@@ -5,10 +5,11 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{NodeId, Refusal};
+use busbar_proto::{ErrorCode, NodeId, Refusal};
 use tokio::time::Instant;
 
 use crate::{
+    policy_effect::PolicyEffect,
     producer::window::StreamId,
     report::{Attempt, AttemptOutcome, DeliveryReport, ReportInner, RetryDecision},
 };
@@ -38,18 +39,32 @@ struct InFlight {
     is_retry: bool,
 }
 
-/// The partition and the time at which a report is finished.
+/// What a report says besides the attempts.
 #[derive(Clone, Debug)]
 pub(crate) struct ReportContext {
     pub(crate) topic: Arc<str>,
     pub(crate) partition: u32,
     pub(crate) now: Instant,
     pub(crate) now_ms: i64,
+    pub(crate) effects: Vec<PolicyEffect>,
+    /// The code of the partition's last failure.
+    pub(crate) last_code: Option<ErrorCode>,
+}
+
+impl ReportContext {
+    pub(crate) fn new(topic: Arc<str>, partition: u32, now: Instant, now_ms: i64) -> Self {
+        Self { topic, partition, now, now_ms, effects: Vec::new(), last_code: None }
+    }
 }
 
 impl AttemptLog {
     pub(crate) fn new(begun: Instant) -> Self {
         Self { begun, attempts: Vec::new(), total: 0, open: None, parked: Duration::ZERO }
+    }
+
+    /// When the batch got its first record.
+    pub(crate) fn begun(&self) -> Instant {
+        self.begun
     }
 
     /// Starts another attempt.
@@ -124,14 +139,16 @@ impl AttemptLog {
     }
 
     fn end(mut self, offset: Option<u64>, report_context: ReportContext) -> DeliveryReport {
-        let ReportContext { topic, partition, now, now_ms } = report_context;
+        let ReportContext { topic, partition, now, now_ms, effects, last_code } = report_context;
         if let Some(last) = self.attempts.last_mut() {
             last.next = if offset.is_some() { RetryDecision::Delivered } else { RetryDecision::GaveUp };
         }
         let took = now.saturating_duration_since(self.begun);
         let begun_ms = now_ms.saturating_sub(i64::try_from(took.as_millis()).unwrap_or(i64::MAX));
         let Self { attempts, total, parked, .. } = self;
-        DeliveryReport::new(ReportInner { topic, partition, offset, begun_ms, took, parked, attempts, total })
+        let inner =
+            ReportInner { topic, partition, offset, begun_ms, took, parked, attempts, total, effects, last_code };
+        DeliveryReport::new(inner)
     }
 
     fn close(&mut self, now: Instant, outcome: impl FnOnce() -> AttemptOutcome) {
@@ -162,7 +179,7 @@ mod tests {
     use super::*;
 
     fn report_context(now: Instant) -> ReportContext {
-        ReportContext { topic: "orders".into(), partition: 3, now, now_ms: 1_000_000 }
+        ReportContext::new("orders".into(), 3, now, 1_000_000)
     }
 
     fn stream_id(number: u64) -> StreamId {

@@ -15,11 +15,12 @@ use busbar_proto::{
     compaction::KeyDigestBuilder,
     filter::{DigestBuilder, DigestNames},
     limits,
+    policy::PolicyRef,
 };
 use tokio::time::Instant;
 
 use crate::{
-    producer::completion::Completion,
+    producer::{completion::Completion, policy::BatchEffects},
     record::{Record, push_record},
 };
 
@@ -57,6 +58,7 @@ pub(crate) struct PendingBatch {
     pub(crate) deadline: Instant,
     /// The earliest of its records' own deadlines.
     pub(crate) send_before: Option<Instant>,
+    pub(crate) effects: BatchEffects,
 }
 
 /// Records whose send deadlines are this close share a batch, which takes the earliest deadline.
@@ -93,11 +95,13 @@ pub(crate) struct Batcher {
     held_bytes: usize,
     /// A flush is in progress: the open batch does not wait for more records.
     expedite: bool,
+    /// The policy that set the delivery timeout.
+    timeout_by: Option<PolicyRef>,
 }
 
 impl Batcher {
     pub(crate) fn new(options: BatcherOptions) -> Self {
-        Self { options, open: None, full: VecDeque::new(), held_bytes: 0, expedite: false }
+        Self { options, open: None, full: VecDeque::new(), held_bytes: 0, expedite: false, timeout_by: None }
     }
 
     /// Sets the batch size limits and returns whether the topic's limit rose. Existing batches stay as they are; one
@@ -106,6 +110,31 @@ impl Batcher {
         let before = std::mem::replace(&mut self.options.batch_bytes_max, batch_bytes_max);
         self.options.batch_bytes = batch_bytes;
         batch_bytes_max > before
+    }
+
+    /// Sets the delivery timeout. An existing batch's deadline only moves earlier.
+    pub(crate) fn set_timeout(&mut self, timeout: Duration, by: Option<&PolicyRef>) {
+        (self.options.delivery_timeout, self.timeout_by) = (timeout, by.cloned());
+        for batch in self.full.iter_mut().chain(&mut self.open).filter(|batch| batch.begun + timeout < batch.deadline) {
+            (batch.deadline, batch.effects.deadline_by) = (batch.begun + timeout, by.cloned());
+        }
+    }
+
+    /// Closes the open batch unless it has space for a record and its copy.
+    pub(crate) fn make_space_for_two(&mut self, copy: &Record) {
+        let bytes_max = self.options.batch_bytes.saturating_sub(2 * copy.bytes_max());
+        let is_short = |open: &mut PendingBatch| open.builder.estimated_bytes() > bytes_max || open.records_left() < 2;
+        self.full.extend(self.open.take_if(is_short));
+    }
+
+    /// Appends a copy of the last record to the same batch, without buffer space. Returns whether it fits.
+    pub(crate) fn push_copy(&mut self, copy: &Record, timestamp_ms: i64) -> bool {
+        self.open.as_mut().and_then(|open| open.push(copy, timestamp_ms, 0)).is_some()
+    }
+
+    /// What policies did to the batch of the last record.
+    pub(crate) fn last_effects(&mut self) -> Option<&mut BatchEffects> {
+        self.open.as_mut().map(|open| &mut open.effects)
     }
 
     /// Whether appending this record would start a new batch.
@@ -148,6 +177,7 @@ impl Batcher {
             self.full.extend(self.open.take());
         }
         let mut fresh = PendingBatch { send_before, ..PendingBatch::new(&self.options, now()) };
+        fresh.effects.deadline_by.clone_from(&self.timeout_by);
         let limit = self.options.batch_bytes_max;
         let too_large = TooLarge { bytes: HEADER_BYTES + record.bytes_max(), limit };
         let appended = fresh.push(record, timestamp_ms, held_bytes).ok_or(too_large)?;
@@ -226,12 +256,19 @@ impl PendingBatch {
             begun: now,
             deadline: now + delivery_timeout,
             send_before: None,
+            effects: BatchEffects::default(),
         }
+    }
+
+    /// How many more records a compacted topic allows in the batch.
+    fn records_left(&self) -> usize {
+        let records_max = limits::COMPACTED_BATCH_RECORDS_MAX as usize;
+        self.keys.as_ref().map_or(usize::MAX, |keys| records_max.saturating_sub(keys.len()))
     }
 
     /// Whether the batch has reached the record limit of a compacted topic.
     fn is_full(&self) -> bool {
-        self.keys.as_ref().is_some_and(|keys| keys.len() >= limits::COMPACTED_BATCH_RECORDS_MAX as usize)
+        self.records_left() == 0
     }
 
     fn is_expired(&self, now: Instant) -> bool {

@@ -8,11 +8,16 @@
 //!  [ of stuck partitions ........ <= parked max ]
 //!  [ of all others ....................... whatever is free   ]
 //! ```
+//! The targets of a split have pools of their own that share the buffer and the stuck total with the producer's.
+//!
 //! Invariants: a reservation for a stuck partition never takes the stuck total above the maximum, unless it is the only
 //! one; bytes that a partition held when it became stuck may exceed it; callers that wait for one partition proceed in
 //! arrival order, and no later caller overtakes them.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering},
+};
 
 use busbar_proto::PartitionId;
 use tokio::sync::{Mutex, MutexGuard, Notify, Semaphore, futures::Notified};
@@ -22,13 +27,15 @@ use crate::partition_table::PartitionTable;
 #[derive(Debug)]
 pub(super) struct BufferPool {
     /// A permit for each byte of the buffer.
-    pub(super) space: Semaphore,
+    pub(super) space: Arc<Semaphore>,
     buffer_bytes: usize,
     parked_max: u64,
     /// Bytes held by stuck partitions.
-    parked: AtomicU64,
+    parked: Arc<AtomicU64>,
     /// Notified when `parked` falls, a partition stops being stuck, or the pool closes.
-    changed: Notify,
+    changed: Arc<Notify>,
+    /// The buffer belongs to another pool.
+    is_borrowed: bool,
     wait_queues: PartitionTable<WaitQueue>,
     /// For records that may go to any partition.
     any_partition: WaitQueue,
@@ -80,13 +87,27 @@ impl BufferPool {
     /// no other partition to protect.
     pub(super) fn new(partitions: u32, buffer_bytes: usize, parked_max: usize) -> Self {
         Self {
-            space: Semaphore::new(buffer_bytes),
+            space: Arc::new(Semaphore::new(buffer_bytes)),
             buffer_bytes,
             parked_max: parked_max as u64,
-            parked: AtomicU64::new(0),
-            changed: Notify::new(),
+            parked: Arc::new(AtomicU64::new(0)),
+            changed: Arc::new(Notify::new()),
+            is_borrowed: false,
             wait_queues: PartitionTable::new(partitions, |_| WaitQueue::default()),
             any_partition: WaitQueue::default(),
+        }
+    }
+
+    /// A pool for another topic's partitions that uses this pool's buffer.
+    pub(super) fn share(&self, partitions: u32) -> Self {
+        Self {
+            space: self.space.clone(),
+            parked: self.parked.clone(),
+            changed: self.changed.clone(),
+            is_borrowed: true,
+            wait_queues: PartitionTable::new(partitions, |_| WaitQueue::default()),
+            any_partition: WaitQueue::default(),
+            ..*self
         }
     }
 
@@ -127,7 +148,8 @@ impl BufferPool {
     }
 
     fn fits(&self, parked: u64, bytes: usize) -> bool {
-        let share = if self.wait_queues.count() == 1 { self.buffer_bytes as u64 } else { self.parked_max };
+        let is_alone = self.wait_queues.count() == 1 && Arc::strong_count(&self.space) == 1;
+        let share = if is_alone { self.buffer_bytes as u64 } else { self.parked_max };
         // A record may be larger than the share.
         parked == 0 || parked + bytes as u64 <= share
     }
@@ -152,9 +174,11 @@ impl BufferPool {
         self.changed.notified()
     }
 
-    /// Closes the pool and wakes all waiters.
+    /// Closes the buffer, if it is this pool's own, and wakes all waiters.
     pub(super) fn close(&self) {
-        self.space.close();
+        if !self.is_borrowed {
+            self.space.close();
+        }
         self.wake();
     }
 

@@ -9,7 +9,10 @@ use super::{
     batcher::BatcherOptions,
     core::{Core, CoreOptions},
     identity::Named,
+    maintenance,
     partition_queue::QueueOptions,
+    policy::{Role, Settings},
+    routing::Router,
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
@@ -29,8 +32,13 @@ const PARKED_BYTES_MIN: usize = 1 << 10;
 const NAME_RULE: &str = "1 to 249 of a-z A-Z 0-9 . _ -, and neither \".\" nor \"..\"";
 /// How long a stream may stay silent before it is closed and reopened.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
+const DELIVERY_TIMEOUT: Duration = Duration::from_secs(30);
+/// The most bytes of shadow copies in batches.
+const SHADOW_BUFFER_BYTES: usize = 8 << 20;
 
 /// Options of a [`Producer`]; `build` creates it.
+///
+/// A policy on the cluster overrides the delivery timeout, the retry budget and the circuit breaker while it applies.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -47,6 +55,7 @@ pub struct ProducerBuilder {
     cluster: Arc<Cluster>,
     topic: String,
     name: Option<String>,
+    role: Role,
     linger: Duration,
     batch_bytes: usize,
     steady: bool,
@@ -67,6 +76,7 @@ impl ProducerBuilder {
             cluster,
             topic,
             name: None,
+            role: Role::Application,
             linger: Duration::ZERO,
             batch_bytes: limits::BATCH_BYTES_DEFAULT as usize,
             steady: false,
@@ -75,7 +85,7 @@ impl ProducerBuilder {
             eager_batches: 1,
             buffer_bytes: 32 << 20,
             parked_bytes: None,
-            delivery_timeout: Duration::from_secs(30),
+            delivery_timeout: DELIVERY_TIMEOUT,
             response_timeout: RESPONSE_TIMEOUT,
             health_policy: HealthPolicy::default(),
             digest: DigestNames::EVENTS.map(str::to_owned).into(),
@@ -88,9 +98,38 @@ impl ProducerBuilder {
     /// [`DeliveryError::Fenced`](crate::DeliveryError::Fenced) or [`SendError::Fenced`](crate::SendError::Fenced), and
     /// it never reclaims the name by itself. Names follow the rules of topic names and are not tied to a topic. See
     /// [`Producer::last_stored`] for resuming after a crash.
+    ///
+    /// Policies neither split nor duplicate a named producer's records.
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
+        self.role(Role::Named)
+    }
+
+    /// Sets the policies that the producer is exempt from.
+    pub(crate) fn role(mut self, role: Role) -> Self {
+        self.role = role;
         self
+    }
+
+    /// For dead letters and replies: see [`Role::Addressed`].
+    pub(crate) fn addressed(self) -> Self {
+        self.role(Role::Addressed)
+    }
+
+    pub(super) fn topic(&self) -> &str {
+        &self.topic
+    }
+
+    /// The options for the target of a split.
+    pub(super) fn for_split(&self, topic: &str) -> Self {
+        Self { topic: topic.to_owned(), ..self.clone() }
+    }
+
+    /// The options for a shadow topic. Only those that shape the stored batches are the application's.
+    pub(super) fn for_shadow(&self, topic: &str) -> Self {
+        let defaults = Self::new(self.cluster.clone(), topic.to_owned()).role(Role::Shadow);
+        let buffer_bytes = self.buffer_bytes.min(SHADOW_BUFFER_BYTES);
+        Self { buffer_bytes, compression: self.compression, digest: self.digest.clone(), ..defaults }
     }
 
     /// How long a batch waits for more records when nothing is in flight. Default 0: an idle producer sends at once,
@@ -206,10 +245,20 @@ impl ProducerBuilder {
     /// invalid or exceeds the limit on names; no broker responds.
     pub async fn build(self) -> Result<Producer, ClientError> {
         self.check()?;
+        let core = self.clone().open(None).await?;
+        let router = Router::start(core.clone(), self);
+        // The handle exists before the wait, so that a cancelled call stops the tasks.
+        let producer = Producer { handle: Arc::new(Handle { core, router }) };
+        producer.handle.router.ready().await;
+        Ok(producer)
+    }
+
+    /// Looks up the topic and starts its core. For `parent`, see [`Core::new`].
+    pub(super) async fn open(self, parent: Option<&Core>) -> Result<Arc<Core>, ClientError> {
         let Self { cluster, topic, name, linger, batch_bytes, compression, .. } = self;
         let Self { in_flight, eager_batches, buffer_bytes, parked_bytes, delivery_timeout, response_timeout, .. } =
             self;
-        let Self { health_policy, digest, steady, .. } = self;
+        let Self { health_policy, digest, steady, role, .. } = self;
         let [linger, delivery_timeout, response_timeout] =
             [linger, delivery_timeout, response_timeout].map(|time| time.min(FAR));
         let digest = DigestNames::new(digest.iter().map(String::as_str))?;
@@ -244,15 +293,19 @@ impl ProducerBuilder {
             batch_bytes,
             batch_bytes_max,
             steady,
+            delivery_timeout,
             health_policy,
+            role,
             compacted,
             named,
         };
-        let (circuit_breaker, now) = (health_policy.circuit_breaker, cluster.env.now());
-        let queue_options = QueueOptions { batching, in_flight_max, circuit_breaker, claimed, limit_changed, now };
-        let core = Core::new(cluster, topic, options, queue_options);
-        core.tasks.spawn(Kind::ProducerMaintenance, core.clone().run_maintenance());
-        Ok(Producer { handle: Arc::new(Handle { core, buffer_bytes }) })
+        let (mut policies, now) = (cluster.policies.watch(), cluster.env.now());
+        let settings =
+            Arc::new(Settings::resolve(&cluster, &topic.name, &options, &policies.borrow_and_update(), None));
+        let queue_options = QueueOptions { batching, in_flight_max, settings, claimed, limit_changed, now };
+        let core = Core::new(cluster, topic, options, queue_options, parent);
+        core.tasks.spawn(Kind::ProducerMaintenance, maintenance::run(core.clone(), policies));
+        Ok(core)
     }
 
     fn check(&self) -> Result<(), ClientError> {

@@ -39,6 +39,13 @@ pub struct Delivered {
     pub report: DeliveryReport,
 }
 
+impl Delivered {
+    /// The topic it was stored in: the producer's, or the target of a policy's split.
+    pub fn topic(&self) -> &str {
+        self.report.topic()
+    }
+}
+
 /// Resolves to the record's outcome. Dropping it does not cancel the record. Cancel safe.
 ///
 /// ```no_run
@@ -105,6 +112,10 @@ impl Future for Delivery {
 /// The outcome of a batch.
 pub(crate) type Outcome = Result<Stored, DeliveryError>;
 
+pub(crate) fn report_of(outcome: &Outcome) -> &DeliveryReport {
+    outcome.as_ref().map_or_else(DeliveryError::report, |stored| &stored.report)
+}
+
 /// Where a batch is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Stored {
@@ -135,7 +146,8 @@ impl Completion {
 
     fn end_spans(&self) {
         if let Some(outcome) = self.outcome.get() {
-            self.spans.end(outcome.as_ref().map(|stored| (stored.partition.get(), stored.base.get())));
+            let stored = outcome.as_ref().map(|stored| (stored.partition.get(), stored.base.get()));
+            self.spans.end(stored, report_of(outcome).policy_effects());
         }
     }
 
@@ -168,7 +180,7 @@ mod tests {
 
     fn report() -> DeliveryReport {
         let now = Instant::now();
-        AttemptLog::new(now).failed(ReportContext { topic: "t".into(), partition: 4, now, now_ms: 0 })
+        AttemptLog::new(now).failed(ReportContext::new("t".into(), 4, now, 0))
     }
 
     fn stored(base: u64) -> Stored {

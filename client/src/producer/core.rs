@@ -1,4 +1,5 @@
-//! The state that a producer's handles and tasks share, and the dispatch of batches from its partitions to its streams.
+//! The state that a producer's handles and tasks share for one topic, and the dispatch of batches from its partitions
+//! to its streams.
 //!
 //! ```text
 //!  send()      --> Enqueue         --> queue (lock) --dispatch--> stream --> node
@@ -23,33 +24,33 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::{
-    cluster::{Cluster, watch::TopicWatch},
+    cluster::{Cluster, policies::ClientPolicies, watch::TopicWatch},
     context::metrics,
     partition_table::PartitionTable,
     partitioner::Partitioner,
+    policy_effect::PolicyAction,
     producer::{
         buffer_pool::BufferPool,
         clock_skew::ClockSkew,
-        completion::Delivery,
-        growth,
+        completion::{Delivery, report_of},
         identity::{self, IdentityState, Named},
         key_routing::KeyRouting,
         outcome::{AbortReason, FinishedBatch},
         partition_queue::{Clock, PartitionQueue, QueueOptions},
+        policy::{EffectTotals, Role, Settings, faults},
         publish_stream::{Correlation, Outgoing, PublishStream, PublishStreams},
         scheduler::Scheduler,
         sealed::SealedBatch,
         send_slots::{SendSlots, SlotState},
-        send_state::SendState,
         stats::Counters,
     },
-    resilience::broker_health::{BlockReason, Blocked, BrokerHealth, HealthPolicy},
+    resilience::broker_health::{Blocked, HealthPolicy},
     runtime::{task::Tasks, timer::Timer},
 };
 
 /// A leader that does not respond to a batch for this long may be frozen. The metadata is then refreshed, repeatedly
 /// while it stays silent. Its stream is kept until a node names another leader or the response timeout expires.
-const SUSPECT_AFTER: Duration = Duration::from_secs(1);
+pub(super) const SUSPECT_AFTER: Duration = Duration::from_secs(1);
 const REFRESH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The options that the core itself applies.
@@ -64,7 +65,10 @@ pub(crate) struct CoreOptions {
     pub(crate) batch_bytes_max: usize,
     /// The limit is updated only by an explicit call of [`Core::refresh_batch_limit`].
     pub(crate) steady: bool,
+    /// These two are the code's values. [`Settings`] has those in force.
+    pub(crate) delivery_timeout: Duration,
     pub(crate) health_policy: HealthPolicy,
+    pub(crate) role: Role,
     /// Each record needs a key.
     pub(crate) compacted: bool,
     pub(crate) named: Option<Named>,
@@ -76,21 +80,20 @@ pub(crate) struct Core {
     pub(crate) topic: Arc<TopicWatch>,
     pub(crate) tasks: Tasks,
     pub(super) buffer: BufferPool,
-    pub(crate) counters: Counters,
+    pub(crate) counters: Arc<Counters>,
+    pub(super) effects: Arc<EffectTotals>,
     pub(super) options: CoreOptions,
     /// Grows last of all tables, so a partition with a queue is in each of them.
     pub(super) queues: PartitionTable<Mutex<PartitionQueue>>,
-    /// Locked before any queue, while queues are added or their batch limit changes.
+    /// Locked before any queue, while queues are added or their batch limit or settings change.
     queue_options: Mutex<QueueOptions>,
     pub(super) key_routing: KeyRouting,
     /// The topic's batch limit in bytes, as the queues currently apply it.
     batch_bytes_max: AtomicUsize,
     pub(super) streams: PublishStreams,
-    scheduler: Scheduler,
-    /// Shared with the client, unless this producer has its own policy.
-    pub(crate) broker_health: Arc<BrokerHealth>,
+    pub(super) scheduler: Scheduler,
     pub(super) partitioner: Partitioner,
-    timer: Timer,
+    pub(super) timer: Timer,
     pub(super) identity: IdentityState,
     pub(super) clock_skew: ClockSkew,
     closed: AtomicBool,
@@ -99,29 +102,32 @@ pub(crate) struct Core {
 }
 
 impl Core {
+    /// `parent` is the producer's own core if this one is for the target of a split or shadow.
     pub(crate) fn new(
         cluster: Arc<Cluster>,
         topic: Arc<TopicWatch>,
         options: CoreOptions,
         queue_options: QueueOptions,
+        parent: Option<&Self>,
     ) -> Arc<Self> {
         let queue = |partition| Mutex::new(PartitionQueue::new(topic.name.clone(), partition, queue_options.clone()));
         let partitions = topic.view().partitions();
         let first = PartitionId::new((cluster.env.random() % u64::from(partitions)) as u32);
+        let (buffer, counters) = match parent.filter(|_| options.role != Role::Shadow) {
+            Some(parent) => (parent.buffer.share(partitions), parent.counters.clone()),
+            None => (BufferPool::new(partitions, options.buffer_bytes, options.parked_bytes), Arc::default()),
+        };
         Arc::new(Self {
-            tasks: cluster.tasks.child(),
-            buffer: BufferPool::new(partitions, options.buffer_bytes, options.parked_bytes),
-            counters: Counters::default(),
+            tasks: parent.map_or(&cluster.tasks, |parent| &parent.tasks).child(),
+            buffer,
+            counters,
+            effects: parent.map(|parent| parent.effects.clone()).unwrap_or_default(),
             queues: PartitionTable::new(partitions, queue),
             queue_options: Mutex::new(queue_options),
             key_routing: KeyRouting::new(partitions),
             batch_bytes_max: AtomicUsize::new(options.batch_bytes_max),
             streams: PublishStreams::default(),
             scheduler: Scheduler::new(partitions),
-            broker_health: match options.health_policy == cluster.broker_health.health_policy() {
-                true => cluster.broker_health.clone(),
-                false => Arc::new(BrokerHealth::new(options.health_policy)),
-            },
             partitioner: Partitioner::new(partitions, first, cluster.env.now()),
             timer: Timer::new(cluster.env.now()),
             identity: IdentityState::new(options.named.clone()),
@@ -175,6 +181,32 @@ impl Core {
         limit
     }
 
+    /// The settings in force. Under a queue's lock, use the queue's.
+    pub(super) fn settings(&self) -> Arc<Settings> {
+        self.queue_options.lock().settings.clone()
+    }
+
+    /// Puts the policies in force. A sweep must follow, which sets the timers.
+    pub(super) fn apply_policies(&self, policies: &ClientPolicies) {
+        let (mut options, now) = (self.queue_options.lock(), self.cluster.env.now());
+        let settings =
+            Settings::resolve(&self.cluster, &self.topic.name, &self.options, policies, Some(&options.settings));
+        options.settings = Arc::new(settings);
+        self.queues.iter().for_each(|queue| queue.lock().apply(&options.settings, now));
+    }
+
+    /// Waits until [`Self::is_closed`]. Cancel safe.
+    pub(super) async fn closed(&self) {
+        loop {
+            // Created before the check, so that no change is missed.
+            let change = self.buffer.change();
+            if self.is_closed() {
+                return;
+            }
+            change.await;
+        }
+    }
+
     pub(crate) fn is_closed(&self) -> bool {
         self.closed.load(Ordering::Acquire)
     }
@@ -216,30 +248,16 @@ impl Core {
         }
         self.fill_window(queue, now);
         while let Some((node, again)) = queue.destination(now) {
-            if let Err(Blocked { blocked_by, until }) =
-                self.broker_health.admit(node, queue.breaker.as_mut(), again, now)
-            {
-                self.park(queue, blocked_by, now);
+            if let Err(until) = self.admit(queue, node, again, now) {
                 self.scheduler.release(node, queue.partition);
                 self.timer.set(Some(until));
                 break;
             }
-            let stream = self.stream_of(queue, node);
-            let partition = queue.partition;
-            let Some(entry) = queue.send(&stream, now) else { break };
-            self.counters.sent(entry.attempts);
-            let correlation = Correlation { partition, attempt: entry.attempt_id() };
-            let request = self.request(
-                correlation,
-                &entry.batch,
-                self.clock_skew.deadline_to_send(entry.deadlines, entry.attempts),
-            );
-            entry.batch.send_state = SendState::default();
-            let outgoing = Outgoing { request, send_state: entry.batch.send_state.clone() };
-            if !stream.put(outgoing, self.partitions() as usize * self.options.in_flight_max) {
-                queue.stream = None;
-                queue.stream_lost(stream.id, &stream.closed(), self.clock(now));
+            if faults::inject_abort(self, queue, node, now) {
+                self.scheduler.release(node, queue.partition);
+                break;
             }
+            self.send(queue, node, now);
             self.fill_window(queue, now);
         }
         if queue.wants_identity() {
@@ -252,6 +270,40 @@ impl Core {
         self.timer.set(queue.window.wake_at(self.options.response_timeout));
         self.timer.set(queue.window.sent_at().map(|sent| (sent + SUSPECT_AFTER).max(now + REFRESH_INTERVAL)));
         self.timer.set(queue.batcher.wake_at(queue.ahead()));
+    }
+
+    /// Checks whether the partition's next batch may be sent to `node` now, and if so counts it as sent. Otherwise
+    /// returns when to check again. `again` means that it was sent to that node before.
+    fn admit(&self, queue: &mut PartitionQueue, node: NodeId, again: bool, now: Instant) -> Result<(), Instant> {
+        if let Some(policy) = queue.settings.faults_by()
+            && let Some(until) = queue.window.next_waiting(now).and_then(|next| next.batch.delayed_until)
+            && until > now
+        {
+            queue.hold(&policy.clone(), PolicyAction::Delay);
+            return Err(until);
+        }
+        let admitted = queue.settings.broker_health.admit(node, queue.breaker.as_mut(), again, now);
+        let Err(Blocked { blocked_by, until }) = admitted else { return Ok(()) };
+        if queue.park(blocked_by, now) {
+            tracing::debug!(partition = %queue.partition, %blocked_by, "partition blocked");
+            self.counters.held(blocked_by);
+        }
+        Err(until)
+    }
+
+    /// Puts the partition's next batch on the stream to `node`.
+    fn send(self: &Arc<Self>, queue: &mut PartitionQueue, node: NodeId, now: Instant) {
+        let (stream, partition) = (self.stream_of(queue, node), queue.partition);
+        let Some(entry) = queue.send(stream.id, node, now) else { return };
+        self.counters.sent(entry.attempts);
+        let correlation = Correlation { partition, attempt: entry.attempt_id() };
+        let deadline = self.clock_skew.deadline_to_send(entry.deadlines, entry.attempts);
+        let request = self.request(correlation, &entry.batch, deadline);
+        let outgoing = Outgoing { request, send_state: entry.batch.send_state.clone() };
+        if !stream.put(outgoing, self.partitions() as usize * self.options.in_flight_max) {
+            queue.stream = None;
+            queue.stream_lost(stream.id, &stream.closed(), self.clock(now));
+        }
     }
 
     /// Updates whether a partition is stuck and how many bytes it then holds. Call it after every change to either.
@@ -282,13 +334,6 @@ impl Core {
         }
     }
 
-    fn park(&self, queue: &mut PartitionQueue, blocked_by: BlockReason, now: Instant) {
-        if queue.park(blocked_by, now) {
-            tracing::debug!(partition = %queue.partition, %blocked_by, "partition blocked");
-            self.counters.held(blocked_by);
-        }
-    }
-
     /// The stream to the partition's leader.
     fn stream_of(self: &Arc<Self>, queue: &mut PartitionQueue, node: NodeId) -> Arc<PublishStream> {
         match &queue.stream {
@@ -301,7 +346,9 @@ impl Core {
     fn fill_window(&self, queue: &mut PartitionQueue, now: Instant) {
         queue.renew();
         while queue.may_fill(now) && (queue.batcher.has_full() || self.scheduler.acquire(queue, &self.timer, now)) {
-            queue.admit_oldest();
+            let delayed_until =
+                queue.settings.faults.as_ref().and_then(|faults| faults.draw_delay(&self.cluster.env, now));
+            queue.admit_oldest(delayed_until);
         }
     }
 
@@ -313,7 +360,7 @@ impl Core {
     }
 
     /// Lets waiting partitions send while the node has free slots. Call it outside all locks.
-    fn grant_slots(self: &Arc<Self>, node: NodeId, now: Instant) {
+    pub(super) fn grant_slots(self: &Arc<Self>, node: NodeId, now: Instant) {
         while let Some(partition) = self.scheduler.next_waiter(node, &self.timer, now) {
             let mut queue = self.queue(partition).lock();
             if queue.slot == SlotState::Waiting(node) {
@@ -325,63 +372,6 @@ impl Core {
                 }
             }
         }
-    }
-
-    /// The maintenance task.
-    pub(crate) async fn run_maintenance(self: Arc<Self>) {
-        tokio::join!(self.run_sweeps(), growth::follow(&self));
-    }
-
-    /// Sweeps on timers, on metadata changes, and on changes of broker health, which other producers of the client may
-    /// cause.
-    async fn run_sweeps(self: &Arc<Self>) {
-        let mut metadata = self.topic.subscribe();
-        let mut health = self.broker_health.subscribe();
-        loop {
-            self.sweep();
-            tokio::select! {
-                () = self.timer.wait() => {}
-                // These fail only when the topic watch or the broker health is dropped, and `self` holds both.
-                _ = metadata.changed() => {}
-                _ = health.changed() => {}
-            }
-        }
-    }
-
-    fn sweep(self: &Arc<Self>) {
-        self.timer.begin_sweep();
-        let now = self.cluster.env.now();
-        if self.topic.view().gone {
-            return self.abort_for_deleted_topic();
-        }
-        if !self.options.steady {
-            self.refresh_batch_limit();
-        }
-        for queue in self.queues.iter() {
-            let mut finished = Vec::new();
-            let silent = {
-                let mut queue = queue.lock();
-                queue.expired(self.clock(now), &mut finished);
-                if let Some(refusal) = self.identity.fenced.get().filter(|_| queue.window.sent_at().is_none()) {
-                    queue.abandon(&AbortReason::Fenced(refusal.clone()), self.clock(now), &mut finished);
-                }
-                let last_response_at = queue.stream.as_ref().map(|stream| stream.last_response_at());
-                if let Some(last_response_at) = last_response_at {
-                    queue.window.observe_response(last_response_at);
-                }
-                self.dispatch(&mut queue, now);
-                if queue.window.is_overdue(now, SUSPECT_AFTER) {
-                    self.topic.request_refresh();
-                }
-                queue.stream.clone().filter(|_| queue.window.is_stream_silent(now, self.options.response_timeout))
-            };
-            if let Some(stream) = silent {
-                stream.abort();
-            }
-            self.complete(finished);
-        }
-        // Slots also expire by timeout.
-        self.scheduler.nodes().into_iter().for_each(|node| self.grant_slots(node, now));
     }
 
     /// Sends all lingering batches, and returns a delivery for each unfinished batch.
@@ -398,7 +388,7 @@ impl Core {
     }
 
     /// Fails all unfinished records because the topic was deleted.
-    fn abort_for_deleted_topic(&self) {
+    pub(super) fn abort_for_deleted_topic(&self) {
         // Set before the loop, so that a record that arrives later is refused under its queue's lock.
         self.gone.store(true, Ordering::Release);
         self.buffer.wake();
@@ -413,26 +403,39 @@ impl Core {
     }
 
     fn abort_all(&self, reason: &AbortReason) {
-        let clock = self.clock(self.cluster.env.now());
-        for queue in self.queues.iter() {
-            let mut finished = Vec::new();
-            {
-                let mut queue = queue.lock();
-                queue.abandon(reason, clock, &mut finished);
+        self.queues.iter().for_each(|queue| self.abort_if(queue, reason, |_| true));
+    }
+
+    /// Fails a partition's unfinished records if `applies` holds under its lock. Call it outside all locks.
+    pub(super) fn abort_if(
+        &self,
+        queue: &Mutex<PartitionQueue>,
+        reason: &AbortReason,
+        applies: impl FnOnce(&PartitionQueue) -> bool,
+    ) {
+        let (clock, mut finished) = (self.clock(self.cluster.env.now()), Vec::new());
+        {
+            let mut queue = queue.lock();
+            if applies(&queue) {
+                queue.abort(reason, clock, &mut finished);
                 self.update_stuck_bytes(&mut queue, clock.now);
             }
-            self.complete(finished);
         }
+        self.complete(finished);
     }
 
     pub(super) fn complete(&self, finished: impl IntoIterator<Item = FinishedBatch>) {
         for finished in finished {
             self.counters.finished(&finished);
-            let (took, error) = match &finished.outcome {
-                Ok(stored) => (stored.report.took(), None),
-                Err(error) => (error.report().took(), Some(error)),
-            };
-            metrics::sent(&self.topic.name, finished.records, took, error);
+            let report = report_of(&finished.outcome);
+            metrics::sent(&self.topic.name, finished.records, report.took(), finished.outcome.as_ref().err());
+            if self.options.role == Role::Shadow {
+                self.effects.count_copies(&self.topic.name, report.policy_effects(), finished.outcome.is_ok());
+            } else {
+                for effect in report.policy_effects() {
+                    self.effects.count(&self.topic.name, &effect.policy, effect.action, effect.records);
+                }
+            }
             self.partitioner.load(finished.partition).finished(finished.held_bytes);
             if let Some(took) = finished.latency {
                 self.partitioner.acknowledged(finished.partition, took, self.cluster.env.now());

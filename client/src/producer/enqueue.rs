@@ -10,7 +10,7 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use busbar_proto::PartitionId;
+use busbar_proto::{PartitionId, policy::PolicyRef};
 use tokio::{
     sync::{SemaphorePermit, TryAcquireError},
     time::Instant,
@@ -18,7 +18,16 @@ use tokio::{
 
 use crate::{
     error::SendError,
-    producer::{batcher::Times, completion::Delivery, core::Core, partition_queue::PartitionQueue},
+    policy_effect::PolicyAction,
+    producer::{
+        batcher::{Appended, Times, TooLarge},
+        completion::Delivery,
+        core::Core,
+        failure::Failures,
+        growth,
+        partition_queue::PartitionQueue,
+        policy::{BatchEffects, Role},
+    },
     record::Record,
 };
 
@@ -31,6 +40,8 @@ const STICKY_BATCHES: u64 = 3;
 pub(super) struct Enqueue<'a> {
     pub(super) core: &'a Arc<Core>,
     pub(super) record: &'a Record,
+    /// The policy whose split or shadow chose this core.
+    pub(super) routed_by: Option<&'a PolicyRef>,
 }
 
 /// Where a record must go.
@@ -44,8 +55,14 @@ struct Target {
 
 impl Enqueue<'_> {
     /// Accepts the record, waiting for buffer space. Returns `None` if its deadline passes first. Cancel safe.
-    pub(super) async fn run(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
-        if let Some(delivery) = self.try_run(held_bytes)? {
+    pub(super) async fn run(&self) -> Result<Option<Delivery>, SendError> {
+        let held_bytes = self.held_bytes()?;
+        if let Some(partition) = self.record.partition.filter(|partition| *partition >= self.core.partitions()) {
+            // Boxed, because it is rare and would enlarge the future of every `send`. A partition that does not exist
+            // is refused below.
+            Box::pin(growth::find_partition(self.core, partition)).await;
+        }
+        if let Some(delivery) = self.try_append(held_bytes)? {
             return Ok(Some(delivery));
         }
         let begun = self.core.cluster.env.now();
@@ -64,8 +81,10 @@ impl Enqueue<'_> {
         let required = self.target()?.and_then(|target| target.partition);
         let partition = required.unwrap_or_else(|| self.core.partitioner.sticky.current());
         let now = self.core.cluster.env.now();
-        let finished =
-            self.core.queue(partition).lock().expired_before_enqueue(begun.unwrap_or(now), self.core.clock(now));
+        let mut effects = BatchEffects::default();
+        self.note_route(Some(&mut effects));
+        let finished = Failures { queue: &self.core.queue(partition).lock(), clock: self.core.clock(now) }
+            .expired_before_enqueue(begun.unwrap_or(now), effects);
         self.core.counters.taken();
         let delivery = Delivery::new(finished.completion.clone(), 0);
         self.core.complete([finished]);
@@ -73,7 +92,21 @@ impl Enqueue<'_> {
     }
 
     /// Accepts the record if there is buffer space now.
-    pub(super) fn try_run(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
+    pub(super) fn try_run(&self) -> Result<Option<Delivery>, SendError> {
+        self.try_append(self.held_bytes()?)
+    }
+
+    /// The buffer space that the record needs. A record too large for any batch is refused before it waits for space.
+    fn held_bytes(&self) -> Result<u32, SendError> {
+        let limit = self.core.batch_bytes_max();
+        let payload = self.record.value.len() + self.record.key.as_ref().map_or(0, bytes::Bytes::len);
+        if payload > limit {
+            return Err(SendError::TooLarge { topic: self.core.topic.name.to_string(), bytes: payload, limit });
+        }
+        Ok(self.record.bytes_max().min(self.core.options.buffer_bytes) as u32)
+    }
+
+    fn try_append(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
         let Some(target) = self.target()?.filter(|target| self.may_pass(*target, held_bytes)) else {
             return if self.core.buffer.space.is_closed() { Err(self.core.identity.closed_error()) } else { Ok(None) };
         };
@@ -227,8 +260,7 @@ impl Enqueue<'_> {
             }
             queue.counted_bytes += held_bytes as u64;
         }
-        let begins = queue.batcher.begins_batch(self.record, times.send_before);
-        let appended = match queue.batcher.push(self.record, times, held_bytes, || self.core.cluster.env.now()) {
+        let appended = match self.push(&mut queue, times, held_bytes) {
             Ok(appended) => appended,
             Err(too_large) => {
                 self.core.update_stuck_bytes(&mut queue, self.core.cluster.env.now());
@@ -239,10 +271,36 @@ impl Enqueue<'_> {
         self.core.partitioner.load(partition).taken(held_bytes);
         // Most records join a batch that already waits for the window, and need no dispatch.
         let now = self.core.cluster.env.now();
-        if begins || queue.may_fill(now) {
+        if appended.index == 0 || queue.may_fill(now) {
             self.core.dispatch(&mut queue, now);
         }
         Ok(Some(Delivery::new(appended.completion, appended.index)))
+    }
+
+    /// Adds the record to the batcher, and a duplicate if a policy injects one.
+    fn push(&self, queue: &mut PartitionQueue, times: Times, held_bytes: usize) -> Result<Appended, TooLarge> {
+        let (PartitionQueue { batcher, settings, .. }, env) = (queue, &self.core.cluster.env);
+        let faults = settings.faults.as_ref().filter(|_| self.core.options.role.allows_duplicates());
+        let duplicate = faults.and_then(|faults| Some((faults.draw_duplicate(env, self.record)?, &faults.policy)));
+        if let Some((copy, _)) = &duplicate {
+            batcher.make_space_for_two(copy);
+        }
+        let appended = batcher.push(self.record, times, held_bytes, || env.now())?;
+        self.note_route(batcher.last_effects());
+        if let Some((copy, policy)) = &duplicate
+            && batcher.push_copy(copy, times.timestamp_ms)
+            && let Some(effects) = batcher.last_effects()
+        {
+            effects.on_record(policy, PolicyAction::Duplicate);
+        }
+        Ok(appended)
+    }
+
+    fn note_route(&self, effects: Option<&mut BatchEffects>) {
+        if let Some((policy, effects)) = self.routed_by.zip(effects) {
+            let is_copy = self.core.options.role == Role::Shadow;
+            effects.on_record(policy, if is_copy { PolicyAction::Shadow } else { PolicyAction::Split });
+        }
     }
 
     /// How many batches keyless records start before they move to another partition. With nothing in flight, the first

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use crate::{
     cluster::{Call, Cluster, Repeat, pool},
     error::{ClientError, SendError},
-    producer::{core::Core, denial, growth, partition_queue::PartitionQueue, window::Identity},
+    producer::{core::Core, growth, outcome::AbortReason, partition_queue::PartitionQueue, window::Identity},
     resilience::RETRY_BACKOFF,
     runtime::task::Kind,
 };
@@ -114,9 +114,15 @@ pub(super) fn start_allocation(core: &Arc<Core>) {
         // Cleared before the loop, so that a partition that needs an identity later starts another task.
         core.identity.allocating.store(false, Ordering::Release);
         let identity = match identity {
-            Ok(Some(identity)) => identity,
-            Ok(None) => return,
-            Err(refusal) => return denial::call_denied(&core, &refusal, PartitionQueue::wants_identity),
+            Ok(identity) => identity,
+            Err(refusal) if refusal.denies_access() => {
+                let denied = AbortReason::Denied(refusal);
+                return core
+                    .queues
+                    .iter()
+                    .for_each(|queue| core.abort_if(queue, &denied, |queue| queue.wants_identity()));
+            }
+            Err(refusal) => return core.fence(refusal),
         };
         let now = core.cluster.env.now();
         for queue in core.queues.iter() {
@@ -132,9 +138,8 @@ pub(super) fn start_allocation(core: &Arc<Core>) {
     });
 }
 
-/// Requests an identity. Returns `None` if another instance has the name or its epochs are exhausted. The error is a
-/// denial.
-async fn allocate(core: &Core) -> Result<Option<Identity>, Refusal> {
+/// Requests an identity. Fails if the principal is denied, another instance has the name, or its epochs are exhausted.
+async fn allocate(core: &Core) -> Result<Identity, Refusal> {
     let mut backoff = RETRY_BACKOFF;
     loop {
         let result = match &core.identity.named {
@@ -144,11 +149,10 @@ async fn allocate(core: &Core) -> Result<Option<Identity>, Refusal> {
             }
         };
         let error = match result {
-            Ok(identity) => return Ok(Some(identity)),
+            Ok(identity) => return Ok(identity),
             Err(ClientError::Refused(refusal)) if refusal.denies_access() => return Err(refusal),
             Err(ClientError::Refused(refusal)) if core.identity.named.is_some() && !refusal.reason.is_retryable() => {
-                core.fence(refusal);
-                return Ok(None);
+                return Err(refusal);
             }
             Err(error) => error.to_string(),
         };
@@ -183,22 +187,23 @@ pub(super) fn start_fencing(core: &Arc<Core>, queue: &mut PartitionQueue, next_i
 
 /// Fences the earlier epochs and returns the producer's last stored record. Returns `None` if the queue stops waiting
 /// for this epoch bump.
-async fn fence_before(core: &Arc<Core>, partition: PartitionId, next_identity: Identity) -> Option<Option<LastStored>> {
+async fn fence_before(core: &Core, partition: PartitionId, next_identity: Identity) -> Option<Option<LastStored>> {
     let mut backoff = RETRY_BACKOFF;
     while core.queue(partition).lock().waits_for(next_identity) {
         let error = match fence_and_read(core, partition, next_identity).await {
             Ok(last) => return Some(last),
-            // Its reason is `FailedPrecondition`, but the batches must not be resent without the fence.
-            Err(ClientError::Refused(refusal)) if refusal.denies_access() => {
-                denial::call_denied(core, &refusal, |queue| {
-                    queue.partition == partition && queue.waits_for(next_identity)
-                });
-                return None;
-            }
             Err(error) => error,
         };
         if !core.queue(partition).lock().waits_for(next_identity) {
             // The refusal may come from a later epoch of this same instance, which is not a takeover.
+            return None;
+        }
+        if let ClientError::Refused(refusal) = &error
+            && refusal.denies_access()
+        {
+            // Without the fence, a batch that is sent again under the new epoch could be stored twice.
+            let denied = AbortReason::Denied(refusal.clone());
+            core.abort_if(core.queue(partition), &denied, |queue| queue.waits_for(next_identity));
             return None;
         }
         match error.reason() {

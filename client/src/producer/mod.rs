@@ -4,18 +4,21 @@
 //! | module | job |
 //! |---|---|
 //! | `builder` | options |
+//! | `policy` | the timeouts, retries, breakers and faults that policies set |
+//! | `routing` | the splits and shadows that policies set; each further topic has its own core |
 //! | `enqueue`, `buffer_pool` | accepting a record; the buffer, and the share of it that stuck partitions may hold |
 //! | `growth`, `key_routing` | adding a growing topic's partitions; moving keys to them in order (pure) |
 //! | `batcher` | collecting records into batches (pure) |
 //! | `window` | batches in flight: sequence numbers, retries, order (pure) |
 //! | `partition_queue` | one partition: batcher, window and leader |
 //! | `send_slots`, `scheduler` | the limit on partial batches in flight to one node (pure), and to all nodes |
-//! | `core` | the shared state; dispatch and maintenance |
+//! | `core`, `maintenance` | one topic's shared state and dispatch; its timers |
 //! | `publish_stream`, `send_state` | the Publish streams; whether a request has been sent |
 //! | `responses`, `clock_skew` | handling responses; detecting a broker's wrong clock |
 //! | `identity` | the producer id and its epochs |
 //! | `sealed`, `attempt_log` | a batch's bytes; its attempts |
-//! | `outcome`, `completion`, `stats` | a batch's result; the futures that wait for it; the counters |
+//! | `outcome`, `failure` | a batch's result; the error of one that failed |
+//! | `completion`, `stats` | the futures that wait for a result; the counters |
 
 pub(crate) mod attempt_log;
 mod batcher;
@@ -24,15 +27,18 @@ mod builder;
 mod clock_skew;
 mod completion;
 mod core;
-mod denial;
 mod enqueue;
+mod failure;
 mod growth;
 mod identity;
 mod key_routing;
+mod maintenance;
 mod outcome;
 mod partition_queue;
+mod policy;
 mod publish_stream;
 mod responses;
+mod routing;
 mod scheduler;
 mod sealed;
 mod send_slots;
@@ -40,22 +46,24 @@ mod send_state;
 mod stats;
 mod window;
 
-use std::{future::IntoFuture, sync::Arc};
+use std::{collections::BTreeMap, future::IntoFuture, sync::Arc};
 
 use busbar_proto::{PartitionId, ProducerId, TopicId};
 
+pub(crate) use self::policy::Role;
 pub use self::{
     builder::ProducerBuilder,
     completion::{Delivered, Delivery},
     identity::LastStored,
     stats::ProducerStats,
 };
-use self::{core::Core, enqueue::Enqueue};
+use self::{core::Core, routing::Router};
 use crate::{
     context::spans::SendSpan,
     error::{ClientError, DeliveryError, SendError, TrySendError},
+    policy_effect::PolicyEffect,
     record::Record,
-    resilience::broker_health::BrokerStats,
+    resilience::{breaker::BreakerState, broker_health::BrokerStats},
 };
 
 /// Publishes to one topic. Cheap to clone; clones share the buffer, the ordering and the streams.
@@ -68,6 +76,9 @@ use crate::{
 /// When the topic grows, the producer starts to use the new partitions, and some keys change their partition. A key's
 /// first record in its new partition is accepted only when its records in the old one have an outcome; `send` waits for
 /// that. A reader of both partitions can still receive them in either order.
+///
+/// The cluster's policies apply to a running producer. They may change its timeouts and retries, send some records to
+/// another topic ([`Delivered::topic`]), copy them, or inject faults. [`Producer::policy_effects`] tells what they did.
 ///
 /// Dropping the last clone discards the queued records; [`Producer::close`] delivers them first.
 ///
@@ -90,12 +101,12 @@ pub struct Producer {
 #[derive(Debug)]
 struct Handle {
     core: Arc<Core>,
-    buffer_bytes: usize,
+    router: Arc<Router>,
 }
 
 impl Drop for Handle {
     fn drop(&mut self) {
-        self.core.abandon();
+        self.router.abandon();
     }
 }
 
@@ -108,17 +119,27 @@ impl Producer {
     /// no longer than that, and its delivery then fails.
     ///
     /// # Errors
-    /// [`SendError`]: the producer is closed, the record is too large for the topic, or the partition does not exist.
-    /// The record will never be stored.
+    /// [`SendError`]: the producer is closed, the record is too large for the topic, the partition does not exist,
+    /// or the target of a split can't be used. The record will never be stored.
     pub async fn send(&self, record: impl Into<Record>) -> Result<Delivery, SendError> {
         let mut record = record.into();
         record.write_schedule_headers(|| self.handle.core.cluster.time_ms_unless_wrong());
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
-        let span = SendSpan::begin(self.topic(), &mut record);
-        let accepted = self.accept(&record).await;
-        // `None`: the record's deadline passed while it waited for buffer space.
-        let accepted = accepted
-            .and_then(|accepted| accepted.map_or_else(|| self.enqueue(&record).expired_before_enqueue(begun), Ok));
+        let mut route = self.handle.router.route(&record);
+        if route.is_opening() {
+            // Boxed, because it is rare and would enlarge the future of every `send`.
+            Box::pin(route.wait_for_target(&record)).await;
+        }
+        let span = SendSpan::begin(route.topic(), &mut record);
+        let accepted = match route.accept(&record).await {
+            Ok(Some(delivery)) => {
+                route.copy(|| record);
+                Ok(delivery)
+            }
+            // The record's deadline passed while it waited for buffer space.
+            Ok(None) => route.expired(&record, begun),
+            Err(error) => Err(error),
+        };
         match accepted {
             Ok(delivery) => Ok(delivery.traced(span)),
             Err(error) => {
@@ -130,9 +151,16 @@ impl Producer {
 
     /// As [`Self::send`], but returns `None` if the record's deadline passed while it waited for buffer space.
     pub(crate) async fn send_before_deadline(&self, mut record: Record) -> Result<Option<Delivery>, SendError> {
-        let span = SendSpan::begin(self.topic(), &mut record);
-        match self.accept(&record).await {
-            Ok(Some(delivery)) => Ok(Some(delivery.traced(span))),
+        let mut route = self.handle.router.route(&record);
+        if route.is_opening() {
+            Box::pin(route.wait_for_target(&record)).await;
+        }
+        let span = SendSpan::begin(route.topic(), &mut record);
+        match route.accept(&record).await {
+            Ok(Some(delivery)) => {
+                route.copy(|| record);
+                Ok(Some(delivery.traced(span)))
+            }
             Ok(None) => {
                 span.undo(&mut record);
                 Ok(None)
@@ -152,10 +180,13 @@ impl Producer {
         let mut record = record.into();
         let as_given = (record.headers.len(), record.deliver_at, record.expires_at);
         record.write_schedule_headers(|| self.handle.core.cluster.time_ms_unless_wrong());
-        let span = SendSpan::begin(self.topic(), &mut record);
-        let held_bytes = self.held_bytes(&record);
-        match held_bytes.and_then(|held_bytes| self.enqueue(&record).try_run(held_bytes)) {
-            Ok(Some(delivery)) => Ok(delivery.traced(span)),
+        let route = self.handle.router.route(&record);
+        let span = SendSpan::begin(route.topic(), &mut record);
+        match route.try_accept(&record) {
+            Ok(Some(delivery)) => {
+                route.copy(|| record);
+                Ok(delivery.traced(span))
+            }
             Ok(None) => {
                 span.undo(&mut record);
                 record.headers.truncate(as_given.0);
@@ -170,13 +201,14 @@ impl Producer {
     }
 
     /// Sends all accepted records without lingering, and waits for their outcomes. In a topic with many partitions,
-    /// batches still wait for send slots. Cancel safe.
+    /// batches still wait for send slots. Shadow copies are not awaited. Cancel safe.
     ///
     /// # Errors
     /// The first failure among those records. The other failures are reported by their own deliveries.
     pub async fn flush(&self) -> Result<(), DeliveryError> {
         let mut flushed = Ok(());
-        for delivery in self.handle.core.expedite() {
+        let deliveries: Vec<_> = self.handle.router.cores().iter().flat_map(Core::expedite).collect();
+        for delivery in deliveries {
             let outcome = delivery.into_future().await;
             flushed = flushed.and(outcome.map(drop));
         }
@@ -184,29 +216,45 @@ impl Producer {
     }
 
     /// Stops accepting records, delivers the queued ones, and stops the producer for all clones. If the call is
-    /// cancelled, the producer still accepts no records, and another call continues the close.
+    /// cancelled, the producer still accepts no records, and another call continues the close. Shadow copies get up to
+    /// two more seconds.
     ///
     /// # Errors
     /// As [`Self::flush`].
     pub async fn close(&self) -> Result<(), DeliveryError> {
-        self.handle.core.refuse_records();
+        let router = &self.handle.router;
+        router.cores().iter().for_each(|core| core.refuse_records());
         let flushed = self.flush().await;
-        self.handle.core.abandon();
-        self.handle.core.tasks.ended().await;
+        self.flush_shadows().await;
+        for core in router.abandon() {
+            core.tasks.ended().await;
+        }
         flushed
     }
 
-    /// The producer's counters.
+    /// The producer's counters, including the targets of splits.
     pub fn stats(&self) -> ProducerStats {
         let core = &self.handle.core;
-        core.counters.read(core.buffer.used(), core.buffer.parked())
+        core.effects.add_to(core.counters.read(core.buffer.used(), core.buffer.parked()))
+    }
+
+    /// What policies have done to this producer's finished records, oldest first. The last 64 effects are kept.
+    pub fn policy_effects(&self) -> Vec<PolicyEffect> {
+        self.handle.core.effects.list()
     }
 
     /// The health of the brokers that this producer has sent to. With the default retry budget and circuit breaker, it
-    /// includes the brokers of the client's other producers with those defaults.
+    /// includes the brokers of the client's other producers with those defaults. If the topics of a split have
+    /// different breakers, an open one is shown.
     pub fn brokers(&self) -> Vec<BrokerStats> {
-        let core = &self.handle.core;
-        core.broker_health.stats(core.cluster.env.now())
+        let (mut by_node, now) = (BTreeMap::new(), self.handle.core.cluster.env.now());
+        for broker in self.handle.router.cores().iter().flat_map(|core| core.settings().broker_health.stats(now)) {
+            let shown = by_node.entry(broker.node).or_insert(broker);
+            if shown.breaker == BreakerState::Closed && broker.breaker != BreakerState::Closed {
+                *shown = broker;
+            }
+        }
+        by_node.into_values().collect()
     }
 
     /// The topic that the producer publishes to.
@@ -255,6 +303,11 @@ impl Producer {
         identity::last_stored(&self.handle.core, PartitionId::new(partition)).await
     }
 
+    /// Gives the shadow copies the time that [`Self::close`] does.
+    pub(crate) async fn flush_shadows(&self) {
+        self.handle.router.flush_shadows().await;
+    }
+
     /// Whether the topic keeps the newest record of each key only.
     pub(crate) fn is_compacted(&self) -> bool {
         self.handle.core.options.compacted
@@ -273,8 +326,7 @@ impl Producer {
     /// Whether the topic has this partition. If it is not known, the brokers are asked.
     pub(crate) async fn has_partition(&self, partition: u32) -> bool {
         if partition >= self.partitions() {
-            // Boxed, because it is rare and would enlarge the future of every `send`.
-            Box::pin(growth::find_partition(&self.handle.core, partition)).await;
+            growth::find_partition(&self.handle.core, partition).await;
         }
         partition < self.partitions()
     }
@@ -294,34 +346,12 @@ impl Producer {
         self.handle.core.refresh_batch_limit()
     }
 
-    /// As [`Self::send`], but without a span, so the record is not modified.
+    /// As [`Self::send`], but without a span, so the record is not modified. Only for producers that are never split.
     pub(crate) async fn send_untraced(&self, record: &Record) -> Result<Delivery, SendError> {
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
-        let accepted = self.accept(record).await?;
-        accepted.map_or_else(|| self.enqueue(record).expired_before_enqueue(begun), Ok)
-    }
-
-    async fn accept(&self, record: &Record) -> Result<Option<Delivery>, SendError> {
-        let held_bytes = self.held_bytes(record)?;
-        if let Some(partition) = record.partition {
-            // A partition that does not exist is refused below.
-            self.has_partition(partition).await;
-        }
-        self.enqueue(record).run(held_bytes).await
-    }
-
-    fn enqueue<'a>(&'a self, record: &'a Record) -> Enqueue<'a> {
-        Enqueue { core: &self.handle.core, record }
-    }
-
-    /// The buffer space that a record needs. A record too large for any batch is refused before it waits for space.
-    fn held_bytes(&self, record: &Record) -> Result<u32, SendError> {
-        let limit = self.batch_bytes_max();
-        let payload = record.value.len() + record.key.as_ref().map_or(0, bytes::Bytes::len);
-        if payload > limit {
-            let topic = self.topic().to_owned();
-            return Err(SendError::TooLarge { topic, bytes: payload, limit });
-        }
-        Ok(record.bytes_max().min(self.handle.buffer_bytes) as u32)
+        let route = self.handle.router.route(record);
+        let Some(delivery) = route.accept(record).await? else { return route.expired(record, begun) };
+        route.copy(|| record.clone());
+        Ok(delivery)
     }
 }

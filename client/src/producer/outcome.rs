@@ -30,6 +30,8 @@ pub(crate) enum AbortReason {
     TopicGone,
     /// Another instance has the producer's name.
     Fenced(Refusal),
+    /// The principal's credentials or rights do not allow publishing.
+    Denied(Refusal),
 }
 
 impl AbortReason {
@@ -39,7 +41,10 @@ impl AbortReason {
             Self::Dropped => DeliveryError::Closed { report },
             // If the batch was stored, it was deleted with the topic.
             Self::TopicGone => DeliveryError::TopicGone { perhaps_read: uncertain, report },
-            Self::Fenced(refusal) if uncertain => DeliveryError::Unknown { last: refusal.clone(), report },
+            Self::Fenced(refusal) | Self::Denied(refusal) if uncertain => {
+                DeliveryError::Unknown { last: refusal.clone(), report }
+            }
+            Self::Denied(refusal) => DeliveryError::Rejected { refusal: refusal.clone(), report },
             Self::Fenced(refusal) => DeliveryError::Fenced { refusal: refusal.clone(), report },
         }
     }

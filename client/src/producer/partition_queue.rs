@@ -3,27 +3,28 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{NodeId, Offset, PartitionId, ProducerEpoch, Reason, Refusal, Sequence};
+use busbar_proto::{NodeId, Offset, PartitionId, ProducerEpoch, Reason, Refusal, Sequence, policy::PolicyRef};
 use tokio::time::Instant;
 
 use crate::{
     cluster::topic::Route,
-    error::DeliveryError,
+    policy_effect::PolicyAction,
     producer::{
-        attempt_log::{AttemptLog, ReportContext},
-        batcher::{Batcher, BatcherOptions, PendingBatch},
+        attempt_log::ReportContext,
+        batcher::{Batcher, BatcherOptions},
         completion::{Completion, Stored},
+        failure::Failures,
         identity::LastStored,
         outcome::{AbortReason, FinishedBatch},
+        policy::Settings,
         publish_stream::PublishStream,
         sealed::SealedBatch,
         send_slots::SlotState,
+        send_state::SendState,
         window::{AttemptId, Deadlines, Entry, Identity, RefusalAction, StreamId, Window},
     },
-    report::DeliveryReport,
     resilience::{
-        RETRY_BACKOFF,
-        breaker::{Breaker, CircuitBreaker, Failure},
+        breaker::{Breaker, Failure},
         broker_health::{BlockReason, HealthSignal, partition_signal},
     },
 };
@@ -38,7 +39,8 @@ pub(crate) struct PartitionQueue {
     pub(crate) topic: Arc<str>,
     pub(crate) partition: PartitionId,
     /// The producer has a name, so another instance may fence it.
-    named: bool,
+    pub(crate) named: bool,
+    pub(crate) settings: Arc<Settings>,
     pub(crate) batcher: Batcher,
     /// When the producer learned that the batch limit was raised, if it ever was.
     limit_raised_at: Option<Instant>,
@@ -52,6 +54,8 @@ pub(crate) struct PartitionQueue {
     pub(crate) breaker: Option<Breaker>,
     /// What blocks sending, and since when.
     pub(crate) parked: Option<(BlockReason, Instant)>,
+    /// The policies that have held the partition back since its last acknowledgement.
+    pub(crate) held_by: Vec<(PolicyRef, PolicyAction)>,
     /// The partition makes no progress. Set when it is blocked or overdue, and cleared by an acknowledgement.
     pub(crate) stuck: bool,
     /// This partition's part of the buffer pool's stuck total.
@@ -77,7 +81,7 @@ pub(crate) struct Clock {
 pub(crate) struct QueueOptions {
     pub(crate) batching: BatcherOptions,
     pub(crate) in_flight_max: usize,
-    pub(crate) circuit_breaker: Option<CircuitBreaker>,
+    pub(crate) settings: Arc<Settings>,
     /// The identity that a named producer has claimed. The instance's first epoch stays valid for new partitions.
     pub(crate) claimed: Option<Identity>,
     /// The topic's batch limit has been changed, possibly a moment ago.
@@ -87,8 +91,10 @@ pub(crate) struct QueueOptions {
 
 impl PartitionQueue {
     pub(crate) fn new(topic: Arc<str>, partition: PartitionId, options: QueueOptions) -> Self {
-        let QueueOptions { batching, in_flight_max, circuit_breaker, claimed, limit_changed, now } = options;
-        let mut window = Window::new(in_flight_max, RETRY_BACKOFF);
+        let QueueOptions { batching, in_flight_max, settings, claimed, limit_changed, now } = options;
+        let mut window = Window::new(in_flight_max, settings.backoff);
+        let mut batcher = Batcher::new(batching);
+        batcher.set_timeout(settings.delivery_timeout, settings.timeouts_by.as_ref());
         if let Some(identity) = claimed {
             window.identify(identity);
         }
@@ -96,20 +102,51 @@ impl PartitionQueue {
             topic,
             partition,
             named: claimed.is_some(),
-            batcher: Batcher::new(batching),
+            batcher,
             limit_raised_at: limit_changed.then_some(now),
             window,
             slot: SlotState::Idle,
             leader: None,
             epoch: 0,
-            breaker: circuit_breaker.map(|policy| Breaker::new(policy, now)),
+            breaker: settings.circuit_breaker().map(|policy| Breaker::new(policy, now)),
+            settings,
             parked: None,
+            held_by: Vec::new(),
             stuck: false,
             counted_bytes: 0,
             stream: None,
             last: None,
             next_identity: None,
             is_fencing: false,
+        }
+    }
+
+    /// Adopts the settings after a change of policies. A shorter timeout also applies to the unfinished batches.
+    pub(crate) fn apply(&mut self, settings: &Arc<Settings>, now: Instant) {
+        let before = std::mem::replace(&mut self.settings, settings.clone());
+        let (timeout, by) = (settings.delivery_timeout, settings.timeouts_by.as_ref());
+        let faults_changed = before.faults_by() != settings.faults_by();
+        self.batcher.set_timeout(timeout, by);
+        for entry in self.window.entries_mut() {
+            if entry.shorten(entry.batch.attempt_log.begun() + timeout) {
+                entry.batch.effects.deadline_by = by.cloned();
+            }
+            entry.batch.delayed_until.take_if(|_| faults_changed);
+        }
+        if before.backoff != settings.backoff {
+            self.window.set_backoff(settings.backoff, now);
+        }
+        if !Arc::ptr_eq(&before.broker_health, &settings.broker_health) {
+            self.breaker = settings.circuit_breaker().map(|policy| Breaker::new(policy, now));
+        }
+        self.held_by.clear();
+    }
+
+    /// Records that a policy holds back the batches that are not in flight.
+    pub(crate) fn hold(&mut self, policy: &PolicyRef, action: PolicyAction) {
+        self.window.waiting_mut().for_each(|entry| entry.batch.effects.on_batch(policy, action));
+        if !self.held_by.iter().any(|(known, its_action)| (known, *its_action) == (policy, action)) {
+            self.held_by.push((policy.clone(), action));
         }
     }
 
@@ -143,10 +180,14 @@ impl PartitionQueue {
     }
 
     /// The next batch to send on the stream. It counts as in flight from now on.
-    pub(crate) fn send(&mut self, stream: &PublishStream, now: Instant) -> Option<&mut Entry<SealedBatch>> {
+    pub(crate) fn send(&mut self, stream: StreamId, node: NodeId, now: Instant) -> Option<&mut Entry<SealedBatch>> {
         self.unpark(now);
-        let entry = self.window.send(stream.id, now)?;
-        entry.batch.attempt_log.sent(stream.id, stream.node, now);
+        let entry = self.window.send(stream, now)?;
+        entry.batch.attempt_log.sent(stream, node, now);
+        entry.batch.send_state = SendState::default();
+        if let Some(policy) = self.settings.retries_by.as_ref().filter(|_| entry.attempts > 1) {
+            entry.batch.effects.on_batch(policy, PolicyAction::Retry);
+        }
         Some(entry)
     }
 
@@ -158,6 +199,9 @@ impl PartitionQueue {
 
     /// Marks the partition as blocked. Returns `true` if it was not blocked before.
     pub(crate) fn park(&mut self, blocked_by: BlockReason, now: Instant) -> bool {
+        if let Some((policy, action)) = self.settings.blocker(blocked_by) {
+            self.hold(&policy, action);
+        }
         let since = self.parked.map_or(now, |(_, since)| since);
         self.parked.replace((blocked_by, since)).is_none()
     }
@@ -181,6 +225,14 @@ impl PartitionQueue {
             self.last = Some(cause.clone());
         }
         lost.then_some(unsent)
+    }
+
+    /// Records that the node refused a stream before it read any request.
+    pub(crate) fn stream_refused(&mut self, stream: StreamId, cause: &Refusal, now: Instant) {
+        for entry in self.window.entries_mut().filter(|entry| entry.is_on(stream)) {
+            entry.batch.attempt_log.refused(cause, now);
+            std::mem::take(&mut entry.batch.send_state).cancel();
+        }
     }
 
     /// Bumps the epoch if the window needs a new identity. A named producer gets its epochs from the cluster instead.
@@ -222,18 +274,21 @@ impl PartitionQueue {
         let refusal =
             || Refusal::new(Reason::SequenceTooOld, "an attempt without a response stored it at an unknown offset");
         let stored = stored.into_iter().flatten();
-        let finished = stored.map(|entry| self.failed(entry, refusal(), clock)).collect();
+        let finished = stored.map(|entry| Failures { queue: self, clock }.refused(entry, refusal())).collect();
         self.next_identity = None;
         self.window.identify(next_identity);
         finished
     }
 
     /// Moves the oldest batch into the window. Requires [`Self::may_fill`].
-    pub(crate) fn admit_oldest(&mut self) {
+    pub(crate) fn admit_oldest(&mut self, delayed_until: Option<Instant>) {
         let Some(pending) = self.batcher.take() else { return };
         let deadlines = Deadlines { delivery: pending.deadline, send_before: pending.send_before };
         let records = pending.builder.record_count();
-        self.window.admit(records, deadlines, |producer| SealedBatch::seal(pending, producer));
+        self.window.admit(records, deadlines, |producer| SealedBatch {
+            delayed_until,
+            ..SealedBatch::seal(pending, producer)
+        });
     }
 
     /// Whether a batch is due and the window has capacity for it.
@@ -288,9 +343,11 @@ impl PartitionQueue {
         }
         let entry = self.window.acknowledged(attempt, clock.now)?;
         (self.last, self.stuck) = (None, false);
-        let SealedBatch { completion, held_bytes, records, attempt_log, .. } = entry.batch;
+        self.held_by.clear();
+        let SealedBatch { completion, held_bytes, records, attempt_log, effects, .. } = entry.batch;
+        let (effects, records) = effects.finish(records);
         let retried = attempt_log.is_retry(None);
-        let report = attempt_log.stored(base.get(), duplicate, self.report_context(clock));
+        let report = attempt_log.stored(base.get(), duplicate, ReportContext { effects, ..self.report_context(clock) });
         let (partition, latency) = (self.partition, report.attempts().last().map(|last| last.took));
         let stored = Stored { partition, base, duplicate, report };
         Some(FinishedBatch { partition, latency, retried, completion, outcome: Ok(stored), held_bytes, records })
@@ -300,7 +357,7 @@ impl PartitionQueue {
         let Clock { now, random, .. } = clock;
         let first = self.is_first_failure();
         if let Some(breaker) = &mut self.breaker {
-            match partition_signal(refusal.reason) {
+            match partition_signal(&refusal) {
                 HealthSignal::Healthy => {
                     breaker.succeeded(now);
                 }
@@ -324,53 +381,29 @@ impl PartitionQueue {
             entry.batch.attempt_log.refused(&refusal, now);
         }
         let gone = self.window.refused(attempt, action, now, random);
-        let finished = gone.map(|entry| self.failed(entry, refusal.clone(), clock));
+        let finished = gone.map(|entry| Failures { queue: self, clock }.refused(entry, refusal.clone()));
         self.last = Some(refusal);
         finished
     }
 
     /// Fails the batches whose deadline has passed, oldest first.
     pub(crate) fn expired(&mut self, clock: Clock, finish: &mut Vec<FinishedBatch>) {
-        for entry in self.window.expired(clock.now) {
-            let refusal = match entry.deadlines.delivery <= clock.now {
-                true => self.delivery_timeout_refusal(if entry.is_uncertain() { "acknowledged" } else { "stored" }),
-                false => self.record_deadline_refusal(),
-            };
-            finish.push(self.failed(entry, refusal, clock));
-        }
-        for pending in self.batcher.expired(clock.now) {
-            let refusal = if pending.deadline <= clock.now {
-                self.delivery_timeout_refusal("sent")
-            } else {
-                self.record_deadline_refusal()
-            };
-            finish.push(self.unsent(pending, clock, |report| DeliveryError::Rejected { refusal, report }));
-        }
+        let (entries, unsent) = (self.window.expired(clock.now), self.batcher.expired(clock.now));
+        let failures = Failures { queue: self, clock };
+        finish.extend(entries.into_iter().map(|entry| failures.expired(entry)));
+        finish.extend(unsent.into_iter().map(|pending| failures.expired_unsent(pending)));
     }
 
-    /// Fails the batches that wait, and those on `stream`, because the producer lacks credentials or a right.
-    pub(crate) fn denied(&mut self, stream: Option<StreamId>, refusal: &Refusal, clock: Clock) -> Vec<FinishedBatch> {
-        let refused = self.window.entries_mut().filter(|entry| stream.is_some_and(|stream| entry.is_on(stream)));
-        refused.for_each(|entry| entry.batch.attempt_log.refused(refusal, clock.now));
-        let denied = self.window.denied(stream, clock.now).into_iter();
-        let mut finished: Vec<_> = denied.map(|entry| self.failed(entry, refusal.clone(), clock)).collect();
-        while let Some(pending) = self.batcher.take() {
-            let refusal = refusal.clone();
-            finished.push(self.unsent(pending, clock, |report| DeliveryError::Rejected { refusal, report }));
-        }
-        finished
-    }
-
-    /// Fails all remaining batches when the producer stops.
-    pub(crate) fn abandon(&mut self, reason: &AbortReason, clock: Clock, finish: &mut Vec<FinishedBatch>) {
-        let entries: Vec<_> = self.window.drain().collect();
+    /// Fails all unfinished batches. The queue can take more records afterwards.
+    pub(crate) fn abort(&mut self, reason: &AbortReason, clock: Clock, finish: &mut Vec<FinishedBatch>) {
+        let entries = self.window.give_up(clock.now, |_| true);
+        let unsent: Vec<_> = std::iter::from_fn(|| self.batcher.take()).collect();
+        let failures = Failures { queue: self, clock };
         for entry in entries {
             let uncertain = entry.is_uncertain();
-            finish.push(self.finish(entry, clock, |report| reason.error(uncertain, report)));
+            finish.push(failures.sealed(entry, |report| reason.error(uncertain, report)));
         }
-        while let Some(pending) = self.batcher.take() {
-            finish.push(self.unsent(pending, clock, |report| reason.error(false, report)));
-        }
+        finish.extend(unsent.into_iter().map(|pending| failures.unsent(pending, |report| reason.error(false, report))));
     }
 
     /// The completions of all unfinished batches.
@@ -383,96 +416,8 @@ impl PartitionQueue {
         self.window.is_steady()
     }
 
-    fn failed(&self, entry: Entry<SealedBatch>, last: Refusal, clock: Clock) -> FinishedBatch {
-        let uncertain = entry.is_uncertain();
-        self.finish(entry, clock, |report| match uncertain {
-            true => DeliveryError::Unknown { last, report },
-            false if self.named && last.reason == Reason::ProducerFenced => {
-                DeliveryError::Fenced { refusal: last, report }
-            }
-            false => DeliveryError::Rejected { refusal: last, report },
-        })
-    }
-
-    fn finish(
-        &self,
-        entry: Entry<SealedBatch>,
-        clock: Clock,
-        error: impl FnOnce(DeliveryReport) -> DeliveryError,
-    ) -> FinishedBatch {
-        let SealedBatch { completion, held_bytes, records, mut attempt_log, .. } = entry.batch;
-        self.note_parking(&mut attempt_log, clock.now);
-        let report = attempt_log.failed(self.report_context(clock));
-        let (partition, outcome) = (self.partition, Err(error(report)));
-        FinishedBatch { partition, latency: None, retried: false, completion, outcome, held_bytes, records }
-    }
-
-    fn unsent(
-        &self,
-        pending: PendingBatch,
-        clock: Clock,
-        error: impl FnOnce(DeliveryReport) -> DeliveryError,
-    ) -> FinishedBatch {
-        let PendingBatch { builder, completion, held_bytes, begun, .. } = pending;
-        let mut attempt_log = AttemptLog::new(begun);
-        self.note_parking(&mut attempt_log, clock.now);
-        let report = attempt_log.failed(self.report_context(clock));
-        let (partition, outcome, records) = (self.partition, Err(error(report)), builder.record_count());
-        FinishedBatch { partition, latency: None, retried: false, completion, outcome, held_bytes, records }
-    }
-
-    /// The outcome of a record whose deadline passed while it waited for buffer space.
-    pub(crate) fn expired_before_enqueue(&self, begun: Instant, clock: Clock) -> FinishedBatch {
-        let Self { topic, partition, last, .. } = self;
-        let why = match (&self.parked, last) {
-            (Some((blocked_by, _)), _) => blocked_by.to_string(),
-            (None, Some(last)) => format!("last: {last}"),
-            (None, None) => "the producer's buffer is full".to_owned(),
-        };
-        let message =
-            format!("partition {partition} of {topic:?}: no buffer space for the record before its deadline: {why}");
-        let refusal = Refusal::new(Reason::DeadlineExceeded, message);
-        let report = AttemptLog::new(begun).failed(self.report_context(clock));
-        let (completion, outcome) = (Arc::default(), Err(DeliveryError::Rejected { refusal, report }));
-        let (partition, latency) = (self.partition, None);
-        FinishedBatch { partition, latency, retried: false, completion, outcome, held_bytes: 0, records: 1 }
-    }
-
-    fn note_parking(&self, attempt_log: &mut AttemptLog, now: Instant) {
-        if let Some((_, since)) = self.parked {
-            attempt_log.parked(since, now);
-        }
-    }
-
-    fn report_context(&self, clock: Clock) -> ReportContext {
-        let Clock { now, now_ms, .. } = clock;
-        ReportContext { topic: self.topic.clone(), partition: self.partition.get(), now, now_ms }
-    }
-
-    /// The error for a batch whose records' own deadline passed before it was sent.
-    fn record_deadline_refusal(&self) -> Refusal {
-        let Self { topic, partition, parked, last, .. } = self;
-        let why = match (parked, last) {
-            (Some((blocked_by, _)), _) => blocked_by.to_string(),
-            (None, Some(last)) => format!("last: {last}"),
-            (None, None) => "the deadline was too short, or too many records were queued ahead".to_owned(),
-        };
-        let message = format!("partition {partition} of {topic:?}: not sent before the record's own deadline: {why}");
-        Refusal::new(Reason::DeadlineExceeded, message)
-    }
-
-    fn delivery_timeout_refusal(&self, done: &str) -> Refusal {
-        let Self { topic, partition, leader, last, parked, .. } = self;
-        let why = match (last, leader) {
-            (Some(last), _) => match parked {
-                Some((blocked_by, _)) => format!("{blocked_by}; last: {last}"),
-                None => format!("last: {last}"),
-            },
-            (None, None) => "no leader is known; `busbar cluster status` shows why".to_owned(),
-            (None, Some(node)) => format!("its leader, node {node}, is slow; raise delivery_timeout or send less"),
-        };
-        let message = format!("partition {partition} of {topic:?}: not {done} within the delivery timeout: {why}");
-        Refusal::new(Reason::DeadlineExceeded, message)
+    pub(crate) fn report_context(&self, clock: Clock) -> ReportContext {
+        ReportContext::new(self.topic.clone(), self.partition.get(), clock.now, clock.now_ms)
     }
 }
 

@@ -21,6 +21,7 @@ use crate::{
     error::TransportError,
     producer::{
         core::Core,
+        policy::Role,
         responses::ResponseHandler,
         send_state::SendState,
         window::{AttemptId, StreamId},
@@ -74,6 +75,15 @@ pub(crate) struct Outgoing {
     pub(crate) send_state: SendState,
 }
 
+/// Why a stream ended.
+#[derive(Debug)]
+pub(super) enum StreamEnd {
+    /// It broke, or the node closed it.
+    Lost(Refusal),
+    /// The node refused the principal. Unless the stream `was_open`, the node has read none of its requests.
+    Denied { cause: Refusal, was_open: bool },
+}
+
 /// Identifies an attempt on the wire: partition, batch and attempt in one number.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Correlation {
@@ -111,14 +121,14 @@ impl PublishStream {
         });
         let (core, abort) = (core.clone(), stream.abort.clone());
         core.tasks.clone().spawn(Kind::PublishStream, async move {
-            let cause = tokio::select! {
+            let end = tokio::select! {
                 biased;
-                cause = run(&core, node, queue, &last_response_at) => cause,
-                () = abort.cancelled() => lost(node, "the node did not respond in time"),
+                end = run(&core, node, queue, &last_response_at) => end,
+                () = abort.cancelled() => StreamEnd::Lost(lost(node, "the node did not respond in time")),
             };
             // The transport may keep the queue alive, and a batch queued from now on would be lost silently.
             abort.cancel();
-            ResponseHandler { core: &core, node }.stream_lost(id, cause);
+            ResponseHandler { core: &core, node }.stream_ended(id, end);
         });
         stream
     }
@@ -155,18 +165,23 @@ async fn run(
     node: NodeId,
     queue: mpsc::Receiver<Outgoing>,
     last_response_at: &Mutex<Instant>,
-) -> Refusal {
-    let Some(address) = core.cluster.address_of(node) else { return lost(node, "the node's address is unknown") };
-    let (channel, _permit) = match core.cluster.pool.stream(&address) {
+) -> StreamEnd {
+    let lost = |why: &str| StreamEnd::Lost(lost(node, why));
+    let Some(address) = core.cluster.address_of(node) else { return lost("the node's address is unknown") };
+    let stream = match core.options.role {
+        Role::Shadow => core.cluster.pool.shadow_stream(&address),
+        _ => core.cluster.pool.stream(&address),
+    };
+    let (channel, _permit) = match stream {
         Ok(stream) => stream,
-        Err(error) => return lost(node, &error.to_string()),
+        Err(error) => return lost(&error.to_string()),
     };
     // The task that polls this may outlive the stream and the producer. It must not send cancelled requests.
     let requests =
         ReceiverStream::new(queue).filter_map(|outgoing| outgoing.send_state.mark_sent().then_some(outgoing.request));
     let mut responses = match pool::broker(channel.only(node)).publish(requests).await {
         Ok(responses) => responses.into_inner(),
-        Err(status) => return failure(&address, &status),
+        Err(status) => return failure(&address, &status, false),
     };
     loop {
         match responses.message().await {
@@ -174,20 +189,23 @@ async fn run(
                 *last_response_at.lock() = core.cluster.env.now();
                 ResponseHandler { core, node }.handle(response);
             }
-            Ok(None) => return lost(node, "the node closed it"),
-            // Whatever closed the stream, the batches on it may be stored.
-            Err(status) => return Refusal { reason: Reason::OutcomeUnknown, ..failure(&address, &status) },
+            Ok(None) => return lost("the node closed it"),
+            Err(status) => return failure(&address, &status, true),
         }
     }
 }
 
-fn failure(address: &Address, status: &Status) -> Refusal {
-    Refusal::from_status(status).unwrap_or_else(|| {
-        Refusal::new(
-            Reason::OutcomeUnknown,
-            format!("the connection to {address} broke: {}", TransportError::of(status)),
-        )
-    })
+fn failure(address: &Address, status: &Status, was_open: bool) -> StreamEnd {
+    match Refusal::from_status(status) {
+        Some(cause) if cause.denies_access() => StreamEnd::Denied { cause, was_open },
+        // Whatever closed the stream, the batches on it may be stored.
+        Some(cause) if was_open => StreamEnd::Lost(Refusal { reason: Reason::OutcomeUnknown, ..cause }),
+        Some(cause) => StreamEnd::Lost(cause),
+        None => {
+            let message = format!("the connection to {address} broke: {}", TransportError::of(status));
+            StreamEnd::Lost(Refusal::new(Reason::OutcomeUnknown, message))
+        }
+    }
 }
 
 fn lost(node: NodeId, why: &str) -> Refusal {

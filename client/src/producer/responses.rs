@@ -13,15 +13,15 @@ use tokio::time::Instant;
 use crate::{
     producer::{
         core::Core,
-        outcome::FinishedBatch,
+        outcome::{AbortReason, FinishedBatch},
         partition_queue::PartitionQueue,
-        publish_stream::Correlation,
+        publish_stream::{Correlation, StreamEnd},
         send_slots::SendSlots,
         window::{AttemptId, StreamId},
     },
     resilience::{
         breaker::Failure,
-        broker_health::{HealthSignal, broker_signal},
+        broker_health::{BrokerHealth, HealthSignal, broker_signal},
     },
 };
 
@@ -45,12 +45,12 @@ impl ResponseHandler<'_> {
         let is_duplicate = matches!(&response.outcome, Some(Response::Acknowledged(stored)) if stored.duplicate);
         let finished = match response.outcome {
             Some(Response::Acknowledged(stored)) => {
-                core.broker_health.succeeded(node, now);
                 let mut queue = queue.lock();
+                queue.settings.broker_health.succeeded(node, now);
                 let base = Offset::new(stored.base_offset);
                 let finished = queue.acknowledged(attempt, base, stored.duplicate, core.clock(now));
                 if finished.as_ref().is_some_and(|finished| finished.retried) {
-                    core.broker_health.refund(node, 1, now);
+                    queue.settings.broker_health.refund(node, 1, now);
                 }
                 core.dispatch(&mut queue, now);
                 finished
@@ -72,7 +72,6 @@ impl ResponseHandler<'_> {
     fn refused(
         &self,
         queue: &Mutex<PartitionQueue>,
-
         attempt: AttemptId,
         refusal: Refusal,
         now: Instant,
@@ -86,13 +85,7 @@ impl ResponseHandler<'_> {
             Reason::DeadlineExceeded => core.clock_skew.deadline_refused(&queue, attempt, now),
             _ => {}
         }
-        match broker_signal(refusal.reason) {
-            HealthSignal::Healthy => core.broker_health.succeeded(node, now),
-            HealthSignal::Failed(failure) if failure == Failure::Soft || queue.is_first_failure() => {
-                self.broker_failed(failure, now);
-            }
-            HealthSignal::Failed(_) | HealthSignal::Neutral => {}
-        }
+        self.update_health(&queue, &refusal, now);
         let fenced =
             (refusal.reason == Reason::ProducerFenced && core.identity.name().is_some()).then(|| refusal.clone());
         let finished = queue.refused(attempt, refusal, core.clock(now));
@@ -104,36 +97,56 @@ impl ResponseHandler<'_> {
         finished
     }
 
-    fn broker_failed(&self, failure: Failure, now: Instant) {
+    /// Tells the node's circuit breaker of a refusal. Call it before the queue handles the refusal.
+    pub(super) fn update_health(&self, queue: &PartitionQueue, refusal: &Refusal, now: Instant) {
+        let health = &queue.settings.broker_health;
+        match broker_signal(refusal) {
+            HealthSignal::Healthy => health.succeeded(self.node, now),
+            HealthSignal::Failed(failure) if failure == Failure::Soft || queue.is_first_failure() => {
+                self.broker_failed(health, failure, now);
+            }
+            HealthSignal::Failed(_) | HealthSignal::Neutral => {}
+        }
+    }
+
+    fn broker_failed(&self, health: &BrokerHealth, failure: Failure, now: Instant) {
         let Self { core, node } = *self;
-        if core.broker_health.failed(node, failure, now, core.cluster.env.random()) {
+        if health.failed(node, failure, now, core.cluster.env.random()) {
             tracing::debug!(%node, "circuit breaker opened");
             core.counters.breaker_opened();
         }
     }
 
-    /// Handles a closed stream. `cause` becomes the error of batches that fail in the end.
-    pub(super) fn stream_lost(&self, id: StreamId, cause: Refusal) {
+    /// Handles a closed stream. Its cause becomes the error of batches that fail in the end.
+    pub(super) fn stream_ended(&self, id: StreamId, end: StreamEnd) {
         let Self { core, node } = *self;
+        let (StreamEnd::Lost(cause) | StreamEnd::Denied { cause, .. }) = &end;
         tracing::debug!(%node, %cause, "publish stream ended");
         core.streams.remove(id, node);
-        // Only a denial at the start keeps its code. After a later one, the next stream is denied at its start.
-        if cause.denies_access() {
-            super::denial::stream_denied(core, id, &cause);
-        }
         let now = core.cluster.env.now();
         // A lost stream is one failure, however many partitions it carried. Count it before anything is resent.
         let (mut lost, mut unsent_retries) = (Vec::new(), 0);
         for queue in core.queues.iter() {
-            if let Some(unsent) = queue.lock().stream_lost(id, &cause, core.clock(now)) {
+            let mut locked = queue.lock();
+            if matches!(end, StreamEnd::Denied { was_open: false, .. }) {
+                locked.stream_refused(id, cause, now);
+            }
+            if let Some(unsent) = locked.stream_lost(id, cause, core.clock(now)) {
                 unsent_retries += unsent;
                 lost.push(queue);
             }
         }
         if !lost.is_empty() {
-            core.topic.request_refresh();
-            self.broker_failed(Failure::Hard, now);
-            core.broker_health.refund(node, unsent_retries, now);
+            let health = &core.settings().broker_health;
+            if let StreamEnd::Denied { .. } = end {
+                health.succeeded(node, now);
+                // The channel has already tried a new token, if there is one.
+                lost.iter().for_each(|queue| core.abort_if(queue, &AbortReason::Denied(cause.clone()), |_| true));
+            } else {
+                core.topic.request_refresh();
+                self.broker_failed(health, Failure::Hard, now);
+            }
+            health.refund(node, unsent_retries, now);
         }
         for queue in lost {
             core.dispatch(&mut queue.lock(), now);

@@ -4,9 +4,11 @@ use std::sync::Arc;
 
 use busbar_proto::batch::{BatchHeader, HEADER_BYTES, ProducerState};
 use bytes::{Bytes, BytesMut};
+use tokio::time::Instant;
 
 use crate::producer::{
-    attempt_log::AttemptLog, batcher::PendingBatch, completion::Completion, send_state::SendState, window::Sealed,
+    attempt_log::AttemptLog, batcher::PendingBatch, completion::Completion, policy::BatchEffects,
+    send_state::SendState, window::Sealed,
 };
 
 /// The checksum covers everything from the attributes on.
@@ -26,15 +28,29 @@ pub(crate) struct SealedBatch {
     pub(crate) attempt_log: AttemptLog,
     /// The state of the last attempt's request.
     pub(crate) send_state: SendState,
+    /// The end of an injected delay.
+    pub(crate) delayed_until: Option<Instant>,
+    pub(crate) effects: BatchEffects,
 }
 
 impl SealedBatch {
     pub(crate) fn seal(pending: PendingBatch, producer: ProducerState) -> Self {
-        let PendingBatch { builder, digest, keys, completion, held_bytes, begun, .. } = pending;
+        let PendingBatch { builder, digest, keys, completion, held_bytes, begun, effects, .. } = pending;
         let (records, attempt_log) = (builder.record_count(), AttemptLog::new(begun));
         let keys = keys.map_or_else(Bytes::new, |keys| keys.build());
         let (bytes, digest, send_state) = (builder.build(producer), digest.build(), SendState::default());
-        Self { bytes, digest, keys, completion, held_bytes, records, attempt_log, send_state }
+        Self {
+            bytes,
+            digest,
+            keys,
+            completion,
+            held_bytes,
+            records,
+            attempt_log,
+            send_state,
+            delayed_until: None,
+            effects,
+        }
     }
 }
 

@@ -46,6 +46,12 @@ pub struct ProducerStats {
     pub parked_bytes: u64,
     /// Total time that calls of `send()` have waited for buffer space.
     pub waited: Duration,
+    /// Finished records that a policy's split sent to another topic. The other counters include them.
+    pub split: u64,
+    /// Copies that a policy's shadow has stored. The other counters do not include copies.
+    pub shadowed: u64,
+    /// Copies that were dropped, because the shadow topic was too slow or could not be used.
+    pub shadows_dropped: u64,
 }
 
 impl ProducerStats {
@@ -124,6 +130,7 @@ impl Counters {
             buffered_bytes,
             parked_bytes,
             waited: Duration::from_micros(read(&self.waited_us)),
+            ..ProducerStats::default()
         }
     }
 }

@@ -13,7 +13,7 @@ pub use self::consumed::ConsumedRecord;
 pub(crate) use self::{
     batch_records::BatchRecords,
     fetched::{AssignmentEpoch, FetchedBatch},
-    null_header::push_record,
+    null_header::{last_header, push_record},
 };
 use crate::schedule::{DELIVER_AT, EXPIRES_AT, ScheduleTime};
 

@@ -19,6 +19,12 @@ fn is_null(value: &Bytes) -> bool {
     value.is_empty() && std::ptr::eq(value.as_ptr(), MARKER.as_ptr())
 }
 
+/// A header's value as a filter sees it: the last of that name counts, and is absent if it is null.
+pub(crate) fn last_header<'a>(record: &'a Record, name: &str) -> Option<&'a [u8]> {
+    let (_, value) = record.headers.iter().rfind(|(found, _)| found == name)?;
+    (!is_null(value)).then_some(value)
+}
+
 /// Appends a record to a batch and its headers to the batch's digest. On error both are unchanged.
 pub(crate) fn push_record(
     record: &Record,

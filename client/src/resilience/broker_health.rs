@@ -11,7 +11,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{NodeId, Reason};
+use busbar_proto::{ErrorCode, NodeId, Reason, Refusal};
 use parking_lot::Mutex;
 use tokio::{sync::watch, time::Instant};
 
@@ -210,8 +210,11 @@ pub(crate) enum HealthSignal {
 }
 
 /// What a refusal says about the node that sent it.
-pub(crate) fn broker_signal(reason: Reason) -> HealthSignal {
-    match reason {
+pub(crate) fn broker_signal(refusal: &Refusal) -> HealthSignal {
+    if let Some(signal) = policy_signal(refusal) {
+        return signal;
+    }
+    match refusal.reason {
         Reason::DiskFull | Reason::ShuttingDown | Reason::Internal => HealthSignal::Failed(Failure::Hard),
         Reason::Overloaded | Reason::OutcomeUnknown | Reason::NoLeader | Reason::StorageCorrupt => {
             HealthSignal::Failed(Failure::Soft)
@@ -223,14 +226,26 @@ pub(crate) fn broker_signal(reason: Reason) -> HealthSignal {
 }
 
 /// What a refusal says about the partition.
-pub(crate) fn partition_signal(reason: Reason) -> HealthSignal {
-    match reason {
+pub(crate) fn partition_signal(refusal: &Refusal) -> HealthSignal {
+    if let Some(signal) = policy_signal(refusal) {
+        return signal;
+    }
+    match refusal.reason {
         Reason::Overloaded => HealthSignal::Failed(Failure::Soft),
         Reason::NotLeader | Reason::NoLeader | Reason::OutcomeUnknown | Reason::StorageCorrupt | Reason::Internal => {
             HealthSignal::Failed(Failure::Hard)
         }
         Reason::CorruptBatch | Reason::BatchTooLarge | Reason::ProducerFenced => HealthSignal::Healthy,
         _ => HealthSignal::Neutral,
+    }
+}
+
+/// What a refusal says if a policy caused it.
+fn policy_signal(refusal: &Refusal) -> Option<HealthSignal> {
+    match refusal.error_code()? {
+        ErrorCode::Throttled => Some(HealthSignal::Neutral),
+        ErrorCode::FaultInjected => Some(HealthSignal::Failed(Failure::Hard)),
+        _ => None,
     }
 }
 

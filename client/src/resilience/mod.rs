@@ -9,5 +9,7 @@ use std::time::Duration;
 
 use busbar_proto::backoff::Backoff;
 
+pub(crate) const BACKOFF_MIN: Duration = Duration::from_millis(10);
+pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(1);
 /// The client's default backoff between retries. Callers add full jitter.
-pub(crate) const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(10), Duration::from_secs(1));
+pub(crate) const RETRY_BACKOFF: Backoff = Backoff::new(BACKOFF_MIN, BACKOFF_MAX);

@@ -24,6 +24,7 @@ mod parked;
 mod policies;
 mod postgres;
 mod producer;
+mod producer_policies;
 mod readme;
 mod requests;
 mod resilience;

@@ -293,6 +293,15 @@ fn ran_in_child_process(test: &str) -> bool {
     true
 }
 
+/// A split record's span and the metrics name the target and the policy.
+async fn policies(telemetry: &Telemetry, cluster: &Cluster, producer: &Producer) {
+    cluster.create("v2", 1);
+    cluster.set_policies([serde_json::json!({"name": "p", "split": [{"topic": "v2", "percent": 100}]})]).await;
+    soon("stored", producer.send("paid").await.expect("accepted")).await.expect("stored");
+    assert_eq!(text(&telemetry.span("send v2"), "messaging.busbar.policy"), "policy p version 1: split");
+    assert_eq!(telemetry.total("busbar.client.policy.messages", ("busbar.policy.name", "p")), 1);
+}
+
 #[tokio::test]
 async fn spans_are_linked_and_metrics_are_counted() {
     if ran_in_child_process("telemetry::spans_are_linked_and_metrics_are_counted") {
@@ -308,6 +317,7 @@ async fn spans_are_linked_and_metrics_are_counted() {
     settling(&telemetry, &cluster, &client).await;
     request_and_reply(&telemetry, &client).await;
     baggage_and_filters(&telemetry, &cluster, &client).await;
+    policies(&telemetry, &cluster, &producer).await;
     let topic = ("messaging.destination.name", "t");
     assert_eq!(telemetry.total("messaging.client.sent.messages", topic), 6);
     assert_eq!(telemetry.total("messaging.client.operation.duration", topic), 6);

@@ -7,6 +7,7 @@ use bytes::Bytes;
 
 use crate::{
     error::{DeliveryError, SendError},
+    policy_effect::PolicyEffect,
     record::{ConsumedRecord, Record},
 };
 
@@ -29,7 +30,7 @@ pub(crate) struct SendSpans;
 impl SendSpans {
     pub(crate) fn add(&self, _index: u32, _span: SendSpan) {}
 
-    pub(crate) fn end(&self, _stored: Result<(u32, u64), &DeliveryError>) {}
+    pub(crate) fn end(&self, _stored: Result<(u32, u64), &DeliveryError>, _effects: &[PolicyEffect]) {}
 }
 
 pub(crate) fn received(_topic: &str, _group: Option<&str>, _partition: PartitionId, _batch: &Bytes, _from: Offset) {}

@@ -11,6 +11,7 @@ use tracing::{Instrument, Span, field::Empty};
 use super::propagation;
 use crate::{
     error::{DeliveryError, SendError},
+    policy_effect::{self, PolicyEffect},
     record::{ConsumedRecord, Record},
 };
 
@@ -52,6 +53,7 @@ impl SendSpan {
             messaging.message.body.size = int(record.value.len()),
             messaging.busbar.offset = Empty,
             messaging.busbar.batch.message_count = Empty,
+            messaging.busbar.policy = Empty,
             error.type = Empty,
         );
         #[cfg(feature = "opentelemetry")]
@@ -96,11 +98,15 @@ impl SendSpans {
         }
     }
 
-    /// Ends the spans with the batch's partition and base offset, or with its error.
-    pub(crate) fn end(&self, stored: Result<(u32, u64), &DeliveryError>) {
+    /// Ends the spans with the batch's partition and base offset, or with its error, and with what policies did to it.
+    pub(crate) fn end(&self, stored: Result<(u32, u64), &DeliveryError>, effects: &[PolicyEffect]) {
         let open = std::mem::take(&mut *self.open.lock());
         let count = open.len();
+        let policies = (count > 0 && !effects.is_empty()).then(|| policy_effect::describe(effects));
         for (index, span) in open {
+            if let Some(policies) = &policies {
+                span.record("messaging.busbar.policy", policies.as_str());
+            }
             span.record("messaging.busbar.batch.message_count", int(count));
             match stored {
                 Ok((partition, base)) => {

@@ -22,6 +22,7 @@ use crate::{
     cluster::Cluster,
     error::ClientError,
     patterns::resumable::{BatchSet, ResumableProducer, Undelivered},
+    producer::Role,
     record::Record,
 };
 
@@ -132,6 +133,11 @@ impl Dispatcher {
         Ok(relayed)
     }
 
+    /// Waits a limited time for the shadow copies of all topics.
+    pub(super) async fn flush_shadows(&self) {
+        join_all(self.topics.values().map(|progress| progress.producer.flush_shadows())).await;
+    }
+
     /// Collects the rows of one delivery.
     async fn fill(&mut self, rows: &[OutboxRow]) -> Result<Vec<PendingRow>, RelayError> {
         let (mut batch_set, mut batch) = (BatchSet::default(), Vec::<PendingRow>::new());
@@ -185,9 +191,8 @@ impl Dispatcher {
     async fn open(&self, topic: &str) -> Result<ResumableProducer, ClientError> {
         let mut retry = BrokerRetry::new(&self.cluster);
         loop {
-            match ResumableProducer::open(&self.cluster, topic, format!("{}.{topic}", self.relay), DELIVERY_TIMEOUT)
-                .await
-            {
+            let name = format!("{}.{topic}", self.relay);
+            match ResumableProducer::open_as(Role::Relay, &self.cluster, topic, name, DELIVERY_TIMEOUT).await {
                 // Compaction may remove the last stored row. Stored again, that row would overwrite newer rows with its
                 // key.
                 Ok(producer) if producer.is_compacted() => {

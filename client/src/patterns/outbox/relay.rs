@@ -195,6 +195,7 @@ impl<S: OutboxStore> Relay<S> {
                 rest = later;
             }
         }
+        dispatcher.flush_shadows().await;
         Ok(())
     }
 

@@ -302,7 +302,7 @@ impl Replier {
             }
             slot
         };
-        let build = || ProducerBuilder::new(self.core.cluster.clone(), topic.as_str().to_owned()).build();
+        let build = || ProducerBuilder::new(self.core.cluster.clone(), topic.as_str().to_owned()).addressed().build();
         match slot.get_or_try_init(build).await {
             Ok(_) if self.core.producers.lock().closed => Err(ReplyError::Closed),
             Ok(producer) => Ok((slot.clone(), producer.clone())),

@@ -3,7 +3,11 @@
 use busbar_proto::{ProducerId, batch::Compression, filter::DigestNames};
 
 use super::*;
-use crate::{producer::batcher::Times, record::Record};
+use crate::{
+    producer::batcher::Times,
+    record::Record,
+    resilience::broker_health::{BrokerHealth, HealthPolicy},
+};
 
 fn identity(epoch: i16) -> Identity {
     Identity { id: ProducerId::new(7), epoch: ProducerEpoch::new(epoch) }
@@ -21,8 +25,10 @@ fn queue(now: Instant) -> PartitionQueue {
         digest: DigestNames::default(),
         compacted: false,
     };
-    let (in_flight_max, circuit_breaker, claimed, limit_changed) = (1, None, None, false);
-    let options = QueueOptions { batching, in_flight_max, circuit_breaker, claimed, limit_changed, now };
+    let broker_health = Arc::new(BrokerHealth::new(HealthPolicy { retry_budget: None, circuit_breaker: None }));
+    let settings = Arc::new(Settings::new(batching.delivery_timeout, broker_health));
+    let (in_flight_max, claimed, limit_changed) = (1, None, false);
+    let options = QueueOptions { batching, in_flight_max, settings, claimed, limit_changed, now };
     PartitionQueue::new("t".into(), PartitionId::new(0), options)
 }
 
@@ -38,7 +44,7 @@ fn a_full_batch_does_not_enter_a_full_window() {
     queue.window.identify(identity(0));
     push(&mut queue, now);
     assert!(queue.may_fill(now));
-    queue.admit_oldest();
+    queue.admit_oldest(None);
     for _ in 0..3 {
         push(&mut queue, now);
     }

@@ -81,6 +81,8 @@ pub(crate) struct Entry<B> {
     in_flight: Option<InFlight>,
     /// An attempt ended without a definite response, so the batch may be stored.
     maybe_stored: bool,
+    /// [`Deadlines::copies_until`] of the attempts from before the deadline was shortened.
+    earlier_copies_until: Option<Instant>,
 }
 
 /// The deadlines of a batch.
@@ -122,6 +124,17 @@ impl<B: Sealed> Entry<B> {
 
     pub(crate) fn attempt_id(&self) -> AttemptId {
         AttemptId { serial: self.serial.0 as u32, attempt: self.attempts as u16 }
+    }
+
+    /// Moves the delivery deadline to `delivery` if that is earlier, and returns whether it is.
+    pub(crate) fn shorten(&mut self, delivery: Instant) -> bool {
+        let is_earlier = delivery < self.deadlines.delivery;
+        if is_earlier {
+            let sent_with = (self.attempts > 0).then(|| self.deadlines.copies_until());
+            self.earlier_copies_until = self.earlier_copies_until.max(sent_with);
+            self.deadlines.delivery = delivery;
+        }
+        is_earlier
     }
 
     fn is_expired(&self, now: Instant) -> bool {
@@ -243,6 +256,7 @@ impl<B: Sealed> Window<B> {
             sequence,
             in_flight: None,
             maybe_stored: false,
+            earlier_copies_until: None,
         });
         self.next_serial = Serial(self.next_serial.0 + 1);
         self.next_sequence = sequence.advance(records);
@@ -347,25 +361,25 @@ impl<B: Sealed> Window<B> {
 
     /// Removes the batches whose deadline has passed, oldest first.
     pub(crate) fn expired(&mut self, now: Instant) -> Vec<Entry<B>> {
-        let gone: Vec<_> = (0..self.entries.len()).filter(|&at| self.entries[at].is_expired(now)).collect();
-        // Remove from the back: if all expire and none was stored, their sequence numbers are simply reused.
-        let mut expired: Vec<_> = gone.into_iter().rev().filter_map(|at| self.remove(at)).collect();
-        expired.reverse();
-        self.finish_draining(now);
-        expired
+        self.give_up(now, |entry| entry.is_expired(now))
     }
 
-    /// Removes the batches that wait, and those on a stream that the broker has refused unread. Oldest first.
-    pub(crate) fn denied(&mut self, stream_id: Option<StreamId>, now: Instant) -> Vec<Entry<B>> {
-        let mut denied = Vec::new();
-        for at in (0..self.entries.len()).rev() {
-            if self.entries[at].in_flight.is_none_or(|in_flight| Some(in_flight.stream_id) == stream_id) {
-                self.entries[at].end_attempt(true);
-                denied.extend(self.remove(at));
-            }
-        }
+    /// Removes the selected batches without an acknowledgement, oldest first.
+    pub(crate) fn give_up(&mut self, now: Instant, selects: impl Fn(&Entry<B>) -> bool) -> Vec<Entry<B>> {
+        let gone: Vec<_> = (0..self.entries.len()).filter(|&at| selects(&self.entries[at])).collect();
+        // Remove from the back: if all go and none was stored, their sequence numbers are simply reused.
+        let mut removed: Vec<_> = gone.into_iter().rev().filter_map(|at| self.remove(at)).collect();
+        removed.reverse();
         self.finish_draining(now);
-        denied.into_iter().rev().collect()
+        removed
+    }
+
+    /// Adopts other bounds for the backoff. A wait in progress ends no later than they allow.
+    pub(crate) fn set_backoff(&mut self, backoff: Backoff, now: Instant) {
+        self.backoff = backoff.after(self.backoff.failures());
+        if let Phase::BackingOff { until } = &mut self.phase {
+            *until = (now + self.backoff.delay()).min(*until);
+        }
     }
 
     /// Ends the backoff if it has elapsed.
@@ -414,14 +428,6 @@ impl<B: Sealed> Window<B> {
         deadline.into_iter().chain(own).chain(overdue).chain(backoff_end).min()
     }
 
-    /// Removes all batches when the producer stops.
-    pub(crate) fn drain(&mut self) -> impl Iterator<Item = Entry<B>> {
-        self.entries.drain(..).map(|mut entry| {
-            entry.end_attempt(false);
-            entry
-        })
-    }
-
     fn retry(&mut self, retry_after: Option<Duration>, random: u64) {
         let delay = match self.phase {
             // A failure of several batches counts once.
@@ -452,7 +458,8 @@ impl<B: Sealed> Window<B> {
     fn remove(&mut self, at: usize) -> Option<Entry<B>> {
         let mut entry = self.entries.remove(at)?;
         entry.end_attempt(false);
-        let copies_until = entry.is_uncertain().then(|| entry.deadlines.copies_until());
+        let copies_until = Some(entry.deadlines.copies_until()).max(entry.earlier_copies_until);
+        let copies_until = copies_until.filter(|_| entry.is_uncertain());
         if at == self.entries.len() && copies_until.is_none() {
             self.next_sequence = entry.sequence;
             return Some(entry);

@@ -33,6 +33,8 @@ pub(crate) enum PublishFault {
     /// No fault: the batch is stored and acknowledged.
     None,
     Refuse(Reason),
+    /// `PERMISSION_DENIED`.
+    Deny,
     /// Leadership moves to another node, and the response names it.
     NotLeader,
     /// Leadership moves, but the response does not name the new leader.

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::SystemTime};
 
-use busbar_client::{Reason, Refusal};
+use busbar_client::{ErrorCode, Reason, Refusal};
 use busbar_proto::{
     NodeId,
     batch::verify,
@@ -87,6 +87,7 @@ fn handle(node: u64, shared: &Shared, request: &PublishRequest, fault: PublishFa
             Next::Respond(store(&mut state, true).expect("an outcome"))
         }
         PublishFault::Refuse(reason) => Next::Respond(error(&Refusal::new(reason, "scripted"))),
+        PublishFault::Deny => Next::Respond(error(&ErrorCode::PermissionDenied.refusal("scripted"))),
         PublishFault::NotLeader | PublishFault::NotLeaderNoHint => {
             let hint = (fault == PublishFault::NotLeader).then(|| NodeId::new(other));
             if let Ok(partition) = state.by_id(&request.topic_id, request.partition) {

@@ -147,6 +147,20 @@ fn a_gap_that_was_seen_before_the_last_copy_could_be_stored_proves_nothing() {
 }
 
 #[test]
+fn a_shortened_deadline_does_not_shorten_the_life_of_a_copy_in_transit() {
+    let now = Instant::now();
+    let (mut window, attempts) = in_flight(2, now);
+    let later = now + Duration::from_secs(2);
+    assert!(window.entries_mut().next().is_some_and(|first| first.shorten(later) && !first.shorten(now + TIMEOUT)));
+    assert_eq!(window.expired(later).len(), 1);
+    window.refused(attempts[1], RefusalAction::Gap, later, 0);
+    window.tick(later);
+    let again = window.send(StreamId(1), later).expect("the second again").attempt_id();
+    window.refused(again, RefusalAction::Gap, later, 0);
+    assert!(!window.needs_identity(), "the first batch's copy carries the old deadline, so the gap proves nothing");
+}
+
+#[test]
 fn an_expired_batch_is_removed_and_the_rest_needs_a_new_identity() {
     let now = Instant::now();
     let mut window = Window::new(5, BACKOFF);

@@ -1,0 +1,149 @@
+//! Builds the outcome of a batch that has failed: whether it may be stored, its report, and a message that says what
+//! held its partition up and which policies acted.
+
+use std::sync::Arc;
+
+use busbar_proto::{Reason, Refusal};
+use tokio::time::Instant;
+
+use crate::{
+    error::DeliveryError,
+    policy_effect,
+    producer::{
+        attempt_log::{AttemptLog, ReportContext},
+        batcher::PendingBatch,
+        completion::Completion,
+        outcome::FinishedBatch,
+        partition_queue::{Clock, PartitionQueue},
+        policy::BatchEffects,
+        sealed::SealedBatch,
+        window::Entry,
+    },
+    report::DeliveryReport,
+};
+
+const HELD_BY_POLICY: &str = "a policy held the partition back";
+
+/// A partition's state at the time when batches fail.
+pub(super) struct Failures<'a> {
+    pub(super) queue: &'a PartitionQueue,
+    pub(super) clock: Clock,
+}
+
+/// What is left of a batch that has failed.
+struct Remains {
+    completion: Arc<Completion>,
+    held_bytes: usize,
+    records: u32,
+    attempt_log: AttemptLog,
+    effects: BatchEffects,
+}
+
+impl Failures<'_> {
+    /// A batch that is given up after `last`.
+    pub(super) fn refused(&self, entry: Entry<SealedBatch>, last: Refusal) -> FinishedBatch {
+        let uncertain = entry.is_uncertain();
+        self.sealed(entry, |report| match uncertain {
+            true => DeliveryError::Unknown { last, report },
+            false if self.queue.named && last.reason == Reason::ProducerFenced => {
+                DeliveryError::Fenced { refusal: last, report }
+            }
+            false => DeliveryError::Rejected { refusal: last, report },
+        })
+    }
+
+    /// A batch from the window whose deadline has passed.
+    pub(super) fn expired(&self, mut entry: Entry<SealedBatch>) -> FinishedBatch {
+        let done = if entry.is_uncertain() { "acknowledged" } else { "stored" };
+        let refusal = self.deadline_refusal(entry.deadlines.delivery, done, &mut entry.batch.effects);
+        self.refused(entry, refusal)
+    }
+
+    /// A batch from the batcher whose deadline has passed.
+    pub(super) fn expired_unsent(&self, mut pending: PendingBatch) -> FinishedBatch {
+        let refusal = self.deadline_refusal(pending.deadline, "sent", &mut pending.effects);
+        self.unsent(pending, |report| DeliveryError::Rejected { refusal, report })
+    }
+
+    /// A record whose deadline passed while it waited for buffer space.
+    pub(super) fn expired_before_enqueue(&self, begun: Instant, effects: BatchEffects) -> FinishedBatch {
+        let what = "no buffer space for the record before its deadline";
+        let refusal = self.late(what, self.cause().unwrap_or_else(|| "the producer's buffer is full".to_owned()));
+        let attempt_log = AttemptLog::new(begun);
+        let remains = Remains { completion: Arc::default(), held_bytes: 0, records: 1, attempt_log, effects };
+        self.finish(remains, |report| DeliveryError::Rejected { refusal, report })
+    }
+
+    pub(super) fn sealed(
+        &self,
+        entry: Entry<SealedBatch>,
+        error: impl FnOnce(DeliveryReport) -> DeliveryError,
+    ) -> FinishedBatch {
+        let SealedBatch { completion, held_bytes, records, attempt_log, effects, .. } = entry.batch;
+        self.finish(Remains { completion, held_bytes, records, attempt_log, effects }, error)
+    }
+
+    pub(super) fn unsent(
+        &self,
+        pending: PendingBatch,
+        error: impl FnOnce(DeliveryReport) -> DeliveryError,
+    ) -> FinishedBatch {
+        let PendingBatch { builder, completion, held_bytes, begun, effects, .. } = pending;
+        let (records, attempt_log) = (builder.record_count(), AttemptLog::new(begun));
+        self.finish(Remains { completion, held_bytes, records, attempt_log, effects }, error)
+    }
+
+    fn finish(&self, remains: Remains, error: impl FnOnce(DeliveryReport) -> DeliveryError) -> FinishedBatch {
+        let Remains { completion, held_bytes, records, mut attempt_log, mut effects } = remains;
+        let (queue, clock) = (self.queue, self.clock);
+        if let Some((_, since)) = queue.parked {
+            attempt_log.parked(since, clock.now);
+        }
+        for (policy, action) in &queue.held_by {
+            effects.on_batch(policy, *action);
+        }
+        let (effects, records) = effects.finish(records);
+        let named = (!effects.is_empty()).then(|| format!(" ({})", policy_effect::describe(&effects)));
+        let last_code = queue.last.as_ref().and_then(Refusal::error_code);
+        let report = attempt_log.failed(ReportContext { effects, last_code, ..queue.report_context(clock) });
+        let mut error = error(report);
+        if let Some((refusal, named)) = error.refusal_mut().zip(named) {
+            refusal.message += &named;
+        }
+        let (partition, outcome) = (queue.partition, Err(error));
+        FinishedBatch { partition, latency: None, retried: false, completion, outcome, held_bytes, records }
+    }
+
+    /// The error for a batch that was not `done` by its delivery deadline, or by its records' own.
+    fn deadline_refusal(&self, delivery: Instant, done: &str, effects: &mut BatchEffects) -> Refusal {
+        let PartitionQueue { leader, last, parked, .. } = self.queue;
+        if delivery > self.clock.now {
+            let short = || "the deadline was too short, or too many records were queued ahead".to_owned();
+            return self.late("not sent before the record's own deadline", self.cause().unwrap_or_else(short));
+        }
+        let advice = if effects.deadline_by.is_some() { "timeouts.delivery" } else { "delivery_timeout" };
+        effects.timed_out();
+        let why = match (last, parked, leader) {
+            (Some(last), Some((blocked_by, _)), _) => format!("{blocked_by}; last: {last}"),
+            (Some(last), None, _) => format!("last: {last}"),
+            (None, _, None) => "no leader is known; `busbar cluster status` shows why".to_owned(),
+            (None, _, Some(_)) if !self.queue.held_by.is_empty() => HELD_BY_POLICY.to_owned(),
+            (None, _, Some(node)) => format!("its leader, node {node}, is slow; raise {advice} or send less"),
+        };
+        self.late(&format!("not {done} within the delivery timeout"), why)
+    }
+
+    /// What holds the partition up, if that is known.
+    fn cause(&self) -> Option<String> {
+        match (&self.queue.parked, &self.queue.last) {
+            (Some((blocked_by, _)), _) => Some(blocked_by.to_string()),
+            (None, Some(last)) => Some(format!("last: {last}")),
+            (None, None) => (!self.queue.held_by.is_empty()).then(|| HELD_BY_POLICY.to_owned()),
+        }
+    }
+
+    fn late(&self, what: &str, why: String) -> Refusal {
+        let PartitionQueue { topic, partition, .. } = self.queue;
+        Refusal::new(Reason::DeadlineExceeded, format!("partition {partition} of {topic:?}: {what}: {why}"))
+    }
+}

@@ -1,0 +1,76 @@
+//! A core's maintenance task. It sweeps all partitions on timers, on changes of metadata and policies, and on changes
+//! of broker health, which other producers of the client may cause.
+
+use std::sync::Arc;
+
+use tokio::sync::watch;
+
+use super::{
+    core::{Core, SUSPECT_AFTER},
+    growth,
+    outcome::AbortReason,
+};
+use crate::cluster::policies::ClientPolicies;
+
+/// Runs as long as the core does. `policies` has the changes since the core's settings were resolved.
+pub(super) async fn run(core: Arc<Core>, policies: watch::Receiver<ClientPolicies>) {
+    tokio::join!(run_sweeps(&core, policies), growth::follow(&core));
+}
+
+async fn run_sweeps(core: &Arc<Core>, mut policies: watch::Receiver<ClientPolicies>) {
+    let mut metadata = core.topic.subscribe();
+    loop {
+        let settings = core.settings();
+        let mut health = settings.broker_health.subscribe();
+        let faults_end = settings.faults.as_ref().map(|faults| faults.expires_at);
+        while faults_end.is_none_or(|end| core.cluster.env.now() < end) {
+            sweep(core);
+            core.timer.set(faults_end);
+            tokio::select! {
+                () = core.timer.wait() => {}
+                // These fail only when their senders are dropped, and `core` and `settings` hold them.
+                _ = metadata.changed() => {}
+                _ = health.changed() => {}
+                _ = policies.changed() => break,
+            }
+        }
+        let current = policies.borrow_and_update().clone();
+        core.apply_policies(&current);
+    }
+}
+
+fn sweep(core: &Arc<Core>) {
+    core.timer.begin_sweep();
+    let now = core.cluster.env.now();
+    if core.topic.view().gone {
+        return core.abort_for_deleted_topic();
+    }
+    if !core.options.steady {
+        core.refresh_batch_limit();
+    }
+    for queue in core.queues.iter() {
+        let mut finished = Vec::new();
+        let silent = {
+            let mut queue = queue.lock();
+            queue.expired(core.clock(now), &mut finished);
+            if let Some(refusal) = core.identity.fenced.get().filter(|_| queue.window.sent_at().is_none()) {
+                queue.abort(&AbortReason::Fenced(refusal.clone()), core.clock(now), &mut finished);
+            }
+            let last_response_at = queue.stream.as_ref().map(|stream| stream.last_response_at());
+            if let Some(last_response_at) = last_response_at {
+                queue.window.observe_response(last_response_at);
+            }
+            core.dispatch(&mut queue, now);
+            if queue.window.is_overdue(now, SUSPECT_AFTER) {
+                core.topic.request_refresh();
+            }
+            queue.stream.clone().filter(|_| queue.window.is_stream_silent(now, core.options.response_timeout))
+        };
+        if let Some(stream) = silent {
+            stream.abort();
+        }
+        core.complete(finished);
+    }
+    // Slots also expire by timeout.
+    core.scheduler.nodes().into_iter().for_each(|node| core.grant_slots(node, now));
+}

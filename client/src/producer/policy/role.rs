@@ -1,0 +1,39 @@
+//! What a producer is used for. Some uses are exempt from policies that would break their guarantees.
+
+/// The use of a producer.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Role {
+    /// An application's records or requests, in its own topic or in the target of a split.
+    Application,
+    /// The same under a name. The name's fencing and its last stored record concern one topic.
+    Named,
+    /// The rows of an outbox.
+    Relay,
+    /// Replayed dead letters, and the replay journal.
+    Replay,
+    /// Dead letters and replies, which their readers expect in one particular topic.
+    Addressed,
+    /// The copies for a shadow topic.
+    Shadow,
+}
+
+impl Role {
+    pub(crate) fn allows_split(self) -> bool {
+        self == Self::Application
+    }
+
+    /// A replayed record was copied when it was first published.
+    pub(crate) fn allows_shadow(self) -> bool {
+        matches!(self, Self::Application | Self::Named | Self::Relay)
+    }
+
+    /// The other roles promise to store a record once, or are not the topic's own traffic.
+    pub(crate) fn allows_duplicates(self) -> bool {
+        self == Self::Application
+    }
+
+    /// Relays and replays stop at the first record that fails, so a short timeout would end them.
+    pub(crate) fn allows_timeouts(self) -> bool {
+        !matches!(self, Self::Relay | Self::Replay)
+    }
+}

@@ -1,0 +1,25 @@
+//! Splits and shadows: the policies that make a producer write to other topics.
+//!
+//! ```text
+//!  send() --> router --+--> the producer's own core  \  one buffer,
+//!                      +--> a split target's core    /  one set of counters
+//!                      '--> copy --> shadow queue --> task --> the shadow topic's core
+//! ```
+//! | module | job |
+//! |---|---|
+//! | `router` | follows the policies; opens and retires targets |
+//! | `split` | selects a record's side (pure) |
+//! | `route` | where one record goes |
+//! | `target` | keeps a core open for another topic |
+//! | `shadow` | queues, marks and sends the copies |
+//!
+//! Invariant: a producer has at most one core for each split target, so a topic gets a key's records in order even if
+//! the split is removed and applied again.
+
+mod route;
+mod router;
+mod shadow;
+mod split;
+mod target;
+
+pub(super) use self::router::Router;

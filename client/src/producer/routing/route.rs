@@ -1,0 +1,149 @@
+//! Where one record goes: the core that takes it, and the shadow that gets a copy.
+//!
+//! Invariant: a record that a split selects goes to the target or is refused. A failure never sends it to the
+//! producer's own topic, which would put its key on both sides.
+
+use std::sync::Arc;
+
+use busbar_proto::{Reason, Refusal, policy::PolicyRef};
+use tokio::time::Instant;
+
+use super::{shadow::ShadowRule, target::Target};
+use crate::{
+    error::SendError,
+    producer::{completion::Delivery, core::Core, enqueue::Enqueue},
+    record::Record,
+};
+
+/// An entry of a policy's split, in force.
+#[derive(Debug)]
+pub(super) struct SplitRule {
+    pub(super) policy: PolicyRef,
+    pub(super) target: Arc<Target>,
+}
+
+/// The route of one record.
+pub(in crate::producer) struct Route<'a> {
+    own: &'a Arc<Core>,
+    /// Holding the rule keeps its target from being retired.
+    split: Option<(Arc<SplitRule>, TargetState)>,
+    shadow: Option<Arc<ShadowRule>>,
+}
+
+enum TargetState {
+    Opening,
+    Open(Arc<Core>),
+    Refused(Box<Refusal>),
+}
+
+impl<'a> Route<'a> {
+    /// To the producer's own topic only.
+    pub(super) fn direct(own: &'a Arc<Core>) -> Self {
+        Self { own, split: None, shadow: None }
+    }
+
+    pub(super) fn new(
+        own: &'a Arc<Core>,
+        record: &Record,
+        split: Option<Arc<SplitRule>>,
+        shadow: Option<Arc<ShadowRule>>,
+    ) -> Self {
+        let opened = split.as_ref().and_then(|rule| rule.target.opener.try_open());
+        let mut route = Self { own, split: split.map(|rule| (rule, TargetState::Opening)), shadow };
+        if let Some(opened) = opened {
+            route.opened(opened, record);
+        }
+        route
+    }
+
+    fn opened(&mut self, opened: Result<Arc<Core>, Refusal>, record: &Record) {
+        let Some((_, state)) = &mut self.split else { return };
+        match opened {
+            // A policy must not make a valid record invalid, or an invalid one valid.
+            Ok(core) if record.key.is_none() && (core.options.compacted || self.own.options.compacted) => {
+                self.split = None;
+            }
+            Ok(core) => *state = TargetState::Open(core),
+            Err(refusal) => *state = TargetState::Refused(Box::new(refusal)),
+        }
+    }
+
+    /// Whether the record must wait for [`Self::wait_for_target`].
+    pub(in crate::producer) fn is_opening(&self) -> bool {
+        matches!(self.split, Some((_, TargetState::Opening)))
+    }
+
+    /// Waits for the target's metadata, at most for the delivery timeout or until the record's deadline. Cancel safe.
+    pub(in crate::producer) async fn wait_for_target(&mut self, record: &Record) {
+        let Some((rule, _)) = &self.split else { return };
+        let (env, opener) = (&self.own.cluster.env, &rule.target.opener);
+        let deadline = env.now() + self.own.settings().delivery_timeout;
+        let deadline = record.send_before_ms.map_or(deadline, |own_ms| deadline.min(env.at_unix_ms(own_ms)));
+        let opened = tokio::select! {
+            biased;
+            opened = opener.open() => opened,
+            () = self.own.closed() => return,
+            () = tokio::time::sleep_until(deadline) => Err(opener.timeout_refusal()),
+        };
+        self.opened(opened, record);
+    }
+
+    /// The topic that gets the record.
+    pub(in crate::producer) fn topic(&self) -> &str {
+        self.split.as_ref().map_or(&self.own.topic.name, |(rule, _)| &rule.target.opener.topic)
+    }
+
+    /// As [`Enqueue::run`].
+    pub(in crate::producer) async fn accept(&self, record: &Record) -> Result<Option<Delivery>, SendError> {
+        self.enqueue(record)?.run().await.map_err(|error| self.explain(error))
+    }
+
+    /// As [`Enqueue::try_run`]. A target that is being opened has no space yet.
+    pub(in crate::producer) fn try_accept(&self, record: &Record) -> Result<Option<Delivery>, SendError> {
+        if self.is_opening() && !self.own.is_closed() {
+            return Ok(None);
+        }
+        self.enqueue(record)?.try_run().map_err(|error| self.explain(error))
+    }
+
+    /// As [`Enqueue::expired_before_enqueue`].
+    pub(in crate::producer) fn expired(&self, record: &Record, begun: Option<Instant>) -> Result<Delivery, SendError> {
+        self.enqueue(record)?.expired_before_enqueue(begun)
+    }
+
+    /// Offers the shadow a copy of the accepted record, if it is to get one.
+    pub(in crate::producer) fn copy(self, record: impl FnOnce() -> Record) {
+        if let Some(shadow) = self.shadow {
+            let mut record = record();
+            record.timestamp_ms.get_or_insert_with(|| self.own.cluster.env.unix_ms());
+            shadow.offer(record);
+        }
+    }
+
+    fn enqueue<'b>(&'b self, record: &'b Record) -> Result<Enqueue<'b>, SendError> {
+        match &self.split {
+            None => Ok(Enqueue { core: self.own, record, routed_by: None }),
+            Some((rule, TargetState::Open(core))) => Ok(Enqueue { core, record, routed_by: Some(&rule.policy) }),
+            Some((rule, TargetState::Refused(refusal))) if !self.own.is_closed() => {
+                Err(rule.error((**refusal).clone()))
+            }
+            Some(_) => Err(SendError::Closed),
+        }
+    }
+
+    /// `TopicGone` would tell the application that its own topic is gone.
+    fn explain(&self, error: SendError) -> SendError {
+        match (&self.split, error) {
+            (Some((rule, _)), SendError::TopicGone { .. }) => {
+                rule.error(Refusal::new(Reason::UnknownTopic, "the topic was deleted"))
+            }
+            (_, error) => error,
+        }
+    }
+}
+
+impl SplitRule {
+    fn error(&self, refusal: Refusal) -> SendError {
+        SendError::SplitTarget { topic: self.target.opener.topic.clone(), policy: self.policy.clone(), refusal }
+    }
+}

@@ -1,0 +1,166 @@
+//! Follows the policies' splits and shadows for one producer, and finds each record's route.
+//!
+//! Without a split or a shadow, a record costs one atomic load here. With one, it takes no lock and allocates nothing.
+//!
+//! Invariant: a target is retired only when no rule and no caller refers to it, and it has no unfinished record.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use arc_swap::ArcSwap;
+use busbar_proto::policy::{Percent, Policy};
+use futures::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::watch;
+
+use super::{
+    route::{Route, SplitRule},
+    shadow::{ShadowQueue, ShadowRule},
+    split::SplitTable,
+    target::Target,
+};
+use crate::{
+    cluster::policies::ClientPolicies,
+    producer::{ProducerBuilder, core::Core},
+    record::Record,
+    runtime::task::Kind,
+};
+
+/// How long `close` waits for shadow copies after the application's records have their outcomes.
+const SHADOW_CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How often targets are checked for retirement.
+const RETIRE_INTERVAL: Duration = Duration::from_secs(5);
+
+#[derive(Debug)]
+pub(in crate::producer) struct Router {
+    own: Arc<Core>,
+    /// The producer's options, for the cores of targets.
+    builder: ProducerBuilder,
+    has_rules: AtomicBool,
+    rules: ArcSwap<Rules>,
+    targets: Mutex<Targets>,
+}
+
+#[derive(Debug, Default)]
+struct Rules {
+    split: SplitTable<Arc<SplitRule>>,
+    shadow: Option<Arc<ShadowRule>>,
+}
+
+/// By topic: the targets of the rules, and those of earlier rules that are not retired yet.
+#[derive(Debug, Default)]
+struct Targets {
+    splits: BTreeMap<String, Arc<Target>>,
+    shadows: BTreeMap<String, Arc<ShadowQueue>>,
+}
+
+impl Router {
+    /// Applies the current policies and starts to follow them.
+    pub(in crate::producer) fn start(own: Arc<Core>, builder: ProducerBuilder) -> Arc<Self> {
+        let mut policies = own.cluster.policies.watch();
+        let (has_rules, rules, targets) = Default::default();
+        let router = Arc::new(Self { own, builder, has_rules, rules, targets });
+        let current = policies.borrow_and_update().clone();
+        router.apply(&current);
+        router.own.tasks.spawn(Kind::ProducerMaintenance, router.clone().follow(policies));
+        router
+    }
+
+    /// Waits for one attempt to open each split target, so that `try_send` accepts the first record.
+    pub(in crate::producer) async fn ready(&self) {
+        let targets: Vec<_> = self.targets.lock().splits.values().cloned().collect();
+        join_all(targets.iter().map(|target| target.opener.tried())).await;
+    }
+
+    /// The record's route under the current rules.
+    #[inline]
+    pub(in crate::producer) fn route(&self, record: &Record) -> Route<'_> {
+        if !self.has_rules.load(Ordering::Acquire) || self.own.gone.load(Ordering::Acquire) {
+            return Route::direct(&self.own);
+        }
+        let (rules, env) = (self.rules.load(), &self.own.cluster.env);
+        let split = rules.split.select(record, || env.random()).cloned();
+        let shadow = rules.shadow.as_ref().filter(|shadow| shadow.percent.includes(env.random())).cloned();
+        Route::new(&self.own, record, split, shadow)
+    }
+
+    /// The cores that hold the application's records: the producer's own, then those of split targets.
+    pub(in crate::producer) fn cores(&self) -> Vec<Arc<Core>> {
+        let targets = self.targets.lock();
+        let split = targets.splits.values().filter_map(|target| target.opener.core());
+        std::iter::once(self.own.clone()).chain(split).collect()
+    }
+
+    /// Gives the shadow copies a limited time to be stored. Cancel safe.
+    pub(in crate::producer) async fn flush_shadows(&self) {
+        let queues: Vec<_> = self.targets.lock().shadows.values().cloned().collect();
+        let _ = tokio::time::timeout(SHADOW_CLOSE_TIMEOUT, join_all(queues.iter().map(|queue| queue.flush()))).await;
+    }
+
+    /// Stops all cores at once and fails their unfinished records. Returns the cores.
+    pub(in crate::producer) fn abandon(&self) -> Vec<Arc<Core>> {
+        let mut cores = self.cores();
+        cores.extend(self.targets.lock().shadows.values().filter_map(|queue| queue.target.opener.core()));
+        cores.iter().for_each(|core| core.abandon());
+        cores
+    }
+
+    async fn follow(self: Arc<Self>, mut policies: watch::Receiver<ClientPolicies>) {
+        loop {
+            let has_targets = self.retire_targets();
+            tokio::select! {
+                biased;
+                // Fails only when the cluster is dropped, and `self` holds it.
+                _ = policies.changed() => {
+                    let current = policies.borrow_and_update().clone();
+                    self.apply(&current);
+                }
+                () = tokio::time::sleep(RETIRE_INTERVAL), if has_targets => {}
+            }
+        }
+    }
+
+    fn apply(&self, policies: &ClientPolicies) {
+        let (topic, role) = (&*self.own.topic.name, self.own.options.role);
+        let (set, scope) = (&policies.set, policies.scope(topic, None));
+        let applies = |policy: &Policy, is_allowed: bool| is_allowed && !policy.routes_to(topic);
+        let splits = |policy: &Policy| (!policy.split.is_empty() && applies(policy, role.allows_split())).then_some(());
+        let shadow = set.find(scope, |policy| policy.shadow.as_ref().filter(|_| applies(policy, role.allows_shadow())));
+
+        let (mut rules, mut targets) = (Rules::default(), self.targets.lock());
+        if let Some(((), active)) = set.find(scope, splits) {
+            for split in &active.policy.split {
+                let start = || Arc::new(Target::start(self.builder.for_split(&split.topic), &self.own));
+                let rule = || {
+                    let target = targets.splits.entry(split.topic.clone()).or_insert_with(start).clone();
+                    Arc::new(SplitRule { policy: active.id.clone(), target })
+                };
+                if let Err(error) = rules.split.push(split, rule) {
+                    tracing::warn!(policy = %active.id, %error, "ignoring a split entry whose filter does not parse");
+                }
+            }
+        }
+        rules.shadow = shadow.map(|(shadow, active)| {
+            let start = || Arc::new(ShadowQueue::start(self.builder.for_shadow(&shadow.topic), &self.own));
+            let queue = targets.shadows.entry(shadow.topic.clone()).or_insert_with(start).clone();
+            Arc::new(ShadowRule { policy: active.id.clone(), percent: shadow.percent.unwrap_or(Percent::ALL), queue })
+        });
+        let has_rules = !rules.split.is_empty() || rules.shadow.is_some();
+        self.rules.store(Arc::new(rules));
+        self.has_rules.store(has_rules, Ordering::Release);
+    }
+
+    /// Drops the targets that are no longer needed. Returns whether any is left.
+    fn retire_targets(&self) -> bool {
+        let Targets { splits, shadows } = &mut *self.targets.lock();
+        splits.retain(|_, target| Arc::strong_count(target) > 1 || !target.is_drained());
+        shadows.retain(|_, queue| Arc::strong_count(queue) > 1 || !queue.target.is_drained());
+        !splits.is_empty() || !shadows.is_empty()
+    }
+}

@@ -1,0 +1,123 @@
+//! Selects the side of a split for a record. Pure: the caller supplies randomness.
+//!
+//! The first entry that matches wins. Entries without a filter take consecutive ranges of buckets, starting at 0:
+//!
+//! ```text
+//!  [ first entry ][ second entry ][ the producer's own topic ...................... ]
+//!  0                                                                          999,999
+//! ```
+//! Invariant: when a percentage rises, keys move only towards earlier entries.
+
+use busbar_proto::{
+    filter::{Filter, FilterError},
+    policy::{Percent, Split},
+};
+
+use crate::record::{Record, last_header};
+
+/// The entries of a split, each with its destination.
+#[derive(Debug)]
+pub(super) struct SplitTable<T> {
+    entries: Vec<Entry<T>>,
+    /// The end of the ranges so far.
+    buckets_taken: u32,
+}
+
+#[derive(Debug)]
+struct Entry<T> {
+    when: Option<Filter>,
+    /// It matches buckets below this. Those of earlier ranges have matched before.
+    buckets_end: u32,
+    destination: T,
+}
+
+impl<T> Default for SplitTable<T> {
+    fn default() -> Self {
+        Self { entries: Vec::new(), buckets_taken: 0 }
+    }
+}
+
+impl<T> SplitTable<T> {
+    /// Appends an entry.
+    ///
+    /// # Errors
+    /// Its filter does not parse, perhaps because it is for a newer client.
+    pub(super) fn push(&mut self, split: &Split, destination: impl FnOnce() -> T) -> Result<(), FilterError> {
+        let when = split.when.as_deref().map(str::parse).transpose()?;
+        let buckets_end = if when.is_some() {
+            split.percent.unwrap_or(Percent::ALL).per_million()
+        } else {
+            self.buckets_taken = self.buckets_taken.saturating_add(split.percent.unwrap_or_default().per_million());
+            self.buckets_taken
+        };
+        self.entries.push(Entry { when, buckets_end, destination: destination() });
+        Ok(())
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.entries.is_empty()
+    }
+
+    /// The record's destination; `None` if it stays. A record that names a partition stays, because the number means
+    /// nothing in another topic.
+    pub(super) fn select(&self, record: &Record, random: impl FnOnce() -> u64) -> Option<&T> {
+        if self.entries.is_empty() || record.partition.is_some() {
+            return None;
+        }
+        let any_bucket = || (random() % u64::from(Percent::ALL.per_million())) as u32;
+        let bucket = record.key.as_deref().map_or_else(any_bucket, Split::bucket_of_key);
+        let matches = |entry: &&Entry<T>| {
+            bucket < entry.buckets_end
+                && entry.when.as_ref().is_none_or(|when| when.matches(|name| last_header(record, name)))
+        };
+        self.entries.iter().find(matches).map(|entry| &entry.destination)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// A table whose destinations are the entries' positions.
+    fn table(json: &str) -> SplitTable<usize> {
+        let mut table = SplitTable::default();
+        for (position, split) in serde_json::from_str::<Vec<Split>>(json).expect("a split").iter().enumerate() {
+            table.push(split, || position).expect("a filter");
+        }
+        table
+    }
+
+    #[test]
+    fn raising_a_percentage_moves_keys_only_towards_earlier_entries() {
+        let sides = |first: u32, second: u32| {
+            let table = table(&format!(r#"[{{"topic":"a","percent":{first}}}, {{"topic":"b","percent":{second}}}]"#));
+            let side = |key: u32| *table.select(&Record::new("").key(key.to_string()), || 0).unwrap_or(&2);
+            (0..10_000).map(side).collect::<Vec<_>>()
+        };
+        let before = sides(20, 30);
+        let count = |side| before.iter().filter(|found| **found == side).count();
+        assert!((1800..=2200).contains(&count(0)) && (2800..=3200).contains(&count(1)));
+        for after in [sides(25, 30), sides(20, 80)] {
+            assert!(after != before && after.iter().zip(&before).all(|(after, before)| after <= before));
+        }
+    }
+
+    #[test]
+    fn the_first_entry_that_matches_wins() {
+        let table = table(
+            r#"[{"topic": "a", "when": "region = 'eu'"}, {"topic": "b", "when": "exists(test)", "percent": 50},
+                {"topic": "c", "percent": 10}]"#,
+        );
+        let eu = || Record::new("").header("region", "eu");
+        for (record, bucket, want) in [
+            (eu(), 999_999, Some(0)),
+            (eu().partition(0), 0, None),
+            (eu().header("region", "us"), 100_000, None),
+            (Record::new("").header("test", ""), 499_999, Some(1)),
+            (Record::new("").header("test", ""), 500_000, None),
+            (Record::new("").null_header("test"), 99_999, Some(2)),
+        ] {
+            assert_eq!(table.select(&record, || bucket).copied(), want, "{record:?} in bucket {bucket}");
+        }
+    }
+}
