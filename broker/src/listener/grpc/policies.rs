@@ -58,7 +58,7 @@ impl Policies for PolicyService {
         request: Request<ListPoliciesRequest>,
     ) -> Result<Response<ListPoliciesResponse>, Status> {
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.policies.list(&context)?))
+        Ok(Response::new(self.broker.policies.list(&context).await?))
     }
 
     async fn get_policy_history(
@@ -67,7 +67,7 @@ impl Policies for PolicyService {
     ) -> Result<Response<GetPolicyHistoryResponse>, Status> {
         let (context, request) = convert::split(request);
         let mut response = GetPolicyHistoryResponse::default();
-        response.versions = self.broker.policies.history(&context, &request.name)?;
+        response.versions = self.broker.policies.history(&context, &request.name).await?;
         Ok(Response::new(response))
     }
 
@@ -86,7 +86,7 @@ impl Policies for PolicyService {
         request: Request<ListPolicyClientsRequest>,
     ) -> Result<Response<ListPolicyClientsResponse>, Status> {
         let (context, _) = convert::split(request);
-        Ok(Response::new(self.broker.policies.clients(&context)?))
+        Ok(Response::new(self.broker.policies.clients(&context).await?))
     }
 
     async fn watch_policies(
@@ -94,7 +94,7 @@ impl Policies for PolicyService {
         request: Request<Streaming<PolicyReport>>,
     ) -> Result<Response<BoxStream<PolicyUpdate>>, Status> {
         let (context, reports) = convert::split(request);
-        let running = Some((self.broker.policies.watch(context), reports));
+        let running = Some((self.broker.policies.watch(context).await?, reports));
         let updates = futures::stream::unfold(running, |running| async {
             let (mut watch, mut reports) = running?;
             let update = next_update(&mut watch, &mut reports).await;

@@ -6,6 +6,7 @@
 //! | `rules` | this node's copy of the rules, and confirming that it is current |
 //! | `publish_guard` | the cached decisions of a publish stream |
 //! | `topics` | what a caller may learn about topics, and which it may create without the right to manage them |
+//! | `visible_names` | which name patterns a caller may see |
 //! | `handler` | requests to change, list and check the rules |
 //!
 //! Invariants of an enforcing node:
@@ -19,6 +20,7 @@ mod handler;
 mod publish_guard;
 mod rules;
 pub(crate) mod topics;
+pub(crate) mod visible_names;
 
 pub use authorizer::Authorizer;
 pub(crate) use handler::{AclHandler, RuleSelection};

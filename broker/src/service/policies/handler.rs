@@ -10,7 +10,7 @@ use busbar_proto::{ErrorCode, Reason, Refusal, ops};
 use super::{clients::Clients, document, watch::PolicyWatch};
 use crate::{
     cluster::{COMMAND_BYTES_MAX, LocalNode},
-    service::{RequestContext, audit::Audit, authentication::Authenticator, authorization::Authorizer},
+    service::{RequestContext, authorization::Authorizer},
 };
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
@@ -21,20 +21,13 @@ const REVISION_WAIT: Duration = Duration::from_secs(1);
 /// Changes policies through the catalog, and reads them from this node's copy.
 pub(crate) struct PolicyHandler {
     node: Arc<LocalNode>,
-    authenticator: Arc<Authenticator>,
     authorizer: Arc<Authorizer>,
-    audit: Arc<Audit>,
     clients: Arc<Clients>,
 }
 
 impl PolicyHandler {
-    pub(crate) fn new(
-        node: Arc<LocalNode>,
-        authenticator: Arc<Authenticator>,
-        authorizer: Arc<Authorizer>,
-        audit: Arc<Audit>,
-    ) -> Self {
-        Self { node, authenticator, authorizer, audit, clients: Arc::default() }
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { node, authorizer, clients: Arc::default() }
     }
 
     /// Stores all documents of a file, or none.
@@ -44,13 +37,15 @@ impl PolicyHandler {
         file: &[u8],
         options: ops::PolicyChangeOptions,
     ) -> Result<ops::PolicyChanges, Refusal> {
-        self.authorizer.authorize(context, Access::Admin)?;
+        self.authorizer.require(context, Access::Admin).await?;
         let documents = document::read(file).and_then(|documents| match (documents.len(), options.expected_version) {
             (2.., Some(_)) => Err(Refusal::new(Reason::InvalidArgument, "an expected version needs a single document")),
             _ => Ok(documents),
         });
-        let names: Vec<&str> = documents.iter().flatten().map(|document| document.name.as_str()).collect();
-        let names = names.join(",");
+        let names = match &documents {
+            Ok(documents) => documents.iter().map(|document| document.name.clone()).collect(),
+            Err(_) => vec!["(invalid file)".to_owned()],
+        };
         self.change(context, "policy.apply", &names, documents.map(PolicyAction::Apply), options).await
     }
 
@@ -62,9 +57,9 @@ impl PolicyHandler {
         to: Option<u64>,
         options: ops::PolicyChangeOptions,
     ) -> Result<ops::PolicyChanges, Refusal> {
-        self.authorizer.authorize(context, Access::Admin)?;
+        self.authorizer.require(context, Access::Admin).await?;
         let action = PolicyAction::Rollback { name: valid_name(name)?.to_owned(), to };
-        self.change(context, "policy.rollback", name, Ok(action), options).await
+        self.change(context, "policy.rollback", &[name.to_owned()], Ok(action), options).await
     }
 
     pub(crate) async fn delete(
@@ -73,9 +68,9 @@ impl PolicyHandler {
         name: &str,
         options: ops::PolicyChangeOptions,
     ) -> Result<ops::PolicyChanges, Refusal> {
-        self.authorizer.authorize(context, Access::Admin)?;
+        self.authorizer.require(context, Access::Admin).await?;
         let action = PolicyAction::Delete { name: valid_name(name)?.to_owned() };
-        self.change(context, "policy.delete", name, Ok(action), options).await
+        self.change(context, "policy.delete", &[name.to_owned()], Ok(action), options).await
     }
 
     /// Runs or tries an action, and audits it under `verb` unless it is a dry run.
@@ -83,7 +78,7 @@ impl PolicyHandler {
         &self,
         context: &RequestContext,
         verb: &str,
-        names: &str,
+        names: &[String],
         action: Result<PolicyAction, Refusal>,
         options: ops::PolicyChangeOptions,
     ) -> Result<ops::PolicyChanges, Refusal> {
@@ -91,9 +86,8 @@ impl PolicyHandler {
         if options.dry_run {
             return self.dry_run(command?).await;
         }
-        let outcome = async { self.submit(command?).await }.await;
-        self.audit.change(context, verb, names, &outcome);
-        let outcome = outcome?;
+        let submit = async { self.submit(command?).await };
+        let outcome = self.authorizer.audit().record_each(context, verb, names, submit).await?;
         self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.policies().revision() >= outcome.revision).await;
         Ok(self.node.catalog.read(|catalog| describe(catalog.policies(), &outcome)))
     }
@@ -128,8 +122,8 @@ impl PolicyHandler {
         Ok(describe(&policies, &outcome))
     }
 
-    pub(crate) fn list(&self, context: &RequestContext) -> Result<ops::ListPoliciesResponse, Refusal> {
-        self.authorizer.authorize(context, Access::Admin)?;
+    pub(crate) async fn list(&self, context: &RequestContext) -> Result<ops::ListPoliciesResponse, Refusal> {
+        self.authorizer.require(context, Access::Admin).await?;
         let mut response = ops::ListPoliciesResponse::default();
         response.time_ms = self.node.clock.unix_ms();
         self.node.catalog.read(|catalog| {
@@ -140,8 +134,12 @@ impl PolicyHandler {
     }
 
     /// The versions that are kept of a policy, oldest first.
-    pub(crate) fn history(&self, context: &RequestContext, name: &str) -> Result<Vec<ops::PolicyVersion>, Refusal> {
-        self.authorizer.authorize(context, Access::Admin)?;
+    pub(crate) async fn history(
+        &self,
+        context: &RequestContext,
+        name: &str,
+    ) -> Result<Vec<ops::PolicyVersion>, Refusal> {
+        self.authorizer.require(context, Access::Admin).await?;
         let name = valid_name(name)?;
         self.node.catalog.read(|catalog| {
             let versions: Vec<_> = catalog.policies().versions(name).map(|version| view(version)).collect();
@@ -151,23 +149,24 @@ impl PolicyHandler {
 
     /// Waits briefly for a revision, and returns this node's.
     pub(crate) async fn await_revision(&self, context: &RequestContext, revision: u64) -> Result<u64, Refusal> {
-        self.authorizer.authorize(context, Access::Admin)?;
+        self.authorizer.require(context, Access::Admin).await?;
         self.node.catalog.wait_until(REVISION_WAIT, |catalog| catalog.policies().revision() >= revision).await;
         Ok(self.revision())
     }
 
     /// The clients that watch on this node.
-    pub(crate) fn clients(&self, context: &RequestContext) -> Result<ops::ListPolicyClientsResponse, Refusal> {
-        self.authorizer.authorize(context, Access::Admin)?;
+    pub(crate) async fn clients(&self, context: &RequestContext) -> Result<ops::ListPolicyClientsResponse, Refusal> {
+        self.authorizer.require(context, Access::Admin).await?;
         let mut response = self.clients.list();
         (response.node, response.revision) = (self.node.id().get(), self.revision());
         Ok(response)
     }
 
     /// Starts a client's watch. It needs no right, because it shows only what the caller may see.
-    pub(crate) fn watch(&self, context: RequestContext) -> PolicyWatch {
+    pub(crate) async fn watch(&self, context: RequestContext) -> Result<PolicyWatch, Refusal> {
+        self.authorizer.admit(&context).await?;
         let registration = self.clients.register(&context);
-        PolicyWatch::new(self.node.clone(), self.authenticator.clone(), self.authorizer.clone(), context, registration)
+        Ok(PolicyWatch::new(self.node.clone(), self.authorizer.clone(), context, registration))
     }
 
     fn revision(&self) -> u64 {

@@ -1,36 +1,31 @@
 //! What a client gets of a policy: nothing if it can't apply to the client, and otherwise the document without the
 //! names that the client may not see.
 
+use std::borrow::Cow;
+
 use busbar_machine::catalog::PolicyDocument;
 use busbar_proto::{NamePattern, policy::HIDDEN_TOPIC};
 use serde_json::{Map, Value, json};
 
-/// What one caller may see.
-pub(super) trait Viewer {
-    fn principal(&self) -> &str;
-    /// Whether it may see some topic that matches.
-    fn sees_topic(&self, pattern: &NamePattern) -> bool;
-    /// Whether it may see some group that matches.
-    fn sees_group(&self, pattern: &NamePattern) -> bool;
-}
+use crate::service::authorization::visible_names::VisibleNames;
 
-/// The JSON of `document` for `viewer`. It is edited as JSON, so that fields of a newer node are kept.
-pub(super) fn visible_json(document: &PolicyDocument, viewer: &impl Viewer) -> Option<String> {
+/// The JSON of `document` for one caller. It is edited as JSON, so that fields of a newer node are kept.
+pub(super) fn visible_json<'a>(document: &'a PolicyDocument, names: &VisibleNames<'_>) -> Option<Cow<'a, str>> {
     let footprint = &document.footprint;
-    let principals = narrow(&footprint.principals, |pattern| pattern.matches(viewer.principal()))?;
-    let topics = narrow(&footprint.topics, |pattern| viewer.sees_topic(pattern))?;
-    let groups = narrow(&footprint.groups, |pattern| viewer.sees_group(pattern))?;
+    let principals = narrow(&footprint.principals, |pattern| pattern.matches(names.principal()))?;
+    let topics = narrow(&footprint.topics, |pattern| names.includes_topic(pattern))?;
+    let groups = narrow(&footprint.groups, |pattern| names.includes_group(pattern))?;
     let hides_canary =
-        footprint.canary_group.iter().flat_map(|group| group.parse()).any(|group| !viewer.sees_group(&group));
+        footprint.canary_group.iter().flat_map(|group| group.parse()).any(|group| !names.includes_group(&group));
     let selectors = [
         ("principals", principals, &footprint.principals),
         ("topics", topics, &footprint.topics),
         ("groups", groups, &footprint.groups),
     ];
-    let is_hidden = |target: &str| !target.parse().is_ok_and(|target| viewer.sees_topic(&target));
+    let is_hidden = |target: &str| !target.parse().is_ok_and(|target| names.includes_topic(&target));
     let hides_target = footprint.targets.iter().any(|target| is_hidden(target));
     if !hides_canary && !hides_target && selectors.iter().all(|(_, kept, all)| kept.len() == all.len()) {
-        return Some(document.json.clone());
+        return Some(Cow::Borrowed(&document.json));
     }
     let mut fields: Map<String, Value> = serde_json::from_str(&document.json).ok()?;
     for (key, kept, _) in selectors.into_iter().filter(|(_, kept, _)| !kept.is_empty()) {
@@ -50,7 +45,7 @@ pub(super) fn visible_json(document: &PolicyDocument, viewer: &impl Viewer) -> O
             route["topic"] = json!(HIDDEN_TOPIC);
         }
     }
-    Some(Value::Object(fields).to_string())
+    Some(Cow::Owned(Value::Object(fields).to_string()))
 }
 
 /// The patterns that `keep` accepts. `None` if it accepts none of several, because an empty selector matches all.

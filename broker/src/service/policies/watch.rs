@@ -2,20 +2,20 @@
 //!
 //! A node that is cut off would leave its clients with old policies, so it ends their watches and they move on.
 
-use std::{sync::Arc, time::Duration};
+use std::{borrow::Cow, sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, PolicyVersion};
-use busbar_proto::{NamePattern, Reason, Refusal, ops};
+use busbar_machine::catalog::PolicyVersion;
+use busbar_proto::{Reason, Refusal, ops};
 use tokio::time::Instant;
 
-use super::{
-    clients::Registration,
-    visibility::{self, Viewer},
-};
+use super::{clients::Registration, visibility};
 use crate::{
     cluster::{LocalNode, quorum},
     env::clock::deadline_after,
-    service::{RequestContext, authentication::Authenticator, authorization::Authorizer},
+    service::{
+        RequestContext,
+        authorization::{Authorizer, visible_names::VisibleNames},
+    },
 };
 
 /// How often the caller's credentials and this node's contact with the catalog's leader are checked. The watch ends at
@@ -24,37 +24,33 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(400);
 
 pub(crate) struct PolicyWatch {
     node: Arc<LocalNode>,
-    authenticator: Arc<Authenticator>,
     authorizer: Arc<Authorizer>,
     context: RequestContext,
     registration: Registration,
-    /// The version of the catalog that `sent` was checked against.
-    catalog_version: Option<u64>,
-    sent: Option<ops::PolicyUpdate>,
+    /// The revision of the policies and the version of the ACLs that the last update was checked against.
+    checked: Option<(u64, u64)>,
+    /// The revision and the documents of the last update.
+    sent: Option<(u64, Vec<Visible>)>,
     next_check: Instant,
     had_contact: bool,
+}
+
+/// A version as the caller sees it. Most are unedited, and then hold no memory of their own.
+#[derive(PartialEq)]
+struct Visible {
+    stored: Arc<PolicyVersion>,
+    edited: Option<String>,
 }
 
 impl PolicyWatch {
     pub(super) fn new(
         node: Arc<LocalNode>,
-        authenticator: Arc<Authenticator>,
         authorizer: Arc<Authorizer>,
         context: RequestContext,
         registration: Registration,
     ) -> Self {
-        let (catalog_version, sent, next_check) = (None, None, deadline_after(Duration::ZERO));
-        Self {
-            node,
-            authenticator,
-            authorizer,
-            context,
-            registration,
-            catalog_version,
-            sent,
-            next_check,
-            had_contact: true,
-        }
+        let next_check = deadline_after(Duration::ZERO);
+        Self { node, authorizer, context, registration, checked: None, sent: None, next_check, had_contact: true }
     }
 
     /// The first update at once, and then each that differs from the one before. Cancel safe.
@@ -63,15 +59,18 @@ impl PolicyWatch {
     /// The credentials are no longer valid, or this node is cut off.
     pub(crate) async fn next(&mut self) -> Result<ops::PolicyUpdate, Refusal> {
         let mut applied = self.node.catalog.group().shared().watch();
+        let mut rules = VisibleNames::rules(&self.authorizer);
         loop {
-            if let Some(update) = self.changed_update() {
-                self.authenticator.revalidate(&self.context.caller)?;
+            self.authorizer.admit(&self.context).await?;
+            let rules_version = rules.borrow_and_update().version();
+            if let Some(update) = self.changed_update(rules_version) {
                 return Ok(update);
             }
             tokio::select! {
                 biased;
-                () = tokio::time::sleep_until(self.next_check) => self.check()?,
+                () = tokio::time::sleep_until(self.next_check) => self.check_contact()?,
                 Ok(()) = applied.changed() => {}
+                Ok(()) = rules.changed() => {}
             }
         }
     }
@@ -85,9 +84,8 @@ impl PolicyWatch {
         });
     }
 
-    fn check(&mut self) -> Result<(), Refusal> {
+    fn check_contact(&mut self) -> Result<(), Refusal> {
         self.next_check = deadline_after(CHECK_INTERVAL);
-        self.authenticator.revalidate(&self.context.caller)?;
         let leader = quorum::confirmed_leader(self.node.catalog.group(), |peer| self.node.is_in_contact(peer));
         if std::mem::replace(&mut self.had_contact, leader.is_some()) || leader.is_some() {
             return Ok(());
@@ -95,38 +93,37 @@ impl PolicyWatch {
         Err(Refusal::new(Reason::NoLeader, "this node has no contact with the catalog's leader: watch on another"))
     }
 
-    fn changed_update(&mut self) -> Option<ops::PolicyUpdate> {
-        // The authorizer reads the catalog too, so it is asked after the lock is released.
+    fn changed_update(&mut self, rules_version: u64) -> Option<ops::PolicyUpdate> {
         let (revision, versions) = self.node.catalog.read(|catalog| {
-            let is_new = self.catalog_version.replace(catalog.version()) != Some(catalog.version());
-            is_new.then(|| (catalog.policies().revision(), catalog.policies().in_force().cloned().collect::<Vec<_>>()))
+            let revision = catalog.policies().revision();
+            let is_new = self.checked.replace((revision, rules_version)) != Some((revision, rules_version));
+            is_new.then(|| (revision, catalog.policies().in_force().cloned().collect::<Vec<_>>()))
         })?;
+        let names = VisibleNames::new(&self.authorizer, &self.context);
+        let view = |stored: Arc<PolicyVersion>| {
+            let edited = match visibility::visible_json(&stored.document, &names)? {
+                Cow::Borrowed(_) => None,
+                Cow::Owned(edited) => Some(edited),
+            };
+            Some(Visible { stored, edited })
+        };
+        let latest = (revision, versions.into_iter().filter_map(view).collect());
+        if self.sent.as_ref() == Some(&latest) {
+            return None;
+        }
         let mut update = ops::PolicyUpdate::default();
-        update.revision = revision;
-        update.principal = self.principal().to_owned();
-        update.policies = versions.iter().filter_map(|version| self.view(version)).collect();
-        (self.sent.as_ref() != Some(&update)).then(|| self.sent.insert(update).clone())
-    }
-
-    fn view(&self, stored: &PolicyVersion) -> Option<ops::PolicyVersion> {
-        let mut version = ops::PolicyVersion::default();
-        version.document = visibility::visible_json(&stored.document, self)?;
-        version.name = stored.document.name.clone();
-        (version.version, version.applied_at_ms) = (stored.version, stored.applied.at_ms);
-        Some(version)
+        (update.revision, update.principal) = (revision, names.principal().to_owned());
+        update.policies = self.sent.insert(latest).1.iter().map(Visible::to_wire).collect();
+        Some(update)
     }
 }
 
-impl Viewer for PolicyWatch {
-    fn principal(&self) -> &str {
-        self.context.caller.principal()
-    }
-
-    fn sees_topic(&self, pattern: &NamePattern) -> bool {
-        self.authorizer.allows(&self.context, Access::DescribeTopic(pattern.prefix().unwrap_or(pattern.as_str())))
-    }
-
-    fn sees_group(&self, pattern: &NamePattern) -> bool {
-        self.authorizer.allows(&self.context, Access::Group(pattern.prefix().unwrap_or(pattern.as_str())))
+impl Visible {
+    fn to_wire(&self) -> ops::PolicyVersion {
+        let PolicyVersion { version: number, applied, document, .. } = &*self.stored;
+        let mut version = ops::PolicyVersion::default();
+        (version.name, version.version, version.applied_at_ms) = (document.name.clone(), *number, applied.at_ms);
+        version.document = self.edited.as_ref().unwrap_or(&document.json).clone();
+        version
     }
 }

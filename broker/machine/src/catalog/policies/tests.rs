@@ -18,7 +18,7 @@ fn catalog() -> Catalog {
         let (name, id, config) = (name.into(), TopicId::from_bytes([id; 16]), TopicConfig::default());
         let create =
             Command::CreateTopic { name, id, partitions: 1, config, unreachable: vec![], node_replicas_max: None };
-        catalog.apply(create).into_result().unwrap();
+        assert!(catalog.apply(create).into_result().is_ok());
     }
     catalog
 }
@@ -184,9 +184,9 @@ fn targets_must_exist_and_stay() {
     apply(&mut catalog, [route("p", "a later*", "b")]).unwrap();
     let delete_topic = |name: &str| Command::DeleteTopic { name: name.into(), id: None };
     assert!(catalog.apply(delete_topic("b")).into_result().unwrap_err().message.contains("of policy 'p'"));
-    catalog.apply(delete_topic("a")).into_result().unwrap();
+    assert!(catalog.apply(delete_topic("a")).into_result().is_ok());
     run(&mut catalog, delete("p")).unwrap();
-    catalog.apply(delete_topic("b")).into_result().unwrap();
+    assert!(catalog.apply(delete_topic("b")).into_result().is_ok());
     assert!(run(&mut catalog, PolicyAction::Rollback { name: "p".into(), to: None }).unwrap_err().contains("no topic"));
 }
 

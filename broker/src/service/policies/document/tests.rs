@@ -1,7 +1,5 @@
 //! Tests of reading documents: the forms that are accepted, and the message for each mistake.
 
-use std::{fs, path::Path};
-
 use busbar_proto::policy::limits::TEXT_BYTES_MAX;
 
 use super::*;
@@ -102,6 +100,8 @@ fn a_mistake_names_its_line() {
         ("topics: orders", "line 2: topics: expected a list"),
         ("topics:\n- a\n- a*b", "line 4: topics: \"a*b\" is no name or prefix"),
         ("topics:\n- a\n- a b", "line 4: topics: `a b` matches no name"),
+        ("topics:\u{a0}[a]\ngroups: [g]", "line 2: invalid YAML or JSON: replace the no-break space"),
+        ("// all\ntopics: [a]", "line 2: invalid YAML or JSON: a comment starts with #"),
         ("topics: [*]", "line 2: invalid YAML or JSON"),
         ("timeouts:\ndelivery: 1s", "line 3: unknown key `delivery`"),
         ("timeouts:", "line 2: timeouts: expected keys and values (delivery"),
@@ -157,8 +157,7 @@ fn size_depth_and_aliases_are_limited() {
 
 #[test]
 fn the_committed_schema_is_current() {
-    let committed =
-        fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/policy.schema.json")).unwrap();
+    let committed = include_str!("../../../../../docs/policy.schema.json");
     assert!(committed == format!("{:#}\n", schema()), "run `busbar policy schema > docs/policy.schema.json`");
     assert_eq!(schema()["definitions"]["Fault"]["additionalProperties"], false);
 }

@@ -5,7 +5,7 @@
 use std::{collections::BTreeMap, rc::Rc};
 
 use busbar_proto::policy::limits::{DOCUMENTS_PER_FILE_MAX, TEXT_BYTES_MAX};
-use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, Span, StrInput};
+use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput};
 
 use super::{Problem, quoted};
 
@@ -60,13 +60,13 @@ impl Node {
 
 /// The documents of `text`, except empty ones.
 pub(super) fn parse(text: &str) -> Result<Vec<Tree>, Problem> {
-    let mut reader = Reader { parser: Parser::new_from_str(text), anchors: BTreeMap::new(), size: 0 };
+    let mut reader = Reader { parser: Parser::new_from_str(text), text, anchors: BTreeMap::new(), size: 0 };
     // Each document's root, and the line at which its text starts.
     let mut roots = Vec::new();
     loop {
         let start = match reader.next()? {
             (Event::StreamEnd { .. }, _) => break,
-            (Event::DocumentStart { .. }, span) if !roots.is_empty() => span.start.line(),
+            (Event::DocumentStart { .. }, span) if !roots.is_empty() => first_line(text, span.start.line()),
             (Event::DocumentStart { .. }, _) => 1,
             _ => continue,
         };
@@ -87,8 +87,30 @@ pub(super) fn parse(text: &str) -> Result<Vec<Tree>, Problem> {
     Ok(roots.iter().zip(ends).map(tree).collect())
 }
 
+/// The first line of the document whose `---` is in `line`. Directives such as `%YAML 1.2` come before that.
+fn first_line(text: &str, line: usize) -> usize {
+    let before: Vec<&str> = text.lines().take(line - 1).collect();
+    line - before.iter().rev().take_while(|line| line.starts_with('%')).count()
+}
+
+/// Names the cause if it is a common one. The parser notices those late, or describes them in its own terms.
+fn syntax_problem(text: &str, error: &ScanError) -> Problem {
+    let (line, column) = (error.marker().line(), error.marker().col() + 1);
+    let cause = |line: &str| match line.split('#').next().unwrap_or_default() {
+        code if code.starts_with("```") => Some("remove the Markdown fence around the document"),
+        code if code.trim_start().starts_with("//") => Some("a comment starts with #, not with //"),
+        code if code.contains('\u{a0}') => Some("replace the no-break space (U+00A0) with a space"),
+        _ => None,
+    };
+    match text.lines().zip(1..=line).find_map(|(text, line)| Some((cause(text)?, line))) {
+        Some((cause, line)) => Problem::new(format!("invalid YAML or JSON: {cause}")).at(line),
+        None => Problem::new(format!("invalid YAML or JSON at column {column}: {}", error.info())).at(line),
+    }
+}
+
 struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
+    text: &'a str,
     /// The value and the expanded size of each anchor.
     anchors: BTreeMap<usize, (Rc<Value>, usize)>,
     size: usize,
@@ -100,12 +122,7 @@ impl<'a> Reader<'a> {
             match self.parser.next_event() {
                 Some(Ok((Event::Comment { .. }, _))) => {}
                 Some(Ok(event)) => return Ok(event),
-                Some(Err(error)) => {
-                    let (line, column) = (error.marker().line(), error.marker().col() + 1);
-                    return Err(
-                        Problem::new(format!("invalid YAML or JSON at column {column}: {}", error.info())).at(line)
-                    );
-                }
+                Some(Err(error)) => return Err(syntax_problem(self.text, &error)),
                 None => return Err(Problem::new("the file ends inside a document")),
             }
         }

@@ -1,0 +1,59 @@
+//! Which name patterns a caller may see: those that match some name that it may see.
+
+use std::{cell::OnceCell, sync::Arc};
+
+use busbar_machine::catalog::{Access, Acls, Effect};
+use busbar_proto::NamePattern;
+use tokio::sync::watch;
+
+use super::Authorizer;
+use crate::service::RequestContext;
+
+/// Answers for one caller, by the rules that this node has now.
+pub(crate) struct VisibleNames<'a> {
+    authorizer: &'a Authorizer,
+    context: &'a RequestContext,
+    /// The patterns of the caller's allow rules.
+    granted: OnceCell<Vec<NamePattern>>,
+}
+
+impl<'a> VisibleNames<'a> {
+    pub(crate) fn new(authorizer: &'a Authorizer, context: &'a RequestContext) -> Self {
+        Self { authorizer, context, granted: OnceCell::new() }
+    }
+
+    /// The rules, and each change. The answers may differ afterwards.
+    pub(crate) fn rules(authorizer: &Authorizer) -> watch::Receiver<Arc<Acls>> {
+        authorizer.rules.watch()
+    }
+
+    pub(crate) fn principal(&self) -> &str {
+        self.context.caller.principal()
+    }
+
+    pub(crate) fn includes_topic(&self, pattern: &NamePattern) -> bool {
+        self.includes(pattern, |name| Access::DescribeTopic(name))
+    }
+
+    pub(crate) fn includes_group(&self, pattern: &NamePattern) -> bool {
+        self.includes(pattern, |name| Access::DescribeGroup(name))
+    }
+
+    /// Taken as a name, `orders*` is matched by exactly the rules that match everything under that prefix. If they don't
+    /// allow it, a narrower rule may.
+    fn includes(&self, pattern: &NamePattern, access: fn(&str) -> Access<'_>) -> bool {
+        let allows = |pattern: &NamePattern| self.authorizer.allows(self.context, access(pattern.as_str()));
+        allows(pattern) || self.granted().iter().filter(|granted| pattern.covers(granted)).any(allows)
+    }
+
+    fn granted(&self) -> &[NamePattern] {
+        self.granted.get_or_init(|| {
+            let acls = self.authorizer.rules.current();
+            let own = acls
+                .rules()
+                .into_iter()
+                .filter(|rule| rule.effect == Effect::Allow && rule.applies_to(self.principal()));
+            own.filter_map(|rule| rule.permission.name.clone()).collect()
+        })
+    }
+}
