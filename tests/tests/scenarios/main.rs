@@ -36,6 +36,7 @@ mod named_producers;
 mod no_space;
 mod placement;
 mod policies;
+mod policies_manual;
 mod prometheus;
 mod publish_command;
 mod publish_subscribe;

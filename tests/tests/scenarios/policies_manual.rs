@@ -1,0 +1,96 @@
+//! Runs the examples of `docs/POLICIES.md` in order, on one cluster.
+//!
+//! A `yaml` block whose first line is `# NAME` is saved under that name. In a `console` block, each line with a prompt
+//! runs in a shell, and the lines below it must match its output. A command that ends with `&` runs until the end of its
+//! block.
+
+use std::{fs, path::Path, process::Stdio, time::Duration};
+
+use anyhow::{Context, ensure};
+use busbar_tests::{cli, node, process::ProcessCluster, wait::eventually};
+use tokio::process::Command;
+
+const MANUAL: &str = include_str!("../../../docs/POLICIES.md");
+/// Commands that only read. They are repeated until the cluster has reached the state that the manual shows.
+const QUERIES: [&str; 3] = ["busbar group describe", "busbar policy status", "busbar why"];
+const QUERY_LIMIT: Duration = Duration::from_secs(60);
+
+struct Shell<'a> {
+    dir: &'a Path,
+    servers: String,
+}
+
+impl Shell<'_> {
+    fn command(&self, line: &str) -> Command {
+        let mut command = Command::new("sh");
+        command.arg("-c").arg(format!("exec 2>&1; {line}")).current_dir(self.dir);
+        command.env_clear().env("XDG_CONFIG_HOME", cli::NO_CONFIG_HOME).env("BUSBAR_SERVER", &self.servers);
+        command.env("PATH", format!("{}:/usr/bin:/bin", self.dir.display()));
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).kill_on_drop(true);
+        command
+    }
+
+    async fn check(&self, line: &str, expected: &str) -> anyhow::Result<()> {
+        let output = cli::wait_for_output(self.command(line).spawn()?, line).await?;
+        let code = i32::from(expected.contains("error:"));
+        ensure!(output.code == Some(code), "`{line}` exited with {:?}:\n{}", output.code, output.stdout);
+        let is_shown = expected.is_empty() || matches(expected, &output.stdout);
+        ensure!(is_shown, "`{line}` printed:\n{}\nThe manual shows:\n{expected}", output.stdout);
+        Ok(())
+    }
+
+    async fn run_block(&self, block: &str) -> anyhow::Result<()> {
+        let mut background = Vec::new();
+        for step in format!("\n{block}").split("\n$ ").skip(1) {
+            let (line, expected) = step.split_once('\n').unwrap_or((step, ""));
+            let line = line.split("  # ").next().unwrap_or(line).trim();
+            if let Some(line) = line.strip_suffix('&') {
+                background.push(self.command(&format!("exec {line}")).stdout(Stdio::null()).spawn()?);
+            } else if QUERIES.iter().any(|query| line.starts_with(query)) {
+                eventually(QUERY_LIMIT, line, || self.check(line, expected)).await?;
+            } else {
+                self.check(line, expected).await?;
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Whether `output` is `expected`, where `...` stands for any text and all white space is alike.
+fn matches(expected: &str, output: &str) -> bool {
+    let words = |text: &str| text.split_whitespace().collect::<Vec<_>>().join(" ");
+    let (output, parts) = (words(output), expected.split("...").map(words).collect::<Vec<_>>());
+    let [first, middle @ .., last] = &parts[..] else { return parts == [output] };
+    let rest = output
+        .strip_prefix(first)
+        .and_then(|rest| middle.iter().try_fold(rest, |rest, part| Some(rest.split_once(part)?.1)));
+    rest.is_some_and(|rest| rest.ends_with(last))
+}
+
+#[test]
+fn output_matches_only_what_the_manual_shows() {
+    assert!(matches("a  b\n...\nd ...", "a b\nc\nd e\n") && matches("a\n", "a"));
+    assert!(!matches("a", "a b") && !matches("a ... c ... b", "a b c") && !matches("b ...", "a b"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_examples_of_the_manual_work() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start(3).await?;
+    let dir = tempfile::tempdir()?;
+    std::os::unix::fs::symlink(node::busbar(), dir.path().join("busbar"))?;
+    let shell = Shell { dir: dir.path(), servers: cluster.servers() };
+    let mut sessions = 0;
+    for (language, block) in MANUAL.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n')) {
+        if language == "yaml" {
+            let name = block.lines().next().and_then(|line| line.strip_prefix("# "));
+            let name = name.with_context(|| format!("an example has no file name:\n{block}"))?;
+            ensure!(MANUAL.contains(&format!("apply -f {name}")), "no example applies {name}");
+            fs::write(dir.path().join(name), block)?;
+        } else if language == "console" {
+            shell.run_block(block).await?;
+            sessions += 1;
+        }
+    }
+    ensure!(sessions >= 3, "the manual's examples were not found");
+    cluster.finish().await
+}
