@@ -15,7 +15,6 @@ const EXTENSIBLE: &[&str] = &[
     "busbar/ops/v1/deliveries.proto",
     "busbar/ops/v1/placement.proto",
     "busbar/ops/v1/policies.proto",
-    "busbar/ops/v1/quotas.proto",
     "busbar/ops/v1/status.proto",
     "busbar/ops/v1/topics.proto",
     "busbar/ops/v1/users.proto",

@@ -7,3 +7,5 @@
 pub const CLUSTER_ID: &str = "busbar-cluster-id";
 /// The node id, in decimal. An address alone does not identify a node, because another node may take it.
 pub const NODE_ID: &str = "busbar-node-id";
+/// The version that a consumer group member names when it opens its stream. Policies select canaries by it.
+pub const MEMBER_VERSION: &str = "busbar-member-version";

@@ -27,12 +27,14 @@
 //! | 8 | until an entry completes | publishes merge into larger entries |
 //! | 9 | unbounded | the Raft append waits |
 //!
+//! Before gate 4, a publish waits for the rate limits of policies ([`quotas`], `service/publish_throttle.rs`).
 //! Before gate 5, [`disk_space`] refuses a publish with `DISK_FULL`, without waiting, if the disk is nearly full.
 
 pub(crate) mod budget;
 pub mod disk_space;
 pub(crate) mod fairness;
 pub mod inflight;
+pub(crate) mod quotas;
 
 use std::sync::Arc;
 
@@ -43,9 +45,12 @@ use crate::{config::Config, env::Clock};
 use disk_space::DiskSpace;
 use fairness::FairAdmission;
 use inflight::InflightLimiter;
+use quotas::Quotas;
 
 /// The node-wide gates. A node has one `Admission`, which all its listeners and partitions share.
 pub(crate) struct Admission {
+    /// The rate limits and quotas of policies.
+    pub(crate) quotas: Arc<Quotas>,
     /// Gate 4.
     pub(crate) fairness: FairAdmission,
     /// Gate 6: one permit for each byte.
@@ -60,6 +65,7 @@ impl Admission {
     pub(crate) fn new(config: &Config, engine: LogEngine, clock: Arc<dyn Clock>) -> Self {
         let bytes = config.limits.node_in_flight_bytes.as_usize();
         Self {
+            quotas: Quotas::new(clock.clone()),
             disk: Arc::new(DiskSpace::new(engine, clock.clone())),
             fairness: FairAdmission::new(bytes, clock),
             node_budget: Arc::new(Semaphore::new(bytes.min(Semaphore::MAX_PERMITS))),

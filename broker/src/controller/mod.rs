@@ -9,6 +9,7 @@
 //! | `registration` | registers this node in the catalog | |
 //! | `feature_level` | raises the cluster's feature level | |
 //! | `leader_report` | reports this node's leaderships and disk state | |
+//! | `quotas` | shares rate limits with the other nodes, and pays waiting requests | |
 //! | `moves` | moves partitions and leaderships | `copy_slots`, `stale_replica`, `disk_pressure`, `leadership`, `lag` |
 //! | `rebalance` | plans a rebalance and starts its moves | |
 //! | `racks` | reports this node's rack | |
@@ -40,6 +41,7 @@ mod leader_report;
 mod leadership;
 mod moves;
 pub(crate) mod offset_range;
+pub(crate) mod quotas;
 mod racks;
 mod rebalance;
 pub(crate) mod rebuild;
@@ -69,6 +71,7 @@ use group_init::InitPermits;
 use leader_report::LeaderReporter;
 use leadership::transfer_all_leaderships;
 use moves::MoveController;
+use quotas::QuotaController;
 use racks::RackReporter;
 use rebalance::Rebalancer;
 use reconcile::Reconciler;
@@ -103,6 +106,7 @@ impl Controllers {
         tasks.spawn("register", Registration::new(node.clone()).run());
         tasks.spawn("feature level", FeatureLevelController::new(node.clone()).run());
         tasks.spawn("leader reports", LeaderReporter::new(node.clone()).run());
+        tasks.spawn("quotas", QuotaController::new(node.clone()).run());
         tasks.spawn("moves", Arc::new(MoveController::new(node.clone(), disk_pressure)).run());
         tasks.spawn("rebalance", Rebalancer::new(node.clone()).run());
         tasks.spawn("rack", RackReporter::new(node.clone()).run());

@@ -16,6 +16,7 @@ use super::{
     policies::handler::PolicyHandler,
     producers::ProducerHandler,
     publish::PublishHandler,
+    publish_throttle::PublishThrottle,
     topics::TopicHandler,
     users::UserHandler,
 };
@@ -78,6 +79,11 @@ impl Broker {
             audit,
             node,
         }
+    }
+
+    /// The rate limits of a new stream of publishes.
+    pub(crate) fn publish_throttle<R>(&self, context: &super::RequestContext) -> PublishThrottle<R> {
+        PublishThrottle::new(self.node.clone(), context.clone())
     }
 
     pub(crate) fn config(&self) -> &Config {

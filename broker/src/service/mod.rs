@@ -8,6 +8,7 @@
 //! | [`authentication`], [`authorization`], [`audit`] | who the caller is, what it may do, and the record of both |
 //! | `validate` | the names and limits that every listener checks while it translates |
 //! | `publish`, `producers` | publishes; producer ids, names and state |
+//! | `publish_throttle` | the rate limits of a stream of publishes |
 //! | `fetch` | offset lookups and the read loop of a subscription |
 //! | `groups` | consumer groups |
 //! | `metadata`, `describe` | the cluster as this node sees it; the state of replicas on all nodes |
@@ -37,6 +38,7 @@ mod placement;
 pub mod policies;
 pub(crate) mod producers;
 mod publish;
+pub(crate) mod publish_throttle;
 mod replica_states;
 mod topics;
 mod users;

@@ -25,7 +25,7 @@ use super::{
 };
 use crate::{
     cluster::LocalNode,
-    controller::{stale_replica, tombstones},
+    controller::{quotas, stale_replica, tombstones},
     raft::{
         network::{PeerHooks, rpc_client::Callee},
         recovery::repair,
@@ -105,6 +105,12 @@ impl PeerHooks for PeerHandler {
     fn compaction_progress(&self, node: NodeId, group: GroupId, report: Cleaned) {
         if let Some(local) = self.local.get() {
             tombstones::receive_report(local, node, group, report);
+        }
+    }
+
+    fn demands(&self, node: NodeId, report: busbar_peer::Demands) {
+        if let Some(local) = self.local.get() {
+            quotas::receive_report(local, node, report);
         }
     }
 

@@ -13,9 +13,22 @@ pub struct Canary {
     pub group: String,
     /// The version that the canary members name.
     pub version: String,
-    /// Their share of the partitions.
+    /// Their share of each topic's partitions.
     pub percent: Percent,
     /// They lose it when more than this share of their deliveries fails.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub rollback_above_failure_percent: Option<Percent>,
+}
+
+impl Canary {
+    /// The longest version that a member can name, in bytes.
+    pub const VERSION_BYTES_MAX: usize = 64;
+    /// What [`Self::is_version`] accepts, for error messages.
+    pub const VERSION_RULE: &str = "1 to 64 of a-z A-Z 0-9 . _ + -";
+
+    /// Whether a member can name `text` as its version.
+    pub fn is_version(text: &str) -> bool {
+        (1..=Self::VERSION_BYTES_MAX).contains(&text.len())
+            && text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._+-".contains(&byte))
+    }
 }

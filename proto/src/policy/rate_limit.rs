@@ -1,6 +1,22 @@
 //! The section for rate limits and quotas.
 
-use serde::{Deserialize, Serialize};
+use std::fmt;
+
+use serde::{Deserialize, Deserializer, Serialize, de};
+
+use super::Policy;
+
+const SIZE_UNITS: [(&str, u64); 9] = [
+    ("", 1),
+    ("B", 1),
+    ("kB", 1_000),
+    ("KB", 1_000),
+    ("MB", 1_000_000),
+    ("GB", 1_000_000_000),
+    ("KiB", 1 << 10),
+    ("MiB", 1 << 20),
+    ("GiB", 1 << 30),
+];
 
 /// Limits that hold across all nodes and clients.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -13,18 +29,27 @@ pub struct RateLimit {
     /// Records published per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub publish_records_per_second: Option<u64>,
-    /// Bytes published per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Bytes published per second, after compression: a number, or a size such as `10MiB`.
+    #[serde(default, deserialize_with = "bytes", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<Size>"))]
     pub publish_bytes_per_second: Option<u64>,
     /// Records consumed per second.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub consume_records_per_second: Option<u64>,
-    /// Bytes consumed per second.
-    #[serde(default, skip_serializing_if = "Option::is_none")]
+    /// Bytes consumed per second, as stored: a number, or a size such as `10MiB`.
+    #[serde(default, deserialize_with = "bytes", skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "schema", schemars(with = "Option<Size>"))]
     pub consume_bytes_per_second: Option<u64>,
-    /// Open connections of a principal.
+    /// Connections that publish or subscribe. A client has one to each node that it exchanges records with.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub connections: Option<u32>,
+}
+
+impl RateLimit {
+    /// Who shares the limits of this section of `policy`.
+    pub fn key(&self, policy: &Policy) -> LimitKey {
+        self.per.unwrap_or(if policy.principals.is_empty() { LimitKey::Topic } else { LimitKey::Principal })
+    }
 }
 
 /// Who shares a limit.
@@ -37,4 +62,72 @@ pub enum LimitKey {
     Topic,
     /// Each matching principal has the limit.
     Principal,
+}
+
+/// A number of bytes, or a whole number with a unit, such as `10MiB`.
+struct Size(u64);
+
+fn bytes<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    Ok(Option::<Size>::deserialize(deserializer)?.map(|size| size.0))
+}
+
+impl<'de> Deserialize<'de> for Size {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(SizeVisitor)
+    }
+}
+
+struct SizeVisitor;
+
+impl de::Visitor<'_> for SizeVisitor {
+    type Value = Size;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("bytes, or a whole number with kB, MB, GB, KiB, MiB or GiB")
+    }
+
+    fn visit_u64<E: de::Error>(self, bytes: u64) -> Result<Size, E> {
+        Ok(Size(bytes))
+    }
+
+    fn visit_i64<E: de::Error>(self, bytes: i64) -> Result<Size, E> {
+        u64::try_from(bytes).map(Size).map_err(|_| E::invalid_value(de::Unexpected::Signed(bytes), &self))
+    }
+
+    fn visit_str<E: de::Error>(self, text: &str) -> Result<Size, E> {
+        let (digits, suffix) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+        let unit = SIZE_UNITS.iter().find(|(name, _)| *name == suffix.trim());
+        let bytes = digits.parse::<u64>().ok().zip(unit).and_then(|(count, (_, unit))| count.checked_mul(*unit));
+        bytes.map(Size).ok_or_else(|| E::invalid_value(de::Unexpected::Str(text), &self))
+    }
+}
+
+#[cfg(feature = "schema")]
+impl schemars::JsonSchema for Size {
+    fn inline_schema() -> bool {
+        true
+    }
+
+    fn schema_name() -> std::borrow::Cow<'static, str> {
+        "Size".into()
+    }
+
+    fn json_schema(_: &mut schemars::SchemaGenerator) -> schemars::Schema {
+        schemars::json_schema!({"type": ["integer", "string"], "minimum": 1, "pattern": "^[0-9]+ *(B|kB|[KMG]i?B)?$"})
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn bytes_take_units() {
+        let parse = |size: &str| {
+            let section = serde_json::from_str::<RateLimit>(&format!(r#"{{"consume_bytes_per_second": {size}}}"#));
+            section.ok()?.consume_bytes_per_second
+        };
+        assert_eq!(["7", r#""10MiB""#, r#""2 kB""#].map(parse), [Some(7), Some(10 << 20), Some(2_000)]);
+        assert_eq!(["-1", r#""1.5MiB""#, r#""MiB""#, r#""1mb""#, r#""99999999999GiB""#].map(parse), [None; 5]);
+    }
 }

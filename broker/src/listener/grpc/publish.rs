@@ -1,5 +1,6 @@
 //! A pipelined publish stream. One task reads the requests in order and waits while admission is full
-//! ([`crate::admission`]), so the stream's flow control slows a client that sends too fast.
+//! ([`crate::admission`]), so the stream's flow control slows a client that sends too fast. Batches that wait
+//! for a rate limit are set aside ([`crate::service::publish_throttle`]).
 //!
 //! Invariant: at most [`PENDING_RESPONSES_MAX`] requests have been read whose response the connection has not taken.
 //! The response queue holds as many, so responding never waits.
@@ -10,7 +11,7 @@ use std::sync::{
 };
 
 use busbar_proto::{
-    PartitionId, TopicId,
+    PartitionId, Refusal, TopicId,
     v1::{
         Envelope, PublishRequest, PublishResponse,
         publish_response::{Acknowledged, Outcome},
@@ -18,7 +19,7 @@ use busbar_proto::{
 };
 
 use futures::{Stream, StreamExt as _};
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tonic::Status;
 
 use super::{
@@ -26,9 +27,14 @@ use super::{
     transport::publish_decoder::{DecodedPublish, PublishDecoder},
 };
 use crate::{
-    listener::connection::tracker::{PoolKind, TrackedConnection},
+    listener::connection::tracker::{PoolKind, Reservation, TrackedConnection},
     partition::{PublishBatch, PublishResult},
-    service::{Broker, RequestContext, authorization::PublishGuard, validate},
+    service::{
+        Broker, RequestContext,
+        authorization::PublishGuard,
+        publish_throttle::{Publish, PublishThrottle, Released},
+        validate,
+    },
     util::coalesce::coalesced,
 };
 
@@ -52,76 +58,137 @@ impl StreamTargets {
     }
 }
 
+/// What it takes to respond to a request.
+struct Reply {
+    correlation: u64,
+    permit: OwnedSemaphorePermit,
+}
+
+type Queued = (Result<PublishResponse, Status>, Option<(OwnedSemaphorePermit, Reservation)>);
+
+/// The task that reads one stream.
+struct PublishStream {
+    broker: Arc<Broker>,
+    context: RequestContext,
+    connection: Arc<TrackedConnection>,
+    responses: mpsc::Sender<Queued>,
+    permits: Arc<Semaphore>,
+    /// Bytes that were admitted and have no response yet.
+    in_flight: Arc<AtomicUsize>,
+    targets: StreamTargets,
+    guard: PublishGuard,
+    throttle: PublishThrottle<Reply>,
+}
+
 pub(super) fn run(
     broker: Arc<Broker>,
     context: RequestContext,
     connection: Arc<TrackedConnection>,
-    mut requests: PublishDecoder,
+    requests: PublishDecoder,
 ) -> impl Stream<Item = Result<PublishResponse, Status>> + Send {
     let (responses, receiver) = mpsc::channel(PENDING_RESPONSES_MAX + 1);
-    let permits = Arc::new(Semaphore::new(PENDING_RESPONSES_MAX));
-    let in_flight = Arc::new(AtomicUsize::new(0));
-    let guard = PublishGuard::new(broker.authorizer.clone(), context.clone());
-    let (tasks, last_response) = (broker.tasks().clone(), responses.clone());
-    let end = move |refusal: busbar_proto::Refusal| drop(last_response.try_send((Err(refusal.to_status()), None)));
-    tasks.spawn(
-        "publish stream",
-        guard.clone().run(end, async move {
-            let mut targets = StreamTargets::default();
-            loop {
-                let arrival = match requests.next().await {
-                    Ok(Some(arrival)) => arrival,
-                    Ok(None) => return,
-                    Err(status) => {
-                        drop(responses.try_send((Err(status), None)));
-                        return;
-                    }
-                };
-                let Ok(permit) = permits.clone().acquire_owned().await else { return };
-                let (responses, in_flight, connection) = (responses.clone(), in_flight.clone(), connection.clone());
-                let (correlation, bytes) = (arrival.request.correlation, arrival.batch.len());
-                if let Err(denial) = guard.check(&arrival.request.topic_id, &arrival.batch).await {
-                    let held = Some((permit, connection.reserve(PoolKind::Untaken, RESPONSE_BYTES)));
-                    denial.respond(move |refusal| {
-                        drop(responses.try_send((Ok(response(correlation, Err(refusal))), held)))
-                    });
-                    continue;
-                }
-                let fair_permit =
-                    broker.publish.admit(&context, bytes, in_flight.fetch_add(bytes, Ordering::Relaxed) + bytes).await;
-                let respond = move |result: PublishResult| {
-                    in_flight.fetch_sub(bytes, Ordering::Relaxed);
-                    drop(fair_permit);
-                    let reservation = connection.reserve(PoolKind::Untaken, RESPONSE_BYTES);
-                    // The queue has a slot for each response, so this fails only if the client has disconnected.
-                    drop(responses.try_send((Ok(response(correlation, result)), Some((permit, reservation)))));
-                };
-                handle(&broker, &context, &mut targets, arrival, respond).await;
-            }
-        }),
-    );
+    let (permits, throttle) = (Arc::new(Semaphore::new(PENDING_RESPONSES_MAX)), broker.publish_throttle(&context));
+    let (tasks, (in_flight, targets)) = (broker.tasks().clone(), Default::default());
+    let (guard, last_response) = (PublishGuard::new(broker.authorizer.clone(), context.clone()), responses.clone());
+    let end = move |refusal: Refusal| drop(last_response.try_send((Err(refusal.to_status()), None)));
+    let mut stream =
+        PublishStream { broker, context, connection, responses, permits, in_flight, targets, guard, throttle };
+    let guard = stream.guard.clone();
+    let serve = async move {
+        if let Err(status) = stream.serve(requests).await {
+            drop(stream.responses.try_send((Err(status), None)));
+        }
+    };
+    tasks.spawn("publish stream", guard.run(end, serve));
     coalesced(receiver).map(|(response, _permit)| response)
 }
 
-async fn handle(
-    broker: &Broker,
-    context: &RequestContext,
-    targets: &mut StreamTargets,
-    DecodedPublish { request, batch }: DecodedPublish,
-    respond: impl FnOnce(PublishResult) + Send + 'static,
-) {
-    let PublishRequest { topic_id: id, partition, envelope, deadline_unix_ms, .. } = request;
-    let Envelope { digest, keys } = envelope.unwrap_or_default();
-    let checked = convert::topic_id(&id).and_then(|topic| validate::digests(&digest, &keys).map(|()| topic));
-    let topic = match checked {
-        Ok(topic) => topic,
-        Err(refusal) => return respond(Err(refusal)),
-    };
-    let partition = PartitionId::new(partition);
-    let deadline_unix_ms = i64::try_from(deadline_unix_ms).ok().filter(|deadline| *deadline > 0);
-    let blocks_other_partitions = targets.record(topic, partition);
-    let batch = PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions };
-    broker.publish.publish(context, topic, partition, batch, respond).await;
+impl PublishStream {
+    /// Returns when the client has finished and no batch waits for a rate limit, or when the client is gone.
+    async fn serve(&mut self, mut requests: PublishDecoder) -> Result<(), Status> {
+        let mut is_open = true;
+        while is_open || !self.throttle.is_empty() {
+            let arrival = if self.throttle.is_empty() {
+                requests.next().await?
+            } else {
+                let may_read = is_open && !self.throttle.is_full();
+                if !may_read {
+                    requests.pause();
+                }
+                tokio::select! {
+                    biased;
+                    () = self.responses.closed() => return Ok(()),
+                    (publish, decision) = self.throttle.next() => {
+                        // The right may have been revoked while the batch waited.
+                        if let Some(publish) = self.authorize(publish).await {
+                            self.store((publish, decision)).await;
+                        }
+                        continue;
+                    }
+                    arrival = requests.next(), if may_read => arrival?,
+                }
+            };
+            match arrival {
+                Some(arrival) => self.accept(arrival).await,
+                None => is_open = false,
+            }
+        }
+        Ok(())
+    }
+
+    async fn accept(&mut self, DecodedPublish { request, batch }: DecodedPublish) {
+        let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
+        let PublishRequest { correlation, topic_id: id, partition, envelope, deadline_unix_ms, .. } = request;
+        let (reply, Envelope { digest, keys }) = (Reply { correlation, permit }, envelope.unwrap_or_default());
+        let topic = match convert::topic_id(&id).and_then(|topic| validate::digests(&digest, &keys).map(|()| topic)) {
+            Ok(topic) => topic,
+            Err(refusal) => return reply.send(&self.responses, &self.connection, Err(refusal)),
+        };
+        let partition = PartitionId::new(partition);
+        let deadline_unix_ms = i64::try_from(deadline_unix_ms).ok().filter(|deadline| *deadline > 0);
+        let blocks_other_partitions = self.targets.record(topic, partition);
+        let batch = PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions };
+        let allowed = self.authorize(Publish { topic, partition, batch, reply }).await;
+        if let Some(released) = allowed.and_then(|publish| self.throttle.offer(publish)) {
+            self.store(released).await;
+        }
+    }
+
+    /// Responds to a publish that is denied, and returns any other.
+    async fn authorize(&mut self, publish: Publish<Reply>) -> Option<Publish<Reply>> {
+        let Err(denial) = self.guard.check(publish.topic.as_bytes(), &publish.batch.batch).await else {
+            return Some(publish);
+        };
+        let (reply, responses, connection) = (publish.reply, self.responses.clone(), self.connection.clone());
+        denial.respond(move |refusal| reply.send(&responses, &connection, Err(refusal)));
+        None
+    }
+
+    async fn store(&mut self, (Publish { topic, partition, batch, reply }, decision): Released<Reply>) {
+        let receipt = match decision {
+            Ok(receipt) => receipt,
+            Err(refusal) => return reply.send(&self.responses, &self.connection, Err(refusal)),
+        };
+        let (responses, connection) = (self.responses.clone(), self.connection.clone());
+        let (in_flight, bytes) = (self.in_flight.clone(), batch.batch.len());
+        let stream_bytes = in_flight.fetch_add(bytes, Ordering::Relaxed) + bytes;
+        let fair_permit = self.broker.publish.admit(&self.context, bytes, stream_bytes).await;
+        let respond = move |result: PublishResult| {
+            in_flight.fetch_sub(bytes, Ordering::Relaxed);
+            drop(fair_permit);
+            receipt.settle(&result);
+            reply.send(&responses, &connection, result);
+        };
+        self.broker.publish.publish(&self.context, topic, partition, batch, respond).await;
+    }
+}
+
+impl Reply {
+    fn send(self, responses: &mpsc::Sender<Queued>, connection: &Arc<TrackedConnection>, result: PublishResult) {
+        let reservation = connection.reserve(PoolKind::Untaken, RESPONSE_BYTES);
+        // The queue has a slot for each response, so this fails only if the client has disconnected.
+        drop(responses.try_send((Ok(response(self.correlation, result)), Some((self.permit, reservation)))));
+    }
 }
 
 fn response(correlation: u64, result: PublishResult) -> PublishResponse {

@@ -14,6 +14,8 @@ pub trait PeerHooks: Send + Sync + 'static {
     fn leaders(&self, node: NodeId, report: Leaders);
     /// A node reports the compaction progress of its replica of a partition.
     fn compaction_progress(&self, node: NodeId, group: GroupId, report: Cleaned);
+    /// A node reports its demand for rate limits.
+    fn demands(&self, node: NodeId, report: busbar_peer::Demands);
     /// A node forwards a catalog command.
     fn forward(&self, command: Bytes) -> BoxFuture<'static, Result<Bytes, Refusal>>;
     /// Whether this node knows that `node` was permanently removed from the cluster.

@@ -254,6 +254,7 @@ impl<H: PeerHooks> PeerServer<H> {
                 Some(Body::Beat(_)) => drop(output.try_send(frame)),
                 Some(Body::CloseStream(_)) => drop(streams.remove(&frame.stream)),
                 Some(Body::Leaders(report)) => self.hooks.leaders(peer, report),
+                Some(Body::Demands(report)) => self.hooks.demands(peer, report),
                 Some(Body::Cleaned(report)) => self.hooks.compaction_progress(peer, GroupId::new(frame.group), report),
                 Some(body) => self.spawn_request(frame.group, frame.sequence, body, output.clone()),
                 None => return,

@@ -106,14 +106,20 @@ impl FetchHandler {
             tokio::select! {
                 biased;
                 refusal = self.authorizer.rights_revoked(context, &accesses) => Err(refusal),
-                ended = self.serve(request, credit, sink) => ended,
+                ended = self.serve(context, request, credit, sink) => ended,
             }
         };
         let ended = ended.await;
         ended.inspect_err(|refusal| self.node.metrics.topic(topic).read.add_error(refusal.reason))
     }
 
-    async fn serve(&self, request: FetchRequest, credit: &Credit, sink: &impl FetchSink) -> Result<(), Refusal> {
+    async fn serve(
+        &self,
+        context: &RequestContext,
+        request: FetchRequest,
+        credit: &Credit,
+        sink: &impl FetchSink,
+    ) -> Result<(), Refusal> {
         let FetchRequest { topic, partition, from, filter, any_replica } = request;
         if let (true, StartAt::Offset(offset)) = (any_replica, from) {
             let replica = self.node.replica(topic, partition)?;
@@ -124,7 +130,7 @@ impl FetchHandler {
         let (reader, replica) = self.reader(topic, partition, from, any_replica).await?;
         let Self { node, throttle, read_ahead, .. } = self;
         let counters = node.metrics.topic(topic);
-        let subscription = Subscription { node, throttle, read_ahead, credit, sink, sent: &counters.read };
+        let subscription = Subscription { node, context, throttle, read_ahead, credit, sink, sent: &counters.read };
         subscription.run(reader.filtered(filter), &replica, any_replica).await
     }
 

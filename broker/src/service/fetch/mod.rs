@@ -9,6 +9,7 @@
 
 mod credit;
 mod handler;
+mod pacer;
 mod producer_batches;
 mod read_ahead;
 mod sink;

@@ -6,6 +6,7 @@ use busbar_proto::{Offset, Reason, Refusal, limits};
 
 use super::{
     credit::Credit,
+    pacer::FetchPacer,
     read_ahead::ReadAheadBuffer,
     sink::{FetchEvent, FetchSink},
     throttle::{ReadResult, ReadThrottle},
@@ -18,6 +19,7 @@ use crate::{
         sequencer::{no_leader, not_leader},
     },
     raft::LeadershipWatch,
+    service::RequestContext,
     telemetry::metrics::Traffic,
 };
 
@@ -30,6 +32,7 @@ const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// One open subscription and the node-wide resources that it reads with.
 pub(super) struct Subscription<'a, S> {
     pub(super) node: &'a LocalNode,
+    pub(super) context: &'a RequestContext,
     pub(super) throttle: &'a ReadThrottle,
     pub(super) read_ahead: &'a ReadAheadBuffer,
     pub(super) credit: &'a Credit,
@@ -49,6 +52,7 @@ struct Step {
 impl<S: FetchSink> Subscription<'_, S> {
     /// Sends records until the client is gone or the replica can't serve it.
     pub(super) async fn run(&self, mut reader: Reader, replica: &Replica, any_replica: bool) -> Result<(), Refusal> {
+        let mut pacer = FetchPacer::new(self.node, self.context, replica)?;
         let (log_start, high_watermark) = replica.bounds();
         let opened = FetchEvent::Opened { start_offset: reader.next_offset(), log_start, high_watermark };
         if !self.sink.send(opened).await {
@@ -62,15 +66,18 @@ impl<S: FetchSink> Subscription<'_, S> {
                 return Err(not_leader(now));
             }
             let (bytes, slot) = tokio::select! {
-                ready = self.ready() => ready?,
+                ready = self.ready(&mut pacer) => ready?,
                 alive = leadership.changed() => if alive { continue } else { return Err(replica_stopped()) },
                 () = self.sink.closed() => return Ok(()),
             };
             let before = reader.next_offset();
-            let ReadResult { runs, slot, resume_at } =
+            let ReadResult { mut runs, slot, resume_at } =
                 self.throttle.read(&mut reader, bytes.min(READ_BYTES), slot).await?;
             if reader.next_offset() > before {
                 caught_up = false;
+                if let Some(unpaid) = pacer.admit(&mut runs) {
+                    reader.rewind(unpaid.max(before));
+                }
                 if !self.deliver(&mut reader, before, runs, slot).await {
                     return Ok(());
                 }
@@ -94,9 +101,9 @@ impl<S: FetchSink> Subscription<'_, S> {
         }
     }
 
-    /// Waits for credit, node memory and a slot. Cancel safe.
-    async fn ready(&self) -> Result<(usize, S::Slot), Refusal> {
-        let bytes = self.credit.available().await?;
+    /// Waits for credit, rate limits, node memory and a slot. Cancel safe.
+    async fn ready(&self, pacer: &mut FetchPacer<'_>) -> Result<(usize, S::Slot), Refusal> {
+        let bytes = self.credit.available().await?.min(pacer.ready().await?);
         self.sink.wait_for_memory().await;
         Ok((bytes, self.sink.slot().await))
     }

@@ -11,7 +11,7 @@ use busbar_proto::{Refusal, ops};
 use super::{
     cluster_metrics,
     group_metrics::GroupMetrics,
-    node_metrics,
+    node_metrics, quota_metrics,
     readiness::{NodeState, Readiness},
     startup::{self, Recovery},
 };
@@ -67,6 +67,7 @@ impl MonitoringHandler {
         cluster_metrics::export(&self.node, out);
         node_metrics::export(&self.node, out);
         node_metrics::export_connections(self.connections.get().map(|source| source()).unwrap_or_default(), out);
+        quota_metrics::export(&self.node, out);
         self.groups.export(&self.node, out);
         self.authorizer.audit().export(out);
         self.node.tls.export(out);

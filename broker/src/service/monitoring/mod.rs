@@ -9,11 +9,13 @@
 //! | `node_metrics` | the metrics of topics, storage, admission and connections |
 //! | `cluster_metrics` | the metrics of nodes, partitions and replicas |
 //! | `group_metrics` | the lag of consumer groups |
+//! | `quota_metrics` | the metrics of rate limits |
 
 mod cluster_metrics;
 mod group_metrics;
 mod handler;
 mod node_metrics;
+mod quota_metrics;
 mod readiness;
 mod startup;
 

@@ -107,6 +107,12 @@ impl<B> MeteredRequestBody<B> {
         }
     }
 
+    /// Stops holding a partial message against the client, because the node itself has stopped reading.
+    pub(super) fn pause(&mut self) {
+        self.unfinished.release();
+        self.is_waiting = false;
+    }
+
     fn advance(&mut self, data: &[u8]) {
         if self.cursor.advance(data) {
             self.tracked.record_activity();

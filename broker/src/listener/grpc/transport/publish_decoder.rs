@@ -204,6 +204,11 @@ impl<B: Body<Data = Bytes, Error: Into<StdError>> + Unpin> PublishDecoder<B> {
         }
     }
 
+    /// Call it before a long time without [`Self::next`], so that the client does not count as slow.
+    pub(crate) fn pause(&mut self) {
+        self.body.pause();
+    }
+
     /// Ready while a partially received message is late.
     fn poll_late(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if !self.buffered.has_remaining() {

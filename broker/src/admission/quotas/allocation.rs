@@ -1,0 +1,118 @@
+//! Divides a limit among the nodes by their demand. Pure. Every node computes the same division from the same reports,
+//! so there is no coordinator to fail.
+
+/// The whole limit, as a demand or a share.
+pub(super) const WHOLE: u64 = 1_000_000;
+
+/// The most unused allowance that is made up for later, in seconds of the limit. It bounds the cluster's burst.
+const SURPLUS_MAX: f64 = 0.2;
+/// The most excess that is taken back later, in seconds of the limit.
+const DEFICIT_MAX: f64 = 1.0;
+/// A surplus or deficit is evened out over this many seconds. Less than two report intervals would oscillate.
+const CORRECTION_TIME: f64 = 0.25;
+/// A deficit never lowers the total rate below this part of the limit.
+const TOTAL_MIN: f64 = 0.1;
+/// A node with waiting requests asks for at least this part of the limit.
+const WAITING_DEMAND_MIN: f64 = 0.02;
+
+/// Divides `total` by max-min fairness: no node gets more than another unless that one has all that it asks for. What
+/// nobody asks for is divided equally, so that new traffic can start at once.
+pub(super) fn allocate(total: u64, demands: &[u64]) -> Vec<u64> {
+    let mut order: Vec<usize> = (0..demands.len()).collect();
+    order.sort_by_key(|&node| demands[node]);
+    let (mut shares, mut left) = (vec![0; demands.len()], total);
+    for (served, &node) in order.iter().enumerate() {
+        shares[node] = demands[node].min(left / (demands.len() - served) as u64);
+        left -= shares[node];
+    }
+    for (served, share) in shares.iter_mut().enumerate() {
+        let extra = left / (demands.len() - served) as u64;
+        *share += extra;
+        left -= extra;
+    }
+    shares
+}
+
+/// What happened at one node's bucket since its last report.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Usage {
+    /// Tokens that were paid out.
+    pub(super) used: f64,
+    /// Tokens that waiting requests still need.
+    pub(super) backlog: f64,
+    pub(super) has_waited: bool,
+}
+
+/// Estimates one node's demand for a rate, and keeps the cluster's total at the limit.
+///
+/// Demands are estimates and arrive late, so the shares alone would miss the limit. Each node therefore also subtracts
+/// what all nodes have used from what the limit allowed, and corrects the total by that balance.
+#[derive(Debug)]
+pub(super) struct Regulator {
+    /// Tokens per second.
+    limit: f64,
+    /// Allowed minus used, in seconds of the limit.
+    balance: f64,
+    /// This node's recent rate, as a part of the limit.
+    recent: f64,
+}
+
+impl Regulator {
+    pub(super) fn new(limit: u64) -> Self {
+        Self { limit: limit.max(1) as f64, balance: 0.0, recent: 0.0 }
+    }
+
+    /// Records the tokens that another node has used.
+    pub(super) fn record_peer(&mut self, used: f64) {
+        self.balance -= used.max(0.0) / self.limit;
+    }
+
+    /// Records this node's usage in the last `seconds`, and returns its demand.
+    pub(super) fn record_own(&mut self, usage: Usage, seconds: f64) -> u64 {
+        let used = usage.used / self.limit;
+        self.balance = (self.balance + seconds - used).clamp(-DEFICIT_MAX, SURPLUS_MAX);
+        self.recent = (self.recent + used / seconds) / 2.0;
+        // A client sends more only when its requests complete, so waiting requests understate what it wants.
+        let demand = match usage.has_waited {
+            true => (self.recent * 2.0 + usage.backlog / self.limit / CORRECTION_TIME).max(WAITING_DEMAND_MIN),
+            false => self.recent * 1.25,
+        };
+        (demand.min(2.0) * WHOLE as f64) as u64
+    }
+
+    /// The tokens per second of the node at index `own` of `demands`.
+    pub(super) fn rate(&self, demands: &[u64], own: usize) -> f64 {
+        let total = (1.0 + self.balance / CORRECTION_TIME).max(TOTAL_MIN);
+        let share = allocate((total * WHOLE as f64) as u64, demands).get(own).copied().unwrap_or(0);
+        self.limit * share as f64 / WHOLE as f64
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::{collection::vec, prelude::*};
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn shares_add_up_and_are_max_min_fair(
+            total in 0..2 * WHOLE,
+            demands in vec(prop_oneof![Just(0), 0..WHOLE, Just(u64::MAX)], 1..10),
+        ) {
+            let shares = allocate(total, &demands);
+            prop_assert_eq!(shares.iter().sum::<u64>(), total);
+            let largest = shares.iter().copied().max().unwrap_or(0);
+            for (&share, &demand) in shares.iter().zip(&demands) {
+                // A node that is left short gets as much as any other, up to rounding.
+                prop_assert!(share >= demand || share + 1 >= largest, "{:?}", shares);
+            }
+        }
+
+        #[test]
+        fn demands_within_the_total_are_met(demands in vec(0..20_u64, 1..10), more in 0..5_u64) {
+            let shares = allocate(demands.iter().sum::<u64>() + more, &demands);
+            prop_assert!(shares.iter().zip(&demands).all(|(share, demand)| share >= demand), "{:?}", shares);
+        }
+    }
+}

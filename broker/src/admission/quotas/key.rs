@@ -1,0 +1,65 @@
+//! What a limit counts, and for whom.
+
+use std::sync::Arc;
+
+use busbar_proto::{
+    ErrorCode, Refusal,
+    policy::{PolicyRef, RateLimit},
+};
+
+/// What a limit counts. The numbers are sent to other nodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Resource {
+    PublishRecords = 1,
+    PublishBytes = 2,
+    ConsumeRecords = 3,
+    ConsumeBytes = 4,
+    Connections = 5,
+}
+
+impl Resource {
+    pub(crate) const PUBLISH: [Self; 2] = [Self::PublishRecords, Self::PublishBytes];
+    pub(crate) const CONSUME: [Self; 2] = [Self::ConsumeRecords, Self::ConsumeBytes];
+
+    pub(crate) fn from_number(number: u32) -> Option<Self> {
+        let mut all = Self::PUBLISH.into_iter().chain(Self::CONSUME).chain([Self::Connections]);
+        all.find(|resource| *resource as u32 == number)
+    }
+
+    /// Its key in a policy document.
+    pub(crate) fn name(self) -> &'static str {
+        match self {
+            Self::PublishRecords => "publish_records_per_second",
+            Self::PublishBytes => "publish_bytes_per_second",
+            Self::ConsumeRecords => "consume_records_per_second",
+            Self::ConsumeBytes => "consume_bytes_per_second",
+            Self::Connections => "connections",
+        }
+    }
+
+    pub(super) fn limit(self, section: &RateLimit) -> Option<u64> {
+        match self {
+            Self::PublishRecords => section.publish_records_per_second,
+            Self::PublishBytes => section.publish_bytes_per_second,
+            Self::ConsumeRecords => section.consume_records_per_second,
+            Self::ConsumeBytes => section.consume_bytes_per_second,
+            Self::Connections => section.connections.map(u64::from),
+        }
+    }
+}
+
+/// Identifies one limit on all nodes. A new version of a policy starts with new limits.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct QuotaKey {
+    pub(crate) policy: PolicyRef,
+    pub(crate) resource: Resource,
+    /// The topic or principal that has the limit. Empty for all those that exceed the node's table of limits.
+    pub(crate) subject: Arc<str>,
+}
+
+impl QuotaKey {
+    pub(super) fn refusal(&self, limit: u64, why: &str) -> Refusal {
+        let Self { policy, resource, subject } = self;
+        ErrorCode::Throttled.refusal(format_args!("{policy} limits {subject:?} to {limit} {}: {why}", resource.name()))
+    }
+}

@@ -1,0 +1,282 @@
+//! Rate limits and quotas: this node's share of each limit that a policy sets for the whole cluster.
+//!
+//! ```text
+//!   policies ──▶ Quotas ──meter──▶ Meter ──pay──▶ Payment ──▶ spent, or returned as credit
+//!                  ▲ │
+//!     other nodes' │ ▼ this node's demand and usage, ten times a second (`controller/quotas.rs`)
+//! ```
+//!
+//! | file | contents |
+//! |---|---|
+//! | `key` | what a limit counts, and for whom |
+//! | `meter` | the limits of one client and topic; the payment for a request |
+//! | `rate`, `connections` | this node's part of one limit |
+//! | `bucket` | the order in which waiting requests are paid (pure) |
+//! | `allocation` | the division of a limit among the nodes (pure) |
+//!
+//! Invariant: the table is locked before a bucket, never after.
+
+mod allocation;
+mod bucket;
+mod connections;
+mod key;
+mod meter;
+mod rate;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    cmp::Reverse,
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicU64, AtomicUsize, Ordering},
+    },
+    time::{Duration, Instant},
+};
+
+use busbar_proto::{
+    NodeId, Refusal,
+    policy::{ActivePolicy, LimitKey, PolicyRef, PolicySet, Scope},
+};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use self::{
+    allocation::{WHOLE, allocate},
+    connections::{ConnectionSlot, Connections},
+    rate::{RateLimiter, RateShare},
+};
+pub(crate) use self::{
+    key::{QuotaKey, Resource},
+    meter::{Cost, Meter, Payment},
+};
+use crate::env::Clock;
+
+/// A node whose last report is older than this has no demand: it is idle or gone.
+const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
+/// The most limits in one report; those with the highest demand come first.
+const REPORT_LIMITS_MAX: usize = 2048;
+/// The most rate limits in use on a node. Further topics or principals share one limit for each policy.
+const RATE_LIMITS_MAX: usize = 16_384;
+const CONNECTION_RETRY: Duration = Duration::from_millis(500);
+
+/// A node's use of one limit in the last report interval.
+#[derive(Clone, Debug)]
+pub(crate) struct Demand {
+    pub(crate) key: QuotaKey,
+    /// Millionths of a rate limit, or a number of connections.
+    pub(crate) wanted: u64,
+    /// Tokens that were paid out.
+    pub(crate) used: f64,
+}
+
+/// How often one limit of a policy has acted, over all its topics or principals.
+#[derive(Debug, Default)]
+pub(crate) struct Counters {
+    pub(crate) throttled: AtomicU64,
+    pub(crate) waited_us: AtomicU64,
+}
+
+/// The limits that are in use on this node.
+pub(crate) struct Quotas {
+    clock: Arc<dyn Clock>,
+    /// 0 while no policy has a limit; otherwise it changes whenever those policies do.
+    generation: AtomicU64,
+    table: Mutex<Table>,
+    /// Notified when a request starts to wait.
+    pub(crate) waiter_added: Notify,
+    /// Bytes of the batches that wait for a limit.
+    pub(crate) waiting_bytes: AtomicUsize,
+}
+
+#[derive(Default)]
+struct Table {
+    /// The policies that have limits.
+    policies: Vec<Arc<ActivePolicy>>,
+    changes: u64,
+    changed_at: Option<Instant>,
+    rates: BTreeMap<QuotaKey, RateShare>,
+    connections: BTreeMap<QuotaKey, (u64, Connections)>,
+    counters: BTreeMap<(PolicyRef, Resource), Arc<Counters>>,
+    peers: Peers,
+}
+
+/// The cluster's nodes, and the recent demands of the others.
+#[derive(Default)]
+struct Peers {
+    /// Sorted, so that all nodes round alike.
+    nodes: Vec<NodeId>,
+    own: usize,
+    reports: BTreeMap<NodeId, (Instant, BTreeMap<QuotaKey, u64>)>,
+}
+
+impl Peers {
+    /// Every node's demand for a limit, and this node's index.
+    fn demands(&self, key: &QuotaKey, own_demand: u64) -> (Vec<u64>, usize) {
+        let reported = |node| self.reports.get(node).and_then(|(_, demands)| demands.get(key)).copied().unwrap_or(0);
+        let mut demands: Vec<u64> = self.nodes.iter().map(reported).collect();
+        demands.resize(demands.len().max(self.own + 1), 0);
+        demands[self.own] = own_demand;
+        (demands, self.own)
+    }
+}
+
+impl Quotas {
+    pub(crate) fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
+        let (generation, table, waiter_added, waiting_bytes) = Default::default();
+        Arc::new(Self { clock, generation, table, waiter_added, waiting_bytes })
+    }
+
+    fn generation(&self) -> u64 {
+        self.generation.load(Ordering::Acquire)
+    }
+
+    /// Whether any policy has a limit.
+    pub(crate) fn is_active(&self) -> bool {
+        self.generation() != 0
+    }
+
+    /// When the limits last changed on this node.
+    pub(crate) fn changed_at(&self) -> Option<Instant> {
+        self.table.lock().changed_at
+    }
+
+    /// Sets the cluster's nodes, sorted by id.
+    pub(crate) fn set_nodes(&self, nodes: Vec<NodeId>, own: NodeId) {
+        let peers = &mut self.table.lock().peers;
+        peers.own = nodes.iter().position(|node| *node == own).unwrap_or(nodes.len());
+        peers.nodes = nodes;
+    }
+
+    /// Adopts the limits of these policies. If they have changed, all waiting requests wake up to look theirs up again.
+    pub(crate) fn set_policies(&self, set: &PolicySet) {
+        let limited = set.policies().iter().filter(|active| active.policy.rate_limit.is_some());
+        let (policies, mut table) = (limited.cloned().collect::<Vec<_>>(), self.table.lock());
+        if policies == table.policies {
+            return;
+        }
+        (table.changes, table.changed_at) = (table.changes + 1, Some(self.clock.now()));
+        self.generation.store(if policies.is_empty() { 0 } else { table.changes }, Ordering::Release);
+        for share in table.rates.values() {
+            share.limiter.bucket.lock().wakers().for_each(|waker| waker.notify_one());
+        }
+        let unchanged = policies.iter().filter(|active| table.policies.contains(active));
+        let unchanged: Vec<PolicyRef> = unchanged.map(|active| active.id.clone()).collect();
+        table.rates.retain(|key, _| unchanged.contains(&key.policy));
+        table.connections.retain(|key, _| unchanged.contains(&key.policy));
+        table.counters.retain(|(policy, _), _| unchanged.contains(policy));
+        table.policies = policies;
+    }
+
+    /// The limits on `resources` for a client. Its connection counts against the limits on connections until the meter
+    /// is dropped.
+    ///
+    /// # Errors
+    /// `THROTTLED` if a limit on connections is reached.
+    pub(crate) fn meter(
+        &self,
+        scope: Scope<'_>,
+        resources: [Resource; 2],
+        connection: Option<&Arc<str>>,
+    ) -> Result<Meter, Refusal> {
+        let mut table = self.table.lock();
+        let mut meter = Meter { generation: self.generation(), principal: scope.principal.into(), ..Meter::default() };
+        let matching = table.policies.iter().filter(|active| scope.is_selected_by(&active.policy));
+        for active in matching.cloned().collect::<Vec<_>>() {
+            let Some(section) = &active.policy.rate_limit else { continue };
+            let is_per_topic = section.key(&active.policy) == LimitKey::Topic;
+            let subject: Arc<str> = if is_per_topic { scope.topic.into() } else { meter.principal.clone() };
+            let key = |resource| QuotaKey { policy: active.id.clone(), resource, subject: subject.clone() };
+            if let Some((limit, address)) = Resource::Connections.limit(section).zip(connection) {
+                meter.slots.push(table.connection_slot(key(Resource::Connections), limit, address)?);
+            }
+            for resource in resources {
+                if let Some(limit) = resource.limit(section) {
+                    meter.rates.push(table.rate_limiter(key(resource), limit, self.clock.now()));
+                }
+            }
+        }
+        Ok(meter)
+    }
+
+    /// Pays the tokens that have accrued to the waiting requests. Returns whether any still wait.
+    pub(crate) fn distribute(&self) -> bool {
+        let mut has_waiters = false;
+        for share in self.table.lock().rates.values() {
+            let mut bucket = share.limiter.bucket.lock();
+            if bucket.has_waiters() {
+                bucket.distribute(self.clock.now()).iter().for_each(|waker| waker.notify_one());
+                has_waiters |= bucket.has_waiters();
+            }
+        }
+        has_waiters
+    }
+
+    /// Ends a report interval: recomputes this node's shares, and returns its demands for the other nodes.
+    pub(crate) fn update_shares(&self) -> Vec<Demand> {
+        let (mut table, now, mut report) = (self.table.lock(), self.clock.now(), Vec::new());
+        let Table { rates, connections, peers, .. } = &mut *table;
+        peers.reports.retain(|_, (received, _)| now <= *received + REPORT_TIMEOUT);
+        rates.retain(|key, share| {
+            let (usage, wanted) = share.update(peers.demands(key, 0), now);
+            if wanted > 0 || usage.used > 0.0 {
+                report.push(Demand { key: key.clone(), wanted, used: usage.used });
+            }
+            !share.is_expired(now)
+        });
+        connections.retain(|key, (limit, open)| {
+            let wanted = open.count();
+            let (demands, own) = peers.demands(key, wanted);
+            open.trim(allocate(*limit, &demands)[own]);
+            report.extend((wanted > 0).then(|| Demand { key: key.clone(), wanted, used: 0.0 }));
+            wanted > 0
+        });
+        report.sort_by_key(|demand| Reverse((demand.key.resource == Resource::Connections, demand.wanted)));
+        report.truncate(REPORT_LIMITS_MAX);
+        report
+    }
+
+    /// Records another node's report.
+    pub(crate) fn record_report(&self, node: NodeId, report: impl IntoIterator<Item = Demand>) {
+        let (mut table, mut demands) = (self.table.lock(), BTreeMap::new());
+        for Demand { key, wanted, used } in report.into_iter().take(REPORT_LIMITS_MAX) {
+            if let Some(share) = table.rates.get_mut(&key) {
+                share.regulator.record_peer(used);
+            }
+            demands.insert(key, wanted);
+        }
+        if table.peers.nodes.contains(&node) {
+            table.peers.reports.insert(node, (self.clock.now(), demands));
+        }
+    }
+
+    /// The counters of the limits that have been used.
+    pub(crate) fn counters(&self) -> BTreeMap<(PolicyRef, Resource), Arc<Counters>> {
+        self.table.lock().counters.clone()
+    }
+}
+
+impl Table {
+    fn counters(&mut self, key: &QuotaKey) -> Arc<Counters> {
+        self.counters.entry((key.policy.clone(), key.resource)).or_default().clone()
+    }
+
+    fn rate_limiter(&mut self, mut key: QuotaKey, limit: u64, now: Instant) -> Arc<RateLimiter> {
+        if self.rates.len() >= RATE_LIMITS_MAX && !self.rates.contains_key(&key) {
+            key.subject = Arc::default();
+        }
+        let (counters, peers) = (self.counters(&key), &self.peers);
+        let new = |key: &QuotaKey| RateShare::new(key.clone(), limit, counters, peers.demands(key, WHOLE), now);
+        self.rates.entry(key).or_insert_with_key(new).limiter.clone()
+    }
+
+    fn connection_slot(&mut self, key: QuotaKey, limit: u64, from: &Arc<str>) -> Result<Arc<ConnectionSlot>, Refusal> {
+        let elsewhere = self.peers.demands(&key, 0).0.into_iter().fold(0, u64::saturating_add);
+        let (_, open) = self.connections.entry(key.clone()).or_insert_with(|| (limit, Connections::default()));
+        open.admit(from, limit.saturating_sub(elsewhere)).ok_or_else(|| {
+            self.counters(&key).throttled.fetch_add(1, Ordering::Relaxed);
+            key.refusal(limit, "all are in use; share a client, or raise the limit").retry_after(CONNECTION_RETRY)
+        })
+    }
+}

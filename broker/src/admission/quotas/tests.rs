@@ -1,0 +1,209 @@
+//! Several nodes' quotas under simulated time, with clients that send the next request as soon as one is paid.
+
+use proptest::{collection::vec, prelude::*};
+
+use super::*;
+use crate::env::SystemClock;
+
+const STEP_MS: u64 = 10;
+
+struct ManualClock(Mutex<Instant>);
+
+impl Clock for ManualClock {
+    fn now(&self) -> Instant {
+        *self.0.lock()
+    }
+
+    fn unix_ms(&self) -> i64 {
+        0
+    }
+}
+
+fn policies(rate_limit: &str, version: u64) -> PolicySet {
+    let policy = serde_json::from_str(&format!(r#"{{"name": "p", "rate_limit": {rate_limit}}}"#)).unwrap();
+    PolicySet::new(version, vec![Arc::new(ActivePolicy::new(policy, version, 0))])
+}
+
+struct Client {
+    node: usize,
+    meter: Meter,
+    cost: Cost,
+    /// The time between two requests; 0 = none.
+    pause_ms: u64,
+    next_ms: u64,
+    payment: Option<Payment>,
+    sent: u64,
+}
+
+struct Cluster {
+    clock: Arc<ManualClock>,
+    nodes: Vec<Arc<Quotas>>,
+    dead: Option<usize>,
+    clients: Vec<Client>,
+    wake: Arc<Notify>,
+    now_ms: u64,
+}
+
+impl Cluster {
+    fn new(count: u64, rate_limit: &str) -> Self {
+        let clock = Arc::new(ManualClock(Mutex::new(SystemClock.now())));
+        let node = |id| {
+            let quotas = Quotas::new(clock.clone());
+            quotas.set_nodes((0..count).map(NodeId::new).collect(), NodeId::new(id));
+            quotas.set_policies(&policies(rate_limit, 1));
+            quotas
+        };
+        let nodes = (0..count).map(node).collect();
+        Self { clock, nodes, dead: None, clients: Vec::new(), wake: Arc::default(), now_ms: 0 }
+    }
+
+    fn limited_to_1000(count: u64) -> Self {
+        Self::new(count, r#"{"publish_records_per_second": 1000}"#)
+    }
+
+    fn meter(&self, node: usize, principal: &str, address: &str) -> Result<Meter, Refusal> {
+        self.nodes[node].meter(Scope::new("t", principal, None), Resource::PUBLISH, Some(&address.into()))
+    }
+
+    fn add(&mut self, node: usize, principal: &str, records: u64, pause_ms: u64) {
+        let (meter, cost) = (self.meter(node, principal, "a").unwrap(), Cost { records, bytes: records * 100 });
+        self.clients.push(Client { node, meter, cost, pause_ms, next_ms: 0, payment: None, sent: 0 });
+    }
+
+    /// Returns the records that each client has sent in that time.
+    fn run(&mut self, ms: u64) -> Vec<u64> {
+        for _ in 0..ms / STEP_MS {
+            self.now_ms += STEP_MS;
+            *self.clock.0.lock() += Duration::from_millis(STEP_MS);
+            for (at, node) in self.nodes.iter().enumerate().filter(|(at, _)| self.dead != Some(*at)) {
+                if (self.now_ms / STEP_MS + at as u64 * 3).is_multiple_of(10) {
+                    let report = node.update_shares();
+                    let others = self.nodes.iter().filter(|other| !Arc::ptr_eq(other, node));
+                    others.for_each(|other| other.record_report(NodeId::new(at as u64), report.clone()));
+                }
+                node.distribute();
+            }
+            for (source, client) in self.clients.iter_mut().enumerate() {
+                while self.dead != Some(client.node) && client.next_ms <= self.now_ms {
+                    let pay = || client.meter.pay(&self.nodes[client.node], source as u64, client.cost, &self.wake);
+                    client.payment.get_or_insert_with(pay);
+                    let Some(payment) = client.payment.take_if(Payment::is_complete) else { break };
+                    payment.spend();
+                    client.sent += client.cost.records;
+                    client.next_ms = self.now_ms + client.pause_ms;
+                }
+            }
+        }
+        self.clients.iter_mut().map(|client| std::mem::take(&mut client.sent)).collect()
+    }
+
+    fn total_in_10_s(&mut self) -> u64 {
+        self.run(10_000).iter().sum()
+    }
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig::with_cases(24))]
+
+    #[test]
+    fn any_spread_of_clients_gets_the_limit(
+        nodes in 1..6_usize,
+        busy in vec((0..5_usize, 1..30_u64), 1..50),
+        light in vec((0..5_usize, 1..10_u64, 20..500_u64), 0..8),
+    ) {
+        let mut cluster = Cluster::limited_to_1000(nodes as u64);
+        busy.iter().for_each(|&(node, records)| cluster.add(node % nodes, "a", records, 0));
+        light.iter().for_each(|&(node, records, pause_ms)| cluster.add(node % nodes, "b", records, pause_ms));
+        for window in 0..2 {
+            let total = cluster.total_in_10_s();
+            prop_assert!((9_600..=10_400).contains(&total), "{} in window {}", total, window);
+        }
+    }
+}
+
+#[test]
+fn the_others_take_the_share_of_a_dead_node() {
+    let mut cluster = Cluster::limited_to_1000(3);
+    (0..3).for_each(|node| cluster.add(node, "a", 5, 0));
+    assert!(cluster.run(6_000).iter().all(|sent| (1_600..2_400).contains(sent)));
+    cluster.dead = Some(0);
+    assert!((9_700..=10_300).contains(&cluster.total_in_10_s()));
+}
+
+#[test]
+fn idle_time_gives_only_a_small_burst() {
+    let mut cluster = Cluster::limited_to_1000(3);
+    cluster.add(0, "a", 1, 60_000);
+    cluster.run(10_000);
+    cluster.add(0, "a", 1, 0);
+    assert!((9_700..=10_300).contains(&cluster.total_in_10_s()));
+}
+
+#[test]
+fn the_tighter_of_two_limits_decides() {
+    let mut cluster = Cluster::new(1, r#"{"publish_records_per_second": 1000, "publish_bytes_per_second": "80kB"}"#);
+    cluster.add(0, "a", 200, 0);
+    assert!((7_800..=8_200).contains(&cluster.total_in_10_s()));
+}
+
+#[test]
+fn a_huge_batch_gains_nothing_and_blocks_nobody() {
+    let mut cluster = Cluster::limited_to_1000(1);
+    cluster.add(0, "a", 5_000, 0);
+    cluster.add(0, "a", 2, 20);
+    let sent = cluster.run(5_000);
+    assert!(sent[0] == 0 && sent[1] >= 450, "{sent:?}");
+    assert_eq!(cluster.run(1_000)[0], 5_000);
+}
+
+#[test]
+fn many_flows_do_not_starve_another_principal() {
+    let mut cluster = Cluster::limited_to_1000(1);
+    (0..50).for_each(|_| cluster.add(0, "many", 1, 0));
+    cluster.add(0, "one", 100, 0);
+    assert!(cluster.run(10_000)[50] >= 2_000);
+}
+
+#[test]
+fn a_retry_continues_the_payment_of_the_abandoned_attempt() {
+    let mut cluster = Cluster::limited_to_1000(1);
+    cluster.add(0, "a", 3_000, 0);
+    for _ in 0..2 {
+        assert_eq!(cluster.run(1_200), [0]);
+        cluster.clients[0].payment = None;
+    }
+    assert_eq!(cluster.run(800), [3_000]);
+}
+
+#[test]
+fn a_change_of_the_policies_wakes_waiting_requests() {
+    use futures::FutureExt as _;
+
+    for changed in [policies(r#"{"publish_records_per_second": 9000}"#, 2), PolicySet::default()] {
+        let mut cluster = Cluster::limited_to_1000(1);
+        cluster.add(0, "a", 3_000, 0);
+        cluster.run(100);
+        assert!(cluster.wake.notified().now_or_never().is_none());
+        cluster.nodes[0].set_policies(&changed);
+        assert!(cluster.wake.notified().now_or_never().is_some());
+        assert!(!cluster.clients[0].meter.is_current(&cluster.nodes[0]));
+    }
+}
+
+#[test]
+fn connections_count_across_nodes_and_an_excess_is_revoked() {
+    let mut cluster = Cluster::new(2, r#"{"connections": 3}"#);
+    // Neither node has heard of the other's connections yet.
+    let mut open: Vec<_> = [(0, "a"), (0, "b"), (1, "c"), (1, "d")]
+        .map(|(node, address)| (node, address, cluster.meter(node, "p", address).unwrap()))
+        .into();
+    cluster.run(300);
+    open.retain(|(node, _, meter)| meter.is_current(&cluster.nodes[*node]));
+    assert_eq!(open.iter().map(|(_, address, _)| *address).collect::<Vec<_>>(), ["a", "c", "d"]);
+    assert!(cluster.meter(0, "p", "a").is_ok(), "another stream on a counted connection");
+    let refusal = cluster.meter(0, "p", "e").err().unwrap();
+    assert!(refusal.message.starts_with(r#"THROTTLED: policy p version 1 limits "t" to 3 connections"#), "{refusal}");
+    open.pop();
+    cluster.run(300);
+    assert!(cluster.meter(0, "p", "e").is_ok());
+}

@@ -1,0 +1,101 @@
+//! Drives this node's rate limits: follows the policies, pays waiting requests, and exchanges demands with the other
+//! nodes. Without a policy that has a limit, it only waits for the catalog to change.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_peer::{Demands, demands::Limit, frame::Body};
+use busbar_proto::{GroupId, NodeId, policy::PolicyRef};
+use tokio::time::{MissedTickBehavior, interval};
+
+use crate::{
+    admission::quotas::{Demand, QuotaKey, Resource},
+    cluster::LocalNode,
+    raft::network::link::Lane,
+};
+
+const REPORT_INTERVAL: Duration = Duration::from_millis(100);
+/// How often waiting requests are paid.
+const PAYMENT_INTERVAL: Duration = Duration::from_millis(10);
+
+/// Keeps the node's [`Quotas`](crate::admission::quotas::Quotas) running.
+pub(crate) struct QuotaController {
+    node: Arc<LocalNode>,
+}
+
+impl QuotaController {
+    pub(crate) fn new(node: Arc<LocalNode>) -> Self {
+        Self { node }
+    }
+
+    pub(crate) async fn run(self) {
+        tokio::join!(self.share_limits(), self.pay_waiters());
+    }
+
+    async fn pay_waiters(&self) {
+        let quotas = &self.node.admission.quotas;
+        loop {
+            quotas.waiter_added.notified().await;
+            tokio::time::sleep(PAYMENT_INTERVAL).await;
+            if quotas.distribute() {
+                quotas.waiter_added.notify_one();
+            }
+        }
+    }
+
+    async fn share_limits(&self) {
+        let quotas = &self.node.admission.quotas;
+        let mut applied = self.node.catalog.group().shared().watch();
+        let mut reports = interval(REPORT_INTERVAL);
+        reports.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let (mut nodes, mut had_demands) = (self.follow_catalog(), false);
+        loop {
+            tokio::select! {
+                biased;
+                _ = reports.tick(), if quotas.is_active() => {
+                    let demands = quotas.update_shares();
+                    // One empty report withdraws the last demands at once.
+                    if std::mem::replace(&mut had_demands, !demands.is_empty()) || had_demands {
+                        self.send(&nodes, demands);
+                    }
+                }
+                seen = applied.changed() => if seen.is_ok() { nodes = self.follow_catalog() } else { return },
+            }
+        }
+    }
+
+    /// Returns the cluster's nodes.
+    fn follow_catalog(&self) -> Vec<NodeId> {
+        let (nodes, policies): (Vec<NodeId>, _) = self
+            .node
+            .catalog
+            .read(|catalog| (catalog.nodes().map(|node| node.id).collect(), catalog.policies().active().clone()));
+        self.node.admission.quotas.set_nodes(nodes.clone(), self.node.id());
+        self.node.admission.quotas.set_policies(&policies);
+        nodes
+    }
+
+    /// A policy exists only from feature level 3 on, so every node knows this kind of frame.
+    fn send(&self, nodes: &[NodeId], demands: Vec<Demand>) {
+        let limit = |Demand { key, wanted, used }| Limit {
+            policy: key.policy.name.to_string(),
+            version: key.policy.version,
+            resource: key.resource as u32,
+            subject: key.subject.to_string(),
+            wanted,
+            used,
+        };
+        let report = Demands { limits: demands.into_iter().map(limit).collect() };
+        for other in nodes.iter().filter(|other| **other != self.node.id()) {
+            self.node.links.get(*other, Lane::Control).notify(GroupId::CATALOG, 0, Body::Demands(report.clone()));
+        }
+    }
+}
+
+/// Records another node's demands. Those for a resource that this version does not know are ignored.
+pub(crate) fn receive_report(local: &LocalNode, node: NodeId, report: Demands) {
+    let demand = |Limit { policy, version, resource, subject, wanted, used }| {
+        let (policy, resource) = (PolicyRef::new(policy, version), Resource::from_number(resource)?);
+        Some(Demand { key: QuotaKey { policy, resource, subject: subject.into() }, wanted, used })
+    };
+    local.admission.quotas.record_report(node, report.limits.into_iter().filter_map(demand));
+}

@@ -1,0 +1,315 @@
+//! Applies rate limits to one stream of publishes. A batch over a limit waits here, before it takes any budget that
+//! other clients need.
+//!
+//! ```text
+//!   offer ──▶ paid at once ─────────────────────────────────────────────────▶ admitted
+//!     └─▶ its topic's queue ──▶ first in the queue: pays ──▶ `next` ──▶ admitted, or refused before the client gives up
+//! ```
+//! The stream is read on while batches wait. Otherwise they would block the stream's other topics, and fill the
+//! flow-control window that it shares with the connection's other streams.
+//!
+//! Invariant: the batches of a topic are admitted in the order in which they were offered.
+
+use std::{
+    collections::{BTreeMap, VecDeque},
+    sync::{Arc, atomic::Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use busbar_proto::{
+    PartitionId, Reason, Refusal, TopicId,
+    batch::{BatchHeader, ChunkedBatch, HEADER_BYTES},
+    limits,
+    policy::Scope,
+};
+use tokio::sync::Notify;
+
+use super::RequestContext;
+use crate::{
+    admission::quotas::{Cost, Meter, Payment, Quotas, Resource},
+    cluster::LocalNode,
+    partition::{PublishBatch, PublishResult},
+};
+
+/// A stream is not read while this many of its batches wait, or this many bytes: a producer's default buffer.
+const STREAM_BATCHES_MAX: usize = 1024;
+const STREAM_BYTES_MAX: usize = 32 << 20;
+/// With this many bytes waiting on the node, a stream is not read while any of its batches waits.
+const NODE_READ_AHEAD_BYTES: usize = 64 << 20;
+/// With this many, further batches that would wait are refused.
+const NODE_BYTES_MAX: usize = 256 << 20;
+/// The most topics whose limits a stream remembers.
+const METERS_MAX: usize = 1024;
+/// A producer takes a stream that is silent for 10 s for broken. So one of its batches is refused after this time.
+const SILENCE_MAX: Duration = Duration::from_secs(8);
+/// A waiting batch is refused this long before its deadline, so that the client learns that it is not stored, and why.
+const DEADLINE_MARGIN: Duration = Duration::from_millis(200);
+/// A stream that was running without a limit gets this long after a new one. Its producer needs the time to empty a
+/// buffer that it filled at full speed, whose records would otherwise time out.
+const NEW_LIMIT_GRACE: Duration = Duration::from_millis(700);
+/// How often deadlines are checked.
+const CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// A batch, and the listener's means to respond to it.
+pub(crate) struct Publish<R> {
+    pub(crate) topic: TopicId,
+    pub(crate) partition: PartitionId,
+    pub(crate) batch: PublishBatch,
+    pub(crate) reply: R,
+}
+
+/// A publish that waits no longer: admitted with its receipt, or refused.
+pub(crate) type Released<R> = (Publish<R>, Result<Receipt, Refusal>);
+
+/// What an admitted batch has paid.
+#[derive(Default)]
+pub(crate) struct Receipt(Option<Payment>);
+
+impl Receipt {
+    /// Keeps the payment if this attempt may have stored the batch. Otherwise it counts towards the producer's next.
+    pub(crate) fn settle(self, result: &PublishResult) {
+        let may_be_stored = match result {
+            Ok(stored) => !stored.duplicate,
+            Err(refusal) => !refusal.reason.has_no_side_effects(),
+        };
+        if let Some(payment) = self.0.filter(|_| may_be_stored) {
+            payment.spend();
+        }
+    }
+}
+
+/// The rate limits of one stream.
+pub(crate) struct PublishThrottle<R> {
+    limits: StreamLimits,
+    /// Only topics with waiting batches.
+    queues: BTreeMap<TopicId, VecDeque<Waiting<R>>>,
+    batches: usize,
+    bytes: usize,
+    /// When a batch last left the queues, or the first one entered.
+    silent_since: Instant,
+    check_at: Instant,
+    refused: VecDeque<(Publish<R>, Refusal)>,
+}
+
+struct Waiting<R> {
+    publish: Publish<R>,
+    /// Only the first batch of a queue pays.
+    payment: Option<Payment>,
+    held: HeldBytes,
+}
+
+/// Counts in the node's total of waiting bytes until it is dropped.
+struct HeldBytes(Arc<Quotas>, usize);
+
+impl Drop for HeldBytes {
+    fn drop(&mut self) {
+        self.0.waiting_bytes.fetch_sub(self.1, Relaxed);
+    }
+}
+
+impl<R> PublishThrottle<R> {
+    pub(super) fn new(node: Arc<LocalNode>, context: RequestContext) -> Self {
+        let now = node.clock.now();
+        let (meters, wake, was_unlimited, grace) = Default::default();
+        let limits = StreamLimits { node, context, meters, wake, was_unlimited, grace };
+        let (queues, refused) = Default::default();
+        Self { limits, queues, batches: 0, bytes: 0, silent_since: now, check_at: now, refused }
+    }
+
+    /// Whether [`Self::next`] has nothing to return.
+    pub(crate) fn is_empty(&self) -> bool {
+        self.batches == 0 && self.refused.is_empty()
+    }
+
+    /// Whether the stream must not be read until a batch is released.
+    pub(crate) fn is_full(&self) -> bool {
+        let on_node = self.limits.quotas().waiting_bytes.load(Relaxed);
+        self.batches + self.refused.len() >= STREAM_BATCHES_MAX
+            || self.bytes >= STREAM_BYTES_MAX
+            || (self.batches > 0 && on_node >= NODE_READ_AHEAD_BYTES)
+    }
+
+    /// Returns the publish unless it has to wait. It must be authorized, or it could use up the limit of others.
+    pub(crate) fn offer(&mut self, publish: Publish<R>) -> Option<Released<R>> {
+        if self.batches == 0 && !self.limits.quotas().is_active() {
+            if !self.limits.meters.is_empty() {
+                self.limits.meters.clear();
+            }
+            self.limits.was_unlimited = true;
+            return Some((publish, Ok(Receipt::default())));
+        }
+        let mut payment = None;
+        if !self.queues.contains_key(&publish.topic)
+            && let Some(decision) = self.limits.decide(&publish, &mut payment)
+        {
+            return Some((publish, decision));
+        }
+        let (quotas, bytes) = (self.limits.quotas(), publish.batch.batch.len());
+        let (on_node, held) = (quotas.waiting_bytes.fetch_add(bytes, Relaxed), HeldBytes(quotas.clone(), bytes));
+        if on_node >= NODE_BYTES_MAX {
+            let refusal = self.limits.refusal(&publish, "too many batches wait on this node");
+            return Some((publish, Err(refusal.retry_after(DEADLINE_MARGIN))));
+        }
+        if self.batches == 0 {
+            self.silent_since = self.limits.node.clock.now();
+        }
+        (self.batches, self.bytes) = (self.batches + 1, self.bytes + bytes);
+        self.queues.entry(publish.topic).or_default().push_back(Waiting { publish, payment, held });
+        None
+    }
+
+    /// Waits until a batch is paid or refused. Cancel safe.
+    pub(crate) async fn next(&mut self) -> Released<R> {
+        loop {
+            if let Some(released) = self.release() {
+                return released;
+            }
+            let _timed_out = tokio::time::timeout(CHECK_INTERVAL, self.limits.wake.notified()).await;
+        }
+    }
+
+    fn release(&mut self) -> Option<Released<R>> {
+        let now = self.limits.node.clock.now();
+        if now >= self.check_at {
+            self.check_at = now + CHECK_INTERVAL;
+            self.refuse_overdue(now);
+        }
+        if let Some((publish, refusal)) = self.refused.pop_front() {
+            return Some((publish, Err(refusal)));
+        }
+        let (topic, decision) = self.queues.iter_mut().find_map(|(topic, queue)| {
+            let Waiting { publish, payment, .. } = queue.front_mut()?;
+            Some((*topic, self.limits.decide(publish, payment)?))
+        })?;
+        Some((self.remove(topic, 0, now)?, decision))
+    }
+
+    /// Refuses the batches that their client would otherwise give up without knowing the outcome. A client that sends
+    /// no deadlines just waits.
+    fn refuse_overdue(&mut self, now: Instant) {
+        let now_ms = self.limits.node.clock.unix_ms();
+        let (mut overdue, mut last) = (Vec::new(), None);
+        for (topic, queue) in &self.queues {
+            for (at, Waiting { publish, .. }) in queue.iter().enumerate() {
+                let Some(deadline_ms) = publish.batch.deadline_unix_ms else { continue };
+                last = Some((*topic, at, publish));
+                if deadline_ms <= now_ms + DEADLINE_MARGIN.as_millis() as i64 {
+                    let refusal = self.limits.refusal(publish, "the batch's deadline came first; send less");
+                    // A client whose clock is behind recognizes that by this reason.
+                    let reason = if deadline_ms < now_ms { Reason::DeadlineExceeded } else { refusal.reason };
+                    overdue.push((*topic, at, Refusal { reason, ..refusal.retry_after(DEADLINE_MARGIN) }));
+                }
+            }
+        }
+        // Refusing the last batch leaves no sequence gap.
+        if let Some((topic, at, publish)) =
+            last.filter(|_| overdue.is_empty() && now >= self.silent_since + SILENCE_MAX)
+        {
+            overdue.push((topic, at, self.limits.refusal(publish, "the batch still has to wait; send it again")));
+        }
+        for (topic, at, refusal) in overdue.into_iter().rev() {
+            if let Some(publish) = self.remove(topic, at, now) {
+                self.refused.push_front((publish, refusal));
+            }
+        }
+    }
+
+    fn remove(&mut self, topic: TopicId, at: usize, now: Instant) -> Option<Publish<R>> {
+        let queue = self.queues.get_mut(&topic)?;
+        let Waiting { publish, held, .. } = queue.remove(at)?;
+        if queue.is_empty() {
+            self.queues.remove(&topic);
+        }
+        (self.batches, self.bytes, self.silent_since) = (self.batches - 1, self.bytes - held.1, now);
+        Some(publish)
+    }
+}
+
+/// The limits of the topics that a stream publishes to.
+struct StreamLimits {
+    node: Arc<LocalNode>,
+    context: RequestContext,
+    meters: BTreeMap<TopicId, Meter>,
+    wake: Arc<Notify>,
+    /// The stream has published while no policy had a limit.
+    was_unlimited: bool,
+    /// The last topic that got its first limit while the stream ran, and when the limit starts.
+    grace: Option<(TopicId, Instant)>,
+}
+
+impl StreamLimits {
+    fn quotas(&self) -> &Arc<Quotas> {
+        &self.node.admission.quotas
+    }
+
+    /// Starts or continues a batch's payment. `None` while it has to wait.
+    fn decide<R>(&mut self, publish: &Publish<R>, payment: &mut Option<Payment>) -> Option<Result<Receipt, Refusal>> {
+        if !self.meters.get(&publish.topic).is_some_and(|meter| meter.is_current(self.quotas())) {
+            *payment = None;
+            if let Err(refusal) = self.look_up(publish.topic) {
+                return Some(Err(refusal));
+            }
+        }
+        if self.grace.is_some_and(|(topic, until)| topic == publish.topic && self.node.clock.now() < until) {
+            return Some(Ok(Receipt::default()));
+        }
+        let (meter, batch) = (self.meters.get(&publish.topic).filter(|meter| meter.has_rates()), &publish.batch.batch);
+        let Some((meter, header)) = meter.and_then(|meter| Some((meter, header_of(batch)?))) else {
+            return Some(Ok(Receipt::default()));
+        };
+        let (is_new, source) = (payment.is_none(), header.producer_id.get().cast_unsigned());
+        if payment.get_or_insert_with(|| meter.pay(self.quotas(), source, cost(batch), &self.wake)).is_complete() {
+            return Some(Ok(Receipt(payment.take())));
+        }
+        // The partition responds to these without storing anything.
+        let is_corrupt = is_new && batch.verify(limits::BATCH_BYTES_MAX as usize).is_err();
+        (is_corrupt || !self.would_store(publish, &header)).then(|| Ok(Receipt::default()))
+    }
+
+    /// Updates a topic's meter. An unknown topic gets none; its batches are refused later.
+    fn look_up(&mut self, topic: TopicId) -> Result<(), Refusal> {
+        // Kept until the new meter exists, so that the connection keeps its slots.
+        let outdated = self.meters.remove(&topic);
+        let name = self.node.catalog.read(|catalog| catalog.topic_by_id(topic).map(|topic| topic.name.clone()));
+        let Some(name) = name else {
+            return Ok(());
+        };
+        let scope = Scope::new(name.as_str(), self.context.caller.principal(), None);
+        let meter = self.quotas().meter(scope, Resource::PUBLISH, self.context.remote_address.as_ref())?;
+        if meter.has_rates() && outdated.map_or(self.was_unlimited, |outdated| !outdated.has_rates()) {
+            self.grace = self.quotas().changed_at().map(|changed_at| (topic, changed_at + NEW_LIMIT_GRACE));
+        }
+        if self.meters.len() >= METERS_MAX {
+            self.meters.pop_first();
+        }
+        self.meters.insert(topic, meter);
+        Ok(())
+    }
+
+    /// False if another node leads the partition, or if the batch is a retry of one that is stored.
+    fn would_store<R>(&self, publish: &Publish<R>, header: &BatchHeader) -> bool {
+        let Ok(replica) = self.node.replica(publish.topic, publish.partition) else { return false };
+        let leadership = replica.group().leadership();
+        let machine = replica.group().shared().read();
+        let producer = machine.producer(header.producer_id).filter(|known| known.epoch() == header.producer_epoch);
+        let mut recent = producer.into_iter().flat_map(|producer| producer.recent());
+        (leadership.is_self || leadership.leader.is_none())
+            && !recent.any(|batch| batch.base_sequence == header.base_sequence)
+    }
+
+    fn refusal<R>(&self, publish: &Publish<R>, why: &str) -> Refusal {
+        self.meters.get(&publish.topic).unwrap_or(&Meter::default()).refusal(cost(&publish.batch.batch), why)
+    }
+}
+
+/// The header of a batch that is not verified yet. `None` only if verification would fail.
+fn header_of(batch: &ChunkedBatch) -> Option<BatchHeader> {
+    let mut head = [0; HEADER_BYTES];
+    // The base offset comes first, and a publisher may leave anything there.
+    batch.iter().flatten().zip(&mut head).skip(size_of::<i64>()).for_each(|(byte, place)| *place = *byte);
+    BatchHeader::parse(&head).ok()
+}
+
+fn cost(batch: &ChunkedBatch) -> Cost {
+    Cost { records: header_of(batch).map_or(0, |header| header.record_count.into()), bytes: batch.len() as u64 }
+}
