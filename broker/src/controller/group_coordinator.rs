@@ -1,12 +1,16 @@
-//! The background work of a shard's leader. It expires member sessions, passes topic changes to the shard, deletes idle
-//! groups, and wakes member streams when an assignment changes.
+//! The background work of a shard's leader. It expires member sessions, passes changes of topics and canary rules to the
+//! shard, deletes idle groups, and wakes member streams when an assignment changes.
 //!
 //! Each step reads the applied state and proposes a correction, so a new leader simply continues.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
 
-use busbar_machine::group::{Command, TopicView};
-use busbar_proto::{Refusal, Term, TopicName};
+use busbar_machine::group::{CanaryRule, Command, GroupShard, TopicView};
+use busbar_proto::{Refusal, Term, TopicName, policy::PolicySet};
 
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
@@ -37,6 +41,7 @@ impl GroupCoordinator {
             if let Ok(term) = shard.require_leading() {
                 self.run_term(&shard, term).await;
                 shard.sessions().lock().clear();
+                shard.failure_rates().lock().clear();
             }
             tokio::select! {
                 alive = leadership.changed() => if !alive { return },
@@ -102,8 +107,36 @@ impl GroupCoordinator {
                 shard.propose(&command).await.map(drop)?;
             }
         }
+        let policies = self.node.catalog.read(|catalog| catalog.policies().active().clone());
+        let changes = canary_changes(&policies, &shard.read());
+        for command in changes {
+            shard.propose(&command).await.map(drop)?;
+        }
+        let machine = shard.read();
+        shard
+            .failure_rates()
+            .lock()
+            .retain(|name, _| machine.group(name).is_some_and(|group| group.canary().is_some()));
         Ok(())
     }
+}
+
+/// The commands that give the shard's groups the canary rules of `policies`. There are none without a policy, and so
+/// none below feature level 3.
+fn canary_changes(policies: &PolicySet, shard: &GroupShard) -> Vec<Command> {
+    let (revision, mut rules) = (policies.revision(), BTreeMap::new());
+    for active in policies.policies() {
+        let Some(canary) = &active.policy.canary else { continue };
+        let (policy, policy_version) = (active.id.name.to_string(), active.id.version);
+        let rule = CanaryRule { policy, policy_version, version: canary.version.clone(), percent: canary.percent };
+        rules.insert(canary.group.as_str(), rule);
+    }
+    if revision < shard.policies_revision() || (rules.is_empty() && shard.policies_revision() == 0) {
+        return Vec::new();
+    }
+    let groups = shard.groups().map(|(name, group)| (name, group.canary(), rules.get(name.as_str())));
+    let changed = groups.filter(|(_, canary, rule)| canary.map(|canary| &canary.rule) != *rule);
+    changed.map(|(name, _, rule)| Command::SetCanary { group: name.clone(), revision, rule: rule.cloned() }).collect()
 }
 
 /// Logs the grown topics whose new partitions did not fit into the shard.

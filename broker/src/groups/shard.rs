@@ -2,6 +2,7 @@
 //! streams.
 
 use std::{
+    collections::BTreeMap,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -11,7 +12,7 @@ use busbar_proto::{GroupId, GroupName, LogIndex, MemberId, PartitionId, Reason, 
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
 
-use super::Sessions;
+use super::{Sessions, failure_rate::FailureRate};
 use crate::{
     env::{Clock, Tasks},
     raft::{Applied, Group, GroupError, Leadership, Proposal, ProposeError},
@@ -43,6 +44,7 @@ pub struct Shard {
     clock: Arc<dyn Clock>,
     tasks: Tasks,
     sessions: Mutex<Sessions>,
+    failure_rates: Mutex<BTreeMap<GroupName, FailureRate>>,
     /// The number of assignment changes that the coordinator has published.
     changes: watch::Sender<u64>,
 }
@@ -52,7 +54,8 @@ impl Shard {
     pub fn new(options: ShardOptions) -> Arc<Self> {
         let ShardOptions { topic, partition, group, clock, tasks } = options;
         let changes = watch::Sender::new(0);
-        Arc::new(Self { topic, partition, group, clock, tasks, sessions: Mutex::default(), changes })
+        let (sessions, failure_rates) = Default::default();
+        Arc::new(Self { topic, partition, group, clock, tasks, sessions, failure_rates, changes })
     }
 
     /// The reserved topic.
@@ -127,6 +130,11 @@ impl Shard {
     /// The members' sessions. Only meaningful on the leader.
     pub fn sessions(&self) -> &Mutex<Sessions> {
         &self.sessions
+    }
+
+    /// The failure rates of the groups' canaries. Only meaningful on the leader.
+    pub(crate) fn failure_rates(&self) -> &Mutex<BTreeMap<GroupName, FailureRate>> {
+        &self.failure_rates
     }
 
     /// Records a message from the member.

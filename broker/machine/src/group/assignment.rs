@@ -7,19 +7,22 @@
 //! ```
 //! Invariants: every partition of a subscribed topic has a subscriber as its target. No member that has a partition of
 //! a topic has two partitions more than another subscriber of that topic. A partition moves only in step 3, or because
-//! its member left or unsubscribed.
+//! its member left or unsubscribed. The canary's and the stable members' partitions of a topic count as two topics here.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+};
 
 use busbar_proto::{MemberId, PartitionId, TopicId, limits};
 
 use super::state::PartitionKey;
 
-/// A topic and its subscribers.
+/// Partitions of a topic, and the subscribers that may get them.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct TopicSubscription {
     pub(super) topic: TopicId,
-    pub(super) partitions: u32,
+    pub(super) partitions: Range<u32>,
     /// The subscribers, sorted by id; not empty.
     pub(super) members: Vec<MemberId>,
 }
@@ -34,7 +37,7 @@ pub(super) fn plan(
     let mut left = limits::GROUP_PARTITIONS_MAX;
     let mut open = Vec::new();
     for (number, subscription) in subscriptions.iter().enumerate() {
-        for partition in (0..subscription.partitions).map(PartitionId::new) {
+        for partition in subscription.partitions.clone().map(PartitionId::new) {
             if left == 0 {
                 break;
             }

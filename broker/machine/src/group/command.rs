@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, TopicId, TopicName, limits};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::{Committed, PartitionKey};
+use super::{CanaryRollback, CanaryRule, Committed, PartitionKey, canary};
 use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned};
 
 const WHAT: &str = "a consumer group command";
@@ -147,6 +147,31 @@ pub enum Command {
         /// The cutoff for the last member's departure, in milliseconds since the Unix epoch.
         before_ms: i64,
     },
+    /// A member that names a version joins. Needs feature level 3, like the next two.
+    JoinAs {
+        /// The join.
+        join: Join,
+        /// The version.
+        version: String,
+    },
+    /// A policy sets, changes or removes a group's canary.
+    SetCanary {
+        /// The group.
+        group: GroupName,
+        /// The revision of the proposer's policies.
+        revision: u64,
+        /// The rule; `None` if no policy has one.
+        rule: Option<CanaryRule>,
+    },
+    /// A canary loses its share.
+    RollBackCanary {
+        /// The group.
+        group: GroupName,
+        /// The rule under which it failed.
+        rule: CanaryRule,
+        /// The failures.
+        why: CanaryRollback,
+    },
 }
 
 impl Command {
@@ -155,7 +180,7 @@ impl Command {
         let mut out = BytesMut::new();
         out.put_u8(VERSION);
         match self {
-            Self::Join(join) => put_join(&mut out, join),
+            Self::Join(join) => put_join(&mut out, 1, join),
             Self::Remove { group, member, joins, now_ms } => {
                 begin(&mut out, 2, group);
                 put_unsigned(&mut out, member.get());
@@ -200,6 +225,21 @@ impl Command {
                 out.put_u8(8);
                 put_signed(&mut out, *before_ms);
             }
+            Self::JoinAs { join, version } => {
+                put_join(&mut out, 10, join);
+                put_bytes(&mut out, version.as_bytes());
+            }
+            Self::SetCanary { group, revision, rule } => {
+                begin(&mut out, 11, group);
+                put_unsigned(&mut out, *revision);
+                out.put_u8(u8::from(rule.is_some()));
+                rule.iter().for_each(|rule| canary::put_rule(&mut out, rule));
+            }
+            Self::RollBackCanary { group, rule, why } => {
+                begin(&mut out, 12, group);
+                canary::put_rule(&mut out, rule);
+                canary::put_rollback(&mut out, why);
+            }
         }
         out.freeze()
     }
@@ -237,6 +277,17 @@ impl Command {
             7 => Self::UpdateTopics(seen(&mut reader)?),
             8 => Self::RemoveIdle { before_ms: reader.signed("time")? },
             9 => commit(&mut reader, true)?,
+            10 => Self::JoinAs { join: join(&mut reader)?, version: canary::version(&mut reader)? },
+            11 => Self::SetCanary {
+                group: group(&mut reader)?,
+                revision: reader.unsigned("revision")?,
+                rule: reader.flag("rule")?.then(|| canary::rule(&mut reader)).transpose()?,
+            },
+            12 => Self::RollBackCanary {
+                group: group(&mut reader)?,
+                rule: canary::rule(&mut reader)?,
+                why: canary::rollback(&mut reader)?,
+            },
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;
@@ -253,9 +304,9 @@ fn group(reader: &mut Reader<'_>) -> Result<GroupName, DecodeError> {
     reader.text("group", NAME_BYTES_MAX)
 }
 
-fn put_join(out: &mut BytesMut, join: &Join) {
+fn put_join(out: &mut BytesMut, kind: u8, join: &Join) {
     let Join { group, member, name, instance, topics, session_timeout_ms, seen } = join;
-    begin(out, 1, group);
+    begin(out, kind, group);
     put_unsigned(out, member.map_or(0, MemberId::get));
     put_bytes(out, name.as_bytes());
     put_bytes(out, instance);

@@ -16,11 +16,11 @@ use super::{
 };
 
 impl GroupShard {
-    pub(super) fn join(&mut self, join: Join) -> Result<Outcome, Refusal> {
+    pub(super) fn join(&mut self, join: Join, version: String) -> Result<Outcome, Refusal> {
         self.check_view(&join.seen)?;
         check_join(&join)?;
         let known = self.find_member(&join)?;
-        self.check_join_fits(&join, known)?;
+        self.check_join_fits(&join, &version, known)?;
         let id = known.unwrap_or(self.next_member);
         let Join { group: name, member: _, name: member_name, instance, topics, session_timeout_ms, seen } = join;
         self.apply_view(&seen);
@@ -37,7 +37,7 @@ impl GroupShard {
             let before = group.members.get(&id);
             let joins = before.map_or(0, |before| before.joins) + 1;
             let replaced = before.is_some_and(|before| before.instance != instance);
-            group.insert_member(id, Member { name: member_name, instance, topics, session_timeout_ms, joins });
+            group.insert_member(id, Member { name: member_name, instance, topics, session_timeout_ms, joins, version });
             if replaced {
                 let held: Vec<PartitionKey> = group.held_by(id).collect();
                 group.free(&held);
@@ -120,7 +120,7 @@ impl GroupShard {
         Ok(Some(id))
     }
 
-    fn check_join_fits(&self, join: &Join, known: Option<MemberId>) -> Result<(), Refusal> {
+    fn check_join_fits(&self, join: &Join, version: &str, known: Option<MemberId>) -> Result<(), Refusal> {
         let group = self.groups.get(&join.group);
         if group.is_none() && self.groups.len() >= limits::GROUPS_PER_SHARD_MAX {
             let message = format!("this shard has the maximum of {} consumer groups", self.groups.len());
@@ -146,10 +146,11 @@ impl GroupShard {
         let needed = match before {
             Some(before) => {
                 let instance = join.instance.len().saturating_sub(before.instance.len());
-                instance + bytes(&join.topics).saturating_sub(bytes(&before.topics))
+                let version = version.len().saturating_sub(before.version.len());
+                instance + version + bytes(&join.topics).saturating_sub(bytes(&before.topics))
             }
             None => {
-                let names = join.group.as_str().len() + join.name.len() + join.instance.len();
+                let names = join.group.as_str().len() + join.name.len() + join.instance.len() + version.len();
                 GROUP_BYTES * 2 + names + bytes(&join.topics)
             }
         };

@@ -18,6 +18,7 @@
 //! - time, topics and session timeouts are arguments that the proposer supplies.
 
 mod assignment;
+mod canary;
 mod command;
 mod members;
 mod offsets;
@@ -29,6 +30,7 @@ use std::collections::BTreeMap;
 
 use busbar_proto::{ClaimId, GroupName, MemberId, Reason, Refusal, TopicId, limits};
 
+pub use canary::{Canary, CanaryRollback, CanaryRule};
 pub use command::{Command, CommitEntry, HeldClaim, Join, ResetEntry, TopicInfo, TopicView};
 pub use state::{Committed, Group, Member, PartitionKey, Position};
 pub use topics::Topic;
@@ -58,6 +60,8 @@ pub enum Outcome {
     TopicsUpdated,
     /// That many groups without members are deleted.
     IdleRemoved(usize),
+    /// Whether the canary has changed; if not, the command was repeated or is outdated.
+    CanaryChanged(bool),
     /// The command was rejected and changed nothing.
     Refused(Refusal),
 }
@@ -80,6 +84,8 @@ impl Outcome {
 pub struct GroupShard {
     /// The catalog version of the topic metadata. Older views are rejected.
     catalog_version: u64,
+    /// The revision of the policies that the canary rules are from. Older ones are rejected.
+    policies_revision: u64,
     /// Changes of any group's assignment so far.
     changes: u64,
     next_member: MemberId,
@@ -103,6 +109,7 @@ impl GroupShard {
     pub fn new() -> Self {
         Self {
             catalog_version: 0,
+            policies_revision: 0,
             changes: 0,
             next_member: MemberId::new(1),
             claim_floor: ClaimId::new(0),
@@ -115,7 +122,8 @@ impl GroupShard {
     /// Applies one committed command.
     pub fn apply(&mut self, command: Command) -> Outcome {
         let result = match command {
-            Command::Join(join) => self.join(join),
+            Command::Join(join) => self.join(join, String::new()),
+            Command::JoinAs { join, version } => self.join(join, version),
             Command::Remove { group, member, joins, now_ms } => self.remove(&group, member, joins, now_ms),
             Command::Release { group, member, held } => self.release(&group, member, &held),
             Command::Commit { group, member, number, entries } => self.commit(&group, member, number, entries),
@@ -123,6 +131,8 @@ impl GroupShard {
             Command::Delete { group } => self.delete(&group),
             Command::UpdateTopics(topics) => self.update_topics(&topics),
             Command::RemoveIdle { before_ms } => Ok(self.remove_idle(before_ms)),
+            Command::SetCanary { group, revision, rule } => self.set_canary(&group, revision, rule),
+            Command::RollBackCanary { group, rule, why } => Ok(self.roll_back_canary(&group, &rule, why)),
         };
         result.unwrap_or_else(Outcome::Refused)
     }

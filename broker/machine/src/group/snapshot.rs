@@ -7,8 +7,10 @@
 //!             members    [ id name instance topics session-timeout joins ]
 //!             partitions [ id(16) partition holder claim target
 //!                          committed?(1) [ offset state record-time claim number ] ] ]
+//!   canaries (see `canary.rs`)
 //! ```
-//! Versions 1 and 2 have no `claim-floor`, and version 1 has no `number`. They are written while those fields are 0.
+//! Only version 4 has `canaries`, versions 1 and 2 have no `claim-floor`, and version 1 has no `number`. They are written
+//! while those fields are empty, so version 4 appears only from feature level 3 on.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -26,6 +28,7 @@ const WHAT: &str = "a consumer group checkpoint";
 const VERSION: u8 = 1;
 const VERSION_WITH_NUMBERS: u8 = 2;
 const VERSION_WITH_FLOOR: u8 = 3;
+const VERSION_WITH_CANARIES: u8 = 4;
 
 impl GroupShard {
     /// Encodes the whole state.
@@ -51,6 +54,9 @@ impl GroupShard {
             put_bytes(&mut out, name.as_str().as_bytes());
             put_group(&mut out, group, is_numbered);
         }
+        if version >= VERSION_WITH_CANARIES {
+            self.put_canaries(&mut out);
+        }
         out.freeze()
     }
 
@@ -58,6 +64,7 @@ impl GroupShard {
     fn version(&self) -> u8 {
         let mut positions = self.groups.values().flat_map(|group| group.partitions.values());
         match positions.any(|position| position.committed_number.get() > 0) {
+            _ if self.has_canary_state() => VERSION_WITH_CANARIES,
             _ if self.claim_floor.get() > 0 => VERSION_WITH_FLOOR,
             true => VERSION_WITH_NUMBERS,
             false => VERSION,
@@ -71,8 +78,8 @@ impl GroupShard {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_FLOOR).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_FLOOR.into());
+        if !(VERSION..=VERSION_WITH_CANARIES).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_CANARIES.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let is_numbered = version >= VERSION_WITH_NUMBERS;
@@ -99,6 +106,9 @@ impl GroupShard {
             shard.bytes += group.bytes();
             shard.groups.insert(name, group);
         }
+        if version >= VERSION_WITH_CANARIES {
+            shard.read_canaries(&mut reader)?;
+        }
         // Each state has exactly one encoding.
         if version != shard.version() {
             return Err(reader.invalid("version", version));
@@ -109,12 +119,12 @@ impl GroupShard {
 }
 
 fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
-    let Group { generation, last_claim, idle_since_ms, members, partitions, bytes: _ } = group;
+    let Group { generation, last_claim, idle_since_ms, members, partitions, canary: _, bytes: _ } = group;
     put_unsigned(out, generation.get());
     put_unsigned(out, last_claim.get());
     put_signed(out, *idle_since_ms);
     put_unsigned(out, members.len() as u64);
-    for (id, Member { name, instance, topics, session_timeout_ms, joins }) in members {
+    for (id, Member { name, instance, topics, session_timeout_ms, joins, version: _ }) in members {
         put_unsigned(out, id.get());
         put_bytes(out, name.as_bytes());
         put_bytes(out, instance);
@@ -162,6 +172,7 @@ fn read_group(
             topics: names(reader)?,
             session_timeout_ms: reader.unsigned("session timeout")?,
             joins: reader.unsigned("joins")?,
+            version: String::new(),
         };
         group.insert_member(id, member);
     }

@@ -13,6 +13,7 @@ use bytes::Bytes;
 
 use super::{
     assignment::{self, TopicSubscription},
+    canary::Canary,
     topics::Topic,
 };
 
@@ -44,12 +45,14 @@ pub struct Member {
     pub session_timeout_ms: u64,
     /// The number of times that the member has joined.
     pub joins: u64,
+    /// The version that the member names, or empty.
+    pub version: String,
 }
 
 impl Member {
     pub(super) fn bytes(&self) -> usize {
         let topics: usize = self.topics.iter().map(|topic| topic.as_str().len() + 2).sum();
-        MEMBER_BYTES + self.name.len() + self.instance.len() + topics
+        MEMBER_BYTES + self.name.len() + self.instance.len() + self.version.len() + topics
     }
 }
 
@@ -100,6 +103,7 @@ pub struct Group {
     pub(super) idle_since_ms: i64,
     pub(super) members: BTreeMap<MemberId, Member>,
     pub(super) partitions: BTreeMap<PartitionKey, Position>,
+    pub(super) canary: Option<Canary>,
     pub(super) bytes: usize,
 }
 
@@ -111,6 +115,7 @@ impl Group {
             idle_since_ms: 0,
             members: BTreeMap::new(),
             partitions: BTreeMap::new(),
+            canary: None,
             bytes: GROUP_BYTES + name_bytes,
         }
     }
@@ -293,13 +298,13 @@ impl Group {
         }
     }
 
-    /// The subscribed topics, each with its subscribers.
+    /// The subscribed topics, each with its subscribers. A topic with a canary has two entries.
     fn subscriptions(&self, topics: &BTreeMap<TopicId, Topic>) -> Vec<TopicSubscription> {
         let subscription = |(id, topic): (&TopicId, &Topic)| {
             let subscribes = self.members.iter().filter(|(_, member)| member.topics.contains(&topic.name));
-            let members: Vec<MemberId> = subscribes.map(|(id, _)| *id).collect();
-            (!members.is_empty()).then_some(TopicSubscription { topic: *id, partitions: topic.partitions, members })
+            let sides = self.divide(topic.partitions, subscribes.map(|(id, _)| *id).collect());
+            sides.map(|(partitions, members)| TopicSubscription { topic: *id, partitions, members })
         };
-        topics.iter().filter_map(subscription).collect()
+        topics.iter().flat_map(subscription).filter(|subscription| !subscription.members.is_empty()).collect()
     }
 }

@@ -15,6 +15,7 @@ mod compaction_rules;
 mod compaction_space;
 mod feature_level;
 mod golden;
+mod group_canary;
 mod group_model;
 mod group_rules;
 mod partition_codec;

@@ -125,7 +125,7 @@ pub(super) fn fetch_event(event: FetchEvent) -> subscribe_response::Event {
     }
 }
 
-pub(super) fn join_request(join: v1::member_request::Join) -> Result<JoinGroup, Refusal> {
+pub(super) fn join_request(join: v1::member_request::Join, version: String) -> Result<JoinGroup, Refusal> {
     Ok(JoinGroup {
         group: validate::group_name(&join.group)?,
         topics: validate::member_topics(&join.topics)?,
@@ -133,6 +133,7 @@ pub(super) fn join_request(join: v1::member_request::Join) -> Result<JoinGroup, 
         member_name: join.member_name,
         instance: join.instance,
         session_timeout_ms: (join.session_timeout_ms > 0).then_some(join.session_timeout_ms),
+        version,
     })
 }
 

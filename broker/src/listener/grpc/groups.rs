@@ -64,11 +64,12 @@ impl Groups for GroupsService {
     }
 
     async fn member(&self, request: Request<Streaming<MemberRequest>>) -> Result<Response<Self::MemberStream>, Status> {
+        let version = super::canaries::member_version(request.metadata())?;
         let (events, stream) = mpsc::channel(EVENTS_QUEUED);
         let (broker, (context, requests)) = (self.broker.clone(), convert::split(request));
         self.broker.tasks().spawn("member stream", async move {
             let mut requests = Requests { stream: requests, failure: None };
-            if let Err(refusal) = serve(&broker, &context, &mut requests, &events).await {
+            if let Err(refusal) = serve(&broker, &context, version, &mut requests, &events).await {
                 send(&events, Event::Ended(refusal.to_wire())).await;
             }
             if let Some(status) = requests.failure {
@@ -141,6 +142,7 @@ async fn next(requests: &mut Requests) -> Result<Option<Action>, Refusal> {
 async fn serve(
     broker: &Broker,
     context: &RequestContext,
+    version: String,
     requests: &mut Requests,
     events: &Events,
 ) -> Result<(), Refusal> {
@@ -150,7 +152,7 @@ async fn serve(
         Some(_) => return Err(Refusal::new(Reason::InvalidArgument, "a member's stream must start with Join")),
         None => return Ok(()),
     };
-    let request = convert::join_request(join)?;
+    let request = convert::join_request(join, version)?;
     let membership = broker.groups.join(context, request.clone()).await?;
     tokio::select! {
         biased;

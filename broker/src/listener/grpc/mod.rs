@@ -2,6 +2,7 @@
 
 mod acls;
 mod admin;
+mod canaries;
 mod convert;
 mod data;
 mod groups;
@@ -64,6 +65,7 @@ pub(crate) fn serve_clients(
     let routes = Routes::new(data)
         .add_service(acls::server(broker.clone()))
         .add_service(groups)
+        .add_service(canaries::server(broker.clone()))
         .add_service(admin)
         .add_service(topics)
         .add_service(users::server(broker.clone()))

@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use busbar_machine::{
-    catalog::{Access, Catalog},
+    catalog::{Access, Catalog, FeatureLevel},
     group::{Command, CommitEntry, Join, Outcome, PartitionKey},
 };
 use busbar_proto::{CommitNumber, GroupName, MemberId, NodeId, PartitionId, Reason, Refusal, Term, TopicName, limits};
@@ -51,6 +51,8 @@ pub(crate) struct JoinGroup {
     pub(crate) instance: Bytes,
     /// `None` selects `groups.session_timeout_ms`.
     pub(crate) session_timeout_ms: Option<u64>,
+    /// The version that the member names, or empty.
+    pub(crate) version: String,
 }
 
 impl JoinGroup {
@@ -114,7 +116,7 @@ impl GroupHandler {
         for access in request.accesses() {
             self.authorizer.require(context, access).await?;
         }
-        let JoinGroup { group, topics, member, member_name: name, instance, session_timeout_ms } = request;
+        let JoinGroup { group, topics, member, member_name: name, instance, session_timeout_ms, version } = request;
         self.router.ensure_shards().await?;
         let shard = self.router.led_shard(&group)?;
         match member {
@@ -129,7 +131,7 @@ impl GroupHandler {
         };
         let is_named = !name.is_empty();
         let changes = shard.watch_changes();
-        let command = Command::Join(Join {
+        let join = Join {
             group: group.clone(),
             member,
             name,
@@ -137,7 +139,13 @@ impl GroupHandler {
             topics,
             session_timeout_ms,
             seen: seen.ok_or_else(no_leader)?,
-        });
+        };
+        let is_version_pending =
+            !version.is_empty() && self.node.catalog.read(Catalog::feature_level) < FeatureLevel::V3;
+        let command = match version.is_empty() || is_version_pending {
+            true => Command::Join(join),
+            false => Command::JoinAs { join, version },
+        };
         let (member, joins) = match shard.propose(&command).await? {
             Outcome::Joined { member, joins } => (member, joins),
             other => return Err(Refusal::new(Reason::Internal, format!("unexpected response to a join: {other:?}"))),
@@ -152,6 +160,7 @@ impl GroupHandler {
             joins,
             instance,
             is_named,
+            is_version_pending,
             session_timeout_ms,
             changes,
             last_sent,

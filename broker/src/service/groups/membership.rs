@@ -26,6 +26,8 @@ pub(crate) struct Membership {
     pub(super) joins: u64,
     pub(super) instance: Bytes,
     pub(super) is_named: bool,
+    /// The member names a version, and the feature level was too low to record it.
+    pub(super) is_version_pending: bool,
     pub(super) session_timeout_ms: u64,
     pub(super) changes: watch::Receiver<u64>,
     pub(super) last_sent: Option<Claims>,
@@ -96,6 +98,9 @@ impl Membership {
     pub(crate) fn heartbeat(&self) -> Result<(), Refusal> {
         self.check()?;
         self.shard.touch(&self.group, self.member);
+        if self.is_version_pending && self.shard.read().policies_revision() > 0 {
+            return Err(Refusal::new(Reason::NoLeader, "the cluster now records the member's version: join again"));
+        }
         // Without a quorum there may be a newer leader that has reassigned this member's partitions.
         self.router.require_quorum(&self.shard)
     }

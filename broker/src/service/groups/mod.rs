@@ -5,6 +5,7 @@
 //! | `router` | finds a group's shard and the shard's leader |
 //! | `handler` | requests from members: find the coordinator, join, commit |
 //! | `membership` | one member's session on the coordinator |
+//! | `canaries` | the failure rate of a canary version, its rollback and its state |
 //! | `admin` | list, describe, reset and delete groups, from any node |
 //! | `authorized_admin` | the rights that those calls need |
 //!
@@ -12,6 +13,7 @@
 
 pub(crate) mod admin;
 pub(crate) mod authorized_admin;
+pub(crate) mod canaries;
 pub(crate) mod handler;
 pub(crate) mod membership;
 mod router;
