@@ -9,6 +9,7 @@
 //! | [`secure`] | the certificates of a secure cluster, and credentials for it |
 //! | [`cli`] | running the `busbar` command and capturing its output |
 //! | [`groups`] | consumer group members that use the RPCs directly |
+//! | [`flood`] | publishers that send all that a rate limit allows |
 //! | [`hostile`] | clients that never finish a request or never read a response |
 //! | [`http`] | requests to a node's HTTP port, and its metrics |
 //! | [`wire`] | raw `busbar.v1` calls, for requests that the client library would never send |
@@ -20,6 +21,7 @@
 //! harness signals only processes that it started, and they exit with it.
 
 pub mod cli;
+pub mod flood;
 pub mod groups;
 pub mod hostile;
 pub mod http;

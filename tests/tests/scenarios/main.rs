@@ -40,6 +40,7 @@ mod policies_manual;
 mod prometheus;
 mod publish_command;
 mod publish_subscribe;
+mod rate_limits;
 mod readiness;
 mod released;
 mod request_reply;

@@ -152,7 +152,8 @@ fn a_huge_batch_gains_nothing_and_blocks_nobody() {
     cluster.add(0, "a", 5_000, 0);
     cluster.add(0, "a", 2, 20);
     let sent = cluster.run(5_000);
-    assert!(sent[0] == 0 && sent[1] >= 450, "{sent:?}");
+    // Each small request has waited for one step at most.
+    assert!(sent[0] == 0 && sent[1] >= 2 * 5_000 / (20 + STEP_MS), "{sent:?}");
     assert_eq!(cluster.run(1_000)[0], 5_000);
 }
 

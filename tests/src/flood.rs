@@ -1,0 +1,71 @@
+//! Publishers that send as fast as they can, for measuring rate limits: one that uses the client, and one that ignores
+//! policies. Both run until they fail or are dropped.
+
+use std::convert::Infallible;
+
+use anyhow::{Context as _, bail};
+use busbar_client::{Client, Producer};
+use busbar_proto::v1::{PublishRequest, publish_response::Outcome};
+use tokio::sync::mpsc;
+
+use crate::wire;
+
+/// The value of each record.
+pub const VALUE: &str =
+    "0123456789012345678901234567890123456789012345678901234567890123456789012345678901234567890123456789";
+/// The records in each batch of [`ignoring_policies`].
+const BATCH_RECORDS: usize = 10;
+
+/// Sends whenever `send` allows it.
+///
+/// # Errors
+/// A record is not acknowledged.
+pub async fn with_producer(producer: Producer) -> anyhow::Result<Infallible> {
+    let (deliveries, mut unfinished) = mpsc::channel(1 << 20);
+    let send = async {
+        while deliveries.send(producer.send(VALUE).await?).await.is_ok() {}
+        anyhow::Ok(())
+    };
+    let check = async {
+        while let Some(delivery) = unfinished.recv().await {
+            delivery.await?;
+        }
+        anyhow::Ok(())
+    };
+    tokio::try_join!(send, check)?;
+    bail!("the producer stopped")
+}
+
+/// Sends to one partition on a connection of its own, held back only by flow control.
+///
+/// # Errors
+/// A batch is refused, or the stream ends.
+pub async fn ignoring_policies(
+    address: String,
+    topic_id: bytes::Bytes,
+    partition: u32,
+    token: Option<String>,
+) -> anyhow::Result<Infallible> {
+    let batch = wire::batch(&[VALUE; BATCH_RECORDS]);
+    let publish = PublishRequest { topic_id, partition, batch, ..Default::default() };
+    let mut request = tonic::Request::new(futures::stream::repeat(publish));
+    if let Some(token) = token {
+        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);
+    }
+    let mut responses = wire::connect(&address).await?.publish(request).await?.into_inner();
+    loop {
+        if let Some(Outcome::Error(error)) = responses.message().await?.context("the stream ended")?.outcome {
+            bail!("refused: {}: {}", error.reason, error.message);
+        }
+    }
+}
+
+/// The records that a topic has stored.
+///
+/// # Errors
+/// A partition has no leader.
+pub async fn stored(client: &Client, topic: &str) -> anyhow::Result<u64> {
+    let partitions = client.admin().describe_topic(topic).await?.partitions;
+    anyhow::ensure!(partitions.iter().all(|state| state.leader > 0), "a partition of {topic} has no leader");
+    Ok(partitions.iter().map(|state| state.high_watermark).sum())
+}

@@ -1,0 +1,170 @@
+//! Rate limits and quotas. A slow machine can only lower a rate, so these check upper bounds; `busbar-bench limits`
+//! measures how closely a limit is reached.
+
+use std::time::{Duration, Instant, SystemTime};
+
+use anyhow::{Context, bail, ensure};
+use busbar_client::{Client, PolicyAction, StartAt, TopicOptions};
+use busbar_proto::v1::{PublishRequest, publish_response::Outcome};
+use busbar_tests::{
+    flood,
+    http::{HTTP_PORT, Scrape},
+    process::ProcessCluster,
+    wait::{eventually, within},
+    wire,
+};
+use bytes::Bytes;
+use futures::StreamExt as _;
+use tokio::task::JoinSet;
+
+const LIMIT: Duration = Duration::from_secs(60);
+/// The tests publish to known leaders, so a short stall on a busy machine must not cause an election.
+const SETTINGS: &[(&str, &str)] = &[HTTP_PORT, ("raft.election_min_ms", "2000"), ("raft.election_max_ms", "2100")];
+
+/// Creates a topic without replication, and returns its id and the addresses of its partitions' leaders.
+async fn create(cluster: &ProcessCluster, topic: &str, partitions: u32) -> anyhow::Result<(Bytes, Vec<String>)> {
+    let (client, mut leaders) = (cluster.client().await?, Vec::new());
+    client.admin().create_topic(topic, TopicOptions { partitions, replicas: 1, ..TopicOptions::default() }).await?;
+    for partition in 0..partitions {
+        leaders.push(cluster.node(cluster.leader_of(&client, topic, partition).await?)?.address.clone());
+    }
+    Ok((wire::topic_id(&client, topic).await?, leaders))
+}
+
+async fn limit(client: &Client, section: &str) -> anyhow::Result<()> {
+    client.admin().policies().apply(format!("name: cap\ntopics: [orders]\nrate_limit: {{{section}}}")).await?;
+    Ok(())
+}
+
+async fn wait_for_metric(cluster: &ProcessCluster, series: &str, holds: impl Fn(f64) -> bool) -> anyhow::Result<()> {
+    eventually(LIMIT, series, || async {
+        let value = Scrape::of(&cluster.http_addresses()).await?.sum(series);
+        ensure!(holds(value), "it is {value}");
+        Ok(())
+    })
+    .await
+}
+
+/// Checks that `records` since `start` are within a limit of 1,000 a second and its burst.
+fn ensure_within_limit(records: u64, start: Instant) -> anyhow::Result<()> {
+    let elapsed = start.elapsed();
+    ensure!(u128::from(records) <= elapsed.as_millis() + 500, "{records} records in {elapsed:?}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
+    let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 3).await?);
+    limit(&client, "publish_records_per_second: 1000").await?;
+    let (mut floods, mut producers) = (JoinSet::new(), Vec::new());
+    for _ in 0..3 {
+        producers.push(cluster.client().await?.producer("orders").build().await?);
+    }
+    let start = Instant::now();
+    for ((partition, leader), producer) in (0..).zip(leaders).zip(&producers) {
+        floods.spawn(flood::ignoring_policies(leader, id.clone(), partition, None));
+        floods.spawn(flood::with_producer(producer.clone()));
+    }
+    let stored = eventually(LIMIT, "records are stored", || async {
+        Some(flood::stored(&client, "orders").await?).filter(|stored| *stored >= 5_000).context("too few")
+    });
+    ensure_within_limit(stored.await?, start)?;
+    ensure!(floods.try_join_next().is_none(), "a publisher failed");
+    drop(floods);
+    for producer in producers {
+        producer.flush().await?;
+        let (stats, effects) = (producer.stats(), producer.policy_effects());
+        ensure!(stats.acknowledged > 0 && stats.failed + stats.breakers_opened == 0, "{stats:?}");
+        let named = effects.iter().find(|effect| effect.action == PolicyAction::RateLimit);
+        ensure!(named.is_some_and(|effect| &*effect.policy.name == "cap"), "{effects:?}");
+    }
+    let series = r#"busbar_throttled_requests_total{policy="cap",version="1",limit="publish_records_per_second"}"#;
+    wait_for_metric(&cluster, series, |count| count > 0.0).await?;
+    wait_for_metric(&cluster, "busbar_throttled_bytes", |bytes| bytes == 0.0).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let (client, (orders, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
+    let (other, _) = create(&cluster, "other", 1).await?;
+    let [first, second, third] = [0, 1_000, 2_000].map(|sequence| wire::batch_from(7, sequence, &["x"; 1_000]));
+    wire::store(&leaders[0], &orders, 0, first.clone()).await?;
+    // Each of these batches now takes longer than the test waits.
+    limit(&client, "publish_records_per_second: 1").await?;
+    assert_eq!(wire::store(&leaders[0], &orders, 0, first).await?, (0, true), "a retry is free");
+
+    let request = |correlation, topic_id: &Bytes, batch| PublishRequest {
+        correlation,
+        topic_id: topic_id.clone(),
+        batch,
+        ..Default::default()
+    };
+    let deadline_unix_ms = (SystemTime::UNIX_EPOCH.elapsed()? + Duration::from_secs(1)).as_millis() as u64;
+    match wire::publish(&leaders[0], PublishRequest { deadline_unix_ms, ..request(0, &orders, second.clone()) }).await?
+    {
+        Outcome::Error(error) => ensure!(error.message.starts_with("THROTTLED: policy cap version 1"), "{error:?}"),
+        stored => bail!("{stored:?}"),
+    }
+
+    // The client closes its side at once, which must not drop the batches that wait.
+    let requests = [request(1, &orders, second), request(2, &orders, third), request(3, &other, wire::batch(&["y"]))];
+    let mut responses = wire::connect(&leaders[0]).await?.publish(futures::stream::iter(requests)).await?.into_inner();
+    let mut next = async || {
+        let response = within(LIMIT, "a response", async { Ok(responses.next().await.context("ended")??) }).await?;
+        match response.outcome {
+            Some(Outcome::Acknowledged(stored)) => Ok((response.correlation, stored.base_offset)),
+            refused => bail!("{refused:?}"),
+        }
+    };
+    assert_eq!(next().await?, (3, 0));
+    assert_eq!(flood::stored(&client, "orders").await?, 1_000);
+    client.admin().policies().delete("cap").await?;
+    assert_eq!([next().await?, next().await?], [(1, 1_000), (2, 2_000)]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn consumers_share_a_limit_and_get_each_record_once() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
+    let batches = (0..100).map(|at| wire::batch(&vec!["x"; if at == 50 { 510 } else { 10 }]));
+    let requests = batches.map(|batch| PublishRequest { topic_id: id.clone(), batch, ..Default::default() });
+    let requests = futures::stream::iter(requests.collect::<Vec<_>>());
+    assert_eq!(wire::connect(&leaders[0]).await?.publish(requests).await?.into_inner().count().await, 100);
+    limit(&client, "consume_records_per_second: 1000, consume_bytes_per_second: 1MiB").await?;
+    let (client, start) = (&client, Instant::now());
+    let read = |from| async move {
+        let mut consumer = client.consumer("orders").from(StartAt::Offset(from)).build().await?;
+        for offset in from..1_500 {
+            assert_eq!(consumer.next().await?.context("the consumer ended")?.offset, offset);
+        }
+        anyhow::Ok(())
+    };
+    within(LIMIT, "both read all", async { tokio::try_join!(read(0), read(5)) }).await?;
+    ensure_within_limit(3_000, start)?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_connection_over_the_limit_is_refused_until_another_closes() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
+    let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
+    limit(&client, "connections: 1").await?;
+    let producers = [client.producer("orders").build().await?, client.producer("orders").build().await?];
+    for producer in &producers {
+        producer.send("on one connection").await?.await?;
+    }
+    let refused = wire::store(&leaders[0], &id, 0, wire::batch(&["x"])).await.err().context("it was stored")?;
+    ensure!(refused.to_string().contains(r#"policy cap version 1 limits "orders" to 1 connections"#), "{refused}");
+    let waiting = cluster.client().await?.producer("orders").build().await?;
+    let delivery = waiting.send("later").await?;
+    let series = r#"busbar_throttled_requests_total{policy="cap",version="1",limit="connections"}"#;
+    wait_for_metric(&cluster, series, |refusals| refusals >= 3.0).await?;
+    drop(producers);
+    assert_eq!(delivery.await?.offset, 2);
+    assert_eq!(waiting.stats().breakers_opened, 0);
+    cluster.finish().await
+}
