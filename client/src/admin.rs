@@ -385,6 +385,18 @@ impl Admin {
         call!(self, "describe the consumer group", Safe, timeout, groups.describe_group, request)
     }
 
+    /// The versions of a consumer group's members, and the state of the canary that a policy sets for it. Brokers of the
+    /// first release report neither.
+    ///
+    /// # Errors
+    /// `UNKNOWN_GROUP`; the group's shard has no leader.
+    pub async fn describe_canary(
+        &self,
+        group: impl Into<String>,
+    ) -> Result<busbar_proto::ops::DescribeCanaryResponse, ClientError> {
+        crate::canaries::describe(&self.cluster, group.into()).await
+    }
+
     /// Sets offsets of a consumer group atomically. Without `force`, the group must have no members. With `force`, the
     /// members lose their claims and restart at these offsets.
     ///

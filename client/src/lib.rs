@@ -93,6 +93,7 @@
 
 mod acls;
 mod admin;
+mod canaries;
 mod client;
 mod cluster;
 mod consumer;

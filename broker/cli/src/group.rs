@@ -7,11 +7,12 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 use busbar_client::{Admin, GroupProgress, RemovedRecords, StartAt};
-use busbar_proto::{GroupName, TopicId, TopicName, v1};
+use busbar_proto::{GroupName, TopicId, TopicName, ops, v1};
 use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
+    canary::CanaryView,
     output::{OutputArgs, Table, count, diagnose, list},
     server::ServerArgs,
     subscribe,
@@ -131,12 +132,14 @@ struct Description {
     lag: Option<u64>,
     /// Unread records that retention removed, in all partitions.
     removed_records: u64,
+    canary: Option<CanaryView>,
 }
 
 #[derive(Serialize)]
 struct MemberView {
     id: u64,
     name: Option<String>,
+    version: Option<String>,
     topics: Vec<String>,
     session_timeout_ms: u64,
     silent_ms: u64,
@@ -198,13 +201,16 @@ impl PartitionView {
 }
 
 impl Description {
-    fn new(wire: v1::DescribeGroupResponse, now_ms: i64) -> Self {
+    fn new(wire: v1::DescribeGroupResponse, versions: ops::DescribeCanaryResponse, now_ms: i64) -> Self {
         let partitions: Vec<_> =
             wire.partitions.into_iter().map(|partition| PartitionView::new(partition, now_ms)).collect();
+        let version =
+            |id| versions.members.iter().find(|named| named.member_id == id).map(|named| named.version.clone());
         let member = |member: v1::describe_group_response::Member| MemberView {
             partitions: partitions.iter().filter(|held| held.member == Some(member.member_id)).count(),
             id: member.member_id,
             name: Some(member.member_name).filter(|name| !name.is_empty()),
+            version: version(member.member_id),
             topics: member.topics,
             session_timeout_ms: member.session_timeout_ms,
             silent_ms: member.silent_ms,
@@ -213,6 +219,7 @@ impl Description {
             members: wire.members.into_iter().map(member).collect(),
             lag: partitions.iter().map(|partition| partition.lag).sum(),
             removed_records: partitions.iter().flat_map(|partition| &partition.removed).map(|gone| gone.records).sum(),
+            canary: versions.canary.map(|status| CanaryView::new(&wire.group, status)),
             group: wire.group,
             shard: wire.shard,
             leader: some_unless_zero(wire.leader),
@@ -226,7 +233,8 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
     let described = admin.describe_group(args.group.as_str()).await?;
     let removed: Vec<_> = described.partitions.iter().filter_map(|state| GroupProgress::of(state).removed).collect();
-    args.common.output.print(&Description::new(described, now_ms()), description_text)?;
+    let versions = admin.describe_canary(args.group.as_str()).await?;
+    args.common.output.print(&Description::new(described, versions, now_ms()), description_text)?;
     for removed in removed {
         diagnose(format_args!("warning: {removed}"));
     }
@@ -235,7 +243,7 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
 
 fn description_text(group: &Description) -> String {
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
-    let mut members = Table::new(["member", "name", "partitions", "topics", "silent", "session timeout"]);
+    let mut members = Table::new(["member", "name", "partitions", "topics", "silent", "session timeout", "version"]);
     for member in &group.members {
         members.row([
             member.id.to_string(),
@@ -244,6 +252,7 @@ fn description_text(group: &Description) -> String {
             list(&member.topics),
             duration_text(Duration::from_millis(member.silent_ms)),
             duration_text(Duration::from_millis(member.session_timeout_ms)),
+            member.version.clone().unwrap_or_else(|| "-".to_owned()),
         ]);
     }
     let mut partitions = Table::new(["partition", "member", "committed", "high watermark", "lag", "lag in time"]);
@@ -264,7 +273,8 @@ fn description_text(group: &Description) -> String {
         records => format!(", {} lost to retention", count(records, "unread record")),
     };
     let head = format!("{name}: {size}, generation {generation}, lag {lag}{removed}; shard {shard} on node {leader}");
-    format!("{head}\n\n{members}\n\n{partitions}")
+    let canary = group.canary.as_ref().map(|canary| format!("\n{canary}")).unwrap_or_default();
+    format!("{head}{canary}\n\n{members}\n\n{partitions}")
 }
 
 #[derive(Serialize)]

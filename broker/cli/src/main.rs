@@ -6,6 +6,7 @@
 
 mod acl;
 mod availability;
+mod canary;
 mod cert;
 mod cluster;
 mod completions;

@@ -2,11 +2,12 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_proto::{GroupName, limits};
+use busbar_proto::{GroupName, limits, policy::Canary};
 
 use super::{
     assigned_partition::RevokeTimeouts,
     callback::Callback,
+    canary,
     committer::Committer,
     consumer::GroupConsumer,
     dead_letter::{DeadLetterPolicy, DlqProducers},
@@ -63,6 +64,7 @@ impl GroupBuilder {
             group,
             topics: Vec::new(),
             member_name: String::new(),
+            version: None,
             session_timeout: None,
             from: StartAt::Earliest,
             policy,
@@ -89,6 +91,13 @@ impl GroupBuilder {
     /// rebalance, and an instance that still runs under the name is fenced. Default: none.
     pub fn member_name(mut self, name: impl Into<String>) -> Self {
         self.options.member_name = name.into();
+        self
+    }
+
+    /// Names the version of the application, such as `v2` or `1.4.0`. While a policy makes that version the group's
+    /// canary, its members share only the policy's part of the partitions, and lose it if too many deliveries fail.
+    pub fn version(mut self, version: impl Into<String>) -> Self {
+        self.options.version = Some(version.into());
         self
     }
 
@@ -261,6 +270,7 @@ impl GroupBuilder {
         member.tasks.spawn(Kind::GroupSession, Session::new(member.clone()).run());
         member.tasks.spawn(Kind::GroupCommitter, Committer::new(member.clone()).run());
         member.tasks.spawn(Kind::DeadLetterTask, DlqTask::new(member.clone()).run());
+        member.tasks.spawn(Kind::GroupOutcomes, canary::report_outcomes(member.clone()));
         let joined = consumer.wait_until(|| member.membership.lock().member_id > 0);
         match tokio::time::timeout(timeout, joined).await {
             Ok(joined) => joined?,
@@ -285,6 +295,9 @@ impl GroupBuilder {
         require(is_name(&options.group), "group", format!("{:?}", options.group), name_rule)?;
         let name = &options.member_name;
         require(name.is_empty() || is_name(name), "member_name", format!("{name:?}"), name_rule)?;
+        if let Some(version) = &options.version {
+            require(Canary::is_version(version), "version", format!("{version:?}"), Canary::VERSION_RULE)?;
+        }
         let topics = options.topics.len();
         require((1..=limits::MEMBER_TOPICS_MAX).contains(&topics), "topics", topics.to_string(), "1 to 100 topics")?;
         if let Some(timeout) = options.session_timeout {

@@ -49,6 +49,7 @@ pub(super) struct Options {
     pub(super) group: String,
     pub(super) topics: Vec<String>,
     pub(super) member_name: String,
+    pub(super) version: Option<String>,
     pub(super) session_timeout: Option<Duration>,
     pub(super) from: StartAt,
     pub(super) policy: Policy,

@@ -7,6 +7,7 @@
 //! | `callback` | functions of the application that a member calls |
 //! | `member`, `membership` | state shared by the member's tasks; its registration with the coordinator |
 //! | `session` | task: the stream to the coordinator |
+//! | `canary` | task: reports the outcomes of a member that names a version |
 //! | `opener` | task: starts reading newly assigned partitions |
 //! | `committer` | task: commits, and releases revoked partitions |
 //! | `dlq_task`, `dead_letter` | task: publishes dead letters; their policy, format and producers |
@@ -20,6 +21,7 @@ mod assigned_partition;
 mod assignment_diff;
 mod builder;
 mod callback;
+mod canary;
 mod committer;
 mod consumer;
 mod dead_letter;

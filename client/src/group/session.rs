@@ -191,7 +191,8 @@ impl Session {
         let (requests, queue) = mpsc::channel(REQUEST_QUEUE_CAPACITY);
         let stuck = |_| StreamEnd::lost("the request queue of a new stream is full".to_owned());
         requests.try_send(request(Action::Join(self.join()))).map_err(stuck)?;
-        let response = pool::groups(channel).member(ReceiverStream::new(queue)).await;
+        let stream = super::canary::with_version(&self.member, ReceiverStream::new(queue));
+        let response = pool::groups(channel).member(stream).await;
         let events = response.map_err(|status| self.refused(&status))?.into_inner();
         let received_at = self.member.cluster.env.now();
         let (requests, heartbeat_interval) = (Some(requests), JOIN_TIMEOUT);

@@ -31,6 +31,8 @@ pub(crate) enum Kind {
     GroupSession,
     /// A group member's commits and revocations.
     GroupCommitter,
+    /// Reports the outcomes of a group member that names a version.
+    GroupOutcomes,
     /// Opens the partitions that were assigned to a group member.
     GroupOpening,
     /// Stores a group's dead letters.

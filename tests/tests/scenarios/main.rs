@@ -3,6 +3,7 @@
 mod addresses;
 mod bad_input;
 mod bench;
+mod canaries;
 mod chaos;
 mod cli;
 mod clock;

@@ -8,7 +8,10 @@ use busbar_proto::ops;
 use serde::Serialize;
 
 use super::CommonArgs;
-use crate::output::{self, Table, count};
+use crate::{
+    canary::CanaryView,
+    output::{self, Table, count},
+};
 
 #[derive(Default, Serialize)]
 struct Status {
@@ -18,6 +21,7 @@ struct Status {
     policies: Vec<Use>,
     clients: Vec<Client>,
     unreachable_nodes: Vec<UnreachableNode>,
+    canaries: Vec<CanaryView>,
 }
 
 #[derive(Serialize)]
@@ -55,10 +59,12 @@ struct UnreachableNode {
 }
 
 pub(super) async fn run(args: &CommonArgs) -> anyhow::Result<()> {
-    let policies = args.policies().await?;
+    let admin = args.server.connect().await?.admin();
+    let policies = admin.policies();
     let listed = policies.list().await.context("can't list the policies")?;
     let nodes = policies.status().await.context("can't list the clients")?;
-    Ok(args.output.print(&merge(listed, nodes), status_text)?)
+    let canaries = CanaryView::of_policies(&admin, &listed.policies).await;
+    Ok(args.output.print(&Status { canaries, ..merge(listed, nodes) }, status_text)?)
 }
 
 fn merge(listed: ops::ListPoliciesResponse, nodes: Vec<NodePolicyStatus>) -> Status {
@@ -115,6 +121,7 @@ fn status_text(status: &Status) -> String {
         }
         parts.push(table.to_string());
     }
+    parts.extend(status.canaries.iter().map(ToString::to_string));
     if !status.clients.is_empty() {
         let ids =
             |ids: &[Id]| output::list(&ids.iter().map(|id| format!("{}@{}", id.name, id.version)).collect::<Vec<_>>());

@@ -32,6 +32,9 @@ pub(super) struct GroupArgs {
     /// A member name that is stable across restarts, so that the member gets its partitions back
     #[arg(long, value_name = "NAME", requires = "group")]
     member: Option<TopicName>,
+    /// The member's version, such as v2; a policy can make it the group's canary
+    #[arg(long, value_name = "VERSION", requires = "group")]
+    version: Option<String>,
     /// Deliveries after which a record becomes a dead letter [default: 5 with --exec, otherwise unlimited]
     #[arg(long, value_name = "N", requires = "group")]
     max_deliveries: Option<u32>,
@@ -62,6 +65,7 @@ impl GroupArgs {
             Some(timeout) => builder.rebalance_timeout(timeout).revoke_timeout(timeout.min(REVOKE_TIMEOUT)),
             None => builder,
         };
+        let builder = self.version.iter().fold(builder, GroupBuilder::version);
         match &self.member {
             Some(name) => builder.member_name(name.as_str()),
             None => builder,

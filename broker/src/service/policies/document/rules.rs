@@ -187,5 +187,5 @@ fn check_canary(policy: &Policy, canary: &Canary) -> Checked {
     canary.group.parse::<GroupName>().map_err(|error| violation("canary.group", error))?;
     let is_selected = policy.groups.is_empty() || policy.groups.iter().any(|pattern| pattern.matches(&canary.group));
     require(is_selected, "canary.group", "it can never apply: `groups` does not select this group")?;
-    require(!canary.version.is_empty(), "canary.version", "it is empty")
+    require(Canary::is_version(&canary.version), "canary.version", format!("a version has {}", Canary::VERSION_RULE))
 }
