@@ -2,6 +2,7 @@
 
 mod chaos;
 mod disk;
+mod limits;
 mod load;
 mod matrix;
 mod overload;
@@ -48,6 +49,8 @@ enum Command {
     Matrix(Box<matrix::Options>),
     /// Measure the disk alone, with sequential writers that sync each write
     Disk(disk::Options),
+    /// Measure how closely a policy's rate limit is kept, and another principal's latency meanwhile
+    Limits(limits::Options),
 }
 
 fn main() -> ExitCode {
@@ -57,6 +60,7 @@ fn main() -> ExitCode {
         Some(Command::Chaos(options)) => run_chaos(&options),
         Some(Command::Overload(options)) => run_overload(&options),
         Some(Command::Matrix(options)) => run_matrix(&options),
+        Some(Command::Limits(options)) => run_limits(&options),
         Some(Command::Disk(options)) => disk::run(&options).and_then(|results| show(&results)),
     };
     match outcome {
@@ -133,6 +137,14 @@ fn run_overload(options: &overload::Options) -> anyhow::Result<()> {
     };
     show(&results)?;
     report.failure().map_or(Ok(()), |failure| Err(anyhow::Error::msg(failure)))
+}
+
+fn run_limits(options: &limits::Options) -> anyhow::Result<()> {
+    let report = runtime()?.block_on(limits::run(options, &mut |line| print(options.output, line)))?;
+    show(&match options.output {
+        Output::Text => report.text(),
+        Output::Json => serde_json::to_string(&report).context("write the results as JSON")? + "\n",
+    })
 }
 
 fn run_matrix(options: &matrix::Options) -> anyhow::Result<()> {

@@ -19,7 +19,7 @@ const READY_LIMIT: Duration = Duration::from_secs(90);
 const COMMAND_LIMIT: Duration = Duration::from_secs(90);
 
 /// A running cluster in a temporary directory.
-pub(super) struct LocalCluster {
+pub(crate) struct LocalCluster {
     up: Child,
     ready: Ready,
 }
@@ -39,7 +39,7 @@ struct Node {
 
 impl LocalCluster {
     /// Starts `nodes` nodes and waits until they have formed a cluster.
-    pub(super) async fn start(nodes: u16, base_port: u16) -> anyhow::Result<Self> {
+    pub(crate) async fn start(nodes: u16, base_port: u16) -> anyhow::Result<Self> {
         let mut command = Command::new(crate::broker_binary()?);
         command.args(["dev", "up", "--ephemeral", "-o", "json", "-n", &nodes.to_string()]);
         command.args(["--base-port", &base_port.to_string()]).stdin(Stdio::null()).stdout(Stdio::piped());
@@ -54,12 +54,12 @@ impl LocalCluster {
     }
 
     /// The nodes' client addresses, comma-separated.
-    pub(super) fn servers(&self) -> String {
+    pub(crate) fn servers(&self) -> String {
         self.ready.nodes.iter().map(|node| node.address.as_str()).collect::<Vec<_>>().join(",")
     }
 
     /// The nodes' client addresses.
-    pub(super) fn addresses(&self) -> impl Iterator<Item = &str> {
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = &str> {
         self.ready.nodes.iter().map(|node| node.address.as_str())
     }
 
@@ -72,7 +72,7 @@ impl LocalCluster {
     }
 
     /// Stops the nodes and removes the directory.
-    pub(super) async fn stop(mut self) -> anyhow::Result<()> {
+    pub(crate) async fn stop(mut self) -> anyhow::Result<()> {
         self.dev(&["down"]).await?;
         let ended: ExitStatus =
             timeout(COMMAND_LIMIT, self.up.wait()).await.context("`busbar dev up` did not exit")??;

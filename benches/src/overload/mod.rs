@@ -14,7 +14,7 @@
 //! Each process checks that its acknowledged records are read once and in order.
 
 mod clients;
-mod cluster;
+pub(crate) mod cluster;
 mod hostile;
 mod options;
 mod report;
