@@ -36,6 +36,7 @@ use crate::{
         identity::{self, IdentityState, Named},
         key_routing::KeyRouting,
         outcome::{AbortReason, FinishedBatch},
+        pacer::Pacer,
         partition_queue::{Clock, PartitionQueue, QueueOptions},
         policy::{EffectTotals, Role, Settings, faults},
         publish_stream::{Correlation, Outgoing, PublishStream, PublishStreams},
@@ -80,6 +81,7 @@ pub(crate) struct Core {
     pub(crate) topic: Arc<TopicWatch>,
     pub(crate) tasks: Tasks,
     pub(super) buffer: BufferPool,
+    pub(super) pacer: Pacer,
     pub(crate) counters: Arc<Counters>,
     pub(super) effects: Arc<EffectTotals>,
     pub(super) options: CoreOptions,
@@ -120,6 +122,7 @@ impl Core {
         Arc::new(Self {
             tasks: parent.map_or(&cluster.tasks, |parent| &parent.tasks).child(),
             buffer,
+            pacer: Pacer::new(&queue_options),
             counters,
             effects: parent.map(|parent| parent.effects.clone()).unwrap_or_default(),
             queues: PartitionTable::new(partitions, queue),
@@ -191,6 +194,7 @@ impl Core {
         let (mut options, now) = (self.queue_options.lock(), self.cluster.env.now());
         let settings =
             Settings::resolve(&self.cluster, &self.topic.name, &self.options, policies, Some(&options.settings));
+        self.pacer.set_rates(&settings.rates, now);
         options.settings = Arc::new(settings);
         self.queues.iter().for_each(|queue| queue.lock().apply(&options.settings, now));
     }
@@ -441,6 +445,7 @@ impl Core {
                 self.partitioner.acknowledged(finished.partition, took, self.cluster.env.now());
             }
             self.buffer.space.add_permits(finished.held_bytes);
+            self.pacer.finished(finished.held_bytes, report.took());
             finished.completion.resolve(finished.outcome);
         }
     }

@@ -107,7 +107,9 @@ impl Enqueue<'_> {
     }
 
     fn try_append(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
-        let Some(target) = self.target()?.filter(|target| self.may_pass(*target, held_bytes)) else {
+        let is_allowed = || self.core.pacer.try_admit(self.core, self.record, held_bytes);
+        let may_pass = |target: &Target| self.may_pass(*target, held_bytes) && is_allowed();
+        let Some(target) = self.target()?.filter(may_pass) else {
             return if self.core.buffer.space.is_closed() { Err(self.core.identity.closed_error()) } else { Ok(None) };
         };
         match self.core.buffer.space.try_acquire_many(held_bytes) {
@@ -124,6 +126,8 @@ impl Enqueue<'_> {
     }
 
     async fn wait_and_append(&self, held_bytes: u32) -> Result<Delivery, SendError> {
+        // Boxed, because it would enlarge the future of every `send`.
+        Box::pin(self.core.pacer.admit(self.core, self.record, held_bytes)).await;
         loop {
             let target = self.wait_for_target().await?;
             if self.may_pass(target, held_bytes) {
@@ -287,6 +291,7 @@ impl Enqueue<'_> {
         }
         let appended = batcher.push(self.record, times, held_bytes, || env.now())?;
         self.note_route(batcher.last_effects());
+        self.core.pacer.note(batcher.last_effects());
         if let Some((copy, policy)) = &duplicate
             && batcher.push_copy(copy, times.timestamp_ms)
             && let Some(effects) = batcher.last_effects()

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `builder` | options |
 //! | `policy` | the timeouts, retries, breakers and faults that policies set |
+//! | `pacer` | waiting in `send` under the rate limits that policies set |
 //! | `routing` | the splits and shadows that policies set; each further topic has its own core |
 //! | `enqueue`, `buffer_pool` | accepting a record; the buffer, and the share of it that stuck partitions may hold |
 //! | `growth`, `key_routing` | adding a growing topic's partitions; moving keys to them in order (pure) |
@@ -34,6 +35,7 @@ mod identity;
 mod key_routing;
 mod maintenance;
 mod outcome;
+mod pacer;
 mod partition_queue;
 mod policy;
 mod publish_stream;
@@ -113,7 +115,7 @@ impl Drop for Handle {
 impl Producer {
     /// Accepts a record and returns a [`Delivery`] that resolves to its outcome. Waits while the buffer is full, or
     /// while the record's partition is stuck and stuck partitions hold their whole share
-    /// ([`ProducerBuilder::parked_bytes`]).
+    /// ([`ProducerBuilder::parked_bytes`]). A policy's rate limit also makes it wait.
     ///
     /// Cancel safe: if the call is dropped while it waits, the record is not sent. A record with its own deadline waits
     /// no longer than that, and its delivery then fails.
@@ -172,7 +174,7 @@ impl Producer {
         }
     }
 
-    /// Accepts a record if there is buffer space now, and returns it otherwise.
+    /// Accepts a record if there is buffer space now and no rate limit holds it back, and returns it otherwise.
     ///
     /// # Errors
     /// [`TrySendError::Full`] with the record, or the errors of [`Self::send`].

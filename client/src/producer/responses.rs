@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use busbar_proto::{
-    NodeId, Offset, Reason, Refusal,
+    ErrorCode, NodeId, Offset, Reason, Refusal,
     v1::{self, publish_response::Outcome as Response},
 };
 use parking_lot::Mutex;
@@ -86,6 +86,9 @@ impl ResponseHandler<'_> {
             _ => {}
         }
         self.update_health(&queue, &refusal, now);
+        if attempt.attempt > 1 && refusal.error_code() == Some(ErrorCode::Throttled) {
+            queue.settings.broker_health.refund(node, 1, now);
+        }
         let fenced =
             (refusal.reason == Reason::ProducerFenced && core.identity.name().is_some()).then(|| refusal.clone());
         let finished = queue.refused(attempt, refusal, core.clock(now));

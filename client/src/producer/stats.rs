@@ -44,7 +44,7 @@ pub struct ProducerStats {
     /// The part of `buffered_bytes` that stuck partitions hold. See
     /// [`ProducerBuilder::parked_bytes`](crate::ProducerBuilder::parked_bytes).
     pub parked_bytes: u64,
-    /// Total time that calls of `send()` have waited for buffer space.
+    /// Total time that calls of `send()` have waited for buffer space or a rate limit.
     pub waited: Duration,
     /// Finished records that a policy's split sent to another topic. The other counters include them.
     pub split: u64,

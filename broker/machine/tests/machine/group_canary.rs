@@ -50,6 +50,11 @@ fn apply(shard: &mut GroupShard, command: Command) -> Outcome {
     outcome
 }
 
+fn accept(shard: &mut GroupShard, command: Command) {
+    let outcome = apply(shard, command);
+    assert!(!matches!(outcome, Outcome::Refused(_)), "{outcome:?}");
+}
+
 /// The partitions that are meant for canary members, and for the others.
 fn targets(shard: &GroupShard) -> (usize, usize) {
     let group = shard.group(&group()).unwrap();
@@ -71,28 +76,26 @@ fn a_share_is_rounded_to_the_nearest_but_leaves_neither_side_empty() {
 fn a_rollback_stays_until_the_policy_has_a_new_version() {
     let shard = &mut GroupShard::new();
     for command in [join(1, "v2", 10), set(1, Some(rule(1, 20.0)))] {
-        apply(shard, command).into_result().unwrap();
+        accept(shard, command);
     }
     assert_eq!(targets(shard), (10, 0), "without a stable member the canary reads everything");
-    apply(shard, join(2, "v1", 10)).into_result().unwrap();
+    accept(shard, join(2, "v1", 10));
     assert_eq!(targets(shard), (2, 8));
     assert_eq!(apply(shard, roll_back(rule(1, 20.0))), Outcome::CanaryChanged(true));
     for repeated in [roll_back(rule(1, 20.0)), set(2, Some(rule(1, 20.0)))] {
         assert_eq!(apply(shard, repeated), Outcome::CanaryChanged(false));
     }
-    apply(shard, join(3, "v2", 10)).into_result().unwrap();
+    accept(shard, join(3, "v2", 10));
     assert_eq!(targets(shard), (0, 10));
-    apply(shard, Command::Remove { group: group(), member: MemberId::new(2), joins: 1, now_ms: 0 })
-        .into_result()
-        .unwrap();
+    accept(shard, Command::Remove { group: group(), member: MemberId::new(2), joins: 1, now_ms: 0 });
     assert_eq!(targets(shard), (0, 0), "a version that has failed does not take over");
     for command in [join(4, "", 10), set(3, Some(rule(2, 30.0)))] {
-        apply(shard, command).into_result().unwrap();
+        accept(shard, command);
     }
     assert_eq!(apply(shard, roll_back(rule(1, 20.0))), Outcome::CanaryChanged(false), "a late one");
     assert!(apply(shard, set(2, None)).into_result().is_err(), "from a leader with old policies");
     assert_eq!(targets(shard), (3, 7));
-    apply(shard, set(4, None)).into_result().unwrap();
+    accept(shard, set(4, None));
     assert_eq!(targets(shard), (6, 4), "all members are alike again");
 }
 
@@ -102,7 +105,7 @@ fn the_stored_bytes_do_not_change() {
     let (mut shard, mut found) = (GroupShard::new(), Vec::new());
     for command in [join(1, "v2", 1), set(1, Some(rule(1, 10.0))), roll_back(rule(1, 10.0))] {
         found.push(hex(command.encode()));
-        apply(&mut shard, command).into_result().unwrap();
+        accept(&mut shard, command);
     }
     found.push(hex(shard.encode()));
     let mut found = found.into_iter();
@@ -121,7 +124,7 @@ proptest! {
         let first = [join(100, "", partitions), set(1, Some(canary.rule.clone())), join(101, "v2", partitions)];
         let more = (0..).zip(canaries).map(|(at, is_canary)| join(at, if is_canary { "v2" } else { "v1" }, partitions));
         for command in first.into_iter().chain(more) {
-            apply(shard, command).into_result().unwrap();
+            accept(shard, command);
         }
         let expected = canary.share_of(partitions) as usize;
         prop_assert_eq!(targets(shard), (expected, partitions as usize - expected));

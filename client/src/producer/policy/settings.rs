@@ -14,7 +14,7 @@ use super::{Role, faults::Faults};
 use crate::{
     cluster::{Cluster, policies::ClientPolicies},
     policy_effect::PolicyAction,
-    producer::core::CoreOptions,
+    producer::{core::CoreOptions, pacer::Rate},
     resilience::{
         BACKOFF_MAX, BACKOFF_MIN, RETRY_BACKOFF,
         breaker::CircuitBreaker,
@@ -32,6 +32,7 @@ pub(crate) struct Settings {
     pub(crate) backoff: Backoff,
     pub(crate) broker_health: Arc<BrokerHealth>,
     pub(crate) faults: Option<Faults>,
+    pub(crate) rates: Vec<Rate>,
     pub(crate) timeouts_by: Option<PolicyRef>,
     pub(crate) retries_by: Option<PolicyRef>,
     breaker_by: Option<PolicyRef>,
@@ -42,7 +43,16 @@ impl Settings {
     pub(crate) fn new(delivery_timeout: Duration, broker_health: Arc<BrokerHealth>) -> Self {
         let (timeouts_by, retries_by, breaker_by) = (None, None, None);
         let backoff = RETRY_BACKOFF;
-        Self { delivery_timeout, backoff, broker_health, faults: None, timeouts_by, retries_by, breaker_by }
+        Self {
+            delivery_timeout,
+            backoff,
+            broker_health,
+            faults: None,
+            rates: Vec::new(),
+            timeouts_by,
+            retries_by,
+            breaker_by,
+        }
     }
 
     /// The settings under `policies`. Breakers and budgets keep their state from `before` if their values stay.
@@ -86,6 +96,7 @@ impl Settings {
         Self {
             backoff: retries.map_or(RETRY_BACKOFF, |(section, _)| backoff_under(section)),
             faults,
+            rates: Rate::find(set, scope),
             timeouts_by: timeout.map(|(_, active)| active.id.clone()),
             retries_by: retries.map(|(_, active)| active.id.clone()),
             breaker_by: breaker.map(|(_, active)| active.id.clone()),

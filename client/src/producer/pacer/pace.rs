@@ -1,0 +1,198 @@
+//! Decides when a producer under a rate limit may accept a record. Pure: the caller supplies the time.
+//!
+//! A producer does not know how many others share its limit, so it applies two rules:
+//! - it never exceeds the whole limit;
+//! - its unfinished records fit a window, which follows the delay that the brokers impose. Records then wait in `send`
+//!   and not in the buffer, where their delivery timeout would run, and batches stay small.
+
+use std::time::Duration;
+
+use busbar_proto::policy::{PolicyRef, PolicySet, Scope};
+use tokio::time::Instant;
+
+/// How far a producer may be ahead of a limit. The brokers even that out.
+const BURST: Duration = Duration::from_millis(250);
+/// The window grows while records are acknowledged faster than this, and shrinks otherwise. It is below the time after
+/// which a partition counts as stuck.
+const DELAY_TARGET: Duration = Duration::from_millis(750);
+/// The first window and the smallest, in seconds of the limit. Hundreds of producers can start at once.
+const WINDOW_FIRST: f64 = 0.02;
+const WINDOW_MIN: f64 = 0.005;
+/// The weight of earlier records in the average cost.
+const AVERAGE_DECAY: f64 = 0.99;
+
+/// A limit on publishing.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Rate {
+    policy: PolicyRef,
+    per_second: u64,
+    counts_bytes: bool,
+}
+
+impl Rate {
+    /// The limits that apply to a producer.
+    pub(crate) fn find(set: &PolicySet, scope: Scope<'_>) -> Vec<Self> {
+        let mut rates = Vec::new();
+        for active in set.matching(scope) {
+            let Some(section) = &active.policy.rate_limit else { continue };
+            let limits = [(section.publish_records_per_second, false), (section.publish_bytes_per_second, true)];
+            for (limit, counts_bytes) in limits {
+                let rate = |per_second| Self { policy: active.id.clone(), per_second, counts_bytes };
+                rates.extend(limit.filter(|limit| *limit > 0).map(rate));
+            }
+        }
+        rates
+    }
+
+    fn seconds_for(&self, size: Size) -> f64 {
+        (if self.counts_bytes { size.payload as f64 } else { 1.0 }) / self.per_second as f64
+    }
+}
+
+/// The size of a record, in bytes.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Size {
+    /// Its key and value, which is less than the brokers count.
+    pub(super) payload: usize,
+    /// Its buffer space.
+    pub(super) held: usize,
+}
+
+/// Why a record has to wait.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Wait {
+    Until(Instant),
+    /// Until a batch finishes.
+    WindowFull,
+}
+
+/// The producer's options that matter here.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct PaceOptions {
+    pub(super) linger: Duration,
+    pub(super) is_compressed: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Pace {
+    options: PaceOptions,
+    /// Each with the time at which it has allowed all records so far.
+    rates: Vec<(Rate, Instant)>,
+    /// The index of the rate that the last record cost most of.
+    tightest: usize,
+    /// In seconds of that rate.
+    window: f64,
+    /// Decaying sums over recent records. Their ratio converts buffer space to seconds of the limit.
+    recent_seconds: f64,
+    recent_bytes: f64,
+    /// An estimate of the buffer space of unfinished records, which the caller corrects when the window is full.
+    pub(super) unfinished_bytes: usize,
+}
+
+impl Pace {
+    pub(super) fn new(rates: &[Rate], options: PaceOptions, now: Instant) -> Self {
+        Self {
+            options,
+            rates: rates.iter().map(|rate| (rate.clone(), now)).collect(),
+            tightest: 0,
+            window: WINDOW_FIRST + options.linger.as_secs_f64(),
+            recent_seconds: 0.0,
+            recent_bytes: 1.0,
+            unfinished_bytes: 0,
+        }
+    }
+
+    pub(super) fn has_rates(&self, rates: &[Rate]) -> bool {
+        self.rates.iter().map(|(rate, _)| rate).eq(rates)
+    }
+
+    /// The policy of the tightest limit.
+    pub(super) fn policy(&self) -> Option<&PolicyRef> {
+        self.rates.get(self.tightest).map(|(rate, _)| &rate.policy)
+    }
+
+    fn seconds_of(&self, bytes: usize) -> f64 {
+        bytes as f64 * self.recent_seconds / self.recent_bytes
+    }
+
+    /// Counts a record, unless it has to wait.
+    pub(super) fn admit(&mut self, size: Size, now: Instant) -> Result<(), Wait> {
+        if self.seconds_of(self.unfinished_bytes) >= self.window {
+            return Err(Wait::WindowFull);
+        }
+        if let Some(allowed_at) = self.rates.iter().map(|(_, at)| *at).max().filter(|at| *at > now + BURST) {
+            return Err(Wait::Until(allowed_at - BURST));
+        }
+        let mut most = 0.0;
+        for (at, (rate, allowed_at)) in self.rates.iter_mut().enumerate() {
+            let seconds = rate.seconds_for(size);
+            // Only the brokers know the size after compression.
+            if !(rate.counts_bytes && self.options.is_compressed) {
+                *allowed_at = now.max(*allowed_at) + Duration::from_nanos((seconds * 1e9) as u64);
+            }
+            if seconds > most {
+                (most, self.tightest) = (seconds, at);
+            }
+        }
+        self.recent_seconds = self.recent_seconds * AVERAGE_DECAY + most;
+        self.recent_bytes = self.recent_bytes * AVERAGE_DECAY + size.held as f64;
+        self.unfinished_bytes += size.held;
+        Ok(())
+    }
+
+    /// Records the outcome of a batch that held `bytes` for the time `took`.
+    pub(super) fn finished(&mut self, bytes: usize, took: Duration) {
+        let target = (DELAY_TARGET + self.options.linger).as_secs_f64();
+        let change = (target / took.as_secs_f64() - 1.0).clamp(-0.5, 1.0);
+        // A window that is not used says nothing about this producer's share.
+        if change < 0.0 || self.seconds_of(self.unfinished_bytes) >= self.window / 2.0 {
+            self.window = (self.window + change * self.seconds_of(bytes)).max(WINDOW_MIN);
+        }
+        self.unfinished_bytes = self.unfinished_bytes.saturating_sub(bytes);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    const RECORD: Size = Size { payload: 100, held: 130 };
+
+    /// Runs producers that send all they may for 20 s, against a broker that stores `stored_per_ms` records in order of
+    /// arrival after `latency_ms`. Returns the records accepted, and the longest time that one took.
+    fn run(producers: usize, limit: u64, stored_per_ms: usize, latency_ms: u64) -> (usize, Duration) {
+        let rates = [Rate { policy: PolicyRef::new("p", 1), per_second: limit, counts_bytes: false }];
+        let (start, options) = (Instant::now(), PaceOptions { linger: Duration::ZERO, is_compressed: false });
+        let mut paces: Vec<_> = (0..producers).map(|_| Pace::new(&rates, options, start)).collect();
+        let (mut queue, mut accepted, mut longest) = (VecDeque::new(), 0, Duration::ZERO);
+        for now in (0..20_000).map(|ms| start + Duration::from_millis(ms)) {
+            for (producer, pace) in paces.iter_mut().enumerate() {
+                while pace.admit(RECORD, now).is_ok() {
+                    queue.push_back((producer, now));
+                    accepted += 1;
+                }
+            }
+            for _ in 0..stored_per_ms {
+                let due = queue.pop_front_if(|(_, sent)| *sent + Duration::from_millis(latency_ms) <= now);
+                let Some((producer, sent)) = due else { break };
+                paces[producer].finished(RECORD.held, now - sent);
+                longest = longest.max(now - sent);
+            }
+        }
+        (accepted, longest)
+    }
+
+    #[test]
+    fn a_producer_keeps_the_limit_without_a_broker_that_enforces_it() {
+        let (accepted, _) = run(1, 1_000, 100, 50);
+        assert!((19_800..=20_300).contains(&accepted), "{accepted}");
+    }
+
+    #[test]
+    fn producers_that_share_a_limit_keep_their_records_waiting_briefly() {
+        let (accepted, longest) = run(50, 1_000, 1, 5);
+        assert!(accepted >= 20_000 && longest < Duration::from_secs(2), "{accepted} {longest:?}");
+    }
+}
