@@ -37,7 +37,7 @@ pub(crate) async fn describe(cluster: &Cluster, group: String) -> Result<Describ
             None => Err(unknown().into()),
         };
         match described {
-            Err(error) if error.reason().is_none_or(Reason::is_retryable) && cluster.env.now() < deadline => {
+            Err(error) if error.reason().is_some_and(Reason::is_retryable) && cluster.env.now() < deadline => {
                 tokio::time::sleep(RETRY_DELAY).await;
             }
             described => return described,

@@ -61,19 +61,25 @@ impl CanaryView {
         }
     }
 
-    /// The canaries that these policies set. One that can't be described is left out with a warning.
+    /// The canaries that these policies set.
     pub(crate) async fn of_policies(admin: &Admin, policies: &[ops::PolicyVersion]) -> Vec<Self> {
         let canary = |version: &ops::PolicyVersion| serde_json::from_str::<Policy>(&version.document).ok()?.canary;
         let mut views = Vec::new();
         for group in policies.iter().filter_map(canary).map(|canary| canary.group) {
-            match admin.describe_canary(group.as_str()).await {
-                Ok(described) => views.extend(described.canary.map(|status| Self::new(&group, status))),
-                Err(error) if error.reason() == Some(Reason::UnknownGroup) => {}
-                Err(error) => diagnose(format_args!("warning: can't describe the canary of group {group}: {error}")),
-            }
+            views.extend(describe(admin, &group).await.canary.map(|status| Self::new(&group, status)));
         }
         views
     }
+}
+
+/// The versions and the canary of a group. If they are not available, the command goes on with a warning.
+pub(crate) async fn describe(admin: &Admin, group: &str) -> ops::DescribeCanaryResponse {
+    admin.describe_canary(group).await.unwrap_or_else(|error| {
+        if error.reason() != Some(Reason::UnknownGroup) {
+            diagnose(format_args!("warning: the versions and the canary of group {group} are missing: {error}"));
+        }
+        ops::DescribeCanaryResponse::default()
+    })
 }
 
 impl fmt::Display for CanaryView {

@@ -12,7 +12,7 @@ use clap::Subcommand;
 use serde::Serialize;
 
 use crate::{
-    canary::CanaryView,
+    canary::{self, CanaryView},
     output::{OutputArgs, Table, count, diagnose, list},
     server::ServerArgs,
     subscribe,
@@ -233,7 +233,7 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
     let described = admin.describe_group(args.group.as_str()).await?;
     let removed: Vec<_> = described.partitions.iter().filter_map(|state| GroupProgress::of(state).removed).collect();
-    let versions = admin.describe_canary(args.group.as_str()).await?;
+    let versions = canary::describe(&admin, args.group.as_str()).await;
     args.common.output.print(&Description::new(described, versions, now_ms()), description_text)?;
     for removed in removed {
         diagnose(format_args!("warning: {removed}"));

@@ -53,7 +53,7 @@ async fn a_failing_canary_loses_its_share_until_the_policy_changes() -> anyhow::
             while let Some(received) = consumer.next().await? {
                 // Dropping a delivery fails it.
                 if version == "v1" {
-                    done.lock().unwrap().insert((received.partition, received.offset));
+                    done.lock().unwrap().insert((received.partition(), received.offset()));
                     drop(received.ack());
                 }
             }

@@ -4,7 +4,7 @@
 use std::time::{Duration, Instant, SystemTime};
 
 use anyhow::{Context, bail, ensure};
-use busbar_client::{Client, PolicyAction, StartAt, TopicOptions};
+use busbar_client::{PolicyAction, StartAt, TopicOptions};
 use busbar_proto::v1::{PublishRequest, publish_response::Outcome};
 use busbar_tests::{
     flood,
@@ -31,8 +31,17 @@ async fn create(cluster: &ProcessCluster, topic: &str, partitions: u32) -> anyho
     Ok((wire::topic_id(&client, topic).await?, leaders))
 }
 
-async fn limit(client: &Client, section: &str) -> anyhow::Result<()> {
-    client.admin().policies().apply(format!("name: cap\ntopics: [orders]\nrate_limit: {{{section}}}")).await?;
+/// Applies a limit, and waits until each node has it.
+async fn limit(cluster: &ProcessCluster, section: &str) -> anyhow::Result<()> {
+    let policy = format!("name: cap\ntopics: [orders]\nrate_limit: {{{section}}}");
+    cluster.client().await?.admin().policies().apply(policy).await?;
+    for address in cluster.http_addresses() {
+        eventually(LIMIT, "a node has the limit", || async {
+            ensure!(Scrape::of(std::slice::from_ref(&address)).await?.0.contains(r#"policy="cap""#), "not yet");
+            Ok(())
+        })
+        .await?;
+    }
     Ok(())
 }
 
@@ -56,7 +65,7 @@ fn ensure_within_limit(records: u64, start: Instant) -> anyhow::Result<()> {
 async fn a_limit_holds_across_nodes_for_clients_that_follow_or_ignore_it() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 3).await?);
-    limit(&client, "publish_records_per_second: 1000").await?;
+    limit(&cluster, "publish_records_per_second: 1000").await?;
     let (mut floods, mut producers) = (JoinSet::new(), Vec::new());
     for _ in 0..3 {
         producers.push(cluster.client().await?.producer("orders").build().await?);
@@ -93,7 +102,7 @@ async fn a_waiting_batch_blocks_nothing_else_and_is_freed_with_its_limit() -> an
     let [first, second, third] = [0, 1_000, 2_000].map(|sequence| wire::batch_from(7, sequence, &["x"; 1_000]));
     wire::store(&leaders[0], &orders, 0, first.clone()).await?;
     // Each of these batches now takes longer than the test waits.
-    limit(&client, "publish_records_per_second: 1").await?;
+    limit(&cluster, "publish_records_per_second: 1").await?;
     assert_eq!(wire::store(&leaders[0], &orders, 0, first).await?, (0, true), "a retry is free");
 
     let request = |correlation, topic_id: &Bytes, batch| PublishRequest {
@@ -134,12 +143,12 @@ async fn consumers_share_a_limit_and_get_each_record_once() -> anyhow::Result<()
     let requests = batches.map(|batch| PublishRequest { topic_id: id.clone(), batch, ..Default::default() });
     let requests = futures::stream::iter(requests.collect::<Vec<_>>());
     assert_eq!(wire::connect(&leaders[0]).await?.publish(requests).await?.into_inner().count().await, 100);
-    limit(&client, "consume_records_per_second: 1000, consume_bytes_per_second: 1MiB").await?;
+    limit(&cluster, "consume_records_per_second: 1000, consume_bytes_per_second: 1MiB").await?;
     let (client, start) = (&client, Instant::now());
     let read = |from| async move {
         let mut consumer = client.consumer("orders").from(StartAt::Offset(from)).build().await?;
         for offset in from..1_500 {
-            assert_eq!(consumer.next().await?.context("the consumer ended")?.offset, offset);
+            assert_eq!(consumer.next().await?.context("the consumer ended")?.offset(), offset);
         }
         anyhow::Ok(())
     };
@@ -152,7 +161,7 @@ async fn consumers_share_a_limit_and_get_each_record_once() -> anyhow::Result<()
 async fn a_connection_over_the_limit_is_refused_until_another_closes() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_with(1, SETTINGS).await?;
     let (client, (id, leaders)) = (cluster.client().await?, create(&cluster, "orders", 1).await?);
-    limit(&client, "connections: 1").await?;
+    limit(&cluster, "connections: 1").await?;
     let producers = [client.producer("orders").build().await?, client.producer("orders").build().await?];
     for producer in &producers {
         producer.send("on one connection").await?.await?;

@@ -21,9 +21,12 @@ impl Resource {
     pub(crate) const PUBLISH: [Self; 2] = [Self::PublishRecords, Self::PublishBytes];
     pub(crate) const CONSUME: [Self; 2] = [Self::ConsumeRecords, Self::ConsumeBytes];
 
+    pub(super) fn all() -> impl Iterator<Item = Self> {
+        Self::PUBLISH.into_iter().chain(Self::CONSUME).chain([Self::Connections])
+    }
+
     pub(crate) fn from_number(number: u32) -> Option<Self> {
-        let mut all = Self::PUBLISH.into_iter().chain(Self::CONSUME).chain([Self::Connections]);
-        all.find(|resource| *resource as u32 == number)
+        Self::all().find(|resource| *resource as u32 == number)
     }
 
     /// Its key in a policy document.

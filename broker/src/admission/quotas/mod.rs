@@ -166,6 +166,12 @@ impl Quotas {
         table.rates.retain(|key, _| unchanged.contains(&key.policy));
         table.connections.retain(|key, _| unchanged.contains(&key.policy));
         table.counters.retain(|(policy, _), _| unchanged.contains(policy));
+        for active in &policies {
+            let is_set = |resource: &Resource| active.policy.rate_limit.iter().any(|set| resource.limit(set).is_some());
+            for resource in Resource::all().filter(is_set) {
+                table.counters.entry((active.id.clone(), resource)).or_default();
+            }
+        }
         table.policies = policies;
     }
 
@@ -251,7 +257,7 @@ impl Quotas {
         }
     }
 
-    /// The counters of the limits that have been used.
+    /// The counters of all limits in force.
     pub(crate) fn counters(&self) -> BTreeMap<(PolicyRef, Resource), Arc<Counters>> {
         self.table.lock().counters.clone()
     }
