@@ -1,6 +1,6 @@
-//! Checks that `docs/ERRORS.md` lists every [`Reason`] in order, with the properties that the code gives it.
+//! Checks that `docs/ERRORS.md` lists every [`Reason`] and [`ErrorCode`] in order, with the properties that the code gives it.
 
-use busbar_proto::Reason;
+use busbar_proto::{ErrorCode, Reason};
 
 const DOCUMENT: &str = include_str!("../../../docs/ERRORS.md");
 
@@ -25,21 +25,25 @@ fn expected_row(reason: Reason) -> [String; 4] {
     ]
 }
 
+/// Checks the table under a heading. Its last column is the advice.
+fn check_table<const N: usize>(heading: &str, expected: &[[String; N]]) {
+    let section = DOCUMENT.split("\n## ").find(|section| section.starts_with(heading)).expect("the heading exists");
+    let rows: Vec<_> = section.lines().filter(|line| line.starts_with("| `")).collect();
+    for (row, expected) in rows.iter().zip(expected) {
+        let cells: Vec<_> = row.trim_matches('|').split('|').map(str::trim).collect();
+        let (advice, documented) = cells.split_last().expect("a row has cells");
+        assert_eq!(documented, expected);
+        assert!(advice.len() > 20 && advice.ends_with('.'), "{} says too little: {advice:?}", expected[0]);
+    }
+    assert_eq!(rows.len(), expected.len(), "docs/ERRORS.md lists each of the {heading} once");
+}
+
 #[test]
 fn errors_md_matches_the_code() {
-    let rows = DOCUMENT.lines().filter(|line| line.starts_with("| `"));
-    let mut documented = Vec::new();
-    for row in rows {
-        let cells: Vec<_> = row.trim_matches('|').split('|').map(str::trim).collect();
-        let [reason, code, retry, stored, advice] = cells[..] else {
-            panic!("five columns, not {}: {row}", cells.len())
-        };
-        assert!(advice.len() > 20 && advice.ends_with('.'), "{reason} says too little: {advice:?}");
-        documented.push([reason, code, retry, stored].map(str::to_owned));
-    }
-    let expected: Vec<_> = Reason::ALL.iter().map(|&reason| expected_row(reason)).collect();
-    for (documented, expected) in documented.iter().zip(&expected) {
-        assert_eq!(documented, expected);
-    }
-    assert_eq!(documented.len(), expected.len(), "docs/ERRORS.md lists every reason once");
+    check_table("Reasons", &Reason::ALL.iter().map(|&reason| expected_row(reason)).collect::<Vec<_>>());
+    let row = |code: &ErrorCode| {
+        [code.as_str(), &screaming(&format!("{:?}", code.grpc_code())), code.reason().as_str()]
+            .map(|cell| format!("`{cell}`"))
+    };
+    check_table("Error codes", &ErrorCode::ALL.iter().map(row).collect::<Vec<_>>());
 }
