@@ -130,7 +130,8 @@ impl Service<Request<Body>> for Channel {
 
 fn is_loopback(address: &Address) -> bool {
     address::parse_lenient(address.as_str(), 0).is_ok_and(|(host, _)| {
-        host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.to_canonical().is_loopback())
+        let ip = host.trim_matches(['[', ']']).parse::<IpAddr>();
+        host.eq_ignore_ascii_case("localhost") || ip.is_ok_and(|ip| ip.to_canonical().is_loopback())
     })
 }
 

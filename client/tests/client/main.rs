@@ -5,6 +5,7 @@ mod broker_outage;
 mod chaos;
 mod connecting;
 mod consumer;
+mod credentials;
 mod dead_letters;
 mod deadlines;
 mod delivery;

@@ -3,6 +3,7 @@
 //!
 //! Invariants: every acknowledged record is in the log. A partition has one log, whichever node leads it.
 
+mod access;
 mod groups;
 mod growth;
 mod log;
@@ -135,6 +136,7 @@ pub(crate) struct State {
     pub(crate) names: BTreeMap<String, Name>,
     /// If set, no node knows of name claims, so only the partitions' logs fence.
     pub(crate) claims_unknown: bool,
+    pub(crate) access: access::Access,
     /// Node addresses, indexed by node id - 1.
     addresses: Vec<String>,
     /// While set, publishes are held back.

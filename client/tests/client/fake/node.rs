@@ -36,9 +36,13 @@ impl Node {
             .max_decoding_message_size(limits::MESSAGE_BYTES_MAX)
             .max_encoding_message_size(limits::MESSAGE_BYTES_MAX);
         // Use the broker's window sizes. A batch larger than the window would need many round trips.
-        let mut windows =
-            Server::builder().initial_stream_window_size(8 << 20).initial_connection_window_size(16 << 20);
+        let windows = Server::builder().initial_stream_window_size(8 << 20).initial_connection_window_size(16 << 20);
+        let checked = shared.clone();
         let serve = windows
+            .layer(tower::layer::layer_fn(move |routes: tonic::service::Routes| {
+                let shared = checked.clone();
+                tower::service_fn(move |request| super::access::check(shared.clone(), routes.clone(), request))
+            }))
             .add_service(broker)
             .add_service(TopicsServer::new(service.clone()))
             .add_service(PoliciesServer::new(service.clone()))

@@ -1,0 +1,64 @@
+//! The check of each call's token and rights, before its body is read. A stream ends when its token is replaced.
+
+use std::{convert::Infallible, sync::Arc};
+
+use busbar_client::{ErrorCode, Refusal};
+use futures::{FutureExt as _, StreamExt as _, future::BoxFuture};
+use http_body_util::{BodyExt as _, BodyStream, StreamBody};
+use tonic::{
+    body::Body,
+    codegen::http::{HeaderMap, Request, Response},
+    service::Routes,
+};
+use tower::ServiceExt as _;
+
+use super::Shared;
+
+const STREAMS: [&str; 4] = ["Publish", "Subscribe", "Member", "WatchMetadata"];
+
+/// What the nodes require of a call. By default, nothing.
+#[derive(Default)]
+pub(crate) struct Access {
+    /// The only valid token. All others have expired.
+    pub(crate) token: Option<String>,
+    /// The RPC that nobody may call.
+    pub(crate) denied: Option<&'static str>,
+}
+
+impl Access {
+    fn refusal(&self, rpc: &str, token: Option<&str>) -> Option<Refusal> {
+        if self.token.is_some() && self.token.as_deref() != token {
+            return Some(ErrorCode::ExpiredCredentials.refusal("scripted"));
+        }
+        (self.denied == Some(rpc)).then(|| ErrorCode::PermissionDenied.refusal("scripted"))
+    }
+}
+
+pub(super) fn check(
+    shared: Arc<Shared>,
+    routes: Routes,
+    request: Request<Body>,
+) -> BoxFuture<'static, Result<Response<Body>, Infallible>> {
+    let rpc = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
+    let token = request.headers().get("authorization").and_then(|value| value.to_str().ok()?.strip_prefix("Bearer "));
+    let token = token.map(str::to_owned);
+    Box::pin(async move {
+        let refusal = shared.state.lock().access.refusal(&rpc, token.as_deref());
+        if let Some(refusal) = refusal {
+            return Ok(refusal.to_status().into_http());
+        }
+        let response = routes.oneshot(request).await?;
+        if token.is_none() || !STREAMS.contains(&rpc.as_str()) || response.headers().contains_key("grpc-status") {
+            return Ok(response);
+        }
+        let revoked = async move { shared.until(|state| state.access.refusal(&rpc, token.as_deref())).await };
+        let revoked = revoked.boxed().shared();
+        Ok(response.map(|body| {
+            let frames = StreamBody::new(BodyStream::new(body).take_until(revoked.clone()));
+            Body::new(frames.with_trailers(async move {
+                let mut trailers = HeaderMap::new();
+                Some(revoked.peek()?.to_status().add_header(&mut trailers).map(|()| trailers))
+            }))
+        }))
+    })
+}
