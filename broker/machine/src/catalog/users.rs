@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{ANONYMOUS, ErrorCode, Reason, Refusal};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Outcome, TokenVerifiers, refusal};
+use super::{AclCommand, Catalog, Effect, Outcome, TokenVerifiers, count, refusal};
 
 /// The number of users. Each takes up to 700 bytes of the catalog's snapshot, which travels in one message.
 pub const USERS_MAX: usize = 2_000;
@@ -37,7 +37,7 @@ pub enum UserChange {
     Create(Box<TokenVerifiers>),
     /// Replaces its token.
     Rotate(Box<TokenVerifiers>),
-    /// Deletes it, if it exists.
+    /// Deletes it if it exists, with the ACL rules that allow something to exactly its name.
     Delete,
 }
 
@@ -140,8 +140,21 @@ impl Catalog {
     }
 
     pub(super) fn change_user(&mut self, command: UserCommand) -> Result<Outcome, Refusal> {
-        self.version += u64::from(self.users.apply(command)?);
-        Ok(Outcome::UserChanged { rules_removed: 0 })
+        let deleted = (command.change == UserChange::Delete).then(|| command.name.clone());
+        let is_changed = self.users.apply(command)?;
+        self.version += u64::from(is_changed);
+        let rules_removed = deleted.filter(|_| is_changed).map_or(Ok(0), |name| self.revoke_rights(&name))?;
+        Ok(Outcome::UserChanged { rules_removed })
+    }
+
+    /// Removes the rules that allow something to exactly this name, so that a later user does not inherit them. Rules
+    /// that deny stay, because a certificate of that name could gain rights from their removal.
+    fn revoke_rights(&mut self, name: &str) -> Result<u32, Refusal> {
+        let rules = self.acls().rules().into_iter();
+        let own = rules.filter(|rule| rule.effect == Effect::Allow && rule.principal.as_str() == name);
+        let ids: Vec<_> = own.map(|rule| rule.id).collect();
+        let removed = count(ids.len());
+        self.apply_acl(AclCommand::Remove { ids }).map(|_| removed)
     }
 }
 

@@ -1,7 +1,8 @@
 //! Tests of the users in the catalog: retries, late commands, limits and the stored format.
 
 use busbar_machine::catalog::{
-    Catalog, Command, FeatureLevel, Octets, Outcome, ScramKeys, TokenVerifiers, USERS_MAX, UserChange, UserCommand,
+    AclCommand, Catalog, Command, Effect, FeatureLevel, Octets, Outcome, Permission, Right, ScramKeys, TokenVerifiers,
+    USERS_MAX, UserChange, UserCommand,
 };
 use busbar_proto::{ErrorCode, Reason, Refusal};
 
@@ -58,6 +59,23 @@ fn changes_of_different_users_do_not_conflict() {
         }
     }
     assert_eq!(catalog.users().revision(), 6);
+}
+
+#[test]
+fn a_deleted_user_leaves_no_rights_of_its_own() {
+    let mut catalog = Catalog::new();
+    let _ = run(&mut catalog, "shop", UserChange::Create(token(1))).unwrap();
+    for (effect, principal) in
+        [(Effect::Allow, "shop"), (Effect::Deny, "shop"), (Effect::Allow, "shop*"), (Effect::Allow, "shop2")]
+    {
+        let permissions = vec![Permission { right: Right::Monitor, name: None }];
+        let add = AclCommand::Add { effect, principal: principal.parse().unwrap(), permissions };
+        let _ = catalog.apply(Command::Acl(add)).into_result().unwrap();
+    }
+    assert_eq!(run(&mut catalog, "shop2", UserChange::Delete), Ok(Outcome::UserChanged { rules_removed: 0 }));
+    assert_eq!(run(&mut catalog, "shop", UserChange::Delete), Ok(Outcome::UserChanged { rules_removed: 1 }));
+    let left: Vec<_> = catalog.acls().rules().into_iter().map(|rule| (rule.effect, rule.principal.as_str())).collect();
+    assert_eq!(left, [(Effect::Deny, "shop"), (Effect::Allow, "shop*"), (Effect::Allow, "shop2")]);
 }
 
 #[test]
