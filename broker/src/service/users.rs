@@ -11,7 +11,7 @@ use crate::cluster::LocalNode;
 /// How long a listing or a completed change waits for this node's catalog to catch up.
 const CATCH_UP_WAIT: Duration = Duration::from_secs(2);
 /// The deletion of any other user makes a concurrent creation start again.
-const CREATE_ATTEMPTS_MAX: u32 = 10;
+const CREATE_RETRIES_MAX: u32 = 10;
 
 /// Submits changes of users to the catalog.
 pub(crate) struct UserHandler {
@@ -27,27 +27,27 @@ impl UserHandler {
 
     /// Creates a user, and returns its token.
     pub(crate) async fn create(&self, context: &RequestContext, name: &str) -> Result<String, Refusal> {
-        self.admit(context, name)?;
+        self.admit(context, name).await?;
         let (token, verifiers) = issue_token(name, &mut rand::rng());
         self.change(context, "user.create", name, UserChange::Create(verifiers.into())).await.map(|_| token)
     }
 
     /// Replaces a user's token, and returns the new one.
     pub(crate) async fn rotate(&self, context: &RequestContext, name: &str) -> Result<String, Refusal> {
-        self.admit(context, name)?;
+        self.admit(context, name).await?;
         let (token, verifiers) = issue_token(name, &mut rand::rng());
         self.change(context, "user.rotate", name, UserChange::Rotate(verifiers.into())).await.map(|_| token)
     }
 
     /// Deletes a user. Returns the number of ACL rules that were removed with it.
     pub(crate) async fn delete(&self, context: &RequestContext, name: &str) -> Result<u32, Refusal> {
-        self.admit(context, name)?;
+        self.admit(context, name).await?;
         self.change(context, "user.delete", name, UserChange::Delete).await
     }
 
     /// The users. Without a quorum, those that this node knows.
     pub(crate) async fn list(&self, context: &RequestContext) -> Result<Vec<ops::User>, Refusal> {
-        self.authorizer.authorize(context, Access::Admin)?;
+        self.authorizer.require(context, Access::Admin).await?;
         self.try_catch_up().await;
         Ok(self.node.catalog.read(|catalog| {
             let users = catalog.users().iter().map(|(name, user)| {
@@ -71,8 +71,8 @@ impl UserHandler {
     }
 
     /// An invalid name is not audited, because it may be a token that was given by mistake.
-    fn admit(&self, context: &RequestContext, name: &str) -> Result<(), Refusal> {
-        self.authorizer.authorize(context, Access::Admin)?;
+    async fn admit(&self, context: &RequestContext, name: &str) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::Admin).await?;
         check_user_name(name)
     }
 
@@ -83,20 +83,20 @@ impl UserHandler {
         name: &str,
         change: UserChange,
     ) -> Result<u32, Refusal> {
-        let mut attempts_left = if matches!(change, UserChange::Create(_)) { CREATE_ATTEMPTS_MAX } else { 1 };
-        let result = loop {
-            attempts_left -= 1;
-            match self.submit(name, change.clone()).await {
-                Err(refusal) if refusal.error_code() == Some(ErrorCode::VersionConflict) && attempts_left > 0 => {}
-                result => break result,
+        let retries = if matches!(change, UserChange::Create(_)) { CREATE_RETRIES_MAX } else { 0 };
+        let attempts = async {
+            for _ in 0..retries {
+                match self.submit(name, change.clone()).await {
+                    Err(refusal) if refusal.error_code() == Some(ErrorCode::VersionConflict) => {}
+                    result => return result,
+                }
             }
+            self.submit(name, change).await
         };
-        self.audit.change(context, action, name, &result);
-        if result.is_ok() {
-            // Followers learn of a commit with the next entry. This is one, so a revocation reaches them at once.
-            self.try_catch_up().await;
-        }
-        result
+        let rules_removed = self.audit.record(context, action, name, attempts).await?;
+        // Followers learn of a commit with the next entry. This is one, so a revocation reaches them at once.
+        self.try_catch_up().await;
+        Ok(rules_removed)
     }
 
     async fn submit(&self, name: &str, change: UserChange) -> Result<u32, Refusal> {
