@@ -15,7 +15,7 @@ use crate::{
 };
 
 /// The credentials in a request's headers and on its connection.
-pub(super) fn credentials(head: &Parts) -> Credentials<'_> {
+fn credentials(head: &Parts) -> Credentials<'_> {
     let security = head.extensions.get::<ConnectionSecurity>();
     Credentials {
         authorization: head.headers.get(AUTHORIZATION).map(|value| value.as_bytes()),

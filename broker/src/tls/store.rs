@@ -93,6 +93,15 @@ impl Tls {
         }
     }
 
+    pub(crate) fn mode(&self) -> SecurityMode {
+        self.mode
+    }
+
+    /// The disk that has the files which the configuration names.
+    pub(crate) fn disk(&self) -> Arc<dyn Disk> {
+        self.disk.clone()
+    }
+
     pub(super) fn current(&self) -> Arc<Credentials> {
         self.current.load_full()
     }

@@ -45,7 +45,7 @@ impl HttpServer {
         let listener = accept::bind(&*env.net, &address.to_string(), "HTTP")?;
         let address = listener.address()?;
         let tasks = Tasks::with_blocking(env.blocking);
-        let endpoints = Arc::new(Endpoints::new(tasks.clone(), env.clock.unix_ms()));
+        let endpoints = Arc::new(Endpoints::new(tasks.clone(), env.clock.unix_ms(), tls.mode()));
         let router = routes::router(endpoints.clone());
         let tracker = ConnectionTracker::new(LIMITS, env.clock.clone());
         let serve = move |connection, _| transport::serve(connection, router.clone());

@@ -1,21 +1,29 @@
 //! The paths of the HTTP port. The probes follow the conventions of Kubernetes' own: one line for each check, `?verbose`
-//! and `?exclude=`.
+//! and `?exclude=`. They are open to anyone; the other paths need the right to monitor.
 
 use std::sync::{Arc, OnceLock};
 
 use axum::{
     Router,
-    extract::State,
-    http::{StatusCode, Uri, header::CONTENT_TYPE},
+    extract::{Request, State},
+    http::{
+        HeaderValue, StatusCode, Uri,
+        header::{CONTENT_TYPE, WWW_AUTHENTICATE},
+        request::Parts,
+    },
+    middleware::{Next, from_fn_with_state},
     response::{IntoResponse as _, Response},
     routing::get,
 };
-use busbar_machine::catalog::FeatureLevel;
+use busbar_machine::catalog::{Access, FeatureLevel};
+use busbar_proto::{ErrorCode, Reason, Refusal};
 use tokio::sync::Mutex;
 
 use crate::{
+    config::SecurityMode,
     env::Tasks,
-    service::{Broker, monitoring::Readiness},
+    listener::authenticate,
+    service::{Broker, ClientProtocol, monitoring::Readiness},
     telemetry::{
         VERSION,
         exposition::{self, Exposition},
@@ -31,17 +39,31 @@ pub(super) struct Endpoints {
     broker: OnceLock<Arc<Broker>>,
     tasks: Tasks,
     started_unix_ms: i64,
+    mode: SecurityMode,
     /// Scrapes run one at a time, so that any number of them takes at most one core.
     scraping: Arc<Mutex<()>>,
 }
 
 impl Endpoints {
-    pub(super) fn new(tasks: Tasks, started_unix_ms: i64) -> Self {
-        Self { broker: OnceLock::new(), tasks, started_unix_ms, scraping: Arc::default() }
+    pub(super) fn new(tasks: Tasks, started_unix_ms: i64, mode: SecurityMode) -> Self {
+        Self { broker: OnceLock::new(), tasks, started_unix_ms, mode, scraping: Arc::default() }
     }
 
     pub(super) fn attach(&self, broker: Arc<Broker>) {
         drop(self.broker.set(broker));
+    }
+
+    async fn admit(&self, head: &Parts) -> Result<(), Refusal> {
+        match self.broker.get() {
+            Some(broker) => {
+                let context = authenticate::context(broker, ClientProtocol::Http, head).await?;
+                broker.authorizer.require(&context, Access::Monitor).await
+            }
+            None if self.mode == SecurityMode::Enforced => {
+                Err(Refusal::new(Reason::NoLeader, "the node is starting, and can't check credentials yet"))
+            }
+            None => Ok(()),
+        }
     }
 
     fn readiness(&self) -> Readiness {
@@ -66,13 +88,29 @@ impl Endpoints {
 
 pub(super) fn router(endpoints: Arc<Endpoints>) -> Router {
     Router::new()
+        .route("/metrics", get(metrics))
+        .route("/version", get(version))
+        // This guards only the routes above it.
+        .route_layer(from_fn_with_state(endpoints.clone(), guard))
         .route("/livez", get(livez))
         .route("/healthz", get(livez))
         .route("/readyz", get(readyz))
-        .route("/metrics", get(metrics))
-        .route("/version", get(version))
         .fallback(async || (StatusCode::NOT_FOUND, NOT_FOUND))
         .with_state(endpoints)
+}
+
+async fn guard(State(endpoints): State<Arc<Endpoints>>, request: Request, next: Next) -> Response {
+    let (head, body) = request.into_parts();
+    let Err(refusal) = endpoints.admit(&head).await else { return next.run(Request::from_parts(head, body)).await };
+    let text = refusal.labeled() + "\n";
+    match refusal.error_code() {
+        Some(ErrorCode::PermissionDenied) => (StatusCode::FORBIDDEN, text).into_response(),
+        Some(code) if code.denies_access() => {
+            let challenge = [(WWW_AUTHENTICATE, HeaderValue::from_static("Bearer realm=\"busbar\""))];
+            (StatusCode::UNAUTHORIZED, challenge, text).into_response()
+        }
+        _ => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+    }
 }
 
 async fn livez() -> &'static str {

@@ -6,10 +6,11 @@ use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::TcpStream,
 };
+use tower::ServiceExt as _;
 
 use super::{transport::HEAD_BYTES_MAX, *};
 use crate::{
-    config::Config,
+    config::{Config, SecurityMode},
     env::{SystemClock, state::MemoryState},
     listener::connection::preface::Connection,
     node::tests::{TIMEOUT, TestDisk},
@@ -55,6 +56,15 @@ async fn a_starting_node_is_live_and_not_ready() {
 }
 
 #[tokio::test]
+async fn an_enforcing_node_serves_only_probes_while_it_starts() {
+    let router = routes::router(Arc::new(Endpoints::new(Tasks::new(), 0, SecurityMode::Enforced)));
+    for (path, status) in [("/livez", 200), ("/healthz", 200), ("/metrics", 503), ("/version", 503)] {
+        let request = hyper::Request::get(path).body(axum::body::Body::empty()).unwrap();
+        assert_eq!(router.clone().oneshot(request).await.unwrap().status(), status, "{path}");
+    }
+}
+
+#[tokio::test]
 async fn bad_requests_are_refused() {
     let server = start();
     let endless = format!("GET /livez HTTP/1.1\r\nA: {}", "a".repeat(HEAD_BYTES_MAX));
@@ -76,7 +86,7 @@ async fn silent_connections_do_not_lock_out_a_probe() {
 
 #[tokio::test(start_paused = true)]
 async fn a_client_that_stops_sending_or_reading_is_disconnected() {
-    let router = routes::router(Arc::new(Endpoints::new(Tasks::new(), 0)));
+    let router = routes::router(Arc::new(Endpoints::new(Tasks::new(), 0, SecurityMode::Open)));
     let tracker = ConnectionTracker::new(LIMITS, Arc::new(SystemClock));
     for sent in ["", "GET /li", "GET /livez HTTP/1.1\r\n\r\n"] {
         // Too small for a response.

@@ -3,31 +3,27 @@
 use std::{
     error::Error,
     fmt,
-    fs::File,
-    io::Read as _,
     path::{Path, PathBuf},
     sync::Arc,
     time::Duration,
 };
 
+use busbar_proto::tls;
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::{Request, StatusCode, Uri, client::conn::http1, header};
 use hyper_util::rt::TokioIo;
-use rustls::{
-    ClientConfig, RootCertStore,
-    pki_types::{CertificateDer, ServerName, pem::PemObject as _},
-};
+use rustls::{ClientConfig, RootCertStore, pki_types::ServerName};
 use tokio_rustls::TlsConnector;
 
 use crate::{
-    config::schema::Jwt,
-    env::{Net, Tasks, net::Stream},
+    cluster::LocalNode,
+    env::{Disk, Net, Tasks, net::Stream},
     telemetry::VERSION,
 };
 
-const KEY_SET_BYTES_MAX: usize = 512 << 10;
-const CA_FILE_BYTES_MAX: usize = 4 << 20;
+/// The disk has a limit of its own for files.
+const RESPONSE_BYTES_MAX: usize = 512 << 10;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
 type ReadError = Box<dyn Error + Send + Sync>;
@@ -35,6 +31,7 @@ type ReadError = Box<dyn Error + Send + Sync>;
 /// Where the key set is.
 pub(super) struct KeySource {
     location: Location,
+    disk: Arc<dyn Disk>,
     net: Arc<dyn Net>,
     tasks: Tasks,
 }
@@ -46,14 +43,15 @@ enum Location {
 
 impl KeySource {
     /// `None` if no key set is configured.
-    pub(super) fn of(config: &Jwt, net: Arc<dyn Net>, tasks: Tasks) -> Option<Self> {
+    pub(super) fn of(node: &LocalNode) -> Option<Self> {
+        let config = &node.config.jwt;
         let location = match &config.jwks_file {
             Some(path) => Location::File(path.clone()),
             None => {
                 Location::Url { url: config.jwks_url.as_ref()?.parse().ok()?, ca_file: config.jwks_ca_file.clone() }
             }
         };
-        Some(Self { location, net, tasks })
+        Some(Self { location, disk: node.tls.disk(), net: node.net.clone(), tasks: node.tasks.clone() })
     }
 
     /// The pause after each read, and how much later the set is read again even if no token asks for it.
@@ -68,8 +66,8 @@ impl KeySource {
         let read = async {
             match &self.location {
                 Location::File(path) => {
-                    let path = path.clone();
-                    Ok(self.tasks.spawn_blocking(move || read_file(&path, KEY_SET_BYTES_MAX)).await??.into())
+                    let (disk, path) = (self.disk.clone(), path.clone());
+                    Ok(self.tasks.spawn_blocking(move || disk.read_config_file(&path)).await??.into())
                 }
                 Location::Url { url, ca_file } => get(self.connect(url, ca_file.clone()).await?, url).await,
             }
@@ -85,8 +83,9 @@ impl KeySource {
         if !is_https {
             return Ok(stream);
         }
-        let roots = self.tasks.spawn_blocking(move || trusted_roots(ca_file.as_deref())).await??;
-        let config = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+        let disk = self.disk.clone();
+        let roots = self.tasks.spawn_blocking(move || trusted_roots(&*disk, ca_file.as_deref())).await??;
+        let config = ClientConfig::builder_with_provider(tls::provider());
         let config = config.with_safe_default_protocol_versions()?.with_root_certificates(roots).with_no_client_auth();
         let name = ServerName::try_from(host.trim_matches(['[', ']']).to_owned())?;
         Ok(Box::new(TlsConnector::from(Arc::new(config)).connect(name, stream).await?))
@@ -116,9 +115,9 @@ async fn get(stream: Stream, uri: &Uri) -> Result<Bytes, ReadError> {
         if response.status() != StatusCode::OK {
             return Err(ReadError::from(format!("the server responded with {}", response.status())));
         }
-        let body = Limited::new(response.into_body(), KEY_SET_BYTES_MAX).collect().await;
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect().await;
         let body =
-            body.map_err(|error| format!("can't read a response of at most {KEY_SET_BYTES_MAX} bytes: {error}"))?;
+            body.map_err(|error| format!("can't read a response of at most {RESPONSE_BYTES_MAX} bytes: {error}"))?;
         Ok(body.to_bytes())
     };
     // The connection may close before the response is read. If it fails, the exchange does too.
@@ -133,23 +132,14 @@ fn host_and_port(url: &Uri) -> &str {
     url.authority().and_then(|authority| authority.as_str().rsplit('@').next()).unwrap_or_default()
 }
 
-fn trusted_roots(ca_file: Option<&Path>) -> Result<RootCertStore, ReadError> {
-    let certificates = match ca_file {
-        Some(path) => CertificateDer::pem_slice_iter(&read_file(path, CA_FILE_BYTES_MAX)?).flatten().collect(),
-        None => rustls_native_certs::load_native_certs().certs,
-    };
-    let mut roots = RootCertStore::empty();
-    match roots.add_parsable_certificates(certificates) {
-        (0, _) => Err("found no CA certificate to trust: set jwt.jwks_ca_file to a PEM file".into()),
-        _ => Ok(roots),
+fn trusted_roots(disk: &dyn Disk, ca_file: Option<&Path>) -> Result<RootCertStore, ReadError> {
+    if let Some(path) = ca_file {
+        let read = || Ok::<_, ReadError>(tls::root_store(&tls::certificates(&disk.read_config_file(path)?)?)?);
+        return Ok(read().map_err(|error| format!("jwt.jwks_ca_file: {error}"))?);
     }
-}
-
-fn read_file(path: &Path, bytes_max: usize) -> Result<Vec<u8>, ReadError> {
-    let mut bytes = Vec::new();
-    let read = File::open(path).and_then(|file| file.take(bytes_max as u64 + 1).read_to_end(&mut bytes));
-    match read.map_err(|error| format!("can't read {}: {error}", path.display()))? > bytes_max {
-        true => Err(format!("{} has more than {bytes_max} bytes", path.display()).into()),
-        false => Ok(bytes),
+    let mut roots = RootCertStore::empty();
+    match roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs) {
+        (0, _) => Err("the system has no CA certificates: set jwt.jwks_ca_file".into()),
+        _ => Ok(roots),
     }
 }

@@ -40,7 +40,7 @@ pub(in crate::service::authentication) struct JwtVerifier {
 impl JwtVerifier {
     /// Starts to load the keys. `None` if no key set is configured.
     pub(in crate::service::authentication) fn start(node: &Arc<LocalNode>) -> Option<Arc<Self>> {
-        let source = KeySource::of(&node.config.jwt, node.net.clone(), node.tasks.clone())?;
+        let source = KeySource::of(node)?;
         let (keys, reload, reload_failures, verified, verifying) = Default::default();
         let verifier = Arc::new(Self { node: node.clone(), keys, reload, reload_failures, verified, verifying });
         verifier.request_keys();
