@@ -38,6 +38,7 @@ mod no_space;
 mod placement;
 mod policies;
 mod policies_manual;
+mod producer_policies;
 mod prometheus;
 mod publish_command;
 mod publish_subscribe;

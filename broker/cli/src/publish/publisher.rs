@@ -1,7 +1,7 @@
 //! One run of `pub`: sends the input's records, collects their outcomes, and stops early if it must.
 //!
 //! ```text
-//!  input --> send_all --> records in flight (bounded) --> collect --> tally
+//!  input --> send_all --> records in flight (bounded) --> Collector --> tally
 //! ```
 //! Invariants: every line that leaves the input gets an outcome in the tally; only the producer retries, so records
 //! stay in order and are stored once.
@@ -13,8 +13,8 @@ use std::{
 };
 
 use anyhow::{Context, anyhow, bail};
-use busbar_client::{Delivery, DeliveryError, Producer, SendError};
-use tokio::sync::mpsc;
+use busbar_client::{Delivery, DeliveryError, ErrorCode, Producer, SendError};
+use tokio::sync::{Notify, mpsc};
 
 use super::{
     format::RecordParser,
@@ -52,21 +52,23 @@ impl Publisher<'_> {
         let tally = self.tally;
         let (in_flight, oldest_first) = mpsc::channel(IN_FLIGHT_MAX);
         let is_abandoned = &Cell::new(false);
+        let (topic, denied) = (self.producer.topic().to_owned(), &Notify::new());
+        let collector = Collector { topic: &topic, tally, is_abandoned, denied };
         let sending = async move {
-            let (sent, was_signalled) = self.send_until_stopped(in_flight, signals).await;
+            let (sent, was_signalled) = self.send_until_stopped(in_flight, signals, denied).await;
             tokio::select! {
                 biased;
                 // The tally has each failure.
-                _ = self.producer.flush() => {}
+                _ = self.producer.close() => {}
                 () = shutdown_deadline(signals, was_signalled) => is_abandoned.set(true),
             }
-            tally.borrow_mut().summary.retries = self.producer.stats().retries;
-            // Dropping the producer fails the records that are still in flight, which ends `collect`.
+            tally.borrow_mut().summary.complete(&self.producer);
+            // Dropping the producer fails the records that are still in flight, which ends the collector.
             drop(self);
             sent
         };
         tokio::select! {
-            (sent, ()) = async { tokio::join!(sending, collect(oldest_first, outage, tally, is_abandoned)) } => sent,
+            (sent, ()) = async { tokio::join!(sending, collector.run(oldest_first, outage)) } => sent,
             never = report_periodically(tally) => match never {},
         }
     }
@@ -76,6 +78,7 @@ impl Publisher<'_> {
         &mut self,
         in_flight: mpsc::Sender<InFlight>,
         signals: &mut ShutdownSignals,
+        denied: &Notify,
     ) -> (anyhow::Result<()>, bool) {
         let (producer, tally) = (self.producer.clone(), self.tally);
         tokio::select! {
@@ -85,6 +88,7 @@ impl Publisher<'_> {
                 tally.borrow_mut().is_topic_deleted = true;
                 return (Err(anyhow!(deleted(producer.topic()))), false);
             }
+            () = denied.notified() => return (Err(anyhow!("stopped, because access was denied")), false),
             sent = self.send_all(&in_flight) => return (sent, false),
         }
         match self.input.has_more().await {
@@ -133,24 +137,42 @@ impl Publisher<'_> {
         self.tally.borrow_mut().failed(line, Failure { cause: cause.clone(), may_be_stored: false });
         match error {
             SendError::TopicGone { .. } | SendError::Fenced { .. } | SendError::Closed => bail!(cause),
+            SendError::SplitTarget { .. } => bail!("stopped, because the target of a split can't be used"),
             _ => Ok(()),
         }
     }
 }
 
-/// Counts the outcome of each record in flight. `is_abandoned` is set when the command stops waiting for them.
-async fn collect(
-    mut in_flight: mpsc::Receiver<InFlight>,
-    mut outage: OutageWatch<'_>,
-    tally: &RefCell<Tally>,
-    is_abandoned: &Cell<bool>,
-) {
-    while let Some((line, delivery)) = in_flight.recv().await {
-        match outage.outcome(line, delivery).await {
-            Ok(delivered) => tally.borrow_mut().acknowledged(line, delivered.duplicate),
-            Err(error) => {
-                tally.borrow_mut().is_topic_deleted |= matches!(error, DeliveryError::TopicGone { .. });
-                tally.borrow_mut().failed(line, failure(&error, is_abandoned.get()));
+/// Counts the outcome of each record in flight.
+struct Collector<'a> {
+    topic: &'a str,
+    tally: &'a RefCell<Tally>,
+    /// Set when the command stops waiting for them.
+    is_abandoned: &'a Cell<bool>,
+    /// Notified when the principal is denied, because further lines would fail too.
+    denied: &'a Notify,
+}
+
+impl Collector<'_> {
+    async fn run(&self, mut in_flight: mpsc::Receiver<InFlight>, mut outage: OutageWatch<'_>) {
+        while let Some((line, delivery)) = in_flight.recv().await {
+            let outcome = outage.outcome(line, delivery).await;
+            let mut tally = self.tally.borrow_mut();
+            match outcome {
+                Ok(delivered) => {
+                    tally.acknowledged(line, delivered.duplicate);
+                    if delivered.topic() != self.topic {
+                        tally.summary.count_split(delivered.topic());
+                    }
+                }
+                Err(error) => {
+                    let is_gone = matches!(error, DeliveryError::TopicGone { .. });
+                    tally.is_topic_deleted |= is_gone && error.report().topic() == self.topic;
+                    tally.failed(line, failure(&error, self.is_abandoned.get()));
+                    if error.error_code().is_some_and(ErrorCode::denies_access) {
+                        self.denied.notify_one();
+                    }
+                }
             }
         }
     }

@@ -3,8 +3,9 @@
 //! Invariant: every failed line is named on stderr. Failures with one cause share a message, which is printed at the
 //! next [`Tally::report`].
 
-use std::ops::RangeInclusive;
+use std::{collections::BTreeMap, ops::RangeInclusive};
 
+use busbar_client::{PolicyEffect, Producer};
 use serde::Serialize;
 
 use crate::output::{self, count};
@@ -24,11 +25,45 @@ pub(super) struct Summary {
     /// Only if the run failed: the value of `--skip` that resumes it.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) resume_after: Option<u64>,
+    /// The acknowledged records that a split sent to other topics, by topic.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    split: BTreeMap<String, u64>,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    policies: Vec<PolicySummary>,
+}
+
+/// One way in which a policy acted.
+#[derive(Debug, Serialize)]
+struct PolicySummary {
+    name: String,
+    version: u64,
+    action: &'static str,
+    records: u64,
 }
 
 impl Summary {
+    /// Counts an acknowledged record of another topic.
+    pub(super) fn count_split(&mut self, topic: &str) {
+        match self.split.get_mut(topic) {
+            Some(records) => *records += 1,
+            None => drop(self.split.insert(topic.to_owned(), 1)),
+        }
+    }
+
+    /// Takes what only the producer has counted.
+    pub(super) fn complete(&mut self, producer: &Producer) {
+        let summary = |PolicyEffect { policy, action, records, .. }| PolicySummary {
+            name: policy.name.to_string(),
+            version: policy.version,
+            action: action.as_str(),
+            records,
+        };
+        self.retries = producer.stats().retries;
+        self.policies = producer.policy_effects().into_iter().map(summary).collect();
+    }
+
     pub(super) fn text(&self) -> String {
-        format!(
+        let mut text = format!(
             "{}: {}, {}, {} retries, {} failed, in {:.3} s",
             count(self.records, "record"),
             count(self.acknowledged, "ack"),
@@ -36,7 +71,14 @@ impl Summary {
             self.retries,
             self.failed,
             self.seconds
-        )
+        );
+        for (topic, records) in &self.split {
+            text += &format!("\n{} went to topic {topic}", count(*records, "record"));
+        }
+        for PolicySummary { name, version, action, records } in &self.policies {
+            text += &format!("\npolicy {name} version {version}: {action}, {}", count(*records, "record"));
+        }
+        text
     }
 }
 
