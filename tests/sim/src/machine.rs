@@ -21,6 +21,7 @@ use crate::{
     net::{MachineId, Network},
     os,
     tasks::Tasks,
+    workload,
 };
 
 /// The exit reason after a requested stop.
@@ -242,11 +243,11 @@ impl Machine {
         self.process.is_some()
     }
 
-    /// The partitions that its node leads.
+    /// The partitions of the main topic that its node leads.
     pub fn led(&self) -> Vec<u32> {
         let replicas = self.node().map(|node| node.broker().partitions()).unwrap_or_default();
         let led = replicas.iter().filter(|replica| replica.group().leadership().is_self);
-        led.map(|replica| replica.partition().get()).collect()
+        led.map(|replica| workload::number_of(replica)).filter(|number| workload::is_main(*number)).collect()
     }
 
     /// Kills the process immediately.

@@ -30,6 +30,8 @@ const PAUSE_MS: [u64; 4] = [100, 300, 300, 1_500];
 /// The share of seeds whose topic has a retention limit.
 const RETENTION_PERCENT: u64 = 30;
 const RETENTION_BYTES: u64 = 200_000;
+/// The share of seeds in which an operator changes policies.
+const POLICIES_PERCENT: u64 = 30;
 /// Long runs always have retention, by size and by age, to bound their memory.
 const LONG_RETENTION_BYTES: u64 = 1_000_000;
 const LONG_RETENTION_MINUTES: [u64; 3] = [5, 15, 40];
@@ -89,6 +91,9 @@ struct RunArgs {
     /// Longest delay between two records of a producer, in milliseconds [default: by seed]
     #[arg(long, value_parser = clap::value_parser!(u64).range(6..))]
     pause_ms: Option<u64>,
+    /// Change policies during the run [default: by seed]
+    #[arg(long)]
+    policies: Option<bool>,
     /// Run with this bug planted; with --seeds, stop when it is found
     #[arg(long, value_parser = bug_named)]
     planted: Option<Bug>,
@@ -121,6 +126,7 @@ impl RunArgs {
             retention_bytes: rng.percent(RETENTION_PERCENT).then_some(RETENTION_BYTES),
             retention_ms: None,
             consumer_records: CONSUMER_RECORDS,
+            has_policies: self.policies.unwrap_or(rng.percent(POLICIES_PERCENT)),
         };
         if self.hours.is_some() {
             load.retention_bytes = Some(LONG_RETENTION_BYTES);
@@ -141,6 +147,7 @@ impl RunArgs {
         let mut arguments = vec![length];
         arguments.extend(self.nodes.map(|nodes| format!("--nodes={nodes}")));
         arguments.extend(self.pause_ms.map(|pause| format!("--pause-ms={pause}")));
+        arguments.extend(self.policies.map(|policies| format!("--policies={policies}")));
         arguments.extend(self.only.iter().map(|Only(numbers)| only(numbers)));
         arguments.extend(self.planted.map(|bug| format!("--planted={}", bug.name())));
         arguments

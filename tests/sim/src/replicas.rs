@@ -1,4 +1,4 @@
-//! Inspects the replicas of the topic directly: their leaders, positions and content.
+//! Inspects the replicas of the topics directly: their leaders, positions and content.
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
@@ -12,7 +12,7 @@ use twox_hash::XxHash3_128;
 use crate::{
     history::History,
     machine::Machine,
-    workload::{REPLICAS, Workload},
+    workload::{REPLICAS, Workload, number_of},
 };
 
 /// Bytes read at once.
@@ -21,13 +21,13 @@ const READ_BYTES: usize = 1 << 20;
 /// A partition's replicas, each with its node.
 type Replicas = Vec<(u64, Arc<Replica>)>;
 
-/// The replicas of each partition. `None` while a node does not run. There is one topic only.
+/// The replicas of each partition, by its number. `None` while a node does not run.
 fn all(machines: &[Machine]) -> Option<BTreeMap<u32, Replicas>> {
     let mut found: BTreeMap<u32, Replicas> = BTreeMap::new();
     for machine in machines {
         let node = machine.node().filter(|_| !machine.has_lost_data())?;
         for replica in node.broker().partitions() {
-            found.entry(replica.partition().get()).or_default().push((node.id().get(), replica));
+            found.entry(number_of(&replica)).or_default().push((node.id().get(), replica));
         }
     }
     Some(found)
@@ -85,8 +85,12 @@ pub fn describe(machines: &[Machine]) -> String {
             let leader = replica.group().leadership();
             let leads = leader.leader.map_or_else(|| "no node".to_owned(), |leader| leader.to_string());
             let (members, end) = (replica.group().members(), replica.bounds().1);
-            let _ =
-                write!(text, " [{} to {end} led by {leads} in {} of {members:?}]", replica.partition(), leader.term);
+            let _ = write!(
+                text,
+                " [{} to {end} led by {leads} in {} of {members:?}]",
+                Workload::key(number_of(&replica)),
+                leader.term
+            );
         }
     }
     text
@@ -127,7 +131,7 @@ pub type Content = Vec<(u64, u64)>;
 pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32, Content)>, String> {
     let mut held = Vec::new();
     for replica in replicas {
-        let partition = replica.partition().get();
+        let partition = number_of(&replica);
         let failed = |error: String| format!("{} on node {node}: {error}", Workload::key(partition));
         check_start(&replica).await.map_err(failed)?;
         held.push((partition, hashed(&replica).await.map_err(|error| failed(error.to_string()))?));
@@ -218,7 +222,7 @@ impl Watermarks {
             for replica in node.broker().partitions() {
                 let at = Arc::as_ptr(&replica);
                 if known.iter().all(|(.., other)| *other != at) {
-                    known.push((replica.partition().get(), replica.group().shared().watch(), at));
+                    known.push((number_of(&replica), replica.group().shared().watch(), at));
                 }
             }
         }

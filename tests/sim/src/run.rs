@@ -1,7 +1,7 @@
 //! One run of one seed: faults, healing, then verification of all remaining data. A long run repeats this, with idle
 //! phases in between.
 
-use std::{thread, time::Duration};
+use std::{collections::BTreeMap, thread, time::Duration};
 
 use busbar_checker::{Kind as End, Op, Report, Verdict};
 use busbar_storage::sim::Loss;
@@ -29,6 +29,8 @@ const BEGIN_LIMIT: Duration = Duration::from_secs(60);
 const HEAL_LIMIT: Duration = Duration::from_secs(60);
 /// The delay between the last response and the verification.
 const QUIET: Duration = Duration::from_secs(2);
+/// The same with policies, whose rate limits make brokers hold abandoned requests for longer.
+const QUIET_WITH_POLICIES: Duration = Duration::from_secs(10);
 /// The interval between checks of the invariants and of a phase's end condition.
 const CHECK_INTERVAL: Duration = Duration::from_millis(10);
 /// The interval between invariant checks while nothing is written.
@@ -65,6 +67,8 @@ pub struct Outcome {
     pub report: Report,
     /// A violated invariant, or a phase that did not finish.
     pub failure: Option<Failure>,
+    /// How often policies were changed, and what they did.
+    pub policies: BTreeMap<String, u64>,
     /// What happened.
     pub timeline: Timeline,
 }
@@ -140,6 +144,7 @@ fn run_here(options: &Options) -> Outcome {
         planned,
         report: run.workload.history.finish(),
         failure,
+        policies: run.workload.progress.policies(),
         timeline: run.timeline,
     };
     // Skip the teardown, which is slow and checks nothing. The process is about to exit.
@@ -233,7 +238,8 @@ impl Run {
         self.timeline.note("healed");
         self.world.network.heal();
         self.workload.open(true);
-        let (partitions, healed) = (self.workload.load.partitions, self.workload.progress.sent());
+        let (load, healed) = (self.workload.load, self.workload.progress.sent());
+        let partitions = load.partitions + load.targets().len() as u32;
         let works = |run: &Self| {
             run.workload.progress.is_everywhere_past(healed) && replicas::are_healthy(&run.world.machines, partitions)
         };
@@ -249,7 +255,7 @@ impl Run {
         }
         self.until(HEAL_LIMIT, "every record has an outcome", |run| run.workload.in_flight() == 0)?;
         // A request that its producer has abandoned may still be in flight.
-        let quiet = self.world.now() + QUIET;
+        let quiet = self.world.now() + if self.workload.load.has_policies { QUIET_WITH_POLICIES } else { QUIET };
         self.until(HEAL_LIMIT, "time passes", |run| run.world.now() >= quiet)?;
         self.until(HEAL_LIMIT, "all replicas are caught up", |run| replicas::are_caught_up(&run.world.machines))?;
         replicas::compare_producers(&self.world.machines).map_err(Failure::Invariant)?;
@@ -275,7 +281,9 @@ impl Run {
         for (replica, reading) in readings {
             let read = result_of(reading)?.map_err(Failure::Invariant)?;
             // Only the last round goes into the history, because the partition may move between rounds.
-            for (partition, records) in read.iter().filter(|_| is_last).cloned() {
+            // Nothing waits for shadow copies, so their topic may still grow before the final read.
+            let is_final = |(number, _): &&(u32, _)| is_last && *number != workload::SHADOW.number;
+            for (partition, records) in read.iter().filter(is_final).cloned() {
                 let op = Op::Replica { key: Workload::key(partition), replica, records };
                 self.workload.history.note(0, End::Ok, op);
             }

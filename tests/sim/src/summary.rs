@@ -24,6 +24,8 @@ pub struct Summary {
     pub seconds: f64,
     /// Faults that took effect, by kind.
     pub faults: BTreeMap<String, u64>,
+    /// How often policies were changed, and the records by what a policy did to their batch.
+    pub policies: BTreeMap<String, u64>,
     /// How many faults the plan has.
     pub planned: usize,
     /// How long partitions accepted no record after a fault hit their leader.
@@ -66,6 +68,7 @@ impl Summary {
             acknowledged: report.totals.acknowledged,
             seconds: outcome.simulated.as_secs_f64(),
             faults: report.totals.faults.clone(),
+            policies: outcome.policies.clone(),
             planned: outcome.planned,
             unavailable_ms: report.unavailable.ended_ms.clone(),
             anomalies,
@@ -83,7 +86,11 @@ impl Summary {
         self.seconds += other.seconds;
         self.planned += other.planned;
         self.unavailable_ms.extend(&other.unavailable_ms);
-        for (from, to) in [(&other.faults, &mut self.faults), (&other.anomalies, &mut self.anomalies)] {
+        for (from, to) in [
+            (&other.faults, &mut self.faults),
+            (&other.policies, &mut self.policies),
+            (&other.anomalies, &mut self.anomalies),
+        ] {
             from.iter().for_each(|(name, count)| *to.entry(name.clone()).or_default() += count);
         }
     }
@@ -113,6 +120,7 @@ impl fmt::Display for Summary {
             of(0.99),
             of(1.0)
         )?;
+        writeln!(f, "policies     {}", list(&self.policies))?;
         writeln!(f, "anomalies    {}", list(&self.anomalies))?;
         let verdict = ["clean", "anomalies", "void"].get(usize::from(self.exit_code)).unwrap_or(&"?");
         write!(f, "verdict      {verdict}")

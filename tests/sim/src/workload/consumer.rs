@@ -3,7 +3,7 @@
 use busbar_checker::{Kind, Op};
 use busbar_client::{Consumer, ReadFrom, StartAt};
 
-use super::{TOPIC, Workload, number_in};
+use super::{TOPIC, Workload, sends::value_of};
 use crate::rng::SimRng;
 
 pub(super) async fn run(workload: Workload) {
@@ -26,7 +26,7 @@ async fn live(workload: &Workload, rng: &mut SimRng, mut consumer: Consumer) {
         match workload.stop.run_until_cancelled(consumer.next()).await {
             None | Some(Ok(None)) => return,
             Some(Ok(Some(record))) => {
-                workload.history.note_poll(process, record.partition(), record.offset(), number_in(record.value()));
+                workload.history.note_poll(process, record.partition(), record.offset(), value_of(&record));
             }
             Some(Err(error)) => {
                 tracing::debug!(%error, "a consumer failed");

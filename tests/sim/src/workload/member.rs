@@ -8,7 +8,7 @@ use busbar_checker::{Kind, Op};
 use busbar_client::{DeadLetterPolicy, GroupConsumer, Received, StartAt};
 use tokio::time::{Instant, timeout};
 
-use super::{TOPIC, Workload, number_in};
+use super::{TOPIC, Workload, sends::value_of};
 use crate::{
     net::{MachineId, SEPARATE_CLIENTS},
     rng::SimRng,
@@ -103,7 +103,7 @@ impl Member {
             let keys = self.held.iter().map(|(partition, (claim, _))| (Workload::key(*partition), *claim)).collect();
             self.workload.history.note(self.process, Kind::Ok, Op::Assign { group: Some(GROUP.into()), keys });
         }
-        self.workload.history.note_poll(self.process, partition, offset, number_in(record.value()));
+        self.workload.history.note_poll(self.process, partition, offset, value_of(&record));
         record.ack().ok()?;
         self.held.insert(partition, (claim, offset + 1));
         Some(())

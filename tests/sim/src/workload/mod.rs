@@ -1,18 +1,21 @@
 //! The workload: producers, consumers and group members that use the real client and record their operations in the
-//! history, and an operator that moves partitions and removes lost nodes.
+//! history, and operators that move partitions, remove lost nodes and change policies.
 
 mod consumer;
 mod final_read;
 mod member;
 mod names;
 mod operator;
+mod policies;
 mod producer;
 mod progress;
+mod sends;
+mod topics;
 
 use std::{
     collections::BTreeSet,
     sync::{
-        Arc, LazyLock, OnceLock,
+        Arc, OnceLock,
         atomic::{AtomicU32, AtomicU64, Ordering},
     },
     time::Duration,
@@ -27,7 +30,11 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-pub use self::{final_read::read_all, progress::Progress};
+pub use self::{
+    final_read::read_all,
+    progress::Progress,
+    topics::{SHADOW, SPLIT, TOPIC, Target, is_main, number_of},
+};
 use crate::{
     history::History,
     machine::Machine,
@@ -35,8 +42,6 @@ use crate::{
     rng::SimRng,
 };
 
-/// The workload's only topic.
-pub const TOPIC: &str = "events";
 /// Replicas of each partition.
 pub const REPLICAS: usize = 3;
 
@@ -60,6 +65,15 @@ pub struct Load {
     /// The half-open range of records that a plain consumer reads before it is replaced. It must allow for the whole
     /// topic, or no consumer reaches the end.
     pub consumer_records: (u64, u64),
+    /// Whether an operator changes policies.
+    pub has_policies: bool,
+}
+
+impl Load {
+    /// The topics that policies may write to.
+    pub fn targets(&self) -> &'static [Target] {
+        if self.has_policies { &topics::TARGETS } else { &[] }
+    }
 }
 
 /// The intended cluster membership, for the operator.
@@ -131,11 +145,9 @@ impl Workload {
         self.in_flight.load(Ordering::Relaxed)
     }
 
-    /// A partition of the topic, as the history names it.
-    pub fn key(partition: u32) -> Key {
-        static KEYS: LazyLock<Vec<Key>> =
-            LazyLock::new(|| (0..16).map(|partition| Key::new(TOPIC, partition)).collect());
-        KEYS.get(partition as usize).cloned().unwrap_or_else(|| Key::new(TOPIC, partition))
+    /// The partition with this number, as the history names it.
+    pub fn key(number: u32) -> Key {
+        topics::key(number)
     }
 
     fn next_process(&self) -> u32 {
@@ -174,15 +186,18 @@ impl Workload {
         }
     }
 
-    /// Creates the topic once there are enough nodes, then starts all clients.
+    /// Creates the topics once there are enough nodes, then starts all clients.
     pub async fn begin(self) {
         let client = self.client().await;
         let Load { partitions, retention_bytes, retention_ms, .. } = self.load;
         let replicas = REPLICAS as u32;
         let options = TopicOptions { partitions, retention_bytes, retention_ms, replicas, ..TopicOptions::default() };
-        while let Err(error) = client.admin().create_topic(TOPIC, options).await {
-            tracing::debug!(%error, "the topic can't be created yet");
-            tokio::time::sleep(Duration::from_millis(100)).await;
+        create(&client, TOPIC, options).await;
+        for target in self.load.targets() {
+            target.created(&create(&client, target.name, TopicOptions { partitions: 1, ..options }).await.id);
+        }
+        if self.load.has_policies {
+            tokio::spawn(policies::run(self.clone()));
         }
         for _ in 0..self.load.producers {
             tokio::spawn(producer::run(self.clone()));
@@ -196,8 +211,12 @@ impl Workload {
     }
 }
 
-/// The number in a record's value.
-fn number_in(value: &[u8]) -> u64 {
-    let text = std::str::from_utf8(value).ok().and_then(|text| text.split(' ').next());
-    text.and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("a record that was never sent: {value:?}"))
+async fn create(client: &Client, topic: &str, options: TopicOptions) -> busbar_proto::v1::Topic {
+    loop {
+        match client.admin().create_topic(topic, options).await {
+            Ok(created) => return created,
+            Err(error) => tracing::debug!(%error, "the topic can't be created yet"),
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
 }

@@ -3,11 +3,11 @@
 
 use std::sync::{Arc, atomic::Ordering};
 
-use busbar_checker::{Kind, Op};
-use busbar_client::{Delivery, Producer, Record};
+use busbar_checker::Kind;
+use busbar_client::{Delivery, DeliveryError, Producer, Record, partition_of_key};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::{TOPIC, Workload};
+use super::{TOPIC, Workload, sends::OpenSend, topics};
 use crate::rng::SimRng;
 
 /// The records that a producer sends before it is replaced.
@@ -16,6 +16,9 @@ const LIFETIME_RECORDS: std::ops::Range<u64> = 50..500;
 const FILLER_BYTES: u64 = 600;
 const LARGE_FILLER_BYTES: u64 = 16 << 10;
 const LARGE_PERCENT: u64 = 15;
+/// In runs with policies, the share of records with a key. The others name a partition, and so are never split.
+const KEYED_PERCENT: u64 = 70;
+const KEYS: u64 = 50;
 /// The most bytes in flight per producer. The backlog of an outage must fit into the small journal files.
 const WINDOW_BYTES: usize = 48 << 10;
 
@@ -24,7 +27,10 @@ pub(super) async fn run(workload: Workload) {
     let (client, window) = (workload.client().await, Arc::new(Semaphore::new(WINDOW_BYTES)));
     while !workload.stop.is_cancelled() {
         match client.producer(TOPIC).build().await {
-            Ok(producer) => live(&workload, &mut rng, &producer, &window).await,
+            Ok(producer) => {
+                live(&workload, &mut rng, &producer, &window).await;
+                workload.progress.count_policy("shadow", producer.stats().shadowed);
+            }
             Err(_) => tokio::time::sleep(rng.ms(50..500)).await,
         }
     }
@@ -43,21 +49,20 @@ async fn live(workload: &Workload, rng: &mut SimRng, producer: &Producer, window
             permit
         };
         let Some(Ok(permit)) = workload.stop.run_until_cancelled(ready).await else { return };
-        let partition = rng.within(0..workload.load.partitions.into()) as u32;
         let value = workload.progress.next_value();
-        let record = Record::new(format!("{value} {}", ".".repeat(filler_bytes as usize))).partition(partition);
-        let note = |kind, offset| {
-            workload.history.note(process, kind, Op::Send { key: Workload::key(partition), value, offset })
+        let mut record = Record::new(format!("{value} {}", ".".repeat(filler_bytes as usize)));
+        let partition = if workload.load.has_policies && rng.percent(KEYED_PERCENT) {
+            partition_of_key(record.key.insert(rng.within(0..KEYS).to_string().into()), workload.load.partitions).get()
+        } else {
+            *record.partition.insert(rng.within(0..workload.load.partitions.into()) as u32)
         };
-        note(Kind::Invoke, None);
+        let send = OpenSend::invoke(workload, process, value, partition, record.key.is_some());
         workload.in_flight.fetch_add(1, Ordering::Relaxed);
         match producer.send(record).await {
-            Ok(delivery) => {
-                drop(tokio::spawn(settle(workload.clone(), process, partition, value, delivery, permit)));
-            }
+            Ok(delivery) => drop(tokio::spawn(settle(workload.clone(), send, delivery, permit))),
             Err(error) => {
                 tracing::debug!(%error, "a record was not accepted");
-                note(Kind::Fail, None);
+                send.refused();
                 workload.in_flight.fetch_sub(1, Ordering::Relaxed);
             }
         }
@@ -67,23 +72,16 @@ async fn live(workload: &Workload, rng: &mut SimRng, producer: &Producer, window
     }
 }
 
-async fn settle(
-    workload: Workload,
-    process: u32,
-    partition: u32,
-    value: u64,
-    delivery: Delivery,
-    permit: OwnedSemaphorePermit,
-) {
-    let (kind, offset) = match delivery.await {
-        Ok(delivered) => {
-            workload.progress.acknowledge(partition, value);
-            (Kind::Ok, Some(delivered.offset))
-        }
+async fn settle(workload: Workload, send: OpenSend, delivery: Delivery, permit: OwnedSemaphorePermit) {
+    let outcome = delivery.await;
+    let (kind, offset) = match &outcome {
+        Ok(delivered) => (Kind::Ok, Some(delivered.offset)),
         Err(error) if error.has_no_side_effects() => (Kind::Fail, None),
         Err(_) => (Kind::Info, None),
     };
     drop(permit);
-    workload.history.note(process, kind, Op::Send { key: Workload::key(partition), value, offset });
+    let report = outcome.as_ref().map_or_else(DeliveryError::report, |delivered| &delivered.report);
+    report.policy_effects().iter().for_each(|effect| workload.progress.count_policy(effect.action.as_str(), 1));
+    send.finished(topics::number_in_topic(report.topic(), report.partition()), kind, offset);
     workload.in_flight.fetch_sub(1, Ordering::Relaxed);
 }

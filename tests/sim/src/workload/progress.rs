@@ -1,7 +1,12 @@
 //! Numbers the records and tracks the latest acknowledged one per partition. This decides liveness; the checker decides
 //! safety.
 
-use std::sync::atomic::{AtomicU64, Ordering::Relaxed};
+use std::{
+    collections::BTreeMap,
+    sync::atomic::{AtomicU64, Ordering::Relaxed},
+};
+
+use parking_lot::Mutex;
 
 /// Counters of sent and acknowledged records.
 #[derive(Debug)]
@@ -9,19 +14,38 @@ pub struct Progress {
     sent: AtomicU64,
     /// By partition: one more than the largest value acknowledged.
     reached: Vec<AtomicU64>,
+    policies: Mutex<BTreeMap<&'static str, u64>>,
 }
 
 impl Progress {
     pub(super) fn new(partitions: u32) -> Self {
-        Self { sent: AtomicU64::new(0), reached: (0..partitions).map(|_| AtomicU64::new(0)).collect() }
+        Self {
+            sent: AtomicU64::new(0),
+            reached: (0..partitions).map(|_| AtomicU64::new(0)).collect(),
+            policies: Mutex::default(),
+        }
     }
 
     pub(super) fn next_value(&self) -> u64 {
         self.sent.fetch_add(1, Relaxed)
     }
 
-    pub(super) fn acknowledge(&self, partition: u32, value: u64) {
-        self.reached[partition as usize].fetch_max(value + 1, Relaxed);
+    /// Only the main topic counts, because a policy's target may get no more records.
+    pub(super) fn acknowledge(&self, number: u32, value: u64) {
+        if let Some(reached) = self.reached.get(number as usize) {
+            reached.fetch_max(value + 1, Relaxed);
+        }
+    }
+
+    pub(super) fn count_policy(&self, what: &'static str, count: u64) {
+        if count > 0 {
+            *self.policies.lock().entry(what).or_default() += count;
+        }
+    }
+
+    /// The changes of policies, and the records by what a policy did to their batch.
+    pub fn policies(&self) -> BTreeMap<String, u64> {
+        self.policies.lock().iter().map(|(what, count)| ((*what).to_owned(), *count)).collect()
     }
 
     /// Records sent so far.

@@ -1,0 +1,69 @@
+//! An operator who applies, changes and deletes a policy for as long as records are sent, whatever else fails.
+//!
+//! Every policy allows progress, except for faults, which expire. So the cluster must also heal under any of them.
+
+use serde_json::{Map, Value, json};
+
+use super::{SHADOW, SPLIT, TOPIC, Workload};
+use crate::rng::SimRng;
+
+const NAME: &str = "simulated";
+/// The delay between two changes.
+const PAUSE_MS: std::ops::Range<u64> = 200..4_000;
+const DELETE_PERCENT: u64 = 20;
+/// The probability of each section.
+const SECTION_PERCENT: u64 = 55;
+
+pub(super) async fn run(workload: Workload) {
+    let mut rng = workload.rng();
+    let policies = workload.client().await.admin().policies();
+    let changing = async {
+        loop {
+            drop(workload.open.subscribe().wait_for(|is_open| *is_open).await);
+            let (what, changed) = match rng.percent(DELETE_PERCENT) {
+                true => ("deleted", policies.delete(NAME).await),
+                false => ("applied", policies.apply(draw(&mut rng).to_string()).await),
+            };
+            match changed {
+                Ok(_) => workload.progress.count_policy(what, 1),
+                Err(error) => {
+                    assert!(error.reason() != Some(busbar_proto::Reason::InvalidArgument), "{error}");
+                    tracing::debug!(%error, "the policy is not changed");
+                }
+            }
+            tokio::time::sleep(rng.ms(PAUSE_MS)).await;
+        }
+    };
+    workload.stop.run_until_cancelled(changing).await;
+}
+
+/// A policy with random sections, and at least one.
+fn draw(rng: &mut SimRng) -> Value {
+    let mut ms = |range| format!("{}ms", rng.within(range));
+    let (delivery, backoff, backoff_max, open_for) = (ms(100..8_000), ms(1..100), ms(100..2_000), ms(20..2_000));
+    let (delay, expires_after) = (ms(1..1_500), ms(500..8_000));
+    let mut percent = || *rng.pick(&[1, 10, 30, 50, 100]);
+    let fault = json!({
+        "delay": delay,
+        "delay_percent": percent(),
+        "abort_percent": percent(),
+        "duplicate_percent": percent(),
+        "expires_after": expires_after,
+    });
+    let sections = [
+        ("timeouts", json!({"delivery": delivery})),
+        ("retries", json!({"backoff": backoff, "backoff_max": backoff_max, "budget_percent": percent()})),
+        ("split", json!([{"topic": SPLIT.name, "percent": percent()}])),
+        ("shadow", json!({"topic": SHADOW.name, "percent": percent()})),
+        ("fault", fault),
+        ("breaker", json!({"failures": rng.within(1..8), "open_for": open_for})),
+        ("rate_limit", json!({"publish_records_per_second": rng.within(10..100)})),
+    ];
+    let certain = rng.within(0..sections.len() as u64);
+    let chosen = sections.into_iter().zip(0..).filter(|(_, at)| *at == certain || rng.percent(SECTION_PERCENT));
+    let mut policy: Map<_, _> = chosen.map(|((key, section), _)| (key.to_owned(), section)).collect();
+    policy.insert("name".to_owned(), json!(NAME));
+    // With the prefix, the sections also apply to the targets.
+    policy.insert("topics".to_owned(), json!([if rng.percent(50) { TOPIC.to_owned() } else { format!("{TOPIC}*") }]));
+    Value::Object(policy)
+}

@@ -1,0 +1,65 @@
+//! The topics of a run, and the numbers under which the simulator tracks their partitions.
+//!
+//! The partitions of the main topic have their own numbers. Each target of a policy has one partition, and a number
+//! above those.
+
+use std::sync::LazyLock;
+
+use busbar_broker::partition::Replica;
+use busbar_checker::Key;
+use busbar_proto::TopicId;
+use parking_lot::Mutex;
+
+/// The topic that the workload publishes to.
+pub const TOPIC: &str = "events";
+/// The target of splits.
+pub const SPLIT: Target = Target { name: "events.v2", number: PARTITIONS_MAX };
+/// The target of shadows.
+pub const SHADOW: Target = Target { name: "events.shadow", number: PARTITIONS_MAX + 1 };
+/// The topics that only runs with policies have.
+pub(super) const TARGETS: [Target; 2] = [SPLIT, SHADOW];
+/// The most partitions of the main topic.
+const PARTITIONS_MAX: u32 = 16;
+
+/// The ids of the targets. A replica knows its topic only by id, and its node's catalog may lag. A process has one run.
+static TARGET_IDS: Mutex<Vec<(TopicId, u32)>> = Mutex::new(Vec::new());
+
+/// A topic that policies write to.
+#[derive(Clone, Copy, Debug)]
+pub struct Target {
+    /// Its name.
+    pub name: &'static str,
+    /// The number of its only partition.
+    pub number: u32,
+}
+
+impl Target {
+    pub(super) fn created(self, id: &[u8]) {
+        TARGET_IDS.lock().extend(TopicId::from_slice(id).map(|id| (id, self.number)));
+    }
+}
+
+/// The number of a replica's partition.
+pub fn number_of(replica: &Replica) -> u32 {
+    let target = TARGET_IDS.lock().iter().copied().find(|(id, _)| *id == replica.topic());
+    target.map_or(replica.partition().get(), |(_, number)| number)
+}
+
+/// The number of a topic's partition.
+pub(super) fn number_in_topic(topic: &str, partition: u32) -> u32 {
+    TARGETS.iter().find(|target| target.name == topic).map_or(partition, |target| target.number)
+}
+
+/// Whether the partition with this number belongs to the main topic.
+pub fn is_main(number: u32) -> bool {
+    number < PARTITIONS_MAX
+}
+
+/// The partition with this number, as the history names it.
+pub(super) fn key(number: u32) -> Key {
+    static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
+        let main = (0..PARTITIONS_MAX).map(|partition| Key::new(TOPIC, partition));
+        main.chain(TARGETS.map(|target| Key::new(target.name, 0))).collect()
+    });
+    KEYS[number as usize].clone()
+}
