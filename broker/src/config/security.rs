@@ -1,9 +1,11 @@
 //! The values of the security keys, and the constraints between them. The `tls` module checks the files that they name.
 
+use std::net::IpAddr;
+
 use busbar_proto::ANONYMOUS;
 use hyper::Uri;
 
-use super::{Config, ConfigError, Setting, schema, units::is_loopback};
+use super::{Config, ConfigError, Setting, schema};
 
 /// How a node treats clients and peers that lack credentials or rights.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -38,6 +40,16 @@ impl Setting for SecurityMode {
 
     fn to_toml(&self) -> Option<toml::Value> {
         Some(toml::Value::String(self.as_str().to_owned()))
+    }
+}
+
+impl Config {
+    /// The addresses at which other machines can use this node without credentials.
+    pub(crate) fn open_addresses(&self) -> Vec<String> {
+        let listen = &self.listen;
+        let bound = [&listen.address, &listen.peer_address].into_iter().chain(&listen.http_address);
+        let exposed = bound.filter(|address| self.security.mode == SecurityMode::Open && !is_loopback(address.host()));
+        exposed.map(ToString::to_string).collect()
     }
 }
 
@@ -97,6 +109,11 @@ fn validate_jwt(jwt: &schema::Jwt, errors: &mut Vec<ConfigError>) {
     }
 }
 
+/// Whether a host name or an IP address, without brackets, means this machine.
+fn is_loopback(host: &str) -> bool {
+    host.eq_ignore_ascii_case("localhost") || host.parse::<IpAddr>().is_ok_and(|ip| ip.is_loopback())
+}
+
 /// Whether nobody on the network can replace the response.
 fn is_protected_url(url: &str) -> bool {
     let Ok(url) = url.parse::<Uri>() else { return false };
@@ -110,6 +127,7 @@ fn is_protected_url(url: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::HostPort;
 
     const CLIENTS: &str = "tls.cert_file=a tls.key_file=a";
     const PEERS: &str = "tls.peer_cert_file=a tls.peer_key_file=a tls.peer_ca_file=a";
@@ -121,6 +139,18 @@ mod tests {
         let flags: Vec<_> = flags.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
         let errors = Config::load(None, std::iter::empty(), &flags).err();
         errors.iter().flat_map(|errors| errors.errors()).map(ConfigError::origin).collect::<Vec<_>>().join(" ")
+    }
+
+    #[test]
+    fn only_an_open_node_beyond_loopback_has_open_addresses() {
+        let mut config = Config::default();
+        config.listen.address = HostPort::new("localhost", 1);
+        config.listen.peer_address = HostPort::new("::1", 2);
+        assert_eq!(config.open_addresses(), [""; 0]);
+        config.listen.http_address = Some(HostPort::new("0.0.0.0", 3));
+        assert_eq!(config.open_addresses(), ["0.0.0.0:3"]);
+        config.security.mode = SecurityMode::Enforced;
+        assert_eq!(config.open_addresses(), [""; 0]);
     }
 
     #[test]

@@ -142,19 +142,10 @@ impl HostPort {
     pub fn is_wildcard(&self) -> bool {
         self.host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_unspecified())
     }
-    /// Whether only this machine can connect to the host.
-    pub fn is_loopback(&self) -> bool {
-        is_loopback(&self.host)
-    }
     /// Whether the address can be advertised to other processes.
     pub fn is_reachable(&self) -> bool {
         self.port != 0 && !self.is_wildcard()
     }
-}
-
-/// Whether a host name or an IP address, without brackets, means this machine.
-pub(super) fn is_loopback(host: &str) -> bool {
-    host.eq_ignore_ascii_case("localhost") || host.parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback())
 }
 
 impl fmt::Display for HostPort {

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::{error::StartError, join::Membership};
 use crate::{
     cluster::local_node::AdvertisedAddresses,
-    config::{Config, HostPort, SecurityMode},
+    config::{Config, HostPort},
     controller::rebuild,
     data_dir::DataDir,
     env::{Clock, Disk, Net, StateStore, Tasks, descriptors, net::Listener},
@@ -61,9 +61,8 @@ pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Resul
 pub(super) fn watch_security(config: &Config, tls: &Arc<Tls>, tasks: &Tasks) {
     let listen = &config.listen;
     tls.watch_files(listen.advertise.as_ref().unwrap_or(&listen.address).host().to_owned(), tasks);
-    let bound = [&listen.address, &listen.peer_address].into_iter().chain(&listen.http_address);
-    let exposed: Vec<_> = bound.filter(|address| !address.is_loopback()).map(ToString::to_string).collect();
-    if config.security.mode == SecurityMode::Open && !exposed.is_empty() {
+    let exposed = config.open_addresses();
+    if !exposed.is_empty() {
         tracing::warn!(
             addresses = exposed.join(","),
             "security.mode is open and this node listens beyond loopback: whoever can connect to it has full access; \

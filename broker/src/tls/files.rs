@@ -19,10 +19,17 @@ pub(super) struct File {
 }
 
 impl File {
+    pub(super) fn read(key: &'static str, path: &Path, read: impl FnOnce(&Path) -> io::Result<Vec<u8>>) -> Self {
+        Self { key, path: path.to_owned(), contents: read(path).map_err(|error| error.to_string()) }
+    }
+
+    pub(super) fn contents(&self) -> Result<&[u8], ConfigError> {
+        self.contents.as_deref().map_err(|error| self.error(format_args!("can't be read: {error}")))
+    }
+
     /// Parses the contents. An error names the key and the path.
     pub(super) fn parse<T, E: Display>(&self, parse: impl FnOnce(&[u8]) -> Result<T, E>) -> Result<T, ConfigError> {
-        let contents = self.contents.as_ref().map_err(|error| self.error(format_args!("can't be read: {error}")))?;
-        parse(contents).map_err(|error| self.error(error))
+        parse(self.contents()?).map_err(|error| self.error(error))
     }
 
     /// An error whose sentence starts with the path and continues with `problem`.
@@ -44,10 +51,7 @@ pub(super) struct Files {
 
 impl Files {
     pub(super) fn read(paths: &schema::Tls, read: impl Fn(&Path) -> io::Result<Vec<u8>>) -> Self {
-        let file = |key, path: &Option<PathBuf>| {
-            let path = path.clone()?;
-            Some(File { key, contents: read(&path).map_err(|error| error.to_string()), path })
-        };
+        let file = |key, path: &Option<PathBuf>| Some(File::read(key, path.as_ref()?, &read));
         Self {
             cert: file("tls.cert_file", &paths.cert_file),
             key: file("tls.key_file", &paths.key_file),

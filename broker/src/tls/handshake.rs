@@ -58,7 +58,7 @@ impl From<io::Error> for HandshakeError {
             }
             rustls::Error::NoCertificatesPresented => "it sent no certificate".to_owned(),
             rustls::Error::AlertReceived(alert) => match describe_rejection(*alert) {
-                Some(reason) => format!("it rejected this node's certificate: {reason}"),
+                Some(reason) => format!("it rejected this node's certificate, because {reason}"),
                 None => cause.to_string(),
             },
             other => other.to_string(),

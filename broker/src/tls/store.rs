@@ -12,10 +12,14 @@ use std::{
 };
 
 use arc_swap::ArcSwap;
-use busbar_proto::tls::{describe_certificate_error, read_file};
+use busbar_proto::tls::{certificates, describe_certificate_error, read_file};
+use parking_lot::Mutex;
 use rustls::{client::verify_server_name, pki_types::ServerName, server::ParsedCertificate};
 
-use super::{credentials::Credentials, files::Files};
+use super::{
+    credentials::Credentials,
+    files::{File, Files},
+};
 use crate::{
     config::{Config, ConfigErrors, SecurityMode, schema},
     env::{Clock, Disk, Env, SystemClock, Tasks},
@@ -23,7 +27,7 @@ use crate::{
 };
 
 /// How often the files are read.
-pub(super) const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
+const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 
 /// One of a node's ports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,17 +55,25 @@ pub struct Tls {
     /// The generation of `current`, which connections compare at each read.
     generation: AtomicU64,
     /// The files from which `current` was made.
-    loaded: parking_lot::Mutex<Files>,
+    loaded: Mutex<Files>,
     is_reload_failing: AtomicBool,
 }
 
-/// Checks the certificate files of `config` as a node would at its start, on the real disk and by the real clock.
+/// Checks the files that `config` names under `tls` and `jwt`, on the real disk and by the real clock.
 ///
 /// # Errors
 /// As [`Tls::load`].
 pub fn check_files(config: &Config) -> Result<(), ConfigErrors> {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock);
-    Credentials::new(&Files::read(&config.tls, read_file), &clock, 0).map(drop)
+    let checked = Credentials::new(&Files::read(&config.tls, read_file), &clock, 0);
+    let mut errors = checked.err().map(|errors| errors.errors().to_vec()).unwrap_or_default();
+    if let Some(path) = &config.jwt.jwks_file {
+        errors.extend(File::read("jwt.jwks_file", path, read_file).contents().err());
+    }
+    if let Some(path) = &config.jwt.jwks_ca_file {
+        errors.extend(File::read("jwt.jwks_ca_file", path, read_file).parse(certificates).err());
+    }
+    if errors.is_empty() { Ok(()) } else { Err(ConfigErrors::new(errors)) }
 }
 
 impl Tls {
@@ -141,7 +153,7 @@ impl Tls {
     }
 
     /// Replaces the credentials if the files have changed and are valid, and returns whether it did. Blocks.
-    pub(super) fn reload(&self) -> Result<bool, ConfigErrors> {
+    fn reload(&self) -> Result<bool, ConfigErrors> {
         let files = Files::read(&self.paths, |path| self.disk.read_config_file(path));
         let mut loaded = self.loaded.lock();
         let outcome = (*loaded != files).then(|| Credentials::new(&files, &self.clock, self.generation() + 1));

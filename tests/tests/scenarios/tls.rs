@@ -8,8 +8,10 @@ use busbar_tests::{
     http::get,
     wait::eventually,
 };
+use bytes::Bytes;
+use h2::client::SendRequest;
 
-use crate::tls_support::{Ca, FUTURE, HOST, LIMIT, PAST, Pair, Pki, https_get, path_text, wait_for_log};
+use crate::tls_support::{Ca, FUTURE, HOST, LIMIT, PAST, Pair, Pki, connect, https_get, path_text, wait_for_log};
 
 async fn expect_failure(builder: ClientBuilder, kind: TlsErrorKind, words: &str) -> anyhow::Result<()> {
     match builder.build().await {
@@ -118,6 +120,44 @@ async fn certificates_and_cas_are_replaced_without_a_restart() -> anyhow::Result
     eventually(LIMIT, "the client is back", || async { Ok(client.admin().describe_cluster().await.map(drop)?) }).await
 }
 
+/// Calls `Metadata` on a connection that never reconnects. Returns the error message, if any.
+async fn call(connection: &SendRequest<Bytes>) -> anyhow::Result<Option<String>> {
+    let request =
+        http::Request::post("https://node/busbar.v1.Broker/Metadata").header("content-type", "application/grpc");
+    let (response, mut body) = connection.clone().ready().await?.send_request(request.body(())?, false)?;
+    // A refusal may have closed the stream already.
+    drop(body.send_data(Bytes::from_static(&[0; 5]), true));
+    Ok(tonic::Status::from_header_map(response.await?.headers()).map(|status| status.message().to_owned()))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failed_logins_get_their_error_and_evict_no_authenticated_connection() -> anyhow::Result<()> {
+    let pki = Pki::new()?;
+    let node = pki.start_node("node", &(pki.sections("enforced") + "[limits]\nconnections_max = 16\n")).await?;
+    let open = async |identity: Option<Pair>| {
+        let stream = connect(&node.address, (&pki.clients, HOST), identity.as_ref(), "h2").await?;
+        let (requests, connection) = h2::client::handshake(stream).await?;
+        tokio::spawn(connection);
+        anyhow::Ok(requests)
+    };
+    let mut idle = Vec::new();
+    for _ in 0..15 {
+        let connection = open(Some(pki.clients.issue("admin", FUTURE)?)).await?;
+        assert_eq!(call(&connection).await?, None);
+        idle.push(connection);
+    }
+    let mut anonymous = Vec::new();
+    for _ in 0..20 {
+        let connection = open(None).await?;
+        assert!(call(&connection).await?.is_some_and(|message| message.contains("NO_CREDENTIALS")));
+        anonymous.push(connection);
+    }
+    for connection in &idle {
+        assert_eq!(call(connection).await?, None);
+    }
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn check_config_names_the_file_that_is_wrong() -> anyhow::Result<()> {
     let pki = Pki::new()?;
@@ -147,6 +187,10 @@ async fn check_config_names_the_file_that_is_wrong() -> anyhow::Result<()> {
     let all = format!("\u{feff}{}{}{}", pki.clients.pem(), other.chain, other.key).replace('\n', "\r\n");
     pki.write_pair("", &Pair { chain: all.clone(), key: all })?;
     run(&check).await?.success()?;
+    let jwt = ["--jwt.issuer=a", "--jwt.audience=a", "--jwt.jwks_file=/missing/keys.json"];
+    assert!(
+        run(&[&check[..], &jwt].concat()).await?.stderr.contains("jwt.jwks_file: /missing/keys.json can't be read")
+    );
     std::fs::remove_file(pki.path("peer_key_file"))?;
     let output = run(&["serve", "--config", path_text(&config)?]).await?;
     assert!(output.code != Some(0) && output.stderr.contains("peer_key_file can't be read"), "{}", output.stderr);

@@ -7,11 +7,12 @@ use busbar_client::{Client, TopicOptions};
 use busbar_tests::{
     process::ProcessCluster,
     verify::verify,
+    wait::eventually,
     workload::{Load, LoadOptions, read_everything},
 };
 use tokio::io::AsyncReadExt as _;
 
-use crate::tls_support::{Ca, FUTURE, LIMIT, PAST, Pki, connect, wait_for_log};
+use crate::tls_support::{Ca, FUTURE, HOST, LIMIT, PAST, Pki, connect, wait_for_log};
 
 /// Restarts each node in `mode`, and waits until it has caught up with the load.
 async fn roll(
@@ -34,6 +35,26 @@ async fn roll(
     Ok(())
 }
 
+/// Restarts node 3 with a certificate that clients do not trust, and corrects it once one has refused it.
+async fn ride_out_a_wrong_certificate(cluster: &mut ProcessCluster, pki: &Pki, client: &Client) -> anyhow::Result<()> {
+    pki.write_pair("own_", &Ca::new("stranger")?.issue(HOST, FUTURE)?)?;
+    cluster.stop(3).await?;
+    let config = fs::read_to_string(cluster.node(3)?.config_file())?;
+    cluster
+        .node(3)?
+        .configure(&config.replace("/cert_file", "/own_cert_file").replace("/key_file", "/own_key_file"))?;
+    cluster.restart(3).await?;
+    eventually(LIMIT, "a client has refused node 3", || async {
+        client.admin().describe_cluster().await?;
+        // A new client tries the nodes in random order.
+        pki.admin(&cluster.servers()).await?;
+        ensure!(cluster.node(3)?.log().contains("rejected this node's certificate"));
+        Ok(())
+    })
+    .await?;
+    pki.write_pair("own_", &pki.clients.issue(HOST, FUTURE)?)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Result<()> {
     let (pki, mut cluster) = (Pki::new()?, ProcessCluster::start(3).await?);
@@ -43,6 +64,10 @@ async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Res
         let options = LoadOptions { burst: 1, value_bytes: 3_000, ..LoadOptions::default() };
         let mut load = Load::start(&client, mode, options).await?;
         roll(&mut cluster, &pki, mode, &client, &mut load).await?;
+        if mode == "enforced" {
+            ride_out_a_wrong_certificate(&mut cluster, &pki, &client).await?;
+            load.acknowledged(100, LIMIT).await?;
+        }
         let mut published = load.stop().await?;
         // Between the two restarts, the clients change to TLS.
         client = pki.admin(&cluster.servers()).await?;

@@ -12,7 +12,6 @@ use busbar_client::{Client, ClientBuilder};
 use busbar_proto::tls;
 use busbar_tests::{
     node::{ServerNode, free_addresses},
-    process::SMALL_LOG,
     wait::eventually,
 };
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
@@ -136,12 +135,11 @@ impl Pki {
 
     pub(crate) fn configure_node(&self, name: &str, sections: &str) -> anyhow::Result<ServerNode> {
         let node = ServerNode::new(1, self.path(name), free_addresses()?)?;
-        let log: String = SMALL_LOG.iter().map(|(key, value)| format!("{key} = {value:?}\n")).collect();
+        let log = "[log]\njournal_file_bytes = '16MiB'\nreserve_disk_bytes = '64MiB'\n";
         let listen = format!("address = {:?}\npeer_address = {:?}", node.address, node.peer_address);
         let data = node.data();
-        let log = log.replace("\"4\"", "4");
         node.configure(&format!(
-            "{log}node.data_dir = {data:?}\n[listen]\n{listen}\nhttp_address = '{HOST}:0'\n{sections}"
+            "{log}[node]\ndata_dir = {data:?}\n[listen]\n{listen}\nhttp_address = '{HOST}:0'\n{sections}"
         ))?;
         Ok(node)
     }

@@ -267,6 +267,10 @@ fn name(text: &str) -> Result<String, &'static str> {
 }
 
 fn servers(text: &str) -> Result<String, busbar_client::InvalidAddress> {
-    let addresses = text.split(',').map(|address| address.trim().parse()).collect::<Result<Vec<Address>, _>>()?;
+    let parse = |server: &str| match server.trim().strip_prefix("https://") {
+        Some(address) => address.trim_end_matches('/').parse().map(|address: Address| format!("https://{address}")),
+        None => server.parse().map(|address: Address| address.to_string()),
+    };
+    let addresses = text.split(',').map(parse).collect::<Result<Vec<_>, _>>()?;
     Ok(output::list(&addresses))
 }
