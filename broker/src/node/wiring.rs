@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use super::{error::StartError, join::Membership};
 use crate::{
     cluster::local_node::AdvertisedAddresses,
-    config::{Config, HostPort},
+    config::{Config, HostPort, SecurityMode},
     controller::rebuild,
     data_dir::DataDir,
     env::{Clock, Disk, Net, StateStore, Tasks, descriptors, net::Listener},

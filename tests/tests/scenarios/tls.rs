@@ -1,12 +1,16 @@
 //! TLS on the client port and the HTTP port: what each mistake looks like, and the renewal of certificates.
 
-use anyhow::{bail, ensure};
+use std::time::{Duration, SystemTime};
+
+use anyhow::{anyhow, bail, ensure};
 use busbar_client::{Client, ClientBuilder, ClientError, TlsErrorKind, TopicOptions};
 use busbar_proto::v1::{MetadataRequest, broker_client::BrokerClient};
 use busbar_tests::{
     cli::{command, run, wait_for_output},
     http::get,
+    verify::verify,
     wait::eventually,
+    workload::{Load, LoadOptions, read_everything},
 };
 use bytes::Bytes;
 use h2::client::SendRequest;
@@ -118,6 +122,28 @@ async fn certificates_and_cas_are_replaced_without_a_restart() -> anyhow::Result
     .await?;
     pki.write_pair("own_", &next.issue("admin", FUTURE)?)?;
     eventually(LIMIT, "the client is back", || async { Ok(client.admin().describe_cluster().await.map(drop)?) }).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_client_that_has_renewed_its_certificate_does_not_notice_the_expiry() -> anyhow::Result<()> {
+    let pki = Pki::new()?;
+    let node = pki.start_node("node", &pki.sections("enforced")).await?;
+    let options = TopicOptions { replicas: 1, ..TopicOptions::default() };
+    pki.admin(&node.address).await?.admin().create_topic("orders", options).await?;
+    let expiry = SystemTime::now() + Duration::from_secs(12);
+    pki.write_pair("own_", &pki.clients.issue_until("admin", expiry)?)?;
+    let builder = pki.anonymous(&node.address).tls_identity_files(pki.path("own_cert_file"), pki.path("own_key_file"));
+    let client = builder.build().await?;
+    pki.write_pair("own_", &pki.clients.issue("admin", FUTURE)?)?;
+    let mut load = Load::start(&client, "orders", LoadOptions { burst: 1, ..LoadOptions::default() }).await?;
+    while SystemTime::now() < expiry + Duration::from_secs(1) {
+        load.acknowledged(100, LIMIT).await?;
+    }
+    let mut published = load.stop().await?;
+    let read = read_everything(&client, "orders", &mut published).await?;
+    let tally = verify(&published, &read).map_err(|anomalies| anyhow!("{anomalies:?}"))?;
+    ensure!(tally.rejected + tally.unknown == 0, "{tally:?}");
+    Ok(())
 }
 
 /// Calls `Metadata` on a connection that never reconnects. Returns the error message, if any.

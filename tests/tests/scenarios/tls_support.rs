@@ -4,7 +4,7 @@ use std::{
     fs,
     path::{Path, PathBuf},
     sync::Arc,
-    time::Duration,
+    time::{Duration, SystemTime},
 };
 
 use anyhow::Context as _;
@@ -67,9 +67,13 @@ impl Ca {
 
     /// A certificate with `name` as its common name and host name, which expires at the start of `year`.
     pub(crate) fn issue(&self, name: &str, year: i32) -> anyhow::Result<Pair> {
+        self.issue_until(name, date_time_ymd(year, 1, 1).into())
+    }
+
+    pub(crate) fn issue_until(&self, name: &str, expiry: SystemTime) -> anyhow::Result<Pair> {
         let (mut params, key) = (CertificateParams::new([name.to_owned()])?, KeyPair::generate()?);
         params.distinguished_name.push(DnType::CommonName, name);
-        params.not_after = date_time_ymd(year, 1, 1);
+        params.not_after = expiry.into();
         Ok(Pair { chain: params.signed_by(&key, &self.issuer)?.pem() + &self.chain, key: key.serialize_pem() })
     }
 }

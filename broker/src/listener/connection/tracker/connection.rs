@@ -52,6 +52,11 @@ impl TrackedConnection {
         &self.peer
     }
 
+    /// The node's wall clock, in milliseconds since the Unix epoch.
+    pub(crate) fn unix_ms(&self) -> i64 {
+        self.tracker.clock.unix_ms()
+    }
+
     pub(super) fn usage(&self, kind: PoolKind) -> &Usage {
         match kind {
             PoolKind::Unfinished => &self.unfinished,

@@ -17,6 +17,7 @@ use tonic::{codegen::http::Request, service::Routes};
 use super::{
     keep_alive::KeepAlive,
     login::{self, Logins},
+    renewal,
     router::Router,
     stream::{self, RequestBody},
 };
@@ -30,14 +31,14 @@ const FRAME_BYTES: u32 = 256 << 10;
 const FRAME_BYTES_MIN: u32 = 16 << 10;
 /// HTTP/2's default window. It is also the largest frame of an encrypted connection, which can't be raised later.
 const WINDOW_MIN: u32 = 65_535;
-/// How long an evicted client has to react to GOAWAY.
+/// How long a client has to react to GOAWAY.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Accepted = (Request<RecvStream>, SendResponse<Bytes>);
 
-/// Serves a connection until it closes, is evicted, stops responding or fails to authenticate in time.
+/// Serves a connection until it closes, is evicted or stops responding, or its credentials are late or expire.
 pub(crate) async fn serve(connection: Connection, routes: Routes, streams_max: u32, tasks: Tasks) {
-    let tracked = connection.tracked().clone();
+    let (tracked, security) = (connection.tracked().clone(), connection.security().clone());
     let started = tokio::select! {
         biased;
         started = Server::start(connection, routes, streams_max, tasks) => started,
@@ -52,14 +53,15 @@ pub(crate) async fn serve(connection: Connection, routes: Routes, streams_max: u
         biased;
         () = server.run_with_login_deadline() => return,
         () = keep_alive.timed_out(pings) => return tracing::debug!("closing a connection that ignores pings"),
-        () = tracked.evicted() => {}
+        () = renewal::due(&security, &tracked) => {}
+        // Skip GOAWAY if the connection never sent a request: it may not respond, and its slot is needed.
+        () = tracked.evicted() => if !tracked.may_close_gracefully() {
+            return;
+        },
     }
-    // Skip GOAWAY if the connection never sent a request: it may not respond, and its slot is needed.
-    if tracked.may_close_gracefully() {
-        // After a graceful shutdown the client simply reconnects for its next request.
-        server.http.graceful_shutdown();
-        drop(tokio::time::timeout(GOAWAY_TIMEOUT, server.run()).await);
-    }
+    // After a graceful shutdown the client simply reconnects for its next request.
+    server.http.graceful_shutdown();
+    drop(tokio::time::timeout(GOAWAY_TIMEOUT, server.run()).await);
 }
 
 /// The state of a connection's flow-control window.

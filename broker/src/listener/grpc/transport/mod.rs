@@ -7,6 +7,7 @@ mod keep_alive;
 mod login;
 pub(crate) mod publish_decoder;
 pub(crate) mod queue;
+mod renewal;
 mod router;
 mod stream;
 #[cfg(test)]
