@@ -77,7 +77,7 @@ async fn two_rolling_restarts_secure_an_open_cluster_under_load() -> anyhow::Res
     }
     ensure!(cluster.node(1)?.log().contains("using plaintext with a peer"), "node 1 was next to open nodes");
 
-    let join = format!("[cluster]\njoin = [{:?}]\n", cluster.node(1)?.peer_address);
+    let join = format!("[cluster]\nname = \"test\"\njoin = [{:?}]\n", cluster.node(1)?.peer_address);
     let joined = pki.start_node("joiner", &format!("{join}{}", pki.sections("enforced"))).await?;
     assert_eq!(joined.id, 4);
     drop(joined);
