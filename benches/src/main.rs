@@ -6,6 +6,7 @@ mod limits;
 mod load;
 mod matrix;
 mod overload;
+mod propagation;
 
 use std::{io::Write as _, path::PathBuf, process::ExitCode};
 
@@ -45,6 +46,8 @@ enum Command {
     Chaos(chaos::Options),
     /// Overload a cluster and add misbehaving clients; measure the service that a normal client still gets
     Overload(overload::Options),
+    /// Measure how long running clients take to have a changed policy
+    Propagation(propagation::Options),
     /// Run the load over a grid of partition counts, record sizes and durabilities; write a table, JSON and plots
     Matrix(Box<matrix::Options>),
     /// Measure the disk alone, with sequential writers that sync each write
@@ -59,6 +62,7 @@ fn main() -> ExitCode {
         None => measure(&load).and_then(|report| print_report(&report, load.output)),
         Some(Command::Chaos(options)) => run_chaos(&options),
         Some(Command::Overload(options)) => run_overload(&options),
+        Some(Command::Propagation(options)) => propagation::run(&options),
         Some(Command::Matrix(options)) => run_matrix(&options),
         Some(Command::Limits(options)) => run_limits(&options),
         Some(Command::Disk(options)) => disk::run(&options).and_then(|results| show(&results)),

@@ -37,6 +37,7 @@ mod named_producers;
 mod no_space;
 mod placement;
 mod policies;
+mod policies_access;
 mod policies_manual;
 mod producer_policies;
 mod prometheus;

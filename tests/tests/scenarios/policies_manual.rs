@@ -10,7 +10,8 @@ use anyhow::{Context, ensure};
 use busbar_tests::{cli, node, process::ProcessCluster, wait::eventually};
 use tokio::process::Command;
 
-const MANUAL: &str = include_str!("../../../docs/POLICIES.md");
+/// Tests run in their package's directory.
+const MANUAL: &str = "../docs/POLICIES.md";
 /// Commands that only read. They are repeated until the cluster has reached the state that the manual shows.
 const QUERIES: [&str; 3] = ["busbar group describe", "busbar policy status", "busbar why"];
 const QUERY_LIMIT: Duration = Duration::from_secs(60);
@@ -75,16 +76,17 @@ fn output_matches_only_what_the_manual_shows() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_examples_of_the_manual_work() -> anyhow::Result<()> {
+    let manual = fs::read_to_string(MANUAL).context(MANUAL)?;
     let cluster = ProcessCluster::start(3).await?;
     let dir = tempfile::tempdir()?;
     std::os::unix::fs::symlink(node::busbar(), dir.path().join("busbar"))?;
     let shell = Shell { dir: dir.path(), servers: cluster.servers() };
     let mut sessions = 0;
-    for (language, block) in MANUAL.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n')) {
+    for (language, block) in manual.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n')) {
         if language == "yaml" {
             let name = block.lines().next().and_then(|line| line.strip_prefix("# "));
             let name = name.with_context(|| format!("an example has no file name:\n{block}"))?;
-            ensure!(MANUAL.contains(&format!("apply -f {name}")), "no example applies {name}");
+            ensure!(manual.contains(&format!("apply -f {name}")), "no example applies {name}");
             fs::write(dir.path().join(name), block)?;
         } else if language == "console" {
             shell.run_block(block).await?;

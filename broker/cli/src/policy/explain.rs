@@ -4,12 +4,12 @@ use anyhow::Context;
 use busbar_client::{CircuitBreaker, RetryBudget};
 use busbar_proto::{
     GroupName, TopicName, ops,
-    policy::{Period, Policy, Scope},
+    policy::{FaultTarget, Period, Policy, Scope},
 };
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use super::{CommonArgs, fault_expiry_ms, parse_document, settings, time_text, value_text};
+use super::{CommonArgs, parse_document, settings, time_text, value_text};
 use crate::output::{self, Table};
 
 /// The sections in the order in which they are shown.
@@ -81,8 +81,8 @@ fn explain(section: &str, listed: &ops::ListPoliciesResponse, scope: Scope<'_>) 
             continue;
         }
         let (active, note) = match section {
-            "fault" => fault_note(fault_expiry_ms(&document, stored.applied_at_ms), listed.time_ms),
-            _ => section_note(section, &document, scope),
+            "fault" => fault_note(&policy, stored.applied_at_ms, listed.time_ms),
+            _ => section_note(section, &policy, &document, scope),
         };
         values.extend(settings(&json!({section: document[section]})).into_iter().map(|(key, value)| Effective {
             key,
@@ -112,16 +112,23 @@ fn explain(section: &str, listed: &ops::ListPoliciesResponse, scope: Scope<'_>) 
     values
 }
 
-fn fault_note(expires_at_ms: Option<i64>, now_ms: i64) -> (bool, Option<String>) {
-    let active = expires_at_ms.is_some_and(|at_ms| now_ms < at_ms);
-    (active, expires_at_ms.map(|at_ms| format!("{} {}", if active { "expires" } else { "expired" }, time_text(at_ms))))
+/// Whether the fault still acts, where, and until when.
+fn fault_note(policy: &Policy, applied_at_ms: i64, now_ms: i64) -> (bool, Option<String>) {
+    let Some(fault) = &policy.fault else { return (false, None) };
+    let end_ms = fault.expires_at_ms(applied_at_ms);
+    let target = match [FaultTarget::Publish, FaultTarget::Delivery].map(|target| fault.acts_on(policy, target)) {
+        [true, true] => "publishing and delivery",
+        [true, false] => "publishing",
+        [false, _] => "delivery",
+    };
+    let state = if now_ms < end_ms { "expires" } else { "expired" };
+    (now_ms < end_ms, Some(format!("on {target}; {state} {}", time_text(end_ms))))
 }
 
 /// Whether a section that the selectors match has an effect, and what else there is to know.
-fn section_note(section: &str, document: &Value, scope: Scope<'_>) -> (bool, Option<String>) {
-    let mut routes = document["split"].as_array().into_iter().flatten().chain([&document["shadow"]]);
+fn section_note(section: &str, policy: &Policy, document: &Value, scope: Scope<'_>) -> (bool, Option<String>) {
     match section {
-        "split" | "shadow" if routes.any(|route| route["topic"] == scope.topic) => {
+        "split" | "shadow" if policy.routes_to(scope.topic) => {
             (false, Some("not applied: this topic is a target of the policy".to_owned()))
         }
         "rate_limit" => {
@@ -133,7 +140,7 @@ fn section_note(section: &str, document: &Value, scope: Scope<'_>) -> (bool, Opt
 }
 
 /// What this version's client does if neither a policy nor its code sets a value.
-fn defaults(section: &'_ str, scope: Scope<'_>) -> Vec<(&'static str, Value)> {
+fn defaults(section: &str, scope: Scope<'_>) -> Vec<(&'static str, Value)> {
     let breaker = CircuitBreaker::default();
     match section {
         "timeouts" => vec![("timeouts.delivery", json!("30s"))],

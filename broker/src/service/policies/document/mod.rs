@@ -109,7 +109,7 @@ fn read_one(Tree { root, text }: Tree) -> Result<PolicyDocument, Problem> {
 }
 
 fn footprint(policy: &Policy) -> Footprint {
-    let rate_limit = policy.rate_limit.as_ref().map(|limit| match rules::limit_key(policy, limit) {
+    let rate_limit = policy.rate_limit.as_ref().map(|limit| match limit.key(policy) {
         LimitKey::Principal => "rate_limit per principal",
         _ => "rate_limit per topic",
     });

@@ -6,7 +6,7 @@ use busbar_proto::{
     GroupName, NamePattern, TopicName,
     filter::Filter,
     policy::{
-        Canary, Fault, FaultTarget, LimitKey, Percent, Period, Policy, RateLimit,
+        Canary, Fault, FaultTarget, Percent, Period, Policy, RateLimit,
         limits::{FAULT_DURATION_MAX, NAME_BYTES_MAX, SELECTOR_PATTERNS_MAX, SPLITS_MAX},
     },
 };
@@ -56,10 +56,6 @@ pub(super) fn sections(policy: &Policy) -> impl Iterator<Item = &'static str> {
 /// The topics that the splits and the shadow of `policy` write to.
 pub(super) fn targets(policy: &Policy) -> impl Iterator<Item = &str> {
     policy.split.iter().map(|split| split.topic.as_str()).chain(policy.shadow.iter().map(|shadow| &*shadow.topic))
-}
-
-pub(super) fn limit_key(policy: &Policy, limit: &RateLimit) -> LimitKey {
-    limit.per.unwrap_or(if policy.principals.is_empty() { LimitKey::Topic } else { LimitKey::Principal })
 }
 
 /// Whether `name` is a valid name of a policy.
