@@ -15,6 +15,8 @@ pub const VALUE: &str =
     "0123456789012345678901234567890123456789012345678901234567890123456789012345678901234567890123456789";
 /// The records in each batch of [`ignoring_policies`].
 const BATCH_RECORDS: usize = 10;
+/// Its batches without a response.
+const BATCHES_IN_FLIGHT: usize = 256;
 
 /// Sends whenever `send` allows it.
 ///
@@ -36,7 +38,7 @@ pub async fn with_producer(producer: Producer) -> anyhow::Result<Infallible> {
     bail!("the producer stopped")
 }
 
-/// Sends to one partition on a connection of its own, held back only by flow control.
+/// Sends to one partition on a connection of its own, held back only by the responses.
 ///
 /// # Errors
 /// A batch is refused, or the stream ends.
@@ -48,14 +50,26 @@ pub async fn ignoring_policies(
 ) -> anyhow::Result<Infallible> {
     let batch = wire::batch(&[VALUE; BATCH_RECORDS]);
     let publish = PublishRequest { topic_id, partition, batch, ..Default::default() };
-    let mut request = tonic::Request::new(futures::stream::repeat(publish));
-    if let Some(token) = token {
-        request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);
-    }
-    let mut responses = wire::connect(&address).await?.publish(request).await?.into_inner();
     loop {
-        if let Some(Outcome::Error(error)) = responses.message().await?.context("the stream ended")?.outcome {
-            bail!("refused: {}: {}", error.reason, error.message);
+        // The transport polls the requests in a task of its own, which ends only when this sender is dropped.
+        let (requests, queue) = mpsc::channel(BATCHES_IN_FLIGHT);
+        while requests.try_send(publish.clone()).is_ok() {}
+        let mut request = tonic::Request::new(tokio_stream::wrappers::ReceiverStream::new(queue));
+        if let Some(token) = &token {
+            request.metadata_mut().insert("authorization", format!("Bearer {token}").parse()?);
+        }
+        let mut responses = wire::connect(&address).await?.publish(request).await?.into_inner();
+        loop {
+            let response = match responses.message().await {
+                // When many connections open at once, the node makes some reconnect with a smaller window.
+                Err(status) if status.code() == tonic::Code::ResourceExhausted => break,
+                response => response?.context("the stream ended")?,
+            };
+            if let Some(Outcome::Error(error)) = response.outcome {
+                bail!("refused: {}: {}", error.reason, error.message);
+            }
+            // If the stream has ended, the next response says why.
+            drop(requests.try_send(publish.clone()));
         }
     }
 }
