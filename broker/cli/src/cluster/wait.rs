@@ -65,6 +65,7 @@ impl WaitArgs {
                     Ok(State::Missing(_))
                         if missing_since.get_or_insert_with(Instant::now).elapsed() < CATALOG_LAG_MAX => {}
                     Ok(State::Missing(cause) | State::Failed(cause)) => bail!("{label}: {cause}"),
+                    Err(ClientError::Refused(refusal)) if refusal.denies_access() => bail!("{label}: {refusal}"),
                     Err(_) => bar.set_message("(no response from the cluster)"),
                 }
                 tokio::time::sleep(WAIT_POLL).await;
