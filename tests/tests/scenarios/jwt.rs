@@ -1,0 +1,193 @@
+//! JWTs on a secure cluster: expiry under load, and keys that an identity provider adds, removes or fails to serve.
+
+use std::{
+    convert::Infallible,
+    fs,
+    sync::{
+        Arc, Mutex,
+        atomic::{AtomicUsize, Ordering::Relaxed},
+    },
+    time::{Duration, Instant, SystemTime, UNIX_EPOCH},
+};
+
+use anyhow::{Context as _, ensure};
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use busbar_client::{DeadLetterPolicy, ErrorCode, Permission, Record, StartAt, TopicOptions};
+use busbar_tests::{
+    process::{ProcessCluster, SMALL_LOG},
+    secure::Certificates,
+    wait::{eventually, within},
+};
+use futures::future::join_all;
+use rcgen::{KeyPair, SigningKey as _};
+use rustls::{
+    ServerConfig,
+    pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject as _},
+};
+use serde_json::{Value, json};
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::TcpListener,
+};
+use tokio_rustls::TlsAcceptor;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const HOUR: f64 = 3600.0;
+const BAD: Option<ErrorCode> = Some(ErrorCode::BadCredentials);
+
+/// A signing key of the provider.
+struct Key(String, KeyPair);
+
+impl Key {
+    fn new(id: &str) -> Self {
+        Self(id.to_owned(), KeyPair::generate_for(&rcgen::PKCS_ED25519).expect("a key"))
+    }
+
+    /// A token for the principal `jwt:shop`, which expires after this many seconds.
+    fn token(&self, seconds: f64) -> String {
+        let now = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_secs_f64();
+        let parts = [
+            json!({"alg": "EdDSA", "kid": self.0}),
+            json!({"iss": "issuer", "aud": "busbar", "sub": "shop", "exp": now + seconds}),
+        ];
+        let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        format!("{signed}.{}", URL_SAFE_NO_PAD.encode(self.1.sign(signed.as_bytes()).expect("a signature")))
+    }
+}
+
+fn key_set(keys: &[&Key]) -> String {
+    let jwk = |Key(id, key): &&Key| json!({"kty": "OKP", "crv": "Ed25519", "kid": id, "x": URL_SAFE_NO_PAD.encode(key.public_key_raw())});
+    json!({"keys": keys.iter().map(jwk).collect::<Vec<Value>>()}).to_string()
+}
+
+/// Starts a cluster on which `jwt:shop` may use the topic `t` and the group `g`.
+async fn start(nodes: u64, certificates: &Certificates, keys: &[(&str, &str)]) -> anyhow::Result<ProcessCluster> {
+    let settings = [SMALL_LOG, &[("jwt.issuer", "issuer"), ("jwt.audience", "busbar")], keys].concat();
+    let cluster =
+        ProcessCluster::start_with_certificates(nodes, Some(certificates.clone()), &settings, |_| Ok(())).await?;
+    let admin = cluster.client().await?.admin();
+    admin.create_topic("t", TopicOptions { replicas: nodes as u32, ..TopicOptions::default() }).await?;
+    let rights = [Permission::Publish("t".into()), Permission::Subscribe("t".into()), Permission::Group("g".into())];
+    eventually(LIMIT, "the rules are added", || async { Ok(admin.acls().allow("jwt:shop", rights.clone()).await?) })
+        .await?;
+    Ok(cluster)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn streams_outlive_their_tokens_only_with_a_source() -> anyhow::Result<()> {
+    let (certificates, key) = (Certificates::new().await?, Arc::new(Key::new("a")));
+    let file = certificates.file("keys.json");
+    fs::write(&file, key_set(&[&key]))?;
+    let cluster = start(3, &certificates, &[("jwt.jwks_file", &file)]).await?;
+    let issued = Arc::new(AtomicUsize::new(0));
+    let (counter, signer) = (issued.clone(), key.clone());
+    let source = move || {
+        counter.fetch_add(1, Relaxed);
+        std::future::ready(Ok::<_, Infallible>(signer.token(2.0)))
+    };
+    let client = certificates.anonymous().builder(&cluster.servers()).token_source(source).build().await?;
+    ensure!(client.whoami().await?.principal == "jwt:shop");
+    let producer = client.producer("t").build().await?;
+    let mut consumer = client.consumer("t").from(StartAt::Earliest).build().await?;
+    let group = client.group("g").topics(["t"]).from(StartAt::Earliest).dead_letter(DeadLetterPolicy::Off);
+    let mut member = group.build().await?;
+    let (mut sent, last_token) = (0_u64, issued.load(Relaxed) + 3);
+    within(LIMIT, "three tokens expire", async {
+        while issued.load(Relaxed) < last_token {
+            let numbers = sent..sent + 20;
+            let mut deliveries = Vec::new();
+            for number in numbers.clone() {
+                deliveries.push(producer.send(Record::new(number.to_string())).await?);
+            }
+            for (number, delivery) in numbers.zip(deliveries) {
+                let (read, received) =
+                    (consumer.next().await?.context("closed")?, member.next().await?.context("closed")?);
+                ensure!([delivery.await?.offset, read.offset(), received.offset()] == [number; 3]);
+                ensure!(*read.value() == number.to_string());
+                received.ack()?;
+                sent += 1;
+            }
+        }
+        Ok(member.close().await?)
+    })
+    .await?;
+
+    let expired = certificates.token(&key.token(-1.0)).builder(&cluster.servers()).build().await;
+    ensure!(
+        expired.as_ref().is_err_and(|error| error.error_code() == Some(ErrorCode::ExpiredCredentials)),
+        "{expired:?}"
+    );
+    let client = certificates.token(&key.token(HOUR)).connect(&cluster.servers()).await?;
+    let mut consumer = client.consumer("t").from(StartAt::Offset(sent - 1)).build().await?;
+    consumer.next().await?;
+    fs::write(&file, key_set(&[]))?;
+    let ended = within(LIMIT, "the stream ends", async { Ok(consumer.next().await) }).await?;
+    ensure!(ended.as_ref().is_err_and(|error| error.error_code() == BAD), "{ended:?}");
+    cluster.finish().await
+}
+
+/// What the provider serves, and how often it was asked.
+#[derive(Default)]
+struct Provider {
+    body: Mutex<String>,
+    requests: AtomicUsize,
+}
+
+impl Provider {
+    /// Serves HTTPS on loopback, and returns the URL.
+    async fn start(self: &Arc<Self>, certificates: &Certificates) -> anyhow::Result<String> {
+        let chain = vec![CertificateDer::from_pem_file(certificates.file("nodes/localhost/server.pem"))?];
+        let key = PrivateKeyDer::from_pem_file(certificates.file("nodes/localhost/server.key"))?;
+        let tls =
+            TlsAcceptor::from(Arc::new(ServerConfig::builder().with_no_client_auth().with_single_cert(chain, key)?));
+        let (listener, provider) = (TcpListener::bind("127.0.0.1:0").await?, self.clone());
+        let url = format!("https://{}/keys", listener.local_addr()?);
+        tokio::spawn(async move {
+            while let Ok((stream, _)) = listener.accept().await {
+                let exchange = async {
+                    let (mut stream, mut head) = (BufReader::new(tls.accept(stream).await?), String::new());
+                    while stream.read_line(&mut head).await? > "\r\n".len() {}
+                    provider.requests.fetch_add(1, Relaxed);
+                    let body = provider.body.lock().expect("not poisoned").clone();
+                    stream.write_all(format!("HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n{body}").as_bytes()).await?;
+                    stream.shutdown().await
+                };
+                // The node closes the connection in the middle of a response that is too long.
+                drop(exchange.await);
+            }
+        });
+        Ok(url)
+    }
+
+    fn serve(&self, body: String) {
+        *self.body.lock().expect("not poisoned") = body;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn keys_follow_the_provider_and_survive_its_failures() -> anyhow::Result<()> {
+    let (certificates, provider) = (Certificates::new().await?, Arc::new(Provider::default()));
+    let (old, new, started) = (Key::new("old"), Key::new("new"), Instant::now());
+    provider.serve(key_set(&[&old]));
+    let (url, ca_file) = (provider.start(&certificates).await?, certificates.file("ca.pem"));
+    let cluster = start(1, &certificates, &[("jwt.jwks_url", &url), ("jwt.jwks_ca_file", &ca_file)]).await?;
+    let builder = |key: &Key| certificates.token(&key.token(HOUR)).builder(&cluster.servers());
+    let mut consumer = builder(&old).build().await?.consumer("t").build().await?;
+
+    for login in join_all((0..30).map(|number| builder(&Key::new(&number.to_string())).build())).await {
+        ensure!(login.as_ref().is_err_and(|error| error.error_code() == BAD), "{login:?}");
+    }
+    let requests = provider.requests.load(Relaxed) as u64;
+    ensure!(requests <= 1 + started.elapsed().as_secs() / 2, "{requests} requests exceed the rate limit");
+
+    provider.serve(key_set(&[&new]) + &" ".repeat(1 << 20));
+    let login = builder(&new).request_timeout(Duration::from_secs(4)).build().await;
+    ensure!(login.as_ref().is_err_and(|error| error.is_retryable()), "the key set is too large: {login:?}");
+    builder(&old).build().await.context("the last good keys stay")?;
+
+    provider.serve(key_set(&[&new]));
+    builder(&new).build().await.context("a new key works at once")?;
+    let ended = within(LIMIT, "the stream ends", async { Ok(consumer.next().await) }).await?;
+    ensure!(ended.as_ref().is_err_and(|error| error.error_code() == BAD), "{ended:?}");
+    cluster.finish().await
+}
