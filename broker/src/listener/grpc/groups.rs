@@ -70,6 +70,9 @@ impl Groups for GroupsService {
         self.broker.tasks().spawn("member stream", async move {
             let mut requests = Requests { stream: requests, failure: None };
             if let Err(refusal) = serve(&broker, &context, version, &mut requests, &events).await {
+                if crate::service::authentication::ends_stream(&refusal) {
+                    return drop(events.send(Err(refusal.to_status())).await);
+                }
                 send(&events, Event::Ended(refusal.to_wire())).await;
             }
             if let Some(status) = requests.failure {

@@ -7,6 +7,7 @@
 //! | `user_token`, `user_verifier` | the form and the verifiers of a user's token; its check against the catalog |
 //! | `jwt` | tokens from an identity provider |
 //! | `refresh` | the rate-limited refresh that precedes the refusal of an unknown token |
+//! | `streams` | how the end of credentials reaches the client of a stream |
 //! | `failures` | the delay of failed logins |
 //!
 //! Invariants:
@@ -18,9 +19,11 @@ mod caller;
 mod failures;
 mod jwt;
 mod refresh;
+mod streams;
 mod user_token;
 mod user_verifier;
 
 pub use authenticator::{Authenticator, Credentials};
 pub use caller::Caller;
+pub(crate) use streams::{ends_stream, unless_stream_ends};
 pub(crate) use user_token::issue as issue_token;

@@ -14,7 +14,10 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::Authorizer;
-use crate::{config::SecurityMode, service::RequestContext};
+use crate::{
+    config::SecurityMode,
+    service::{RequestContext, authentication::unless_stream_ends},
+};
 
 /// The cached decisions and the remembered topics of one stream.
 const ENTRIES_MAX: usize = 256;
@@ -93,7 +96,7 @@ impl PublishGuard {
 
     /// If the rules change meanwhile, the next batch clears the cache.
     async fn decide_and_cache(&self, target: Target) -> Result<(), Refusal> {
-        let decided = self.decide(target).await;
+        let decided = unless_stream_ends(self.decide(target).await).await;
         if decided.as_ref().is_err_and(|refusal| refusal.error_code() != Some(ErrorCode::PermissionDenied)) {
             return decided.map(drop);
         }

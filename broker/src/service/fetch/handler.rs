@@ -101,7 +101,8 @@ impl FetchHandler {
     ) -> Result<(), Refusal> {
         let topic = request.topic;
         let ended = async {
-            let name = self.authorizer.require_topic(context, topic, |name| Access::Subscribe(name)).await?;
+            let name = self.authorizer.require_topic(context, topic, |name| Access::Subscribe(name)).await;
+            let name = crate::service::authentication::unless_stream_ends(name).await?;
             let accesses = [Access::Subscribe(name.as_str())];
             tokio::select! {
                 biased;
