@@ -1,14 +1,12 @@
 //! The options for a secure Busbar cluster. The client takes what they don't set from the environment.
 
-use std::{fs::File, io::Read as _, path::PathBuf};
+use std::path::PathBuf;
 
-use anyhow::Context as _;
 use busbar_client::ClientBuilder;
 
 /// The variables that the client reads.
 pub(crate) const VARIABLES: [&str; 4] = ["BUSBAR_TOKEN", "BUSBAR_TLS_CA", "BUSBAR_TLS_CERT", "BUSBAR_TLS_KEY"];
 
-const TOKEN_FILE_BYTES_MAX: u64 = 64 << 10;
 const HEADING: &str = "Credentials (Busbar only)";
 
 /// The same flags as those of the `busbar` command.
@@ -33,10 +31,7 @@ pub(crate) struct Credentials {
 
 impl Credentials {
     /// Gives a client these settings.
-    ///
-    /// # Errors
-    /// The token file can't be read.
-    pub(crate) fn apply(&self, mut builder: ClientBuilder) -> anyhow::Result<ClientBuilder> {
+    pub(crate) fn apply(&self, mut builder: ClientBuilder) -> ClientBuilder {
         if self.tls {
             builder = builder.tls();
         }
@@ -47,11 +42,8 @@ impl Credentials {
             builder = builder.tls_identity_files(certificate, key);
         }
         if let Some(file) = &self.token_file {
-            let mut token = String::new();
-            let read = File::open(file).and_then(|file| file.take(TOKEN_FILE_BYTES_MAX).read_to_string(&mut token));
-            read.context("read the file of --token-file")?;
-            builder = builder.token(token.trim());
+            builder = builder.token_file(file);
         }
-        Ok(builder)
+        builder
     }
 }

@@ -30,6 +30,7 @@ mod growth;
 mod hibernation;
 mod hostile;
 mod jwt;
+mod independent_clients;
 mod limits;
 mod lost_quorum;
 mod membership;

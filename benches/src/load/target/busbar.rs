@@ -40,7 +40,7 @@ impl Busbar {
     /// No broker responds.
     pub(crate) async fn connect(options: &Options) -> anyhow::Result<Self> {
         Ok(Self {
-            client: options.credentials.apply(client::Client::builder().servers(&options.server))?.build().await?,
+            client: options.credentials.apply(client::Client::builder().servers(&options.server)).build().await?,
             topic: options.topic.clone(),
             batch_bytes: options.batch_bytes as usize,
             linger: Duration::from_millis(options.linger),

@@ -10,12 +10,13 @@
 
 use std::{
     fs::{DirBuilder, File},
+    io::ErrorKind,
     os::unix::fs::DirBuilderExt as _,
     path::{Path, PathBuf},
     time::Duration,
 };
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use serde::Serialize;
 
 use super::authority::{Authority, Host, Issued, Role, rfc3339};
@@ -153,6 +154,9 @@ impl CertDir {
     /// A CA, and the content of its certificate file.
     fn authority(&self, name: &str) -> anyhow::Result<(Authority, String)> {
         let files = Pair::at(&self.0, name);
+        if first_existing(&[&files]).is_none() {
+            return Err(self.no_ca());
+        }
         let [bundle, key] = files
             .paths()
             .map(|path| private_file::read(path).with_context(|| format!("can't read {}", path.display())));
@@ -164,11 +168,15 @@ impl CertDir {
     /// Concurrent commands could otherwise leave the key of one beside the certificate of the other.
     fn lock(&self) -> anyhow::Result<File> {
         let dir = self.0.display();
-        if !self.0.exists() {
-            bail!("there is no CA in {dir}: create one with `busbar cert init`, or name its directory with --dir");
+        match File::open(&self.0).and_then(|file| file.lock().map(|()| file)) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Err(self.no_ca()),
+            locked => locked.with_context(|| format!("can't lock {dir}")),
         }
-        let locked = File::open(&self.0).and_then(|file| file.lock().map(|()| file));
-        locked.with_context(|| format!("can't lock {dir}"))
+    }
+
+    fn no_ca(&self) -> anyhow::Error {
+        let dir = self.0.display();
+        anyhow!("there is no CA in {dir}: create one with `busbar cert init`, or name its directory with --dir")
     }
 }
 
