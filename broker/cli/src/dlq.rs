@@ -178,8 +178,10 @@ async fn list(args: ListArgs) -> anyhow::Result<()> {
     let mut topics = Vec::new();
     for topic in names {
         // The caller may see a topic that it may not read.
-        let checked = client.admin().acls().check(None, Permission::Subscribe(topic.clone())).await;
-        if args.topic.is_empty() && checked.is_ok_and(|checked| checked.enforced && !checked.allowed) {
+        let (acls, permission) = (client.admin().acls(), Permission::Subscribe(topic.clone()));
+        if args.topic.is_empty()
+            && acls.check(None, permission).await.is_ok_and(|checked| checked.enforced && !checked.allowed)
+        {
             continue;
         }
         let mut letters = client.dead_letters(&topic).read(DeadLetterFilter::all().newest(args.newest)).await?;

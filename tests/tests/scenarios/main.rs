@@ -1,5 +1,8 @@
 //! Scenarios with real `busbar` processes. They are one test program, so that the harness is compiled and linked once.
 
+mod access_matrix;
+mod acls;
+mod acls_enforcement;
 mod addresses;
 mod bad_input;
 mod bench;

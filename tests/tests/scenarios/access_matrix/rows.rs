@@ -1,0 +1,149 @@
+//! The rights that each RPC and each HTTP path needs. A new one must get a row here, or the tests fail.
+
+use busbar_client::Permission;
+use busbar_proto::{
+    ops::*,
+    v1::{self, member_request, subscribe_request},
+};
+use busbar_tests::wire;
+use bytes::Bytes;
+use prost::Message as _;
+
+/// What the rows' requests refer to. The topic `t` exists, and no other.
+pub(super) struct Fixture {
+    pub(super) topic_id: Bytes,
+    /// The id of the producer `p`.
+    pub(super) producer_id: i64,
+}
+
+/// One call. A row without needs is for any principal.
+pub(super) struct Row {
+    pub(super) rpc: &'static str,
+    pub(super) needs: Vec<Permission>,
+    pub(super) request: Bytes,
+}
+
+/// `"Service/Method", "RIGHT [NAME], ..", Request { field: value, .. };`
+macro_rules! rows {
+    ($($rpc:literal, $needs:literal, $request:ty { $($field:ident: $value:expr),* };)*) => {
+        vec![$({
+            #[allow(unused_mut)]
+            let mut request = <$request>::default();
+            $(request.$field = $value;)*
+            Row { rpc: $rpc, needs: permissions($needs), request: request.encode_to_vec().into() }
+        }),*]
+    };
+}
+
+/// Each path, and whether it needs the right to monitor. The others need no credentials.
+pub(super) const PATHS: &[(&str, bool)] =
+    &[("/livez", false), ("/healthz", false), ("/readyz", false), ("/version", false), ("/metrics", true)];
+
+pub(super) fn permissions(text: &str) -> Vec<Permission> {
+    let parse = |text: &str| match text.split_once(' ').unwrap_or((text, "")) {
+        ("publish", name) => Permission::Publish(name.into()),
+        ("subscribe", name) => Permission::Subscribe(name.into()),
+        ("manage", name) => Permission::Manage(name.into()),
+        ("group", name) => Permission::Group(name.into()),
+        ("producer", name) => Permission::Producer(name.into()),
+        ("monitor", "") => Permission::Monitor,
+        ("admin", "") => Permission::Admin,
+        _ => panic!("{text:?} is no permission"),
+    };
+    text.split(", ").filter(|text| !text.is_empty()).map(parse).collect()
+}
+
+pub(super) fn all(fixture: &Fixture) -> Vec<Row> {
+    [data(fixture), groups(fixture), administration(fixture), security_and_policies()].into_iter().flatten().collect()
+}
+
+fn data(fixture: &Fixture) -> Vec<Row> {
+    let (id, named) = (|| fixture.topic_id.clone(), fixture.producer_id);
+    let from = Some(subscribe_request::open::From::Latest(true));
+    let open = subscribe_request::Open { topic_id: id(), from, credit: 1 << 20, ..Default::default() };
+    rows! {
+        "Broker/Publish", "publish t", v1::PublishRequest { topic_id: id(), batch: wire::batch(&["x"]) };
+        "Broker/Subscribe", "subscribe t", v1::SubscribeRequest { action: Some(subscribe_request::Action::Open(open)) };
+        "Broker/Metadata", "", v1::MetadataRequest {};
+        "Broker/Metadata", "publish t", v1::MetadataRequest { topics: vec!["t".into()] };
+        "Broker/WatchMetadata", "", v1::MetadataRequest {};
+        "Broker/WatchMetadata", "subscribe t", v1::MetadataRequest { topics: vec!["t".into()] };
+        "Broker/AllocateProducer", "", v1::AllocateProducerRequest {};
+        "Broker/AllocateProducer", "producer q", v1::AllocateProducerRequest { producer_name: "q".into() };
+        "Broker/ProducerState", "publish t, producer p", v1::ProducerStateRequest { topic_id: id(), producer_id: named };
+        "Broker/Offsets", "subscribe t", v1::OffsetsRequest { topic_id: id() };
+        "Acls/ReadProducerBatches", "publish t, producer p", ReadProducerBatchesRequest { topic_id: id(), producer_id: named };
+    }
+}
+
+fn groups(fixture: &Fixture) -> Vec<Row> {
+    let (topic_id, instance) = (fixture.topic_id.clone(), Bytes::from_static(b"instance"));
+    let join = member_request::Join { group: "g".into(), topics: vec!["t".into()], instance, ..Default::default() };
+    let join = member_request::Join { session_timeout_ms: 300_000, ..join };
+    let claim = Some(v1::Claim { topic_id: topic_id.clone(), partition: 0, claim: 1 });
+    let commit = v1::commit_request::Entry { claim, committed: Some(Default::default()) };
+    let reset = v1::reset_group_request::Entry { topic_id, partition: 0, offset: 0 };
+    rows! {
+        "Groups/FindGroup", "group g", v1::FindGroupRequest { group: "g".into() };
+        "Groups/Member", "group g, subscribe t", v1::MemberRequest { action: Some(member_request::Action::Join(join)) };
+        "Groups/Commit", "group g, subscribe t", v1::CommitRequest { group: "g".into(), entries: vec![commit] };
+        "Groups/ListGroups", "", v1::ListGroupsRequest {};
+        "Groups/DescribeGroup", "group g", v1::DescribeGroupRequest { group: "g".into() };
+        "Groups/DescribeGroup", "group g", v1::DescribeGroupRequest { group: "g".into(), direct: true };
+        "Groups/ResetGroup", "group g, subscribe t", v1::ResetGroupRequest { group: "g".into(), entries: vec![reset] };
+        "Groups/DeleteGroup", "group h", v1::DeleteGroupRequest { group: "h".into() };
+    }
+}
+
+fn administration(fixture: &Fixture) -> Vec<Row> {
+    let id = || fixture.topic_id.clone();
+    rows! {
+        "Admin/CreateTopic", "manage u", v1::CreateTopicRequest { name: "u".into(), partitions: 1 };
+        "Admin/AlterTopic", "manage u", v1::AlterTopicRequest { name: "u".into(), retention_ms: Some(1) };
+        "Topics/GrowTopic", "manage u", GrowTopicRequest { name: "u".into(), partitions: 1 };
+        "Admin/DeleteTopic", "manage u", v1::DeleteTopicRequest { name: "u".into() };
+        "Admin/DescribeTopic", "manage t", v1::DescribeTopicRequest { name: "t".into() };
+        "Admin/ListTopics", "", v1::ListTopicsRequest {};
+        "Topics/GetPartitionCounts", "publish t", GetPartitionCountsRequest { topic_id: id() };
+        "Admin/DescribeReplicas", "publish t", v1::DescribeReplicasRequest { topic_id: id() };
+        "Admin/DescribeReplicas", "monitor", v1::DescribeReplicasRequest {};
+        "Admin/DescribeCluster", "monitor", v1::DescribeClusterRequest {};
+        "Monitoring/GetReadiness", "", GetReadinessRequest {};
+        "Monitoring/GetVersions", "monitor", GetVersionsRequest {};
+        "Placement/DescribePlacement", "monitor", DescribePlacementRequest {};
+        "Admin/MovePartition", "admin", v1::MovePartitionRequest { topic: "t".into(), to: vec![1] };
+        "Admin/DrainNode", "admin", v1::DrainNodeRequest { node: 9 };
+        "Admin/RemoveNode", "admin", v1::RemoveNodeRequest { node: 9 };
+        "Placement/Rebalance", "admin", RebalanceRequest {};
+        "Placement/Rebalance", "admin", RebalanceRequest { dry_run: true };
+        "Placement/CancelRebalance", "admin", CancelRebalanceRequest {};
+        "Placement/CancelMove", "admin", CancelMoveRequest { topic: "t".into() };
+        "Placement/UndrainNode", "admin", UndrainNodeRequest { node: 9 };
+    }
+}
+
+fn security_and_policies() -> Vec<Row> {
+    let mut monitor = AclPermission::default();
+    monitor.set_right(AclRight::Monitor);
+    rows! {
+        "Acls/AddAclRules", "admin", AddAclRulesRequest { effect: 1, principal: "x".into(), permissions: vec![monitor.clone()] };
+        "Acls/RemoveAclRules", "admin", RemoveAclRulesRequest { principal: "x".into(), permissions: vec![monitor.clone()] };
+        "Acls/ListAclRules", "admin", ListAclRulesRequest {};
+        "Acls/CheckAccess", "admin", CheckAccessRequest { principal: "x".into(), permission: Some(monitor.clone()) };
+        "Acls/CheckAccess", "", CheckAccessRequest { permission: Some(monitor) };
+        "Acls/GetAccessProfile", "", GetAccessProfileRequest {};
+        "Users/CreateUser", "admin", CreateUserRequest { name: "x".into() };
+        "Users/RotateUserToken", "admin", RotateUserTokenRequest { name: "x".into() };
+        "Users/DeleteUser", "admin", DeleteUserRequest { name: "x".into() };
+        "Users/ListUsers", "admin", ListUsersRequest {};
+        "Users/WhoAmI", "", WhoAmIRequest {};
+        "Policies/ApplyPolicies", "admin", ApplyPoliciesRequest {};
+        "Policies/RollbackPolicy", "admin", RollbackPolicyRequest { name: "x".into() };
+        "Policies/DeletePolicy", "admin", DeletePolicyRequest { name: "x".into() };
+        "Policies/ListPolicies", "admin", ListPoliciesRequest {};
+        "Policies/GetPolicyHistory", "admin", GetPolicyHistoryRequest { name: "x".into() };
+        "Policies/AwaitPolicyRevision", "admin", AwaitPolicyRevisionRequest {};
+        "Policies/ListPolicyClients", "admin", ListPolicyClientsRequest {};
+        "Policies/WatchPolicies", "", PolicyReport {};
+    }
+}
