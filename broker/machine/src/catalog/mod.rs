@@ -48,7 +48,7 @@ use topics::NewTopic;
 
 pub use acls::{
     Access, AclCommand, Acls, Decision, DerivedTopic, Effect, Permission, PrincipalTag, RULES_MAX,
-    RULES_PER_COMMAND_MAX, Right, Rights, Rule, RuleId,
+    RULES_PER_COMMAND_MAX, Right, Rights, Rule, RuleId, is_replay_producer,
 };
 pub use changes::{Changes, ConfigChange};
 pub use claims::NamedProducer;

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Decision, DerivedTopic};
+use busbar_machine::catalog::{Access, Decision, DerivedTopic, is_replay_producer};
 use busbar_proto::{ANONYMOUS, ErrorCode, ProducerId, Refusal, TopicId, TopicName};
 
 use super::rules::{LocalRules, unconfirmed};
@@ -267,6 +267,9 @@ pub(super) fn no_rule(access: Access<'_>) -> String {
         (_, Some(DerivedTopic::Replies { .. })) => ": a private reply topic needs a rule with its exact name",
         (Access::Subscribe(_), Some(_)) => {
             ": it needs the right to subscribe to its origin, or a rule with its exact name"
+        }
+        (Access::Producer(name), _) if is_replay_producer(name) => {
+            ": a replay needs the rights to read the dead letters and to publish to its target"
         }
         _ => "",
     };

@@ -75,7 +75,7 @@ impl CanaryHandler {
         context: &RequestContext,
         name: &GroupName,
     ) -> Result<ops::DescribeCanaryResponse, Refusal> {
-        self.authorizer.require(context, Access::Group(name.as_str())).await?;
+        self.authorizer.require(context, Access::DescribeGroup(name.as_str())).await?;
         let shard = self.router.led_shard(name)?;
         let machine = shard.read();
         let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no consumer group '{name}'"));

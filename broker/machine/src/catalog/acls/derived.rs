@@ -120,7 +120,12 @@ impl<'a> ReplayProducer<'a> {
     }
 }
 
+/// Whether a producer name is one that dead-letter replays use.
+pub fn is_replay_producer(name: &str) -> bool {
+    ReplayProducer::of(name).is_some()
+}
+
 /// The topic that an outbox relay with this producer name publishes to. A relay's own name has no dot.
 pub(super) fn relay_topic(name: &str) -> Option<&str> {
-    name.split_once('.').filter(|_| ReplayProducer::of(name).is_none()).map(|(_, topic)| topic)
+    name.split_once('.').filter(|_| !is_replay_producer(name)).map(|(_, topic)| topic)
 }

@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 pub use self::{
     decision::{Access, Decision, Rights},
-    derived::{DerivedTopic, PrincipalTag},
+    derived::{DerivedTopic, PrincipalTag, is_replay_producer},
     rule::{Effect, Permission, Right, Rule, RuleId},
     table::{Acls, RULES_MAX, RULES_PER_COMMAND_MAX},
 };
