@@ -128,6 +128,8 @@ impl Call {
                 String::from_utf8_lossy(&response.context("the stream ended without an error")?).into_owned()
             }
             Err(status) if status.code() == Code::Unimplemented => return Ok(Outcome::Unimplemented),
+            // The peer service refuses an empty request without details.
+            Err(status) if status.code() == Code::InvalidArgument => return Ok(Outcome::Admitted),
             Err(status) if status.details().is_empty() => return Ok(Outcome::Disconnected),
             Err(status) => status.message().to_owned(),
         };

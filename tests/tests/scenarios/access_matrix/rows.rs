@@ -37,7 +37,7 @@ macro_rules! rows {
 
 /// Each path, and whether it needs the right to monitor. The others need no credentials.
 pub(super) const PATHS: &[(&str, bool)] =
-    &[("/livez", false), ("/healthz", false), ("/readyz", false), ("/version", false), ("/metrics", true)];
+    &[("/livez", false), ("/healthz", false), ("/readyz", false), ("/version", true), ("/metrics", true)];
 
 pub(super) fn permissions(text: &str) -> Vec<Permission> {
     let parse = |text: &str| match text.split_once(' ').unwrap_or((text, "")) {
@@ -92,6 +92,8 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "Groups/DescribeGroup", "group g", v1::DescribeGroupRequest { group: "g".into(), direct: true };
         "Groups/ResetGroup", "group g, subscribe t", v1::ResetGroupRequest { group: "g".into(), entries: vec![reset] };
         "Groups/DeleteGroup", "group h", v1::DeleteGroupRequest { group: "h".into() };
+        "Canaries/ReportOutcomes", "group g", ReportOutcomesRequest { group: "g".into() };
+        "Canaries/DescribeCanary", "group g", DescribeCanaryRequest { group: "g".into() };
     }
 }
 
