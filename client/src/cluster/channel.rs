@@ -6,12 +6,13 @@
 //! does when a node is down.
 
 use std::{
+    error::Error as _,
     net::IpAddr,
     sync::{Arc, OnceLock},
     task::{Context, Poll},
 };
 
-use busbar_proto::{ErrorCode, NodeId, Refusal, address, headers};
+use busbar_proto::{ErrorCode, NodeId, Reason, Refusal, address, headers};
 use futures::future::BoxFuture;
 use tonic::{
     ConnectError,
@@ -115,7 +116,7 @@ impl Service<Request<Body>> for Channel {
                 None => None,
             };
             request.headers_mut().extend(token.as_ref().map(|token| (AUTHORIZATION, token.header.clone())));
-            let response = connection.call(request).await?;
+            let response = connection.call(request).await.map_err(explain_refused_stream)?;
             if let Some(found) = mismatch(response.headers(), cluster_id.as_ref(), node) {
                 return Err(ConnectError(found.into()).into());
             }
@@ -125,6 +126,18 @@ impl Service<Request<Body>> for Channel {
                 None => response,
             })
         })
+    }
+}
+
+/// A node refuses the streams of a new connection that exceed its limit before authentication. It has not processed
+/// them, so every call may be sent again.
+fn explain_refused_stream(error: transport::Error) -> StdError {
+    let is_refused = std::iter::successors(error.source(), |&cause| cause.source())
+        .filter_map(|cause| cause.downcast_ref::<h2::Error>())
+        .any(|cause| cause.is_reset() && cause.reason() == Some(h2::Reason::REFUSED_STREAM));
+    match is_refused {
+        true => Refusal::new(Reason::Overloaded, "the connection has too many calls in flight").to_status().into(),
+        false => error.into(),
     }
 }
 
@@ -149,5 +162,29 @@ fn mismatch(response: &HeaderMap, cluster_id: Option<&HeaderValue>, node: Option
             let wanted = node.filter(|node| HeaderValue::from(node.get()) != *found_node)?;
             Some(format!("the node there is node {}, not node {wanted}", text(found_node)))
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::v1::MetadataRequest;
+    use tokio::net::TcpListener;
+
+    use super::*;
+    use crate::cluster::pool;
+
+    #[tokio::test]
+    async fn a_refused_stream_may_be_sent_again() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = transport::Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap())).unwrap();
+        tokio::spawn(async move {
+            let mut http = h2::server::handshake(listener.accept().await.unwrap().0).await.unwrap();
+            while let Some(Ok((_, mut responder))) = http.accept().await {
+                responder.send_reset(h2::Reason::REFUSED_STREAM);
+            }
+        });
+        let mut broker = pool::broker(Channel::new(endpoint.connect_lazy(), Arc::default()));
+        let status = broker.metadata(MetadataRequest::default()).await.unwrap_err();
+        assert_eq!(Refusal::from_status(&status).map(|refusal| refusal.reason), Some(Reason::Overloaded), "{status}");
     }
 }
