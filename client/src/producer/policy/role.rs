@@ -32,6 +32,12 @@ impl Role {
         self == Self::Application
     }
 
+    /// Relays and replays buffer one batch for each partition and then flush. If they waited meanwhile, the batch could
+    /// expire, and the records after it would hide the gap. The brokers still enforce the limits.
+    pub(crate) fn allows_pacing(self) -> bool {
+        !matches!(self, Self::Relay | Self::Replay)
+    }
+
     /// Relays and replays stop at the first record that fails, so a short timeout would end them.
     pub(crate) fn allows_timeouts(self) -> bool {
         !matches!(self, Self::Relay | Self::Replay)

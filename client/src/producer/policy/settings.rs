@@ -96,7 +96,7 @@ impl Settings {
         Self {
             backoff: retries.map_or(RETRY_BACKOFF, |(section, _)| backoff_under(section)),
             faults,
-            rates: Rate::find(set, scope),
+            rates: if options.role.allows_pacing() { Rate::find(set, scope) } else { Vec::new() },
             timeouts_by: timeout.map(|(_, active)| active.id.clone()),
             retries_by: retries.map(|(_, active)| active.id.clone()),
             breaker_by: breaker.map(|(_, active)| active.id.clone()),

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use busbar_client::{BreakerState, DeliveryError, MemoryOutbox, Reason};
+use busbar_client::{BreakerState, DeliveryError, MemoryOutbox, Reason, Record};
 use serde_json::json;
 
 use super::{apply, build, edit, effects, lead, publish, until, values};
@@ -94,4 +94,16 @@ async fn a_relay_outlasts_a_policys_timeout() {
     let store = MemoryOutbox::new();
     store.push("t", record(0)).expect("space");
     assert_eq!(outbox::finish(&client, store.clone(), &store).await.sent, 1);
+}
+
+#[tokio::test]
+async fn a_relay_sends_its_rows_in_one_batch_under_a_rate_limit() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    apply(&cluster, json!({"rate_limit": {"publish_bytes_per_second": 1}})).await;
+    let store = MemoryOutbox::new();
+    for _ in 0..3 {
+        store.push("t", Record::new(vec![b'x'; 10_000])).expect("space");
+    }
+    assert_eq!(outbox::finish(&client, store.clone(), &store).await.sent, 3);
+    assert_eq!(cluster.edit_all(|state| state.publishes), 1);
 }
