@@ -22,6 +22,7 @@ use busbar_proto::{
     limits,
     policy::Scope,
 };
+use bytes::Bytes;
 use tokio::sync::Notify;
 
 use super::RequestContext;
@@ -130,7 +131,7 @@ impl<R> PublishThrottle<R> {
     }
 
     /// Returns the publish unless it has to wait. It must be authorized, or it could use up the limit of others.
-    pub(crate) fn offer(&mut self, publish: Publish<R>) -> Option<Released<R>> {
+    pub(crate) fn offer(&mut self, mut publish: Publish<R>) -> Option<Released<R>> {
         if self.batches == 0 && !self.limits.quotas().is_active() {
             if !self.limits.meters.is_empty() {
                 self.limits.meters.clear();
@@ -144,7 +145,7 @@ impl<R> PublishThrottle<R> {
         {
             return Some((publish, decision));
         }
-        let (quotas, bytes) = (self.limits.quotas(), publish.batch.batch.len());
+        let (quotas, bytes) = (self.limits.quotas(), detach(&mut publish.batch));
         let (on_node, held) = (quotas.waiting_bytes.fetch_add(bytes, Relaxed), HeldBytes(quotas.clone(), bytes));
         if on_node >= NODE_BYTES_MAX {
             let refusal = self.limits.refusal(&publish, "too many batches wait on this node");
@@ -300,6 +301,17 @@ impl StreamLimits {
     fn refusal<R>(&self, publish: &Publish<R>, why: &str) -> Refusal {
         self.meters.get(&publish.topic).unwrap_or(&Meter::default()).refusal(cost(&publish.batch.batch), why)
     }
+}
+
+/// Copies a batch that has to wait, and returns the bytes that it then holds. Its chunks would keep their read buffers
+/// alive, which may be far larger.
+fn detach(PublishBatch { batch, digest, keys, .. }: &mut PublishBatch) -> usize {
+    let mut whole = Vec::<u8>::with_capacity(batch.len());
+    batch.put_to(&mut whole);
+    *batch = Bytes::from(whole).into();
+    *digest = Bytes::copy_from_slice(digest);
+    *keys = Bytes::copy_from_slice(keys);
+    batch.len() + digest.len() + keys.len()
 }
 
 /// The header of a batch that is not verified yet. `None` only if verification would fail.
