@@ -101,6 +101,14 @@ fn only_an_exact_rule_opens_a_derived_topic_without_its_origin() {
 }
 
 #[test]
+fn a_name_with_any_number_of_suffixes_is_decided() {
+    let topic = format!("payments{}", ".dlq".repeat(250_000));
+    let producer = format!("dlq-replay.{topic}");
+    let accesses = [DescribeTopic(&topic), Subscribe(&topic), CreateTopic(&topic), Producer(&producer)];
+    assert_decides(&with_rules(SHOP), "shop", &[], &accesses);
+}
+
+#[test]
 fn a_reader_without_a_group_writes_no_dead_letters() {
     let writes = [Publish("t.dlq"), CreateTopic("t.dlq"), Publish("t.dlq.replays"), Producer("dlq-replay.t.dlq")];
     assert_decides(&with_rules(["allow a subscribe t"]), "a", &[Subscribe("t.dlq")], &writes);

@@ -18,6 +18,9 @@ const DEAD_LETTERS_SUFFIX: &str = ".dlq";
 const JOURNAL_SUFFIX: &str = ".replays";
 const REPLIES_INFIX: &str = ".replies.";
 const TAG_BYTES: usize = 16;
+/// A longer name is not classified. A decision recurses once for each suffix, and a request may name any text. This is
+/// above a topic's limit, so that a valid name with a suffix too many is refused for its length and not denied.
+const NAME_BYTES_MAX: usize = 2 * busbar_proto::limits::TOPIC_NAME_BYTES_MAX;
 
 /// Stands for a principal where its name would not fit: the first half of the name's SHA-256, in hexadecimal.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,6 +72,9 @@ pub enum DerivedTopic<'a> {
 impl<'a> DerivedTopic<'a> {
     /// Classifies a topic's name; `None` for an ordinary topic.
     pub fn of(name: &'a str) -> Option<Self> {
+        if name.len() > NAME_BYTES_MAX {
+            return None;
+        }
         let is_tag = |tag: &str| {
             tag.len() == 2 * TAG_BYTES && tag.bytes().all(|digit| matches!(digit, b'0'..=b'9' | b'a'..=b'f'))
         };
