@@ -6,7 +6,7 @@
 
 use std::{process::ExitCode, time::Duration};
 
-use busbar_client::{Client, Reason, Record, ReplyError, Request, Responder, ResponderError, StartAt};
+use busbar_client::{Client, ErrorCode, Reason, Record, ReplyError, Request, Responder, ResponderError, StartAt};
 use busbar_proto::{GroupName, NamePattern, TopicName};
 use bytes::Bytes;
 use futures::{StreamExt, stream::FuturesUnordered};
@@ -165,6 +165,7 @@ fn without_newline(mut text: Bytes) -> Bytes {
 fn is_fatal(error: &ResponderError) -> bool {
     matches!(error, ResponderError::Group(_))
         || matches!(error.reason(), Some(Reason::UnknownTopic | Reason::OffsetOutOfRange))
+        || error.error_code().is_some_and(ErrorCode::denies_access)
 }
 
 #[cfg(test)]
@@ -172,6 +173,15 @@ mod tests {
     use std::{os::unix::process::ExitStatusExt, process::ExitStatus};
 
     use super::*;
+
+    #[test]
+    fn a_denial_is_fatal() {
+        for code in [ErrorCode::PermissionDenied, ErrorCode::ExpiredCredentials] {
+            let (topic, position, refusal) = ("t".to_owned(), "0".to_owned(), code.refusal("refused"));
+            let error = busbar_client::ConsumeError::Refused { topic, partition: 0, position, refusal };
+            assert!(is_fatal(&ResponderError::Consume(error)), "{code:?}");
+        }
+    }
 
     #[test]
     fn a_command_result_maps_to_a_reply_or_an_error() {
