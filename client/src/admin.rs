@@ -11,6 +11,7 @@ use crate::{
     cluster::{Call, Cluster, Repeat, channel::Channel, growth, pool},
     error::ClientError,
     placement::Placement,
+    why::RecordQuery,
 };
 
 /// The timeout for a change, which the catalog's leader must replicate first.
@@ -395,6 +396,11 @@ impl Admin {
         group: impl Into<String>,
     ) -> Result<busbar_proto::ops::DescribeCanaryResponse, ClientError> {
         crate::canaries::describe(&self.cluster, group.into()).await
+    }
+
+    /// Asks what has become of a record in each consumer group; see [`RecordQuery`].
+    pub fn why(&self, topic: impl Into<String>, partition: u32, offset: u64) -> RecordQuery {
+        RecordQuery::new(self.cluster.clone(), topic.into(), partition, offset)
     }
 
     /// Sets offsets of a consumer group atomically. Without `force`, the group must have no members. With `force`, the

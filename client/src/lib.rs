@@ -79,7 +79,7 @@
 // Layers, top first. A module imports only from lower layers. All it knows of the broker comes from busbar-proto.
 //
 //   client                       the entry point
-//   patterns                     request/reply, outbox, dead letters
+//   why, patterns                the state of one record; request/reply, outbox, dead letters
 //   group                        consumer groups
 //   producer, consumer, admin
 //   context, events              trace context, deadlines, spans, metrics; CloudEvents
@@ -118,6 +118,7 @@ mod schedule;
 #[cfg(test)]
 mod test_support;
 mod users;
+mod why;
 
 #[cfg(feature = "cloudevents")]
 pub use cloudevents;
@@ -139,8 +140,8 @@ pub use self::{
     context::{MalformedTraceParent, TraceParent, malformed_contexts},
     error::{ClientError, ConsumeError, DeliveryError, SendError, TransportError, TrySendError},
     group::{
-        DeadLetterPolicy, Dedup, Expired, GroupBuilder, GroupConsumer, GroupError, GroupProgress, GroupStats, Received,
-        RemovedRecords, SettleError,
+        DeadLetterPolicy, Dedup, DeliveryAction, DeliveryEvent, DeliverySettings, Expired, GroupBreaker, GroupBuilder,
+        GroupConsumer, GroupError, GroupProgress, GroupStats, Received, RemovedRecords, SettleError,
     },
     monitoring::Monitoring,
     patterns::{
@@ -170,6 +171,7 @@ pub use self::{
     },
     schedule::ScheduleTime,
     users::{IssuedToken, Users},
+    why::{DeadLetterLocation, DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordQuery, RecordReport},
 };
 
 #[cfg(feature = "cloudevents")]

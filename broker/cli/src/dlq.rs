@@ -254,6 +254,10 @@ struct MetadataView<'a> {
     first: Option<i64>,
     last: Option<i64>,
     left_out_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    policy: Option<&'a str>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    policy_version: Option<u64>,
 }
 
 impl<'a> MetadataView<'a> {
@@ -269,6 +273,8 @@ impl<'a> MetadataView<'a> {
             first: metadata.first_ms,
             last: metadata.last_ms,
             left_out_bytes: metadata.left_out_bytes,
+            policy: metadata.policy.as_ref().map(|policy| &*policy.name),
+            policy_version: metadata.policy.as_ref().map(|policy| policy.version),
         }
     }
 }
@@ -462,6 +468,8 @@ mod tests {
             first: None,
             last: None,
             left_out_bytes: None,
+            policy: None,
+            policy_version: None,
         };
         let json = serde_json::to_value(DeadLetterView::new(record, metadata, false)).unwrap();
         assert_eq!(json["metadata"]["group"], "billing");

@@ -37,6 +37,7 @@ mod topic;
 mod units;
 mod user;
 mod view;
+mod why;
 
 use std::{future::Future, io, process::ExitCode};
 
@@ -92,6 +93,8 @@ enum Command {
     Acl(acl::Args),
     /// Create the CAs and certificates of a secure cluster
     Cert(cert::Args),
+    /// Show what has become of a record in each consumer group
+    Why(why::Args),
     /// Verify or dump the stored logs of a stopped node, or export its records
     Log(log::Args),
     /// Exit with 0 if a node responds
@@ -124,6 +127,7 @@ fn main() -> ExitCode {
         Command::Dlq(args) => block_on(dlq::run(args)),
         Command::Acl(args) => block_on(acl::run(args)),
         Command::Cert(args) => cert::run(args),
+        Command::Why(args) => block_on(why::run(args)),
         Command::Log(args) => log::run(args),
         Command::Health(args) => block_on(health::run(args)),
         Command::Demo(args) => block_on(demo::run(args)),

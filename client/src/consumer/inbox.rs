@@ -6,7 +6,7 @@ use std::{
     task::{Context, Poll},
 };
 
-use busbar_proto::{Offset, PartitionId};
+use busbar_proto::{Offset, PartitionId, Refusal};
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 
@@ -42,6 +42,14 @@ impl Inbox {
     /// [`first_offsets`] of the batches in the inbox.
     pub(crate) fn first_offsets(&self) -> Vec<(PartitionId, Offset)> {
         first_offsets(&self.items.lock()).collect()
+    }
+
+    /// The first error in the inbox that says that the client lacks credentials or a right.
+    pub(crate) fn denial(&self) -> Option<Refusal> {
+        self.items.lock().iter().find_map(|item| match item {
+            Item::Error(.., ConsumeError::Refused { refusal, .. }) if refusal.denies_access() => Some(refusal.clone()),
+            _ => None,
+        })
     }
 
     /// Wakes the reader, so that it checks its other event sources.

@@ -220,6 +220,9 @@ impl Consumer {
             changed.as_mut().enable();
             let open = self.core.read(|subscription| matches!(subscription.next(), StartAt::Latest | StartAt::Time(_)));
             let Some((partition, _)) = open.into_iter().find(|&(_, open)| open) else { return Ok(()) };
+            if let Some(denial) = self.core.inbox.denial() {
+                return Err(denial.into());
+            }
             if tokio::time::timeout_at(deadline, changed).await.is_err() {
                 let topic = self.topic();
                 let what = format!("find the end of partition {partition} of {topic:?}");

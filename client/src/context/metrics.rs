@@ -30,9 +30,17 @@ pub(crate) fn sent(topic: &str, records: u32, took: Duration, error: Option<&Del
 /// Counts records for `topic` that a policy acted on.
 pub(crate) fn policy_acted(topic: &str, policy: &PolicyRef, action: PolicyAction, records: u64) {
     #[cfg(feature = "opentelemetry")]
-    on::policy_acted(topic, policy, action.as_str(), records);
+    on::policy_acted(topic, None, policy, action.as_str(), records);
     #[cfg(not(feature = "opentelemetry"))]
     let _ = (topic, policy, action, records);
+}
+
+/// Counts an action of a policy on a group's deliveries.
+pub(crate) fn policy_acted_on_delivery(topic: &str, group: &str, policy: &PolicyRef, action: &'static str) {
+    #[cfg(feature = "opentelemetry")]
+    on::policy_acted(topic, Some(group), policy, action, 1);
+    #[cfg(not(feature = "opentelemetry"))]
+    let _ = (topic, group, policy, action);
 }
 
 /// Counts a record that a consumer returns.
@@ -107,8 +115,14 @@ mod on {
         instruments().sent.add(records.into(), &labels);
     }
 
-    pub(super) fn policy_acted(topic: &str, policy: &PolicyRef, action: &'static str, records: u64) {
-        let mut labels = labels("send", topic, None, None);
+    pub(super) fn policy_acted(
+        topic: &str,
+        group: Option<&str>,
+        policy: &PolicyRef,
+        action: &'static str,
+        records: u64,
+    ) {
+        let mut labels = labels(if group.is_some() { "receive" } else { "send" }, topic, group, None);
         labels.extend([
             KeyValue::new("busbar.policy.name", policy.name.clone()),
             KeyValue::new("busbar.policy.version", i64::try_from(policy.version).unwrap_or(i64::MAX)),

@@ -15,12 +15,13 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::{Offset, backoff::Backoff};
+use busbar_proto::{Offset, backoff::Backoff, ops::RecordInspection};
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::{
     assignment_diff::Claim,
+    control::{DeliveryEvent, Settlement, TopicControl, Turn},
     error::SettleError,
     partition_reader::{BufferedRecord, PartitionReader, ReadOptions},
     removed::RemovedRecords,
@@ -90,8 +91,9 @@ impl Inner {
     /// When the partition is released at the latest, if its revocation waits for unsettled records.
     fn release_at(&self) -> Option<Instant> {
         let Stage::Revoking { since, timeouts, sealed: false } = self.stage else { return None };
-        let window = &self.reader.as_ref()?.window;
-        (window.unsettled() > 0).then(|| timeouts.deadline(since, window.renewed_until()))
+        let PartitionReader { window, dispatcher, .. } = self.reader.as_ref()?;
+        (window.unsettled() > 0 || dispatcher.duplicate_lease_end().is_some())
+            .then(|| timeouts.deadline(since, window.renewed_until()))
     }
 
     /// The reader, as long as deliveries can be settled.
@@ -107,13 +109,16 @@ pub(crate) struct AssignedPartition {
     pub(super) assignment_epoch: AssignmentEpoch,
     pub(super) claim: Claim,
     pub(super) topic: Arc<str>,
+    pub(super) control: Arc<TopicControl>,
     inner: Mutex<Inner>,
 }
 
 /// The result of asking a partition for a record.
 #[derive(Debug)]
 pub(super) enum Next {
-    Record(DeliveryId, Arc<ConsumedRecord>),
+    Record(DeliveryId, Arc<ConsumedRecord>, Vec<DeliveryEvent>),
+    /// The topic's breaker allows one probe, which any of its partitions may deliver.
+    ProbeDue,
     Error(ConsumeError),
     /// Retention removed records. The partition may have more to deliver.
     Removed(RemovedRecords),
@@ -170,10 +175,15 @@ impl IsolationSlot {
 }
 
 impl AssignedPartition {
-    pub(super) fn new(assignment_epoch: AssignmentEpoch, claim: Claim, topic: Arc<str>) -> Self {
+    pub(super) fn new(
+        assignment_epoch: AssignmentEpoch,
+        claim: Claim,
+        topic: Arc<str>,
+        control: Arc<TopicControl>,
+    ) -> Self {
         assert_ne!(assignment_epoch.get(), IsolationSlot::NONE, "assignment epochs start at 1");
         let inner = Inner { stage: Stage::Active, reader: None, refused: REFUSED_BACKOFF, retry_at: None };
-        Self { assignment_epoch, claim, topic, inner: Mutex::new(inner) }
+        Self { assignment_epoch, claim, topic, control, inner: Mutex::new(inner) }
     }
 
     /// Installs the window and calls `begin` to start fetching at its offset. Returns false if the partition is already
@@ -191,8 +201,20 @@ impl AssignedPartition {
         }
         // Under the lock, so that a concurrent close finds the subscription that it must remove.
         begin(&core, window.next_offset());
-        inner.reader = Some(PartitionReader::new(core, window, options));
+        inner.reader = Some(PartitionReader::new(self, core, window, options));
         true
+    }
+
+    /// Adopts the current settings of the topic.
+    pub(super) fn refresh_settings(&self) {
+        if let Some(reader) = &mut self.inner.lock().reader {
+            reader.dispatcher.refresh(&mut reader.window);
+        }
+    }
+
+    /// The state of a record, if the partition is open.
+    pub(super) fn inspect(&self, offset: Offset, clock: &Clock) -> Option<RecordInspection> {
+        self.inner.lock().reader.as_ref().map(|reader| reader.dispatcher.inspect(&reader.window, offset, clock))
     }
 
     /// Queues a fetched batch.
@@ -212,32 +234,33 @@ impl AssignedPartition {
     }
 
     /// Returns the next record for the application.
-    pub(super) fn next(&self, clock: &Clock, isolation: &IsolationSlot) -> (Next, PartitionEvents) {
+    pub(super) fn next(&self, turn: Turn, clock: &Clock, isolation: &IsolationSlot) -> (Next, PartitionEvents) {
         let mut inner = self.inner.lock();
         let active = inner.stage == Stage::Active;
         let Some(reader) = &mut inner.reader else { return (Next::Nothing(None), PartitionEvents::default()) };
         let expired = reader.tick(clock);
         if !active {
-            return (Next::Nothing(reader.window.wake_at(clock)), reader.take_events(expired));
+            return (Next::Nothing(reader.wake_at(clock)), reader.take_events(expired));
         }
-        let next = reader.next(self, clock, isolation);
+        let next = reader.next(self, turn, clock, isolation);
         (next, reader.take_events(expired))
     }
 
-    /// Settles a delivery by applying `apply` to the window.
-    pub(super) fn settle<T>(
+    /// Settles a delivery.
+    pub(super) fn settle(
         &self,
         delivery_id: DeliveryId,
         clock: &Clock,
         isolation: &IsolationSlot,
-        apply: impl FnOnce(&mut Window<BufferedRecord>) -> Result<T, Stale>,
-    ) -> (Result<T, SettleError>, PartitionEvents) {
+        settlement: Settlement,
+    ) -> (Result<(), SettleError>, PartitionEvents) {
         let mut inner = self.inner.lock();
         let Some(reader) = inner.unsealed() else {
             return (Err(self.revoked(delivery_id)), PartitionEvents::default());
         };
         let expired = reader.tick(clock);
-        let result = apply(&mut reader.window).map_err(|Stale| self.expired(delivery_id));
+        let result = reader.dispatcher.settle(&mut reader.window, delivery_id, settlement, clock);
+        let result = result.map_err(|Stale| self.expired(delivery_id));
         reader.window.replace(delivery_id.offset, BufferedRecord::detach);
         if !reader.window.has_isolated() {
             isolation.release(self.assignment_epoch);
@@ -257,7 +280,7 @@ impl AssignedPartition {
             return (Err(self.revoked(delivery_id)), PartitionEvents::default());
         };
         let expired = reader.tick(clock);
-        let result = reader.window.extend(delivery_id.offset, delivery_id.delivery, by, clock.now);
+        let result = reader.dispatcher.extend(&mut reader.window, delivery_id, by, clock.now);
         (result.map_err(|Stale| self.expired(delivery_id)), reader.take_events(expired))
     }
 
@@ -268,7 +291,7 @@ impl AssignedPartition {
 
     fn expired(&self, delivery_id: DeliveryId) -> SettleError {
         let (topic, partition) = (self.topic.to_string(), self.claim.partition.get());
-        SettleError::Expired { topic, partition, offset: delivery_id.offset.get(), delivery: delivery_id.delivery }
+        SettleError::Expired { topic, partition, offset: delivery_id.offset.get(), delivery: delivery_id.attempt }
     }
 
     /// Runs `access` on the window, if the partition is open.

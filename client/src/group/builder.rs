@@ -10,13 +10,15 @@ use super::{
     canary,
     committer::Committer,
     consumer::GroupConsumer,
+    control::{Controls, DeliveryEvent, GroupBreaker},
     dead_letter::{DeadLetterPolicy, DlqProducers},
     dedup::{Dedup, IDS_MAX},
     dlq_task::DlqTask,
+    inspector::Inspector,
     member::{Member, Options},
     removed::RemovedRecords,
     session::Session,
-    window::{BackoffPolicy, Expired, Policy},
+    window::{BackoffPolicy, Expired, LEASE_MIN, Policy},
 };
 use crate::{
     cluster::{Cluster, watch::TopicWatch},
@@ -26,10 +28,10 @@ use crate::{
 };
 
 const RECORDS_MAX: usize = 10_000;
-const LEASE_MIN: Duration = Duration::from_millis(10);
 const COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Configures and creates a [`GroupConsumer`].
+/// Configures and creates a [`GroupConsumer`]. While a policy of the cluster sets the lease, the deliveries, the backoff
+/// or the breaker for a topic, its values replace those given here; see [`GroupConsumer::settings`].
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
@@ -68,6 +70,8 @@ impl GroupBuilder {
             session_timeout: None,
             from: StartAt::Earliest,
             policy,
+            breaker: None,
+            on_event: None,
             dedup: None,
             commit_interval: Duration::from_millis(100),
             revoke_timeouts: RevokeTimeouts { settle: Duration::from_secs(10), renewed: Duration::from_secs(300) },
@@ -145,6 +149,30 @@ impl GroupBuilder {
     /// delay is a random value in the upper half of the ceiling. Default 200 ms to 60 s.
     pub fn backoff(mut self, base: Duration, cap: Duration) -> Self {
         self.options.policy.backoff = BackoffPolicy { base, cap };
+        self
+    }
+
+    /// Pauses a topic's deliveries when they keep failing, and probes with one record at a time until one is
+    /// acknowledged. Nacks and expired leases are failures; rejections are not.
+    ///
+    /// Meanwhile failures do not use up deliveries, so an outage does not turn a topic into dead letters. The exception
+    /// is a record that fails several probes while there is no other to try. Default: no breaker.
+    pub fn breaker(mut self, breaker: GroupBreaker) -> Self {
+        self.options.breaker = Some(breaker);
+        self
+    }
+
+    /// Calls `handle` for each action of a policy or the breaker, shortly after it and from a background task. If it
+    /// falls 1024 events behind, the oldest are dropped. Default: events are only logged and counted.
+    ///
+    /// ```no_run
+    /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {
+    /// let builder = client.group("billing").topics(["orders"]);
+    /// let consumer = builder.on_event(|event| eprintln!("{event}")).build().await?;
+    /// # Ok(()) }
+    /// ```
+    pub fn on_event(mut self, handle: impl Fn(&DeliveryEvent) + Send + Sync + 'static) -> Self {
+        self.options.on_event = Some(Callback::new(handle));
         self
     }
 
@@ -267,6 +295,10 @@ impl GroupBuilder {
         let timeout = cluster.request_timeout;
         let member = Member::new(cluster, options, dlq);
         let consumer = GroupConsumer::new(member.clone());
+        Controls::update(&member);
+        member.tasks.spawn(Kind::GroupPolicies, Controls::follow(member.clone()));
+        member.tasks.spawn(Kind::GroupPolicies, member.controls.events.clone().run());
+        member.tasks.spawn(Kind::GroupInspector, Inspector::new(member.clone()).run());
         member.tasks.spawn(Kind::GroupSession, Session::new(member.clone()).run());
         member.tasks.spawn(Kind::GroupCommitter, Committer::new(member.clone()).run());
         member.tasks.spawn(Kind::DeadLetterTask, DlqTask::new(member.clone()).run());
@@ -315,6 +347,10 @@ impl GroupBuilder {
         )?;
         let in_range = (1..=RECORDS_MAX).contains(&records_max);
         require(in_range, "window_records", records_max.to_string(), "1 to 10000")?;
+        if let Some(breaker) = options.breaker {
+            let is_valid = breaker.failures > 0 && !breaker.open_for.is_zero();
+            require(is_valid, "breaker", format!("{breaker:?}"), "failures and open_for above 0")?;
+        }
         if options.dedup.is_some() {
             let ids = options.policy.ids_max;
             require((1..=IDS_MAX).contains(&ids), "dedup", format!("{ids} ids"), "1 to 4096 ids")?;

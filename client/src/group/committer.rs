@@ -135,7 +135,7 @@ impl Committer {
                 record_time_ms: planned.snapshot.record_time_ms,
             }),
         };
-        let (address, member_id) = self.coordinator().await;
+        let (address, member_id) = self.member.coordinator().await;
         let entries = planned.iter().map(entry).collect();
         self.last_number += 1;
         let number = self.last_number;
@@ -166,22 +166,6 @@ impl Committer {
         }
         self.member.inbox.wake();
         outcome
-    }
-
-    /// Waits until the member has joined, and returns the coordinator's address and the member id.
-    async fn coordinator(&self) -> (Address, u64) {
-        loop {
-            let changed = self.member.changed.notified();
-            tokio::pin!(changed);
-            changed.as_mut().enable();
-            {
-                let membership = self.member.membership.lock();
-                if let Some(address) = membership.coordinator.clone() {
-                    return (address, membership.member_id);
-                }
-            }
-            changed.await;
-        }
     }
 
     /// Returns the response. The error is the coordinator's refusal, or the text of a transport failure.
@@ -219,10 +203,7 @@ impl Committer {
         match refusal.reason {
             Reason::UnknownMember => self.request_rejoin(member_id),
             Reason::FencedMember => self.fenced(),
-            _ if refusal.denies_access() => {
-                self.member
-                    .fail(GroupError::Refused { group: self.member.options.group.clone(), refusal: refusal.clone() });
-            }
+            _ if refusal.denies_access() => self.member.fail_refused(refusal.clone()),
             _ => {}
         }
     }

@@ -14,14 +14,16 @@ use tokio::time::{Instant, Sleep};
 
 use super::{
     assigned_partition::{AssignedPartition, Next},
+    control::{DeliverySettings, Turn},
     error::GroupError,
     member::Member,
     partition_reader::BufferedRecord,
+    probe,
     received::Received,
     session,
     stats::GroupStats,
 };
-use crate::{consumer::Item, context, error::ClientError};
+use crate::{consumer::Item, context, error::ClientError, resilience::breaker::BreakerState};
 
 /// How many records one partition delivers before the next partition is polled.
 const RECORDS_PER_ROUND: u32 = 64;
@@ -209,6 +211,17 @@ impl GroupConsumer {
         self.member.counters.read()
     }
 
+    /// The settings with which a topic's records are delivered now, and the policies that set them. `None` if the
+    /// member does not read the topic.
+    pub fn settings(&self, topic: &str) -> Option<Arc<DeliverySettings>> {
+        self.member.controls.get(topic).map(|control| control.settings())
+    }
+
+    /// The state of a topic's breaker; `None` if it has none.
+    pub fn breaker_state(&self, topic: &str) -> Option<BreakerState> {
+        self.member.controls.get(topic)?.breaker_state(self.member.cluster.env.now())
+    }
+
     /// How far this machine's clock is ahead of the brokers' clock, in milliseconds; 0 while they differ by less than
     /// half a second. Delays and expiry follow the brokers' clock when the two differ.
     pub fn clock_ahead_ms(&self) -> i64 {
@@ -257,6 +270,7 @@ impl GroupConsumer {
         member.tasks.stop();
         member.tasks.ended().await;
         member.lose_all();
+        member.controls.events.flush();
         match earlier_error {
             Some(error) => Err(error),
             None => finished,
@@ -346,6 +360,7 @@ impl GroupConsumer {
             return Polled::Nothing(None);
         }
         let mut wake_at: Option<Instant> = None;
+        let mut probed_topics = Vec::new();
         let mut polls_left = self.partitions.len() + 1;
         while polls_left > 0 {
             if self.current >= self.partitions.len() || self.quota == 0 {
@@ -353,23 +368,33 @@ impl GroupConsumer {
                 self.quota = RECORDS_PER_ROUND;
             }
             let Some(owned) = self.partitions.get(self.current) else { break };
-            let (next, events) = owned.next(&clock, &self.member.isolation);
+            let (next, events) = owned.next(Turn::Regular, &clock, &self.member.isolation);
             self.member.handle_events(events);
+            let (owned, next) = match next {
+                Next::ProbeDue if !probed_topics.contains(&&owned.topic) => {
+                    let probed = probe::next(&self.member, &self.partitions, owned, &clock);
+                    probed_topics.extend(matches!(probed.1, Next::Nothing(_)).then_some(&owned.topic));
+                    probed
+                }
+                next => (owned, next),
+            };
             match next {
-                Next::Record(delivery_id, record) => {
+                Next::Record(delivery_id, record, events) => {
                     self.quota -= 1;
                     let counters = &self.member.counters;
                     counters.delivered.add(1);
                     counters.redelivered.add(u64::from(delivery_id.delivery > 1));
                     counters.tried.add(u64::from(delivery_id.isolated));
-                    let received = Received::new(record, self.member.clone(), owned.clone(), delivery_id);
+                    let received = Received::new(record, self.member.clone(), owned.clone(), delivery_id, events);
                     return Polled::Found(Ok(Some(received)));
                 }
                 Next::Error(error) => return Polled::Found(Err(error.into())),
                 Next::Removed(removed) => self.member.report_removed(&removed),
-                Next::Nothing(at) => {
+                Next::ProbeDue | Next::Nothing(_) => {
                     polls_left -= 1;
-                    wake_at = [wake_at, at].into_iter().flatten().min();
+                    if let Next::Nothing(at) = next {
+                        wake_at = [wake_at, at].into_iter().flatten().min();
+                    }
                     self.quota = 0;
                 }
             }

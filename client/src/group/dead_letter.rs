@@ -5,7 +5,7 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_proto::{Reason, limits, v1};
+use busbar_proto::{Reason, limits, policy::PolicyRef, v1};
 
 use super::{partition_reader::BufferedRecord, window::DlqEntry};
 use crate::{
@@ -135,8 +135,8 @@ impl DlqProducers {
         }
     }
 
-    /// Builds a dead letter: the original record plus metadata headers.
-    pub(super) fn letter(&self, dlq_entry: &DlqEntry<'_, BufferedRecord>) -> Record {
+    /// Builds a dead letter: the original record plus metadata headers. `policy` set the limit that the record reached.
+    pub(super) fn letter(&self, dlq_entry: &DlqEntry<'_, BufferedRecord>, policy: Option<&PolicyRef>) -> Record {
         let record: &ConsumedRecord = &dlq_entry.record.record;
         let mut letter = Record::new(record.value().clone());
         letter.key = record.key().cloned();
@@ -159,6 +159,10 @@ impl DlqProducers {
         add_header("timestamp", record.timestamp_ms().to_string());
         add_header("attempts", dlq_entry.deliveries.to_string());
         add_header("reason", reason);
+        if let Some(policy) = policy {
+            add_header("policy", policy.name.to_string());
+            add_header("policy-version", policy.version.to_string());
+        }
         if let Some(records) = dlq_entry.record.batch_records {
             add_header("batch-records", records.to_string());
         }

@@ -1,7 +1,8 @@
 //! The task that takes failed records from all of a member's windows and publishes them as dead letters.
 //!
 //! A record is done at its origin only once its dead letter is acknowledged. If the consumer stops in between, the
-//! record gets a second dead letter.
+//! record gets a second dead letter. If the dead letter is denied, the member fails, and the record is left to the
+//! partition's next owner.
 
 use std::{sync::Arc, time::Duration};
 
@@ -9,8 +10,8 @@ use busbar_proto::{Offset, Reason, Refusal, backoff::Backoff};
 use futures::{StreamExt, stream::FuturesUnordered};
 
 use super::{
-    assigned_partition::AssignedPartition, dead_letter::OMIT_ORDER, error::GroupError, member::Member,
-    partition_reader::BufferedRecord, window::DlqEntry,
+    assigned_partition::AssignedPartition, control::DeliveryAction, dead_letter::OMIT_ORDER, error::GroupError,
+    member::Member, partition_reader::BufferedRecord, window::DlqEntry,
 };
 use crate::error::{DeliveryError, SendError};
 
@@ -45,9 +46,13 @@ impl DlqTask {
 
     /// Publishes one dead letter. Retries until it is stored or the member loses the partition.
     async fn dead_letter(&self, owned: Arc<AssignedPartition>, offset: Offset) {
-        let letter = |entry: DlqEntry<'_, BufferedRecord>| (self.member.dlq.letter(&entry), entry.record.batch_records);
+        let settings = owned.control.settings();
+        let letter = |entry: DlqEntry<'_, BufferedRecord>| {
+            let policy = settings.max_deliveries_policy.as_ref().filter(|_| entry.exhausted);
+            (self.member.dlq.letter(&entry, policy), entry.record.batch_records, policy)
+        };
         let found = owned.with_window(|window| window.dlq_entry(offset).map(letter));
-        let Some((mut letter, batch_records)) = found.flatten() else { return };
+        let Some((mut letter, batch_records, policy)) = found.flatten() else { return };
         let Some(producer) = self.member.dlq.producer(&owned.topic) else {
             self.member.counters.dropped.add(1);
             return self.dead_lettered(&owned, offset);
@@ -60,11 +65,19 @@ impl DlqTask {
                 Ok(delivery) => match delivery.await {
                     Ok(_) => {
                         self.member.counters.dead_lettered.add(1);
+                        if policy.is_some() {
+                            let record = Some((owned.claim.partition, offset));
+                            owned.control.report(record, DeliveryAction::DeadLettered, policy);
+                        }
                         return self.dead_lettered(&owned, offset);
                     }
-                    Err(DeliveryError::Rejected { refusal, .. }) if refusal.denies_access() => {
-                        let group = self.member.options.group.clone();
-                        return self.member.fail(GroupError::Refused { group, refusal });
+                    Err(
+                        DeliveryError::Rejected { mut refusal, .. } | DeliveryError::Unknown { last: mut refusal, .. },
+                    ) if refusal.denies_access() => {
+                        let record = format!("{}/{}/{offset}", owned.topic, owned.claim.partition);
+                        refusal.message +=
+                            &format!("; {record} needs a dead letter, and stays in its group until then");
+                        return self.member.fail_refused(refusal);
                     }
                     Err(error) => error.to_string(),
                 },

@@ -18,7 +18,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_proto::TopicId;
+use busbar_proto::{Refusal, TopicId};
 use bytes::Bytes;
 use parking_lot::Mutex;
 use tokio::{sync::Notify, time::Instant};
@@ -26,19 +26,19 @@ use tokio::{sync::Notify, time::Instant};
 use super::{
     assigned_partition::{AssignedPartition, IsolationSlot, PartitionEvents, RevokeTimeouts},
     assignment_diff::{Assigned, Changes, Claim, compare},
-    callback::{RemovedHandler, StopCondition},
+    callback::{Callback, RemovedHandler, StopCondition},
+    control::{Controls, DeliveryEvent, DeliverySettings, EventLog, GroupBreaker, Settlement},
     dead_letter::DlqProducers,
     dedup::Dedup,
     error::{GroupError, SettleError},
     membership::Membership,
     opener::PartitionOpener,
-    partition_reader::BufferedRecord,
     removed::RemovedRecords,
     stats::Counters,
-    window::{Clock, DeliveryId, Policy, Stale, Window},
+    window::{Clock, DeliveryId, Policy},
 };
 use crate::{
-    cluster::Cluster,
+    cluster::{Cluster, address::Address},
     consumer::{Core, Inbox, StartAt, opening::AssignmentEpoch, selection::Selection},
     runtime::task::{Kind, Tasks},
 };
@@ -53,6 +53,8 @@ pub(super) struct Options {
     pub(super) session_timeout: Option<Duration>,
     pub(super) from: StartAt,
     pub(super) policy: Policy,
+    pub(super) breaker: Option<GroupBreaker>,
+    pub(super) on_event: Option<Callback<DeliveryEvent, ()>>,
     pub(super) dedup: Option<Dedup>,
     pub(super) commit_interval: Duration,
     pub(super) revoke_timeouts: RevokeTimeouts,
@@ -70,7 +72,8 @@ pub(crate) struct Member {
     pub(super) inbox: Arc<Inbox>,
     pub(super) options: Options,
     pub(super) instance: Bytes,
-    pub(super) counters: Counters,
+    pub(super) counters: Arc<Counters>,
+    pub(super) controls: Controls,
     pub(super) isolation: IsolationSlot,
     pub(super) dlq: DlqProducers,
     pub(super) membership: Mutex<Membership>,
@@ -103,13 +106,17 @@ pub(crate) struct Member {
 impl Member {
     pub(super) fn new(cluster: Arc<Cluster>, options: Options, dlq: DlqProducers) -> Arc<Self> {
         let instance = [cluster.env.random(), cluster.env.random()].map(u64::to_be_bytes).concat();
+        let counters = Arc::<Counters>::default();
+        let events = EventLog::new(options.group.clone(), counters.clone(), options.on_event.clone());
+        let controls = Controls::new(DeliverySettings::of_code(&options.policy, options.breaker), events);
         Arc::new(Self {
             tasks: cluster.tasks.child(),
             cluster,
             inbox: Arc::default(),
             options,
             instance: instance.into(),
-            counters: Counters::default(),
+            counters,
+            controls,
             isolation: IsolationSlot::default(),
             dlq,
             membership: Mutex::default(),
@@ -138,6 +145,30 @@ impl Member {
         let (now, unix_ms) = (env.now(), env.unix_ms());
         let shared_ms = self.cluster.time_ms(now, unix_ms);
         Clock { now, unix_ms, shared_ms, random: env.random() }
+    }
+
+    /// Waits until the member has joined, and returns the coordinator's address and the member id.
+    pub(super) async fn coordinator(&self) -> (Address, u64) {
+        self.wait_for_membership(|membership| Some((membership.coordinator.clone()?, membership.member_id))).await
+    }
+
+    /// Waits until a result of [`Self::coordinator`] is out of date.
+    pub(super) async fn session_ended(&self, (address, member_id): &(Address, u64)) {
+        let is_current = |now: &Membership| now.coordinator.as_ref() == Some(address) && now.member_id == *member_id;
+        self.wait_for_membership(|membership| (!is_current(membership)).then_some(())).await;
+    }
+
+    async fn wait_for_membership<T>(&self, find: impl Fn(&Membership) -> Option<T>) -> T {
+        loop {
+            let changed = self.changed.notified();
+            tokio::pin!(changed);
+            changed.as_mut().enable();
+            let found = find(&self.membership.lock());
+            match found {
+                Some(found) => return found,
+                None => changed.await,
+            }
+        }
     }
 
     /// Returns the partitions that the member owns.
@@ -224,7 +255,8 @@ impl Member {
 
     fn add_partition(&self, assigned: Assigned) -> (Arc<AssignedPartition>, Assigned) {
         let assignment_epoch = AssignmentEpoch::new(self.next_epoch.fetch_add(1, Ordering::Relaxed));
-        let owned = Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, assigned.topic.as_str().into()));
+        let (topic, control) = (assigned.topic.as_str().into(), self.controls.get_or_add(&assigned.topic));
+        let owned = Arc::new(AssignedPartition::new(assignment_epoch, assigned.claim, topic, control));
         self.partitions.lock().insert(assignment_epoch, owned.clone());
         (owned, assigned)
     }
@@ -296,14 +328,14 @@ impl Member {
     }
 
     /// Settles a delivery and wakes the tasks that depend on the outcome.
-    pub(super) fn settle<T>(
+    pub(super) fn settle(
         &self,
         owned: &AssignedPartition,
         delivery_id: DeliveryId,
-        apply: impl FnOnce(&mut Window<BufferedRecord>, &Clock) -> Result<T, Stale>,
-    ) -> Result<T, SettleError> {
+        settlement: Settlement,
+    ) -> Result<(), SettleError> {
         let clock = self.clock();
-        let (result, events) = owned.settle(delivery_id, &clock, &self.isolation, |window| apply(window, &clock));
+        let (result, events) = owned.settle(delivery_id, &clock, &self.isolation, settlement);
         if result.is_err() {
             self.counters.stale.add(1);
         }
@@ -330,6 +362,11 @@ impl Member {
         self.lose_all();
         self.wake_session.notify_one();
         self.partitions_changed();
+    }
+
+    /// As [`Self::fail`], for a refusal that no retry can overcome.
+    pub(super) fn fail_refused(&self, refusal: Refusal) {
+        self.fail(GroupError::Refused { group: self.options.group.clone(), refusal });
     }
 
     pub(super) fn fatal_error(&self) -> Option<GroupError> {

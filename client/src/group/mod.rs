@@ -11,6 +11,8 @@
 //! | `opener` | task: starts reading newly assigned partitions |
 //! | `committer` | task: commits, and releases revoked partitions |
 //! | `dlq_task`, `dead_letter` | task: publishes dead letters; their policy, format and producers |
+//! | `inspector` | task: answers questions about single records |
+//! | `control/`, `probe` | policies, the breaker and injected faults; the choice of the breaker's probe |
 //! | `assignment_diff` | compares an assignment with the owned partitions (pure) |
 //! | `assigned_partition`, `partition_reader` | one partition from assignment to release; its fetched batches |
 //! | `window/` | the delivery state of one partition's records (pure) |
@@ -24,15 +26,18 @@ mod callback;
 mod canary;
 mod committer;
 mod consumer;
+mod control;
 mod dead_letter;
 mod dedup;
 mod delayed_ranges;
 mod dlq_task;
 mod error;
+mod inspector;
 mod member;
 mod membership;
 mod opener;
 mod partition_reader;
+mod probe;
 mod progress;
 mod ranges;
 mod received;
@@ -42,10 +47,10 @@ mod state;
 mod stats;
 mod window;
 
-pub(crate) use self::ranges::Ranges;
 pub use self::{
     builder::GroupBuilder,
     consumer::GroupConsumer,
+    control::{DeliveryAction, DeliveryEvent, DeliverySettings, GroupBreaker},
     dead_letter::DeadLetterPolicy,
     dedup::Dedup,
     error::{GroupError, SettleError},
@@ -55,3 +60,4 @@ pub use self::{
     stats::GroupStats,
     window::Expired,
 };
+pub(crate) use self::{ranges::Ranges, window::inspect_commit};

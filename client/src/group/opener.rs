@@ -68,8 +68,7 @@ impl PartitionOpener {
             match opened {
                 Ok(()) => return,
                 Err(ClientError::Refused(refusal)) if refusal.denies_access() => {
-                    let group = self.member.options.group.clone();
-                    return self.member.fail(super::GroupError::Refused { group, refusal });
+                    return self.member.fail_refused(refusal);
                 }
                 Err(error) => {
                     let (topic, partition) = (&owned.topic, owned.claim.partition);

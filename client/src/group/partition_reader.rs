@@ -11,10 +11,12 @@ use busbar_proto::{
     batch::{BatchError, RecordView},
 };
 use bytes::Bytes;
+use tokio::time::Instant;
 
 use super::{
     assigned_partition::{AssignedPartition, IsolationSlot, Next, PartitionEvents},
     callback::StopCondition,
+    control::{Dispatcher, Gate, Turn},
     dedup::Dedup,
     removed::RemovedRecords,
     window::{Clock, DropCounts, NewRecord, Window},
@@ -101,6 +103,7 @@ impl ReadOptions {
 pub(super) struct PartitionReader {
     pub(super) core: Arc<Core>,
     pub(super) window: Window<BufferedRecord>,
+    pub(super) dispatcher: Dispatcher<Arc<ConsumedRecord>>,
     options: ReadOptions,
     batches: VecDeque<FetchedBatch>,
     cursor: Option<BatchCursor>,
@@ -118,9 +121,15 @@ pub(super) struct PartitionReader {
 
 impl PartitionReader {
     /// The subscription starts at the window's next offset.
-    pub(super) fn new(core: Arc<Core>, window: Window<BufferedRecord>, options: ReadOptions) -> Self {
+    pub(super) fn new(
+        owned: &AssignedPartition,
+        core: Arc<Core>,
+        mut window: Window<BufferedRecord>,
+        options: ReadOptions,
+    ) -> Self {
         Self {
             core,
+            dispatcher: Dispatcher::new(owned.claim.partition, owned.control.clone(), &mut window),
             read_up_to: window.next_offset(),
             window,
             options,
@@ -135,6 +144,7 @@ impl PartitionReader {
 
     /// Queues a fetched batch.
     pub(super) fn put(&mut self, fetched: FetchedBatch) {
+        self.dispatcher.arrived(fetched.from, self.read_up_to, || self.core.cluster.env.now());
         self.batches.push_back(fetched);
     }
 
@@ -156,14 +166,37 @@ impl PartitionReader {
 
     /// Fires the window's timers and returns the number of leases that expired.
     pub(super) fn tick(&mut self, clock: &Clock) -> u64 {
-        let expired = self.window.tick(clock);
+        let expired = self.dispatcher.tick(&mut self.window, clock);
         expired.iter().for_each(|&offset| self.window.replace(offset, BufferedRecord::detach));
         expired.len() as u64
     }
 
     /// Returns the next record for the application.
-    pub(super) fn next(&mut self, owned: &AssignedPartition, clock: &Clock, isolation: &IsolationSlot) -> Next {
+    pub(super) fn next(
+        &mut self,
+        owned: &AssignedPartition,
+        turn: Turn,
+        clock: &Clock,
+        isolation: &IsolationSlot,
+    ) -> Next {
+        match self.dispatcher.gate(&mut self.window, turn, clock) {
+            Gate::Pass => {}
+            Gate::Duplicate(delivery_id, record, event) => return Next::Record(delivery_id, record, vec![event]),
+            Gate::Paused(until) => return Next::Nothing(self.wake_at(clock).into_iter().chain(until).min()),
+            Gate::ProbeDue => return Next::ProbeDue,
+        }
+        // A record that has not failed yet is the better probe.
+        while turn != Turn::Regular && !self.window.is_blocked() && self.window.has_capacity() {
+            match self.read(owned, clock) {
+                None => {}
+                Some(Next::Nothing(_)) => break,
+                Some(news) => return news,
+            }
+        }
         loop {
+            if let Some(until) = self.dispatcher.hold(&self.window, turn, clock, || self.core.cluster.env.random()) {
+                return Next::Nothing(self.wake_at(clock).into_iter().chain([until]).min());
+            }
             let may_isolate = self.window.wants_isolation() && isolation.acquire(owned.assignment_epoch);
             let delivery_id = self.window.deliver(clock, may_isolate);
             if !self.window.has_isolated() {
@@ -172,10 +205,12 @@ impl PartitionReader {
             if let Some(delivery_id) = delivery_id
                 && let Some(buffered) = self.window.record(delivery_id.offset)
             {
-                return Next::Record(delivery_id, buffered.record.clone());
+                let (record, random) = (buffered.record.clone(), || self.core.cluster.env.random());
+                let events = self.dispatcher.delivered(&mut self.window, (delivery_id, &record), turn, clock, random);
+                return Next::Record(delivery_id, record, events);
             }
             if self.window.is_blocked() || !self.window.has_capacity() {
-                return Next::Nothing(self.window.wake_at(clock));
+                return Next::Nothing(self.wake_at(clock));
             }
             if let Some(next) = self.read(owned, clock) {
                 return next;
@@ -211,8 +246,13 @@ impl PartitionReader {
         Some(self.nothing(clock))
     }
 
+    /// When the next lease, backoff or delay ends.
+    pub(super) fn wake_at(&self, clock: &Clock) -> Option<Instant> {
+        self.window.wake_at(clock).into_iter().chain(self.dispatcher.duplicate_lease_end()).min()
+    }
+
     fn nothing(&self, clock: &Clock) -> Next {
-        Next::Nothing(self.window.wake_at(clock).into_iter().chain(self.window.rescan_at(clock)).min())
+        Next::Nothing(self.wake_at(clock).into_iter().chain(self.window.rescan_at(clock)).min())
     }
 
     /// Drops what has been fetched, and reopens the subscription at `offset` after `delay`.

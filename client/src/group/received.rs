@@ -6,9 +6,11 @@ use std::{fmt, ops::Deref, sync::Arc, time::Duration};
 
 use super::{
     assigned_partition::AssignedPartition,
+    control::{DeliveryEvent, DeliverySettings, Settlement, describe},
     error::SettleError,
     member::Member,
-    window::{DeliveryId, FailureOutcome},
+    stats::Counter,
+    window::DeliveryId,
 };
 use crate::{
     consumer::ConsumedRecord,
@@ -40,6 +42,7 @@ pub struct Received {
     member: Arc<Member>,
     owned: Arc<AssignedPartition>,
     delivery_id: DeliveryId,
+    events: Vec<DeliveryEvent>,
     settled: bool,
 }
 
@@ -49,15 +52,27 @@ impl Received {
         member: Arc<Member>,
         owned: Arc<AssignedPartition>,
         delivery_id: DeliveryId,
+        events: Vec<DeliveryEvent>,
     ) -> Self {
         metrics::consumed(record.topic(), Some(&member.options.group));
-        Self { record, member, owned, delivery_id, settled: false }
+        Self { record, member, owned, delivery_id, events, settled: false }
     }
 
     /// The number of this delivery, from 1, as far as it is known. Deliveries by earlier owners of the partition count
-    /// if they failed or crashed their consumer.
+    /// if they failed or crashed their consumer. Those that failed while the breaker was open do not.
     pub fn attempt(&self) -> u32 {
-        self.delivery_id.delivery
+        self.delivery_id.attempt
+    }
+
+    /// What policies and the breaker did to this delivery: delayed, aborted, duplicated or redelivered it, or made it a
+    /// probe. Usually empty.
+    pub fn events(&self) -> &[DeliveryEvent] {
+        &self.events
+    }
+
+    /// The current settings for the record's topic, and the policies that set them.
+    pub fn settings(&self) -> Arc<DeliverySettings> {
+        self.owned.control.settings()
     }
 
     /// The claim under which the member owns the record's partition. The number grows each time the partition changes
@@ -67,18 +82,19 @@ impl Received {
         self.owned.claim.number
     }
 
-    /// [`ConsumedRecord::process`], with the group's name in the span and the metric.
+    /// [`ConsumedRecord::process`], with the group's name in the span and the metric, and the policies of
+    /// [`Self::events`] in the span.
     ///
     /// # Errors
     /// The error of `processing`.
     pub async fn process<T, E: fmt::Display>(&self, processing: impl Future<Output = Result<T, E>>) -> Result<T, E> {
-        spans::process(&self.record, Some(&self.member.options.group), processing).await
+        spans::process(&self.record, Some(&self.member.options.group), describe(&self.events), processing).await
     }
 
     /// [`ConsumedRecord::process_span`], with the group's name.
     #[cfg(feature = "tracing")]
     pub fn process_span(&self) -> tracing::Span {
-        spans::process_span(&self.record, Some(&self.member.options.group))
+        spans::process_span(&self.record, Some(&self.member.options.group), describe(&self.events))
     }
 
     /// Acknowledges the record. Once that is committed, the record is not delivered again. Settling twice does not
@@ -95,12 +111,7 @@ impl Received {
     /// [`SettleError`]: the acknowledgement came too late and has no effect. The record is redelivered.
     pub fn ack(mut self) -> Result<(), SettleError> {
         self.settled = true;
-        let DeliveryId { offset, delivery, .. } = self.delivery_id;
-        self.settling("ack", || {
-            self.member.settle(&self.owned, self.delivery_id, |window, _| window.ack(offset, delivery))
-        })?;
-        self.member.counters.acked.add(1);
-        Ok(())
+        self.settle("ack", Settlement::Ack, &self.member.counters.acked)
     }
 
     /// Reports that processing failed. The record is redelivered after `after`, or with `None` after a backoff that
@@ -122,7 +133,7 @@ impl Received {
         reason: impl Into<Arc<str>>,
     ) -> Result<(), SettleError> {
         self.settled = true;
-        self.nack_inner(after.into(), reason.into()).map(drop)
+        self.nack_inner(after.into(), reason.into())
     }
 
     /// Reports that the record can never be processed. It becomes a dead letter now.
@@ -131,12 +142,7 @@ impl Received {
     /// As [`Self::ack`].
     pub fn reject(mut self, reason: impl Into<Arc<str>>) -> Result<(), SettleError> {
         self.settled = true;
-        let DeliveryId { offset, delivery, .. } = self.delivery_id;
-        let reason = reason.into();
-        let apply = |window: &mut super::window::Window<_>, clock: &_| window.reject(offset, delivery, reason, clock);
-        self.settling("reject", || self.member.settle(&self.owned, self.delivery_id, apply))?;
-        self.member.counters.rejected.add(1);
-        Ok(())
+        self.settle("reject", Settlement::Reject { reason: reason.into() }, &self.member.counters.rejected)
     }
 
     /// Extends the lease to at least `by` from now. While an extended lease lasts, a rebalance waits for the record, up
@@ -155,21 +161,15 @@ impl Received {
         &self.record
     }
 
-    fn settling<T>(
-        &self,
-        operation: &'static str,
-        settle: impl FnOnce() -> Result<T, SettleError>,
-    ) -> Result<T, SettleError> {
-        spans::settling(&self.record, &self.member.options.group, operation, settle)
+    fn settle(&self, operation: &'static str, settlement: Settlement, counter: &Counter) -> Result<(), SettleError> {
+        let settle = || self.member.settle(&self.owned, self.delivery_id, settlement);
+        spans::settling(&self.record, &self.member.options.group, operation, settle)?;
+        counter.add(u64::from(!self.delivery_id.is_duplicate));
+        Ok(())
     }
 
-    fn nack_inner(&self, after: Option<Duration>, reason: Arc<str>) -> Result<FailureOutcome, SettleError> {
-        let DeliveryId { offset, delivery, .. } = self.delivery_id;
-        let apply =
-            |window: &mut super::window::Window<_>, clock: &_| window.nack(offset, delivery, after, reason, clock);
-        let outcome = self.settling("nack", || self.member.settle(&self.owned, self.delivery_id, apply))?;
-        self.member.counters.nacked.add(1);
-        Ok(outcome)
+    fn nack_inner(&self, after: Option<Duration>, reason: Arc<str>) -> Result<(), SettleError> {
+        self.settle("nack", Settlement::Nack { after, reason }, &self.member.counters.nacked)
     }
 }
 

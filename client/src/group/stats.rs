@@ -62,6 +62,17 @@ pub struct GroupStats {
     pub commits_refused: u64,
     /// How often the member joined.
     pub joins: u64,
+    /// How often a breaker paused a topic's deliveries.
+    /// [`GroupConsumer::settings`](crate::GroupConsumer::settings) names the policies behind this and the next four.
+    pub breaker_opened: u64,
+    /// Deliveries that probed an open breaker.
+    pub probes: u64,
+    /// Records delayed by an injected fault.
+    pub fault_delays: u64,
+    /// Deliveries that an injected fault failed before they reached the application.
+    pub fault_aborts: u64,
+    /// Second deliveries by an injected fault. They count in `delivered`, and their settlements count nowhere.
+    pub fault_duplicates: u64,
     /// The total time that partitions delivered nothing between their revocation and their release.
     pub paused: Duration,
     /// The longest time between a partition's revocation and its release.
@@ -109,7 +120,12 @@ counters!(
     lost,
     commits,
     commits_refused,
-    joins
+    joins,
+    breaker_opened,
+    probes,
+    fault_delays,
+    fault_aborts,
+    fault_duplicates
 );
 
 impl Counters {

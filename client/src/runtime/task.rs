@@ -35,6 +35,10 @@ pub(crate) enum Kind {
     GroupOutcomes,
     /// Opens the partitions that were assigned to a group member.
     GroupOpening,
+    /// Applies policies to a group member, or tells its application what they did.
+    GroupPolicies,
+    /// Answers questions about a group member's records.
+    GroupInspector,
     /// Stores a group's dead letters.
     DeadLetterTask,
     /// Reads a requester's replies.

@@ -11,6 +11,7 @@ mod deadlines;
 mod delivery;
 mod fake;
 mod group_chaos;
+mod group_policies;
 mod group_reading;
 mod group_records;
 mod group_renewal;

@@ -156,7 +156,12 @@ fn defaults(section: &str, scope: Scope<'_>) -> Vec<(&'static str, Value)> {
                 json!(format!("{} to {}", Period::from(breaker.open_min), Period::from(breaker.open_max))),
             ),
         ],
-        "redelivery" => vec![("redelivery.max_deliveries", json!(5)), ("redelivery.lease", json!("30s"))],
+        "redelivery" => vec![
+            ("redelivery.max_deliveries", json!(5)),
+            ("redelivery.lease", json!("30s")),
+            ("redelivery.backoff", json!("200ms")),
+            ("redelivery.backoff_max", json!("1m")),
+        ],
         _ => SECTIONS.into_iter().filter(|key| *key == section).map(|key| (key, Value::Null)).collect(),
     }
 }

@@ -8,7 +8,7 @@ use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, Received, Rem
 use busbar_proto::TopicName;
 use serde::Serialize;
 
-use super::{Args, idle::IdleCheck, print, until::Limit};
+use super::{Args, idle::IdleCheck, notices::Notices, print, until::Limit};
 use crate::{
     exec::Exec,
     group::RemovedView,
@@ -17,8 +17,9 @@ use crate::{
     units,
 };
 
-/// The lease of a delivered record, renewed while its command runs.
+/// The lease of a delivered record, renewed while its command runs. A policy's lease is not renewed.
 const LEASE: Duration = Duration::from_secs(30);
+const SETTLE_MARGIN: Duration = Duration::from_secs(1);
 /// How long a rebalance waits for a record that is only being printed.
 const REVOKE_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -35,7 +36,8 @@ pub(super) struct GroupArgs {
     /// The member's version, such as v2; a policy can make it the group's canary
     #[arg(long, value_name = "VERSION", requires = "group")]
     version: Option<String>,
-    /// Deliveries after which a record becomes a dead letter [default: 5 with --exec, otherwise unlimited]
+    /// Deliveries after which a record becomes a dead letter, unless a policy sets them [default: 5 with --exec,
+    /// otherwise unlimited]
     #[arg(long, value_name = "N", requires = "group")]
     max_deliveries: Option<u32>,
     /// The dead-letter topic [default: TOPIC.dlq, created if missing and needed]
@@ -82,6 +84,8 @@ pub(super) async fn run(args: Args, mut signals: ShutdownSignals) -> anyhow::Res
         None => builder,
     };
     let builder = builder.on_removed(move |removed| report_removed(removed, args.output));
+    let notices = Notices::new(args.output);
+    let builder = builder.on_event(move |event| notices.report(event));
     let joining = async {
         let limit = Limit::new(&client, &args).await?;
         anyhow::Ok((limit.apply(args.group.apply(builder)).build().await?, limit))
@@ -174,24 +178,49 @@ fn acknowledge(record: Received, output: OutputArgs) -> anyhow::Result<()> {
 /// Runs the command for a record, settles the delivery, and returns whether it was acknowledged. A command that can't
 /// be started is fatal, because it would fail for every record.
 async fn execute(exec: &Exec, record: Received) -> anyhow::Result<bool> {
-    let status = {
-        let mut run = pin!(exec.run(&record, Some(record.attempt())));
-        loop {
-            // Also at the start, because a rebalance waits only for leases that were renewed. If the renewal fails,
-            // another member has the record. Still wait for the command.
-            let _ = record.extend(LEASE);
-            if let Ok(exited) = tokio::time::timeout(LEASE / 3, &mut run).await {
-                break exited?.status;
-            }
-        }
-    };
-    let settled = match status.success() {
-        true => record.ack(),
-        false => record.nack_because(None, format!("its command ended with {status}")),
+    let failure = run_command(exec, &record).await?;
+    let succeeded = failure.is_none();
+    let settled = match failure {
+        None => record.ack(),
+        Some(reason) => record.nack_because(None, reason),
     };
     if let Err(late) = settled {
         diagnose(format_args!("{late}"));
         return Ok(false);
     }
-    Ok(status.success())
+    Ok(succeeded)
+}
+
+/// Runs the command while the record's lease lasts. Returns why it failed, if it did.
+async fn run_command(exec: &Exec, record: &Received) -> anyhow::Result<Option<String>> {
+    let mut run = pin!(exec.run(record, Some(record.attempt())));
+    let settings = record.settings();
+    let exited = match &settings.lease_policy {
+        Some(policy) => {
+            // The margin lets the command's own result or the reason below settle the record.
+            let _ = record.extend(settings.lease + SETTLE_MARGIN);
+            let Ok(exited) = tokio::time::timeout(settings.lease, run).await else {
+                let lease = humantime::format_duration(settings.lease);
+                let reason = format!("its command was killed when its lease of {lease} ran out ({policy})");
+                diagnose(format_args!(
+                    "notice: {}/{}/{}: {reason}",
+                    record.topic(),
+                    record.partition(),
+                    record.offset()
+                ));
+                return Ok(Some(reason));
+            };
+            exited
+        }
+        None => loop {
+            // Also at the start, because a rebalance waits only for leases that were renewed. If the renewal fails,
+            // another member has the record. Still wait for the command.
+            let _ = record.extend(LEASE);
+            if let Ok(exited) = tokio::time::timeout(LEASE / 3, &mut run).await {
+                break exited;
+            }
+        },
+    };
+    let status = exited?.status;
+    Ok((!status.success()).then(|| format!("its command ended with {status}")))
 }

@@ -4,6 +4,7 @@
 mod consumer;
 mod group;
 mod idle;
+mod notices;
 mod until;
 
 use std::{io, process::ExitCode, time::SystemTime};

@@ -5,6 +5,7 @@ mod admin;
 mod canaries;
 mod convert;
 mod data;
+mod deliveries;
 mod groups;
 mod monitoring;
 mod placement;
@@ -66,6 +67,7 @@ pub(crate) fn serve_clients(
         .add_service(acls::server(broker.clone()))
         .add_service(groups)
         .add_service(canaries::server(broker.clone()))
+        .add_service(deliveries::server(broker.clone()))
         .add_service(admin)
         .add_service(topics)
         .add_service(users::server(broker.clone()))

@@ -8,6 +8,7 @@
 //! | `canaries` | the failure rate of a canary version, its rollback and its state |
 //! | `admin` | list, describe, reset and delete groups, from any node |
 //! | `authorized_admin` | the rights that those calls need |
+//! | `inspection` | passes questions about single records to the members that own them |
 //!
 //! The coordinator's background work is in `controller/group_coordinator.rs`.
 
@@ -15,5 +16,6 @@ pub(crate) mod admin;
 pub(crate) mod authorized_admin;
 pub(crate) mod canaries;
 pub(crate) mod handler;
+pub(crate) mod inspection;
 pub(crate) mod membership;
 mod router;

@@ -52,7 +52,12 @@ pub(crate) fn committing<T, E>(
     commit
 }
 
-pub(crate) fn process<F: Future>(_record: &ConsumedRecord, _group: Option<&str>, processing: F) -> F {
+pub(crate) fn process<F: Future>(
+    _record: &ConsumedRecord,
+    _group: Option<&str>,
+    _policies: Option<String>,
+    processing: F,
+) -> F {
     processing
 }
 

@@ -245,7 +245,7 @@ pub(crate) async fn committing<T, E: Display>(
     committed
 }
 
-pub(crate) fn process_span(record: &ConsumedRecord, group: Option<&str>) -> Span {
+pub(crate) fn process_span(record: &ConsumedRecord, group: Option<&str>, policies: Option<String>) -> Span {
     let topic = record.topic();
     let span = tracing::info_span!(
         target: "busbar_client::process",
@@ -261,6 +261,7 @@ pub(crate) fn process_span(record: &ConsumedRecord, group: Option<&str>) -> Span
         messaging.destination.partition.id = %record.partition(),
         messaging.consumer.group.name = group,
         messaging.message.body.size = int(record.value().len()),
+        messaging.busbar.policy = policies,
         messaging.busbar.offset = int(record.offset()),
         error.type = Empty,
     );
@@ -272,9 +273,10 @@ pub(crate) fn process_span(record: &ConsumedRecord, group: Option<&str>) -> Span
 pub(crate) async fn process<T, E: Display>(
     record: &ConsumedRecord,
     group: Option<&str>,
+    policies: Option<String>,
     processing: impl Future<Output = Result<T, E>>,
 ) -> Result<T, E> {
-    let span = process_span(record, group);
+    let span = process_span(record, group, policies);
     let begun = std::time::Instant::now();
     let processed = processing.instrument(span.clone()).await;
     let kind = processed.as_ref().err().map(|error| {

@@ -11,7 +11,16 @@ use std::time::Duration;
 use busbar_proto::Offset;
 use tokio::time::Instant;
 
-use super::{Clock, DeliveryId, Phase, Version, Window};
+use super::{Clock, DeliveryId, LEASE_EXPIRED, Phase, Version, Window};
+
+/// The record that the next regular delivery gets.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Upcoming {
+    pub(crate) offset: Offset,
+    /// It has not been delivered before.
+    pub(crate) is_first: bool,
+    pub(crate) expires_in: Option<Duration>,
+}
 
 impl<R> Window<R> {
     /// Admits a record that has no earlier duplicate. It then waits for its due time, for `wait` after a failure, or
@@ -69,7 +78,7 @@ impl<R> Window<R> {
             match entry.phase {
                 Phase::Leased { .. } => {
                     expired.push(offset);
-                    self.fail(offset, None, "its lease ran out".into(), clock);
+                    self.fail(offset, None, LEASE_EXPIRED.into(), clock);
                 }
                 Phase::Backoff { .. } => {
                     entry.phase = Phase::Queued;
@@ -83,6 +92,14 @@ impl<R> Window<R> {
             self.admit(offset, Duration::ZERO, clock);
         }
         expired
+    }
+
+    /// The deliveries whose leases [`Self::tick`] would end, by offset and number.
+    pub(crate) fn expired_leases(&self, now: Instant) -> Vec<(Offset, u32)> {
+        let due = self.timers.iter().take_while(|(at, _)| *at <= now);
+        let entries = due.filter_map(|&(_, offset)| Some((offset, self.entries.get(&offset)?)));
+        let leased = entries.filter(|(_, entry)| matches!(entry.phase, Phase::Leased { .. }));
+        leased.map(|(offset, entry)| (offset, entry.deliveries)).collect()
     }
 
     /// Leases the next deliverable record. `may_isolate` says that no other partition of the member has an isolated
@@ -102,11 +119,11 @@ impl<R> Window<R> {
             }
             entry.phase = Phase::Leased { until };
             entry.renewed = false;
-            let delivery = entry.deliveries;
+            let (delivery, attempt) = (entry.deliveries, entry.attempts());
             self.timers.insert((until, offset));
             self.last_delivered_end = self.last_delivered_end.max(offset.advance(1));
             self.recent_deliveries += 1;
-            return Some(DeliveryId { offset, delivery, isolated: isolated.is_some() });
+            return Some(DeliveryId { offset, delivery, attempt, isolated: isolated.is_some(), is_duplicate: false });
         }
     }
 
@@ -142,18 +159,59 @@ impl<R> Window<R> {
     }
 
     fn next_regular(&mut self) -> Option<Offset> {
+        match self.peek_regular()? {
+            (_, true) => self.ready.pop_first(),
+            (_, false) => self.redeliveries.pop_first().map(|(_, offset)| offset),
+        }
+    }
+
+    /// The record that a regular delivery gets now, and whether it is from `ready`.
+    fn peek_regular(&self) -> Option<(Offset, bool)> {
         // A new owner starts with the inherited `delivered_up_to`, which may be below a record that failed earlier.
-        if self
-            .redeliveries
-            .first()
-            .is_some_and(|(since, offset)| *since <= self.durable && *offset < self.delivered_up_to)
-        {
-            return self.redeliveries.pop_first().map(|(_, offset)| offset);
+        let is_allowed =
+            |(since, offset): &&(Version, Offset)| *since <= self.durable && *offset < self.delivered_up_to;
+        let redelivery = self.redeliveries.first().filter(is_allowed).map(|&(_, offset)| (offset, false));
+        if redelivery.is_some() && !self.prefers_first_deliveries {
+            return redelivery;
         }
         let isolating = self.isolated_offset.is_some() || !self.poison_candidates.is_empty();
-        let is_covered = self.ready.first().is_some_and(|offset| *offset < self.delivered_up_to);
         // Records that a rescan took back come first.
-        if is_covered && !isolating && self.taken_back <= self.durable { self.ready.pop_first() } else { None }
+        let is_allowed =
+            |offset: &&Offset| **offset < self.delivered_up_to && !isolating && self.taken_back <= self.durable;
+        self.ready.first().filter(is_allowed).map(|&offset| (offset, true)).or(redelivery)
+    }
+
+    /// The record that [`Self::deliver`] would lease now, unless that is an isolated delivery.
+    pub(crate) fn upcoming(&self, clock: &Clock) -> Option<Upcoming> {
+        let isolated = self.isolated_offset.and_then(|offset| self.entries.get(&offset));
+        if isolated.is_some_and(|entry| matches!(entry.phase, Phase::Announced { at } if at <= self.durable)) {
+            return None;
+        }
+        let (offset, is_first) = self.peek_regular()?;
+        let expires_at = self.entries.get(&offset)?.times.expires_ms.map(|expires_ms| clock.at_shared_ms(expires_ms));
+        Some(Upcoming { offset, is_first, expires_in: expires_at.map(|at| at - clock.now) })
+    }
+
+    /// Sets whether a record that was never delivered goes before one that has failed. Usually it does not.
+    pub(crate) fn prefer_first_deliveries(&mut self, prefers: bool) {
+        self.prefers_first_deliveries = prefers;
+    }
+
+    /// The number of records that are leased, or that wait for nothing but a backoff, a commit or their turn.
+    pub(crate) fn deliverable(&self) -> usize {
+        self.ready.len() + self.redeliveries.len() + self.poison_candidates.len() + self.timers.len()
+    }
+
+    /// Under key order, keeps the later records with a leased record's key waiting even after it is done. Returns the
+    /// key for [`Self::release_key`].
+    pub(crate) fn reserve_key(&mut self, offset: Offset) -> Option<u64> {
+        self.entries.get(&offset)?.key.filter(|&key| self.key_queues.reserve(key, offset))
+    }
+
+    pub(crate) fn release_key(&mut self, key: Option<u64>, offset: Offset) {
+        if let Some(next) = key.and_then(|key| self.key_queues.remove(key, offset)) {
+            self.queue(next);
+        }
     }
 
     /// Turns on [`super::Policy::by_key`], also for records already in the window. `key_of` hashes a record's key.

@@ -36,6 +36,10 @@ pub(super) struct Entry<R> {
     pub(super) id: Option<u64>,
     pub(super) times: Times,
     pub(super) deliveries: u32,
+    /// Those of `deliveries` that failed without counting towards the limit. They are never committed.
+    pub(super) uncounted: u32,
+    /// The record is given up because it has reached the limit.
+    pub(super) exhausted: bool,
     pub(super) first_ms: i64,
     /// Why the last delivery failed, and when.
     pub(super) failure: Option<(Arc<str>, i64)>,
@@ -49,6 +53,11 @@ pub(super) struct Entry<R> {
 }
 
 impl<R> Entry<R> {
+    /// The deliveries that count towards the limit.
+    pub(super) fn attempts(&self) -> u32 {
+        self.deliveries - self.uncounted
+    }
+
     /// Counts a delivery.
     pub(super) fn count(&mut self, clock: &Clock) {
         self.deliveries += 1;
@@ -60,15 +69,15 @@ impl<R> Entry<R> {
     /// Returns the delivery history to commit. A leased delivery that is not isolated is covered by `delivered_up_to`
     /// and counts only once it fails, because a crash could not be attributed to this record.
     pub(super) fn history(&self, now: Instant) -> Option<DeliveryHistory> {
-        let Self { deliveries, first_ms, phase, poison_candidate, .. } = *self;
+        let Self { first_ms, phase, poison_candidate, .. } = *self;
         let (is_out, until) = match phase {
             Phase::Announced { .. } => (true, now),
             Phase::Leased { .. } => (poison_candidate, now),
             Phase::Backoff { until } => (false, until),
             Phase::Duplicate | Phase::Delayed | Phase::Queued | Phase::PendingDlq => (false, now),
         };
-        let uncounted = matches!(phase, Phase::Leased { .. }) && !poison_candidate;
-        let deliveries = deliveries - u32::from(uncounted);
+        let is_covered = matches!(phase, Phase::Leased { .. }) && !poison_candidate;
+        let deliveries = self.attempts() - u32::from(is_covered);
         let wait = until.saturating_duration_since(now).min(WAIT_MAX);
         (deliveries > 0).then_some(DeliveryHistory { deliveries, in_flight: is_out, first_ms, wait })
     }

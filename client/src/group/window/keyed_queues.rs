@@ -1,6 +1,6 @@
 //! FIFO queues of records that must wait for each other because they share a key or an identity. Pure.
 //!
-//! Invariants: a record is in a queue at most once. Empty queues are removed.
+//! Invariants: a record is in a queue at most once, unless its place is reserved. Empty queues are removed.
 
 use std::collections::{HashMap, VecDeque};
 
@@ -16,6 +16,13 @@ impl KeyedQueues {
         let queue = self.0.entry(key).or_default();
         queue.push_back(offset);
         queue.len() == 1
+    }
+
+    /// Gives the first record of a queue a second place, so that it must be removed twice. Returns false if `offset` is
+    /// not the first.
+    pub(super) fn reserve(&mut self, key: u64, offset: Offset) -> bool {
+        let queue = self.0.get_mut(&key).filter(|queue| queue.front() == Some(&offset));
+        queue.map(|queue| queue.push_front(offset)).is_some()
     }
 
     pub(super) fn is_first(&self, key: u64, offset: Offset) -> bool {

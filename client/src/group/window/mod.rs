@@ -35,6 +35,7 @@
 mod commit;
 mod delivery;
 mod entry;
+mod inspection;
 mod keyed_queues;
 mod reading;
 mod seen;
@@ -53,8 +54,10 @@ use tokio::time::Instant;
 
 pub(crate) use self::{
     commit::{Snapshot, Version},
+    delivery::Upcoming,
+    inspection::inspect_commit,
     reading::Truncated,
-    settlement::{DlqEntry, FailureOutcome, Stale},
+    settlement::{DlqEntry, LEASE_EXPIRED, Stale},
 };
 use self::{
     entry::{Entry, Phase},
@@ -75,6 +78,8 @@ const LOOKAHEAD_MAX: u64 = 4096;
 /// The largest clock skew assumed in a maintained cluster. No earlier owner can have delivered a record that is due
 /// further in the future than this.
 const CLOCK_SKEW_MAX_MS: i64 = 60_000;
+/// The shortest lease.
+pub(crate) const LEASE_MIN: Duration = Duration::from_millis(10);
 /// Later than any timeout.
 const FAR: Duration = Duration::from_secs(100 * 365 * 24 * 3600);
 
@@ -158,7 +163,11 @@ pub(crate) struct DeliveryId {
     pub(crate) offset: Offset,
     /// The delivery's number, from 1.
     pub(crate) delivery: u32,
+    /// Its number among the deliveries that count towards the limit.
+    pub(crate) attempt: u32,
     pub(crate) isolated: bool,
+    /// An injected copy of that delivery, which the window does not track.
+    pub(crate) is_duplicate: bool,
 }
 
 #[derive(Debug)]
@@ -181,6 +190,8 @@ pub(crate) struct Window<R> {
     /// Records queued for an isolated delivery.
     poison_candidates: BTreeSet<Offset>,
     isolated_offset: Option<Offset>,
+    /// `ready` is served before `redeliveries`.
+    prefers_first_deliveries: bool,
     /// When leases and redelivery delays end.
     timers: BTreeSet<(Instant, Offset)>,
     /// Records that are not due yet, by due time in milliseconds since the Unix epoch.
@@ -235,6 +246,7 @@ impl<R> Window<R> {
             redeliveries: BTreeSet::new(),
             poison_candidates: BTreeSet::new(),
             isolated_offset: None,
+            prefers_first_deliveries: false,
             timers: BTreeSet::new(),
             delayed: BTreeSet::new(),
             ranges: DelayedRanges::new(delayed),
@@ -257,6 +269,11 @@ impl<R> Window<R> {
             durable: Version::default(),
             delivered_up_to: inherited_up_to,
         }
+    }
+
+    /// The rules, of which the lease, the backoff and the limit on deliveries may change at any time.
+    pub(crate) fn policy_mut(&mut self) -> &mut Policy {
+        &mut self.policy
     }
 
     /// The offset of the next new record.
@@ -340,6 +357,8 @@ impl<R> Window<R> {
             id,
             times,
             deliveries,
+            uncounted: 0,
+            exhausted,
             first_ms,
             failure: exhausted.then(|| (DeliveryHistory::exhausted_reason(in_flight).into(), 0)),
             since: if is_new { Version::default() } else { self.taken_back },

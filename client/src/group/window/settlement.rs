@@ -10,6 +10,9 @@ use tokio::time::Instant;
 
 use super::{BackoffPolicy, Clock, Entry, Expired, NewRecord, Phase, WAIT_MAX, Window};
 
+/// The reason of a delivery that was not settled in time.
+pub(crate) const LEASE_EXPIRED: &str = "its lease ran out";
+
 /// The delivery has ended: its lease expired, and the record was redelivered or given up.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Stale;
@@ -28,6 +31,8 @@ pub(crate) enum FailureOutcome {
 pub(crate) struct DlqEntry<'a, R> {
     pub(crate) record: &'a R,
     pub(crate) deliveries: u32,
+    /// It has reached the limit on deliveries.
+    pub(crate) exhausted: bool,
     pub(crate) reason: Arc<str>,
     /// The time of the first delivery in milliseconds since the Unix epoch; 0 if unknown.
     pub(crate) first_ms: i64,
@@ -61,6 +66,27 @@ impl<R> Window<R> {
     ) -> Result<FailureOutcome, Stale> {
         let Phase::Leased { .. } = self.latest(offset, delivery)? else { return Err(Stale) };
         Ok(self.fail(offset, after, reason, clock))
+    }
+
+    /// Like [`Self::nack`], but the delivery does not count towards the limit, so the record is always redelivered.
+    pub(crate) fn nack_uncounted(
+        &mut self,
+        offset: Offset,
+        delivery: u32,
+        after: Option<Duration>,
+        reason: Arc<str>,
+        clock: &Clock,
+    ) -> Result<(), Stale> {
+        let Phase::Leased { .. } = self.latest(offset, delivery)? else { return Err(Stale) };
+        self.unschedule(offset);
+        self.entries.entry(offset).and_modify(|entry| entry.uncounted += 1);
+        self.back_off(offset, after, reason, clock);
+        Ok(())
+    }
+
+    /// Whether the delivery is the record's latest, and its lease is running.
+    pub(crate) fn is_leased(&self, offset: Offset, delivery: u32) -> bool {
+        matches!(self.latest(offset, delivery), Ok(Phase::Leased { .. }))
     }
 
     /// Makes the record a dead letter without another delivery.
@@ -116,13 +142,19 @@ impl<R> Window<R> {
         clock: &Clock,
     ) -> FailureOutcome {
         self.unschedule(offset);
-        let exhausted = self.entries.get(&offset).is_some_and(|entry| entry.deliveries >= self.policy.deliveries_max);
-        if exhausted {
+        let deliveries_max = self.policy.deliveries_max;
+        if let Some(entry) = self.entries.get_mut(&offset).filter(|entry| entry.attempts() >= deliveries_max) {
+            entry.exhausted = true;
             self.route_to_dlq(offset, reason, clock);
             return FailureOutcome::PendingDlq;
         }
+        FailureOutcome::Redeliver { until: self.back_off(offset, after, reason, clock) }
+    }
+
+    /// Schedules the redelivery of a failed record, and returns its time.
+    fn back_off(&mut self, offset: Offset, after: Option<Duration>, reason: Arc<str>, clock: &Clock) -> Instant {
         let since = self.change();
-        let deliveries = self.entries.get(&offset).map_or(1, |entry| entry.deliveries);
+        let deliveries = self.entries.get(&offset).map_or(1, Entry::attempts);
         let wait = after.unwrap_or_else(|| self.redelivery_delay(deliveries, clock.random)).min(WAIT_MAX);
         let until = clock.now + wait;
         if let Some(entry) = self.entries.get_mut(&offset) {
@@ -132,7 +164,7 @@ impl<R> Window<R> {
             entry.phase = Phase::Backoff { until };
             self.timers.insert((until, offset));
         }
-        FailureOutcome::Redeliver { until }
+        until
     }
 
     /// Returns a random delay in the upper half of a ceiling that doubles with each delivery.
@@ -214,9 +246,7 @@ impl<R> Window<R> {
         self.bytes -= entry.bytes;
         self.newest_ms = self.newest_ms.max(entry.timestamp_ms);
         self.finish_range(offset, offset.advance(1));
-        if let Some(next) = entry.key.and_then(|key| self.key_queues.remove(key, offset)) {
-            self.queue(next);
-        }
+        self.release_key(entry.key, offset);
         Some(entry)
     }
 
@@ -231,7 +261,8 @@ impl<R> Window<R> {
         let (reason, last_ms) = entry.failure.clone()?;
         Some(DlqEntry {
             record: &entry.record,
-            deliveries: entry.deliveries,
+            deliveries: entry.attempts(),
+            exhausted: entry.exhausted,
             reason,
             first_ms: entry.first_ms,
             last_ms,

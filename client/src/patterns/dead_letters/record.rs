@@ -4,6 +4,7 @@
 
 use std::{fmt, ops::Deref};
 
+use busbar_proto::policy::PolicyRef;
 use bytes::Bytes;
 
 use crate::{consumer::ConsumedRecord, record::Record};
@@ -65,6 +66,8 @@ pub struct DeadLetterMetadata {
     /// If the value is a whole batch that could not be decoded: the number of records that its header declares. Such a
     /// dead letter cannot be replayed.
     pub batch_records: Option<u32>,
+    /// The policy that set the limit on deliveries that the record reached.
+    pub policy: Option<PolicyRef>,
 }
 
 impl Deref for DeadLetterRecord {
@@ -95,6 +98,7 @@ impl DeadLetterMetadata {
             last_ms: text("last").and_then(|text| text.parse().ok()),
             left_out_bytes: text("value-bytes").and_then(|text| text.parse().ok()),
             batch_records: text("batch-records").and_then(|text| text.parse().ok()),
+            policy: text("policy").and_then(|name| Some(PolicyRef::new(name, text("policy-version")?.parse().ok()?))),
         })
     }
 
@@ -168,6 +172,9 @@ impl fmt::Display for DeadLetterMetadata {
         write!(f, "offset {offset} of {topic}/{partition}, given up by group {group}")?;
         if let Some(attempts) = attempts {
             write!(f, " after {attempts} {}", if *attempts == 1 { "delivery" } else { "deliveries" })?;
+        }
+        if let Some(policy) = &self.policy {
+            write!(f, " ({policy})")?;
         }
         write!(f, ": {reason}")
     }

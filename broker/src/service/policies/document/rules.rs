@@ -126,6 +126,9 @@ fn check_client_settings(policy: &Policy) -> Checked {
         check_not_empty("redelivery", redelivery)?;
         check_positive("redelivery.max_deliveries", redelivery.max_deliveries)?;
         check_period("redelivery.lease", redelivery.lease, LEASE_MIN, PERIOD_MAX)?;
+        check_period("redelivery.backoff", redelivery.backoff, PERIOD_MIN, PERIOD_MAX)?;
+        let first = redelivery.backoff.map_or(PERIOD_MIN, Period::get);
+        check_period("redelivery.backoff_max", redelivery.backoff_max, first, PERIOD_MAX)?;
     }
     Ok(())
 }

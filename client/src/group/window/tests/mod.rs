@@ -1,11 +1,12 @@
 //! Tests of the window, one rule at a time.
 
+mod control_model;
 mod dedup_model;
 mod model;
 mod spill;
 mod timing;
 
-use super::*;
+use super::{settlement::FailureOutcome, *};
 
 const LEASE: Duration = Duration::from_secs(30);
 

@@ -118,7 +118,7 @@ impl Model {
     fn deliver(&mut self) {
         self.expire();
         let Some(delivery_id) = self.window.deliver(&self.clock, true) else { return };
-        let DeliveryId { offset, delivery, isolated } = delivery_id;
+        let DeliveryId { offset, delivery, isolated, .. } = delivery_id;
         let earlier = self.out.iter().any(|out| out.offset == offset);
         assert!(!earlier, "{offset} is already leased");
         if self.by_key {

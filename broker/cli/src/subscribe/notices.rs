@@ -1,0 +1,53 @@
+//! Tells on stderr what policies do to the deliveries of `busbar sub --group`.
+
+use std::{collections::HashSet, sync::Mutex};
+
+use busbar_client::{DeliveryAction, DeliveryEvent, policy::PolicyRef};
+use serde::Serialize;
+
+use crate::output::{Format, OutputArgs, diagnose};
+
+/// The JSON form of a notice.
+#[derive(Serialize)]
+struct NoticeView<'a> {
+    notice: String,
+    topic: &'a str,
+    action: &'static str,
+    policy: Option<&'a str>,
+    policy_version: Option<u64>,
+}
+
+/// Prints every change and every dead letter. Of the other actions on records, it prints the first of each kind.
+pub(super) struct Notices {
+    output: OutputArgs,
+    /// Since the settings last changed.
+    printed: Mutex<HashSet<(&'static str, Option<PolicyRef>)>>,
+}
+
+impl Notices {
+    pub(super) fn new(output: OutputArgs) -> Self {
+        Self { output, printed: Mutex::default() }
+    }
+
+    pub(super) fn report(&self, event: &DeliveryEvent) {
+        let Ok(mut printed) = self.printed.lock() else { return };
+        let action = event.action.as_str();
+        let notice = match event.action {
+            DeliveryAction::SettingsChanged(_) => {
+                printed.clear();
+                event.to_string()
+            }
+            DeliveryAction::BreakerOpened | DeliveryAction::BreakerClosed | DeliveryAction::DeadLettered => {
+                event.to_string()
+            }
+            _ if printed.insert((action, event.policy.clone())) => format!("{event}; further ones are not shown"),
+            _ => return,
+        };
+        let (policy, policy_version) = event.policy.as_ref().map(|policy| (&*policy.name, policy.version)).unzip();
+        let view = NoticeView { notice, topic: &event.topic, action, policy, policy_version };
+        match serde_json::to_string(&view) {
+            Ok(json) if self.output.format == Format::Json => diagnose(json),
+            _ => diagnose(format_args!("notice: {}", view.notice)),
+        }
+    }
+}

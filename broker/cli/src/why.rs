@@ -1,0 +1,204 @@
+//! `busbar why`: shows what has become of one record in each consumer group.
+
+use std::{fmt::Write, process::ExitCode, time::Duration};
+
+use busbar_client::{DeliveryState, GroupDelivery, RecordPresence, RecordReport};
+use busbar_proto::{GroupName, TopicName};
+use serde::Serialize;
+
+use crate::{output::OutputArgs, server::ServerArgs};
+
+#[derive(clap::Args)]
+pub(crate) struct Args {
+    /// The record, such as orders/3/4711
+    #[arg(value_name = "TOPIC/PARTITION/OFFSET", value_parser = location)]
+    record: Location,
+    /// Only this consumer group [default: all that read the topic]
+    #[arg(long, value_name = "GROUP")]
+    group: Option<GroupName>,
+    /// Where to search for dead letters [default: the topic that the member names, or TOPIC.dlq]
+    #[arg(long, value_name = "TOPIC")]
+    dead_letter: Option<TopicName>,
+    #[command(flatten)]
+    server: ServerArgs,
+    #[command(flatten)]
+    output: OutputArgs,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+struct Location {
+    topic: String,
+    partition: u32,
+    offset: u64,
+}
+
+fn location(text: &str) -> Result<Location, String> {
+    let [topic, partition, offset] = text.split('/').collect::<Vec<_>>()[..] else {
+        return Err("write TOPIC/PARTITION/OFFSET, such as orders/3/4711".to_owned());
+    };
+    Ok(Location {
+        topic: topic.parse::<TopicName>().map_err(|error| error.to_string())?.to_string(),
+        partition: partition.parse().map_err(|_| format!("the partition {partition:?} is no number from 0 on"))?,
+        offset: offset.parse().map_err(|_| format!("the offset {offset:?} is no number from 0 on"))?,
+    })
+}
+
+/// Exits with 1 if the offset does not exist yet.
+pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    let Location { topic, partition, offset } = &args.record;
+    let mut query = args.server.connect().await?.admin().why(topic, *partition, *offset);
+    if let Some(group) = &args.group {
+        query = query.group(group.as_str());
+    }
+    if let Some(topic) = &args.dead_letter {
+        query = query.dead_letter_topic(topic.as_str());
+    }
+    let report = query.run().await?;
+    args.output.print(&RecordView::of(&args.record, &report), |_| text(&args.record, &report))?;
+    Ok(if report.presence == RecordPresence::NoSuchOffset { ExitCode::FAILURE } else { ExitCode::SUCCESS })
+}
+
+#[derive(Serialize)]
+struct RecordView<'a> {
+    #[serde(flatten)]
+    location: &'a Location,
+    record: &'static str,
+    log_start: Option<u64>,
+    high_watermark: Option<u64>,
+    groups: Vec<GroupView<'a>>,
+    unknown: &'a [String],
+}
+
+#[derive(Serialize)]
+struct GroupView<'a> {
+    group: &'a str,
+    state: &'static str,
+    detail: &'a str,
+    live: bool,
+    member_id: Option<u64>,
+    member_name: Option<&'a str>,
+    attempts: Option<u32>,
+    uncounted_attempts: u32,
+    max_deliveries: Option<u32>,
+    last_reason: Option<&'a str>,
+    wait_ms: Option<u128>,
+    policy: Option<&'a str>,
+    policy_version: Option<u64>,
+    dead_letter: Option<DeadLetterView<'a>>,
+    unknown: &'a [String],
+}
+
+#[derive(Serialize)]
+struct DeadLetterView<'a> {
+    topic: &'a str,
+    partition: u32,
+    offset: u64,
+    replayed: bool,
+}
+
+impl<'a> RecordView<'a> {
+    fn of(location: &'a Location, report: &'a RecordReport) -> Self {
+        Self {
+            location,
+            record: report.presence.as_str(),
+            log_start: report.offsets.as_ref().map(|offsets| offsets.start),
+            high_watermark: report.offsets.as_ref().map(|offsets| offsets.end),
+            groups: report.groups.iter().map(GroupView::of).collect(),
+            unknown: &report.unknown,
+        }
+    }
+}
+
+impl<'a> GroupView<'a> {
+    fn of(delivery: &'a GroupDelivery) -> Self {
+        Self {
+            group: &delivery.group,
+            state: delivery.state.as_str(),
+            detail: &delivery.detail,
+            live: delivery.is_live,
+            member_id: delivery.owner.as_ref().map(|owner| owner.member_id),
+            member_name: delivery.owner.as_ref().and_then(|owner| owner.member_name.as_deref()),
+            attempts: delivery.attempts,
+            uncounted_attempts: delivery.uncounted_attempts,
+            max_deliveries: delivery.max_deliveries,
+            last_reason: delivery.last_reason.as_deref(),
+            wait_ms: delivery.wait.map(|wait| wait.as_millis()),
+            policy: delivery.policy.as_ref().map(|policy| &*policy.name),
+            policy_version: delivery.policy.as_ref().map(|policy| policy.version),
+            dead_letter: delivery.dead_letter.as_ref().map(|letter| DeadLetterView {
+                topic: &letter.topic,
+                partition: letter.partition,
+                offset: letter.offset,
+                replayed: letter.replayed,
+            }),
+            unknown: &delivery.unknown,
+        }
+    }
+}
+
+fn text(Location { topic, partition, offset }: &Location, report: &RecordReport) -> String {
+    let offsets = report.offsets.clone().unwrap_or_default();
+    let presence = match report.presence {
+        RecordPresence::Stored => "stored".to_owned(),
+        RecordPresence::NoSuchOffset => format!("no such offset; the next record gets offset {}", offsets.end),
+        RecordPresence::RemovedByRetention => format!("removed by retention; the log starts at {}", offsets.start),
+        RecordPresence::RemovedByCompaction => "removed by compaction".to_owned(),
+        _ => "not known whether it is stored: the partition has no leader".to_owned(),
+    };
+    let mut text = format!("{topic}/{partition}/{offset}: {presence}\n");
+    for note in &report.unknown {
+        let _ = writeln!(text, "note: {note}");
+    }
+    if report.groups.is_empty() && report.presence != RecordPresence::NoSuchOffset {
+        let _ = writeln!(text, "no consumer group that you may see reads {topic}");
+    }
+    for delivery in &report.groups {
+        let state = delivery.state.as_str().replace('_', " ");
+        let _ = writeln!(text, "\ngroup {}: {state}: {}", delivery.group, delivery.detail);
+        for (name, value) in details(delivery) {
+            let _ = writeln!(text, "  {name:<12} {}", printable(&value));
+        }
+    }
+    text
+}
+
+fn details(delivery: &GroupDelivery) -> impl Iterator<Item = (&'static str, String)> {
+    let attempts = delivery.attempts.map(|attempts| {
+        let limit = delivery.max_deliveries.map(|limit| format!(" of {limit}")).unwrap_or_default();
+        match delivery.uncounted_attempts {
+            0 => format!("{attempts}{limit}"),
+            more => format!("{attempts}{limit}, and {more} while the breaker was open"),
+        }
+    });
+    let wait = delivery.wait.map(|wait| match wait.as_secs() {
+        0..10 => humantime::format_duration(wait).to_string(),
+        seconds => humantime::format_duration(Duration::from_secs(seconds)).to_string(),
+    });
+    let lines = [
+        ("owner", delivery.owner.as_ref().map(ToString::to_string)),
+        (if delivery.state == DeliveryState::InFlight { "lease left" } else { "waits for" }, wait),
+        ("attempts", attempts),
+        ("last reason", delivery.last_reason.clone()),
+        ("policy", delivery.policy.as_ref().map(|policy| format!("{} version {}", policy.name, policy.version))),
+    ];
+    let notes = delivery.unknown.iter().map(|note| ("note", note.clone()));
+    lines.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(notes)
+}
+
+/// A reason comes from an application, and must not control the terminal.
+fn printable(text: &str) -> String {
+    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_location_has_three_valid_parts() {
+        assert_eq!(location("a.b/3/47"), Ok(Location { topic: "a.b".to_owned(), partition: 3, offset: 47 }));
+        for text in ["", "a", "a/3", "a/3/4/5", "/3/4", "a b/3/4", "a/-1/4", "a/3/x", "a/4294967296/4"] {
+            assert!(location(text).is_err(), "{text:?}");
+        }
+    }
+}

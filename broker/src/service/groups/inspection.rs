@@ -1,0 +1,253 @@
+//! Passes questions about single records to the group members that own them, and their answers back. It runs on the
+//! leader of the group's shard, in memory only.
+//!
+//! Invariants: a question exists only while its caller waits, and a member's entry only while its call is open. Only the
+//! instance that owns the partition can answer.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use busbar_machine::{catalog::Access, group::PartitionKey};
+use busbar_proto::{
+    GroupName, MemberId, Offset, PartitionId, Reason, Refusal, TopicName,
+    ops::{InspectionAnswer, InspectionQuestion, RecordInspection},
+};
+use bytes::Bytes;
+use parking_lot::Mutex;
+use tokio::sync::{Notify, oneshot};
+
+use super::router::ShardRouter;
+use crate::{
+    cluster::LocalNode,
+    service::{RequestContext, authorization::Authorizer},
+};
+
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
+/// The limits on open questions: for one member, and on the node.
+const MEMBER_QUESTIONS_MAX: usize = 16;
+const QUESTIONS_MAX: usize = 1024;
+const TEXT_BYTES_MAX: usize = 1 << 10;
+
+type MemberKey = (GroupName, MemberId);
+
+/// A question about a record in a group.
+pub(crate) struct InspectRecord {
+    pub(crate) group: GroupName,
+    pub(crate) topic: TopicName,
+    pub(crate) partition: PartitionId,
+    pub(crate) offset: Offset,
+}
+
+/// A member's answers, and its request for more questions.
+pub(crate) struct PollInspections {
+    pub(crate) group: GroupName,
+    pub(crate) member: MemberId,
+    pub(crate) instance: Bytes,
+    pub(crate) answers: Vec<InspectionAnswer>,
+}
+
+struct OpenQuestion {
+    member: MemberKey,
+    /// `None` once the member has got it.
+    unsent: Option<InspectionQuestion>,
+    answer: oneshot::Sender<Option<RecordInspection>>,
+}
+
+#[derive(Default)]
+struct Exchange {
+    last_id: u64,
+    questions: BTreeMap<u64, OpenQuestion>,
+    polls: BTreeMap<MemberKey, Arc<Notify>>,
+}
+
+/// Cleans up when a call ends or is cancelled.
+struct OnDrop<F: FnMut()>(F);
+
+impl<F: FnMut()> Drop for OnDrop<F> {
+    fn drop(&mut self) {
+        (self.0)();
+    }
+}
+
+/// Serves `busbar why`.
+pub(crate) struct InspectionHandler {
+    router: ShardRouter,
+    authorizer: Arc<Authorizer>,
+    exchange: Mutex<Exchange>,
+}
+
+impl InspectionHandler {
+    pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
+        Self { router: ShardRouter::new(node), authorizer, exchange: Mutex::default() }
+    }
+
+    /// Returns the partition's owner, and its answer if that came in time.
+    pub(crate) async fn inspect(
+        &self,
+        context: &RequestContext,
+        request: InspectRecord,
+    ) -> Result<Option<(MemberId, Option<RecordInspection>)>, Refusal> {
+        self.authorizer.require(context, Access::Group(request.group.as_str())).await?;
+        self.authorizer.require(context, Access::DescribeTopic(request.topic.as_str())).await?;
+        let Some((key, member)) = self.owner(&request)? else { return Ok(None) };
+        let (id, answer) = self.exchange.lock().ask((request.group, member), key, request.offset)?;
+        let _remove = OnDrop(|| drop(self.exchange.lock().questions.remove(&id)));
+        let mut inspection = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.ok().and_then(Result::ok).flatten();
+        if let Some(inspection) = &mut inspection {
+            // A reason often quotes the record.
+            if !self.authorizer.allows(context, Access::Subscribe(request.topic.as_str())) {
+                inspection.last_reason.clear();
+            }
+            let is_hidden =
+                |name: &mut String| !name.is_empty() && !self.authorizer.allows(context, Access::DescribeTopic(name));
+            inspection.dead_letter_topic.take_if(is_hidden);
+        }
+        Ok(Some((member, inspection)))
+    }
+
+    fn owner(&self, request: &InspectRecord) -> Result<Option<(PartitionKey, MemberId)>, Refusal> {
+        let InspectRecord { group: name, topic, partition, .. } = request;
+        let shard = self.router.led_shard(name)?;
+        let machine = shard.read();
+        let unknown = || Refusal::new(Reason::UnknownGroup, format!("there is no consumer group '{name}'"));
+        let is_wanted = |key: &PartitionKey| {
+            key.partition == *partition && machine.topics().get(&key.topic).is_some_and(|known| known.name == *topic)
+        };
+        let found = machine.group(name).ok_or_else(unknown)?.partitions().iter().find(|(key, _)| is_wanted(key));
+        Ok(found.and_then(|(key, position)| Some((*key, position.holder?))))
+    }
+
+    /// Takes a member's answers, and returns its next questions; none if there were none for a while.
+    pub(crate) async fn poll(
+        &self,
+        context: &RequestContext,
+        request: PollInspections,
+    ) -> Result<Vec<InspectionQuestion>, Refusal> {
+        self.authorizer.require(context, Access::Group(request.group.as_str())).await?;
+        check(&request.answers)?;
+        self.require_member(&request)?;
+        let (member, asked) = ((request.group, request.member), Arc::new(Notify::new()));
+        self.exchange.lock().start_poll(&member, request.answers, &asked);
+        let _remove = OnDrop(|| self.exchange.lock().end_poll(&member, &asked));
+        let rights = [Access::Group(member.0.as_str())];
+        tokio::select! {
+            biased;
+            refusal = self.authorizer.revoked(context, &rights) => return Err(refusal),
+            _ = tokio::time::timeout(POLL_TIMEOUT, asked.notified()) => {}
+        }
+        Ok(self.exchange.lock().take_unsent(&member, &asked))
+    }
+
+    fn require_member(&self, request: &PollInspections) -> Result<(), Refusal> {
+        let PollInspections { group, member, instance, .. } = request;
+        let shard = self.router.led_shard(group)?;
+        let machine = shard.read();
+        match machine.group(group).and_then(|group| group.members().get(member)) {
+            Some(known) if known.instance == *instance => Ok(()),
+            _ => Err(Refusal::new(Reason::UnknownMember, format!("group '{group}' has no such member {member}"))),
+        }
+    }
+}
+
+fn check(answers: &[InspectionAnswer]) -> Result<(), Refusal> {
+    let is_short = |inspection: &RecordInspection| {
+        let texts = [&inspection.last_reason, &inspection.policy].into_iter().chain(&inspection.dead_letter_topic);
+        texts.map(String::len).max() <= Some(TEXT_BYTES_MAX)
+    };
+    if answers.len() <= MEMBER_QUESTIONS_MAX
+        && answers.iter().filter_map(|answer| answer.inspection.as_ref()).all(is_short)
+    {
+        return Ok(());
+    }
+    let message =
+        format!("a call takes up to {MEMBER_QUESTIONS_MAX} answers, with texts of up to {TEXT_BYTES_MAX} bytes");
+    Err(Refusal::new(Reason::InvalidArgument, message))
+}
+
+impl Exchange {
+    fn ask(
+        &mut self,
+        member: MemberKey,
+        key: PartitionKey,
+        offset: Offset,
+    ) -> Result<(u64, oneshot::Receiver<Option<RecordInspection>>), Refusal> {
+        let of_member = self.questions.values().filter(|question| question.member == member).count();
+        if of_member >= MEMBER_QUESTIONS_MAX || self.questions.len() >= QUESTIONS_MAX {
+            let message = "too many questions about records wait for an answer: retry";
+            return Err(Refusal::new(Reason::Overloaded, message).retry_after(ANSWER_TIMEOUT));
+        }
+        self.last_id += 1;
+        let mut question = InspectionQuestion::default();
+        (question.id, question.topic_id) = (self.last_id, Bytes::copy_from_slice(key.topic.as_bytes()));
+        (question.partition, question.offset) = (key.partition.get(), offset.get());
+        if let Some(poll) = self.polls.get(&member) {
+            poll.notify_one();
+        }
+        let (answer, receiver) = oneshot::channel();
+        self.questions.insert(self.last_id, OpenQuestion { member, unsent: Some(question), answer });
+        Ok((self.last_id, receiver))
+    }
+
+    fn start_poll(&mut self, member: &MemberKey, answers: Vec<InspectionAnswer>, asked: &Arc<Notify>) {
+        for answer in answers {
+            let is_own = self.questions.get(&answer.id).is_some_and(|question| question.member == *member);
+            if let Some(question) = is_own.then(|| self.questions.remove(&answer.id)).flatten() {
+                // The caller may have gone.
+                let _ = question.answer.send(answer.inspection);
+            }
+        }
+        if self.questions.values().any(|question| question.member == *member && question.unsent.is_some()) {
+            asked.notify_one();
+        }
+        if let Some(replaced) = self.polls.insert(member.clone(), asked.clone()) {
+            replaced.notify_one();
+        }
+    }
+
+    fn is_current(&self, member: &MemberKey, asked: &Arc<Notify>) -> bool {
+        self.polls.get(member).is_some_and(|current| Arc::ptr_eq(current, asked))
+    }
+
+    /// A call that a newer one has replaced gets nothing, because the member may no longer listen to it.
+    fn take_unsent(&mut self, member: &MemberKey, asked: &Arc<Notify>) -> Vec<InspectionQuestion> {
+        let is_current = self.is_current(member, asked);
+        let own = self.questions.values_mut().filter(|question| is_current && question.member == *member);
+        own.filter_map(|question| question.unsent.take()).collect()
+    }
+
+    fn end_poll(&mut self, member: &MemberKey, asked: &Arc<Notify>) {
+        if self.is_current(member, asked) {
+            self.polls.remove(member);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use busbar_proto::TopicId;
+
+    use super::*;
+
+    #[test]
+    fn questions_are_bounded_and_only_their_member_answers_them() {
+        let member = |id| ("g".parse().expect("a name"), MemberId::new(id));
+        let key = PartitionKey { topic: TopicId::from_bytes([1; 16]), partition: PartitionId::new(0) };
+        let mut exchange = Exchange::default();
+        let mut ask = |id| exchange.ask(member(id), key, Offset::new(7));
+        let (id, mut answered) = ask(1).expect("there is space");
+        assert_eq!((0..99).filter(|_| ask(1).is_ok()).count(), MEMBER_QUESTIONS_MAX - 1);
+        assert_eq!((2..9999).filter(|&id| ask(id).is_ok()).count(), QUESTIONS_MAX - MEMBER_QUESTIONS_MAX);
+
+        let mut answer = InspectionAnswer::default();
+        (answer.id, answer.inspection) = (id, Some(RecordInspection::default()));
+        let [other, replaced, current] = [(); 3].map(|()| Arc::new(Notify::new()));
+        exchange.start_poll(&member(2), vec![answer.clone()], &other);
+        assert!(answered.try_recv().is_err());
+        exchange.start_poll(&member(1), vec![answer], &replaced);
+        assert!(answered.try_recv().is_ok_and(|inspection| inspection.is_some()));
+        exchange.start_poll(&member(1), Vec::new(), &current);
+        assert!(exchange.take_unsent(&member(1), &replaced).is_empty());
+        exchange.end_poll(&member(1), &replaced);
+        assert_eq!(exchange.take_unsent(&member(1), &current).len(), MEMBER_QUESTIONS_MAX - 1);
+    }
+}

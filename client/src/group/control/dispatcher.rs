@@ -1,0 +1,307 @@
+//! Applies a topic's settings, breaker and faults to the window of one partition. The caller supplies time and
+//! randomness, and holds the partition's lock.
+//!
+//! A delivery takes three steps: [`Dispatcher::gate`], [`Dispatcher::hold`], and after the window's own delivery
+//! [`Dispatcher::delivered`].
+//!
+//! Invariants: without a breaker and a fault, no step takes a lock or allocates. Every probe ends: by a settlement, by
+//! its lease, or with its partition.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{
+    Offset, PartitionId,
+    ops::{RecordInspection, RecordStage},
+};
+use tokio::time::Instant;
+
+use super::{
+    breaker::Admission,
+    events::{DeliveryAction, DeliveryEvent},
+    faults::{self, Decision, Faults},
+    settings::DeliverySettings,
+    topic::TopicControl,
+};
+use crate::group::{
+    state::WAIT_MAX,
+    window::{Clock, DeliveryId, LEASE_EXPIRED, Stale, Window},
+};
+
+/// Why a partition is asked for a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(in crate::group) enum Turn {
+    Regular,
+    /// For the breaker's probe. `has_alternative` says that another partition has a record that a probe could get.
+    Probe {
+        has_alternative: bool,
+    },
+}
+
+/// Whether the window may deliver.
+#[derive(Debug)]
+pub(in crate::group) enum Gate<C> {
+    Pass,
+    /// This duplicate comes first.
+    Duplicate(DeliveryId, C, DeliveryEvent),
+    /// The breaker is open until this time, or until its probe ends.
+    Paused(Option<Instant>),
+    /// The caller must choose the partition for a probe.
+    ProbeDue,
+}
+
+/// How the application ends a delivery.
+#[derive(Debug)]
+pub(in crate::group) enum Settlement {
+    Ack,
+    Nack { after: Option<Duration>, reason: Arc<str> },
+    Reject { reason: Arc<str> },
+}
+
+/// `C` is a record as the application gets it.
+#[derive(Debug)]
+pub(in crate::group) struct Dispatcher<C> {
+    partition: PartitionId,
+    control: Arc<TopicControl>,
+    settings: Arc<DeliverySettings>,
+    faults: Faults<C>,
+    /// What the faults did to the record that they hold back: at most one event of each action.
+    held_events: Vec<DeliveryEvent>,
+}
+
+impl<C> Drop for Dispatcher<C> {
+    fn drop(&mut self) {
+        self.control.cancel_probe(|(partition, _)| partition == self.partition);
+    }
+}
+
+impl<C> Dispatcher<C> {
+    pub(in crate::group) fn new<R>(partition: PartitionId, control: Arc<TopicControl>, window: &mut Window<R>) -> Self {
+        let settings = control.settings();
+        settings.apply_to(window.policy_mut());
+        Self { partition, control, settings, faults: Faults::new(), held_events: Vec::new() }
+    }
+
+    /// Adopts the topic's current settings. Running leases and backoffs keep their ends.
+    pub(in crate::group) fn refresh<R>(&mut self, window: &mut Window<R>) {
+        let former = std::mem::replace(&mut self.settings, self.control.settings());
+        self.settings.apply_to(window.policy_mut());
+        if former.fault_policy != self.settings.fault_policy {
+            self.faults.clear();
+        }
+    }
+
+    /// Notes the arrival of a batch. The records below `read_up_to` have left their batches.
+    pub(in crate::group) fn arrived(&mut self, from: Offset, read_up_to: Offset, now: impl FnOnce() -> Instant) {
+        if self.settings.fault_policy.is_some() {
+            self.faults.arrived(from, read_up_to, now());
+        }
+    }
+
+    /// Fires the timers that are due. Returns the records whose lease expired.
+    pub(in crate::group) fn tick<R>(&mut self, window: &mut Window<R>, clock: &Clock) -> Vec<Offset> {
+        if self.faults.has_duplicates() {
+            self.faults.end_leases(window, |_, until| until <= clock.now);
+        }
+        if self.settings.breaker.is_none() && self.settings.lease_policy.is_none() {
+            return window.tick(clock);
+        }
+        let mut expired = Vec::new();
+        for (offset, delivery) in window.expired_leases(clock.now) {
+            let reason = match &self.settings.lease_policy {
+                Some(policy) => format!("{LEASE_EXPIRED} ({policy})").into(),
+                None => LEASE_EXPIRED.into(),
+            };
+            expired.extend(self.fail(window, offset, delivery, None, reason, clock).ok().map(|()| offset));
+        }
+        expired.extend(window.tick(clock));
+        expired
+    }
+
+    pub(in crate::group) fn gate<R>(&mut self, window: &mut Window<R>, turn: Turn, clock: &Clock) -> Gate<C> {
+        window.prefer_first_deliveries(turn != Turn::Regular);
+        let admission = self.settings.breaker.map_or(Admission::All, |_| self.control.admission(clock.now));
+        if admission != Admission::All {
+            // Their reserved keys could leave no record for a probe.
+            self.faults.drop_duplicates(window);
+        }
+        match (admission, turn) {
+            (Admission::All, Turn::Regular) if self.faults.has_duplicates() => self.next_duplicate(window, clock),
+            (Admission::All, Turn::Regular) | (Admission::Probe, Turn::Probe { .. }) => Gate::Pass,
+            (Admission::Probe, Turn::Regular) => Gate::ProbeDue,
+            // The breaker has just closed, so the caller must ask again.
+            (Admission::All, Turn::Probe { .. }) => Gate::Paused(Some(clock.now)),
+            (Admission::Nothing(until), _) => Gate::Paused(until),
+        }
+    }
+
+    fn next_duplicate<R>(&mut self, window: &Window<R>, clock: &Clock) -> Gate<C> {
+        let Some(duplicate) = self.faults.next_duplicate(window, clock.now + self.settings.lease) else {
+            return Gate::Pass;
+        };
+        let record = Some((self.partition, duplicate.id.offset));
+        let event = self.control.report(record, DeliveryAction::FaultDuplicate, Some(&duplicate.policy));
+        Gate::Duplicate(duplicate.id, duplicate.record, event)
+    }
+
+    /// Injects delays and aborts. Returns when to ask again if the window must not deliver now.
+    pub(in crate::group) fn hold<R>(
+        &mut self,
+        window: &Window<R>,
+        turn: Turn,
+        clock: &Clock,
+        random: impl Fn() -> u64,
+    ) -> Option<Instant> {
+        let active = self.settings.fault_policy.as_deref()?;
+        let fault = faults::in_force(active, clock.shared_ms)?;
+        let next = window.upcoming(clock)?;
+        let record = (self.partition, next.offset);
+        loop {
+            let action = match self.faults.decide(fault, next, clock.now, &random) {
+                Decision::Deliver => return None,
+                Decision::Wait(until) => {
+                    return Some(until.min(clock.now + faults::time_left(active, clock.shared_ms)));
+                }
+                Decision::Delay => DeliveryAction::FaultDelay,
+                Decision::Abort => DeliveryAction::FaultAbort,
+            };
+            let event = self.control.report(Some(record), action, Some(&active.id));
+            if event.action == DeliveryAction::FaultAbort {
+                if turn != Turn::Regular {
+                    self.control.start_probe(record, false);
+                }
+                self.control.failed(record, clock.now);
+            }
+            self.held_events.retain(|held| held.record == event.record && held.action != event.action);
+            self.held_events.push(event);
+        }
+    }
+
+    /// Notes a delivery of the window, and returns what policies and the breaker did to it.
+    pub(in crate::group) fn delivered<R>(
+        &mut self,
+        window: &mut Window<R>,
+        (id, record): (DeliveryId, &C),
+        turn: Turn,
+        clock: &Clock,
+        random: impl Fn() -> u64,
+    ) -> Vec<DeliveryEvent>
+    where
+        C: Clone,
+    {
+        let (mut events, position) = (Vec::new(), (self.partition, id.offset));
+        if let Some(active) = self.settings.fault_policy.as_deref() {
+            self.faults.delivered(id.offset);
+            let is_own = |event: &mut DeliveryEvent| event.record.is_some_and(|(_, offset)| offset == id.offset.get());
+            events.extend(self.held_events.extract_if(.., is_own));
+            let may_repeat = id.delivery == 1 && !id.isolated && turn == Turn::Regular;
+            if may_repeat
+                && faults::in_force(active, clock.shared_ms).is_some_and(|fault| fault.draw_duplicate(random()))
+            {
+                self.faults.duplicate(window, id, record.clone(), active.id.clone());
+            }
+        }
+        if let Turn::Probe { has_alternative } = turn {
+            self.control.start_probe(position, !has_alternative && window.deliverable() <= 1);
+            events.push(self.control.report(
+                Some(position),
+                DeliveryAction::Probe,
+                self.settings.breaker_policy.as_ref(),
+            ));
+        }
+        if id.delivery > 1
+            && let Some(policy) = self.settings.redelivery_policy()
+        {
+            events.push(self.control.report(Some(position), DeliveryAction::Redelivered, Some(policy)));
+        }
+        events
+    }
+
+    pub(in crate::group) fn settle<R>(
+        &mut self,
+        window: &mut Window<R>,
+        id: DeliveryId,
+        settlement: Settlement,
+        clock: &Clock,
+    ) -> Result<(), Stale> {
+        let DeliveryId { offset, delivery, .. } = id;
+        match settlement {
+            _ if id.is_duplicate => self.faults.end_leases(window, |leased, _| leased == offset),
+            Settlement::Ack => {
+                window.ack(offset, delivery)?;
+                if self.settings.breaker.is_some() {
+                    self.control.succeeded((self.partition, offset));
+                }
+            }
+            Settlement::Nack { after, reason } => self.fail(window, offset, delivery, after, reason, clock)?,
+            // A rejection is about the record, and says nothing about the handlers.
+            Settlement::Reject { reason } => {
+                window.reject(offset, delivery, reason, clock)?;
+                self.control.cancel_probe(|probe| probe == (self.partition, offset));
+            }
+        }
+        Ok(())
+    }
+
+    fn fail<R>(
+        &self,
+        window: &mut Window<R>,
+        offset: Offset,
+        delivery: u32,
+        after: Option<Duration>,
+        reason: Arc<str>,
+        clock: &Clock,
+    ) -> Result<(), Stale> {
+        if self.settings.breaker.is_some()
+            && window.is_leased(offset, delivery)
+            && !self.control.failed((self.partition, offset), clock.now)
+        {
+            return window.nack_uncounted(offset, delivery, after, reason, clock);
+        }
+        window.nack(offset, delivery, after, reason, clock).map(drop)
+    }
+
+    /// Extends a lease to at least `by` from now.
+    pub(in crate::group) fn extend<R>(
+        &mut self,
+        window: &mut Window<R>,
+        id: DeliveryId,
+        by: Duration,
+        now: Instant,
+    ) -> Result<(), Stale> {
+        if id.is_duplicate {
+            self.faults.extend_lease(id.offset, now + by.min(WAIT_MAX));
+            return Ok(());
+        }
+        window.extend(id.offset, id.delivery, by, now)
+    }
+
+    /// When the first lease of a duplicate ends; `None` if the application holds none.
+    pub(in crate::group) fn duplicate_lease_end(&self) -> Option<Instant> {
+        self.faults.lease_end()
+    }
+
+    /// The state of a record, with what the breaker and the faults do to it.
+    pub(in crate::group) fn inspect<R>(&self, window: &Window<R>, offset: Offset, clock: &Clock) -> RecordInspection {
+        let mut inspection = window.inspect(offset, clock);
+        let mut policy = self.settings.max_deliveries_policy.as_ref();
+        let left = |until: Instant| until.saturating_duration_since(clock.now).as_millis() as u64;
+        if matches!(inspection.stage(), RecordStage::Unread | RecordStage::Queued) {
+            let admission = self.control.admission(clock.now);
+            let held = self.faults.held().filter(|&(held, until)| held <= offset && clock.now < until);
+            if admission != Admission::All {
+                inspection.set_stage(RecordStage::BreakerOpen);
+                inspection.wait_ms = if let Admission::Nothing(Some(until)) = admission { left(until) } else { 0 };
+                policy = self.settings.breaker_policy.as_ref();
+            } else if let Some((_, until)) = held {
+                inspection.set_stage(RecordStage::Fault);
+                inspection.wait_ms = left(until);
+                policy = self.settings.fault_policy.as_ref().map(|active| &active.id);
+            }
+        }
+        if let Some(policy) = policy {
+            (inspection.policy, inspection.policy_version) = (policy.name.to_string(), policy.version);
+        }
+        inspection.max_deliveries = self.settings.max_deliveries;
+        inspection
+    }
+}

@@ -1,0 +1,69 @@
+//! Keeps the settings of a member's topics in line with the cluster's policies and the expiry of their faults.
+
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
+
+use parking_lot::Mutex;
+
+use super::{events::EventLog, faults, settings::DeliverySettings, topic::TopicControl};
+use crate::group::member::Member;
+
+/// How often the expiry of a fault is checked at least, because the estimate of the brokers' clock may change.
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The controls of a member's topics.
+#[derive(Debug)]
+pub(in crate::group) struct Controls {
+    pub(in crate::group) events: Arc<EventLog>,
+    code: DeliverySettings,
+    topics: Mutex<BTreeMap<String, Arc<TopicControl>>>,
+}
+
+impl Controls {
+    pub(in crate::group) fn new(code: DeliverySettings, events: EventLog) -> Self {
+        Self { events: Arc::new(events), code, topics: Mutex::default() }
+    }
+
+    /// The control of a topic, if the member reads it.
+    pub(in crate::group) fn get(&self, topic: &str) -> Option<Arc<TopicControl>> {
+        self.topics.lock().get(topic).cloned()
+    }
+
+    pub(in crate::group) fn get_or_add(&self, topic: &str) -> Arc<TopicControl> {
+        let new = || Arc::new(TopicControl::new(topic.into(), self.code.clone(), self.events.clone()));
+        self.topics.lock().entry(topic.to_owned()).or_insert_with(new).clone()
+    }
+
+    /// Applies the current policies. Returns when that must be repeated, because a fault is in force.
+    pub(in crate::group) fn update(member: &Member) -> Option<Duration> {
+        let policies = member.cluster.policies.watch().borrow().clone();
+        let now_ms = member.clock().shared_ms;
+        let (mut changed, mut repeat_after) = (false, None);
+        for topic in &member.options.topics {
+            let scope = policies.scope(topic, Some(&member.options.group));
+            let has_dlq = member.dlq.producer(topic).is_some();
+            let settings = member.controls.code.under(&policies.set, scope, has_dlq, now_ms);
+            let left = settings.fault_policy.as_deref().map(|active| faults::time_left(active, now_ms));
+            repeat_after = repeat_after.into_iter().chain(left).min();
+            changed |= member.controls.get_or_add(topic).replace(settings);
+        }
+        if changed {
+            member.partitions().iter().for_each(|owned| owned.refresh_settings());
+            member.inbox.wake();
+        }
+        repeat_after.map(|left| left.min(EXPIRY_CHECK_INTERVAL))
+    }
+
+    /// Applies each change until the member stops.
+    pub(in crate::group) async fn follow(member: Arc<Member>) {
+        let mut policies = member.cluster.policies.watch();
+        loop {
+            policies.mark_unchanged();
+            let repeat_after = Self::update(&member);
+            tokio::select! {
+                // Fails only when the cluster is dropped, and `member` holds it.
+                _ = policies.changed() => {}
+                () = tokio::time::sleep(repeat_after.unwrap_or_default()), if repeat_after.is_some() => {}
+            }
+        }
+    }
+}

@@ -1,0 +1,114 @@
+//! The settings and the breaker that the partitions of one topic share within a member.
+//!
+//! Invariant: no other lock of the member is taken under this one, so a locked partition may call in.
+
+use std::sync::Arc;
+
+use busbar_proto::{Offset, PartitionId, policy::PolicyRef};
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use super::{
+    breaker::{Admission, Breaker, RecordId},
+    events::{DeliveryAction, DeliveryEvent, EventLog},
+    settings::DeliverySettings,
+};
+use crate::resilience::breaker::BreakerState;
+
+#[derive(Debug)]
+struct Inner {
+    settings: Arc<DeliverySettings>,
+    /// Closed while the settings have no breaker.
+    breaker: Breaker,
+}
+
+#[derive(Debug)]
+pub(in crate::group) struct TopicControl {
+    topic: Arc<str>,
+    events: Arc<EventLog>,
+    inner: Mutex<Inner>,
+}
+
+impl TopicControl {
+    pub(in crate::group) fn new(topic: Arc<str>, settings: DeliverySettings, events: Arc<EventLog>) -> Self {
+        Self { topic, events, inner: Mutex::new(Inner { settings: Arc::new(settings), breaker: Breaker::default() }) }
+    }
+
+    pub(in crate::group) fn settings(&self) -> Arc<DeliverySettings> {
+        self.inner.lock().settings.clone()
+    }
+
+    /// Replaces the settings, and returns whether they differ. The partitions must then be refreshed.
+    pub(in crate::group) fn replace(&self, settings: DeliverySettings) -> bool {
+        let settings = Arc::new(settings);
+        let mut inner = self.inner.lock();
+        if inner.settings == settings {
+            return false;
+        }
+        let former = std::mem::replace(&mut inner.settings, settings.clone());
+        let closed = settings.breaker.is_none() && inner.breaker.reset();
+        drop(inner);
+        self.report(None, DeliveryAction::SettingsChanged(settings), None);
+        if closed {
+            self.report(None, DeliveryAction::BreakerClosed, former.breaker_policy.as_ref());
+        }
+        true
+    }
+
+    /// `None` without a breaker.
+    pub(in crate::group) fn breaker_state(&self, now: Instant) -> Option<BreakerState> {
+        let inner = self.inner.lock();
+        inner.settings.breaker.map(|settings| inner.breaker.state(settings, now))
+    }
+
+    pub(in crate::group) fn probed_partition(&self) -> Option<PartitionId> {
+        self.inner.lock().breaker.probed_partition()
+    }
+
+    pub(super) fn admission(&self, now: Instant) -> Admission {
+        let inner = self.inner.lock();
+        inner.settings.breaker.map_or(Admission::All, |settings| inner.breaker.admission(settings, now))
+    }
+
+    pub(super) fn start_probe(&self, record: RecordId, is_lone: bool) {
+        let mut inner = self.inner.lock();
+        if inner.settings.breaker.is_some() {
+            inner.breaker.start_probe(record, is_lone);
+        }
+    }
+
+    pub(super) fn cancel_probe(&self, matches: impl FnOnce(RecordId) -> bool) {
+        self.inner.lock().breaker.cancel_probe(matches);
+    }
+
+    pub(super) fn succeeded(&self, record: RecordId) {
+        let closed = self.inner.lock().breaker.succeeded(record);
+        if closed {
+            self.report(None, DeliveryAction::BreakerClosed, self.settings().breaker_policy.as_ref());
+        }
+    }
+
+    /// Records a failed delivery, and returns whether it uses up one of the record's deliveries.
+    pub(super) fn failed(&self, record: RecordId, now: Instant) -> bool {
+        let mut inner = self.inner.lock();
+        let Some(settings) = inner.settings.breaker else { return true };
+        let failure = inner.breaker.failed(record, settings, now);
+        drop(inner);
+        if failure.opened {
+            self.report(None, DeliveryAction::BreakerOpened, self.settings().breaker_policy.as_ref());
+        }
+        failure.counts
+    }
+
+    pub(in crate::group) fn report(
+        &self,
+        record: Option<(PartitionId, Offset)>,
+        action: DeliveryAction,
+        policy: Option<&PolicyRef>,
+    ) -> DeliveryEvent {
+        let record = record.map(|(partition, offset)| (partition.get(), offset.get()));
+        let event = DeliveryEvent { topic: self.topic.clone(), record, action, policy: policy.cloned() };
+        self.events.report(&event);
+        event
+    }
+}

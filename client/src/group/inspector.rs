@@ -1,0 +1,98 @@
+//! The task that answers questions about single records, which the coordinator passes on for `busbar why`. It keeps one
+//! call open, so an unasked member pays nothing per record.
+
+use std::{sync::Arc, time::Duration};
+
+use busbar_proto::{
+    Offset,
+    backoff::Backoff,
+    ops::{InspectionAnswer, InspectionQuestion, PollInspectionsRequest, deliveries_client::DeliveriesClient},
+};
+use tonic::Code;
+
+use super::member::Member;
+use crate::cluster::address::Address;
+
+/// Longer than the coordinator keeps a call without questions.
+const POLL_TIMEOUT: Duration = Duration::from_secs(15);
+const RETRY_BACKOFF: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(10));
+
+pub(super) struct Inspector {
+    member: Arc<Member>,
+}
+
+impl Inspector {
+    pub(super) fn new(member: Arc<Member>) -> Self {
+        Self { member }
+    }
+
+    /// Runs until the member stops.
+    pub(super) async fn run(self) {
+        loop {
+            let session = self.member.coordinator().await;
+            tokio::select! {
+                () = self.serve(&session.0, session.1) => {}
+                () = self.member.session_ended(&session) => {}
+            }
+        }
+    }
+
+    /// Answers the questions of one coordinator. Never returns.
+    async fn serve(&self, address: &Address, member_id: u64) {
+        let (mut backoff, mut answers) = (RETRY_BACKOFF, Vec::new());
+        loop {
+            match self.poll(address, member_id, std::mem::take(&mut answers)).await {
+                Ok(questions) => {
+                    backoff.reset();
+                    answers = questions.iter().map(|question| self.answer(question)).collect();
+                }
+                Err(Retry::Later) => {
+                    tokio::time::sleep(backoff.next_jittered(self.member.cluster.env.random(), None)).await;
+                }
+                Err(Retry::Never) => return std::future::pending().await,
+            }
+        }
+    }
+
+    async fn poll(
+        &self,
+        address: &Address,
+        member_id: u64,
+        answers: Vec<InspectionAnswer>,
+    ) -> Result<Vec<InspectionQuestion>, Retry> {
+        let mut request = PollInspectionsRequest::default();
+        request.group.clone_from(&self.member.options.group);
+        (request.member_id, request.instance, request.answers) = (member_id, self.member.instance.clone(), answers);
+        let (channel, _permit) = self.member.cluster.pool.metadata_stream(address).map_err(|_| Retry::Later)?;
+        match tokio::time::timeout(POLL_TIMEOUT, DeliveriesClient::new(channel).poll_inspections(request)).await {
+            Ok(Ok(response)) => Ok(response.into_inner().questions),
+            // An older broker. The session finds out about a denial by itself.
+            Ok(Err(status)) if matches!(status.code(), Code::Unimplemented | Code::PermissionDenied) => {
+                Err(Retry::Never)
+            }
+            Ok(Err(_)) | Err(_) => Err(Retry::Later),
+        }
+    }
+
+    fn answer(&self, question: &InspectionQuestion) -> InspectionAnswer {
+        let mut answer = InspectionAnswer::default();
+        answer.id = question.id;
+        let owned = self.member.partitions().into_iter().find(|owned| {
+            owned.claim.topic.as_bytes()[..] == question.topic_id[..]
+                && owned.claim.partition.get() == question.partition
+        });
+        answer.inspection = owned.and_then(|owned| {
+            let mut inspection = owned.inspect(Offset::new(question.offset), &self.member.clock())?;
+            let producer = self.member.dlq.producer(&owned.topic);
+            inspection.dead_letter_topic = Some(producer.map_or("", |producer| producer.topic()).to_owned());
+            Some(inspection)
+        });
+        answer
+    }
+}
+
+/// Whether a failed call is repeated at the same coordinator.
+enum Retry {
+    Later,
+    Never,
+}

@@ -1,0 +1,37 @@
+//! Chooses the partition whose record probes a topic's breaker. The partitions take turns, so that records that always
+//! fail in one of them can't keep the breaker open.
+
+use std::sync::Arc;
+
+use super::{
+    assigned_partition::{AssignedPartition, Next},
+    control::Turn,
+    member::Member,
+    window::Clock,
+};
+
+/// Asks the partitions of `due`'s topic for a probe until one has something. Returns that partition and its result.
+pub(super) fn next<'a>(
+    member: &Member,
+    partitions: &'a [Arc<AssignedPartition>],
+    due: &'a Arc<AssignedPartition>,
+    clock: &Clock,
+) -> (&'a Arc<AssignedPartition>, Next) {
+    let last = due.control.probed_partition();
+    let mut in_turn: Vec<_> = partitions.iter().filter(|owned| owned.topic == due.topic).collect();
+    in_turn.sort_by_key(|owned| (Some(owned.claim.partition) <= last, owned.claim.partition));
+    let has_records = |owned: &AssignedPartition| owned.with_window(|window| window.deliverable() > 0) == Some(true);
+    let with_records: Vec<_> =
+        in_turn.iter().filter(|owned| has_records(owned)).map(|owned| owned.assignment_epoch).take(2).collect();
+    let mut wake_at = None;
+    for owned in in_turn {
+        let has_alternative = with_records.iter().any(|&other| other != owned.assignment_epoch);
+        let (next, events) = owned.next(Turn::Probe { has_alternative }, clock, &member.isolation);
+        member.handle_events(events);
+        match next {
+            Next::Nothing(at) => wake_at = wake_at.into_iter().chain(at).min(),
+            next => return (owned, next),
+        }
+    }
+    (due, Next::Nothing(wake_at))
+}

@@ -1,0 +1,124 @@
+//! Turns what a member or a commit says about a record into a state and a sentence. Pure.
+
+use std::time::Duration;
+
+use busbar_proto::{
+    ops::{RecordInspection, RecordStage},
+    policy::PolicyRef,
+};
+
+use super::report::{DeliveryState, GroupDelivery, RecordPresence};
+
+/// What the partition says about a record.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct StoredRecord {
+    pub(super) presence: RecordPresence,
+    /// `None` if the record was not read.
+    pub(super) timestamp_ms: Option<i64>,
+    pub(super) due_ms: Option<i64>,
+    /// The time by the brokers' clock.
+    pub(super) now_ms: i64,
+}
+
+impl StoredRecord {
+    fn due_in(&self) -> Option<Duration> {
+        let left = u64::try_from(self.due_ms?.saturating_sub(self.now_ms)).ok()?;
+        (left > 0).then_some(Duration::from_millis(left))
+    }
+
+    fn is_removed(&self) -> bool {
+        matches!(self.presence, RecordPresence::RemovedByRetention | RecordPresence::RemovedByCompaction)
+    }
+}
+
+/// Fills in `delivery`, whose group, owner and source are set.
+pub(super) fn explain(delivery: &mut GroupDelivery, inspection: RecordInspection, record: &StoredRecord) {
+    let stage = match (inspection.stage(), inspection.waits_if_due_from_ms) {
+        (RecordStage::Done, Some(_)) if record.timestamp_ms.is_none() => {
+            "it is done, or delayed: only the record's delivery time tells".clone_into(&mut delivery.detail);
+            return;
+        }
+        (RecordStage::Done, Some(from_ms)) if record.due_ms >= Some(from_ms) => RecordStage::Unread,
+        (stage, _) => stage,
+    };
+    delivery.wait = Some(Duration::from_millis(inspection.wait_ms)).filter(|wait| !wait.is_zero());
+    let is_in_memory = delivery.is_live && stage != RecordStage::Unread;
+    let (state, detail) = match stage {
+        RecordStage::Done => describe(stage),
+        _ if record.is_removed() && !is_in_memory && stage != RecordStage::Unspecified => {
+            (DeliveryState::Removed, "it was removed before the group finished it")
+        }
+        _ if !is_in_memory && record.due_in().is_some() => {
+            delivery.wait = record.due_in();
+            describe(RecordStage::NotDue)
+        }
+        RecordStage::Unread | RecordStage::Queued if delivery.owner.is_none() => {
+            (DeliveryState::Waiting, "no member reads its partition")
+        }
+        RecordStage::Unread | RecordStage::Queued if !delivery.is_live => {
+            (DeliveryState::Waiting, "the group had not reached it at its last commit")
+        }
+        _ => describe(stage),
+    };
+    (delivery.state, delivery.detail) = (state, detail.to_owned());
+    if stage != RecordStage::Done {
+        delivery.attempts = Some(inspection.attempts);
+        delivery.uncounted_attempts = inspection.uncounted_attempts;
+        delivery.max_deliveries = Some(inspection.max_deliveries).filter(|&deliveries| deliveries > 0);
+        delivery.last_reason = Some(inspection.last_reason).filter(|reason| !reason.is_empty());
+        let policy = Some(inspection.policy).filter(|name| !name.is_empty());
+        delivery.policy = policy.map(|name| PolicyRef::new(name, inspection.policy_version));
+    }
+}
+
+fn describe(stage: RecordStage) -> (DeliveryState, &'static str) {
+    use DeliveryState::{Delayed, Done, InFlight, Unknown, Waiting};
+    match stage {
+        RecordStage::Unread => (Waiting, "the member has not reached it yet"),
+        RecordStage::Queued => (Waiting, "it is queued for the application"),
+        RecordStage::BehindKey => (Waiting, "an earlier record with its key is not done"),
+        RecordStage::BehindDuplicate => (Waiting, "an earlier record with its identity is not done"),
+        RecordStage::Backoff => (Waiting, "its last delivery failed, and it will be delivered again"),
+        RecordStage::BreakerOpen => (Waiting, "the member's breaker is open"),
+        RecordStage::GivenUp => (Waiting, "it is given up, and its dead letter is not stored yet"),
+        RecordStage::NotDue => (Delayed, "its delivery time has not come"),
+        RecordStage::Fault => (Delayed, "an injected fault holds it back"),
+        RecordStage::InFlight => (InFlight, "the application holds it"),
+        RecordStage::Done => (Done, "the group has acknowledged or skipped it"),
+        _ => (Unknown, "it was not done at the last commit, and may be waiting or in flight"),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::why::RecordOwner;
+
+    #[test]
+    fn the_state_follows_from_the_stage_and_the_stored_record() {
+        use {DeliveryState as State, RecordPresence::*, RecordStage as Stage};
+        for (stage, waits_from, is_live, presence, due_ms, want) in [
+            (Stage::InFlight, None, true, RemovedByRetention, None, State::InFlight),
+            (Stage::Unread, None, true, RemovedByRetention, None, State::Removed),
+            (Stage::Done, None, false, RemovedByRetention, None, State::Done),
+            (Stage::Unspecified, None, false, Stored, None, State::Unknown),
+            (Stage::Unspecified, None, false, Stored, Some(200), State::Delayed),
+            (Stage::Unread, None, false, Stored, Some(50), State::Waiting),
+            // Records that wait in a delayed range count as done in the member's sets.
+            (Stage::Done, Some(150), true, Stored, Some(200), State::Delayed),
+            (Stage::Done, Some(40), true, Stored, Some(50), State::Waiting),
+            (Stage::Done, Some(150), true, Stored, Some(50), State::Done),
+            (Stage::Done, Some(150), true, Stored, None, State::Done),
+            (Stage::Done, Some(150), true, Unknown, None, State::Unknown),
+        ] {
+            let mut inspection = RecordInspection::default();
+            inspection.set_stage(stage);
+            inspection.waits_if_due_from_ms = waits_from;
+            let owner = Some(RecordOwner { member_id: 1, member_name: None });
+            let mut delivery = GroupDelivery { is_live, owner, ..GroupDelivery::default() };
+            let timestamp_ms = (presence == Stored).then_some(1);
+            explain(&mut delivery, inspection, &StoredRecord { presence, timestamp_ms, due_ms, now_ms: 100 });
+            assert_eq!(delivery.state, want, "{stage:?} {waits_from:?} {presence:?} {due_ms:?}");
+        }
+    }
+}

@@ -1,0 +1,275 @@
+//! Asks a record's partition, the coordinators of its groups and the members that own it.
+
+use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
+
+use busbar_proto::{
+    NodeId, Offset, Reason, Refusal, limits,
+    ops::{InspectRecordRequest, RecordInspection, deliveries_client::DeliveriesClient},
+    v1::{self, describe_group_response::Partition},
+};
+use futures::{StreamExt, stream};
+use tonic::Code;
+
+use super::{
+    dead_letters::Search,
+    explain::{StoredRecord, explain},
+    report::{DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordReport},
+};
+use crate::{
+    admin::Admin,
+    cluster::{Call, Cluster, Repeat},
+    consumer::{ConsumedRecord, ConsumerBuilder, StartAt},
+    error::ClientError,
+    group::inspect_commit,
+    schedule::Times,
+};
+
+const GROUPS_MAX: usize = 256;
+const CONCURRENT_GROUPS_MAX: usize = 16;
+const DEAD_LETTER_TOPICS_MAX: usize = 8;
+/// The timeout for reading the record, and for an answer from its owner.
+const STEP_TIMEOUT: Duration = Duration::from_secs(3);
+/// A description with more state than this may have left some out.
+const DESCRIBED_STATE_BYTES_SAFE: usize = (1 << 20) - limits::COMMIT_STATE_BYTES_MAX;
+
+/// A question about one record; see [`Admin::why`].
+///
+/// The member that owns the record's partition gives the live state. For a group without members, and for members or
+/// brokers that are too old to be asked, the state is that of the last commit. The caller needs the right to the groups,
+/// and for reasons and dead letters the right to read the topic.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// for delivery in client.admin().why("orders", 3, 4711).run().await?.groups {
+///     println!("{}: {:?}: {}", delivery.group, delivery.state, delivery.detail);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+#[must_use = "a query does nothing until run() is called"]
+pub struct RecordQuery {
+    cluster: Arc<Cluster>,
+    topic: String,
+    partition: u32,
+    offset: u64,
+    group: Option<String>,
+    dead_letter_topic: Option<String>,
+}
+
+/// A group's answer, and where its owner stores dead letters.
+type Answer = (GroupDelivery, Option<String>);
+
+impl RecordQuery {
+    pub(crate) fn new(cluster: Arc<Cluster>, topic: String, partition: u32, offset: u64) -> Self {
+        Self { cluster, topic, partition, offset, group: None, dead_letter_topic: None }
+    }
+
+    /// Asks only this group. Default: all groups that read the topic, up to 256.
+    pub fn group(mut self, group: impl Into<String>) -> Self {
+        self.group = Some(group.into());
+        self
+    }
+
+    /// Searches this topic for dead letters. Default: the one that the partition's owner names, or `<topic>.dlq`.
+    pub fn dead_letter_topic(mut self, topic: impl Into<String>) -> Self {
+        self.dead_letter_topic = Some(topic.into());
+        self
+    }
+
+    /// Runs the query.
+    ///
+    /// # Errors
+    /// The topic or the partition does not exist, the chosen group does not exist or does not read the topic, the
+    /// caller may not see them, or no broker responds.
+    pub async fn run(self) -> Result<RecordReport, ClientError> {
+        let offsets = self.offsets().await?;
+        let presence = match &offsets {
+            None => RecordPresence::Unknown,
+            Some(offsets) if self.offset >= offsets.end => RecordPresence::NoSuchOffset,
+            Some(offsets) if self.offset < offsets.start => RecordPresence::RemovedByRetention,
+            Some(_) => RecordPresence::Stored,
+        };
+        let mut report = RecordReport { presence, offsets, groups: Vec::new(), unknown: Vec::new() };
+        if presence == RecordPresence::NoSuchOffset {
+            return Ok(report);
+        }
+        let record = self.read_record(&mut report).await;
+        let answers = match &self.group {
+            Some(group) => vec![self.ask(group.clone(), &record).await?],
+            None => self.ask_all(&record, &mut report.unknown).await?,
+        };
+        report.groups = self.with_dead_letters(answers, &record).await;
+        Ok(report)
+    }
+
+    fn admin(&self) -> Admin {
+        Admin::new(self.cluster.clone())
+    }
+
+    async fn offsets(&self) -> Result<Option<Range<u64>>, ClientError> {
+        let Self { topic, partition, .. } = self;
+        let partitions = self.admin().describe_topic(topic).await?.partitions;
+        let Some(state) = partitions.iter().find(|state| state.partition == *partition) else {
+            let last = partitions.len().saturating_sub(1);
+            let message = format!("topic '{topic}' has no partition {partition}; its partitions are 0 to {last}");
+            return Err(Refusal::new(Reason::UnknownPartition, message).into());
+        };
+        Ok((state.leader != 0).then_some(state.log_start..state.high_watermark))
+    }
+
+    /// Reads the record for its times, and to see whether compaction has removed it.
+    async fn read_record(&self, report: &mut RecordReport) -> StoredRecord {
+        let now_ms = self.cluster.time_ms_unless_wrong();
+        let mut stored = StoredRecord { presence: report.presence, timestamp_ms: None, due_ms: None, now_ms };
+        if report.presence != RecordPresence::Stored {
+            return stored;
+        }
+        let read = tokio::time::timeout(STEP_TIMEOUT, self.first_record()).await;
+        match read.unwrap_or_else(|_| Err(format!("nothing arrived within {STEP_TIMEOUT:?}"))) {
+            Ok((record, _)) if record.offset() == self.offset => {
+                stored.timestamp_ms = Some(record.timestamp_ms());
+                stored.due_ms = Times::read(|name| record.header(name)).0.waits_until();
+            }
+            Ok((_, 0)) => stored.presence = RecordPresence::RemovedByCompaction,
+            Ok(_) => stored.presence = RecordPresence::RemovedByRetention,
+            Err(cause) => report.unknown.push(format!("the record's delivery time is not known: {cause}")),
+        }
+        report.presence = stored.presence;
+        stored
+    }
+
+    /// The first record from the offset on, and how many before it retention has just removed.
+    async fn first_record(&self) -> Result<(ConsumedRecord, u64), String> {
+        let builder = ConsumerBuilder::new(self.cluster.clone(), self.topic.clone()).partitions([self.partition]);
+        let builder = builder.from(StartAt::Offset(self.offset)).credit_bytes(1);
+        let mut consumer = builder.build().await.map_err(|error| error.to_string())?;
+        let record = consumer.next().await.map_err(|error| error.to_string())?;
+        Ok((record.ok_or_else(|| ClientError::Closed.to_string())?, consumer.skipped()))
+    }
+
+    async fn ask_all(&self, record: &StoredRecord, unknown: &mut Vec<String>) -> Result<Vec<Answer>, ClientError> {
+        let v1::ListGroupsResponse { groups, unanswered_shards } = self.admin().list_groups().await?;
+        if !unanswered_shards.is_empty() {
+            unknown
+                .push(format!("the groups of shards {unanswered_shards:?} are missing: their leaders did not respond"));
+        }
+        let reading = groups.into_iter().filter(|group| group.topics.contains(&self.topic));
+        let mut groups: Vec<String> = reading.map(|group| group.group).collect();
+        if groups.len() > GROUPS_MAX {
+            unknown.push(format!("only {GROUPS_MAX} of {} groups were asked: name one", groups.len()));
+            groups.truncate(GROUPS_MAX);
+        }
+        let ask = |group: String| async move {
+            let failed = |error: ClientError| {
+                (GroupDelivery { group: group.clone(), detail: error.to_string(), ..GroupDelivery::default() }, None)
+            };
+            self.ask(group.clone(), record).await.unwrap_or_else(failed)
+        };
+        Ok(stream::iter(groups).map(ask).buffered(CONCURRENT_GROUPS_MAX).collect().await)
+    }
+
+    async fn ask(&self, group: String, record: &StoredRecord) -> Result<Answer, ClientError> {
+        let described = self.admin().describe_group(&group).await?;
+        if !described.partitions.iter().any(|partition| partition.topic == self.topic) {
+            let message = format!("group '{group}' does not read topic '{}'", self.topic);
+            return Err(Refusal::new(Reason::InvalidArgument, message).into());
+        }
+        let is_wanted = |partition: &&Partition| partition.topic == self.topic && partition.partition == self.partition;
+        let partition = described.partitions.iter().find(is_wanted).cloned().unwrap_or_default();
+        let mut delivery =
+            GroupDelivery { group, owner: owner(&described, partition.member_id), ..GroupDelivery::default() };
+        if delivery.owner.is_some() {
+            match self.ask_owner(&described).await {
+                Ok((member_id, mut inspection)) => {
+                    (delivery.is_live, delivery.owner) = (true, owner(&described, member_id));
+                    let dead_letter_topic = inspection.dead_letter_topic.take();
+                    explain(&mut delivery, inspection, record);
+                    return Ok((delivery, dead_letter_topic));
+                }
+                Err(cause) => delivery.unknown.push(format!("this is the state of the last commit: {cause}")),
+            }
+        }
+        self.explain_commit(&mut delivery, &described, &partition, record);
+        Ok((delivery, None))
+    }
+
+    /// Returns the member that answered and its answer, or why there is none.
+    async fn ask_owner(&self, described: &v1::DescribeGroupResponse) -> Result<(u64, RecordInspection), String> {
+        let address = self.cluster.address_of(NodeId::new(described.leader));
+        let address = address.ok_or("the address of the group's coordinator is not known")?;
+        let mut request = InspectRecordRequest::default();
+        (request.group, request.topic) = (described.group.clone(), self.topic.clone());
+        (request.partition, request.offset) = (self.partition, self.offset);
+        let send = |channel| {
+            let request = request.clone();
+            async move {
+                let too_old =
+                    || Refusal::new(Reason::FailedPrecondition, "the broker's version is too old to ask members");
+                let response = DeliveriesClient::new(channel).inspect_record(request).await;
+                response
+                    .map_err(|status| if status.code() == Code::Unimplemented { too_old().to_status() } else { status })
+            }
+        };
+        let call = Call { what: "ask the partition's owner", repeat: Repeat::Safe, timeout: STEP_TIMEOUT };
+        let response = self.cluster.call_at(call, &address, send).await.map_err(|error| error.to_string())?;
+        let silent = "the partition's owner did not answer; it may be starting, stopped, or too old to be asked";
+        Ok((response.member_id, response.inspection.ok_or(silent)?))
+    }
+
+    fn explain_commit(
+        &self,
+        delivery: &mut GroupDelivery,
+        described: &v1::DescribeGroupResponse,
+        partition: &Partition,
+        record: &StoredRecord,
+    ) {
+        let Some(committed) = &partition.committed else {
+            delivery.state = DeliveryState::Waiting;
+            "the group has not started its partition, and may start behind it".clone_into(&mut delivery.detail);
+            return;
+        };
+        let states = described.partitions.iter().filter_map(|partition| partition.committed.as_ref());
+        let state_bytes: usize = states.map(|committed| committed.state.len()).sum();
+        let is_left_out = committed.state.is_empty() && state_bytes > DESCRIBED_STATE_BYTES_SAFE;
+        let inspection = inspect_commit(committed, Offset::new(self.offset), delivery.owner.is_some());
+        match inspection.filter(|_| !is_left_out || self.offset < committed.offset) {
+            Some(inspection) => explain(delivery, inspection, record),
+            None => "the group's committed state can't be read".clone_into(&mut delivery.detail),
+        }
+    }
+
+    /// Tells the records that are done from those that are dead letters.
+    async fn with_dead_letters(&self, answers: Vec<Answer>, record: &StoredRecord) -> Vec<GroupDelivery> {
+        let (mut searches, mut deliveries) = (BTreeMap::new(), Vec::new());
+        for (mut delivery, owners_topic) in answers {
+            let named = self.dead_letter_topic.clone().or(owners_topic);
+            let topic = named.clone().filter(|name| !name.is_empty()).unwrap_or_else(|| format!("{}.dlq", self.topic));
+            if delivery.state == DeliveryState::Done {
+                if !searches.contains_key(&topic) && searches.len() < DEAD_LETTER_TOPICS_MAX {
+                    searches.insert(topic.clone(), self.search(&topic, record).await);
+                }
+                match searches.get(&topic) {
+                    Some(search) => search.apply(&mut delivery, named.as_deref()),
+                    None => delivery.unknown.push(format!("it may be a dead letter: {topic} was not searched")),
+                }
+            }
+            deliveries.push(delivery);
+        }
+        deliveries
+    }
+
+    async fn search(&self, topic: &str, record: &StoredRecord) -> Search {
+        Search::run(&self.cluster, topic, |letter| {
+            // A deleted topic of the same name had other records at the same offsets.
+            let is_same = letter.timestamp_ms.zip(record.timestamp_ms).is_none_or(|(one, other)| one == other);
+            (letter.partition, letter.offset) == (self.partition, self.offset) && letter.topic == self.topic && is_same
+        })
+        .await
+    }
+}
+
+fn owner(described: &v1::DescribeGroupResponse, member_id: u64) -> Option<RecordOwner> {
+    let member = described.members.iter().find(|member| member.member_id == member_id);
+    let member_name = member.map(|member| member.member_name.clone()).filter(|name| !name.is_empty());
+    (member_id != 0).then_some(RecordOwner { member_id, member_name })
+}

@@ -1,0 +1,156 @@
+//! The result of a [`RecordQuery`](super::RecordQuery).
+
+use std::{fmt, time::Duration};
+
+use busbar_proto::policy::PolicyRef;
+
+/// What has become of a record.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordReport {
+    /// Whether the partition has the record.
+    pub presence: RecordPresence,
+    /// The offsets that the partition holds; `None` if its leader did not respond.
+    pub offsets: Option<std::ops::Range<u64>>,
+    /// Its state in each group that reads the topic and that the caller may see, sorted by name. Empty if the offset is
+    /// not written yet.
+    pub groups: Vec<GroupDelivery>,
+    /// What could not be found out, as sentences.
+    pub unknown: Vec<String>,
+}
+
+/// Whether a partition has a record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum RecordPresence {
+    /// The offset is within the log.
+    Stored,
+    /// The offset is beyond the end of the log.
+    NoSuchOffset,
+    /// The offset is before the start of the log.
+    RemovedByRetention,
+    /// The offset is within the log, and compaction has removed its record.
+    RemovedByCompaction,
+    /// The partition's leader did not respond.
+    Unknown,
+}
+
+impl RecordPresence {
+    /// The name in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Stored => "stored",
+            Self::NoSuchOffset => "no_such_offset",
+            Self::RemovedByRetention => "removed_by_retention",
+            Self::RemovedByCompaction => "removed_by_compaction",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// A record's state in one consumer group.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct GroupDelivery {
+    /// The group.
+    pub group: String,
+    /// The state.
+    pub state: DeliveryState,
+    /// The cause of the state, as a sentence.
+    pub detail: String,
+    /// Whether the partition's owner answered. Otherwise this is the state of the last commit, which has no reasons and
+    /// does not show what is in flight.
+    pub is_live: bool,
+    /// The member that owns the partition.
+    pub owner: Option<RecordOwner>,
+    /// The deliveries that count towards the limit, including one in flight. A group forgets them once the record is
+    /// acknowledged.
+    pub attempts: Option<u32>,
+    /// Failed deliveries that did not count, because the breaker was open.
+    pub uncounted_attempts: u32,
+    /// The owner's limit on deliveries, if it answered and has one.
+    pub max_deliveries: Option<u32>,
+    /// Why the last delivery failed.
+    pub last_reason: Option<String>,
+    /// The time until the lease, the backoff or the delay ends.
+    pub wait: Option<Duration>,
+    /// The policy that holds the record back, or that set the limit on its deliveries.
+    pub policy: Option<PolicyRef>,
+    /// Its newest dead letter.
+    pub dead_letter: Option<DeadLetterLocation>,
+    /// What could not be found out, as sentences.
+    pub unknown: Vec<String>,
+}
+
+/// The states of a record in a consumer group.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum DeliveryState {
+    /// It waits for a delivery or a redelivery, or for its dead letter to be stored.
+    Waiting,
+    /// Its delivery time has not come, or an injected fault holds it back.
+    Delayed,
+    /// The application holds it.
+    InFlight,
+    /// The group has finished it, and no dead letter was found.
+    Done,
+    /// The group gave it up, and stored a dead letter.
+    DeadLetter,
+    /// It was removed from the log before the group finished it.
+    Removed,
+    /// The available information does not tell.
+    #[default]
+    Unknown,
+}
+
+impl DeliveryState {
+    /// The name in JSON.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Delayed => "delayed",
+            Self::InFlight => "in_flight",
+            Self::Done => "done",
+            Self::DeadLetter => "dead_letter",
+            Self::Removed => "removed",
+            Self::Unknown => "unknown",
+        }
+    }
+}
+
+/// The member of a group that owns a record's partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct RecordOwner {
+    /// Its id, as `busbar group describe` shows it.
+    pub member_id: u64,
+    /// Its static name.
+    pub member_name: Option<String>,
+}
+
+impl fmt::Display for RecordOwner {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "member {}", self.member_id)?;
+        self.member_name.iter().try_for_each(|name| write!(f, " ({name})"))
+    }
+}
+
+/// Where a dead letter is stored.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct DeadLetterLocation {
+    /// The dead-letter topic.
+    pub topic: String,
+    /// The partition in it.
+    pub partition: u32,
+    /// The offset in it.
+    pub offset: u64,
+    /// Whether the dead letter was replayed.
+    pub replayed: bool,
+}
+
+impl fmt::Display for DeadLetterLocation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}/{}", self.topic, self.partition, self.offset)
+    }
+}

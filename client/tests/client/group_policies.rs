@@ -1,0 +1,213 @@
+//! Tests of policies in running group members: redelivery, breakers and injected faults.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex},
+    time::Duration,
+};
+
+use busbar_client::{
+    BreakerState, Client, DeadLetterFilter, DeadLetterPolicy, DeliveryAction, GroupBreaker, GroupConsumer, Received,
+    Record, policy::PolicyRef,
+};
+use serde_json::{Value, json};
+
+use crate::{
+    fake::Cluster,
+    groups::{GROUP, committed, joined, member, next, position, until, work},
+    soon,
+};
+
+const SHORT: Duration = Duration::from_millis(10);
+
+/// Applies a policy with these sections, or none, and waits until the member runs it.
+async fn apply(cluster: &Cluster, consumer: &GroupConsumer, sections: Option<Value>) {
+    let before = consumer.settings("t");
+    let document = sections.map(|mut document| {
+        (document["name"], document["groups"]) = (json!("p"), json!([GROUP]));
+        document
+    });
+    cluster.set_policies(document).await;
+    until("the member runs the policy", cluster, |_| consumer.settings("t") != before).await;
+}
+
+/// Passes deliveries to `handle` until `done`.
+async fn handle_until(
+    consumer: &mut GroupConsumer,
+    mut handle: impl FnMut(Received),
+    done: impl Fn(&GroupConsumer) -> bool,
+) {
+    soon("the deliveries", async {
+        while !done(consumer) {
+            if let Ok(record) = tokio::time::timeout(SHORT, consumer.next()).await {
+                handle(record.expect("no error").expect("not closed"));
+            }
+        }
+    })
+    .await;
+}
+
+fn fail(record: Received) {
+    record.nack_because(None, "no database").expect("the delivery is current");
+}
+
+fn ack(record: Received) {
+    record.ack().expect("the delivery is current");
+}
+
+async fn dead_letters(client: &Client) -> Vec<(u64, Option<u32>, Option<PolicyRef>)> {
+    let mut letters = client.dead_letters("t.dlq").read(DeadLetterFilter::all()).await.expect("a topic");
+    let mut found = Vec::new();
+    while let Some(letter) = letters.next().await.expect("readable") {
+        let metadata = letter.metadata();
+        found.push((metadata.offset, metadata.attempts, metadata.policy.clone()));
+    }
+    found
+}
+
+#[tokio::test]
+async fn a_policy_changes_the_redelivery_of_a_running_member_until_it_goes() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    let mut consumer = joined(member(&client).max_deliveries(4).dead_letter(DeadLetterPolicy::Default)).await;
+    let policy = PolicyRef::new("p", 1);
+    cluster.fill(0, 1, 1);
+    let first = next(&mut consumer).await;
+    apply(&cluster, &consumer, Some(json!({"redelivery": {"max_deliveries": 2, "lease": "50ms"}}))).await;
+    fail(first);
+    let held = next(&mut consumer).await;
+    let events: Vec<_> = held.events().iter().map(|event| (&event.action, event.policy.as_ref())).collect();
+    assert_eq!(events, [(&DeliveryAction::Redelivered, Some(&policy))]);
+    handle_until(&mut consumer, |record| panic!("{record:?}"), |consumer| consumer.stats().dead_lettered == 1).await;
+    assert!(held.ack().is_err(), "the policy's lease has run out");
+
+    apply(&cluster, &consumer, None).await;
+    assert_eq!(consumer.settings("t").map(|settings| settings.lease), Some(Duration::from_secs(30)));
+    cluster.fill(0, 1, 1);
+    handle_until(&mut consumer, fail, |consumer| consumer.stats().dead_lettered == 2).await;
+    assert_eq!(dead_letters(&client).await, [(0, Some(2), Some(policy)), (1, Some(4), None)]);
+}
+
+#[tokio::test]
+async fn a_policy_drops_no_record_of_a_member_without_dead_letters() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.set_policies([json!({"name": "p", "redelivery": {"max_deliveries": 1}})]).await;
+    cluster.fill(0, 1, 1);
+    let mut consumer = joined(member(&client).max_deliveries(0)).await;
+    handle_until(&mut consumer, fail, |consumer| consumer.stats().nacked == 6).await;
+    assert_eq!((next(&mut consumer).await.attempt(), consumer.stats().dropped), (7, 0));
+}
+
+#[tokio::test]
+async fn a_breaker_outlasts_an_outage_and_gives_up_only_poison_records() {
+    let (cluster, client) = Cluster::with_topic(3).await;
+    (1..3).for_each(|partition| cluster.fill(partition, 2, 10));
+    let events = Arc::new(Mutex::new(Vec::new()));
+    let seen = events.clone();
+    let builder = member(&client).max_deliveries(3).dead_letter(DeadLetterPolicy::Default);
+    let mut consumer =
+        joined(builder.on_event(move |event| seen.lock().expect("no panic").push(event.to_string()))).await;
+    apply(&cluster, &consumer, Some(json!({"breaker": {"failures": 2, "open_for": "2ms"}}))).await;
+    handle_until(&mut consumer, fail, |consumer| consumer.stats().probes >= 1).await;
+    cluster.fill(0, 1, 1);
+    // Enough to use up all deliveries of all records.
+    handle_until(&mut consumer, fail, |consumer| consumer.stats().probes >= 130).await;
+    let stats = consumer.stats();
+    assert_eq!((stats.breaker_opened, stats.delivered - stats.probes, stats.dead_lettered), (1, 2, 0), "{stats:?}");
+
+    let handle = |record: Received| if record.partition() == 0 { fail(record) } else { ack(record) };
+    let is_done = |consumer: &GroupConsumer| (consumer.stats().acked, consumer.stats().dead_lettered) == (40, 1);
+    handle_until(&mut consumer, handle, is_done).await;
+    cluster.fill(0, 1, 1);
+    work(&mut consumer, 1).await;
+    assert_eq!(consumer.breaker_state("t"), Some(BreakerState::Closed));
+    soon("close", consumer.close()).await.expect("committed");
+    let events = events.lock().expect("no panic");
+    for text in ["opened; deliveries pause until a probe succeeds", "closed; deliveries resume"] {
+        assert!(events.contains(&format!("t: the breaker {text} (policy p version 1)")), "{events:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_probe_that_is_rejected_or_whose_partition_is_lost_allows_the_next() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.fill(0, 1, 5);
+    let mut consumer = joined(member(&client).breaker(GroupBreaker::new(1, SHORT))).await;
+    fail(next(&mut consumer).await);
+    next(&mut consumer).await.reject("not json").expect("the delivery is current");
+    let probe = next(&mut consumer).await;
+    assert_eq!((position(&probe), &probe.events()[0].action), ((0, 2), &DeliveryAction::Probe));
+    assert!(consumer.try_next().expect("no error").is_none(), "one probe at a time");
+    cluster.edit_all(|state| {
+        let members: Vec<_> = state.group(GROUP).members.keys().copied().collect();
+        state.expel(GROUP, &members);
+    });
+    handle_until(&mut consumer, ack, |_| committed(&cluster, 0) == Some(5)).await;
+    assert!(probe.ack().is_err());
+}
+
+#[tokio::test]
+async fn an_open_breaker_closes_when_its_policy_goes() {
+    let (cluster, client) = Cluster::with_topic(1).await;
+    cluster.fill(0, 1, 3);
+    let mut consumer = joined(member(&client)).await;
+    apply(&cluster, &consumer, Some(json!({"breaker": {"failures": 1, "open_for": "1h"}}))).await;
+    fail(next(&mut consumer).await);
+    assert!(consumer.try_next().expect("no error").is_none());
+    assert_eq!(consumer.breaker_state("t"), Some(BreakerState::Open));
+    let (done, ()) = tokio::join!(work(&mut consumer, 3), cluster.set_policies([]));
+    assert_eq!((done.len(), consumer.breaker_state("t")), (3, None));
+}
+
+#[tokio::test]
+async fn faults_keep_the_order_of_keys_and_use_up_no_delivery() {
+    for is_concurrent in [false, true] {
+        let (cluster, client) = Cluster::with_topic(2).await;
+        let producer = client.producer("t").build().await.expect("a producer");
+        for number in 0..200_u32 {
+            drop(producer.send(Record::new(number.to_string()).key((number % 7).to_string())).await.expect("accepted"));
+        }
+        soon("close", producer.close()).await.expect("stored");
+        let mut consumer = joined(member(&client).max_deliveries(1)).await;
+        let fault = json!({"delay": "20ms", "delay_percent": 30, "abort_percent": 30, "duplicate_percent": 30, "expires_after": "1h"});
+        apply(&cluster, &consumer, Some(json!({"fault": fault}))).await;
+        let by_key = Mutex::new(BTreeMap::<_, Vec<u64>>::new());
+        let handle = async |record: Received| {
+            tokio::task::yield_now().await;
+            by_key.lock().expect("no panic").entry(record.key().cloned()).or_default().push(record.offset());
+            let is_duplicate = record.events().iter().any(|event| event.action == DeliveryAction::FaultDuplicate);
+            if is_duplicate { fail(record) } else { ack(record) }
+        };
+        let handling = async {
+            while !is_concurrent {
+                handle(next(&mut consumer).await).await;
+            }
+            consumer.for_each_concurrent(8, &handle).await
+        };
+        let done = |cluster: &Cluster| (0..2).filter_map(|partition| committed(cluster, partition)).sum::<u64>() == 200;
+        tokio::select! {
+            ended = handling => panic!("{ended:?}"),
+            () = until("all records", &cluster, done) => {}
+        }
+        let stats = consumer.stats();
+        assert_eq!((stats.acked, stats.nacked, stats.dropped), (200, 0, 0), "{stats:?}");
+        assert!(stats.fault_delays > 20 && stats.fault_aborts > 20 && stats.fault_duplicates > 20, "{stats:?}");
+        assert!(by_key.lock().expect("no panic").values().all(|offsets| offsets.is_sorted()), "{by_key:?}");
+    }
+}
+
+#[tokio::test]
+async fn a_fault_expires_by_the_brokers_clock_while_the_cluster_is_away() {
+    let (mut cluster, client) = Cluster::with_topic(1).await;
+    cluster.edit_all(|state| state.clock_ahead_ms = -3_600_000);
+    cluster.fill(0, 1, 3);
+    let mut consumer = joined(member(&client).session_timeout(Duration::from_secs(600))).await;
+    work(&mut consumer, 1).await;
+    apply(&cluster, &consumer, Some(json!({"fault": {"abort_percent": 100, "expires_after": "2s"}}))).await;
+    assert!(consumer.try_next().expect("no error").is_none());
+    for node in 1..=2 {
+        cluster.kill(node).await;
+    }
+    let record = next(&mut consumer).await;
+    assert_eq!((position(&record), record.attempt()), ((0, 1), 1));
+    until("the fault is gone", &cluster, |_| record.settings().fault_policy.is_none()).await;
+}

@@ -1,0 +1,122 @@
+//! Policies act on a running `busbar sub --group --exec`, which says so: redelivery, the breaker and injected faults.
+
+use std::time::Duration;
+
+use anyhow::{Context, ensure};
+use busbar_client::{Client, Record, TopicOptions};
+use busbar_tests::{
+    cli::{Busbar, Running},
+    process::ProcessCluster,
+    wait::eventually,
+};
+use rustix::process::Signal;
+
+const LIMIT: Duration = Duration::from_secs(30);
+
+struct Setup {
+    cluster: ProcessCluster,
+    client: Client,
+    busbar: Busbar,
+}
+
+impl Setup {
+    async fn start() -> anyhow::Result<Self> {
+        let cluster = ProcessCluster::start(1).await?;
+        let (client, busbar) = (cluster.client().await?, Busbar::new(cluster.servers()));
+        client.admin().create_topic("orders", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+        Ok(Self { cluster, client, busbar })
+    }
+
+    fn subscribe(&self, command: &str) -> anyhow::Result<Running> {
+        self.busbar.start(&["sub", "orders", "--group", "billing", "--max-deliveries", "3", "--exec", command])
+    }
+
+    async fn apply(&self, sections: &str) -> anyhow::Result<()> {
+        let document = format!("name: billing\ntopics: [orders]\ngroups: [billing]\n{sections}\n");
+        eventually(LIMIT, "the policy is applied", || async {
+            Ok(self.client.admin().policies().apply(&document).await?)
+        })
+        .await?;
+        Ok(())
+    }
+
+    async fn publish(&self, values: &[&'static str]) -> anyhow::Result<()> {
+        let producer = self.client.producer("orders").build().await?;
+        for value in values {
+            producer.send(Record::new(*value)).await?.await?;
+        }
+        Ok(())
+    }
+
+    /// Waits until `busbar why` prints all of `words` about a record.
+    async fn why(&self, offset: u64, words: &[&str]) -> anyhow::Result<()> {
+        eventually(LIMIT, &format!("{words:?}"), || async {
+            let text = self.busbar.text(&["why", &format!("orders/0/{offset}")]).await?;
+            ensure!(words.iter().all(|word| text.contains(word)), "{text}");
+            Ok(())
+        })
+        .await
+    }
+
+    async fn finish(self, sub: Running) -> anyhow::Result<()> {
+        sub.signal(Signal::TERM)?;
+        sub.wait().await?.success()?;
+        self.cluster.finish().await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn redelivery_applies_to_a_running_command_and_reverts() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let mut sub = setup.subscribe(r#"case "$(cat)" in hang) sleep 600;; fail) exit 3;; esac"#)?;
+    setup.publish(&["ok"]).await?;
+    setup.why(0, &["billing: done"]).await?;
+
+    setup.apply("redelivery: {max_deliveries: 2, lease: 1s, backoff: 10ms}").await?;
+    sub.wait_for_stderr("max_deliveries 2 (policy billing version 1)").await?;
+    setup.publish(&["hang"]).await?;
+    sub.wait_for_stderr("orders/0/1: stored as a dead letter after its last delivery (policy billing version 1)")
+        .await?;
+    setup
+        .why(1, &["dead letter", "attempts     2", "killed when its lease of 1s ran out", "billing version 1"])
+        .await?;
+    let shown = setup.busbar.text(&["dlq", "show", "orders.dlq"]).await?;
+    ensure!(shown.contains("billing version 1"), "{shown}");
+
+    setup.client.admin().policies().delete("billing").await?;
+    sub.wait_for_stderr("orders: no policy applies").await?;
+    setup.publish(&["fail"]).await?;
+    setup.why(2, &["dead letter", "attempts     3", "exit status: 3"]).await?;
+    setup.finish(sub).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_breaker_pauses_a_failing_command_and_a_fault_opens_it_until_it_expires() -> anyhow::Result<()> {
+    let setup = Setup::start().await?;
+    let dir = tempfile::tempdir()?;
+    let database = dir.path().join("database");
+    setup.apply("breaker: {failures: 2, open_for: 50ms}").await?;
+    setup.publish(&["a", "b", "c"]).await?;
+    let mut sub = setup.subscribe(&format!("test -e '{}'", database.to_str().context("a path")?))?;
+    sub.wait_for_stderr("the breaker opened; deliveries pause until a probe succeeds (policy billing version 1)")
+        .await?;
+    eventually(LIMIT, "more probes than deliveries fail", || async {
+        let delivery = setup.client.admin().why("orders", 0, 2).run().await?.groups.pop().context("no group")?;
+        ensure!(delivery.uncounted_attempts > 3 && delivery.attempts <= Some(1), "{delivery:?}");
+        Ok(())
+    })
+    .await?;
+    std::fs::write(&database, "")?;
+    sub.wait_for_stderr("the breaker closed").await?;
+    for offset in 0..3 {
+        setup.why(offset, &["billing: done"]).await?;
+    }
+
+    setup.apply("breaker: {failures: 2, open_for: 50ms}\nfault: {abort_percent: 100, expires_after: 5s}").await?;
+    sub.wait_for_stderr("injected faults (policy billing version 2)").await?;
+    setup.publish(&["d"]).await?;
+    sub.wait_for_stderr("orders/0/3: an injected fault aborted a delivery (policy billing version 2)").await?;
+    sub.wait_for_stderr("until a probe succeeds (policy billing version 2)").await?;
+    setup.why(3, &["billing: done"]).await?;
+    setup.finish(sub).await
+}
