@@ -17,6 +17,7 @@ mod consumer_access;
 mod contexts;
 mod damage;
 mod dead_letters;
+mod demo_policies;
 mod deployment;
 mod docker;
 mod erasure;

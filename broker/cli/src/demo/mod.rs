@@ -3,6 +3,7 @@
 //! record was read exactly once, in order, at its acknowledged offset. It exits with 1 otherwise.
 
 mod check;
+mod policies;
 mod report;
 mod traffic;
 
@@ -34,7 +35,10 @@ const DOWNTIME: Duration = Duration::from_secs(2);
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(15);
 
 #[derive(clap::Args)]
+#[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Args {
+    #[command(subcommand)]
+    other: Option<OtherDemo>,
     /// Records per second
     #[arg(long, default_value_t = 4000, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=200_000))]
     rate: u32,
@@ -51,27 +55,41 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
+#[derive(clap::Subcommand)]
+enum OtherDemo {
+    /// Apply a limit, a shadow, a fault with a breaker and a canary to live traffic, and measure what they do
+    Policies(policies::Args),
+}
+
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
+    if let Some(OtherDemo::Policies(args)) = args.other {
+        return policies::run(args).await;
+    }
+    let report =
+        with_cluster(args.base_port, async |layout, cluster| run_scenario(&args, layout, cluster).await).await?;
+    args.output.print(&report, Report::to_string)?;
+    Ok(if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+}
+
+/// Starts a temporary cluster, runs `demo` on it unless a signal comes first, and stops it.
+async fn with_cluster<T>(
+    base_port: u16,
+    demo: impl AsyncFnOnce(&Layout, &mut LocalCluster) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
     let mut signals = ShutdownSignals::listen()?;
     // Removed on drop, after the nodes have exited.
     let dir = tempfile::Builder::new().prefix("busbar-demo-").tempdir()?;
     let layout = Layout::at(dir.path())?;
-    let ports = Ports::first_free(args.base_port, NODES)?;
+    let ports = Ports::first_free(base_port, NODES)?;
     let options = Options { nodes: NODES, ports, ephemeral: true, secure: false };
     let mut cluster = LocalCluster::claim(&layout)?.start(options).await?;
-    let format = args.output.format;
     let outcome = tokio::select! {
         biased;
         () = signals.next() => Err(anyhow::anyhow!("interrupted")),
-        report = run_scenario(&args, &layout, &mut cluster) => report,
+        report = demo(&layout, &mut cluster) => report,
     };
     cluster.stop(if outcome.is_ok() { Signal::TERM } else { Signal::KILL }).await?;
-    let report = outcome?;
-    match format {
-        Format::Text => output::line(&report)?,
-        Format::Json => output::json(&report)?,
-    }
-    Ok(if report.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE })
+    outcome
 }
 
 async fn run_scenario(args: &Args, layout: &Layout, cluster: &mut LocalCluster) -> anyhow::Result<Report> {
