@@ -30,8 +30,8 @@ use crate::{
 const RECORDS_MAX: usize = 10_000;
 const COMMIT_INTERVAL_MIN: Duration = Duration::from_millis(1);
 
-/// Configures and creates a [`GroupConsumer`]. While a policy of the cluster sets the lease, the deliveries, the backoff
-/// or the breaker for a topic, its values replace those given here; see [`GroupConsumer::settings`].
+/// Configures and creates a [`GroupConsumer`]. While a policy of the cluster sets the lease, the deliveries, the
+/// backoff or the breaker for a topic, its values replace those given here; see [`GroupConsumer::settings`].
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), Box<dyn std::error::Error>> {

@@ -35,8 +35,8 @@ const DESCRIBED_STATE_BYTES_SAFE: usize = (1 << 20) - limits::COMMIT_STATE_BYTES
 /// A question about one record; see [`Admin::why`].
 ///
 /// The member that owns the record's partition gives the live state. For a group without members, and for members or
-/// brokers that are too old to be asked, the state is that of the last commit. The caller needs the right to the groups,
-/// and for reasons and dead letters the right to read the topic.
+/// brokers that are too old to be asked, the state is that of the last commit. The caller needs the right to the
+/// groups, and for reasons and dead letters the right to read the topic.
 ///
 /// ```no_run
 /// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {

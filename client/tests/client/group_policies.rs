@@ -168,7 +168,8 @@ async fn faults_keep_the_order_of_keys_and_use_up_no_delivery() {
         }
         soon("close", producer.close()).await.expect("stored");
         let mut consumer = joined(member(&client).max_deliveries(1)).await;
-        let fault = json!({"delay": "20ms", "delay_percent": 30, "abort_percent": 30, "duplicate_percent": 30, "expires_after": "1h"});
+        let fault = json!({"delay": "20ms", "delay_percent": 30, "abort_percent": 30, "duplicate_percent": 30,
+                           "expires_after": "1h"});
         apply(&cluster, &consumer, Some(json!({"fault": fault}))).await;
         let by_key = Mutex::new(BTreeMap::<_, Vec<u64>>::new());
         let handle = async |record: Received| {

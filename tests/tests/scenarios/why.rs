@@ -109,7 +109,8 @@ async fn why_says_what_does_not_exist_and_what_it_does_not_know() -> anyhow::Res
         ensure!(ran.code == Some(code) && format!("{}{}", ran.stdout, ran.stderr).contains(words), "{ran:?}");
     }
 
-    // Like a member of an earlier release, this one answers no questions. Its committed state is in a format of its own.
+    // Like a member of an earlier release, this one answers no questions. Its committed state is in a format of its
+    // own.
     let mut member = Member::join(&cluster, join("old", &["orders"], "one")).await?;
     member.holds(1).await?;
     ensure!(member.commit(&member.claims()[0], 1).await?.is_none());

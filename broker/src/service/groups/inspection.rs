@@ -1,8 +1,8 @@
 //! Passes questions about single records to the group members that own them, and their answers back. It runs on the
 //! leader of the group's shard, in memory only.
 //!
-//! Invariants: a question exists only while its caller waits, and a member's entry only while its call is open. Only the
-//! instance that owns the partition can answer.
+//! Invariants: a question exists only while its caller waits, and a member's entry only while its call is open. Only
+//! the instance that owns the partition can answer.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 

@@ -1,8 +1,8 @@
 //! The injected faults of one partition. Pure: the caller supplies time and randomness.
 //!
 //! A delay or an abort holds back the record that would be delivered next, and with it those behind it. The record
-//! stays in its queue, so the window counts nothing and the order is kept. A duplicate is a second delivery of which the
-//! window knows nothing, except that it keeps the record's key reserved.
+//! stays in its queue, so the window counts nothing and the order is kept. A duplicate is a second delivery of which
+//! the window knows nothing, except that it keeps the record's key reserved.
 //!
 //! Invariant: no fault settles a record, uses up a delivery or changes the order of a key's records.
 

@@ -92,6 +92,8 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "Groups/DescribeGroup", "group g", v1::DescribeGroupRequest { group: "g".into(), direct: true };
         "Groups/ResetGroup", "group g, subscribe t", v1::ResetGroupRequest { group: "g".into(), entries: vec![reset] };
         "Groups/DeleteGroup", "group h", v1::DeleteGroupRequest { group: "h".into() };
+        "Deliveries/InspectRecord", "group g, publish t", InspectRecordRequest { group: "g".into(), topic: "t".into() };
+        "Deliveries/PollInspections", "group g", PollInspectionsRequest { group: "g".into() };
         "Canaries/ReportOutcomes", "group g", ReportOutcomesRequest { group: "g".into() };
         "Canaries/DescribeCanary", "group g", DescribeCanaryRequest { group: "g".into() };
     }

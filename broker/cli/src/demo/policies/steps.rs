@@ -212,7 +212,8 @@ impl fmt::Display for CanaryResult {
         let outcome = if *rolled_back { "was rolled back" } else { "was not rolled back" };
         write!(
             f,
-            "v2 failed {failures} of {deliveries} deliveries and {outcome} after {seconds:.1} s; it has {partitions} partitions"
+            "v2 failed {failures} of {deliveries} deliveries and {outcome} after {seconds:.1} s; \
+             it has {partitions} partitions"
         )
     }
 }

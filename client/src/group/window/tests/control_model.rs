@@ -1,8 +1,8 @@
 //! Checks a window under a breaker, injected faults and changing policies against a simple model.
 //!
-//! Only failures of the handler while the breaker is closed, and lone probes, bring a record closer to the dead letters.
-//! An open breaker lets one probe through at a time. Faults keep the order of keys. In the end every record is done, and
-//! a poison record is a dead letter.
+//! Only failures of the handler while the breaker is closed, and lone probes, bring a record closer to the dead
+//! letters. An open breaker lets one probe through at a time. Faults keep the order of keys. In the end every record is
+//! done, and a poison record is a dead letter.
 
 use std::{cell::Cell, sync::Arc};
 
@@ -101,8 +101,8 @@ impl Model {
     fn apply(&mut self, failures: u32, percent: u32) {
         let breaker = (failures > 0).then(|| json!({"failures": failures, "open_for": "1s"}));
         let fault = (percent > 0).then(|| {
-            json!({"delay": "300ms", "delay_percent": percent, "abort_percent": percent.min(99), "duplicate_percent": percent,
-                   "expires_after": "1m"})
+            json!({"delay": "300ms", "delay_percent": percent, "abort_percent": percent.min(99),
+                   "duplicate_percent": percent, "expires_after": "1m"})
         });
         let document = json!({"name": "p", "groups": ["g"], "breaker": breaker, "fault": fault});
         let now_ms = self.fixture.clock.shared_ms;
