@@ -9,7 +9,7 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use busbar_machine::{catalog::Access, group::PartitionKey};
 use busbar_proto::{
     GroupName, MemberId, Offset, PartitionId, Reason, Refusal, TopicName,
-    ops::{InspectionAnswer, InspectionQuestion, RecordInspection},
+    ops::{InspectionAnswer, InspectionQuestion, RecordInspection, RecordStage},
 };
 use bytes::Bytes;
 use parking_lot::Mutex;
@@ -94,9 +94,12 @@ impl InspectionHandler {
         let _remove = OnDrop(|| drop(self.exchange.lock().questions.remove(&id)));
         let mut inspection = tokio::time::timeout(ANSWER_TIMEOUT, answer).await.ok().and_then(Result::ok).flatten();
         if let Some(inspection) = &mut inspection {
-            // A reason often quotes the record.
+            // A reason often quotes the record, and its delivery time is one of its headers.
             if !self.authorizer.allows(context, Access::Subscribe(request.topic.as_str())) {
                 inspection.last_reason.clear();
+                if inspection.stage() == RecordStage::NotDue {
+                    inspection.wait_ms = 0;
+                }
             }
             let is_hidden =
                 |name: &mut String| !name.is_empty() && !self.authorizer.allows(context, Access::DescribeTopic(name));
