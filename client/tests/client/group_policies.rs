@@ -179,10 +179,12 @@ async fn faults_keep_the_order_of_keys_and_use_up_no_delivery() {
             if is_duplicate { fail(record) } else { ack(record) }
         };
         let handling = async {
-            while !is_concurrent {
+            if is_concurrent {
+                return consumer.for_each_concurrent(8, &handle).await;
+            }
+            loop {
                 handle(next(&mut consumer).await).await;
             }
-            consumer.for_each_concurrent(8, &handle).await
         };
         let done = |cluster: &Cluster| (0..2).filter_map(|partition| committed(cluster, partition)).sum::<u64>() == 200;
         tokio::select! {

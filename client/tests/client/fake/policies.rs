@@ -62,7 +62,8 @@ impl Cluster {
         let have_it = |state: &mut State| {
             state.policies.streams.values().all(|(_, report)| report.revision >= revision).then_some(())
         };
-        crate::soon("the clients have the policies", self.shared.until(have_it)).await;
+        let waited = tokio::time::timeout(std::time::Duration::from_secs(20), self.shared.until(have_it)).await;
+        waited.expect("the clients have the policies");
     }
 }
 
