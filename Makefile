@@ -66,7 +66,7 @@ installcheck: dist ## try the tarball, the Debian package, the packaged crates a
 deny: ## check the dependencies' licences, sources and bans against deny.toml (needs cargo-deny)
 	cargo deny --locked check bans licenses sources
 
-bench: build ## a local three-node cluster under full load for 10 s (ARGS: --secure, then options of busbar-bench)
+bench: build ## a local three-node cluster under full load for 10 s (ARGS: --secure or --policy, then options of busbar-bench)
 	@$(ENV); benches/local.sh $(ARGS)
 
 soak: deps build ## HOURS=8 of simulated and real clusters under faults, then the other long tests; writes soak.md
