@@ -134,7 +134,7 @@ pub(super) async fn dead_letters(client: &Client) -> anyhow::Result<u64> {
 }
 
 async fn publish(producer: Producer, seen: Shared, mut stopped: oneshot::Receiver<()>) -> anyhow::Result<()> {
-    let (sent, mut deliveries) = futures::channel::mpsc::unbounded::<Delivery>();
+    let (sent, mut deliveries) = tokio::sync::mpsc::channel::<Delivery>(1024);
     let sending = async move {
         let mut ticks = tokio::time::interval(TICK);
         // A producer that was slowed down does not catch up.
@@ -144,7 +144,8 @@ async fn publish(producer: Producer, seen: Shared, mut stopped: oneshot::Receive
             ticks.tick().await;
             for _ in 0..RECORDS_PER_TICK {
                 number += 1;
-                sent.unbounded_send(producer.send(Record::new("an order").key(number.to_string())).await?)?;
+                let delivery = producer.send(Record::new("an order").key(number.to_string())).await?;
+                sent.send(delivery).await.ok().context("the deliveries are no longer counted")?;
             }
         }
         anyhow::Ok(producer.close().await?)
@@ -153,7 +154,7 @@ async fn publish(producer: Producer, seen: Shared, mut stopped: oneshot::Receive
         let mut in_flight = FuturesUnordered::new();
         loop {
             tokio::select! {
-                Some(delivery) = deliveries.next() => in_flight.push(delivery),
+                Some(delivery) = deliveries.recv() => in_flight.push(delivery),
                 Some(outcome) = in_flight.next() => match outcome {
                     Ok(delivered) => seen.lock().acknowledged.push((delivered.partition, delivered.offset)),
                     Err(_) => seen.lock().failed += 1,
