@@ -8,7 +8,7 @@
 //! | `credentials` | the checks of those files, and the rustls configurations made from them |
 //! | `certificate` | the name and the validity period in a certificate |
 //! | `peer_verifier` | which certificates prove that a node belongs to the cluster |
-//! | `handshake` | both sides of a handshake, and [`PeerNet`], through which a node dials its peers |
+//! | `handshake` | both sides of a handshake, and `PeerNet`, through which a node dials its peers |
 //! | `stream` | an encrypted connection |
 //!
 //! Invariants: a certificate that is valid for a client is never valid for a peer. Only a permissive node that has a
