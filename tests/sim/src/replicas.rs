@@ -183,11 +183,12 @@ async fn hashed(replica: &Replica) -> Result<Content, busbar_storage::ReadError>
     let end = log.state().last.map_or(0, |last| last.index + 1);
     // Skip entries before the log start. Other replicas may have deleted them, so damage there is never repaired.
     let first = replica.retention().first_needed().await?;
-    let (mut from, mut mark, mut found) = (first.map_or(end, LogIndex::get), None, Vec::new());
+    let (mut from, mut found) = (first.map_or(end, LogIndex::get), Vec::new());
+    let mut mark = (replica.bounds().0.get() == 0).then_some(0);
     while from < end {
         for entry in log.read(from, end, READ_BYTES, ReadMode::Full).await? {
             from = entry.index + 1;
-            // Only the previous entry's mark shows whether an entry has records, so the first entry is skipped.
+            // Only the previous entry's mark shows whether an entry has records, so a trimmed log skips its first.
             if mark.is_some_and(|mark| entry.mark > mark) {
                 found.push((entry.mark - 1, XxHash3_128::oneshot(&entry.payload) as u64));
             }

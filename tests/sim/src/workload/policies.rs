@@ -35,10 +35,6 @@ pub(super) async fn run(workload: Workload) {
         }
     };
     workload.stop.run_until_cancelled(changing).await;
-    // A rate limit could hold abandoned requests until the final read.
-    while policies.delete(NAME).await.is_err_and(|error| error.is_retryable()) {
-        tokio::time::sleep(rng.ms(PAUSE_MS)).await;
-    }
 }
 
 /// A policy with random sections, and at least one.
