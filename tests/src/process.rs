@@ -138,6 +138,21 @@ impl ProcessCluster {
         Ok(id)
     }
 
+    /// Waits until a change of the catalog's voters to `nodes`, in ascending order, is committed. Until then, a grown
+    /// cluster does not survive the loss of its first node.
+    ///
+    /// # Errors
+    /// No node has logged the change in time.
+    pub async fn catalog_voters_became(&self, nodes: &[u64]) -> anyhow::Result<()> {
+        let voters: Vec<String> = nodes.iter().map(|node| format!("NodeId({node})")).collect();
+        let line = format!("the catalog's voters are committed voters={{{}}}", voters.join(", "));
+        eventually(FORM_LIMIT, &line, || async {
+            ensure!(self.nodes.iter().any(|node| node.log().contains(&line)), "not yet");
+            Ok(())
+        })
+        .await
+    }
+
     /// Connects a client that knows every node's address. In a secure cluster, it is the admin's.
     ///
     /// # Errors

@@ -19,15 +19,17 @@ const CATALOG_VOTERS: usize = 3;
 /// Adjusts the catalog's voters and learners while this node leads the catalog.
 pub(crate) struct CatalogVoters {
     node: Arc<LocalNode>,
+    /// The voters that this node last logged.
+    logged: BTreeSet<NodeId>,
 }
 
 impl CatalogVoters {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node }
+        Self { node, logged: BTreeSet::new() }
     }
 
     /// Checks the membership periodically while this node leads the catalog.
-    pub(crate) async fn run(self) {
+    pub(crate) async fn run(mut self) {
         loop {
             tokio::time::sleep(CHECK_INTERVAL).await;
             if self.node.catalog.group().leadership().is_self
@@ -38,7 +40,7 @@ impl CatalogVoters {
         }
     }
 
-    async fn adjust(&self) -> Result<(), GroupError> {
+    async fn adjust(&mut self) -> Result<(), GroupError> {
         let group = self.node.catalog.group();
         let nodes: BTreeMap<NodeId, bool> =
             self.node.catalog.read(|catalog| catalog.nodes().map(|node| (node.id, node.draining)).collect());
@@ -46,6 +48,10 @@ impl CatalogVoters {
             return Ok(()); // no node has registered yet, or a change is in progress
         }
         let (voters, learners) = group.members();
+        if voters != self.logged && !group.is_joint_consensus() {
+            tracing::info!(?voters, "the catalog's voters are committed");
+            self.logged.clone_from(&voters);
+        }
         for node in nodes.keys().filter(|node| !voters.contains(node) && !learners.contains(node)) {
             tracing::info!(%node, "adding a node to the catalog as a learner");
             group.add_learner(*node).await?;

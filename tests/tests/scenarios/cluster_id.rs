@@ -32,11 +32,7 @@ async fn grown_cluster() -> anyhow::Result<(ProcessCluster, Client)> {
     cluster.add_node().await?;
     cluster.add_node().await?;
     let (cluster, client) = with_topic(cluster).await?;
-    eventually(LIMIT, "all nodes vote on the catalog", || async {
-        ensure!(cluster.node(1)?.log().contains("wanted={NodeId(1), NodeId(2), NodeId(3)}"), "not yet");
-        Ok(())
-    })
-    .await?;
+    cluster.catalog_voters_became(&[1, 2, 3]).await?;
     Ok((cluster, client))
 }
 

@@ -97,6 +97,7 @@ async fn a_survivor_becomes_a_cluster_and_grows_back() -> anyhow::Result<()> {
     let new = [cluster.add_node().await?, cluster.add_node().await?];
     wait_for_replicas(&cluster, "t", &[1, new[0], new[1]]).await?;
     cluster.caught_up(&cluster.client().await?, "t").await?;
+    cluster.catalog_voters_became(&[1, new[0], new[1]]).await?;
     cluster.kill(1).await?;
     assert_eq!(busbar(&cluster, "sub t -n 3").await?.stdout, "a\nb\nc\n");
     cluster.finish().await

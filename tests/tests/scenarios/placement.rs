@@ -196,6 +196,7 @@ async fn group_shards_gain_replicas_and_copies_keep_to_their_rate() -> anyhow::R
         Ok(())
     })
     .await?;
+    cluster.catalog_voters_became(&[1, 2, 3]).await?;
     cluster.kill(1).await?;
     assert_eq!(busbar(&servers, "sub events --group billing -n 1").await?.success()?.stdout, "b\n");
     check_records(&client, load).await?;
