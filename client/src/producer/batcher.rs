@@ -187,8 +187,8 @@ impl Batcher {
     }
 
     /// Whether a batch is ready for [`Self::take`] while `in_flight` batches are in flight.
-    pub(crate) fn is_ready(&self, in_flight: usize, now: Instant) -> bool {
-        let has_lingered = |open: &PendingBatch| now >= open.begun + self.options.linger;
+    pub(crate) fn is_ready(&self, in_flight: usize, now: impl FnOnce() -> Instant) -> bool {
+        let has_lingered = |open: &PendingBatch| now() >= open.begun + self.options.linger;
         let is_eager = in_flight < self.options.eager_batches && self.open.as_ref().is_some_and(has_lingered);
         self.has_full() || self.expedite || is_eager
     }
@@ -353,12 +353,12 @@ mod tests {
         let now = Instant::now();
         let mut lingering = batcher(LINGER);
         push(&mut lingering, 10, now).expect("fits");
-        assert!(!lingering.is_ready(0, now));
+        assert!(!lingering.is_ready(0, || now));
         assert_eq!(lingering.wake_at(0), Some(now + LINGER));
-        assert!(lingering.is_ready(0, now + LINGER));
-        assert!(!lingering.is_ready(1, now + LINGER), "it keeps batching while one is in flight");
+        assert!(lingering.is_ready(0, || now + LINGER));
+        assert!(!lingering.is_ready(1, || now + LINGER), "it keeps batching while one is in flight");
         lingering.expedite();
-        assert!(lingering.is_ready(1, now), "a flush does not wait");
+        assert!(lingering.is_ready(1, || now), "a flush does not wait");
         assert_eq!(lingering.take().map(|batch| batch.builder.record_count()), Some(1));
         assert!(lingering.is_empty() && lingering.wake_at(0).is_none());
     }
@@ -370,9 +370,9 @@ mod tests {
         for _ in 0..4 {
             push(&mut batcher, 400, now).expect("fits");
         }
-        assert!(batcher.is_ready(4, now));
+        assert!(batcher.is_ready(4, || now));
         assert_eq!(batcher.take().map(|batch| batch.builder.record_count()), Some(2));
-        assert!(!batcher.is_ready(4, now), "the other two are not full yet");
+        assert!(!batcher.is_ready(4, || now), "the other two are not full yet");
     }
 
     #[test]
@@ -387,7 +387,7 @@ mod tests {
                 _ => Record::new("v").key(nr.to_string()),
             };
             batcher.push(&record, Times { timestamp_ms: 0, send_before: None }, 1, || now).expect("fits");
-            assert_eq!(batcher.is_ready(4, now), nr >= most - 1, "the {nr}-th");
+            assert_eq!(batcher.is_ready(4, || now), nr >= most - 1, "the {nr}-th");
         }
         let sizes: Vec<_> = std::iter::from_fn(|| batcher.take()).collect();
         let counts: Vec<_> = sizes.iter().map(|batch| batch.builder.record_count() as usize).collect();

@@ -349,7 +349,7 @@ impl Core {
     /// Moves due batches into a partition's window while it has capacity. A batch that is not full needs a send slot.
     fn fill_window(&self, queue: &mut PartitionQueue, now: Instant) {
         queue.renew();
-        while queue.may_fill(now) && (queue.batcher.has_full() || self.scheduler.acquire(queue, &self.timer, now)) {
+        while queue.may_fill(|| now) && (queue.batcher.has_full() || self.scheduler.acquire(queue, &self.timer, now)) {
             let delayed_until =
                 queue.settings.faults.as_ref().and_then(|faults| faults.draw_delay(&self.cluster.env, now));
             queue.admit_oldest(delayed_until);

@@ -58,9 +58,8 @@ impl Enqueue<'_> {
     pub(super) async fn run(&self) -> Result<Option<Delivery>, SendError> {
         let held_bytes = self.held_bytes()?;
         if let Some(partition) = self.record.partition.filter(|partition| *partition >= self.core.partitions()) {
-            // Boxed, because it is rare and would enlarge the future of every `send`. A partition that does not exist
-            // is refused below.
-            Box::pin(growth::find_partition(self.core, partition)).await;
+            // A partition that does not exist is refused below.
+            growth::find_partition(self.core, partition).await;
         }
         if let Some(delivery) = self.try_append(held_bytes)? {
             return Ok(Some(delivery));
@@ -107,12 +106,12 @@ impl Enqueue<'_> {
     }
 
     fn try_append(&self, held_bytes: u32) -> Result<Option<Delivery>, SendError> {
-        let is_allowed = || self.core.pacer.try_admit(self.core, self.record, held_bytes);
-        let may_pass = |target: &Target| self.may_pass(*target, held_bytes) && is_allowed();
-        let Some(target) = self.target()?.filter(may_pass) else {
+        let Some(target) = self.target()?.filter(|target| self.may_pass(*target, held_bytes)) else {
             return if self.core.buffer.space.is_closed() { Err(self.core.identity.closed_error()) } else { Ok(None) };
         };
         match self.core.buffer.space.try_acquire_many(held_bytes) {
+            // The limits come last, so that a record which has to wait for space is not counted twice.
+            Ok(_) if !self.core.pacer.try_admit(self.core, self.record, held_bytes) => Ok(None),
             Ok(space) => self.append_with_permit(target, space),
             Err(TryAcquireError::Closed) => Err(self.core.identity.closed_error()),
             Err(TryAcquireError::NoPermits) => Ok(None),
@@ -126,8 +125,7 @@ impl Enqueue<'_> {
     }
 
     async fn wait_and_append(&self, held_bytes: u32) -> Result<Delivery, SendError> {
-        // Boxed, because it would enlarge the future of every `send`.
-        Box::pin(self.core.pacer.admit(self.core, self.record, held_bytes)).await;
+        self.core.pacer.admit(self.core, self.record, held_bytes).await;
         loop {
             let target = self.wait_for_target().await?;
             if self.may_pass(target, held_bytes) {
@@ -274,9 +272,9 @@ impl Enqueue<'_> {
         };
         self.core.partitioner.load(partition).taken(held_bytes);
         // Most records join a batch that already waits for the window, and need no dispatch.
-        let now = self.core.cluster.env.now();
-        if appended.index == 0 || queue.may_fill(now) {
-            self.core.dispatch(&mut queue, now);
+        let env = &self.core.cluster.env;
+        if appended.index == 0 || queue.may_fill(|| env.now()) {
+            self.core.dispatch(&mut queue, env.now());
         }
         Ok(Some(Delivery::new(appended.completion, appended.index)))
     }

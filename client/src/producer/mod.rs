@@ -133,7 +133,11 @@ impl Producer {
             Box::pin(route.wait_for_target(&record)).await;
         }
         let span = SendSpan::begin(route.topic(), &mut record);
-        let accepted = match route.accept(&record).await {
+        let mut accepted = route.accept_now(&record);
+        if matches!(accepted, Ok(None)) {
+            accepted = route.accept(&record).await;
+        }
+        let accepted = match accepted {
             Ok(Some(delivery)) => {
                 route.copy(|| record);
                 Ok(delivery)
@@ -158,7 +162,11 @@ impl Producer {
             Box::pin(route.wait_for_target(&record)).await;
         }
         let span = SendSpan::begin(route.topic(), &mut record);
-        match route.accept(&record).await {
+        let mut accepted = route.accept_now(&record);
+        if matches!(accepted, Ok(None)) {
+            accepted = route.accept(&record).await;
+        }
+        match accepted {
             Ok(Some(delivery)) => {
                 route.copy(|| record);
                 Ok(Some(delivery.traced(span)))
@@ -352,7 +360,11 @@ impl Producer {
     pub(crate) async fn send_untraced(&self, record: &Record) -> Result<Delivery, SendError> {
         let begun = record.send_before_ms.map(|_| self.handle.core.cluster.env.now());
         let route = self.handle.router.route(record);
-        let Some(delivery) = route.accept(record).await? else { return route.expired(record, begun) };
+        let accepted = match route.accept_now(record)? {
+            None => route.accept(record).await?,
+            accepted => accepted,
+        };
+        let Some(delivery) = accepted else { return route.expired(record, begun) };
         route.copy(|| record.clone());
         Ok(delivery)
     }

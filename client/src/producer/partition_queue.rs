@@ -291,8 +291,9 @@ impl PartitionQueue {
         });
     }
 
-    /// Whether a batch is due and the window has capacity for it.
-    pub(crate) fn may_fill(&self, now: Instant) -> bool {
+    /// Whether a batch is due and the window has capacity for it. The time is rarely needed, and reading it costs
+    /// as much as appending a small record.
+    pub(crate) fn may_fill(&self, now: impl FnOnce() -> Instant) -> bool {
         self.window.may_admit() && self.batcher.is_ready(self.ahead(), now)
     }
 

@@ -91,8 +91,11 @@ impl Pacer {
 
     fn check(&self, core: &Core, record: &Record, held_bytes: u32) -> Result<(), Wait> {
         let payload = record.value.len() + record.key.as_ref().map_or(0, bytes::Bytes::len);
-        let (size, now) = (Size { payload, held: held_bytes as usize }, core.cluster.env.now());
-        let mut state = self.state.lock();
+        let (size, mut state) = (Size { payload, held: held_bytes as usize }, self.state.lock());
+        if !self.is_holding_back.load(Relaxed) && state.pace.admit_untimed(size) {
+            return Ok(());
+        }
+        let now = core.cluster.env.now();
         let mut admitted = state.pace.admit(size, now);
         if admitted == Err(Wait::WindowFull) && now >= state.recount_at {
             state.recount_at = now + CHECK_INTERVAL;

@@ -20,6 +20,9 @@ const WINDOW_FIRST: f64 = 0.02;
 const WINDOW_MIN: f64 = 0.005;
 /// The weight of earlier records in the average cost.
 const AVERAGE_DECAY: f64 = 0.99;
+/// After a record is admitted, this much of a limit needs no look at the clock: so many seconds, and so many records.
+const UNTIMED_SECONDS: f64 = 0.000_1;
+const UNTIMED_RECORDS_MAX: usize = 64;
 
 /// A limit on publishing.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,8 +47,8 @@ impl Rate {
         rates
     }
 
-    fn seconds_for(&self, size: Size) -> f64 {
-        (if self.counts_bytes { size.payload as f64 } else { 1.0 }) / self.per_second as f64
+    fn seconds_for(&self, load: Load) -> f64 {
+        (if self.counts_bytes { load.payload } else { load.records }) as f64 / self.per_second as f64
     }
 }
 
@@ -56,6 +59,29 @@ pub(super) struct Size {
     pub(super) payload: usize,
     /// Its buffer space.
     pub(super) held: usize,
+}
+
+/// A sum of records.
+#[derive(Clone, Copy, Debug, Default)]
+struct Load {
+    records: usize,
+    payload: usize,
+    held: usize,
+}
+
+impl Load {
+    fn plus(self, size: Size) -> Self {
+        Self { records: self.records + 1, payload: self.payload + size.payload, held: self.held + size.held }
+    }
+
+    /// What [`UNTIMED_SECONDS`] of all `rates` allow.
+    fn untimed_max(rates: &[Rate]) -> Self {
+        let least = |counts_bytes: bool| {
+            let rates = rates.iter().filter(|rate| rate.counts_bytes == counts_bytes);
+            rates.map(|rate| (rate.per_second as f64 * UNTIMED_SECONDS) as usize).min().unwrap_or(usize::MAX)
+        };
+        Self { records: least(false).min(UNTIMED_RECORDS_MAX), payload: least(true), held: usize::MAX }
+    }
 }
 
 /// Why a record has to wait.
@@ -85,6 +111,11 @@ pub(super) struct Pace {
     /// Decaying sums over recent records. Their ratio converts buffer space to seconds of the limit.
     recent_seconds: f64,
     recent_bytes: f64,
+    /// The records that [`Self::admit_untimed`] has admitted. The next timed record pays for them.
+    untimed: Load,
+    untimed_max: Load,
+    /// Whether the last timed record was admitted.
+    is_open: bool,
     /// An estimate of the buffer space of unfinished records, which the caller corrects when the window is full.
     pub(super) unfinished_bytes: usize,
 }
@@ -98,6 +129,9 @@ impl Pace {
             window: WINDOW_FIRST + options.linger.as_secs_f64(),
             recent_seconds: 0.0,
             recent_bytes: 1.0,
+            untimed: Load::default(),
+            untimed_max: Load::untimed_max(rates),
+            is_open: false,
             unfinished_bytes: 0,
         }
     }
@@ -115,17 +149,29 @@ impl Pace {
         bytes as f64 * self.recent_seconds / self.recent_bytes
     }
 
+    /// Counts a record if it is too small a part of the limits to need the time. Otherwise call [`Self::admit`].
+    pub(super) fn admit_untimed(&mut self, size: Size) -> bool {
+        let (load, max) = (self.untimed.plus(size), self.untimed_max);
+        let is_admitted = self.is_open && load.records <= max.records && load.payload <= max.payload;
+        if is_admitted {
+            self.untimed = load;
+            self.unfinished_bytes += size.held;
+        }
+        is_admitted
+    }
+
     /// Counts a record, unless it has to wait.
     pub(super) fn admit(&mut self, size: Size, now: Instant) -> Result<(), Wait> {
+        self.is_open = false;
         if self.seconds_of(self.unfinished_bytes) >= self.window {
             return Err(Wait::WindowFull);
         }
         if let Some(allowed_at) = self.rates.iter().map(|(_, at)| *at).max().filter(|at| *at > now + BURST) {
             return Err(Wait::Until(allowed_at - BURST));
         }
-        let mut most = 0.0;
+        let (load, mut most) = (std::mem::take(&mut self.untimed).plus(size), 0.0);
         for (at, (rate, allowed_at)) in self.rates.iter_mut().enumerate() {
-            let seconds = rate.seconds_for(size);
+            let seconds = rate.seconds_for(load);
             // Only the brokers know the size after compression.
             if !(rate.counts_bytes && self.options.is_compressed) {
                 *allowed_at = now.max(*allowed_at) + Duration::from_nanos((seconds * 1e9) as u64);
@@ -135,8 +181,9 @@ impl Pace {
             }
         }
         self.recent_seconds = self.recent_seconds * AVERAGE_DECAY + most;
-        self.recent_bytes = self.recent_bytes * AVERAGE_DECAY + size.held as f64;
+        self.recent_bytes = self.recent_bytes * AVERAGE_DECAY + load.held as f64;
         self.unfinished_bytes += size.held;
+        self.is_open = true;
         Ok(())
     }
 
@@ -169,7 +216,7 @@ mod tests {
         let (mut queue, mut accepted, mut longest) = (VecDeque::new(), 0, Duration::ZERO);
         for now in (0..20_000).map(|ms| start + Duration::from_millis(ms)) {
             for (producer, pace) in paces.iter_mut().enumerate() {
-                while pace.admit(RECORD, now).is_ok() {
+                while pace.admit_untimed(RECORD) || pace.admit(RECORD, now).is_ok() {
                     queue.push_back((producer, now));
                     accepted += 1;
                 }
@@ -188,6 +235,12 @@ mod tests {
     fn a_producer_keeps_the_limit_without_a_broker_that_enforces_it() {
         let (accepted, _) = run(1, 1_000, 100, 50);
         assert!((19_800..=20_300).contains(&accepted), "{accepted}");
+    }
+
+    #[test]
+    fn records_that_are_admitted_without_the_time_count_too() {
+        let (accepted, _) = run(1, 30_000, 3_000, 50);
+        assert!((594_000..=609_000).contains(&accepted), "{accepted}");
     }
 
     #[test]

@@ -43,13 +43,13 @@ fn a_full_batch_does_not_enter_a_full_window() {
     let mut queue = queue(now);
     queue.window.identify(identity(0));
     push(&mut queue, now);
-    assert!(queue.may_fill(now));
+    assert!(queue.may_fill(|| now));
     queue.admit_oldest(None);
     for _ in 0..3 {
         push(&mut queue, now);
     }
-    assert!(queue.batcher.is_ready(queue.window.len(), now), "one is full");
-    assert!(!queue.may_fill(now));
+    assert!(queue.batcher.is_ready(queue.window.len(), || now), "one is full");
+    assert!(!queue.may_fill(|| now));
 }
 
 #[test]

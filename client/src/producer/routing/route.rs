@@ -95,7 +95,18 @@ impl<'a> Route<'a> {
 
     /// As [`Enqueue::run`].
     pub(in crate::producer) async fn accept(&self, record: &Record) -> Result<Option<Delivery>, SendError> {
-        self.enqueue(record)?.run().await.map_err(|error| self.explain(error))
+        // Boxed, because few records wait, and every `send` would have to move this large future.
+        Box::pin(self.enqueue(record)?.run()).await.map_err(|error| self.explain(error))
+    }
+
+    /// Accepts the record if that needs no wait and no request. Otherwise call [`Self::accept`].
+    #[inline]
+    pub(in crate::producer) fn accept_now(&self, record: &Record) -> Result<Option<Delivery>, SendError> {
+        let enqueue = self.enqueue(record)?;
+        if record.partition.is_some_and(|partition| partition >= enqueue.core.partitions()) {
+            return Ok(None);
+        }
+        enqueue.try_run().map_err(|error| self.explain(error))
     }
 
     /// As [`Enqueue::try_run`]. A target that is being opened has no space yet.
