@@ -59,6 +59,8 @@ const REPORT_TIMEOUT: Duration = Duration::from_millis(500);
 const REPORT_LIMITS_MAX: usize = 2048;
 /// The most rate limits in use on a node. Further topics or principals share one limit for each policy.
 const RATE_LIMITS_MAX: usize = 16_384;
+/// Appended to a principal for the limits of its shadow copies. No principal contains a control character.
+const SHADOWS_SUFFIX: &str = "\tshadow copies";
 const CONNECTION_RETRY: Duration = Duration::from_millis(500);
 
 /// A node's use of one limit in the last report interval.
@@ -92,7 +94,7 @@ pub(crate) struct Quotas {
 
 #[derive(Default)]
 struct Table {
-    /// The policies that have limits.
+    /// The policies that have limits, and the shadows that decide which limit a publish counts against.
     policies: Vec<Arc<ActivePolicy>>,
     changes: u64,
     changed_at: Option<Instant>,
@@ -151,8 +153,12 @@ impl Quotas {
 
     /// Adopts the limits of these policies. If they have changed, all waiting requests wake up to look theirs up again.
     pub(crate) fn set_policies(&self, set: &PolicySet) {
-        let limited = set.policies().iter().filter(|active| active.policy.rate_limit.is_some());
-        let (policies, mut table) = (limited.cloned().collect::<Vec<_>>(), self.table.lock());
+        let has_limit = |active: &Arc<ActivePolicy>| active.policy.rate_limit.is_some();
+        let any_limit = set.policies().iter().any(has_limit);
+        let is_relevant =
+            |active: &&Arc<ActivePolicy>| has_limit(active) || any_limit && active.policy.shadow.is_some();
+        let policies: Vec<_> = set.policies().iter().filter(is_relevant).cloned().collect();
+        let mut table = self.table.lock();
         if policies == table.policies {
             return;
         }
@@ -188,11 +194,14 @@ impl Quotas {
     ) -> Result<Meter, Refusal> {
         let mut table = self.table.lock();
         let mut meter = Meter { generation: self.generation(), principal: scope.principal.into(), ..Meter::default() };
+        let is_shadow = resources == Resource::PUBLISH && table.is_shadow_target(scope);
+        let principal: Arc<str> =
+            if is_shadow { format!("{}{SHADOWS_SUFFIX}", scope.principal).into() } else { meter.principal.clone() };
         let matching = table.policies.iter().filter(|active| scope.is_selected_by(&active.policy));
         for active in matching.cloned().collect::<Vec<_>>() {
             let Some(section) = &active.policy.rate_limit else { continue };
             let is_per_topic = section.key(&active.policy) == LimitKey::Topic;
-            let subject: Arc<str> = if is_per_topic { scope.topic.into() } else { meter.principal.clone() };
+            let subject: Arc<str> = if is_per_topic { scope.topic.into() } else { principal.clone() };
             let key = |resource| QuotaKey { policy: active.id.clone(), resource, subject: subject.clone() };
             if let Some((limit, address)) = Resource::Connections.limit(section).zip(connection) {
                 meter.slots.push(table.connection_slot(key(Resource::Connections), limit, address)?);
@@ -264,6 +273,15 @@ impl Quotas {
 }
 
 impl Table {
+    /// Whether a policy makes this principal copy records to this topic. Copies have a limit per principal of their own,
+    /// or they would slow the real records. The policies decide that, so a client gains nothing by claiming it.
+    fn is_shadow_target(&self, scope: Scope<'_>) -> bool {
+        self.policies.iter().map(|active| &active.policy).any(|policy| {
+            policy.shadow.as_ref().is_some_and(|shadow| shadow.topic == scope.topic)
+                && (policy.principals.is_empty() || policy.principals.iter().any(|name| name.matches(scope.principal)))
+        })
+    }
+
     fn counters(&mut self, key: &QuotaKey) -> Arc<Counters> {
         self.counters.entry((key.policy.clone(), key.resource)).or_default().clone()
     }

@@ -208,3 +208,30 @@ fn connections_count_across_nodes_and_an_excess_is_revoked() {
     cluster.run(300);
     assert!(cluster.meter(0, "p", "e").is_ok());
 }
+
+#[test]
+fn shadow_copies_take_nothing_from_the_limits_of_the_real_records() {
+    let limits = r#"{"per": "principal", "publish_records_per_second": 1000, "connections": 1}"#;
+    let mut cluster = Cluster::new(1, limits);
+    let shadow = r#"{"name": "s", "topics": ["t"], "principals": ["shop"], "shadow": {"topic": "copies"}}"#;
+    let mut both = policies(limits, 1).policies().to_vec();
+    both.push(Arc::new(ActivePolicy::new(serde_json::from_str(shadow).unwrap(), 1, 0)));
+    let node = cluster.nodes[0].clone();
+    node.set_policies(&PolicySet::new(2, both));
+    let meter = |topic, principal, address: &str| {
+        node.meter(Scope::new(topic, principal, None), Resource::PUBLISH, Some(&address.into()))
+    };
+    for (topic, principal, address) in
+        [("copies", "shop", "a"), ("t", "shop", "b"), ("copies", "other", "c"), ("t", "other", "c")]
+    {
+        let (meter, cost) = (meter(topic, principal, address).unwrap(), Cost { records: 10, bytes: 0 });
+        cluster.clients.push(Client { node: 0, meter, cost, pause_ms: 0, next_ms: 0, payment: None, sent: 0 });
+    }
+    assert!(meter("t", "shop", "d").is_err() && meter("copies", "shop", "d").is_err());
+    cluster.run(2_000);
+    let sent = cluster.run(10_000);
+    // The shadow does not apply to the other principal, whose topics share one limit.
+    for records in [sent[0], sent[1], sent[2] + sent[3]] {
+        assert!((9_500..=10_500).contains(&records), "{sent:?}");
+    }
+}
