@@ -1,6 +1,6 @@
 //! Compiles the gRPC definitions in `proto/` with protox, a protobuf compiler in Rust, so `protoc` is not needed.
 
-use std::error::Error;
+use std::{env, error::Error, fs, path::Path};
 
 use tonic_prost_build::Builder;
 
@@ -21,6 +21,7 @@ const EXTENSIBLE: &[&str] = &[
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
+    write_descriptors()?;
     compile(FROZEN, tonic_prost_build::configure())?;
     let extensible = tonic_prost_build::configure().type_attribute(".", "#[non_exhaustive]");
     compile(EXTENSIBLE, extensible.generate_default_stubs(true))
@@ -32,4 +33,12 @@ fn compile(files: &[&str], builder: Builder) -> Result<(), Box<dyn Error>> {
     }
     let descriptors = protox::compile(files, ["proto"])?;
     Ok(builder.bytes(".").codec_path("crate::codec::PreallocCodec").compile_fds(descriptors)?)
+}
+
+/// Writes the descriptors of the clients' services, with their comments, for gRPC reflection.
+fn write_descriptors() -> Result<(), Box<dyn Error>> {
+    let files = FROZEN.iter().chain(EXTENSIBLE).filter(|file| !file.starts_with("busbar/peer/"));
+    let mut compiler = protox::Compiler::new(["proto"])?;
+    compiler.include_source_info(true).open_files(files)?;
+    Ok(fs::write(Path::new(&env::var("OUT_DIR")?).join("descriptors.bin"), compiler.encode_file_descriptor_set())?)
 }

@@ -70,3 +70,6 @@ pub use pattern::NamePattern;
 
 /// The principal of a client without credentials.
 pub const ANONYMOUS: &str = "anonymous";
+
+/// The definitions of [`v1`] and [`ops`] as an encoded `google.protobuf.FileDescriptorSet`.
+pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

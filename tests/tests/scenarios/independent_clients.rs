@@ -1,10 +1,11 @@
-//! A secure node against software that shares no code with Busbar: openssl, curl, and Python's grpcio and PyJWT.
-//! `.ci/deps` installs them.
+//! A secure node against software that shares no code with Busbar: openssl, curl, grpcurl, and Python's grpcio and
+//! PyJWT. `.ci/deps` installs them.
 
 use std::{fs, path::Path, process::Stdio, time::Duration};
 
 use anyhow::{Context, ensure};
-use busbar_client::Permission;
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use busbar_client::{Permission, TopicOptions};
 use busbar_proto::ErrorCode;
 use busbar_tests::{
     cli::{CommandOutput, wait_for_output},
@@ -12,6 +13,7 @@ use busbar_tests::{
     process::ProcessCluster,
     secure::{Certificates, Credentials, create_user},
     wait::eventually,
+    wire,
 };
 use serde_json::{Value, json};
 use tokio::{
@@ -19,6 +21,8 @@ use tokio::{
     net::TcpListener,
     process::Command,
 };
+use tonic::Code;
+use tonic_health::pb::{HealthCheckRequest, health_check_response::ServingStatus, health_client::HealthClient};
 
 const LIMIT: Duration = Duration::from_secs(90);
 const ISSUER: &str = "https://issuer.example";
@@ -159,6 +163,67 @@ async fn grpcio_gets_the_standard_status_codes() -> anyhow::Result<()> {
     }
     let topics = admin.admin().list_topics().await?;
     assert_eq!(topics.iter().map(|topic| topic.name.as_str()).collect::<Vec<_>>(), ["audit", "orders"]);
+    cluster.finish().await
+}
+
+/// Calls `method` on a secure cluster, and returns the responses.
+async fn grpcurl(cluster: &ProcessCluster, flags: &[&str], method: &str, request: Value) -> anyhow::Result<Vec<Value>> {
+    let (ca, address) = (cluster.certificates()?.file("ca.pem"), cluster.servers());
+    let call = ["-cacert", &ca, "-emit-defaults", "-d", &request.to_string(), &address, method];
+    let output = tool("grpcurl", &[flags, &call].concat(), &Credentials::default()).await?.success()?;
+    Ok(serde_json::Deserializer::from_str(&output.stdout).into_iter().collect::<Result<_, _>>()?)
+}
+
+/// The steps of docs/PROTOCOL.md.
+#[tokio::test(flavor = "multi_thread")]
+async fn grpcurl_publishes_and_reads_without_proto_files() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[]).await?;
+    let client = cluster.client().await?;
+    client.admin().create_topic("orders", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    cluster.caught_up(&client, "orders").await?;
+    let certificates = cluster.certificates()?;
+    let [cert, key] = ["clients/admin.pem", "clients/admin.key"].map(|name| certificates.file(name));
+    let admin = ["-cert", &cert, "-key", &key];
+    let call = async |method: &str, request| grpcurl(&cluster, &admin, method, request).await;
+
+    let metadata = call("busbar.v1.Broker/Metadata", json!({"topics": ["orders"]})).await?;
+    let (id, batch) = (&metadata[0]["topics"][0]["id"], STANDARD.encode(wire::batch(&["paid"])));
+    let published = call("busbar.v1.Broker/Publish", json!({"topic_id": id, "batch": batch})).await?;
+    assert_eq!(published[0]["acknowledged"]["baseOffset"], "0");
+    let open = json!({"open": {"topic_id": id, "earliest": true, "credit": 1}});
+    let events = call("busbar.v1.Broker/Subscribe", open).await?;
+    let batches = events.iter().find_map(|event| event["batches"]["batches"].as_str()).context("no batch")?;
+    ensure!(STANDARD.decode(batches)?.windows(4).any(|bytes| bytes == b"paid"), "{events:?}");
+    assert_eq!(call("busbar.ops.v1.Users/WhoAmI", json!({})).await?[0]["principal"], "admin");
+    let health = call("grpc.health.v1.Health/Check", json!({"service": "liveness"})).await?;
+    assert_eq!(health[0]["status"], "SERVING");
+
+    let anonymous = grpcurl(&cluster, &[], "busbar.v1.Broker/Metadata", json!({})).await.expect_err("it has no rights");
+    ensure!(format!("{anonymous:#}").contains("NO_CREDENTIALS"), "{anonymous:#}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_health_service_follows_readiness_and_needs_no_credentials() -> anyhow::Result<()> {
+    let mut cluster = ProcessCluster::start_secure(3, &[]).await?;
+    let channel = cluster.certificates()?.anonymous().channel(&cluster.node(1)?.address).await?;
+    let (health, request) =
+        (HealthClient::new(channel), |service: &str| HealthCheckRequest { service: service.into() });
+    let reaches = async |service: &str, wanted: ServingStatus| {
+        eventually(LIMIT, &format!("{service:?} is {wanted:?}"), || async {
+            let mut changes = health.clone().watch(request(service)).await?.into_inner();
+            while changes.message().await?.context("the stream has ended")?.status() != wanted {}
+            ensure!(health.clone().check(request(service)).await?.get_ref().status() == wanted, "it changed again");
+            Ok(())
+        })
+        .await
+    };
+    reaches("", ServingStatus::Serving).await?;
+    assert_eq!(health.clone().check(request("other")).await.err().map(|error| error.code()), Some(Code::NotFound));
+    cluster.kill(2).await?;
+    cluster.kill(3).await?;
+    reaches("", ServingStatus::NotServing).await?;
+    reaches("liveness", ServingStatus::Serving).await?;
     cluster.finish().await
 }
 

@@ -7,11 +7,12 @@ mod convert;
 mod data;
 mod deliveries;
 mod groups;
+mod health;
 mod monitoring;
 mod placement;
 mod policies;
 mod publish;
-
+mod reflection;
 mod subscribe;
 mod target;
 mod topics;
@@ -75,7 +76,9 @@ pub(crate) fn serve_clients(
         .add_service(placement)
         .add_service(policies::server(broker.clone()))
         .prepare();
-    let routes = target::checked(routes, broker);
+    // Probes have no credentials, so the health service comes after the check.
+    let routes =
+        target::checked(reflection::add_to(routes), broker.clone()).add_service(health::server(broker)).prepare();
     let inner = tasks.clone();
     accept::serve(listener, (Port::Client, tls), tracker, tasks, move |connection, protocol| {
         let (routes, tasks) = (routes.clone(), inner.clone());
