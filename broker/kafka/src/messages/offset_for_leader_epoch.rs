@@ -1,0 +1,38 @@
+//! OffsetForLeaderEpoch, API key 23.
+
+use crate::ErrorCode;
+
+structs! {
+    OffsetForLeaderEpochRequest {
+        replica_id: i32 [3..] = -2,
+        topics: Vec<OffsetForLeaderTopic> [..],
+    }
+
+    OffsetForLeaderTopic {
+        topic: String [..],
+        partitions: Vec<OffsetForLeaderPartition> [..],
+    }
+
+    OffsetForLeaderPartition {
+        partition: i32 [..],
+        current_leader_epoch: i32 [..] = -1,
+        leader_epoch: i32 [..],
+    }
+
+    OffsetForLeaderEpochResponse {
+        throttle_time_ms: i32 [..],
+        topics: Vec<OffsetForLeaderTopicResult> [..],
+    }
+
+    OffsetForLeaderTopicResult {
+        topic: String [..],
+        partitions: Vec<EpochEndOffset> [..],
+    }
+
+    EpochEndOffset {
+        error_code: ErrorCode [..],
+        partition: i32 [..],
+        leader_epoch: i32 [..] = -1,
+        end_offset: i64 [..] = -1,
+    }
+}
