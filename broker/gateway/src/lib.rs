@@ -1,1 +1,54 @@
-//! The HTTP API and the console.
+//! The HTTP API and the console. The gateway is an application of `busbar-client`: it does everything through a client
+//! that acts as the caller, so the brokers authorize, audit and limit its requests like any others.
+//!
+//! | module | contents |
+//! |---|---|
+//! | `backend` | what the gateway needs from the node that runs it |
+//! | `state`, `cache`, `caller` | the state that requests share; the client of each caller |
+//! | `problem`, `extract`, `body`, `paging` | errors, inputs and their limits, pages |
+//! | `browser` | the defence against other sites' pages |
+//! | `openapi` | `/openapi.json` |
+//! | `record` | the JSON form of a record |
+//! | `admin`, `console` | administration; the pages at `/` |
+//!
+//! A panic stops the node, so no input may cause one.
+
+mod admin;
+mod backend;
+mod body;
+mod browser;
+mod cache;
+mod caller;
+mod console;
+mod extract;
+mod openapi;
+mod paging;
+mod problem;
+mod record;
+mod state;
+
+use axum::{Router, http::Uri, middleware::from_fn_with_state};
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+pub use self::{
+    backend::{Backend, Identity, IdentityKey},
+    state::Options,
+};
+use self::{problem::Problem, state::Gateway};
+
+/// All paths of the gateway, with a fallback for unknown ones. Must be called inside a tokio runtime.
+pub fn router(backend: impl Backend, options: Options) -> Router {
+    let gateway = Gateway::start(Box::new(backend), options);
+    let (api, document) = api().split_for_parts();
+    api.route("/openapi.json", openapi::route(document))
+        .merge(console::router())
+        .method_not_allowed_fallback(async || Problem::method_not_allowed())
+        .fallback(async |uri: Uri| Problem::unknown_path(uri.path()))
+        .layer(from_fn_with_state(gateway.clone(), browser::guard))
+        .with_state(gateway)
+}
+
+/// The paths that the OpenAPI document describes.
+fn api() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::with_openapi(openapi::base()).routes(routes!(caller::whoami)).merge(admin::router())
+}

@@ -1,0 +1,37 @@
+//! What the gateway needs from the node that runs it. The gateway checks no credentials and holds no rights itself.
+
+use std::sync::Arc;
+
+use axum::{extract::Request, http::request::Parts, response::Response};
+use busbar_client::{Client, ClientError, Refusal};
+use futures::future::BoxFuture;
+
+/// The node that runs the gateway.
+pub trait Backend: Send + Sync + 'static {
+    /// Authenticates a request. It is called for each one, before the body is read.
+    fn identify<'a>(&'a self, head: &'a Parts) -> BoxFuture<'a, Result<Arc<dyn Identity>, Refusal>>;
+
+    /// The node whose gateway serves `subject`; `None` if it is this one. Nodes that see the same live nodes agree.
+    fn home_of(&self, subject: &str) -> Option<u64>;
+
+    /// This node's id; 0 if the gateway runs outside a node.
+    fn node(&self) -> u64;
+}
+
+/// Equal for two requests only if they have the same credentials and come from the same host. Holds no secret.
+pub type IdentityKey = [u8; 32];
+
+/// An authenticated caller.
+pub trait Identity: Send + Sync + 'static {
+    /// The key under which its client is cached.
+    fn key(&self) -> IdentityKey;
+
+    /// The name that rules and policies match.
+    fn principal(&self) -> &str;
+
+    /// Connects a client that the brokers treat as this caller.
+    fn connect(&self) -> BoxFuture<'_, Result<Client, ClientError>>;
+
+    /// Sends a request of this caller to the gateway of another node.
+    fn forward(&self, node: u64, request: Request) -> BoxFuture<'_, Result<Response, Refusal>>;
+}

@@ -1,0 +1,117 @@
+//! Reads a request's body within limits on its size, on its time, and on the bytes of all bodies together.
+
+use std::{sync::Arc, time::Duration};
+
+use axum::{
+    body::{Body, HttpBody as _},
+    http::{HeaderMap, StatusCode, header},
+};
+use busbar_client::{Reason, Refusal};
+use bytes::Bytes;
+use http_body_util::BodyExt as _;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::problem::Problem;
+
+/// The bytes of all request bodies that a node holds.
+const BUDGET_BYTES: usize = 64 << 20;
+/// Enough for the largest body at 5 Mbit/s.
+const TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The memory for request bodies.
+pub(crate) struct BodyBudget(Arc<Semaphore>);
+
+/// A body's share of the budget. Hold it as long as the bytes, or anything parsed from them.
+pub(crate) struct Reservation(Option<OwnedSemaphorePermit>);
+
+impl Default for BodyBudget {
+    fn default() -> Self {
+        Self(Arc::new(Semaphore::new(BUDGET_BYTES)))
+    }
+}
+
+impl BodyBudget {
+    /// Reads a body of at most `limit` bytes. Bytes count when they arrive, so a declared length reserves nothing.
+    pub(crate) async fn read(
+        &self,
+        headers: &HeaderMap,
+        body: Body,
+        limit: usize,
+    ) -> Result<(Bytes, Reservation), Problem> {
+        if headers.get(header::CONTENT_ENCODING).is_some_and(|encoding| encoding != "identity") {
+            let problem = Problem::invalid("Content-Encoding is not supported: send the body as it is");
+            return Err(problem.with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        }
+        if body.size_hint().lower() > limit as u64 {
+            return Err(too_large(limit));
+        }
+        tokio::time::timeout(TIMEOUT, self.collect(body, limit)).await.unwrap_or_else(|_| {
+            let problem = Problem::new(Reason::DeadlineExceeded, format_args!("the body took more than {TIMEOUT:?}"));
+            Err(problem.with_status(StatusCode::REQUEST_TIMEOUT))
+        })
+    }
+
+    async fn collect(&self, mut body: Body, limit: usize) -> Result<(Bytes, Reservation), Problem> {
+        let (mut bytes, mut reservation) = (Vec::new(), Reservation(None));
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| Problem::invalid(format_args!("the body can't be read: {error}")))?;
+            let Some(data) = frame.data_ref() else { continue };
+            if bytes.len() + data.len() > limit {
+                return Err(too_large(limit));
+            }
+            self.reserve(&mut reservation, data.len())?;
+            bytes.extend_from_slice(data);
+        }
+        Ok((bytes.into(), reservation))
+    }
+
+    /// Does not wait: bodies that wait for each other's bytes would all wait until their timeouts.
+    pub(crate) fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Refusal> {
+        let permit = self.0.clone().try_acquire_many_owned(bytes.try_into().unwrap_or(u32::MAX)).map_err(|_| {
+            let message = format!("this node holds its limit of {} MiB of HTTP requests", BUDGET_BYTES >> 20);
+            Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1))
+        })?;
+        match &mut reservation.0 {
+            Some(held) => held.merge(permit),
+            none => *none = Some(permit),
+        }
+        Ok(())
+    }
+}
+
+fn too_large(limit: usize) -> Problem {
+    Problem::invalid(format_args!("the body has more than {limit} bytes")).with_status(StatusCode::PAYLOAD_TOO_LARGE)
+}
+
+/// The media type of a request in lower case, without its parameters; empty if it has none.
+pub(crate) fn media_type(headers: &HeaderMap) -> String {
+    let value = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    value.split(';').next().unwrap_or_default().trim().to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::convert::Infallible;
+
+    use futures::{StreamExt as _, stream};
+
+    use super::*;
+
+    async fn status(budget: &BodyBudget, body: Body) -> u16 {
+        let read = budget.read(&HeaderMap::new(), body, 8).await;
+        read.map_or_else(|problem| axum::response::IntoResponse::into_response(problem).status().as_u16(), |_| 200)
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_body_is_limited_in_size_in_time_and_by_the_other_bodies() {
+        let budget = BodyBudget(Arc::new(Semaphore::new(10)));
+        let chunks = |count| stream::repeat(Ok::<_, Infallible>("abc")).take(count);
+        assert_eq!(status(&budget, "123456789".into()).await, 413);
+        assert_eq!(status(&budget, Body::from_stream(chunks(3))).await, 413);
+        assert_eq!(status(&budget, Body::from_stream(chunks(1).chain(stream::pending()))).await, 408);
+        let held = budget.read(&HeaderMap::new(), Body::from_stream(chunks(2)), 8).await.unwrap();
+        assert_eq!((&held.0[..], status(&budget, "12345".into()).await), (&b"abcabc"[..], 503));
+        drop(held);
+        assert_eq!(status(&budget, "12345678".into()).await, 200);
+    }
+}

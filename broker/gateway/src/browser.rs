@@ -1,0 +1,105 @@
+//! Keeps other sites' pages out. A browser sends a page's requests from inside the network, with the user's client
+//! certificate, so neither a firewall nor credentials do that. Programs send none of the headers that are checked here.
+//!
+//! - A request that may change something must come from the gateway's own origin. Browsers say where it comes from in
+//!   `Sec-Fetch-Site`, or at least in `Origin`, also for forms and other requests that need no preflight.
+//! - No response has CORS headers, so another origin reads nothing.
+//! - With DNS rebinding, a page's own origin leads here. Its `Host` is then a name that the operator has not listed.
+
+use std::net::IpAddr;
+
+use axum::{
+    extract::{Request, State},
+    http::{HeaderMap, HeaderValue, Method, header, uri::Authority},
+    middleware::Next,
+    response::{IntoResponse as _, Response},
+};
+use busbar_client::{ErrorCode, Refusal};
+
+use crate::{problem::Problem, state::Gateway};
+
+const SEC_FETCH_SITE: &str = "sec-fetch-site";
+
+pub(crate) async fn guard(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
+    let mut response = match check(request.method(), request.headers(), &gateway.options.browser_hosts) {
+        Ok(()) => next.run(request).await,
+        Err(refusal) => Problem::from(refusal).into_response(),
+    };
+    // Records are users' text: no browser may run, embed or keep them.
+    for (name, value) in [
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::CONTENT_SECURITY_POLICY, "default-src 'none'; frame-ancestors 'none'"),
+        (header::CACHE_CONTROL, "no-store"),
+    ] {
+        response.headers_mut().entry(name).or_insert(HeaderValue::from_static(value));
+    }
+    response
+}
+
+fn check(method: &Method, headers: &HeaderMap, browser_hosts: &[String]) -> Result<(), Refusal> {
+    let (site, origin) = (headers.get(SEC_FETCH_SITE), headers.get(header::ORIGIN));
+    // To a plain HTTP address, a page's GET to its own origin has neither header.
+    let has_browser_agent =
+        headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
+    let looks_like_browser = has_browser_agent && headers.contains_key(header::ACCEPT_LANGUAGE);
+    if site.is_none() && origin.is_none() && !looks_like_browser {
+        return Ok(());
+    }
+    let host = headers.get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
+    let is_own_origin = match (site, origin) {
+        (Some(site), _) => site == "same-origin" || site == "none",
+        (None, Some(origin)) => {
+            origin.to_str().ok().and_then(|origin| origin.split_once("://")).is_some_and(|(_, name)| name == host)
+        }
+        (None, None) => true,
+    };
+    if !is_own_origin && !method.is_safe() {
+        return Err(ErrorCode::PermissionDenied.refusal("the request comes from a page of another site"));
+    }
+    if !is_allowed_host(host, browser_hosts) {
+        return Err(ErrorCode::PermissionDenied.refusal(format_args!(
+            "a browser may not use this node under the name {host:.100?}: use its IP address, or add the name to \
+             listen.http_hosts"
+        )));
+    }
+    Ok(())
+}
+
+fn is_allowed_host(host: &str, allowed: &[String]) -> bool {
+    let Ok(authority) = host.parse::<Authority>() else { return false };
+    let name = authority.host();
+    name.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+        || name.eq_ignore_ascii_case("localhost")
+        || allowed.iter().any(|allowed| allowed == "*" || allowed.eq_ignore_ascii_case(name))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_programs_and_the_gateways_own_pages_change_something() {
+        let browser = "user-agent: Mozilla/5.0,accept-language: en";
+        for (method, host, others, is_allowed) in [
+            ("POST", "any.example", "user-agent: curl/8", true),
+            ("POST", "any.example", "user-agent: Mozilla/5.0 PowerShell/7", true),
+            ("POST", "127.0.0.1:7600", "sec-fetch-site: same-origin,origin: http://127.0.0.1:7600", true),
+            ("POST", "[::1]:7600", "origin: http://[::1]:7600", true),
+            ("POST", "Broker.example", "sec-fetch-site: same-origin,origin: https://proxy.example", true),
+            ("POST", "localhost:7600", "sec-fetch-site: same-site,origin: http://localhost:3000", false),
+            ("POST", "localhost:7600", "sec-fetch-site: cross-site", false),
+            ("DELETE", "10.0.0.1:7600", "origin: http://other.example", false),
+            ("POST", "10.0.0.1:7600", "origin: http://10.0.0.1:8080", false),
+            ("POST", "10.0.0.1:7600", "origin: null", false),
+            ("GET", "localhost:7600", "sec-fetch-site: cross-site", true),
+            ("GET", "broker.example:7600", browser, true),
+            ("GET", "rebound.example:7600", browser, false),
+            ("POST", "rebound.example:7600", "origin: http://rebound.example:7600", false),
+        ] {
+            let pairs = others.split(',').filter_map(|pair| pair.split_once(": ")).chain([("host", host)]);
+            let headers = pairs.map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+            let checked = check(&method.parse().unwrap(), &headers, &["broker.example".to_owned()]);
+            assert_eq!(checked.is_ok(), is_allowed, "{method} {host} {others}");
+        }
+    }
+}

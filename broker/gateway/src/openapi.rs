@@ -1,0 +1,86 @@
+//! `/openapi.json`. Handlers describe their own inputs and successes; what all have in common is added here.
+
+use axum::{
+    http::header::CONTENT_TYPE,
+    routing::{MethodRouter, get},
+};
+use bytes::Bytes;
+use serde_json::{Value, json};
+use utoipa::OpenApi;
+
+use crate::{
+    problem::{self, ProblemDocument},
+    state::Gateway,
+};
+
+#[derive(OpenApi)]
+#[openapi(
+    info(
+        title = "Busbar",
+        description = "Publish and read records, and administer a cluster. Any node serves any request.",
+        license(name = "MIT OR Apache-2.0", identifier = "MIT OR Apache-2.0"),
+    ),
+    components(schemas(ProblemDocument))
+)]
+struct Base;
+
+/// The document without paths.
+pub(crate) fn base() -> utoipa::openapi::OpenApi {
+    Base::openapi()
+}
+
+/// Serves the document to anyone: it is the same on every cluster.
+pub(crate) fn route(document: utoipa::openapi::OpenApi) -> MethodRouter<Gateway> {
+    let text = Bytes::from(complete(&document).to_string());
+    get(async move || ([(CONTENT_TYPE, "application/json")], text))
+}
+
+fn complete(document: &utoipa::openapi::OpenApi) -> Value {
+    let mut document = serde_json::to_value(document).unwrap_or_default();
+    let content = json!({ problem::MEDIA_TYPE: { "schema": { "$ref": "#/components/schemas/Problem" } } });
+    document["components"]["responses"] = json!({
+        "Refused": { "description": "The request is refused: `reason` and `code` say why.", "content": content },
+        "Failed": {
+            "description": "The cluster can't serve the request now: see `retryable` and `side_effects`.",
+            "content": content,
+        },
+    });
+    document["components"]["securitySchemes"] = json!({
+        "token": {
+            "type": "http",
+            "scheme": "bearer",
+            "description": "A user's token or a JWT. A client certificate works instead, and an open cluster needs neither.",
+        },
+    });
+    document["security"] = json!([{ "token": [] }, {}]);
+    let paths = document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
+    let operations = paths.filter_map(Value::as_object_mut).flat_map(|path| path.values_mut());
+    for responses in operations.filter_map(|operation| operation.get_mut("responses")) {
+        responses["4XX"] = json!({ "$ref": "#/components/responses/Refused" });
+        responses["5XX"] = json!({ "$ref": "#/components/responses/Failed" });
+    }
+    document
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::BTreeSet;
+
+    use super::*;
+
+    #[test]
+    fn every_reference_resolves_and_operations_have_unique_ids() {
+        let document = complete(&crate::api().into_openapi());
+        for reference in document.to_string().split("\"$ref\":\"#").skip(1) {
+            let pointer = reference.split('"').next().unwrap();
+            assert!(document.pointer(pointer).is_some(), "{pointer}");
+        }
+        let mut ids = BTreeSet::new();
+        for operation in
+            document["paths"].as_object().unwrap().values().flat_map(|path| path.as_object().unwrap().values())
+        {
+            assert!(ids.insert(operation["operationId"].as_str().unwrap()), "{}", operation["operationId"]);
+            assert!(operation["responses"]["4XX"].is_object() && operation["summary"].is_string(), "{operation}");
+        }
+    }
+}
