@@ -8,6 +8,7 @@ use crate::{
     admin::Admin,
     cluster::{
         Cluster, address, connect,
+        name::ClientName,
         pool::Pool,
         tls::{Pem, TlsOptions},
         token_source::TokenSource,
@@ -151,6 +152,7 @@ impl Client {
 pub struct ClientBuilder {
     servers: String,
     cluster_id: Option<String>,
+    name: Option<String>,
     connect_timeout: Duration,
     request_timeout: Duration,
     env: Env,
@@ -164,6 +166,7 @@ impl Default for ClientBuilder {
         Self {
             servers: format!("127.0.0.1:{}", address::DEFAULT_PORT),
             cluster_id: None,
+            name: None,
             connect_timeout: Duration::from_secs(5),
             request_timeout: Duration::from_secs(15),
             env: Env::system(),
@@ -186,6 +189,13 @@ impl ClientBuilder {
     /// default the client connects to the cluster that the servers belong to, and stays with that one.
     pub fn cluster_id(mut self, id: impl Into<String>) -> Self {
         self.cluster_id = Some(id.into());
+        self
+    }
+
+    /// The name under which the console and `busbar top` show what this client publishes. At most 64 characters are
+    /// kept, and those outside printable ASCII become `_`. Default: the file name of the program.
+    pub fn name(mut self, name: impl Into<String>) -> Self {
+        self.name = Some(name.into());
         self
     }
 
@@ -289,12 +299,14 @@ impl ClientBuilder {
     /// servers belong to two clusters and neither is clearly the one to use. `NO_CREDENTIALS`,
     /// `BAD_CREDENTIALS` or `EXPIRED_CREDENTIALS` if the cluster does not accept the client.
     pub async fn build(self) -> Result<Client, ClientError> {
-        let Self { servers, cluster_id, connect_timeout, request_timeout, env, token, tls, uses_environment } = self;
+        let Self { servers, cluster_id, connect_timeout, request_timeout, env, token, tls, uses_environment, .. } =
+            self;
         let variable = |name: &str| std::env::var_os(name).filter(|_| uses_environment);
         let env = tls.or_variables(variable)?.apply(env, address::has_https(&servers))?;
         let request_timeout = request_timeout.min(FAR);
         let bootstrap = address::parse_list(&servers)?;
         let mut pool = Pool::new(connect_timeout, &env);
+        pool.name = ClientName::new(self.name, uses_environment);
         if let Some(source) = token.or_else(|| uses_environment.then(TokenSource::from_environment)?) {
             pool.tokens = Some(Tokens::new(source, env.clone()).await?);
         }

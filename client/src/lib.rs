@@ -117,6 +117,7 @@ mod runtime;
 mod schedule;
 #[cfg(test)]
 mod test_support;
+mod traffic;
 mod users;
 mod why;
 
@@ -170,6 +171,7 @@ pub use self::{
         budget::RetryBudget,
     },
     schedule::ScheduleTime,
+    traffic::ClusterTraffic,
     users::{IssuedToken, Users},
     why::{DeadLetterLocation, DeliveryState, GroupDelivery, RecordOwner, RecordPresence, RecordQuery, RecordReport},
 };

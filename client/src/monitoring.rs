@@ -1,4 +1,4 @@
-//! Readiness and versions of nodes. Brokers of the first release serve neither; the error then says so.
+//! Readiness, versions and traffic of nodes. Brokers of the first release serve none of them; the error then says so.
 
 use std::sync::Arc;
 
@@ -11,6 +11,7 @@ use tonic::{Code, Status};
 use crate::{
     cluster::{Call, Cluster, Repeat, address::Address},
     error::ClientError,
+    traffic::{self, ClusterTraffic},
 };
 
 /// Asks nodes about their state. Cheap to clone.
@@ -69,6 +70,15 @@ impl Monitoring {
             }
         }
         Err(too_old)
+    }
+
+    /// Asks all nodes at once for the rates of producers, topics, groups and of themselves. A node that is down or
+    /// cut off does not hold the others up.
+    ///
+    /// # Errors
+    /// No broker responds, or the request is denied. [`Reason::FailedPrecondition`] if all nodes are too old.
+    pub async fn traffic(&self, request: ops::GetTrafficRequest) -> Result<ClusterTraffic, ClientError> {
+        traffic::gather(&self.cluster, &request).await
     }
 
     fn call(&self, what: &'static str) -> Call {

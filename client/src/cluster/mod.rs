@@ -7,6 +7,7 @@ pub(crate) mod clock;
 pub(crate) mod connect;
 pub(crate) mod error;
 pub(crate) mod growth;
+pub(crate) mod name;
 pub(crate) mod policies;
 pub(crate) mod pool;
 pub(crate) mod tls;

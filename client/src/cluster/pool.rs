@@ -24,6 +24,7 @@ use crate::{
         address::Address,
         channel::{Channel, ClusterPin},
         error::ClientError,
+        name::ClientName,
         tokens::Tokens,
     },
     runtime::env::{Dialer, Env},
@@ -89,6 +90,7 @@ struct Connections {
 pub(crate) struct Pool {
     pub(crate) pin: Arc<ClusterPin>,
     pub(crate) tokens: Option<Arc<Tokens>>,
+    pub(crate) name: ClientName,
     connect_timeout: Duration,
     dialer: Option<Arc<dyn Dialer>>,
     uses_tls: bool,
@@ -99,7 +101,8 @@ pub(crate) struct Pool {
 impl Pool {
     pub(crate) fn new(connect_timeout: Duration, env: &Env) -> Self {
         let (dialer, uses_tls) = (env.dialer(), env.uses_tls());
-        Self { pin: Arc::default(), tokens: None, connect_timeout, dialer, uses_tls, connections: Mutex::default() }
+        let (pin, name, connections) = Default::default();
+        Self { pin, tokens: None, name, connect_timeout, dialer, uses_tls, connections }
     }
 
     /// The channel to a broker for short calls. It connects on first use. Must be called inside the runtime.

@@ -179,7 +179,7 @@ async fn run(
     // The task that polls this may outlive the stream and the producer. It must not send cancelled requests.
     let requests =
         ReceiverStream::new(queue).filter_map(|outgoing| outgoing.send_state.mark_sent().then_some(outgoing.request));
-    let mut responses = match pool::broker(channel.only(node)).publish(requests).await {
+    let mut responses = match pool::broker(channel.only(node)).publish(core.cluster.pool.name.on(requests)).await {
         Ok(responses) => responses.into_inner(),
         Err(status) => return failure(&address, &status, false),
     };

@@ -1,0 +1,106 @@
+//! Gathers the traffic of a cluster. Each node knows only its own, so all are asked at once.
+
+use std::{collections::BTreeSet, time::Duration};
+
+use busbar_proto::{
+    Reason, Refusal,
+    limits::MESSAGE_BYTES_MAX,
+    ops::{GetTrafficRequest, GetTrafficResponse, traffic_client::TrafficClient},
+};
+use futures::{StreamExt as _, stream::FuturesUnordered};
+use tonic::Code;
+
+use crate::{
+    cluster::{Cluster, address::Address},
+    error::{ClientError, TransportError},
+};
+
+/// How long the other nodes have once one has responded.
+const REACHABLE_WAIT: Duration = Duration::from_millis(1_500);
+/// The same for nodes that no responding node is in contact with. It is not 0, because the responding nodes may be the
+/// ones that are cut off.
+const UNREACHABLE_WAIT: Duration = Duration::from_millis(50);
+
+/// What the nodes of a cluster have counted.
+///
+/// ```no_run
+/// # async fn example(client: busbar_client::Client) -> Result<(), busbar_client::ClientError> {
+/// let mut request = busbar_client::ops::GetTrafficRequest::default();
+/// request.flow = true;
+/// let traffic = client.monitoring().traffic(request).await?;
+/// for group in traffic.nodes.iter().flat_map(|node| &node.groups) {
+///     println!("{} is {} records behind in {}", group.group, group.lag, group.topic);
+/// }
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug, Default)]
+#[non_exhaustive]
+pub struct ClusterTraffic {
+    /// The responses, by node id. There is at least one.
+    pub nodes: Vec<GetTrafficResponse>,
+    /// The ids of the nodes that did not respond, or are too old to report their traffic.
+    pub missing: Vec<u64>,
+}
+
+/// See [`Monitoring::traffic`](crate::Monitoring::traffic).
+pub(crate) async fn gather(cluster: &Cluster, request: &GetTrafficRequest) -> Result<ClusterTraffic, ClientError> {
+    let ask = |address: Address| async move { (ask(cluster, &address, request).await, address) };
+    let mut asked: BTreeSet<Address> = cluster.members().into_iter().collect();
+    let mut calls: FuturesUnordered<_> = asked.iter().cloned().map(ask).collect();
+    let (mut pending, mut reachable) = (asked.clone(), BTreeSet::new());
+    let (mut nodes, mut failure) = (Vec::<GetTrafficResponse>::new(), None::<ClientError>);
+    let mut deadline = cluster.env.now() + cluster.request_timeout;
+    loop {
+        let is_awaited = nodes.is_empty() || !pending.is_disjoint(&reachable);
+        let until = if is_awaited { deadline } else { deadline.min(cluster.env.now() + UNREACHABLE_WAIT) };
+        let Ok(Some((outcome, address))) = tokio::time::timeout_at(until, calls.next()).await else { break };
+        pending.remove(&address);
+        match outcome {
+            Ok(response) => {
+                deadline = deadline.min(cluster.env.now() + REACHABLE_WAIT);
+                let peers = response.peers.iter().filter(|peer| peer.reachable && peer.node != response.node);
+                for address in peers.filter_map(|peer| peer.address.parse::<Address>().ok()) {
+                    reachable.insert(address.clone());
+                    // The node has joined or moved since the client last listed the nodes.
+                    if asked.insert(address.clone()) {
+                        pending.insert(address.clone());
+                        calls.push(ask(address));
+                    }
+                }
+                nodes.push(response);
+            }
+            // A refusal says more than an unreachable node.
+            Err(error) => failure = failure.filter(|earlier| earlier.reason().is_some()).or(Some(error)),
+        }
+    }
+    if nodes.is_empty() {
+        let (addresses, source) = (asked.into_iter().collect(), TransportError::timed_out(cluster.request_timeout));
+        return Err(failure.unwrap_or(ClientError::Unreachable { addresses, source }));
+    }
+    nodes.sort_by_key(|response| response.node);
+    nodes.dedup_by_key(|response| response.node);
+    let all: BTreeSet<u64> = nodes.iter().flat_map(|response| &response.peers).map(|peer| peer.node).collect();
+    let missing = all.into_iter().filter(|node| nodes.iter().all(|response| response.node != *node)).collect();
+    Ok(ClusterTraffic { nodes, missing })
+}
+
+/// Not through [`Cluster::call_at`], which would make the slowest node the one that the client prefers.
+async fn ask(
+    cluster: &Cluster,
+    address: &Address,
+    request: &GetTrafficRequest,
+) -> Result<GetTrafficResponse, ClientError> {
+    let mut stub = TrafficClient::new(cluster.pool.channel(address)?).max_decoding_message_size(MESSAGE_BYTES_MAX);
+    let status = match stub.get_traffic(request.clone()).await {
+        Ok(response) => return Ok(response.into_inner()),
+        Err(status) => status,
+    };
+    if status.code() == Code::Unimplemented {
+        let message = "the nodes are too old to report their traffic: upgrade them";
+        return Err(Refusal::new(Reason::FailedPrecondition, message).into());
+    }
+    Err(match Refusal::from_status(&status) {
+        Some(refusal) => refusal.into(),
+        None => ClientError::Unreachable { addresses: vec![address.clone()], source: TransportError::of(&status) },
+    })
+}
