@@ -204,11 +204,29 @@ impl<'de> Deserialize<'de> for TopicName {
     }
 }
 
-/// A legal name of a consumer group, or of a member of one: the same rule as for topics.
+/// A legal name of a consumer group, or of a member of one. Parsing applies the same rule as for topics;
+/// [`GroupName::from_free_text`] accepts the names of Kafka clients.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct GroupName(String);
 
 impl GroupName {
+    /// A name as Kafka clients choose it: any text that is safe to print.
+    ///
+    /// # Errors
+    /// The text is empty or too long, or has a character that would break a line, control a terminal or reorder text.
+    pub fn from_free_text(text: &str) -> Result<Self, InvalidFreeTextName> {
+        let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+        match (1..=limits::GROUP_NAME_BYTES_MAX).contains(&text.len()) && !text.contains(is_unsafe) {
+            true => Ok(Self(text.to_owned())),
+            false => Err(InvalidFreeTextName),
+        }
+    }
+
+    /// Whether the name breaks the rule for topics, so that only Kafka clients can join the group.
+    pub fn is_free_text(&self) -> bool {
+        self.0.parse::<TopicName>().is_err()
+    }
+
     /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
@@ -236,6 +254,12 @@ impl FromStr for GroupName {
     limits::TOPIC_NAME_BYTES_MAX
 )]
 pub struct InvalidGroupName;
+
+/// The text is not a valid name for a consumer group of Kafka clients.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a group name has 1 to {} bytes, and no control characters", limits::GROUP_NAME_BYTES_MAX)]
+#[non_exhaustive]
+pub struct InvalidFreeTextName;
 
 /// Why a text is not a valid topic name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -284,6 +308,16 @@ mod tests {
         }
         assert!("x".repeat(249).parse::<TopicName>().is_ok());
         assert_eq!("x".repeat(250).parse::<TopicName>(), Err(InvalidTopicName::TooLong { bytes: 250 }));
+    }
+
+    #[test]
+    fn free_text_names_are_safe_to_print() {
+        for (name, free) in [("billing", false), ("a b/größe*", true), ("..", true), ("\"{x}\"", true)] {
+            assert_eq!(GroupName::from_free_text(name).unwrap().is_free_text(), free, "{name:?}");
+        }
+        for name in ["", "a\nb", "\u{1b}[2J", "\u{9b}", "a\u{202e}b", &"x".repeat(513)] {
+            assert!(GroupName::from_free_text(name).is_err(), "{name:?}");
+        }
     }
 
     #[test]

@@ -58,6 +58,8 @@ pub const APPEND_BYTES_TARGET: usize = 1 << 20;
 pub const GROUP_SHARDS_MAX: u32 = 256;
 /// Consumer groups of one shard.
 pub const GROUPS_PER_SHARD_MAX: usize = 10_000;
+/// Bytes of a group name that a Kafka client chooses.
+pub const GROUP_NAME_BYTES_MAX: usize = 512;
 /// Members of one consumer group.
 pub const GROUP_MEMBERS_MAX: usize = 512;
 /// Partitions that one consumer group reads.
