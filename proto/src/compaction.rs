@@ -1,5 +1,5 @@
 //! The key digest: the hashes of a batch's keys, sent beside the batch. It lets a broker find superseded records
-//! without parsing the batch. It is not a checksum.
+//! without decompressing the batch. Without a digest the broker reads the keys from the records. It is not a checksum.
 //!
 //! ```text
 //!  version u8 = 1 | count u16 | tombstones, one bit a record, low bits first, the rest zero | count x hash, 16 bytes
@@ -163,7 +163,7 @@ impl KeyDigestBuilder {
     /// The digest's bytes.
     ///
     /// # Panics
-    /// When there are more records than a batch of a compacted topic may have.
+    /// When there are more records than a digest may have.
     pub fn build(&self) -> Bytes {
         let count = self.records.len();
         assert!(count <= limits::COMPACTED_BATCH_RECORDS_MAX as usize, "{count} records in a key digest");

@@ -67,6 +67,8 @@ error_codes! {
     Throttled = "THROTTLED", Overloaded, ResourceExhausted;
     /// A policy injected this failure in the client; nothing was sent.
     FaultInjected = "FAULT_INJECTED", Overloaded, Unavailable;
+    /// A batch for a compacted topic has a record without a key, or records whose keys can't be read.
+    InvalidRecord = "INVALID_RECORD", InvalidArgument, InvalidArgument;
 }
 
 impl ErrorCode {

@@ -13,3 +13,6 @@ pub const MEMBER_VERSION: &str = "busbar-member-version";
 pub const CLIENT_NAME: &str = "busbar-client-name";
 /// The start of the [`CLIENT_NAME`] of a client that publishes for callers of the HTTP API.
 pub const HTTP_CLIENT_PREFIX: &str = "http:";
+/// Set to `true` on a `Subscribe` stream by a client that reads *thinned* batches, from which compaction has removed
+/// records. Other clients get the remaining records in batches without gaps.
+pub const THINNED_BATCHES: &str = "busbar-thinned-batches";

@@ -23,8 +23,7 @@ pub const RECORDS_BYTES_MAX: usize = 64 << 20;
 pub const MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Bytes of a batch's header digest.
 pub const DIGEST_BYTES_MAX: usize = 2 << 10;
-/// Records in one batch of a compacted topic. Compaction removes only whole batches, so small batches are removed
-/// sooner. Decision 0008 has the measurements.
+/// Records in one batch that has a key digest. Brokers of release 0.1.0 require the digest in a compacted topic.
 pub const COMPACTED_BATCH_RECORDS_MAX: u32 = 16;
 /// Bytes of the digest of a batch's keys.
 pub const KEY_DIGEST_BYTES_MAX: usize = 3 + 2 + 16 * COMPACTED_BATCH_RECORDS_MAX as usize;

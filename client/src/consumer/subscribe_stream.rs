@@ -4,7 +4,7 @@
 use std::sync::Arc;
 
 use busbar_proto::{
-    Refusal,
+    Refusal, headers,
     v1::{
         SubscribeRequest,
         subscribe_request::{Action, Close, Open, open::From},
@@ -13,7 +13,7 @@ use busbar_proto::{
 use bytes::Bytes;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::Status;
+use tonic::{Request, Status, metadata::MetadataValue};
 
 use crate::{
     cluster::pool,
@@ -90,7 +90,9 @@ async fn run(core: &Arc<Core>, id: StreamId, queue: mpsc::Receiver<SubscribeRequ
         Ok(stream) => stream,
         Err(error) => return error.to_string(),
     };
-    let mut events = match pool::broker(channel.only(id.node)).subscribe(ReceiverStream::new(queue)).await {
+    let mut request = Request::new(ReceiverStream::new(queue));
+    request.metadata_mut().insert(headers::THINNED_BATCHES, MetadataValue::from_static("true"));
+    let mut events = match pool::broker(channel.only(id.node)).subscribe(request).await {
         Ok(events) => events.into_inner(),
         Err(status) => return failed(core, id, &status),
     };

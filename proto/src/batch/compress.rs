@@ -1,5 +1,5 @@
 //! Compression of a batch's records section in Kafka's framing. LZ4 and zstd are written; these, gzip and Snappy are
-//! read. Only clients compress and decompress.
+//! read.
 //!
 //! Invariant: decompression is bounded. The output grows with the decoded data and stops at a limit, and no window of
 //! more than 8 MiB is allocated, whatever a frame declares.

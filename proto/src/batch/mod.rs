@@ -1,5 +1,6 @@
 //! The RecordBatch v2 codec: exactly Apache Kafka's batch format. The broker uses [`verify`], [`split`] and [`stamp`],
-//! which parse only the header. Clients use [`BatchBuilder`], [`verify_stored`] and [`records`].
+//! which parse only the header, and [`records_section`] where it needs keys or timestamps. Clients use
+//! [`BatchBuilder`], [`verify_stored`] and [`records`].
 //!
 //! ```text
 //!  0        8      12     16 17   21   23       27      35      43      51  53     57     61
@@ -32,6 +33,6 @@ pub use chunked::ChunkedBatch;
 pub use compress::{Compression, UnknownCompression};
 pub use error::{BatchError, RecordFault};
 pub use header::{Attributes, BatchHeader, HEADER_BYTES, Split, split, stamp, verify, verify_stored};
-pub use record::{RecordHeader, RecordView, Records, records, records_within};
+pub use record::{RecordHeader, RecordView, Records, records, records_section, records_within};
 
 pub use crate::varint::VarintError;

@@ -88,6 +88,15 @@ pub fn records(batch: Bytes) -> Result<Records, BatchError> {
 /// # Errors
 /// The same as for [`records`].
 pub fn records_within(batch: Bytes, limit: usize) -> Result<Records, BatchError> {
+    let (header, section) = records_section(batch, limit)?;
+    Ok(Records { header, cursor: Cursor { bytes: section, at: 0 }, index: 0, next_delta: 0, ended: false })
+}
+
+/// The header and the encoded records of a batch, decompressed to at most `limit` bytes.
+///
+/// # Errors
+/// The same as for [`records`].
+pub fn records_section(batch: Bytes, limit: usize) -> Result<(BatchHeader, Bytes), BatchError> {
     let header = BatchHeader::parse(&batch)?;
     check_length(&header, batch.len())?;
     let section = match batch.slice(HEADER_BYTES..) {
@@ -96,7 +105,7 @@ pub fn records_within(batch: Bytes, limit: usize) -> Result<Records, BatchError>
         section => compress::decompress(header.compression()?, section, limit)?,
     };
     check_count(header.record_count, section.len())?;
-    Ok(Records { header, cursor: Cursor { bytes: section, at: 0 }, index: 0, next_delta: 0, ended: false })
+    Ok((header, section))
 }
 
 /// Iterator that [`records`] returns; ends after the first error.
