@@ -55,6 +55,8 @@ pub(crate) struct PendingBatch {
     /// Buffer space its records hold.
     pub(crate) held_bytes: usize,
     pub(crate) begun: Instant,
+    /// Until then, it is sent only if it is full or flushed.
+    lingers_until: Instant,
     pub(crate) deadline: Instant,
     /// The earliest of its records' own deadlines.
     pub(crate) send_before: Option<Instant>,
@@ -117,6 +119,14 @@ impl Batcher {
         (self.options.delivery_timeout, self.timeout_by) = (timeout, by.cloned());
         for batch in self.full.iter_mut().chain(&mut self.open).filter(|batch| batch.begun + timeout < batch.deadline) {
             (batch.deadline, batch.effects.deadline_by) = (batch.begun + timeout, by.cloned());
+        }
+    }
+
+    /// Makes the open batch wait for more records at least until `linger` after its first, unless it has a deadline of its
+    /// own or would use up much of its delivery timeout.
+    pub(crate) fn extend_linger(&mut self, linger: Duration) {
+        if let Some(open) = self.open.as_mut().filter(|open| open.send_before.is_none()) {
+            open.lingers_until = open.lingers_until.max(open.begun + linger.min(self.options.delivery_timeout / 10));
         }
     }
 
@@ -188,7 +198,7 @@ impl Batcher {
 
     /// Whether a batch is ready for [`Self::take`] while `in_flight` batches are in flight.
     pub(crate) fn is_ready(&self, in_flight: usize, now: impl FnOnce() -> Instant) -> bool {
-        let has_lingered = |open: &PendingBatch| now() >= open.begun + self.options.linger;
+        let has_lingered = |open: &PendingBatch| now() >= open.lingers_until;
         let is_eager = in_flight < self.options.eager_batches && self.open.as_ref().is_some_and(has_lingered);
         self.has_full() || self.expedite || is_eager
     }
@@ -228,7 +238,7 @@ impl Batcher {
     /// When the batcher next needs a check: the end of the linger time, or the first deadline.
     pub(crate) fn wake_at(&self, in_flight: usize) -> Option<Instant> {
         let idle = in_flight < self.options.eager_batches;
-        let linger = self.open.as_ref().filter(|_| idle).map(|open| open.begun + self.options.linger);
+        let linger = self.open.as_ref().filter(|_| idle).map(|open| open.lingers_until);
         let deadline = self.oldest().map(|oldest| oldest.deadline);
         let own = self.full.iter().chain(&self.open).filter_map(|pending| pending.send_before);
         linger.into_iter().chain(deadline).chain(own).min()
@@ -254,6 +264,7 @@ impl PendingBatch {
             completion: Arc::default(),
             held_bytes: 0,
             begun: now,
+            lingers_until: now + options.linger,
             deadline: now + delivery_timeout,
             send_before: None,
             effects: BatchEffects::default(),
@@ -346,6 +357,18 @@ mod tests {
         assert_eq!(counts(batcher.expired(now + Duration::from_millis(995))), [2, 1]);
         assert_eq!(batcher.take().map(|rest| rest.send_before), Some(None));
         assert!(batcher.is_empty());
+    }
+
+    #[test]
+    fn an_extended_linger_holds_for_one_batch() {
+        let (now, mut eager) = (Instant::now(), batcher(Duration::ZERO));
+        push(&mut eager, 10, now).expect("fits");
+        eager.extend_linger(Duration::from_millis(10));
+        assert!(!eager.is_ready(0, || now));
+        assert_eq!(eager.wake_at(0), Some(now + Duration::from_millis(10)));
+        eager.take();
+        push(&mut eager, 10, now).expect("fits");
+        assert!(eager.is_ready(0, || now));
     }
 
     #[test]

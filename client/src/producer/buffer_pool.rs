@@ -111,6 +111,11 @@ impl BufferPool {
         }
     }
 
+    /// Whether another topic's pool uses the same buffer.
+    pub(super) fn is_shared(&self) -> bool {
+        Arc::strong_count(&self.space) > 1
+    }
+
     /// Adds the wait queues of more partitions.
     pub(super) fn grow(&self, partitions: u32) {
         self.wait_queues.grow(partitions, |_| WaitQueue::default());

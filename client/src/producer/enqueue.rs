@@ -8,7 +8,10 @@
 //! Invariants: no caller holds buffer space while it waits; a waiting record exists only in its caller, so a dropped
 //! call leaves nothing behind; a record for a healthy partition never waits behind one for a stuck partition.
 
-use std::sync::{Arc, atomic::Ordering};
+use std::{
+    sync::{Arc, atomic::Ordering},
+    time::Duration,
+};
 
 use busbar_proto::{PartitionId, policy::PolicyRef};
 use tokio::{
@@ -35,6 +38,11 @@ use crate::{
 const BUSY_BYTES: u64 = 32 << 10;
 /// How many consecutive batches of keyless records a busy producer starts in one partition.
 const STICKY_BATCHES: u64 = 3;
+/// While the other partitions of a split producer have this many unfinished bytes, a new batch lingers this long.
+/// Otherwise the smaller side of the split sends a small batch in every round trip, and each costs the brokers as much as
+/// a full one.
+const SPLIT_BACKLOG_BYTES: u64 = 512 << 10;
+const SPLIT_LINGER: Duration = Duration::from_millis(20);
 
 /// One record on its way into a partition's queue.
 pub(super) struct Enqueue<'a> {
@@ -271,6 +279,12 @@ impl Enqueue<'_> {
             }
         };
         self.core.partitioner.load(partition).taken(held_bytes);
+        if appended.index == 0
+            && self.core.buffer.is_shared()
+            && self.core.buffer.used() >= queue.held_bytes() as u64 + SPLIT_BACKLOG_BYTES
+        {
+            queue.batcher.extend_linger(SPLIT_LINGER);
+        }
         // Most records join a batch that already waits for the window, and need no dispatch.
         let env = &self.core.cluster.env;
         if appended.index == 0 || queue.may_fill(|| env.now()) {
