@@ -12,7 +12,10 @@ use busbar_proto::{GroupId, NodeId, Offset, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified, watch};
 
-use crate::raft::GroupHandle;
+use crate::{
+    config::{HostPort, Setting as _},
+    raft::GroupHandle,
+};
 
 /// A node counts as dead when it has not reported for this long.
 pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(3);
@@ -43,6 +46,8 @@ struct State {
     supported_levels: BTreeMap<NodeId, FeatureLevel>,
     /// Each node's version and supported level as it reported them, which may be newer than this node knows.
     builds: BTreeMap<NodeId, (String, u32)>,
+    /// The nodes that serve Kafka clients, and where.
+    kafka_addresses: BTreeMap<NodeId, HostPort>,
     /// The log start and high watermark of the partitions that each node leads.
     bounds: BTreeMap<NodeId, BTreeMap<GroupId, (Offset, Offset)>>,
 }
@@ -82,7 +87,7 @@ impl Leaders {
         }
     }
 
-    /// Records the parts of a report that only operators see.
+    /// Records the parts of a report that do not affect leadership.
     pub(crate) fn record_details(&self, node: NodeId, report: &LeaderReport) {
         let version = report.version.chars().take(VERSION_CHARS_MAX).collect();
         let with_records = report.led.iter().filter(|led| led.high_watermark > 0);
@@ -92,6 +97,15 @@ impl Leaders {
         let mut state = self.state.lock();
         state.builds.insert(node, (version, report.feature_level.max(1)));
         state.bounds.insert(node, bounds);
+        match HostPort::from_text(&report.kafka_address) {
+            Ok(address) => state.kafka_addresses.insert(node, address),
+            Err(_) => state.kafka_addresses.remove(&node),
+        };
+    }
+
+    /// The address for Kafka clients that a node last reported.
+    pub(crate) fn kafka_address(&self, node: NodeId) -> Option<HostPort> {
+        self.state.lock().kafka_addresses.get(&node).cloned()
     }
 
     /// The version and the supported level that a node last reported. The first release reports no version.

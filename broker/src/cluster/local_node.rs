@@ -59,6 +59,8 @@ pub(crate) struct LocalNode {
 pub(crate) struct AdvertisedAddresses {
     pub(crate) client: String,
     pub(crate) peer: String,
+    /// `None` if this node serves no Kafka clients.
+    pub(crate) kafka: Option<String>,
 }
 
 impl LocalNode {

@@ -30,7 +30,7 @@ use std::path::Path;
 pub use error::{ConfigError, ConfigErrors};
 use key::Raw;
 pub use key::{Key, Setting};
-pub use schema::{Cluster, Compaction, Config, Groups, Limits, Listen, Log, Node, Raft, Retention};
+pub use schema::{Cluster, Compaction, Config, Groups, Kafka, Limits, Listen, Log, Node, Raft, Retention};
 pub use security::SecurityMode;
 pub use units::{ByteSize, HostPort, InitialNode, Millis};
 

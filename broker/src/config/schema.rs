@@ -52,6 +52,11 @@ schema! {
         advertise_peer: Option<HostPort> = None;
         /// Address to listen on for HTTP: `/livez`, `/readyz` and `/metrics`. If not set, the node serves no HTTP.
         http_address: Option<HostPort> = None;
+        /// Address to listen on for Kafka clients. Set it on all nodes or on none. If not set, the node serves no Kafka
+        /// clients.
+        kafka_address: Option<HostPort> = None;
+        /// Address advertised to Kafka clients. Defaults to `listen.kafka_address`.
+        advertise_kafka: Option<HostPort> = None;
     }
 
     /// Authentication and access control. Use the same values on all nodes.
@@ -65,7 +70,7 @@ schema! {
 
     /// Certificates and keys, in PEM files. The node reloads them when they change.
     tls: Tls {
-        /// Certificate chain for the client and HTTP ports. If set, these ports require TLS.
+        /// Certificate chain for the client, Kafka and HTTP ports. If set, these ports require TLS.
         cert_file: Option<PathBuf> = None;
         /// Private key of `tls.cert_file`.
         key_file: Option<PathBuf> = None;
@@ -169,6 +174,22 @@ schema! {
         /// Default session timeout: when a member is silent for this long, its partitions are reassigned. A member can
         /// request a different timeout.
         session_timeout_ms: Millis = Millis::new(10_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);
+    }
+
+    /// The Kafka protocol. Use the same values on all nodes.
+    kafka: Kafka {
+        /// Create a topic when a Kafka client that may do so first asks for it.
+        auto_create_topics: bool = false;
+        /// Number of partitions of a topic that a Kafka client creates without giving a number.
+        default_partitions: u32 = 1, min 1;
+        /// How long the first rebalance of an empty classic group waits for more members.
+        initial_rebalance_delay_ms: Millis = Millis::new(3_000);
+        /// The shortest session timeout that a member of a classic group may request.
+        session_timeout_min_ms: Millis = Millis::new(6_000), min Millis::new(1);
+        /// The longest session timeout that a member of a classic group may request.
+        session_timeout_max_ms: Millis = Millis::new(1_800_000), min Millis::new(1);
+        /// Maximum size of a request. The node closes a connection that announces a larger one.
+        request_bytes_max: ByteSize = ByteSize::mib(16), min ByteSize::mib(1);
     }
 
     /// Moves of partitions, including those of drains and rebalances. Use the same values on all nodes.

@@ -48,6 +48,7 @@ impl Config {
     pub(crate) fn open_addresses(&self) -> Vec<String> {
         let listen = &self.listen;
         let bound = [&listen.address, &listen.peer_address].into_iter().chain(&listen.http_address);
+        let bound = bound.chain(&listen.kafka_address);
         let exposed = bound.filter(|address| self.security.mode == SecurityMode::Open && !is_loopback(address.host()));
         exposed.map(ToString::to_string).collect()
     }

@@ -20,6 +20,8 @@ impl Config {
         self.validate_sizes(errors);
         self.validate_groups(errors);
         self.validate_compaction(errors);
+        self.validate_kafka_addresses(errors);
+        self.validate_kafka(errors);
         security::validate(self, errors);
     }
 
@@ -116,6 +118,42 @@ impl Config {
         }
         for address in self.cluster.join.iter().filter(|address| !address.is_reachable()) {
             errors.push(ConfigError::new("cluster.join", unreachable(address)));
+        }
+    }
+
+    fn validate_kafka_addresses(&self, errors: &mut Vec<ConfigError>) {
+        let listen = &self.listen;
+        let advice = match (&listen.kafka_address, &listen.advertise_kafka) {
+            (None, Some(_)) => Some("has no effect without listen.kafka_address: set both or neither".to_owned()),
+            (_, Some(address)) if !address.is_reachable() => Some(unreachable(address)),
+            (Some(bound), None) if bound.is_wildcard() => {
+                Some(format!("is required: clients can't connect to {}, which this node listens on", bound.host()))
+            }
+            _ => None,
+        };
+        errors.extend(advice.map(|advice| ConfigError::new("listen.advertise_kafka", advice)));
+        let Some(kafka) = &listen.kafka_address else { return };
+        let mut others = [&listen.address, &listen.peer_address].into_iter().chain(&listen.http_address);
+        if kafka.port() != 0 && others.any(|other| other == kafka) {
+            let advice = format!("is {kafka}, the address for clients, peers or HTTP: Kafka needs its own port");
+            errors.push(ConfigError::new("listen.kafka_address", advice));
+        }
+        if let Some(id) = self.node.id.filter(|id| i32::try_from(*id).is_err()) {
+            let rule = format!("{id} is too large for Kafka's protocol: the maximum is {}", i32::MAX);
+            errors.push(ConfigError::new("node.id", rule));
+        }
+    }
+
+    fn validate_kafka(&self, errors: &mut Vec<ConfigError>) {
+        let (shortest, longest) = (self.kafka.session_timeout_min_ms, self.kafka.session_timeout_max_ms);
+        if shortest > longest {
+            let rule = format!("{shortest} is more than kafka.session_timeout_max_ms ({longest})");
+            errors.push(ConfigError::new("kafka.session_timeout_min_ms", rule));
+        }
+        let (request, pool) = (self.kafka.request_bytes_max, self.limits.unfinished_bytes);
+        if self.listen.kafka_address.is_some() && request > pool {
+            let rule = format!("{request} is more than limits.unfinished_bytes ({pool})");
+            errors.push(ConfigError::new("kafka.request_bytes_max", rule));
         }
     }
 

@@ -79,6 +79,7 @@ impl LeaderReporter {
             disk_full: self.node.admission.disk.is_low(),
             feature_level: self.node.supported_level().into(),
             version: VERSION.to_owned(),
+            kafka_address: self.node.advertised.kafka.clone().unwrap_or_default(),
         };
         self.node.leaders.record_supported_level(self.node.id(), self.node.supported_level());
         self.node.leaders.record_details(self.node.id(), &report);

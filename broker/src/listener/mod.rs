@@ -4,3 +4,4 @@ mod authenticate;
 pub mod connection;
 pub mod grpc;
 pub mod http;
+pub(crate) mod kafka;

@@ -23,8 +23,8 @@ use crate::{
     config::Config,
     controller::{Controllers, discovery},
     data_dir::DataDir,
-    env::{Env, NodeClock, Tasks, net::Listener},
-    listener::grpc,
+    env::{Env, NodeClock, Tasks},
+    listener::{grpc, kafka},
     raft::{
         Group, GroupOptions, RaftTiming, Registry,
         network::{Links, rpc_client::RpcClient, server::PeerServer},
@@ -132,7 +132,7 @@ impl Node {
     }
 
     /// The last step of the start: background work, then clients.
-    fn serve(guard: Guard, fatal: watch::Receiver<Option<String>>, clients: Box<dyn Listener>) -> Self {
+    fn serve(guard: Guard, fatal: watch::Receiver<Option<String>>, clients: wiring::ClientListeners) -> Self {
         let local = guard.local.clone();
         wiring::watch_security(&local.config, &local.tls, &local.tasks);
         discovery::learn_from_catalog(&local);
@@ -142,7 +142,10 @@ impl Node {
         let controllers = Controllers::start(local.clone());
         let broker = Arc::new(Broker::new(local.clone()));
         let tracker = wiring::start_client_tracker(&local.config, local.clock.clone(), &local.tasks);
-        grpc::serve_clients(clients, broker.clone(), local.tls.clone(), tracker, &local.tasks);
+        if let Some(listener) = clients.kafka {
+            kafka::serve(listener, broker.clone(), local.tls.clone(), tracker.clone(), &local.tasks);
+        }
+        grpc::serve_clients(clients.grpc, broker.clone(), local.tls.clone(), tracker, &local.tasks);
         Self { local, broker, controllers, fatal }
     }
 
@@ -164,6 +167,11 @@ impl Node {
     /// The address that other nodes connect to.
     pub fn peer_address(&self) -> &str {
         &self.local.advertised.peer
+    }
+
+    /// The address that Kafka clients connect to, if this node serves them.
+    pub fn kafka_address(&self) -> Option<&str> {
+        self.local.advertised.kafka.as_deref()
     }
 
     /// The request handlers, for in-process tests.

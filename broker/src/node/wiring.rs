@@ -41,11 +41,17 @@ const CATALOG_REBUILD_DELAY: Duration = Duration::from_secs(1);
 
 /// The bound ports.
 pub(super) struct Listeners {
-    pub(super) clients: Box<dyn Listener>,
+    pub(super) clients: ClientListeners,
     pub(super) peers: Box<dyn Listener>,
     pub(super) advertised: AdvertisedAddresses,
     /// When the ports were bound.
     pub(super) since: Instant,
+}
+
+/// The ports that serve clients.
+pub(super) struct ClientListeners {
+    pub(super) grpc: Box<dyn Listener>,
+    pub(super) kafka: Option<Box<dyn Listener>>,
 }
 
 pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Result<Listeners, StartError> {
@@ -54,7 +60,13 @@ pub(super) fn listen(config: &Config, net: &dyn Net, clock: &dyn Clock) -> Resul
     let peers = accept::bind(net, &listen.peer_address.to_string(), "peers")?;
     let client = advertised(listen.advertise.as_ref(), &listen.address, &*clients)?;
     let peer = advertised(listen.advertise_peer.as_ref(), &listen.peer_address, &*peers)?;
-    Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer }, since: clock.now() })
+    let (mut clients, mut kafka) = (ClientListeners { grpc: clients, kafka: None }, None);
+    if let Some(address) = &listen.kafka_address {
+        let listener = accept::bind(net, &address.to_string(), "Kafka clients")?;
+        kafka = Some(advertised(listen.advertise_kafka.as_ref(), address, &*listener)?);
+        clients.kafka = Some(listener);
+    }
+    Ok(Listeners { clients, peers, advertised: AdvertisedAddresses { client, peer, kafka }, since: clock.now() })
 }
 
 /// Starts the reload of certificates, and warns if other machines can use this node without credentials.

@@ -12,6 +12,8 @@ pub enum ClientProtocol {
     Grpc,
     /// The HTTP port.
     Http,
+    /// Kafka's protocol.
+    Kafka,
 }
 
 /// The caller of a request. A listener creates one for each call or stream and passes it to the handlers.

@@ -14,7 +14,19 @@ use super::{
     context::RequestContext,
     views,
 };
-use crate::cluster::{LocalNode, serving::Target};
+use crate::{
+    cluster::{LocalNode, serving::Target},
+    config::HostPort,
+};
+
+/// A live node that serves Kafka clients.
+#[derive(Clone, Debug)]
+pub(crate) struct KafkaNode {
+    /// The node's id, which Kafka's protocol limits to 31 bits.
+    pub(crate) id: i32,
+    pub(crate) address: HostPort,
+    pub(crate) rack: Option<String>,
+}
 
 /// Responds to metadata requests from this node's state, without calling other nodes.
 #[derive(Clone)]
@@ -40,6 +52,20 @@ impl MetadataHandler {
             Some(reason) => Err(Refusal::new(Reason::ShuttingDown, reason)),
             None => target.check(cluster_id, self.node.id()),
         }
+    }
+
+    /// The live nodes that serve Kafka clients, by id.
+    pub(crate) fn kafka_nodes(&self) -> Vec<KafkaNode> {
+        let ids: Vec<NodeId> = self.node.catalog.read(|catalog| catalog.nodes().map(|node| node.id).collect());
+        ids.into_iter().filter_map(|id| self.kafka_node(id)).collect()
+    }
+
+    /// Where Kafka clients reach a node; `None` if it is down or serves none.
+    pub(crate) fn kafka_node(&self, id: NodeId) -> Option<KafkaNode> {
+        let is_alive = id == self.node.id() || self.node.leaders.is_alive(id, self.node.clock.now());
+        let address = self.node.leaders.kafka_address(id).filter(|_| is_alive)?;
+        let rack = self.node.catalog.read(|catalog| catalog.node(id)?.rack.clone());
+        Some(KafkaNode { id: id.get().try_into().ok()?, address, rack })
     }
 
     /// The cluster as this node sees it, limited to `topics` unless that is empty. Unknown topics, and those that the

@@ -30,7 +30,7 @@ mod context;
 mod describe;
 pub(crate) mod fetch;
 pub(crate) mod groups;
-mod metadata;
+pub(crate) mod metadata;
 pub mod monitoring;
 pub mod offline;
 pub(crate) mod peers;

@@ -40,10 +40,11 @@ pub(super) struct Credentials {
     pub(super) expiries: Vec<(&'static str, i64)>,
 }
 
-/// The configurations of the client port and the HTTP port.
+/// The configurations of the client, HTTP and Kafka ports.
 pub(super) struct ClientSide {
     pub(super) grpc: Arc<ServerConfig>,
     pub(super) http: Arc<ServerConfig>,
+    pub(super) kafka: Arc<ServerConfig>,
     pub(super) verifier: Arc<dyn ClientCertVerifier>,
     /// This node's own certificate.
     pub(super) certificate: CertificateDer<'static>,
@@ -124,7 +125,8 @@ impl Loader {
         let (certificate, own) = (own.cert[0].clone(), Arc::new(SingleCertAndKey::from(own)));
         let config = |alpn| self.server_config(rustls::ALL_VERSIONS, verifier.clone(), own.clone(), &[alpn]);
         let (grpc, http) = (config(ALPN_HTTP2), config(ALPN_HTTP1));
-        ClientSide { grpc, http, verifier, certificate }
+        let kafka = self.server_config(rustls::ALL_VERSIONS, verifier.clone(), own, &[]);
+        ClientSide { grpc, http, kafka, verifier, certificate }
     }
 
     fn peer_side(

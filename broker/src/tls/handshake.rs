@@ -77,6 +77,7 @@ pub(crate) async fn accept(
     let config = match port {
         Port::Client => credentials.clients.as_ref().map(|clients| &clients.grpc),
         Port::Http => credentials.clients.as_ref().map(|clients| &clients.http),
+        Port::Kafka => credentials.clients.as_ref().map(|clients| &clients.kafka),
         Port::Peer => credentials.peers.as_ref().map(|peers| &peers.accept),
     };
     let acceptor = TlsAcceptor::from(config.ok_or(HandshakeError::Plaintext)?.clone());

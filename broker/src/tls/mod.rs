@@ -1,4 +1,4 @@
-//! TLS for the client, peer and HTTP ports. It wraps the streams of the injected network, and verifies certificates by
+//! TLS for the client, Kafka, peer and HTTP ports. It wraps the streams of the injected network, and verifies certificates by
 //! the injected clock.
 //!
 //! | file | contents |

@@ -34,6 +34,7 @@ const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 pub(crate) enum Port {
     Client,
     Http,
+    Kafka,
     Peer,
 }
 

@@ -37,7 +37,7 @@ pub(crate) enum Protocol {
     Frames,
     /// A TLS handshake. An open connection never has this protocol.
     Tls,
-    /// Anything else. Only the HTTP port accepts it.
+    /// Anything else. Only the HTTP and Kafka ports accept it.
     Other,
 }
 
@@ -147,7 +147,7 @@ pub(super) async fn open(
         }
         _ => {}
     }
-    match protocol == Protocol::Other && port != Port::Http {
+    match protocol == Protocol::Other && !matches!(port, Port::Http | Port::Kafka) {
         true => Err(Rejection::UnknownProtocol),
         false => Ok((connection, protocol)),
     }

@@ -27,6 +27,7 @@ pub(super) async fn refuse_plaintext(mut connection: Connection, protocol: Proto
     let message = match port {
         Port::Client => "this port requires TLS: connect with TLS and the cluster's CA certificate (BUSBAR_TLS_CA)",
         Port::Http => "this port requires TLS: use https://",
+        Port::Kafka => "this port speaks Kafka's protocol and requires TLS: set security.protocol to SSL or SASL_SSL",
         Port::Peer => {
             "this peer port requires mutual TLS: set tls.peer_cert_file, tls.peer_key_file and tls.peer_ca_file"
         }
@@ -38,6 +39,8 @@ pub(super) async fn refuse_plaintext(mut connection: Connection, protocol: Proto
             let failed = Failed { reason: "TLS_REQUIRED".to_owned(), message: message.to_owned() };
             drop(write_frame(&mut connection, Frame { body: Some(Body::Failed(failed)), ..Frame::default() }).await);
         }
+        // Kafka's protocol has no such response, and a client would take the text for the length of one.
+        Protocol::Other if port == Port::Kafka => {}
         Protocol::Tls | Protocol::Other => respond_http(&mut connection, message).await,
     }
     close_after_response(connection, CLOSE_TIMEOUT).await;
