@@ -155,6 +155,13 @@ impl TrackedConnection {
         Reservation::new(self.clone(), kind, bytes)
     }
 
+    /// Waits until the pool of requests is below its limit, for a protocol without flow-control windows. Cancel safe.
+    pub(crate) async fn wait_for_request_memory(&self) {
+        while self.tracker.unfinished.is_full() {
+            tokio::time::sleep(super::EVICTION_INTERVAL).await;
+        }
+    }
+
     /// Waits until the response pool is below its limit, so that the node may read more records. Cancel safe.
     pub(crate) async fn wait_for_memory(&self) {
         let ConnectionTracker { untaken, memory_freed, .. } = &*self.tracker;

@@ -109,23 +109,29 @@ impl Reservation {
 
     /// Releases all reserved bytes. The reservation can grow again.
     pub(crate) fn release(&mut self) {
-        let Self { tracked, kind, bytes } = self;
-        if *bytes == 0 {
+        self.shrink(self.bytes);
+    }
+
+    /// Releases `bytes` of the reservation, or all if it has fewer.
+    pub(crate) fn shrink(&mut self, bytes: usize) {
+        let bytes = bytes.min(self.bytes);
+        if bytes == 0 {
             return;
         }
+        self.bytes -= bytes;
+        let Self { tracked, kind, .. } = self;
         let (usage, pool) = (tracked.usage(*kind), tracked.tracker.pool(*kind));
-        let held = usage.bytes.fetch_sub(*bytes, Relaxed);
-        let released = usage.released.fetch_add(*bytes, Relaxed) + *bytes;
+        let held = usage.bytes.fetch_sub(bytes, Relaxed);
+        let released = usage.released.fetch_add(bytes, Relaxed) + bytes;
         // A client that accepts small responses may still leave everything else pending.
         if *kind == PoolKind::Unfinished || released >= held / PROGRESS_DIVISOR {
             usage.released.store(0, Relaxed);
             usage.progress_ms.store(tracked.tracker.now_ms(), Relaxed);
         }
-        let before = pool.bytes.fetch_sub(*bytes, Relaxed);
-        if before >= pool.limit && before - *bytes < pool.limit {
+        let before = pool.bytes.fetch_sub(bytes, Relaxed);
+        if before >= pool.limit && before - bytes < pool.limit {
             tracked.tracker.memory_freed.notify_one();
         }
-        *bytes = 0;
     }
 }
 

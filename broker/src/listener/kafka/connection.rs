@@ -1,0 +1,188 @@
+//! One connection of a Kafka client: reads its requests, runs them and sends the responses in order.
+
+use std::{io, sync::Arc, time::Duration};
+
+use busbar_kafka::{ApiKey, Chunks, DecodeError, Limits, Request, RequestHeader};
+use busbar_proto::Refusal;
+use bytes::Bytes;
+use tokio::io::{ReadHalf, WriteHalf};
+
+use super::{
+    Call, dispatch,
+    inbox::{FrameError, Inbox},
+    login::Login,
+    outbox::Outbox,
+};
+use crate::{
+    cluster::serving::Target,
+    listener::connection::{preface::Connection, tracker::TrackedConnection},
+    service::Broker,
+    telemetry::LogRateLimiter,
+};
+
+/// How long a client has to log in, on a node that requires it.
+const LOGIN_TIMEOUT: Duration = Duration::from_secs(15);
+/// The largest request before that.
+const LOGIN_REQUEST_BYTES_MAX: usize = 64 << 10;
+/// A connection is closed when it has sent nothing, or taken no response, for this long. Clients expect Kafka's value.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
+/// How long a request runs on after its client has gone. Clients close without waiting for a last commit or leave.
+const ABANDONED_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a closing connection may take to deliver the responses that it owes.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// Why a connection ends. Kafka's protocol has no response for a request that can't be read.
+#[derive(Debug, thiserror::Error)]
+enum Closed {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error("{0}")]
+    Expected(&'static str),
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error(transparent)]
+    Frame(FrameError),
+    #[error("a request can't be decoded: {0}")]
+    Decode(#[from] DecodeError),
+}
+
+impl From<FrameError> for Closed {
+    fn from(error: FrameError) -> Self {
+        match error {
+            FrameError::Io(error) => Self::Io(error),
+            other => Self::Frame(other),
+        }
+    }
+}
+
+struct Server {
+    inbox: Inbox<ReadHalf<Connection>>,
+    outbox: Outbox<WriteHalf<Connection>>,
+    tracked: Arc<TrackedConnection>,
+    login: Login,
+    call: Call,
+}
+
+/// Serves a connection until it closes or is evicted, or the node stops.
+pub(super) async fn serve(connection: Connection, broker: Arc<Broker>, fault_log: Arc<LogRateLimiter>) {
+    let tracked = connection.tracked().clone();
+    let mut server = Server::new(connection, broker.clone());
+    let closed = tokio::select! {
+        biased;
+        () = tracked.evicted() => return,
+        () = broker.tasks().cancelled() => Closed::Expected("the node is stopping"),
+        () = login_missed(&tracked) => Closed::Expected("the client did not log in in time"),
+        closed = server.run() => closed,
+    };
+    let (peer, client_id) = (tracked.peer(), &server.call.client_id);
+    match closed {
+        Closed::Frame(_) | Closed::Decode(_) => {
+            if let Some(times) = fault_log.note(broker.clock().now()) {
+                tracing::warn!(%peer, ?client_id, times, "closing Kafka connections: {closed}");
+            }
+        }
+        _ => tracing::debug!(%peer, ?client_id, "closing a Kafka connection: {closed}"),
+    }
+    drop(tokio::time::timeout(CLOSE_TIMEOUT, server.close()).await);
+}
+
+async fn login_missed(tracked: &TrackedConnection) {
+    if tokio::time::timeout(LOGIN_TIMEOUT, tracked.authenticated()).await.is_ok() {
+        std::future::pending().await
+    }
+}
+
+impl Server {
+    fn new(connection: Connection, broker: Arc<Broker>) -> Self {
+        let tracked = connection.tracked().clone();
+        let login = Login::new(tracked.clone(), connection.security().clone());
+        let call = Call { broker, context: login.context().clone(), version: 0, client_id: String::new() };
+        let (reading, writing) = tokio::io::split(connection);
+        let (inbox, outbox) = (Inbox::new(reading, tracked.clone()), Outbox::new(writing, &tracked));
+        Self { inbox, outbox, tracked, login, call }
+    }
+
+    async fn run(&mut self) -> Closed {
+        // Waits while the node looks for its cluster.
+        self.call.broker.metadata.identify().await;
+        loop {
+            if let Err(closed) = self.step().await {
+                return closed;
+            }
+        }
+    }
+
+    /// Handles one frame.
+    async fn step(&mut self) -> Result<(), Closed> {
+        let limit = match self.tracked.is_authenticated() {
+            true => self.call.broker.config().kafka.request_bytes_max.as_usize(),
+            false => LOGIN_REQUEST_BYTES_MAX,
+        };
+        let frame = unless_idle(self.inbox.next(limit)).await??;
+        self.tracked.record_request();
+        let _permit = self.tracked.try_start_request();
+        self.call.broker.metadata.admit(&Target::default(), None)?;
+        let response = match self.login.expects_raw_token {
+            true => self.raw_token(frame).await?,
+            false => self.request(frame).await?,
+        };
+        self.outbox.push(response);
+        unless_idle(self.outbox.flush()).await??;
+        if self.login.is_closing() { Err(Closed::Expected("the login failed")) } else { Ok(()) }
+    }
+
+    /// Passes a frame without a header to the SASL exchange, and returns the frame to send.
+    async fn raw_token(&mut self, _token: Bytes) -> Result<Chunks, Closed> {
+        Err(Closed::Expected("no SASL exchange is in progress"))
+    }
+
+    async fn request(&mut self, mut frame: Bytes) -> Result<Chunks, Closed> {
+        let mut header = RequestHeader::decode(&mut frame)?;
+        (self.call.version, self.call.client_id) = (header.api_version, header.client_id.take().unwrap_or_default());
+        let api = match header.api() {
+            Err(DecodeError::UnsupportedVersion { api: ApiKey::ApiVersions, .. }) => {
+                return Ok(dispatch::unsupported_api_versions().encode(0, header.correlation_id));
+            }
+            api => api?,
+        };
+        let needs_login = !dispatch::BEFORE_LOGIN.contains(&api);
+        if needs_login {
+            self.require_login().await?;
+        }
+        let request = Request::decode(&header, frame, Limits::default())?;
+        let Self { inbox, login, call, .. } = self;
+        let abandoned = async {
+            inbox.closed().await;
+            tokio::time::sleep(ABANDONED_TIMEOUT).await;
+        };
+        let response = tokio::select! {
+            biased;
+            response = dispatch::handle(call, login, request) => response,
+            refusal = call.broker.authorizer.revoked(&call.context, &[]), if needs_login => return Err(refusal.into()),
+            () = abandoned => return Err(Closed::Expected("the client has gone")),
+        };
+        let response = response.ok_or(DecodeError::UnsupportedApi(header.api_key))?;
+        Ok(response.encode(header.api_version, header.correlation_id))
+    }
+
+    /// Checks that the connection has logged in, and that its credentials still hold. A client that is disconnected
+    /// logs in again, and learns the cause then.
+    async fn require_login(&mut self) -> Result<(), Refusal> {
+        if !self.login.is_accepted() {
+            Box::pin(self.login.without_sasl(&self.call.broker)).await?;
+        }
+        self.call.context.clone_from(self.login.context());
+        self.call.broker.authorizer.admit(&self.call.context).await
+    }
+
+    async fn close(&mut self) -> io::Result<()> {
+        self.outbox.flush().await?;
+        self.outbox.shutdown().await?;
+        self.inbox.discard().await;
+        Ok(())
+    }
+}
+
+async fn unless_idle<T>(work: impl Future<Output = T>) -> Result<T, Closed> {
+    tokio::time::timeout(IDLE_TIMEOUT, work).await.or(Err(Closed::Expected("the client is idle")))
+}

@@ -1,0 +1,65 @@
+//! The table of the APIs that this listener serves. ApiVersions is derived from it, so only those are advertised.
+
+use busbar_kafka::{
+    ApiKey, ErrorCode, Request, Response,
+    messages::{ApiVersionsRequest, ApiVersionsResponse},
+};
+
+use super::{Call, login::Login};
+
+/// The APIs with state on the connection, which calls their handlers itself.
+const STATEFUL: &[ApiKey] = &[];
+
+macro_rules! table {
+    (before_login { $($open:ident => $open_handler:path,)* } after_login { $($api:ident => $handler:path,)* }) => {
+        /// The APIs that a client may use before it has logged in.
+        pub(super) const BEFORE_LOGIN: &[ApiKey] = &[$(ApiKey::$open),*];
+        const AFTER_LOGIN: &[ApiKey] = &[$(ApiKey::$api),*];
+
+        /// Runs the request's handler; `None` if the table has none. The futures are boxed, so that an idle connection
+        /// has no space reserved for the largest.
+        pub(super) async fn handle(call: &Call, login: &mut Login, request: Request) -> Option<Response> {
+            match request {
+                $(Request::$open(request) => Some(Box::pin($open_handler(call, request, login)).await.into()),)*
+                $(Request::$api(request) => Some(Box::pin($handler(call, request)).await.into()),)*
+                _ => None,
+            }
+        }
+    };
+}
+
+table! {
+    before_login {
+        ApiVersions => api_versions,
+    }
+    after_login {
+        // Data.
+
+        // Groups.
+
+        // Administration.
+    }
+}
+
+async fn api_versions(call: &Call, request: ApiVersionsRequest, _: &mut Login) -> ApiVersionsResponse {
+    if call.version >= 3 && !(is_label(&request.client_software_name) && is_label(&request.client_software_version)) {
+        return ApiVersionsResponse { error_code: ErrorCode::INVALID_REQUEST, ..Default::default() };
+    }
+    let is_served = |api: &&ApiKey| [STATEFUL, BEFORE_LOGIN, AFTER_LOGIN].iter().any(|apis| apis.contains(api));
+    let api_keys = ApiKey::ALL.iter().filter(is_served).map(|api| api.advertised()).collect();
+    ApiVersionsResponse { api_keys, ..Default::default() }
+}
+
+/// The response to an unknown version of ApiVersions. It is sent in version 0, and tells the client which to use.
+pub(super) fn unsupported_api_versions() -> Response {
+    let api_keys = vec![ApiKey::ApiVersions.advertised()];
+    ApiVersionsResponse { error_code: ErrorCode::UNSUPPORTED_VERSION, api_keys, ..Default::default() }.into()
+}
+
+/// Kafka's rule for the name and the version of a client's software.
+fn is_label(text: &str) -> bool {
+    let is_alphanumeric = |c: char| c.is_ascii_alphanumeric();
+    text.starts_with(is_alphanumeric)
+        && text.ends_with(is_alphanumeric)
+        && text.chars().all(|c| is_alphanumeric(c) || matches!(c, '-' | '.'))
+}
