@@ -89,6 +89,8 @@ pub(crate) async fn create(broker: &Broker, id: TopicId) {
         config: TopicConfig::default(),
         unreachable: Vec::new(),
         node_replicas_max: None,
+        properties: Default::default(),
+        assignments: vec![],
     };
     let _ = broker.catalog().submit(create).await.unwrap();
 }

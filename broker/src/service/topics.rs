@@ -50,6 +50,8 @@ impl TopicHandler {
             config,
             unreachable: self.node.unreachable_nodes(),
             node_replicas_max: Some(self.node.config.limits.replicas_max),
+            properties: Default::default(),
+            assignments: Vec::new(),
         };
         let _: Outcome = self.submit(context, "topic.create", name.as_str(), command).await?;
         self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topic_by_id(id).is_some()).await;
@@ -70,6 +72,7 @@ impl TopicHandler {
             partitions,
             unreachable: self.node.unreachable_nodes(),
             node_replicas_max: self.node.config.limits.replicas_max,
+            assignments: Vec::new(),
         };
         let id = match self.submit(context, "topic.grow", &name, command).await? {
             Outcome::TopicGrown { id } => id,

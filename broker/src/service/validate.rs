@@ -9,7 +9,8 @@ use busbar_proto::{GroupName, Reason, Refusal, TopicName, compaction::KeyDigest,
 const METADATA_TOPICS_MAX: usize = 10_000;
 
 pub(crate) fn topic_name(text: &str) -> Result<TopicName, Refusal> {
-    text.parse().map_err(|error| Refusal::new(Reason::InvalidName, format!("topic {text:?}: {error}")))
+    let shown = &text[..text.floor_char_boundary(limits::TOPIC_NAME_BYTES_MAX + 1)];
+    text.parse().map_err(|error| Refusal::new(Reason::InvalidName, format!("topic {shown:?}: {error}")))
 }
 
 pub(crate) fn group_name(text: &str) -> Result<GroupName, Refusal> {

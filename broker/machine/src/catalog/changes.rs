@@ -78,7 +78,12 @@ impl Changes {
         self.last.len() <= REMEMBERED_MAX && self.last.len() as u64 <= self.count
     }
 
-    fn record(&mut self, number: u64) {
+    /// Whether one of the latest changes had this number.
+    pub(super) fn includes(&self, number: u64) -> bool {
+        self.last.contains(&number)
+    }
+
+    pub(super) fn record(&mut self, number: u64) {
         self.count += 1;
         self.last.insert(0, number);
         self.last.truncate(REMEMBERED_MAX);
@@ -95,7 +100,7 @@ impl Catalog {
     ) -> Result<Outcome, Refusal> {
         let topic = self.require_user_topic(name, expected_id)?;
         let id = topic.id;
-        if topic.changes.last.contains(&number) {
+        if topic.changes.includes(number) {
             return Ok(Outcome::TopicAltered { id, changes: topic.changes.count });
         }
         let config = change.apply(name, topic.config)?;

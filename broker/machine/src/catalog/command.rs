@@ -7,7 +7,7 @@ use busbar_proto::{GroupId, NodeId, PartitionId, ProducerEpoch, ProducerId, Reas
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-use super::{AclCommand, ConfigChange, FeatureLevel, PlannedMove, TopicConfig, snapshot};
+use super::{AclCommand, ConfigChange, FeatureLevel, PlannedMove, Properties, Reconfiguration, TopicConfig, snapshot};
 use crate::codec::DecodeError;
 
 /// A change of the catalog.
@@ -69,6 +69,12 @@ pub enum Command {
         /// Maximum replicas per node, averaged over the eligible nodes; `None` = no limit.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         node_replicas_max: Option<u32>,
+        /// The topic's properties.
+        #[serde(default, skip_serializing_if = "Properties::is_empty")]
+        properties: Properties,
+        /// The replicas of each partition, preferred leader first. Empty = the catalog places them.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        assignments: Vec<Vec<NodeId>>,
     },
     /// Creates the shards of consumer groups unless they exist.
     CreateGroupShards {
@@ -99,6 +105,8 @@ pub enum Command {
         /// The settings to change.
         change: ConfigChange,
     },
+    /// Replaces a topic's settings and properties.
+    ReconfigureTopic(Reconfiguration),
     /// Adds partitions to a topic. A topic that already has this many is left unchanged.
     GrowTopic {
         /// Its name.
@@ -111,6 +119,9 @@ pub enum Command {
         unreachable: Vec<NodeId>,
         /// Maximum replicas per node, averaged over the eligible nodes.
         node_replicas_max: u32,
+        /// The replicas of each new partition, as in [`Self::CreateTopic`].
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        assignments: Vec<Vec<NodeId>>,
     },
     /// Starts to move a partition.
     MovePartition {
@@ -260,6 +271,11 @@ pub enum Outcome {
         /// The number of changes to the settings so far.
         changes: u64,
     },
+    /// Nothing changed, because the topic's settings are no longer those that the proposer had read.
+    TopicChangedMeanwhile {
+        /// The number of changes to the settings so far.
+        changes: u64,
+    },
     /// The topic has the requested number of partitions.
     TopicGrown {
         /// Its id.
@@ -350,6 +366,13 @@ impl Command {
     /// so that each new command states its level.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
+            Self::CreateTopic { config, properties, assignments, .. }
+                if config.delete_retention_ms.is_some() || !properties.is_empty() || !assignments.is_empty() =>
+            {
+                FeatureLevel::V3
+            }
+            Self::GrowTopic { assignments, .. } if !assignments.is_empty() => FeatureLevel::V3,
+            Self::ReconfigureTopic(_) => FeatureLevel::V3,
             Self::InitCluster { .. }
             | Self::RegisterNode { .. }
             | Self::CreateTopic { .. }

@@ -62,6 +62,9 @@ pub struct TopicConfig {
     /// How old records are removed.
     #[serde(default, skip_serializing_if = "Cleanup::is_delete")]
     pub cleanup: Cleanup,
+    /// How long compaction keeps a tombstone, in milliseconds; `None` is the nodes' `compaction.delete_retention_ms`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub delete_retention_ms: Option<u64>,
 }
 
 impl Default for TopicConfig {
@@ -73,6 +76,7 @@ impl Default for TopicConfig {
             retention_ms: None,
             max_batch_bytes: limits::BATCH_BYTES_DEFAULT,
             cleanup: Cleanup::Delete,
+            delete_retention_ms: None,
         }
     }
 }

@@ -26,6 +26,7 @@ mod nodes;
 mod placement;
 mod planner;
 mod policies;
+mod properties;
 mod racks;
 mod rebalance;
 mod recovery;
@@ -44,7 +45,6 @@ use busbar_proto::{GroupId, NodeId, PartitionId, ProducerId, Reason, Refusal, To
 use serde::{Deserialize, Serialize};
 
 use nodes::JoiningNode;
-use topics::NewTopic;
 
 pub use acls::{
     Access, AclCommand, Acls, Decision, DerivedTopic, Effect, Permission, PrincipalTag, RULES_MAX,
@@ -60,8 +60,10 @@ pub use policies::{
     Authorship, Footprint, Policies, PolicyAction, PolicyChange, PolicyCommand, PolicyDocument, PolicyOutcome,
     PolicyVersion,
 };
+pub use properties::{Properties, Reconfiguration};
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
 pub use rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState};
+pub use topics::{Growth, NewTopic};
 pub use users::{USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{Octets, ScramKeys, TokenVerifiers};
 
@@ -132,6 +134,8 @@ pub struct Topic {
     pub kind: TopicKind,
     /// The topic's settings.
     pub config: TopicConfig,
+    /// The configs that Kafka clients have set.
+    pub properties: Properties,
     /// The change history of the settings.
     pub changes: Changes,
     /// The raft groups of its partitions, from partition 0; never empty.
@@ -263,18 +267,28 @@ impl Catalog {
                 self.join_node(JoiningNode { wanted: node, address, peer_address, ticket, supports }, &taken)
             }
             Command::RaiseFeatureLevel { level, nodes } => self.raise_level(level, &nodes),
-            Command::CreateTopic { name, id, partitions, config, unreachable, node_replicas_max } => {
-                let wanted = NewTopic { id, partitions, config, node_replicas_max };
-                self.create_topic(&name, wanted, &unreachable)
+            Command::CreateTopic {
+                name,
+                id,
+                partitions,
+                config,
+                unreachable,
+                node_replicas_max,
+                properties,
+                assignments,
+            } => {
+                let wanted = NewTopic { partitions, config, properties, assignments };
+                self.create_topic(&name, id, wanted, &unreachable, node_replicas_max)
             }
             Command::CreateGroupShards { id, shards, unreachable } => {
                 self.create_group_shards(id, shards, &unreachable)
             }
-            Command::GrowTopic { name, id, partitions, unreachable, node_replicas_max } => {
-                self.grow_topic(&name, id, partitions, &unreachable, node_replicas_max)
+            Command::GrowTopic { name, id, partitions, unreachable, node_replicas_max, assignments } => {
+                self.grow_topic(&name, id, Growth { partitions, assignments }, &unreachable, node_replicas_max)
             }
             Command::DeleteTopic { name, id } => self.delete_topic(&name, id),
             Command::AlterTopic { name, id, number, change } => self.alter_topic(&name, id, number, change),
+            Command::ReconfigureTopic(wanted) => self.reconfigure_topic(wanted),
             Command::MovePartition { topic, partition, to } => self.move_partition(&topic, partition, to),
             Command::FinishMove { group, move_id, replicas } => self.finish_move(group, move_id, &replicas),
             Command::DrainNode { node, unreachable } => self.drain_node(node, &unreachable),

@@ -12,8 +12,8 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Acls, Catalog, Changes, FeatureLevel, Identity, NamedProducer, Node, Partition, Rebalance, Topic, TopicConfig,
-    TopicKind, acls::ProducerOwners, claims::NamedProducers, topics::DELETED_TOPICS_KEPT,
+    Acls, Catalog, Changes, FeatureLevel, Identity, NamedProducer, Node, Partition, Properties, Rebalance, Topic,
+    TopicConfig, TopicKind, acls::ProducerOwners, claims::NamedProducers, properties, topics::DELETED_TOPICS_KEPT,
 };
 use crate::codec::DecodeError;
 
@@ -95,6 +95,8 @@ struct TopicEntry {
     #[serde(default, skip_serializing_if = "TopicKind::is_records")]
     kind: TopicKind,
     config: TopicConfig,
+    #[serde(default, skip_serializing_if = "Properties::is_empty")]
+    properties: Properties,
     #[serde(default, skip_serializing_if = "Changes::is_none")]
     changes: Changes,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -120,6 +122,7 @@ impl Catalog {
                     name: topic.name.clone(),
                     kind: topic.kind,
                     config: topic.config,
+                    properties: topic.properties.clone(),
                     changes: topic.changes.clone(),
                     earlier_counts: topic.earlier_counts.clone(),
                 })
@@ -169,11 +172,12 @@ impl Catalog {
             let is_new = !catalog.nodes.contains_key(&node) && catalog.removed_nodes.insert(node);
             ensure(is_new && node < catalog.next_node_id, "removed node", node)?;
         }
-        for TopicEntry { id, name, kind, config, changes, earlier_counts } in snapshot.topics {
+        for TopicEntry { id, name, kind, config, properties, changes, earlier_counts } in snapshot.topics {
             ensure(catalog.topic_ids.insert(name.clone(), id).is_none(), "topic name", &name)?;
             ensure(config.replicas > 0 && config.validate().is_ok(), "configuration of topic", &name)?;
+            ensure(properties::are_valid(&properties), "properties of topic", &name)?;
             ensure(changes.is_valid(), "changes of topic", &name)?;
-            let topic = Topic { id, name, kind, config, changes, partitions: Vec::new(), earlier_counts };
+            let topic = Topic { id, name, kind, config, properties, changes, partitions: Vec::new(), earlier_counts };
             ensure(catalog.topics.insert(id, topic).is_none(), "topic id", id)?;
         }
         let deleted = &catalog.deleted_topics;

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId, TopicName, limits};
 
 use super::{
-    Catalog, Changes, GROUPS_TOPIC, Outcome, PARTITIONS_MAX, Partition, RESERVED_PREFIX, Topic, TopicConfig, TopicKind,
-    placement::Load, refusal,
+    Catalog, Changes, GROUPS_TOPIC, Outcome, PARTITIONS_MAX, Partition, Properties, RESERVED_PREFIX, Topic,
+    TopicConfig, TopicKind, count, list, placement::Load, refusal,
 };
 
 /// The default replication factor, if there are enough nodes.
@@ -16,15 +16,33 @@ const REPLICAS_DEFAULT: usize = 3;
 pub(super) const DELETED_TOPICS_KEPT: usize = 1_000;
 
 /// The parameters of a new topic.
-pub(super) struct NewTopic {
-    pub(super) id: TopicId,
-    pub(super) partitions: u32,
-    pub(super) config: TopicConfig,
-    /// Maximum average number of replicas per node; `None` = no limit.
-    pub(super) node_replicas_max: Option<u32>,
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct NewTopic {
+    /// How many partitions.
+    pub partitions: u32,
+    /// Its settings.
+    pub config: TopicConfig,
+    /// Its properties.
+    pub properties: Properties,
+    /// The replicas of each partition, preferred leader first. Empty = the catalog places them.
+    pub assignments: Vec<Vec<NodeId>>,
+}
+
+/// The parameters of a topic's growth.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Growth {
+    /// The new total.
+    pub partitions: u32,
+    /// The replicas of each new partition, as in [`NewTopic`].
+    pub assignments: Vec<Vec<NodeId>>,
 }
 
 impl Topic {
+    fn without_partitions(id: TopicId, name: TopicName, kind: TopicKind, config: TopicConfig) -> Self {
+        let (properties, changes) = (Properties::new(), Changes::default());
+        Self { id, name, kind, config, properties, changes, partitions: Vec::new(), earlier_counts: Vec::new() }
+    }
+
     /// Every partition count that the topic has had, ascending. The last is the current one.
     pub fn partition_counts(&self) -> impl Iterator<Item = u32> {
         self.earlier_counts.iter().copied().chain([self.partition_count()])
@@ -44,42 +62,56 @@ impl Catalog {
     pub(super) fn create_topic(
         &mut self,
         name: &str,
+        id: TopicId,
         wanted: NewTopic,
         unreachable: &[NodeId],
+        node_replicas_max: Option<u32>,
     ) -> Result<Outcome, Refusal> {
-        let NewTopic { id, partitions, config, node_replicas_max } = wanted;
         let name: TopicName =
             name.parse().map_err(|error| refusal(Reason::InvalidName, format!("topic name refused: {error}")))?;
         check_not_reserved(&name)?;
-        if let Some(&known) = self.topic_ids.get(&name) {
-            return match known == id {
-                true => Ok(Outcome::TopicCreated { id }),
-                false => Err(refusal(Reason::TopicExists, format!("topic '{name}' exists: choose another name"))),
-            };
+        if self.topic_ids.get(&name) == Some(&id) {
+            return Ok(Outcome::TopicCreated { id });
         }
-        self.check_new_topic(&name, id, partitions)?;
-        config.validate()?;
-        let eligible = self.eligible_nodes(unreachable);
-        let replicas = self.replicas_of(&name, &config, &eligible, unreachable)?;
-        if let Some(max) = node_replicas_max {
-            self.check_load(&name, partitions as usize * replicas, &eligible, max)?;
-        }
-        self.place_topic(
-            Topic {
-                id,
-                name,
-                kind: TopicKind::Records,
-                config: TopicConfig { replicas: replicas.try_into().unwrap_or(limits::REPLICAS_MAX), ..config },
-                changes: Changes::default(),
-                partitions: Vec::new(),
-                earlier_counts: Vec::new(),
-            },
-            partitions,
-            replicas,
-            eligible,
-        );
+        let config = self.check_creation(&name, id, &wanted, unreachable, node_replicas_max)?;
+        let NewTopic { partitions, properties, assignments, .. } = wanted;
+        let topic = Topic { properties, ..Topic::without_partitions(id, name, TopicKind::Records, config) };
+        self.place_topic(topic, Growth { partitions, assignments }, self.eligible_nodes(unreachable));
         self.version += 1;
         Ok(Outcome::TopicCreated { id })
+    }
+
+    /// Checks the creation of a topic without applying it. Returns the settings that the topic would have.
+    ///
+    /// # Errors
+    /// The refusal that the command would get.
+    pub fn check_creation(
+        &self,
+        name: &TopicName,
+        id: TopicId,
+        wanted: &NewTopic,
+        unreachable: &[NodeId],
+        node_replicas_max: Option<u32>,
+    ) -> Result<TopicConfig, Refusal> {
+        check_not_reserved(name)?;
+        if self.topic_ids.contains_key(name) {
+            return Err(refusal(Reason::TopicExists, format!("topic '{name}' exists: choose another name")));
+        }
+        self.check_new_topic(name, id, wanted.partitions)?;
+        wanted.config.validate()?;
+        self.check_properties(&wanted.properties, &Properties::new())?;
+        let eligible = self.eligible_nodes(unreachable);
+        let replicas = self.replicas_of(name, &wanted.config, &eligible, unreachable)?;
+        check_assignments(&wanted.assignments, wanted.partitions, replicas, &eligible)?;
+        if let Some(max) = node_replicas_max {
+            self.check_load(name, wanted.partitions as usize * replicas, &eligible, max)?;
+        }
+        Ok(TopicConfig { replicas: count(replicas), ..wanted.config })
+    }
+
+    /// The number of replicas of a new topic that asks for none.
+    pub fn default_replicas(&self, unreachable: &[NodeId]) -> u32 {
+        count(self.eligible_nodes(unreachable).len().clamp(1, REPLICAS_DEFAULT))
     }
 
     /// Idempotent: existing shards are left unchanged.
@@ -108,11 +140,9 @@ impl Catalog {
             eligible = self.eligible_nodes(&[]);
         }
         let replicas = self.replicas_of(&name, &TopicConfig::default(), &eligible, &[])?;
-        let config =
-            TopicConfig { replicas: replicas.try_into().unwrap_or(limits::REPLICAS_MAX), ..Default::default() };
-        let (kind, changes) = (TopicKind::Groups, Changes::default());
-        let topic = Topic { id, name, kind, config, changes, partitions: Vec::new(), earlier_counts: Vec::new() };
-        self.place_topic(topic, shards, replicas, eligible);
+        let config = TopicConfig { replicas: count(replicas), ..Default::default() };
+        let topic = Topic::without_partitions(id, name, TopicKind::Groups, config);
+        self.place_topic(topic, Growth { partitions: shards, assignments: Vec::new() }, eligible);
         self.version += 1;
         Ok(Outcome::TopicCreated { id })
     }
@@ -122,26 +152,41 @@ impl Catalog {
         &mut self,
         name: &str,
         expected: Option<TopicId>,
-        partitions: u32,
+        growth: Growth,
         unreachable: &[NodeId],
         node_replicas_max: u32,
     ) -> Result<Outcome, Refusal> {
         let mut topic = self.require_user_topic(name, expected)?.clone();
         let (id, before) = (topic.id, topic.partition_count());
-        if partitions == before {
+        if growth.partitions == before {
             return Ok(Outcome::TopicGrown { id });
         }
-        check_may_grow(&topic, partitions)?;
-        check_partition_count(&topic.name, partitions)?;
-        let added = partitions - before;
+        self.check_growth(&topic, &growth, unreachable, node_replicas_max)?;
+        topic.earlier_counts.push(before);
+        self.place_topic(topic, growth, self.eligible_nodes(unreachable));
+        self.version += 1;
+        Ok(Outcome::TopicGrown { id })
+    }
+
+    /// Checks the growth of a topic without applying it.
+    ///
+    /// # Errors
+    /// The refusal that the command would get.
+    pub fn check_growth(
+        &self,
+        topic: &Topic,
+        growth: &Growth,
+        unreachable: &[NodeId],
+        node_replicas_max: u32,
+    ) -> Result<(), Refusal> {
+        check_may_grow(topic, growth.partitions)?;
+        check_partition_count(&topic.name, growth.partitions)?;
+        let added = growth.partitions - topic.partition_count();
         self.check_partitions_left(&topic.name, added)?;
         let eligible = self.eligible_nodes(unreachable);
         let replicas = self.replicas_of(&topic.name, &topic.config, &eligible, unreachable)?;
-        self.check_load(&topic.name, added as usize * replicas, &eligible, node_replicas_max)?;
-        topic.earlier_counts.push(before);
-        self.place_topic(topic, partitions, replicas, eligible);
-        self.version += 1;
-        Ok(Outcome::TopicGrown { id })
+        check_assignments(&growth.assignments, added, replicas, &eligible)?;
+        self.check_load(&topic.name, added as usize * replicas, &eligible, node_replicas_max)
     }
 
     pub(super) fn delete_topic(&mut self, name: &str, expected: Option<TopicId>) -> Result<Outcome, Refusal> {
@@ -250,13 +295,14 @@ impl Catalog {
         Err(refusal(Reason::FailedPrecondition, message))
     }
 
-    /// Places the partitions that `topic` lacks to have `partitions` in all, and stores it.
-    fn place_topic(&mut self, mut topic: Topic, partitions: u32, replicas: usize, eligible: BTreeSet<NodeId>) {
+    /// Places the partitions that `topic` lacks, and stores it.
+    fn place_topic(&mut self, mut topic: Topic, growth: Growth, eligible: BTreeSet<NodeId>) {
+        let mut assignments = growth.assignments.into_iter();
         let mut load = Load::for_topic(self, eligible, topic.id);
-        for number in topic.partition_count()..partitions {
+        for number in topic.partition_count()..growth.partitions {
             let group = self.next_group_id;
             self.next_group_id = GroupId::new(group.get() + 1);
-            let replicas = load.place(replicas);
+            let replicas = assignments.next().unwrap_or_else(|| load.place(topic.config.replicas as usize));
             let placed = Partition {
                 group,
                 topic: topic.id,
@@ -283,6 +329,28 @@ fn check_partition_count(name: &TopicName, partitions: u32) -> Result<(), Refusa
         return Ok(());
     }
     let message = format!("topic '{name}' can't have {partitions} partitions: it may have 1 to {most}");
+    Err(refusal(Reason::InvalidArgument, message))
+}
+
+/// Checks the replicas that the proposer has chosen for `partitions` new partitions, if it has chosen any.
+fn check_assignments(
+    assignments: &[Vec<NodeId>],
+    partitions: u32,
+    replicas: usize,
+    eligible: &BTreeSet<NodeId>,
+) -> Result<(), Refusal> {
+    let is_valid = |nodes: &Vec<NodeId>| {
+        let distinct: BTreeSet<NodeId> = nodes.iter().copied().collect();
+        nodes.len() == replicas && distinct.len() == replicas && distinct.is_subset(eligible)
+    };
+    if assignments.is_empty() || (assignments.len() == partitions as usize && assignments.iter().all(is_valid)) {
+        return Ok(());
+    }
+    let message = format!(
+        "assign each of the {partitions} new partitions to {replicas} different nodes that are running and not \
+         draining: {}",
+        list(eligible.iter().copied())
+    );
     Err(refusal(Reason::InvalidArgument, message))
 }
 

@@ -55,6 +55,7 @@ fn any_command() -> impl Strategy<Value = Command> {
             4 => (any_name(), id, 0..6_u32, config, unreachable.clone()).prop_map(
                 |(name, id, partitions, config, unreachable)| Command::CreateTopic {
                     name, id, partitions, config, unreachable, node_replicas_max: (partitions == 5).then_some(6),
+                    properties: Default::default(), assignments: vec![],
                 }
             ),
             1 => any_name().prop_map(|name| Command::DeleteTopic { name, id: None }),
@@ -277,6 +278,7 @@ proptest! {
         let _ = catalog.apply(Command::CreateTopic {
             name: "a".into(), id: TopicId::from_bytes([1; 16]), partitions: 2, config, unreachable: vec![],
             node_replicas_max: None,
+            properties: Default::default(), assignments: vec![],
         });
         let mut damaged = catalog.encode().to_vec();
         *at.get_mut(&mut damaged) = to;

@@ -48,7 +48,16 @@ impl Cluster {
         let number = self.0.topics().count();
         let (name, id) = (format!("t{number}"), TopicId::from_bytes((number as u128).to_be_bytes()));
         let config = TopicConfig { replicas, ..TopicConfig::default() };
-        self.ok(Command::CreateTopic { name, id, partitions, config, unreachable: vec![], node_replicas_max: None });
+        self.ok(Command::CreateTopic {
+            name,
+            id,
+            partitions,
+            config,
+            unreachable: vec![],
+            node_replicas_max: None,
+            properties: Default::default(),
+            assignments: vec![],
+        });
     }
 
     pub(crate) fn finish_moves(&mut self) {
@@ -116,7 +125,14 @@ fn a_growing_topic_evens_out_its_own_leaders_and_keeps_to_the_racks() {
         // Other topics fill the nodes in between.
         cluster.create(3, 3);
         let (name, unreachable) = ("t0".into(), vec![]);
-        cluster.ok(Command::GrowTopic { name, id: None, partitions, unreachable, node_replicas_max: 100 });
+        cluster.ok(Command::GrowTopic {
+            name,
+            id: None,
+            partitions,
+            unreachable,
+            node_replicas_max: 100,
+            assignments: vec![],
+        });
     }
     let groups = &cluster.0.topic_by_name("t0").unwrap().partitions;
     let leaders: BTreeSet<NodeId> =

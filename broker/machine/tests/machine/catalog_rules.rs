@@ -28,6 +28,8 @@ fn create(name: &str, id: u8, partitions: u32) -> Command {
         config: TopicConfig::default(),
         unreachable: vec![],
         node_replicas_max: None,
+        properties: Default::default(),
+        assignments: vec![],
     }
 }
 

@@ -55,6 +55,8 @@ fn command(words: &[&str]) -> Command {
             config: TopicConfig { replicas: replicas.trim_start_matches('r').parse().unwrap(), ..Default::default() },
             unreachable: nodes(unreachable),
             node_replicas_max: None,
+            properties: Default::default(),
+            assignments: vec![],
         },
         ["delete", name] => Command::DeleteTopic { name: (*name).to_owned(), id: None },
         ["alter", name, number, changes @ ..] => {

@@ -24,3 +24,4 @@ mod partition_rules;
 mod partition_trace;
 mod support;
 mod topic_growth;
+mod topic_properties;

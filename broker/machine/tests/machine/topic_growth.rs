@@ -24,14 +24,30 @@ fn catalog() -> Catalog {
         [("orders", ORDERS, 2, Cleanup::Delete), ("prices", TopicId::from_bytes([8; 16]), 1, Cleanup::Compact)]
     {
         let (name, config) = (name.into(), TopicConfig { cleanup, ..TopicConfig::default() });
-        apply(Command::CreateTopic { name, id, partitions, config, unreachable: vec![], node_replicas_max: None });
+        apply(Command::CreateTopic {
+            name,
+            id,
+            partitions,
+            config,
+            unreachable: vec![],
+            node_replicas_max: None,
+            properties: Default::default(),
+            assignments: vec![],
+        });
     }
     apply(Command::CreateGroupShards { id: TopicId::from_bytes([9; 16]), shards: 1, unreachable: vec![] });
     catalog
 }
 
 fn grow(name: &str, partitions: u32) -> Command {
-    Command::GrowTopic { name: name.into(), id: None, partitions, unreachable: vec![], node_replicas_max: 10 }
+    Command::GrowTopic {
+        name: name.into(),
+        id: None,
+        partitions,
+        unreachable: vec![],
+        node_replicas_max: 10,
+        assignments: vec![],
+    }
 }
 
 #[test]
@@ -63,6 +79,7 @@ fn a_refused_growth_changes_nothing() {
         partitions: 3,
         unreachable,
         node_replicas_max: 10,
+        assignments: vec![],
     };
     for (command, reason, text) in [
         (grow("orders", 1), Reason::InvalidArgument, "can't shrink"),

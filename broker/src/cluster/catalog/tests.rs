@@ -78,6 +78,8 @@ async fn an_oversized_command_does_not_stop_the_catalog() {
         config: TopicConfig::default(),
         unreachable: (0..1_000).map(|node| NodeId::new((1 << 32) - node)).collect(),
         node_replicas_max: Some(u32::MAX),
+        properties: Default::default(),
+        assignments: vec![],
     };
     let _ = fixture.catalog.submit(topic).await.unwrap();
     fixture.stop().await;

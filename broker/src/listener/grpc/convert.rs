@@ -79,6 +79,7 @@ pub(super) fn topic_config(config: Option<&v1::TopicConfig>) -> Result<TopicConf
             bytes => bytes,
         },
         cleanup,
+        delete_retention_ms: None,
     };
     config.validate()?;
     Ok(config)
@@ -213,6 +214,7 @@ mod tests {
             retention_ms: Some(2),
             max_batch_bytes: 4_096,
             cleanup: Cleanup::Both,
+            delete_retention_ms: None,
         };
         for config in [all, absent] {
             assert_eq!(topic_config(Some(&views::topic_config(&config))).unwrap(), config);

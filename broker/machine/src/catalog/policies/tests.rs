@@ -16,8 +16,16 @@ fn catalog() -> Catalog {
     let _ = catalog.apply(Command::RegisterNode { node: None, address: "a:1".into(), peer_address: "a:2".into() });
     for (name, id) in ["a", "b", "c"].into_iter().zip(1..) {
         let (name, id, config) = (name.into(), TopicId::from_bytes([id; 16]), TopicConfig::default());
-        let create =
-            Command::CreateTopic { name, id, partitions: 1, config, unreachable: vec![], node_replicas_max: None };
+        let create = Command::CreateTopic {
+            name,
+            id,
+            partitions: 1,
+            config,
+            unreachable: vec![],
+            node_replicas_max: None,
+            properties: Default::default(),
+            assignments: vec![],
+        };
         assert!(catalog.apply(create).into_result().is_ok());
     }
     catalog

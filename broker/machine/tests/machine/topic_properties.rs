@@ -1,0 +1,143 @@
+//! Tests of what Kafka clients add to topics: properties, assigned replicas, and settings that are replaced as a whole.
+
+use busbar_machine::catalog::{
+    Catalog, Cleanup, Command, ConfigChange, FeatureLevel, Outcome, Properties, Reconfiguration, TopicConfig,
+};
+use busbar_proto::{NodeId, Reason, TopicId};
+
+fn catalog() -> Catalog {
+    let mut catalog = Catalog::new();
+    let mut apply = |command| catalog.apply(command).into_result().map(drop).unwrap();
+    apply(Command::InitCluster { cluster: "demo".into(), incarnation: "abc".into() });
+    for node in 1..=3 {
+        apply(Command::RegisterNode { node: None, address: format!("a:{node}"), peer_address: format!("b:{node}") });
+    }
+    catalog
+}
+
+fn id(topic: u128) -> TopicId {
+    TopicId::from_bytes(topic.to_be_bytes())
+}
+
+fn nodes(assignments: &[&[u64]]) -> Vec<Vec<NodeId>> {
+    assignments.iter().map(|nodes| nodes.iter().copied().map(NodeId::new).collect()).collect()
+}
+
+fn property(value: &str) -> Properties {
+    Properties::from([("segment.ms".to_owned(), value.to_owned())])
+}
+
+fn create(topic: u128, config: TopicConfig, properties: Properties, assignments: &[&[u64]]) -> Command {
+    Command::CreateTopic {
+        name: format!("t{topic}"),
+        id: id(topic),
+        partitions: 2,
+        config: TopicConfig { replicas: 2, ..config },
+        unreachable: vec![],
+        node_replicas_max: None,
+        properties,
+        assignments: nodes(assignments),
+    }
+}
+
+fn reconfigure(number: u64, after_changes: u64, config: TopicConfig, properties: Properties) -> Command {
+    let config = TopicConfig { replicas: 2, ..config };
+    Command::ReconfigureTopic(Reconfiguration {
+        name: "t1".into(),
+        id: id(1),
+        number,
+        after_changes,
+        config,
+        properties,
+    })
+}
+
+#[track_caller]
+fn assert_refused(catalog: &mut Catalog, command: Command, reason: Reason) {
+    let before = catalog.clone();
+    assert_eq!(catalog.apply(command).into_result().unwrap_err().reason, reason);
+    assert!(*catalog == before);
+}
+
+#[test]
+fn assigned_replicas_are_checked_and_kept() {
+    let mut catalog = catalog();
+    let assign = |assignments: &[&[u64]]| create(1, TopicConfig::default(), Properties::new(), assignments);
+    let wrong: [&[&[u64]]; 4] = [&[&[1, 2]], &[&[1, 2], &[3]], &[&[1, 2], &[3, 3]], &[&[1, 2], &[3, 4]]];
+    for assignments in wrong {
+        assert_refused(&mut catalog, assign(assignments), Reason::InvalidArgument);
+    }
+    assert_eq!(catalog.apply(assign(&[&[3, 1], &[3, 2]])), Outcome::TopicCreated { id: id(1) });
+    let grow = |assignments: &[&[u64]]| Command::GrowTopic {
+        name: "t1".into(),
+        id: None,
+        partitions: 3,
+        unreachable: vec![],
+        node_replicas_max: 10,
+        assignments: nodes(assignments),
+    };
+    assert_refused(&mut catalog, grow(&[&[1, 2, 3]]), Reason::InvalidArgument);
+    assert_eq!(grow(&[&[3, 1]]).required_level(), FeatureLevel::V3);
+    assert_eq!(catalog.apply(grow(&[&[3, 1]])), Outcome::TopicGrown { id: id(1) });
+    let placed: Vec<_> = catalog.partitions().map(|partition| partition.replicas.clone()).collect();
+    assert_eq!(placed, nodes(&[&[3, 1], &[3, 2], &[3, 1]]));
+}
+
+#[test]
+fn a_reconfiguration_undoes_no_change_that_its_proposer_has_not_seen() {
+    let (mut catalog, default) = (catalog(), TopicConfig::default());
+    let _ = catalog.apply(create(1, default, Properties::new(), &[]));
+    assert_eq!(
+        catalog.apply(reconfigure(7, 0, default, property("1"))),
+        Outcome::TopicAltered { id: id(1), changes: 1 }
+    );
+    let change = ConfigChange { retention_ms: Some(5), ..ConfigChange::default() };
+    let _ = catalog.apply(Command::AlterTopic { name: "t1".into(), id: None, number: 8, change });
+    let before = catalog.clone();
+    assert_eq!(
+        catalog.apply(reconfigure(7, 0, default, property("1"))),
+        Outcome::TopicAltered { id: id(1), changes: 2 }
+    );
+    assert_eq!(catalog.apply(reconfigure(9, 1, default, property("2"))), Outcome::TopicChangedMeanwhile { changes: 2 });
+    assert_eq!(catalog, before);
+    let topic = catalog.topic_by_id(id(1)).unwrap();
+    assert_eq!((topic.config.retention_ms, &topic.properties), (Some(5), &property("1")));
+    let compacted = TopicConfig { cleanup: Cleanup::Compact, retention_ms: Some(5), ..default };
+    assert_refused(&mut catalog, reconfigure(10, 2, compacted, Properties::new()), Reason::InvalidArgument);
+}
+
+#[test]
+fn properties_are_bounded_for_each_topic_and_in_total() {
+    let (mut catalog, default) = (catalog(), TopicConfig::default());
+    for value in ["a".repeat(2_048), "\n".into(), "\"".into(), "é".into()] {
+        assert_refused(&mut catalog, create(1, default, property(&value), &[]), Reason::InvalidArgument);
+    }
+    let full = property(&"a".repeat(2_048 - 16));
+    for topic in 1..=1_024 {
+        assert_eq!(catalog.apply(create(topic, default, full.clone(), &[])), Outcome::TopicCreated { id: id(topic) });
+    }
+    assert_refused(&mut catalog, create(0, default, property("1"), &[]), Reason::LimitReached);
+    assert!(catalog.apply(create(0, default, Properties::new(), &[])).into_result().is_ok());
+    assert!(catalog.apply(reconfigure(1, 0, default, property("1"))).into_result().is_ok());
+}
+
+#[test]
+fn the_stored_forms_are_pinned_and_need_the_third_feature_level() {
+    let (mut catalog, default) = (catalog(), TopicConfig::default());
+    let config = TopicConfig { delete_retention_ms: Some(9), ..default };
+    assert_eq!(create(1, default, Properties::new(), &[]).required_level(), FeatureLevel::V1);
+    for (command, stored) in [
+        (create(1, config, Properties::new(), &[]), r#""delete_retention_ms":9}"#),
+        (create(2, default, property("1"), &[]), r#""properties":{"segment.ms":"1"}"#),
+        (create(3, default, Properties::new(), &[&[1, 2], &[2, 3]]), r#""assignments":[[1,2],[2,3]]"#),
+        (reconfigure(7, 0, config, property("2")), r#""number":7,"after_changes":0,"config":{"#),
+    ] {
+        let bytes = command.encode();
+        assert!(str::from_utf8(&bytes).unwrap().contains(stored), "{bytes:?}");
+        assert_eq!((Command::decode(&bytes).unwrap(), command.required_level()), (command.clone(), FeatureLevel::V3));
+        assert!(catalog.apply(command).into_result().is_ok());
+    }
+    let snapshot = catalog.encode();
+    assert!(str::from_utf8(&snapshot).unwrap().contains(r#""delete_retention_ms":9},"properties":{"segment.ms":"2"}"#));
+    assert_eq!(Catalog::decode(&snapshot).unwrap(), catalog);
+}
