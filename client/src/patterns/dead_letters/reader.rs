@@ -1,7 +1,11 @@
 //! Reads a dead-letter topic partition by partition. It reads only the records that exist when it starts, so it
 //! finishes even while more arrive.
 
-use std::{collections::VecDeque, sync::Arc, time::Duration};
+use std::{
+    collections::{BTreeSet, VecDeque},
+    sync::Arc,
+    time::Duration,
+};
 
 use busbar_proto::{Reason, TopicId, backoff::Backoff, v1};
 
@@ -33,6 +37,8 @@ pub struct DeadLetterFilter {
     partition: Option<u32>,
     offset: Option<u64>,
     newest: Option<u64>,
+    after: Option<(u32, u64)>,
+    among: Option<BTreeSet<(u32, u64)>>,
     only_pending: bool,
 }
 
@@ -73,6 +79,20 @@ impl DeadLetterFilter {
         self
     }
 
+    /// Keeps only the dead letters that are read after the one at this partition and offset. Use it to read in pages.
+    #[must_use]
+    pub fn after(mut self, partition: u32, offset: u64) -> Self {
+        self.after = Some((partition, offset));
+        self
+    }
+
+    /// Keeps only the dead letters at these partitions and offsets.
+    #[must_use]
+    pub fn among(mut self, positions: impl IntoIterator<Item = (u32, u64)>) -> Self {
+        self.among = Some(positions.into_iter().collect());
+        self
+    }
+
     /// Reads only the last `records` records of each partition. Use it to bound the work on a large topic.
     #[must_use]
     pub fn newest(mut self, records: u64) -> Self {
@@ -89,7 +109,8 @@ impl DeadLetterFilter {
 
     fn matches(&self, letter: &DeadLetterRecord) -> bool {
         let by_group = self.group.as_ref().is_none_or(|group| *group == letter.metadata().group);
-        by_group && !(self.only_pending && letter.was_replayed())
+        let by_position = self.among.as_ref().is_none_or(|all| all.contains(&(letter.partition(), letter.offset())));
+        by_group && by_position && !(self.only_pending && letter.was_replayed())
     }
 
     /// Returns the part of a partition's span that must be read.
@@ -103,6 +124,15 @@ impl DeadLetterFilter {
         }
         if let Some(offset) = self.offset {
             (from, to) = (from.max(offset), to.min(offset.saturating_add(1)));
+        }
+        match self.after {
+            Some((last, _)) if partition < last => return None,
+            Some((last, offset)) if partition == last => from = from.max(offset.saturating_add(1)),
+            _ => {}
+        }
+        if let Some(among) = &self.among {
+            let offsets = || among.range((partition, 0)..=(partition, u64::MAX)).map(|(_, offset)| *offset);
+            (from, to) = (from.max(offsets().next()?), to.min(offsets().next_back()?.saturating_add(1)));
         }
         (from < to).then_some(Span { partition, from, to })
     }
@@ -345,6 +375,11 @@ mod tests {
             (DeadLetterFilter::all().at_offset(9), None),
             (DeadLetterFilter::all().at_offset(20), None),
             (DeadLetterFilter::all().at_offset(u64::MAX), None),
+            (DeadLetterFilter::all().after(2, 15), span(10, 20)),
+            (DeadLetterFilter::all().after(3, 15), span(16, 20)),
+            (DeadLetterFilter::all().after(4, 0), None),
+            (DeadLetterFilter::all().among([(2, 11), (3, 12), (3, 14)]), span(12, 15)),
+            (DeadLetterFilter::all().among([]), None),
         ] {
             assert_eq!(filter.narrowed(whole), want, "{filter:?}");
         }
