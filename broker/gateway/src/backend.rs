@@ -16,6 +16,11 @@ pub trait Backend: Send + Sync + 'static {
 
     /// This node's id; 0 if the gateway runs outside a node.
     fn node(&self) -> u64;
+
+    /// The JSON Schema of a policy, if the gateway runs in a node.
+    fn policy_schema(&self) -> Option<serde_json::Value> {
+        None
+    }
 }
 
 /// Equal for two requests only if they have the same credentials and come from the same host. Holds no secret.

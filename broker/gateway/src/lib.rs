@@ -10,6 +10,7 @@
 //! | `openapi` | `/openapi.json` |
 //! | `record` | the JSON form of a record |
 //! | `admin`, `console` | administration; the pages at `/` |
+//! | [`views`] | the JSON documents that administration shares with the `busbar` command |
 //!
 //! A panic stops the node, so no input may cause one.
 
@@ -26,6 +27,7 @@ mod paging;
 mod problem;
 mod record;
 mod state;
+pub mod views;
 
 use axum::{Router, http::Uri, middleware::from_fn_with_state};
 use utoipa_axum::{router::OpenApiRouter, routes};

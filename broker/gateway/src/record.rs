@@ -60,6 +60,10 @@ impl RecordJson {
             value_base64,
         }
     }
+
+    pub(crate) fn retain_headers(&mut self, keep: impl Fn(&str) -> bool) {
+        self.headers.retain(|header| keep(&header.name));
+    }
 }
 
 fn text_or_base64(bytes: Option<&[u8]>) -> (Option<Option<String>>, Option<String>) {

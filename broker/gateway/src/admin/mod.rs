@@ -1,9 +1,75 @@
-//! Administration as JSON.
+//! Administration as JSON. The handlers translate; the brokers authorize, validate and audit.
 
+mod access;
+mod asyncapi;
+mod dead_letters;
+mod groups;
+mod policies;
+mod topics;
+mod traffic;
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
 use utoipa_axum::router::OpenApiRouter;
 
-use crate::state::Gateway;
+use crate::{
+    paging::{Page, Paging},
+    problem::Problem,
+    state::Gateway,
+};
 
 pub(crate) fn router() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::new()
+    let routers = [
+        topics::router(),
+        groups::router(),
+        dead_letters::router(),
+        policies::router(),
+        access::router(),
+        traffic::router(),
+        asyncapi::router(),
+    ];
+    routers.into_iter().fold(OpenApiRouter::new(), OpenApiRouter::merge)
+}
+
+/// Where a page is in its list.
+#[derive(Debug, Serialize, ToSchema)]
+struct PageInfo {
+    /// The items on all pages.
+    total: usize,
+    /// The value of `after` for the next page; null on the last one.
+    #[schema(required)]
+    next: Option<String>,
+}
+
+/// One page of `items`, in the order of `key`.
+fn page<T>(paging: &Paging, items: Vec<T>, key: impl Fn(&T) -> String) -> Result<(Vec<T>, PageInfo), Problem> {
+    let total = items.len();
+    let Page { items, next } = paging.page(items, key)?;
+    Ok((items, PageInfo { total, next }))
+}
+
+/// A key that sorts as the number does.
+fn number_key(number: impl Into<u64>) -> String {
+    format!("{:020}", number.into())
+}
+
+#[derive(Debug, Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Search {
+    /// Only names that contain this text, in upper or lower case.
+    contains: Option<String>,
+}
+
+impl Search {
+    fn matches(&self, name: &str) -> bool {
+        self.contains.as_ref().is_none_or(|part| name.to_lowercase().contains(&part.to_lowercase()))
+    }
+}
+
+/// Checks a number against the range that the OpenAPI document states.
+fn within<T: PartialOrd + std::fmt::Display>(name: &str, value: T, least: T, most: T) -> Result<T, Problem> {
+    match value >= least && value <= most {
+        true => Ok(value),
+        false => Err(Problem::invalid(format_args!("{name} is {value}: it must be from {least} to {most}"))),
+    }
 }

@@ -1,0 +1,180 @@
+//! Dead letters: counting, reading and replaying them.
+
+use std::collections::BTreeSet;
+
+use busbar_client::{DeadLetterFilter, DeadLetterRecord};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{PageInfo, page, topics::TopicPath, within};
+use crate::{
+    caller::Caller,
+    extract::{Json, Path, Query},
+    paging::Paging,
+    problem::Problem,
+    record::RecordJson,
+    state::Gateway,
+    views::dead_letters::{self, DeadLetterTopic, Metadata, Replay},
+};
+
+/// How many records of each partition a listing counts.
+const COUNTED_MAX: u64 = 100_000;
+/// A page ends once its keys, values and headers have this many bytes.
+const PAGE_BYTES: usize = 2 << 20;
+/// The most dead letters that a replay names.
+const SELECTED_MAX: usize = 10_000;
+
+pub(super) fn router() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new()
+        .routes(routes!(list_dead_letter_topics))
+        .routes(routes!(read_dead_letters))
+        .routes(routes!(replay_dead_letters))
+}
+
+#[derive(Serialize, ToSchema)]
+struct DeadLetterTopicList {
+    topics: Vec<DeadLetterTopic>,
+    #[serde(flatten)]
+    page: PageInfo,
+}
+
+/// Count the dead letters in the topics whose names end in .dlq
+///
+/// It reads the last 100,000 records of each partition, so don't poll it.
+#[utoipa::path(get, path = "/v1/dead-letters", tag = "dead letters", params(Paging),
+    responses((status = OK, description = "The topics that the caller may read.", body = DeadLetterTopicList)))]
+async fn list_dead_letter_topics(
+    caller: Caller,
+    Query(paging): Query<Paging>,
+) -> Result<Json<DeadLetterTopicList>, Problem> {
+    let (names, page) = page(&paging, dead_letters::readable_topics(caller.client()).await?, String::clone)?;
+    let mut topics = Vec::new();
+    for name in names {
+        topics.push(DeadLetterTopic::count(caller.client(), name, COUNTED_MAX).await?);
+    }
+    Ok(Json(DeadLetterTopicList { topics, page }))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct Selection {
+    /// Only dead letters of this consumer group.
+    group: Option<String>,
+    /// Only dead letters that have not been replayed.
+    waiting: Option<bool>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct DeadLetterList {
+    letters: Vec<DeadLetter>,
+    /// The value of `after` for the next page; null on the last one.
+    #[schema(required)]
+    next: Option<String>,
+}
+
+/// A record of a dead-letter topic, with the headers that it had at its origin.
+#[derive(Serialize, ToSchema)]
+struct DeadLetter {
+    #[serde(flatten)]
+    record: RecordJson,
+    metadata: Metadata,
+    replayed: bool,
+}
+
+impl DeadLetter {
+    fn of(letter: &DeadLetterRecord) -> Self {
+        let own: BTreeSet<&str> = letter.original_headers().map(|(name, _)| name).collect();
+        let mut record = RecordJson::of(letter);
+        record.retain_headers(|name| own.contains(name));
+        Self { record, metadata: Metadata::of(letter.metadata()), replayed: letter.was_replayed() }
+    }
+}
+
+/// Read dead letters
+///
+/// A page may have fewer than `limit` if they are large.
+#[utoipa::path(get, path = "/v1/dead-letters/{topic}", tag = "dead letters", params(TopicPath, Selection, Paging),
+    responses((status = OK, description = "Dead letters, by partition and offset.", body = DeadLetterList)))]
+async fn read_dead_letters(
+    caller: Caller,
+    Path(path): Path<TopicPath>,
+    Query(selection): Query<Selection>,
+    Query(paging): Query<Paging>,
+) -> Result<Json<DeadLetterList>, Problem> {
+    let (limit, mut filter) = (paging.limit()?, filter(selection.waiting == Some(true), selection.group));
+    if let Some(after) = &paging.after {
+        let parsed = after.split_once('/').and_then(|(left, right)| left.parse().ok().zip(right.parse().ok()));
+        let (partition, offset) = parsed.ok_or_else(|| Problem::invalid("after must be the next of a page"))?;
+        filter = filter.after(partition, offset);
+    }
+    let mut reader = caller.client().dead_letters(path.topic).read(filter).await?;
+    let (mut letters, mut bytes, mut last) = (Vec::new(), 0, None);
+    while let Some(letter) = reader.next().await? {
+        if letters.len() == limit || bytes >= PAGE_BYTES {
+            return Ok(Json(DeadLetterList { letters, next: last }));
+        }
+        bytes += size_of_record(&letter);
+        last = Some(format!("{}/{}", letter.partition(), letter.offset()));
+        letters.push(DeadLetter::of(&letter));
+    }
+    Ok(Json(DeadLetterList { letters, next: None }))
+}
+
+fn size_of_record(letter: &DeadLetterRecord) -> usize {
+    let headers = letter.nullable_headers().map(|(name, value)| name.len() + value.map_or(0, |value| value.len()));
+    letter.key().map_or(0, |key| key.len()) + letter.value().len() + headers.sum::<usize>()
+}
+
+fn filter(only_pending: bool, group: Option<String>) -> DeadLetterFilter {
+    let filter = if only_pending { DeadLetterFilter::pending() } else { DeadLetterFilter::all() };
+    group.into_iter().fold(filter, DeadLetterFilter::of_group)
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ReplayOptions {
+    /// Only these; an empty list selects none. Default: all.
+    #[schema(max_items = 10_000)]
+    letters: Option<Vec<LetterPosition>>,
+    /// Only dead letters of this consumer group.
+    group: Option<String>,
+    /// Publish to this topic, partitioned by key. Default: each dead letter's original topic and partition.
+    #[schema(pattern = "^[a-zA-Z0-9._-]{1,249}$")]
+    to: Option<String>,
+    /// Include dead letters that have already been replayed.
+    #[serde(default)]
+    all: bool,
+    /// Only count what would be replayed.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// A position in the dead-letter topic.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct LetterPosition {
+    partition: u32,
+    offset: u64,
+}
+
+/// Publish dead letters again, each once
+///
+/// If a replay is interrupted, the next one first finishes it, whatever it selects.
+#[utoipa::path(post, path = "/v1/dead-letters/{topic}/replay", tag = "dead letters", params(TopicPath),
+    request_body = Option<ReplayOptions>, responses((status = OK, description = "What was replayed.", body = Replay)))]
+async fn replay_dead_letters(
+    caller: Caller,
+    Path(path): Path<TopicPath>,
+    Json(options): Json<ReplayOptions>,
+) -> Result<Json<Replay>, Problem> {
+    if let Some(Err(error)) = options.to.as_deref().map(str::parse::<busbar_proto::TopicName>) {
+        return Err(Problem::invalid(format_args!("to: {error}")));
+    }
+    let mut filter = filter(!options.all, options.group);
+    if let Some(letters) = options.letters {
+        within("the number of letters", letters.len(), 0, SELECTED_MAX)?;
+        filter = filter.among(letters.iter().map(|letter| (letter.partition, letter.offset)));
+    }
+    Ok(Json(Replay::run(&caller.client().dead_letters(path.topic), filter, options.to, options.dry_run).await?))
+}

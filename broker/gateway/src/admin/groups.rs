@@ -1,0 +1,134 @@
+//! Consumer groups.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{PageInfo, Search, number_key, page};
+use crate::{
+    caller::Caller,
+    extract::{Json, Path, Query},
+    paging::Paging,
+    problem::Problem,
+    state::Gateway,
+    views::{
+        groups::{Group, GroupSummary, Reset},
+        position,
+        topics::Deleted,
+    },
+};
+
+pub(super) fn router() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new()
+        .routes(routes!(list_groups))
+        .routes(routes!(get_group, delete_group))
+        .routes(routes!(reset_group))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct GroupPath {
+    /// The group's name, percent-encoded. Kafka clients may choose any text.
+    #[param(min_length = 1, max_length = 512, example = "billing")]
+    group: String,
+}
+
+#[derive(Serialize, ToSchema)]
+struct GroupList {
+    groups: Vec<GroupSummary>,
+    /// The groups of these shards are missing, because their leaders did not respond.
+    unanswered_shards: Vec<u32>,
+    #[serde(flatten)]
+    page: PageInfo,
+}
+
+/// List the consumer groups that the caller may see
+#[utoipa::path(get, path = "/v1/groups", tag = "groups", params(Search, Paging),
+    responses((status = OK, description = "Groups, by name.", body = GroupList)))]
+async fn list_groups(
+    caller: Caller,
+    Query(search): Query<Search>,
+    Query(paging): Query<Paging>,
+) -> Result<Json<GroupList>, Problem> {
+    let mut listed = caller.client().admin().list_groups().await?;
+    listed.groups.retain(|summary| search.matches(&summary.group));
+    let (groups, page) = page(&paging, listed.groups, |summary| summary.group.clone())?;
+    let groups = groups.into_iter().map(GroupSummary::from).collect();
+    Ok(Json(GroupList { groups, unanswered_shards: listed.unanswered_shards, page }))
+}
+
+/// A group with one page of its partitions.
+#[derive(Serialize, ToSchema)]
+struct GroupPage {
+    #[serde(flatten)]
+    group: Group,
+    #[serde(flatten)]
+    page: PageInfo,
+}
+
+/// Get a group's members, offsets and lag
+#[utoipa::path(get, path = "/v1/groups/{group}", tag = "groups", params(GroupPath, Paging),
+    responses((status = OK, description = "The group. Its partitions are paged.", body = GroupPage)))]
+async fn get_group(
+    caller: Caller,
+    Path(path): Path<GroupPath>,
+    Query(paging): Query<Paging>,
+) -> Result<Json<GroupPage>, Problem> {
+    let admin = caller.client().admin();
+    let described = admin.describe_group(&path.group).await?;
+    // The rest is useful without the versions.
+    let group = Group::new(described, admin.describe_canary(&path.group).await.unwrap_or_default());
+    let (partitions, page) =
+        page(&paging, group.partitions, |it| format!("{} {}", it.topic, number_key(it.partition)))?;
+    Ok(Json(GroupPage { group: Group { partitions, ..group }, page }))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct ResetOptions {
+    /// `earliest`, `latest`, an offset, a time in UTC such as `2026-11-20T12:00Z`, or an age such as `15m`.
+    #[schema(example = "earliest")]
+    to: String,
+    /// Only these topics. Default: all of the group.
+    #[serde(default)]
+    topics: Vec<String>,
+    /// Only this partition.
+    partition: Option<u32>,
+    /// Reset even if the group has members. They restart at the new position.
+    #[serde(default)]
+    force: bool,
+    /// Only return the offsets.
+    #[serde(default)]
+    dry_run: bool,
+}
+
+/// Set a group's committed offsets
+///
+/// Without `force`, it is refused with `GROUP_ACTIVE` while the group has members.
+#[utoipa::path(post, path = "/v1/groups/{group}/reset", tag = "groups", params(GroupPath), request_body = ResetOptions,
+    responses((status = OK, description = "The new offsets.", body = Reset)))]
+async fn reset_group(
+    caller: Caller,
+    Path(path): Path<GroupPath>,
+    Json(options): Json<ResetOptions>,
+) -> Result<Json<Reset>, Problem> {
+    let to = position::parse(&options.to).map_err(|error| Problem::invalid(format_args!("to: {error}")))?;
+    let is_selected = |topic: &str, partition| {
+        (options.topics.is_empty() || options.topics.iter().any(|wanted| wanted == topic))
+            && options.partition.is_none_or(|only| only == partition)
+    };
+    let admin = caller.client().admin();
+    let reset = Reset::plan(&admin, &path.group, to, is_selected).await?;
+    if !options.dry_run {
+        reset.apply(&admin, options.force).await?;
+    }
+    Ok(Json(reset))
+}
+
+/// Permanently delete a group without members, and its offsets
+#[utoipa::path(delete, path = "/v1/groups/{group}", tag = "groups", params(GroupPath),
+    responses((status = OK, description = "The group is deleted.", body = Deleted)))]
+async fn delete_group(caller: Caller, Path(GroupPath { group }): Path<GroupPath>) -> Result<Json<Deleted>, Problem> {
+    caller.client().admin().delete_group(&group).await?;
+    Ok(Json(Deleted { deleted: group }))
+}

@@ -1,0 +1,250 @@
+//! Topics, their partitions, and the state of one record.
+
+use axum::http::StatusCode;
+use busbar_client::{Cleanup, Durability, Reason, TopicChanges, TopicOptions};
+use busbar_proto::limits::{PARTITIONS_PER_TOPIC_MAX, REPLICAS_MAX};
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+use utoipa_axum::{router::OpenApiRouter, routes};
+
+use super::{PageInfo, Search, number_key, page, within};
+use crate::{
+    caller::Caller,
+    extract::{Json, Path, Query},
+    paging::Paging,
+    problem::Problem,
+    state::Gateway,
+    views::{
+        topics::{Deleted, Partition, Topic},
+        why::RecordState,
+    },
+};
+
+pub(super) fn router() -> OpenApiRouter<Gateway> {
+    OpenApiRouter::new()
+        .routes(routes!(list_topics, create_topic))
+        .routes(routes!(get_topic, change_topic, delete_topic))
+        .routes(routes!(list_partitions))
+        .routes(routes!(explain_record))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+pub(super) struct TopicPath {
+    /// The topic's name.
+    #[param(pattern = "^[a-zA-Z0-9._-]{1,249}$", example = "orders")]
+    pub(super) topic: String,
+}
+
+#[derive(Serialize, ToSchema)]
+struct TopicList {
+    topics: Vec<Topic>,
+    #[serde(flatten)]
+    page: PageInfo,
+}
+
+/// List the topics that the caller may see
+#[utoipa::path(get, path = "/v1/topics", tag = "topics", params(Search, Paging),
+    responses((status = OK, description = "Topics, by name.", body = TopicList)))]
+async fn list_topics(
+    caller: Caller,
+    Query(search): Query<Search>,
+    Query(paging): Query<Paging>,
+) -> Result<Json<TopicList>, Problem> {
+    let mut topics = caller.client().admin().list_topics().await?;
+    topics.retain(|topic| search.matches(&topic.name));
+    let (topics, page) = page(&paging, topics, |topic| topic.name.clone())?;
+    Ok(Json(TopicList { topics: topics.into_iter().map(Topic::from).collect(), page }))
+}
+
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct NewTopic {
+    #[schema(pattern = "^[a-zA-Z0-9._-]{1,249}$", example = "orders")]
+    name: String,
+    #[schema(minimum = 1, maximum = 10_000, default = 1)]
+    partitions: Option<u32>,
+    #[schema(minimum = 1, maximum = 7, default = 3)]
+    replicas: Option<u32>,
+    durability: Option<DurabilityName>,
+    cleanup: Option<CleanupName>,
+    /// For each partition; null or 0 = no limit.
+    retention_bytes: Option<u64>,
+    /// Null or 0 = forever.
+    retention_ms: Option<u64>,
+    /// From 1 KiB; null or 0 = 1 MiB.
+    #[schema(maximum = 8_388_608)]
+    max_batch_bytes: Option<u32>,
+}
+
+/// When a record is acknowledged: once a quorum has it on stable storage (the default), or in memory.
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = Durability)]
+enum DurabilityName {
+    Fsync,
+    Replicated,
+}
+
+/// Which old records are removed: those past retention (the default), those with a newer one of their key, or both.
+#[derive(Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+#[schema(as = Cleanup)]
+enum CleanupName {
+    Delete,
+    Compact,
+    Both,
+}
+
+/// Create a topic
+#[utoipa::path(post, path = "/v1/topics", tag = "topics", request_body = NewTopic,
+    responses((status = CREATED, description = "The topic.", body = Topic)))]
+async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(StatusCode, Json<Topic>), Problem> {
+    let default = TopicOptions::default();
+    let options = TopicOptions {
+        partitions: within("partitions", new.partitions.unwrap_or(default.partitions), 1, PARTITIONS_PER_TOPIC_MAX)?,
+        replicas: within("replicas", new.replicas.unwrap_or(default.replicas), 1, REPLICAS_MAX)?,
+        durability: match new.durability {
+            None | Some(DurabilityName::Fsync) => Durability::Fsync,
+            Some(DurabilityName::Replicated) => Durability::Replicated,
+        },
+        cleanup: match new.cleanup {
+            None | Some(CleanupName::Delete) => Cleanup::Delete,
+            Some(CleanupName::Compact) => Cleanup::Compact,
+            Some(CleanupName::Both) => Cleanup::Both,
+        },
+        retention_bytes: new.retention_bytes,
+        retention_ms: new.retention_ms,
+        max_batch_bytes: new.max_batch_bytes,
+    };
+    Ok((StatusCode::CREATED, Json(caller.client().admin().create_topic(new.name, options).await?.into())))
+}
+
+/// Get a topic's settings
+#[utoipa::path(get, path = "/v1/topics/{topic}", tag = "topics", params(TopicPath),
+    responses((status = OK, description = "The topic.", body = Topic)))]
+async fn get_topic(caller: Caller, Path(path): Path<TopicPath>) -> Result<Json<Topic>, Problem> {
+    Ok(Json(caller.client().admin().describe_topic(path.topic).await?.into()))
+}
+
+/// A setting that is absent stays as it is. Replicas, durability and cleanup can't be changed.
+#[derive(Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+struct TopicChange {
+    /// Adds partitions until there are this many. It can't be undone, and many keys change their partition.
+    #[schema(minimum = 1, maximum = 10_000)]
+    partitions: Option<u32>,
+    /// Null or 0 = no limit. A lower limit permanently removes the records beyond it.
+    #[serde(default, deserialize_with = "null_is_zero")]
+    retention_bytes: Option<u64>,
+    /// Null or 0 = forever. A shorter time permanently removes the older records.
+    #[serde(default, deserialize_with = "null_is_zero")]
+    retention_ms: Option<u64>,
+    /// From 1 KiB; 0 = 1 MiB.
+    #[schema(maximum = 8_388_608)]
+    max_batch_bytes: Option<u32>,
+}
+
+/// Null means "no limit" in a topic's description, so it must not mean "unchanged" here.
+fn null_is_zero<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<u64>, D::Error> {
+    Ok(Some(Option::deserialize(deserializer)?.unwrap_or(0)))
+}
+
+/// Change a topic, or add partitions
+#[utoipa::path(patch, path = "/v1/topics/{topic}", tag = "topics", params(TopicPath), request_body = TopicChange,
+    responses((status = OK, description = "The topic after the change.", body = Topic)))]
+async fn change_topic(
+    caller: Caller,
+    Path(TopicPath { topic }): Path<TopicPath>,
+    Json(change): Json<TopicChange>,
+) -> Result<Json<Topic>, Problem> {
+    let TopicChange { partitions, retention_bytes, retention_ms, max_batch_bytes } = change;
+    let (admin, changes) = (caller.client().admin(), TopicChanges { retention_bytes, retention_ms, max_batch_bytes });
+    if let Some(partitions) = partitions {
+        // First, so that nothing has changed if it is refused.
+        admin.grow_topic(&topic, within("partitions", partitions, 1, PARTITIONS_PER_TOPIC_MAX)?).await?;
+    }
+    let changed = match changes == TopicChanges::default() {
+        true => admin.describe_topic(&topic).await.map(Topic::from),
+        false => admin.alter_topic(&topic, changes).await.map(Topic::from),
+    };
+    changed.map(Json).map_err(Problem::from).map_err(|problem| match partitions {
+        Some(partitions) if problem.reason() != Reason::UnknownTopic => {
+            let is_retryable = problem.is_retryable();
+            problem.with("partitions", partitions).with_outcome(is_retryable, false)
+        }
+        _ => problem,
+    })
+}
+
+/// Permanently delete a topic and its records
+#[utoipa::path(delete, path = "/v1/topics/{topic}", tag = "topics", params(TopicPath),
+    responses((status = OK, description = "The topic is deleted.", body = Deleted)))]
+async fn delete_topic(caller: Caller, Path(TopicPath { topic }): Path<TopicPath>) -> Result<Json<Deleted>, Problem> {
+    caller.client().admin().delete_topic(&topic).await?;
+    Ok(Json(Deleted { deleted: topic }))
+}
+
+#[derive(Serialize, ToSchema)]
+struct PartitionList {
+    partitions: Vec<Partition>,
+    #[serde(flatten)]
+    page: PageInfo,
+}
+
+/// List a topic's partitions, as their leaders see them
+#[utoipa::path(get, path = "/v1/topics/{topic}/partitions", tag = "topics", params(TopicPath, Paging),
+    responses((status = OK, description = "Partitions, by number.", body = PartitionList)))]
+async fn list_partitions(
+    caller: Caller,
+    Path(path): Path<TopicPath>,
+    Query(paging): Query<Paging>,
+) -> Result<Json<PartitionList>, Problem> {
+    let described = caller.client().admin().describe_topic(path.topic).await?;
+    let (partitions, page) = page(&paging, described.partitions, |state| number_key(state.partition))?;
+    Ok(Json(PartitionList { partitions: partitions.into_iter().map(Partition::from).collect(), page }))
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Path)]
+struct RecordPath {
+    /// The topic's name.
+    #[param(pattern = "^[a-zA-Z0-9._-]{1,249}$", example = "orders")]
+    topic: String,
+    #[param(maximum = 9_999)]
+    partition: u32,
+    offset: u64,
+}
+
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct RecordOptions {
+    /// Only this consumer group. Default: all that read the topic.
+    #[param(min_length = 1)]
+    group: Option<String>,
+    /// Where to search for dead letters. Default: the topic that the member names, or `TOPIC.dlq`.
+    #[param(min_length = 1)]
+    dead_letter: Option<String>,
+}
+
+/// Find out what has become of a record in each consumer group
+#[utoipa::path(get, path = "/v1/topics/{topic}/partitions/{partition}/records/{offset}/why", tag = "topics",
+    params(RecordPath, RecordOptions),
+    responses((status = OK, description = "The record's state, also if it does not exist.", body = RecordState)))]
+async fn explain_record(
+    caller: Caller,
+    Path(RecordPath { topic, partition, offset }): Path<RecordPath>,
+    Query(options): Query<RecordOptions>,
+) -> Result<Json<RecordState>, Problem> {
+    if [&options.group, &options.dead_letter].into_iter().flatten().any(String::is_empty) {
+        return Err(Problem::invalid("group and dead_letter can't be empty: leave them out"));
+    }
+    let mut query = caller.client().admin().why(&topic, partition, offset);
+    if let Some(group) = options.group {
+        query = query.group(group);
+    }
+    if let Some(topic) = options.dead_letter {
+        query = query.dead_letter_topic(topic);
+    }
+    Ok(Json(RecordState::new(&topic, partition, offset, &query.run().await?)))
+}

@@ -1,0 +1,108 @@
+//! Users and ACL rules.
+
+use busbar_client::{
+    IssuedToken,
+    ops::{self, AclEffect, AclRight},
+};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::some_unless_empty;
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct User {
+    pub name: String,
+    pub created_at_ms: i64,
+    pub token_issued_at_ms: i64,
+}
+
+impl From<ops::User> for User {
+    fn from(ops::User { name, created_at_ms, token_issued_at_ms, .. }: ops::User) -> Self {
+        Self { name, created_at_ms, token_issued_at_ms }
+    }
+}
+
+/// A user's new token. The cluster does not store it, so it is shown only once.
+#[derive(Serialize, ToSchema)]
+pub struct UserToken {
+    pub name: String,
+    pub token: String,
+}
+
+impl From<IssuedToken> for UserToken {
+    fn from(IssuedToken { name, token, .. }: IssuedToken) -> Self {
+        Self { name, token }
+    }
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct DeletedUser {
+    pub deleted: String,
+    /// The ACL rules that allowed something to exactly this name.
+    pub rules_removed: u32,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Rules {
+    pub rules: Vec<Rule>,
+}
+
+impl From<Vec<ops::AclRule>> for Rules {
+    fn from(rules: Vec<ops::AclRule>) -> Self {
+        Self { rules: rules.into_iter().map(Rule::from).collect() }
+    }
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Rule {
+    pub id: u64,
+    /// `allow` or `deny`.
+    pub effect: &'static str,
+    /// A principal, or a prefix followed by `*`.
+    pub principal: String,
+    /// `publish`, `subscribe`, `manage`, `group`, `producer`, `monitor` or `admin`.
+    pub right: &'static str,
+    /// A name, or a prefix followed by `*`. Null for `monitor` and `admin`.
+    #[schema(required)]
+    pub name: Option<String>,
+}
+
+impl From<ops::AclRule> for Rule {
+    fn from(rule: ops::AclRule) -> Self {
+        let effect = match rule.effect() {
+            AclEffect::Allow => "allow",
+            AclEffect::Deny => "deny",
+            _ => "unknown",
+        };
+        let right = match rule.right() {
+            AclRight::Publish => "publish",
+            AclRight::Subscribe => "subscribe",
+            AclRight::Manage => "manage",
+            AclRight::Group => "group",
+            AclRight::Producer => "producer",
+            AclRight::Monitor => "monitor",
+            AclRight::Admin => "admin",
+            _ => "unknown",
+        };
+        Self { id: rule.id, effect, principal: rule.principal, right, name: some_unless_empty(rule.name) }
+    }
+}
+
+/// What an enforcing cluster decides.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Decision {
+    pub allowed: bool,
+    /// The rule that decides, if one does.
+    #[schema(required)]
+    pub rule: Option<Rule>,
+    /// For people.
+    pub reason: String,
+    /// Whether the cluster acts on the decision.
+    pub enforced: bool,
+}
+
+impl From<ops::CheckAccessResponse> for Decision {
+    fn from(ops::CheckAccessResponse { allowed, rule, reason, enforced, .. }: ops::CheckAccessResponse) -> Self {
+        Self { allowed, rule: rule.map(Rule::from), reason, enforced }
+    }
+}

@@ -1,0 +1,265 @@
+//! The cluster at a glance: nodes, their rates, moves, and what is in trouble. Its size does not depend on the number
+//! of partitions.
+
+use busbar_client::{ClusterTraffic, ops};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::{some_unless_empty, some_unless_zero};
+
+/// The most partitions that a problem names.
+const PARTITIONS_NAMED_MAX: usize = 20;
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Cluster {
+    pub cluster: String,
+    #[schema(required)]
+    pub cluster_id: Option<String>,
+    pub feature_level: u32,
+    #[schema(required)]
+    pub catalog_leader: Option<u64>,
+    pub time_ms: i64,
+    pub topics: u32,
+    pub partitions: u32,
+    pub leaderless: u32,
+    pub under_replicated: u32,
+    pub nodes: Vec<Node>,
+    /// The number of moves in progress.
+    pub moving: u32,
+    /// The first 100 of them.
+    pub moves: Vec<Move>,
+    /// Null unless a rebalance runs.
+    #[schema(required)]
+    pub rebalance: Option<Rebalance>,
+    /// The critical ones first.
+    pub problems: Vec<ClusterProblem>,
+}
+
+/// What only the node itself knows is null if it has not responded.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Node {
+    pub id: u64,
+    /// For gRPC clients.
+    pub address: String,
+    #[schema(required)]
+    pub http_address: Option<String>,
+    /// It has responded, or another node is in contact with it.
+    pub alive: bool,
+    pub draining: bool,
+    #[schema(required)]
+    pub rack: Option<String>,
+    #[schema(required)]
+    pub version: Option<String>,
+    pub leaders: u32,
+    pub replicas: u32,
+    #[schema(required)]
+    pub ready: Option<bool>,
+    /// One text for each readiness check that fails.
+    pub not_ready: Vec<String>,
+    #[schema(required)]
+    pub disk: Option<Disk>,
+    /// Over the last 5 s.
+    #[schema(required)]
+    pub rates: Option<NodeSample>,
+    /// One sample a second, oldest first.
+    pub history: Vec<NodeSample>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Disk {
+    pub total_bytes: u64,
+    pub free_bytes: u64,
+    /// So full that the node refuses new records.
+    pub low: bool,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct NodeSample {
+    /// A whole second.
+    pub time_ms: i64,
+    pub records_per_second: f64,
+    pub bytes_per_second: f64,
+    pub read_records_per_second: f64,
+    pub read_bytes_per_second: f64,
+    /// Records that were refused.
+    pub failures_per_second: f64,
+    /// From the admission of a batch to its acknowledgement, estimated from a histogram. Null without publishes.
+    #[schema(required)]
+    pub latency_p50_ms: Option<f64>,
+    #[schema(required)]
+    pub latency_p99_ms: Option<f64>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Move {
+    pub topic: String,
+    pub partition: u32,
+    pub from: Vec<u64>,
+    pub to: Vec<u64>,
+}
+
+/// The moves of a rebalance.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Rebalance {
+    pub done: u32,
+    pub moving: u32,
+    pub waiting: u32,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ClusterProblem {
+    /// `critical` or `warning`.
+    pub severity: &'static str,
+    /// `node_down`, `not_reporting`, `not_ready`, `disk_low`, `leaderless` or `under_replicated`.
+    pub kind: &'static str,
+    #[schema(required)]
+    pub node: Option<u64>,
+    /// For people.
+    pub message: String,
+    /// The first 20, as `TOPIC/PARTITION`.
+    pub partitions: Vec<String>,
+}
+
+impl Cluster {
+    /// `None` if the request did not ask for the status.
+    pub fn new(traffic: &ClusterTraffic) -> Option<Self> {
+        // A node that is cut off knows least.
+        let contacts = |node: &&ops::GetTrafficResponse| node.peers.iter().filter(|peer| peer.reachable).count();
+        let best = traffic.nodes.iter().rev().max_by_key(contacts)?;
+        let summary = best.cluster.clone()?;
+        let nodes: Vec<Node> = summary.nodes.into_iter().map(|node| Node::new(node, best, traffic)).collect();
+        let (leaderless, mut behind) = (summary.leaderless.unwrap_or_default(), ops::PartitionList::default());
+        for led in traffic.nodes.iter().filter_map(|node| node.status.as_ref()?.under_replicated.as_ref()) {
+            behind.count = behind.count.saturating_add(led.count);
+            behind.first.extend_from_slice(&led.first);
+        }
+        let counts = (leaderless.count, behind.count);
+        let mut problems: Vec<_> = nodes.iter().flat_map(Node::problems).collect();
+        problems.extend(ClusterProblem::of_partitions("critical", "leaderless", "no leader", leaderless));
+        problems.extend(ClusterProblem::of_partitions("warning", "under_replicated", "a replica out of sync", behind));
+        problems.sort_by_key(|problem| problem.severity != "critical");
+        let moved = |ops::MoveSummary { topic, partition, from, to, .. }| Move { topic, partition, from, to };
+        let rebalance = |ops::RebalanceSummary { done, moving, waiting, .. }| Rebalance { done, moving, waiting };
+        Some(Self {
+            cluster: summary.name,
+            cluster_id: some_unless_empty(summary.id),
+            feature_level: summary.feature_level,
+            catalog_leader: some_unless_zero(summary.catalog_leader),
+            time_ms: best.time_ms,
+            topics: summary.topics,
+            partitions: summary.partitions,
+            leaderless: counts.0,
+            under_replicated: counts.1,
+            nodes,
+            moving: summary.moving,
+            moves: summary.moves.into_iter().map(moved).collect(),
+            rebalance: summary.rebalance.map(rebalance),
+            problems,
+        })
+    }
+}
+
+impl Node {
+    fn new(summary: ops::NodeSummary, best: &ops::GetTrafficResponse, traffic: &ClusterTraffic) -> Self {
+        let peer = best.peers.iter().find(|peer| peer.node == summary.node);
+        let status = traffic.nodes.iter().find(|node| node.node == summary.node).and_then(|node| node.status.as_ref());
+        let alive = status.is_some() || peer.is_some_and(|peer| peer.reachable);
+        let disk = |status: &ops::NodeStatus| Disk {
+            total_bytes: status.disk_total_bytes,
+            free_bytes: status.disk_free_bytes,
+            low: status.disk_low,
+        };
+        Self {
+            id: summary.node,
+            address: peer.map(|peer| peer.address.clone()).unwrap_or_default(),
+            http_address: status.and_then(|status| some_unless_empty(status.http_address.clone())),
+            alive,
+            draining: summary.draining,
+            rack: some_unless_empty(summary.rack),
+            version: some_unless_empty(summary.version),
+            leaders: if alive { summary.leaders } else { 0 },
+            replicas: summary.replicas,
+            ready: status.map(|status| status.not_ready.is_empty()),
+            not_ready: status.map(|status| status.not_ready.clone()).unwrap_or_default(),
+            disk: status.map(disk),
+            rates: status.and_then(|status| status.rates.as_ref()).map(NodeSample::from),
+            history: status.iter().flat_map(|status| &status.history).map(NodeSample::from).collect(),
+        }
+    }
+
+    fn problems(&self) -> Vec<ClusterProblem> {
+        let problem = |severity, kind, text: &str| ClusterProblem {
+            severity,
+            kind,
+            node: Some(self.id),
+            message: format!("node {} {text}", self.id),
+            partitions: Vec::new(),
+        };
+        let state = match (self.alive, self.ready) {
+            (false, _) => Some(problem("critical", "node_down", "does not respond")),
+            (true, None) => Some(problem("warning", "not_reporting", "reports nothing: it is slow, or too old")),
+            (true, Some(false)) => {
+                Some(problem("warning", "not_ready", &format!("is not ready: {}", self.not_ready.join("; "))))
+            }
+            (true, Some(true)) => None,
+        };
+        let is_low = self.disk.as_ref().is_some_and(|disk| disk.low);
+        state.into_iter().chain(is_low.then(|| problem("critical", "disk_low", "has a nearly full disk"))).collect()
+    }
+}
+
+impl ClusterProblem {
+    fn of_partitions(severity: &'static str, kind: &'static str, what: &str, list: ops::PartitionList) -> Option<Self> {
+        let message = match list.count {
+            0 => return None,
+            1 => format!("1 partition has {what}"),
+            count => format!("{count} partitions have {what}"),
+        };
+        let partitions = list.first.into_iter().take(PARTITIONS_NAMED_MAX).collect();
+        Some(Self { severity, kind, node: None, message, partitions })
+    }
+}
+
+impl From<&ops::NodeSample> for NodeSample {
+    fn from(wire: &ops::NodeSample) -> Self {
+        Self {
+            time_ms: wire.time_ms,
+            records_per_second: wire.records_per_second,
+            bytes_per_second: wire.bytes_per_second,
+            read_records_per_second: wire.read_records_per_second,
+            read_bytes_per_second: wire.read_bytes_per_second,
+            failures_per_second: wire.failures_per_second,
+            latency_p50_ms: wire.latency_p50_ms,
+            latency_p99_ms: wire.latency_p99_ms,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The response of a node of four that is in contact with `contacts`.
+    fn response(node: u64, contacts: &[u64], leaderless: u32) -> ops::GetTrafficResponse {
+        let (mut response, mut summary) = (ops::GetTrafficResponse::default(), ops::ClusterSummary::default());
+        for id in 1..=4 {
+            let (mut peer, mut listed) = (ops::TrafficPeer::default(), ops::NodeSummary::default());
+            (peer.node, peer.reachable, listed.node) = (id, contacts.contains(&id), id);
+            response.peers.push(peer);
+            summary.nodes.push(listed);
+        }
+        summary.leaderless.get_or_insert_default().count = leaderless;
+        (response.node, response.cluster, response.status) = (node, Some(summary), Some(Default::default()));
+        response
+    }
+
+    #[test]
+    fn the_best_connected_node_describes_the_cluster_and_a_slow_node_is_not_down() {
+        let mut traffic = ClusterTraffic::default();
+        traffic.nodes = vec![response(1, &[1], 9), response(2, &[2, 3], 1)];
+        let problems = Cluster::new(&traffic).unwrap().problems;
+        let found: Vec<_> = problems.iter().map(|problem| (problem.kind, problem.node)).collect();
+        assert_eq!(found, [("node_down", Some(4)), ("leaderless", None), ("not_reporting", Some(3))]);
+        assert_eq!(problems[1].message, "1 partition has no leader");
+    }
+}

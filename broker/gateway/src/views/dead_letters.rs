@@ -1,0 +1,194 @@
+//! Dead letters: their counts, their metadata, and the result of a replay.
+
+use std::collections::BTreeMap;
+
+use busbar_client::{
+    Client, ClientError, DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters, Permission, ReplayReport,
+};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+/// The suffix of a dead-letter topic's default name.
+const SUFFIX: &str = ".dlq";
+
+/// The topics with the default name of a dead-letter topic that the caller may read, by name.
+///
+/// # Errors
+/// No broker responds.
+pub async fn readable_topics(client: &Client) -> Result<Vec<String>, ClientError> {
+    let (admin, mut names) = (client.admin(), Vec::new());
+    let mut topics = admin.list_topics().await?;
+    topics.retain(|topic| topic.name.ends_with(SUFFIX));
+    for topic in topics {
+        // The caller may see a topic that it may not read.
+        let checked = admin.acls().check(None, Permission::Subscribe(topic.name.clone())).await;
+        if !checked.is_ok_and(|checked| checked.enforced && !checked.allowed) {
+            names.push(topic.name);
+        }
+    }
+    Ok(names)
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct DeadLetterTopic {
+    pub topic: String,
+    pub letters: u64,
+    pub replayed: u64,
+    /// Records that are not dead letters.
+    pub others: u64,
+    /// Older records, which were not counted.
+    pub unread: u64,
+    pub groups: Vec<DeadLetterSource>,
+}
+
+/// The dead letters of one group from one topic.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct DeadLetterSource {
+    pub group: String,
+    pub topic: String,
+    pub letters: u64,
+    pub replayed: u64,
+    /// Milliseconds since the Unix epoch.
+    pub oldest: i64,
+    pub newest: i64,
+}
+
+impl DeadLetterTopic {
+    /// Counts among the last `newest` records of each partition.
+    ///
+    /// # Errors
+    /// The topic can't be read.
+    pub async fn count(client: &Client, topic: String, newest: u64) -> Result<Self, DeadLetterError> {
+        let mut letters = client.dead_letters(&topic).read(DeadLetterFilter::all().newest(newest)).await?;
+        let mut groups = BTreeMap::new();
+        while let Some(letter) = letters.next().await? {
+            let (DeadLetterMetadata { group, topic, .. }, time) = (letter.metadata(), letter.timestamp_ms());
+            let source = groups.entry((group.clone(), topic.clone())).or_insert_with(|| DeadLetterSource {
+                group: group.clone(),
+                topic: topic.clone(),
+                letters: 0,
+                replayed: 0,
+                oldest: time,
+                newest: time,
+            });
+            source.letters += 1;
+            source.replayed += u64::from(letter.was_replayed());
+            (source.oldest, source.newest) = (source.oldest.min(time), source.newest.max(time));
+        }
+        let groups: Vec<_> = groups.into_values().collect();
+        Ok(Self {
+            topic,
+            letters: groups.iter().map(|group| group.letters).sum(),
+            replayed: groups.iter().map(|group| group.replayed).sum(),
+            others: letters.non_dead_letters(),
+            unread: letters.unread(),
+            groups,
+        })
+    }
+}
+
+/// Where a dead letter came from, and why it was given up. Times are milliseconds since the Unix epoch.
+#[derive(Clone, Debug, Default, Serialize, ToSchema)]
+#[schema(as = DeadLetterMetadata)]
+pub struct Metadata {
+    pub group: String,
+    pub topic: String,
+    pub partition: u32,
+    pub offset: u64,
+    #[schema(required)]
+    pub timestamp: Option<i64>,
+    #[schema(required)]
+    pub attempts: Option<u32>,
+    pub reason: String,
+    /// When it was first delivered.
+    #[schema(required)]
+    pub first: Option<i64>,
+    /// When it last failed.
+    #[schema(required)]
+    pub last: Option<i64>,
+    /// The size of a value that was too large to keep.
+    #[schema(required)]
+    pub left_out_bytes: Option<u64>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub policy: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub policy_version: Option<u64>,
+}
+
+impl Metadata {
+    pub fn of(metadata: &DeadLetterMetadata) -> Self {
+        Self {
+            group: metadata.group.clone(),
+            topic: metadata.topic.clone(),
+            partition: metadata.partition,
+            offset: metadata.offset,
+            timestamp: metadata.timestamp_ms,
+            attempts: metadata.attempts,
+            reason: metadata.reason.clone(),
+            first: metadata.first_ms,
+            last: metadata.last_ms,
+            left_out_bytes: metadata.left_out_bytes,
+            policy: metadata.policy.as_ref().map(|policy| policy.name.to_string()),
+            policy_version: metadata.policy.as_ref().map(|policy| policy.version),
+        }
+    }
+}
+
+#[derive(Debug, Default, Serialize, ToSchema)]
+pub struct Replay {
+    pub topic: String,
+    pub dry_run: bool,
+    pub replayed: u64,
+    /// Of those replayed, the ones that an interrupted replay had left.
+    pub taken_up: u64,
+    /// Too large, truncated or undecodable, or without a required key.
+    pub left_out: u64,
+    /// Their topic was deleted.
+    pub homeless: u64,
+    /// They have no matching original record.
+    pub unverified: u64,
+    /// Records that are not dead letters.
+    pub others: u64,
+    pub to: Vec<ReplayTarget>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ReplayTarget {
+    pub topic: String,
+    pub letters: u64,
+}
+
+impl Replay {
+    /// Replays the selected dead letters, or in a dry run only counts them.
+    ///
+    /// # Errors
+    /// Those of [`DeadLetters::replay`].
+    pub async fn run(
+        dead: &DeadLetters,
+        selection: DeadLetterFilter,
+        to: Option<String>,
+        dry_run: bool,
+    ) -> Result<Self, DeadLetterError> {
+        let report = if dry_run { count(dead, selection, to).await? } else { dead.replay(selection, to).await? };
+        let (topic, replayed) = (dead.topic().to_owned(), report.replayed());
+        let ReplayReport { to, taken_up, left_out, homeless, unverified, others, .. } = report;
+        let to = to.into_iter().map(|(topic, letters)| ReplayTarget { topic, letters }).collect();
+        Ok(Self { topic, dry_run, replayed, taken_up, left_out, homeless, unverified, others, to })
+    }
+}
+
+async fn count(
+    dead: &DeadLetters,
+    selection: DeadLetterFilter,
+    to: Option<String>,
+) -> Result<ReplayReport, DeadLetterError> {
+    let (mut letters, mut report) = (dead.read(selection).await?, ReplayReport::default());
+    while let Some(letter) = letters.next().await? {
+        match letter.metadata().is_replayable() {
+            false => report.left_out += 1,
+            true => *report.to.entry(to.as_ref().unwrap_or(&letter.metadata().topic).clone()).or_default() += 1,
+        }
+    }
+    report.others = letters.non_dead_letters();
+    Ok(report)
+}

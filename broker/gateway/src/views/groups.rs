@@ -1,0 +1,333 @@
+//! Consumer groups: their members, lag and canary, and the offsets of a reset.
+
+use std::{
+    fmt,
+    time::{SystemTime, UNIX_EPOCH},
+};
+
+use busbar_client::{Admin, ClientError, GroupProgress, RemovedRecords, StartAt};
+use busbar_proto::{Reason, Refusal, TopicId, ops, v1};
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::{some_unless_empty, some_unless_zero, topics::topic_id_text};
+
+/// How many partitions are asked for the offset of a time at once.
+const LOOKUPS_MAX: usize = 16;
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct GroupSummary {
+    pub group: String,
+    pub shard: u32,
+    pub members: u32,
+    pub generation: u64,
+    pub topics: Vec<String>,
+}
+
+impl From<v1::list_groups_response::Summary> for GroupSummary {
+    fn from(summary: v1::list_groups_response::Summary) -> Self {
+        let v1::list_groups_response::Summary { group, shard, members, generation, topics } = summary;
+        Self { group, shard, members, generation, topics }
+    }
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Group {
+    pub group: String,
+    pub shard: u32,
+    /// The node that coordinates the group.
+    #[schema(required)]
+    pub leader: Option<u64>,
+    pub generation: u64,
+    pub members: Vec<Member>,
+    pub partitions: Vec<GroupPartition>,
+    /// In all partitions; null if the leader of one does not respond.
+    #[schema(required)]
+    pub lag: Option<u64>,
+    /// Unread records that retention removed, in all partitions.
+    pub removed_records: u64,
+    #[schema(required)]
+    pub canary: Option<Canary>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Member {
+    pub id: u64,
+    #[schema(required)]
+    pub name: Option<String>,
+    #[schema(required)]
+    pub version: Option<String>,
+    pub topics: Vec<String>,
+    pub session_timeout_ms: u64,
+    /// Since the coordinator last heard from it.
+    pub silent_ms: u64,
+    /// How many it owns.
+    pub partitions: usize,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct GroupPartition {
+    pub topic: String,
+    pub topic_id: String,
+    pub partition: u32,
+    #[schema(required)]
+    pub member: Option<u64>,
+    #[schema(required)]
+    pub committed: Option<u64>,
+    #[schema(required)]
+    pub log_start: Option<u64>,
+    #[schema(required)]
+    pub high_watermark: Option<u64>,
+    #[schema(required)]
+    pub lag: Option<u64>,
+    /// The age of the newest finished record; 0 without lag.
+    #[schema(required)]
+    pub lag_seconds: Option<f64>,
+    #[schema(required)]
+    pub removed: Option<Removed>,
+}
+
+/// Records that retention removed before the group had read them.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Removed {
+    records: u64,
+    first_offset: u64,
+    last_offset: u64,
+}
+
+impl Removed {
+    pub fn of(removed: &RemovedRecords) -> Self {
+        let RemovedRecords { records, offsets, .. } = removed;
+        Self { records: *records, first_offset: offsets.start, last_offset: offsets.end.saturating_sub(1) }
+    }
+}
+
+impl GroupPartition {
+    fn new(wire: v1::describe_group_response::Partition, now_ms: i64) -> Self {
+        let committed = wire.committed.as_ref().map(|committed| committed.offset);
+        let GroupProgress { lag, removed, .. } = GroupProgress::of(&wire);
+        let done_ms = wire.committed.map(|committed| committed.record_time_ms).filter(|time| *time > 0);
+        let lag_seconds = match lag {
+            Some(0) => Some(0.0),
+            Some(_) => done_ms.map(|time| now_ms.saturating_sub(time).max(0) as f64 / 1e3),
+            None => None,
+        };
+        Self {
+            topic: wire.topic,
+            topic_id: topic_id_text(&wire.topic_id),
+            partition: wire.partition,
+            member: some_unless_zero(wire.member_id),
+            committed,
+            log_start: wire.log_start,
+            high_watermark: wire.high_watermark,
+            lag,
+            lag_seconds,
+            removed: removed.as_ref().map(Removed::of),
+        }
+    }
+}
+
+impl Group {
+    pub fn new(wire: v1::DescribeGroupResponse, versions: ops::DescribeCanaryResponse) -> Self {
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        let now_ms = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
+        let partitions: Vec<_> =
+            wire.partitions.into_iter().map(|partition| GroupPartition::new(partition, now_ms)).collect();
+        let version =
+            |id| versions.members.iter().find(|named| named.member_id == id).map(|named| named.version.clone());
+        let member = |member: v1::describe_group_response::Member| Member {
+            partitions: partitions.iter().filter(|held| held.member == Some(member.member_id)).count(),
+            id: member.member_id,
+            name: some_unless_empty(member.member_name),
+            version: version(member.member_id),
+            topics: member.topics,
+            session_timeout_ms: member.session_timeout_ms,
+            silent_ms: member.silent_ms,
+        };
+        let removed = partitions.iter().flat_map(|partition| &partition.removed);
+        Self {
+            members: wire.members.into_iter().map(member).collect(),
+            lag: partitions.iter().try_fold(0_u64, |sum, partition| Some(sum.saturating_add(partition.lag?))),
+            removed_records: removed.fold(0, |sum, gone| gone.records.saturating_add(sum)),
+            canary: versions.canary.map(|status| Canary::new(&wire.group, status)),
+            group: wire.group,
+            shard: wire.shard,
+            leader: some_unless_zero(wire.leader),
+            generation: wire.generation,
+            partitions,
+        }
+    }
+}
+
+/// The members of a group whose version a policy gives a limited share of the partitions.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Canary {
+    group: String,
+    policy: String,
+    policy_version: u64,
+    version: String,
+    percent: f64,
+    /// `active` or `rolled_back`.
+    state: &'static str,
+    members: u32,
+    partitions: u32,
+    total_partitions: u32,
+    topics_without_stable_members: Vec<String>,
+    deliveries: u64,
+    failures: u64,
+    #[schema(required)]
+    rollback: Option<CanaryRollback>,
+    /// All of this in one line, for people.
+    summary: String,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+struct CanaryRollback {
+    at_ms: i64,
+    deliveries: u64,
+    failures: u64,
+    limit_percent: f64,
+}
+
+impl Canary {
+    pub fn new(group: &str, status: ops::CanaryStatus) -> Self {
+        let rollback = |ops::CanaryRollback { at_ms, deliveries, failures, limit_percent, .. }| CanaryRollback {
+            at_ms,
+            deliveries,
+            failures,
+            limit_percent,
+        };
+        Self {
+            group: group.to_owned(),
+            policy: status.policy,
+            policy_version: status.policy_version,
+            version: status.version,
+            percent: status.percent,
+            state: if status.rollback.is_some() { "rolled_back" } else { "active" },
+            members: status.members,
+            partitions: status.partitions,
+            total_partitions: status.total_partitions,
+            topics_without_stable_members: status.topics_without_stable_members,
+            deliveries: status.deliveries,
+            failures: status.failures,
+            rollback: status.rollback.map(rollback),
+            summary: status.summary,
+        }
+    }
+}
+
+impl fmt::Display for Canary {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "canary of group {}: {}", self.group, self.summary)
+    }
+}
+
+/// The offsets that a reset sets.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Reset {
+    pub group: String,
+    pub offsets: Vec<ResetOffset>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ResetOffset {
+    pub topic: String,
+    pub partition: u32,
+    pub offset: u64,
+    #[serde(skip)]
+    topic_id: bytes::Bytes,
+}
+
+impl Reset {
+    /// Resolves `to` in the group's partitions that `is_selected` accepts. Nothing is changed.
+    ///
+    /// # Errors
+    /// No partition is selected, one does not have the offset, or its leader does not respond.
+    pub async fn plan(
+        admin: &Admin,
+        group: &str,
+        to: StartAt,
+        is_selected: impl Fn(&str, u32) -> bool,
+    ) -> Result<Self, ClientError> {
+        let mut partitions = admin.describe_group(group).await?.partitions;
+        partitions.retain(|partition| is_selected(&partition.topic, partition.partition));
+        if partitions.is_empty() {
+            let message = format!("group {group} reads no such partition; `busbar group describe` lists them");
+            return Err(Refusal::new(Reason::UnknownPartition, message).into());
+        }
+        let lookups: Vec<_> = partitions.into_iter().map(|partition| resolve(admin, to, partition)).collect();
+        Ok(Self { group: group.to_owned(), offsets: stream::iter(lookups).buffered(LOOKUPS_MAX).try_collect().await? })
+    }
+
+    /// Sets all the offsets, or none.
+    ///
+    /// # Errors
+    /// Those of [`Admin::reset_group`].
+    pub async fn apply(&self, admin: &Admin, force: bool) -> Result<(), ClientError> {
+        let entry = |to: &ResetOffset| v1::reset_group_request::Entry {
+            topic_id: to.topic_id.clone(),
+            partition: to.partition,
+            offset: to.offset,
+        };
+        let entries = self.offsets.iter().map(entry).collect();
+        admin.reset_group(&self.group, entries, force).await
+    }
+}
+
+async fn resolve(
+    admin: &Admin,
+    position: StartAt,
+    state: v1::describe_group_response::Partition,
+) -> Result<ResetOffset, ClientError> {
+    let v1::describe_group_response::Partition { topic_id, topic, partition, log_start, high_watermark, .. } = state;
+    let silent =
+        || Refusal::new(Reason::NoLeader, format!("the leader of {topic}/{partition} does not respond: try again"));
+    let (start, end) = log_start.zip(high_watermark).ok_or_else(silent)?;
+    let offset = match position {
+        StartAt::Earliest => start,
+        StartAt::Latest => end,
+        StartAt::Offset(offset) if (start..=end).contains(&offset) => offset,
+        StartAt::Offset(offset) => {
+            let message = format!(
+                "{topic}/{partition} has no offset {offset}: it holds {start} to {end}; name one topic and partition"
+            );
+            return Err(Refusal::new(Reason::OffsetOutOfRange, message).into());
+        }
+        StartAt::Time(time_ms) => {
+            let invalid = || ClientError::Protocol("the response has no valid topic id".to_owned());
+            let id = TopicId::from_slice(&topic_id).ok_or_else(invalid)?;
+            admin.offset_at(id, partition, time_ms).await?.min(end).max(start)
+        }
+    };
+    Ok(ResetOffset { topic, partition, offset, topic_id })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn lag_is_what_a_member_would_still_read() {
+        let at = |committed: Option<(u64, i64)>, log_start, high_watermark| {
+            let committed = committed.map(|(offset, record_time_ms)| v1::Committed {
+                offset,
+                record_time_ms,
+                ..Default::default()
+            });
+            let wire =
+                v1::describe_group_response::Partition { committed, log_start, high_watermark, ..Default::default() };
+            let view = GroupPartition::new(wire, 10_000);
+            (view.lag, view.lag_seconds)
+        };
+        assert_eq!(at(Some((7, 4_000)), Some(0), Some(10)), (Some(3), Some(6.0)));
+        assert_eq!(at(Some((10, 4_000)), Some(0), Some(10)), (Some(0), Some(0.0)), "nothing is left");
+        assert_eq!(at(None, Some(4), Some(10)), (Some(6), None), "nothing is done yet");
+        assert_eq!(
+            at(Some((2, 4_000)), Some(4), Some(10)),
+            (Some(6), Some(6.0)),
+            "retention passed the committed offset"
+        );
+        assert_eq!(at(Some((2, 4_000)), None, None), (None, None), "the leader does not respond");
+    }
+}

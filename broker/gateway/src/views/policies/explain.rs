@@ -1,0 +1,153 @@
+//! Each effective value for a scope, and the policy or default that it comes from.
+
+use busbar_client::{CircuitBreaker, RetryBudget};
+use busbar_proto::{
+    ops,
+    policy::{FaultTarget, Period, Policy, Scope},
+};
+use serde::Serialize;
+use serde_json::{Value, json};
+use utoipa::ToSchema;
+
+use super::{parse_document, settings, time_text};
+
+/// The sections in the order in which they are shown.
+const SECTIONS: [&str; 9] =
+    ["timeouts", "retries", "breaker", "redelivery", "rate_limit", "split", "shadow", "fault", "canary"];
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Explanation {
+    pub topic: String,
+    pub principal: String,
+    #[schema(required)]
+    pub group: Option<String>,
+    pub values: Vec<EffectiveValue>,
+    /// The policies that are left out, because a newer version wrote them.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unreadable: Vec<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct EffectiveValue {
+    pub key: String,
+    pub value: Value,
+    /// `policy` or `default`.
+    pub source: &'static str,
+    #[schema(required)]
+    pub policy: Option<String>,
+    #[schema(required)]
+    pub version: Option<u64>,
+    /// False if a policy sets the value without effect; `note` says why.
+    pub active: bool,
+    #[schema(required)]
+    pub note: Option<String>,
+}
+
+impl Explanation {
+    pub fn new(listed: &ops::ListPoliciesResponse, scope: Scope<'_>) -> Self {
+        let unreadable = listed.policies.iter().filter(|stored| Policy::from_json(&stored.document).is_err());
+        Self {
+            topic: scope.topic.to_owned(),
+            principal: scope.principal.to_owned(),
+            group: scope.group.map(str::to_owned),
+            values: SECTIONS.iter().flat_map(|section| explain(section, listed, scope)).collect(),
+            unreadable: unreadable.map(|stored| stored.name.clone()).collect(),
+        }
+    }
+}
+
+/// The values that policies set in `section`, then the defaults of its other keys.
+fn explain(section: &str, listed: &ops::ListPoliciesResponse, scope: Scope<'_>) -> Vec<EffectiveValue> {
+    let mut values = Vec::new();
+    for stored in &listed.policies {
+        let document = parse_document(&stored.document);
+        let Ok(policy) = Policy::from_json(&stored.document) else { continue };
+        let is_other_canary = |group: &str| section == "canary" && document["canary"]["group"] != group;
+        if document[section].is_null() || !scope.is_selected_by(&policy) || scope.group.is_some_and(is_other_canary) {
+            continue;
+        }
+        let (active, note) = match section {
+            "fault" => fault_note(&policy, stored.applied_at_ms, listed.time_ms),
+            _ => section_note(section, &policy, &document, scope),
+        };
+        values.extend(settings(&json!({section: document[section]})).into_iter().map(|(key, value)| EffectiveValue {
+            key,
+            value,
+            source: "policy",
+            policy: Some(stored.name.clone()),
+            version: Some(stored.version),
+            active,
+            note: note.clone(),
+        }));
+    }
+    for (key, value) in defaults(section, scope) {
+        let is_set = |set: &EffectiveValue| set.active && (set.key == key || key == section);
+        if !values.iter().any(is_set) {
+            let key = key.to_owned();
+            values.push(EffectiveValue {
+                key,
+                value,
+                source: "default",
+                policy: None,
+                version: None,
+                active: true,
+                note: None,
+            });
+        }
+    }
+    values
+}
+
+/// Whether the fault still acts, where, and until when.
+fn fault_note(policy: &Policy, applied_at_ms: i64, now_ms: i64) -> (bool, Option<String>) {
+    let Some(fault) = &policy.fault else { return (false, None) };
+    let end_ms = fault.expires_at_ms(applied_at_ms);
+    let target = match [FaultTarget::Publish, FaultTarget::Delivery].map(|target| fault.acts_on(policy, target)) {
+        [true, true] => "publishing and delivery",
+        [true, false] => "publishing",
+        [false, _] => "delivery",
+    };
+    let state = if now_ms < end_ms { "expires" } else { "expired" };
+    (now_ms < end_ms, Some(format!("on {target}; {state} {}", time_text(end_ms))))
+}
+
+/// Whether a section that the selectors match has an effect, and what else there is to know.
+fn section_note(section: &str, policy: &Policy, document: &Value, scope: Scope<'_>) -> (bool, Option<String>) {
+    match section {
+        "split" | "shadow" if policy.routes_to(scope.topic) => {
+            (false, Some("not applied: this topic is a target of the policy".to_owned()))
+        }
+        "rate_limit" => {
+            let default = if document["principals"].is_null() { "topic" } else { "principal" };
+            (true, Some(format!("per {}", document[section]["per"].as_str().unwrap_or(default))))
+        }
+        _ => (true, None),
+    }
+}
+
+/// What this version's client does if neither a policy nor its code sets a value.
+fn defaults(section: &str, scope: Scope<'_>) -> Vec<(&'static str, Value)> {
+    let breaker = CircuitBreaker::default();
+    match section {
+        "timeouts" => vec![("timeouts.delivery", json!("30s"))],
+        "retries" => vec![
+            ("retries.backoff", json!("10ms")),
+            ("retries.backoff_max", json!("1s")),
+            ("retries.budget_percent", json!(RetryBudget::default().percent)),
+        ],
+        "breaker" if scope.group.is_none() => vec![
+            ("breaker.failures", json!(breaker.consecutive_failures)),
+            (
+                "breaker.open_for",
+                json!(format!("{} to {}", Period::from(breaker.open_min), Period::from(breaker.open_max))),
+            ),
+        ],
+        "redelivery" => vec![
+            ("redelivery.max_deliveries", json!(5)),
+            ("redelivery.lease", json!("30s")),
+            ("redelivery.backoff", json!("200ms")),
+            ("redelivery.backoff_max", json!("1m")),
+        ],
+        _ => SECTIONS.into_iter().filter(|key| *key == section).map(|key| (key, Value::Null)).collect(),
+    }
+}

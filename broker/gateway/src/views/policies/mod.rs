@@ -1,0 +1,152 @@
+//! Policies: their versions and changes, the values that they set, and which clients run them.
+
+mod explain;
+mod status;
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, UNIX_EPOCH},
+};
+
+use busbar_proto::ops;
+use serde::Serialize;
+use serde_json::Value;
+use utoipa::ToSchema;
+
+pub use self::{
+    explain::{EffectiveValue, Explanation},
+    status::{PolicyClient, PolicyId, PolicyStatus, PolicyUse, UnreachableNode, canary_groups},
+};
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct PolicyVersion {
+    pub name: String,
+    pub version: u64,
+    pub author: String,
+    pub applied_at_ms: i64,
+    /// The version that a rollback copied.
+    #[schema(required)]
+    pub rollback_of: Option<u64>,
+    #[schema(required)]
+    pub deleted_by: Option<String>,
+    #[schema(required)]
+    pub deleted_at_ms: Option<i64>,
+    #[schema(required)]
+    pub fault_expires_at_ms: Option<i64>,
+    /// As `/v1/policy-schema` describes it.
+    pub document: Value,
+    /// The document as it was written.
+    pub text: String,
+}
+
+impl From<ops::PolicyVersion> for PolicyVersion {
+    fn from(stored: ops::PolicyVersion) -> Self {
+        let document = parse_document(&stored.document);
+        Self {
+            name: stored.name,
+            version: stored.version,
+            author: stored.author,
+            applied_at_ms: stored.applied_at_ms,
+            rollback_of: stored.rollback_of,
+            deleted_by: stored.deleted_at_ms.map(|_| stored.deleted_by),
+            deleted_at_ms: stored.deleted_at_ms,
+            fault_expires_at_ms: fault_expiry_ms(&document, stored.applied_at_ms),
+            document,
+            text: stored.text,
+        }
+    }
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct PolicyChange {
+    pub name: String,
+    /// `created`, `changed`, `unchanged` or `deleted`.
+    pub result: &'static str,
+    #[schema(required)]
+    pub version: Option<u64>,
+    #[schema(required)]
+    pub previous_version: Option<u64>,
+    #[schema(required)]
+    pub rollback_of: Option<u64>,
+    pub dry_run: bool,
+    /// The number of changes to the cluster's policies.
+    pub revision: u64,
+    pub diff: Vec<Difference>,
+}
+
+#[derive(Debug, PartialEq, Serialize, ToSchema)]
+pub struct Difference {
+    /// A path such as `timeouts.delivery`.
+    pub key: String,
+    #[schema(required)]
+    pub before: Option<Value>,
+    #[schema(required)]
+    pub after: Option<Value>,
+}
+
+impl PolicyChange {
+    pub fn all(changes: ops::PolicyChanges, dry_run: bool) -> Vec<Self> {
+        let revision = changes.revision;
+        let change = |ops::PolicyChange { name, before, after, .. }| {
+            let [previous_version, version] = [&before, &after].map(|side| side.as_ref().map(|side| side.version));
+            let result = match (previous_version, version) {
+                (None, _) => "created",
+                (_, None) => "deleted",
+                _ if previous_version == version => "unchanged",
+                _ => "changed",
+            };
+            let rollback_of = after.as_ref().and_then(|after| after.rollback_of).filter(|_| result != "unchanged");
+            let [before, after] = [before, after].map(|side| parse_document(&side.unwrap_or_default().document));
+            let diff = differences(&before, &after);
+            Self { name, result, version, previous_version, rollback_of, dry_run, revision, diff }
+        };
+        changes.changes.into_iter().map(change).collect()
+    }
+}
+
+fn differences(before: &Value, after: &Value) -> Vec<Difference> {
+    let mut sides: BTreeMap<String, [Option<Value>; 2]> = BTreeMap::new();
+    for (side, document) in [before, after].into_iter().enumerate() {
+        for (key, value) in settings(document) {
+            sides.entry(key).or_default()[side] = Some(value);
+        }
+    }
+    let differing = sides.into_iter().filter(|(_, [before, after])| before != after);
+    differing.map(|(key, [before, after])| Difference { key, before, after }).collect()
+}
+
+/// A stored document; `null` if the node did not send it.
+pub fn parse_document(json: &str) -> Value {
+    serde_json::from_str(json).unwrap_or_default()
+}
+
+/// The values of a document by their paths, such as `timeouts.delivery`. A list is one value.
+fn settings(document: &Value) -> Vec<(String, Value)> {
+    let mut found = Vec::new();
+    for (key, value) in document.as_object().into_iter().flatten().filter(|(key, _)| *key != "name") {
+        match value.as_object() {
+            Some(section) => {
+                found.extend(section.iter().map(|(field, value)| (format!("{key}.{field}"), value.clone())))
+            }
+            None => found.push((key.clone(), value.clone())),
+        }
+    }
+    found
+}
+
+/// RFC 3339, to the second.
+pub fn time_text(unix_ms: i64) -> String {
+    // The formatter ends with the year 9999.
+    match u64::try_from(unix_ms) {
+        Ok(ms @ ..253_402_300_800_000) => {
+            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
+        }
+        _ => unix_ms.to_string(),
+    }
+}
+
+/// When the fault of a document ends, if it has one.
+fn fault_expiry_ms(document: &Value, applied_at_ms: i64) -> Option<i64> {
+    let lasts = humantime::parse_duration(document["fault"]["expires_after"].as_str()?).ok()?;
+    Some(applied_at_ms.saturating_add(i64::try_from(lasts.as_millis()).ok()?))
+}

@@ -1,0 +1,134 @@
+//! Topics and their partitions.
+
+use busbar_proto::{TopicId, v1};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+use super::some_unless_zero;
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Topic {
+    pub name: String,
+    /// 32 hexadecimal digits. A topic that is deleted and created again has another id.
+    pub id: String,
+    pub partitions: usize,
+    #[serde(flatten)]
+    pub settings: TopicSettings,
+}
+
+impl From<v1::Topic> for Topic {
+    fn from(topic: v1::Topic) -> Self {
+        Self {
+            id: topic_id_text(&topic.id),
+            name: topic.name,
+            partitions: topic.partitions.len(),
+            settings: topic.config.unwrap_or_default().into(),
+        }
+    }
+}
+
+impl From<v1::DescribeTopicResponse> for Topic {
+    fn from(topic: v1::DescribeTopicResponse) -> Self {
+        Self {
+            id: topic_id_text(&topic.id),
+            name: topic.name,
+            partitions: topic.partitions.len(),
+            settings: topic.config.unwrap_or_default().into(),
+        }
+    }
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct TopicSettings {
+    pub replicas: u32,
+    /// `fsync` or `replicated`.
+    pub durability: &'static str,
+    /// For each partition; null = no limit.
+    #[schema(required)]
+    pub retention_bytes: Option<u64>,
+    /// Null = forever.
+    #[schema(required)]
+    pub retention_ms: Option<u64>,
+    pub max_batch_bytes: u32,
+    /// `delete`, `compact` or `both`.
+    pub cleanup: &'static str,
+}
+
+impl From<v1::TopicConfig> for TopicSettings {
+    fn from(config: v1::TopicConfig) -> Self {
+        Self {
+            durability: busbar_client::Durability::of(&config).as_str(),
+            cleanup: match config.cleanup() {
+                v1::Cleanup::Unspecified | v1::Cleanup::Delete => "delete",
+                v1::Cleanup::Compact => "compact",
+                v1::Cleanup::Both => "both",
+            },
+            replicas: config.replicas,
+            retention_bytes: some_unless_zero(config.retention_bytes),
+            retention_ms: some_unless_zero(config.retention_ms),
+            max_batch_bytes: config.max_batch_bytes,
+        }
+    }
+}
+
+/// One partition as its leader sees it.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Partition {
+    pub partition: u32,
+    #[schema(required)]
+    pub leader: Option<u64>,
+    pub epoch: u64,
+    pub replicas: Vec<u64>,
+    pub in_sync: Vec<u64>,
+    pub log_start: u64,
+    pub high_watermark: u64,
+    pub lag: Vec<ReplicaLag>,
+    /// Empty unless a move is in progress.
+    pub moving_to: Vec<u64>,
+    pub asleep: bool,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct ReplicaLag {
+    pub node: u64,
+    /// Raft entries behind the leader's last.
+    pub entries: u64,
+}
+
+impl From<v1::PartitionState> for Partition {
+    fn from(state: v1::PartitionState) -> Self {
+        Self {
+            partition: state.partition,
+            leader: some_unless_zero(state.leader),
+            epoch: state.epoch,
+            replicas: state.replicas,
+            in_sync: state.in_sync,
+            log_start: state.log_start,
+            high_watermark: state.high_watermark,
+            lag: state.lag.into_iter().map(|lag| ReplicaLag { node: lag.node, entries: lag.entries }).collect(),
+            moving_to: state.moving_to,
+            asleep: state.asleep,
+        }
+    }
+}
+
+impl Partition {
+    pub fn is_under_replicated(&self) -> bool {
+        self.in_sync.len() < self.replicas.len()
+    }
+
+    pub fn is_moving(&self) -> bool {
+        !self.moving_to.is_empty()
+    }
+}
+
+/// The name of a topic or group that was deleted.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct Deleted {
+    pub deleted: String,
+}
+
+/// A topic's id from the wire, as 32 hexadecimal digits.
+pub fn topic_id_text(bytes: &[u8]) -> String {
+    TopicId::from_slice(bytes).map_or_else(|| "?".to_owned(), |id| id.to_string())
+}

@@ -1,0 +1,102 @@
+//! What has become of one record in each consumer group.
+
+use busbar_client::{GroupDelivery, RecordReport};
+use serde::Serialize;
+use utoipa::ToSchema;
+
+#[derive(Debug, Serialize, ToSchema)]
+pub struct RecordState {
+    topic: String,
+    partition: u32,
+    offset: u64,
+    /// `stored`, `no_such_offset`, `removed_by_retention`, `removed_by_compaction` or `unknown`.
+    record: &'static str,
+    #[schema(required)]
+    log_start: Option<u64>,
+    #[schema(required)]
+    high_watermark: Option<u64>,
+    groups: Vec<StateInGroup>,
+    /// What could not be found out, for people.
+    unknown: Vec<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+struct StateInGroup {
+    group: String,
+    /// `waiting`, `delayed`, `in_flight`, `done`, `dead_letter`, `removed` or `unknown`.
+    state: &'static str,
+    detail: String,
+    /// Whether the member that owns the partition has answered.
+    live: bool,
+    #[schema(required)]
+    member_id: Option<u64>,
+    #[schema(required)]
+    member_name: Option<String>,
+    #[schema(required)]
+    attempts: Option<u32>,
+    uncounted_attempts: u32,
+    #[schema(required)]
+    max_deliveries: Option<u32>,
+    #[schema(required)]
+    last_reason: Option<String>,
+    /// Until the lease, the backoff or the delay ends.
+    #[schema(required)]
+    wait_ms: Option<u64>,
+    #[schema(required)]
+    policy: Option<String>,
+    #[schema(required)]
+    policy_version: Option<u64>,
+    #[schema(required)]
+    dead_letter: Option<DeadLetterLocation>,
+    unknown: Vec<String>,
+}
+
+#[derive(Debug, Serialize, ToSchema)]
+struct DeadLetterLocation {
+    topic: String,
+    partition: u32,
+    offset: u64,
+    replayed: bool,
+}
+
+impl RecordState {
+    pub fn new(topic: &str, partition: u32, offset: u64, report: &RecordReport) -> Self {
+        Self {
+            topic: topic.to_owned(),
+            partition,
+            offset,
+            record: report.presence.as_str(),
+            log_start: report.offsets.as_ref().map(|offsets| offsets.start),
+            high_watermark: report.offsets.as_ref().map(|offsets| offsets.end),
+            groups: report.groups.iter().map(StateInGroup::of).collect(),
+            unknown: report.unknown.clone(),
+        }
+    }
+}
+
+impl StateInGroup {
+    fn of(delivery: &GroupDelivery) -> Self {
+        Self {
+            group: delivery.group.clone(),
+            state: delivery.state.as_str(),
+            detail: delivery.detail.clone(),
+            live: delivery.is_live,
+            member_id: delivery.owner.as_ref().map(|owner| owner.member_id),
+            member_name: delivery.owner.as_ref().and_then(|owner| owner.member_name.clone()),
+            attempts: delivery.attempts,
+            uncounted_attempts: delivery.uncounted_attempts,
+            max_deliveries: delivery.max_deliveries,
+            last_reason: delivery.last_reason.clone(),
+            wait_ms: delivery.wait.map(|wait| wait.as_millis().try_into().unwrap_or(u64::MAX)),
+            policy: delivery.policy.as_ref().map(|policy| policy.name.to_string()),
+            policy_version: delivery.policy.as_ref().map(|policy| policy.version),
+            dead_letter: delivery.dead_letter.as_ref().map(|letter| DeadLetterLocation {
+                topic: letter.topic.clone(),
+                partition: letter.partition,
+                offset: letter.offset,
+                replayed: letter.replayed,
+            }),
+            unknown: delivery.unknown.clone(),
+        }
+    }
+}
