@@ -89,7 +89,14 @@ pub fn records(batch: Bytes) -> Result<Records, BatchError> {
 /// The same as for [`records`].
 pub fn records_within(batch: Bytes, limit: usize) -> Result<Records, BatchError> {
     let (header, section) = records_section(batch, limit)?;
-    Ok(Records { header, cursor: Cursor { bytes: section, at: 0 }, index: 0, next_delta: 0, ended: false })
+    Ok(Records {
+        header,
+        cursor: Cursor { bytes: section, at: 0 },
+        index: 0,
+        next_delta: 0,
+        ended: false,
+        keeps_headers: true,
+    })
 }
 
 /// The header and the encoded records of a batch, decompressed to at most `limit` bytes.
@@ -117,12 +124,22 @@ pub struct Records {
     /// The smallest offset delta that the next record may have.
     next_delta: u32,
     ended: bool,
+    keeps_headers: bool,
 }
 
 impl Records {
     /// The batch's header.
     pub const fn header(&self) -> &BatchHeader {
         &self.header
+    }
+
+    /// Checks that the remaining records can be read, without allocating for them.
+    ///
+    /// # Errors
+    /// The error that the iterator would return.
+    pub fn verify(mut self) -> Result<(), BatchError> {
+        self.keeps_headers = false;
+        self.try_for_each(|record| record.map(drop))
     }
 
     fn read(&mut self) -> Result<RecordView, RecordFault> {
@@ -133,7 +150,7 @@ impl Records {
         let offset_delta = self.offset_delta(body.varint("offset delta")?)?;
         let key = body.nullable("key length")?;
         let value = body.nullable("value length")?;
-        let headers = read_headers(&mut body)?;
+        let headers = read_headers(&mut body, self.keeps_headers)?;
         match body.left() {
             0 => {}
             bytes => return Err(RecordFault::Unread { bytes }),
@@ -189,7 +206,7 @@ impl Iterator for Records {
 
 impl std::iter::FusedIterator for Records {}
 
-fn read_headers(body: &mut Cursor) -> Result<Vec<RecordHeader>, RecordFault> {
+fn read_headers(body: &mut Cursor, keep: bool) -> Result<Vec<RecordHeader>, RecordFault> {
     let count = body.varint("header count")?;
     let max = (body.left() / 2).min(HEADERS_MAX);
     let count = usize::try_from(count).ok().filter(|&count| count <= max).ok_or(RecordFault::Length {
@@ -205,7 +222,10 @@ fn read_headers(body: &mut Cursor) -> Result<Vec<RecordHeader>, RecordFault> {
         if std::str::from_utf8(&key).is_err() {
             return Err(RecordFault::HeaderKey);
         }
-        headers.push(RecordHeader { key, value: body.nullable("header value length")? });
+        let value = body.nullable("header value length")?;
+        if keep {
+            headers.push(RecordHeader { key, value });
+        }
     }
     Ok(headers)
 }
