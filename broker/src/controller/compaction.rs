@@ -5,6 +5,8 @@
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
+use busbar_machine::catalog::FeatureLevel;
+
 use crate::{
     cluster::LocalNode,
     env::clock::Downtime,
@@ -25,7 +27,6 @@ impl CompactionController {
     }
 
     pub(crate) async fn run(self) {
-        let options = compaction_options(&self.node);
         let mut failed = BTreeMap::new();
         loop {
             tokio::time::sleep(Duration::from_millis(self.node.config.compaction.check_interval_ms.get())).await;
@@ -33,7 +34,8 @@ impl CompactionController {
             failed.retain(|_, at| now.duration_since(*at) < RETRY_DELAY);
             for replica in compacted_replicas(&self.node) {
                 let group = replica.group_id();
-                let now_ms = tombstone_time_ms(&self.node);
+                let options = compaction_options(&self.node, &replica);
+                let now_ms = tombstone_time_ms(&self.node, &options);
                 if failed.contains_key(&group) || !replica.compactor().needs_compaction(&options, now_ms).await {
                     continue;
                 }
@@ -49,19 +51,20 @@ impl CompactionController {
     }
 }
 
-pub(crate) fn compaction_options(local: &LocalNode) -> CompactionOptions {
+pub(crate) fn compaction_options(local: &LocalNode, replica: &Replica) -> CompactionOptions {
     let config = &local.config.compaction;
     CompactionOptions {
         dirty_percent: config.dirty_percent,
         memory_bytes: config.memory_bytes.as_usize(),
         bytes_per_second: config.bytes_per_second.get(),
-        delete_retention_ms: config.delete_retention_ms.get(),
+        delete_retention_ms: replica.config().delete_retention_ms.unwrap_or(config.delete_retention_ms.get()),
+        thins: local.catalog.read(|catalog| catalog.feature_level()) >= FeatureLevel::V3,
     }
 }
 
 /// The time at which the age of tombstones is measured. It leaves out the time that this node has not seen pass.
-pub(crate) fn tombstone_time_ms(local: &LocalNode) -> i64 {
-    let keep_ms = local.config.compaction.delete_retention_ms.get();
+pub(crate) fn tombstone_time_ms(local: &LocalNode, options: &CompactionOptions) -> i64 {
+    let keep_ms = options.delete_retention_ms;
     local.clock.older_than(keep_ms, Downtime::Ignored).saturating_add_unsigned(keep_ms)
 }
 

@@ -31,7 +31,7 @@ use super::{
 use crate::{
     cluster::{LocalNode, LocalReplica, ReplicatedCatalog},
     groups::{Shard, ShardOptions},
-    partition::{Claims, Replica, ReplicaOptions},
+    partition::{BatchOpener, Claims, Replica, ReplicaOptions},
     raft::{
         Group, GroupError, GroupOptions, RaftTiming,
         adapter::shared::Shared,
@@ -92,6 +92,8 @@ pub(crate) struct Reconciler {
     supervisor: Arc<Supervisor>,
     disk_pressure: Arc<DiskPressure>,
     init_permits: InitPermits,
+    /// Shared by all replicas, because its limit is the node's.
+    opener: BatchOpener,
 }
 
 impl Reconciler {
@@ -101,7 +103,7 @@ impl Reconciler {
         disk_pressure: Arc<DiskPressure>,
         init_permits: InitPermits,
     ) -> Self {
-        Self { node, supervisor, disk_pressure, init_permits }
+        Self { opener: BatchOpener::new(node.tasks.clone()), node, supervisor, disk_pressure, init_permits }
     }
 
     pub(crate) async fn run(self: Arc<Self>) {
@@ -260,6 +262,7 @@ impl Reconciler {
                 tasks: tasks.clone(),
                 node_budget: self.node.admission.node_budget.clone(),
                 inflight: self.node.admission.inflight.clone(),
+                opener: self.opener.clone(),
                 metrics: self.node.metrics.partition(spec.topic),
                 partition_bytes: self.node.config.limits.partition_in_flight_bytes.as_usize(),
             })),

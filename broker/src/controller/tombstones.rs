@@ -27,7 +27,6 @@ impl TombstoneController {
     }
 
     pub(crate) async fn run(self) {
-        let options = compaction_options(&self.node);
         loop {
             tokio::time::sleep(Duration::from_millis(self.node.config.compaction.check_interval_ms.get())).await;
             for replica in compacted_replicas(&self.node) {
@@ -39,7 +38,8 @@ impl TombstoneController {
                         Body::Cleaned(report_to_wire(&horizon)),
                     );
                 }
-                let (now_ms, stamp_ms) = (tombstone_time_ms(&self.node), self.node.clock.unix_ms());
+                let options = compaction_options(&self.node, &replica);
+                let (now_ms, stamp_ms) = (tombstone_time_ms(&self.node, &options), self.node.clock.unix_ms());
                 let advanced = replica.compactor().advance_tombstone_horizon(&options, now_ms, stamp_ms);
                 match tokio::time::timeout(PROPOSAL_TIMEOUT, advanced).await {
                     Ok(Ok(())) => {}

@@ -1,5 +1,5 @@
-//! Compaction of one replica. It scans the sealed segments, finds batches whose records are all superseded, and has the
-//! log engine rewrite the segments without them. It runs off the hot path, at a bounded rate and in bounded memory.
+//! Compaction of one replica. It scans the sealed segments, finds superseded records, and has the log engine
+//! rewrite the segments without them. It runs off the hot path, at a bounded rate and in bounded memory.
 //!
 //! ```text
 //!   sealed segments ──▶ keys of as many entries as fit in memory (the candidates)
@@ -28,7 +28,7 @@ use bytes::BytesMut;
 use parking_lot::{Mutex, MutexGuard};
 
 use crate::{
-    env::clock::FUTURE_MS,
+    env::{Tasks, clock::FUTURE_MS},
     raft::{Group, Proposal, adapter::convert, group::StoredEntry},
 };
 
@@ -46,6 +46,8 @@ pub struct CompactionOptions {
     pub bytes_per_second: u64,
     /// How long a tombstone is kept after the horizon has passed it.
     pub delete_retention_ms: u64,
+    /// Whether batches may be thinned. A node of release 0.1.0 would send them to consumers that can't read them.
+    pub thins: bool,
 }
 
 /// A replica's compaction state. It is not persisted.
@@ -58,6 +60,8 @@ struct CompactionState {
     is_requested: bool,
     /// The last entry that was scanned.
     compacted_to: Option<u64>,
+    /// Whether that scan thinned batches.
+    has_thinned: bool,
     /// This replica's report, if it has one.
     report: Option<TombstoneHorizon>,
     findings: Findings,
@@ -73,7 +77,7 @@ pub struct CompactionStats {
     pub bytes_before: u64,
     /// Their size after it.
     pub bytes_after: u64,
-    /// Entries that lost a batch.
+    /// Entries that lost a record.
     pub entries: u64,
     /// Passes over the log.
     pub passes: u32,
@@ -91,6 +95,9 @@ pub enum CompactionError {
     /// A stored entry is malformed.
     #[error("log entry {0} does not match its summary")]
     Entry(LogIndex),
+    /// The thread that read the keys has stopped.
+    #[error("the key scan failed: {0}")]
+    Scan(#[from] tokio::task::JoinError),
 }
 
 /// The part of a log that a run compacts.
@@ -104,21 +111,40 @@ struct SealedRange {
 /// The keys that one pass decides on.
 struct Candidates {
     keys: NewestKeys,
-    /// The first entry of the next pass's candidates.
-    to: u64,
-    /// The offset after the last record of the range.
+    /// The first entry of the next pass's candidates, if there is one.
+    next: Option<u64>,
+    /// The offset after the last record of the range. Not the log's mark: rejected entries leave that too high for a
+    /// while, and later records would count as scanned.
     end: Offset,
+}
+
+impl Candidates {
+    /// Adds the next entry of the range. Blocks while it decompresses batches.
+    fn add(&mut self, entry: &StoredEntry) -> Result<(), CompactionError> {
+        if self.next.is_none() && self.keys.is_full() {
+            self.next = Some(entry.index.get());
+        }
+        let malformed = || CompactionError::Entry(entry.index);
+        let head = EntryHead::decode(&entry.head).map_err(|_| malformed())?;
+        if let EntryHead::Batches { batches, .. } = &head {
+            let add = if self.next.is_none() { NewestKeys::insert } else { NewestKeys::update };
+            add(&mut self.keys, &KeyedEntry::new(batches, &entry.body).ok_or_else(malformed)?);
+        }
+        self.end = self.end.max(head.end_offset().unwrap_or_default());
+        Ok(())
+    }
 }
 
 /// Compacts one replica's log and takes part in the agreement on the tombstone horizon.
 pub struct Compactor {
     group: Arc<Group<PartitionMachine>>,
+    tasks: Tasks,
     state: Mutex<CompactionState>,
 }
 
 impl Compactor {
-    pub(super) fn new(group: Arc<Group<PartitionMachine>>) -> Self {
-        Self { group, state: Mutex::default() }
+    pub(super) fn new(group: Arc<Group<PartitionMachine>>, tasks: Tasks) -> Self {
+        Self { group, tasks, state: Mutex::default() }
     }
 
     /// Locks the state. If a repair has brought compacted data back, only the other replicas' reports are kept.
@@ -143,7 +169,8 @@ impl Compactor {
         let mut state = self.current_state();
         let sum = |segments: &mut dyn Iterator<Item = &SegmentInfo>| segments.map(|segment| segment.bytes).sum::<u64>();
         let total = sum(&mut range.segments.iter());
-        let is_new = |segment: &&SegmentInfo| Some(segment.first_index) > state.compacted_to;
+        let compacted_to = state.compacted_to.filter(|_| state.has_thinned == options.thins);
+        let is_new = |segment: &&SegmentInfo| Some(segment.first_index) > compacted_to;
         let dirty = sum(&mut range.segments.iter().filter(is_new));
         let percent = if std::mem::take(&mut state.is_requested) { 0 } else { options.dirty_percent };
         let is_dirty = dirty > 0 && dirty.saturating_mul(100) >= total.saturating_mul(percent.into());
@@ -168,9 +195,11 @@ impl Compactor {
         let mut from = range.first;
         let mut examined = Offset::ZERO;
         while from <= range.last {
-            let Candidates { keys, to, end } = self.candidates(&range, from, options).await?;
+            let Candidates { keys, next, end } = self.candidates(&range, from, options).await?;
+            let to = next.unwrap_or(range.last + 1);
             examined = examined.max(end);
-            let filter = Arc::new(Mutex::new(CompactionFilter::new(keys, horizon.clone(), retention_passed, findings)));
+            let filter = CompactionFilter::new(keys, horizon.clone(), retention_passed, findings);
+            let filter = Arc::new(Mutex::new(filter.thinning(options.thins)));
             for segment in range.segments.iter().filter(|s| s.last_index >= from && s.first_index < to) {
                 match self.rewrite(segment, from..to, &range.rejected_entries, &filter).await {
                     Ok(done) => {
@@ -197,7 +226,7 @@ impl Compactor {
             return Ok(stats); // a repair replaced entries during the scan
         }
         let mut state = self.current_state();
-        state.compacted_to = Some(range.last);
+        (state.compacted_to, state.has_thinned) = (Some(range.last), options.thins);
         state.report = findings.report(examined).filter(|_| !damaged);
         state.findings = findings;
         Ok(stats)
@@ -228,13 +257,10 @@ impl Compactor {
         from: u64,
         options: &CompactionOptions,
     ) -> Result<Candidates, CompactionError> {
-        let mut keys = NewestKeys::within(options.memory_bytes);
-        let mut next_candidate = None;
-        // Not the log's mark: rejected entries leave it too high for a while, and later records would count as scanned.
-        let mut end = Offset::ZERO;
+        let mut found = Candidates { keys: NewestKeys::within(options.memory_bytes), next: None, end: Offset::ZERO };
         let mut at = from;
         while at <= range.last {
-            let (entries, next) = match self.group.read_records(LogIndex::new(at), READ_BYTES).await {
+            let (mut entries, next) = match self.group.read_records(LogIndex::new(at), READ_BYTES).await {
                 Ok(read) => read,
                 Err(ReadError::Purged { first }) if first > at => {
                     at = first;
@@ -242,24 +268,16 @@ impl Compactor {
                 }
                 Err(error) => return Err(error.into()),
             };
-            let mut bytes = 0;
-            for entry in entries.iter().take_while(|entry| entry.index.get() <= range.last) {
-                bytes += entry.head.len() + entry.body.len();
-                if range.rejected_entries.contains(&entry.index) {
-                    continue;
-                }
-                if next_candidate.is_none() && keys.is_full() {
-                    next_candidate = Some(entry.index.get());
-                }
-                let add = if next_candidate.is_none() { NewestKeys::insert } else { NewestKeys::update };
-                let next_offset = keyed(entry, |entry| add(&mut keys, entry))?;
-                end = end.max(next_offset.unwrap_or_default());
-            }
+            entries.retain(|entry| entry.index.get() <= range.last);
+            let bytes: usize = entries.iter().map(|entry| entry.head.len() + entry.body.len()).sum();
+            entries.retain(|entry| !range.rejected_entries.contains(&entry.index));
+            let scan = move || entries.iter().try_for_each(|entry| found.add(entry)).map(|()| found);
+            found = self.tasks.spawn_blocking(scan).await??;
             at = next.get().max(at + 1);
             let due = Duration::from_secs_f64(bytes as f64 / options.bytes_per_second.max(1) as f64);
             tokio::time::sleep(due).await;
         }
-        Ok(Candidates { keys, to: next_candidate.unwrap_or(range.last + 1), end })
+        Ok(found)
     }
 
     async fn rewrite(
@@ -356,14 +374,4 @@ impl Compactor {
         (is_progress && is_done && agreed.offset >= before.offset && agreed.offset <= machine.next_offset())
             .then_some(agreed)
     }
-}
-
-/// Passes the entry's batches to `then`. Returns the offset after its last record, if it has any.
-fn keyed(entry: &StoredEntry, then: impl FnOnce(&KeyedEntry<'_>)) -> Result<Option<Offset>, CompactionError> {
-    let malformed = || CompactionError::Entry(entry.index);
-    let head = EntryHead::decode(&entry.head).map_err(|_| malformed())?;
-    if let EntryHead::Batches { batches, .. } = &head {
-        then(&KeyedEntry::new(batches, &entry.body).ok_or_else(malformed)?);
-    }
-    Ok(head.end_offset())
 }

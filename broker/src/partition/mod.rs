@@ -9,8 +9,11 @@
 pub mod catch_up;
 pub mod claims;
 pub mod compactor;
+mod dense;
+mod inspect;
 pub mod machine;
 mod offsets;
+mod opener;
 pub mod reader;
 pub mod replica;
 pub mod retention;
@@ -18,8 +21,11 @@ pub mod sequencer;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod times;
 
 pub use crate::admission::inflight::InflightLimiter;
 pub use claims::Claims;
+pub use opener::BatchOpener;
 pub use replica::{PublishBatch, Replica, ReplicaOptions};
 pub use sequencer::{Publish, PublishResult, Stored};
+pub use times::TimedOffset;

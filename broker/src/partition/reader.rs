@@ -15,7 +15,7 @@ use busbar_proto::{
 use busbar_storage::ReadError;
 use bytes::Bytes;
 
-use super::{Replica, offsets};
+use super::{Replica, dense, offsets};
 use crate::raft::{AppliedState, ReaderGuard, group::StoredEntry};
 
 /// Batches are returned in runs of about this size, so that a client that stops reading holds little memory.
@@ -28,6 +28,8 @@ pub struct Reader {
     /// The log index at which `next_offset` is or will be stored; `None` if it has to be looked up.
     next_index: Option<LogIndex>,
     filter: Option<Filter>,
+    /// Whether thinned batches are returned as they are stored.
+    reads_thinned: bool,
     /// Bytes that the last read fetched from disk because they were not cached.
     history_bytes: u64,
     applied: tokio::sync::watch::Receiver<AppliedState>,
@@ -59,13 +61,28 @@ struct View {
 impl Reader {
     pub(super) fn new(replica: Arc<Replica>, from: Offset) -> Self {
         let (applied, guard) = (replica.group().shared().watch(), replica.group().register_reader());
-        Self { replica, next_offset: from, next_index: None, filter: None, history_bytes: 0, applied, _guard: guard }
+        Self {
+            replica,
+            next_offset: from,
+            next_index: None,
+            filter: None,
+            reads_thinned: true,
+            history_bytes: 0,
+            applied,
+            _guard: guard,
+        }
     }
 
     /// Makes the reader skip batches in which no record can match the filter.
     #[must_use]
     pub fn filtered(self, filter: Option<Filter>) -> Self {
         Self { filter, ..self }
+    }
+
+    /// Sets whether the client reads thinned batches. If not, their records are returned in batches without gaps.
+    #[must_use]
+    pub fn reading_thinned(self, reads_thinned: bool) -> Self {
+        Self { reads_thinned, ..self }
     }
 
     /// The offset of the next record it will return.
@@ -132,6 +149,12 @@ impl Reader {
             let mut next_offset = self.next_offset;
             for entry in entries.iter().filter(|entry| !rejected_entries.contains(&entry.index)) {
                 self.collect_runs(entry, &mut next_offset, &mut runs)?;
+            }
+            if !self.reads_thinned && runs.iter().any(dense::has_thinned) {
+                let (runs, rest) =
+                    Box::pin(dense::without_thinned(self.replica.opener(), runs, self.next_offset)).await?;
+                (self.next_offset, self.next_index) = rest.map_or((next_offset, Some(next_index)), |rest| (rest, None));
+                return Ok(runs);
             }
             let moved = next_index > index;
             let passed = next_offset > self.next_offset;
@@ -228,7 +251,7 @@ pub(crate) fn out_of_range(wanted: Offset, log_start: Offset, high_watermark: Of
     Refusal::new(Reason::OffsetOutOfRange, message)
 }
 
-fn unreadable(error: &ReadError) -> Refusal {
+pub(super) fn unreadable(error: &ReadError) -> Refusal {
     match error {
         ReadError::Corrupt { .. } => Refusal::new(
             Reason::StorageCorrupt,

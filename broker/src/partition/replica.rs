@@ -18,7 +18,6 @@ use busbar_machine::{
 use busbar_proto::{
     GroupId, LogIndex, Offset, PartitionId, Reason, Refusal, TopicId,
     batch::{BatchHeader, ChunkedBatch},
-    compaction::KeyDigest,
     limits,
 };
 use bytes::Bytes;
@@ -28,11 +27,13 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::{
     Claims,
     compactor::Compactor,
-    offsets,
+    inspect, offsets,
+    opener::BatchOpener,
     reader::{Reader, out_of_range},
     retention::Retention,
     sequencer::{Publish, PublishResult, SequencerTask, no_leader, not_leader},
     settings::Settings,
+    times::{TimeSearch, TimedOffset},
 };
 use crate::{
     admission::{
@@ -77,6 +78,8 @@ pub struct ReplicaOptions {
     pub node_budget: Arc<Semaphore>,
     /// The node's count of entries in flight.
     pub inflight: InflightLimiter,
+    /// The node's access to the records of batches.
+    pub opener: BatchOpener,
     /// Counts what the replica stores as a leader.
     pub metrics: PartitionMetrics,
     /// The partition's budget, in bytes.
@@ -89,7 +92,8 @@ pub struct PublishBatch {
     pub batch: ChunkedBatch,
     /// The producer's digest of the record headers; valid or empty.
     pub digest: Bytes,
-    /// The producer's digest of the record keys; valid or empty.
+    /// The producer's digest of the record keys; valid or empty. Without it, the leader of a compacted topic reads the
+    /// keys from the records.
     pub keys: Bytes,
     /// The batch is refused after this time, in milliseconds since the Unix epoch.
     pub deadline_unix_ms: Option<i64>,
@@ -105,6 +109,7 @@ pub struct Replica {
     settings: RwLock<Settings>,
     compactor: Compactor,
     retention: Retention,
+    opener: BatchOpener,
     disk: Arc<DiskSpace>,
     /// Whether too few replicas have free disk space.
     is_quorum_disk_low: AtomicBool,
@@ -119,7 +124,7 @@ impl Replica {
     /// Starts the sequencer on a running Raft group.
     pub fn start(options: ReplicaOptions) -> Arc<Self> {
         let ReplicaOptions { topic, partition, group, config, disk, clock, claims, tasks, .. } = options;
-        let ReplicaOptions { node_budget, partition_bytes, config_changed, inflight, metrics, .. } = options;
+        let ReplicaOptions { node_budget, partition_bytes, config_changed, inflight, metrics, opener, .. } = options;
         let group = Arc::new(group);
         let (queue, publishes) = channel(QUEUE_PUBLISHES);
         let sequencer =
@@ -128,7 +133,7 @@ impl Replica {
         // The largest batch must fit together with its envelope, or it would never be admitted.
         let budget = ByteBudget::new(partition_bytes + ENVELOPE_BYTES_MAX, clock.clone());
         let settings = RwLock::new(Settings::new(config, config_changed, clock.now()));
-        let (compactor, retention) = (Compactor::new(group.clone()), Retention::new(group.clone()));
+        let (compactor, retention) = (Compactor::new(group.clone(), tasks.clone()), Retention::new(group.clone()));
         Arc::new(Self {
             topic,
             partition,
@@ -136,6 +141,7 @@ impl Replica {
             settings,
             compactor,
             retention,
+            opener,
             disk,
             is_quorum_disk_low: AtomicBool::new(false),
             clock,
@@ -176,6 +182,10 @@ impl Replica {
         &self.retention
     }
 
+    pub(super) fn opener(&self) -> &BatchOpener {
+        &self.opener
+    }
+
     /// The topic's configuration.
     pub fn config(&self) -> TopicConfig {
         self.settings.read().config()
@@ -199,11 +209,21 @@ impl Replica {
         if !leadership.is_self && leadership.leader.is_some() {
             return respond(Err(not_leader(leadership)));
         }
-        let checked = self.check(&batch).and_then(|header| Ok((header, self.check_keys(&header, keys)?)));
-        let (header, keys) = match checked {
-            Ok(checked) => checked,
+        let compacts = self.config().cleanup.compacts();
+        let keys = if compacts { keys } else { Bytes::new() };
+        let checked = self.check(&batch).and_then(|header| inspect::check_key_digest(&header, &keys).map(|()| header));
+        let mut header = match checked {
+            Ok(header) => header,
             Err(refusal) => return respond(Err(refusal)),
         };
+        let needs_keys = compacts && keys.is_empty();
+        if needs_keys || inspect::lacks_max_timestamp(&header) {
+            // Boxed, so that the future of every other publish stays small.
+            match Box::pin(inspect::read_records(&self.opener, &batch, needs_keys)).await {
+                Ok(max_timestamp_ms) => header.max_timestamp_ms = max_timestamp_ms,
+                Err(refusal) => return respond(Err(refusal)),
+            }
+        }
         let bytes = u32::try_from(batch.len() + digest.len() + keys.len()).unwrap_or(u32::MAX);
         let permits =
             match tokio::time::timeout(ADMISSION_TIMEOUT, self.acquire_budget(bytes, blocks_other_partitions)).await {
@@ -259,24 +279,6 @@ impl Replica {
         batch.verify(limit).map_err(Refusal::from)
     }
 
-    /// Returns the key digest to store, which is empty unless the topic is compacted.
-    fn check_keys(&self, header: &BatchHeader, keys: Bytes) -> Result<Bytes, Refusal> {
-        if !self.config().cleanup.compacts() {
-            return Ok(Bytes::new());
-        }
-        let key_count = KeyDigest::decode(&keys).map_or(0, |digest| digest.len());
-        if keys.is_empty() || key_count != header.record_count as usize {
-            let message = format!(
-                "the topic is compacted, but the key digest has {key_count} keys for a batch of {} records: \
-                 each record needs a key, and the client must support compaction (at most {} records per batch)",
-                header.record_count,
-                limits::COMPACTED_BATCH_RECORDS_MAX
-            );
-            return Err(Refusal::new(Reason::InvalidArgument, message));
-        }
-        Ok(keys)
-    }
-
     /// Checks that this replica is the leader and has applied everything committed in earlier terms.
     ///
     /// # Errors
@@ -315,7 +317,7 @@ impl Replica {
 
     /// Returns the base offset of the first batch with a record at or after `time_ms`, or the high watermark if there
     /// is none. Timestamps can be in any order: the log's time index leads from one candidate entry to the next, and
-    /// nothing between them is read. A batch without a maximum timestamp matches every time.
+    /// nothing between them is read. A batch whose maximum timestamp is not known matches every time.
     pub async fn offset_at(&self, time_ms: i64) -> Result<Offset, Refusal> {
         let (log_start, high_watermark) = self.bounds();
         let unreadable = |error: busbar_storage::ReadError| {
@@ -338,6 +340,22 @@ impl Replica {
             from = next;
         }
         Ok(high_watermark)
+    }
+
+    /// The first record whose timestamp is at or after `time_ms`. Cancel safe.
+    ///
+    /// # Errors
+    /// The log can't be read.
+    pub async fn first_record_at(&self, time_ms: i64) -> Result<Option<TimedOffset>, Refusal> {
+        TimeSearch::new(&self.group, &self.opener).first_at(time_ms).await
+    }
+
+    /// The first record with the largest timestamp; `None` if no record has a timestamp. Cancel safe.
+    ///
+    /// # Errors
+    /// The log can't be read.
+    pub async fn record_with_max_timestamp(&self) -> Result<Option<TimedOffset>, Refusal> {
+        TimeSearch::new(&self.group, &self.opener).latest().await
     }
 
     /// Moves the log start on every replica. Only the leader can do this.

@@ -49,7 +49,7 @@ pub type PublishResult = Result<Stored, Refusal>;
 
 /// A verified and admitted batch, queued for the sequencer.
 pub struct Publish {
-    /// The verified header.
+    /// The verified header. If the leader has read the records, it has their maximum timestamp.
     pub header: BatchHeader,
     /// The whole batch.
     pub batch: ChunkedBatch,

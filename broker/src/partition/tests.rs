@@ -1,6 +1,8 @@
 //! Tests a replica on a real Raft core and a real log engine, with in-memory files. The log makes progress only inside
 //! [`World::driven`].
 
+mod records;
+
 use std::{
     path::{Path, PathBuf},
     sync::Arc,
@@ -23,7 +25,8 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{
-    Claims, InflightLimiter, PublishBatch, PublishResult, Replica, ReplicaOptions, Stored, offsets::stored_from,
+    BatchOpener, Claims, InflightLimiter, PublishBatch, PublishResult, Replica, ReplicaOptions, Stored,
+    offsets::stored_from,
 };
 use crate::{
     admission::disk_space::DiskSpace,
@@ -90,6 +93,7 @@ impl World {
             tasks: tasks.child(),
             node_budget: Arc::new(Semaphore::new(8 << 20)),
             inflight: InflightLimiter::default(),
+            opener: BatchOpener::new(tasks.child()),
             metrics: crate::telemetry::Metrics::new(Arc::new(SystemClock)).partition(TopicId::from_bytes([1; 16])),
             partition_bytes: 1 << 20,
         });

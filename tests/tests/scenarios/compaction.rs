@@ -247,7 +247,7 @@ async fn a_group_reaches_the_end(states: &States) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Sends batches with a missing or wrong key digest.
+/// Sends batches without keys, or with a wrong key digest.
 async fn batches_without_keys_are_refused(cluster: &ProcessCluster, client: &Client) -> anyhow::Result<()> {
     let topic_id = wire::topic_id(client, TOPIC).await?;
     let mut one = KeyDigestBuilder::new();

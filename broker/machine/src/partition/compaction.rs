@@ -1,33 +1,33 @@
-//! The pure part of key compaction: decides from key digests which batches can be removed.
+//! The pure part of key compaction: decides which records are removed, and rewrites their entries.
 //!
 //! ```text
 //!  log start                                scan end (sealed, durable here)      high watermark
 //!   |── candidates: their keys in memory ──|── newer records of these keys ──|─── not scanned ───|
 //!                     one pass: as many candidates as fit into memory, then the next ones
 //! ```
-//! A batch is removed as a whole, when each of its records is either superseded or a tombstone that the
-//! [`TombstoneHorizon`] has covered for the delete retention time. Its bytes are removed and its summary stays, so
-//! offsets, producers and Raft are unaffected.
+//! A record may be removed when it is superseded, or is a tombstone that the [`TombstoneHorizon`] has covered for the
+//! delete retention time. If that holds for all records of a batch, its bytes are removed. If it holds for some, the
+//! batch is thinned, provided that the cluster's feature level allows it. Its summary stays in both cases, so offsets,
+//! producers and Raft are unaffected.
 //!
 //! Invariants:
 //! * The newest record of a key up to the scan end is never removed, unless it is a tombstone that the horizon covers.
-//! * If a pass reports a tombstone as not blocked, its key has no older record outside the tombstone's own batch. Later
-//!   removals keep this true.
+//! * If a pass reports a tombstone as not blocked, its key has no older record. Without thinning, an older record may
+//!   be in the tombstone's own batch, and is removed with it. Later removals keep this true.
 //! * A batch with unknown keys is never removed, and while one exists no tombstone is reported.
+//! * A record without a key is never removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_proto::{
     Offset,
-    compaction::{KeyDigest, KeyHash, Keyed},
+    compaction::{KeyHash, Keyed},
     limits,
 };
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 
-use super::{
-    entry::{BatchSummary, EntryHead},
-    horizon::TombstoneHorizon,
-};
+pub use super::keyed::KeyedEntry;
+use super::{entry::EntryHead, horizon::TombstoneHorizon, keyed::KeyedBatch};
 
 /// Memory per key: 32 bytes in a B-tree node of eleven entries that is typically two thirds full.
 const KEY_BYTES: usize = 56;
@@ -69,53 +69,18 @@ impl NewestKeys {
 
     /// Adds the keys of a candidate. Call in log order.
     pub fn insert(&mut self, entry: &KeyedEntry<'_>) {
-        for (offset, Keyed { hash, tombstone }) in entry.records() {
+        entry.for_each_key(|offset, Keyed { hash, tombstone }| {
             self.newest.insert(hash, Newest { offset, tombstone });
-        }
+        });
     }
 
     /// Updates known keys from an entry after the candidates. Call in log order.
     pub fn update(&mut self, entry: &KeyedEntry<'_>) {
-        for (offset, Keyed { hash, tombstone }) in entry.records() {
+        entry.for_each_key(|offset, Keyed { hash, tombstone }| {
             if let Some(newest) = self.newest.get_mut(&hash) {
                 *newest = Newest { offset, tombstone };
             }
-        }
-    }
-}
-
-/// An entry's batches and their key digests.
-#[derive(Clone, Debug)]
-pub struct KeyedEntry<'a> {
-    batches: &'a [BatchSummary],
-    keys: &'a [u8],
-}
-
-impl<'a> KeyedEntry<'a> {
-    /// Returns `None` if the body's length does not match the summaries.
-    pub fn new(batches: &'a [BatchSummary], body: &'a [u8]) -> Option<Self> {
-        let length = |of: fn(&BatchSummary) -> u32| batches.iter().map(|batch| of(batch) as usize).sum::<usize>();
-        let keys_at = length(|batch| batch.bytes) + length(|batch| batch.digest_bytes);
-        let keys = body.get(keys_at..)?;
-        (keys.len() == length(|batch| batch.key_bytes)).then_some(Self { batches, keys })
-    }
-
-    /// The batches that are not compacted, each with its key digest if that is valid.
-    pub fn batches(&self) -> impl Iterator<Item = (&'a BatchSummary, Option<KeyDigest<'a>>)> {
-        let mut rest = self.keys;
-        self.batches.iter().filter_map(move |batch| {
-            let (own, others) = rest.split_at_checked(batch.key_bytes as usize)?;
-            rest = others;
-            let digest = KeyDigest::decode(own).ok().filter(|digest| digest.len() == batch.record_count as usize);
-            (!batch.is_compacted()).then_some((batch, digest))
-        })
-    }
-
-    fn records(&self) -> impl Iterator<Item = (Offset, Keyed)> {
-        self.batches().flat_map(|(batch, digest)| {
-            let offsets = (0..).map(|delta| batch.base_offset.advance(delta));
-            offsets.zip(digest.into_iter().flat_map(|digest| digest.iter()))
-        })
+        });
     }
 }
 
@@ -127,7 +92,7 @@ pub struct Findings {
     unknown: bool,
     /// The first tombstones that are neither blocked nor covered by the horizon.
     uncovered: BTreeSet<Offset>,
-    /// A batch can be removed once the delete retention time has passed.
+    /// A tombstone can be removed once the delete retention time has passed.
     pending: bool,
 }
 
@@ -153,7 +118,7 @@ impl Findings {
         self.uncovered.iter().any(|&tombstone| horizon.covers(tombstone))
     }
 
-    /// Whether a batch can be removed once the delete retention time has passed.
+    /// Whether a tombstone can be removed once the delete retention time has passed.
     pub fn is_pending(&self) -> bool {
         self.pending
     }
@@ -163,13 +128,24 @@ impl Findings {
     }
 }
 
-/// Decides, in log order, which candidate batches of a pass are removed.
+/// The decision on one record.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verdict {
+    Keep,
+    /// A tombstone that the horizon covers, before the delete retention time has passed.
+    Wait,
+    Remove,
+}
+
+/// Decides, in log order, which candidate records of a pass are removed.
 #[derive(Debug)]
 pub struct CompactionFilter {
     keys: NewestKeys,
     horizon: TombstoneHorizon,
     /// The delete retention time has passed, so covered tombstones may be removed.
     retention_passed: bool,
+    /// Whether single records may be removed from a batch.
+    thins: bool,
     findings: Findings,
 }
 
@@ -177,7 +153,13 @@ impl CompactionFilter {
     /// A filter for the candidates that `keys` was built from. `findings` come from earlier passes over older
     /// candidates.
     pub fn new(keys: NewestKeys, horizon: TombstoneHorizon, retention_passed: bool, findings: Findings) -> Self {
-        Self { keys, horizon, retention_passed, findings }
+        Self { keys, horizon, retention_passed, thins: false, findings }
+    }
+
+    /// Sets whether batches are thinned. Otherwise a batch is removed only as a whole.
+    #[must_use]
+    pub fn thinning(self, thins: bool) -> Self {
+        Self { thins, ..self }
     }
 
     /// A filter without candidates.
@@ -195,63 +177,93 @@ impl CompactionFilter {
         self.findings
     }
 
-    /// Returns the entry without its removable batches; `None` if all batches stay. Do not pass rejected entries: their
-    /// content is ignored and left unchanged.
+    /// Returns the entry without its removable records; `None` if all stay. Do not pass rejected entries: their content
+    /// is ignored and left unchanged.
     pub fn compact(&mut self, head: &EntryHead, body: &[u8]) -> Option<(EntryHead, Bytes)> {
         let EntryHead::Batches { epoch, stamped_ms, batches } = head else { return None };
         let Some(entry) = KeyedEntry::new(batches, body) else {
             self.findings.unknown = true;
             return None;
         };
-        let mut removed = BTreeSet::new();
-        for (batch, digest) in entry.batches() {
-            match digest {
-                Some(digest) if self.is_removable(batch, digest) => drop(removed.insert(batch.base_offset)),
-                Some(digest) => self.keep(batch, digest),
-                None => self.findings.unknown = true,
-            }
+        // Fewer records can compress to more bytes, and the entry must stay within the limits of log and network.
+        let mut spare = (limits::BATCH_BYTES_MAX as usize).saturating_sub(body.len());
+        let mut replacements = Vec::with_capacity(batches.len());
+        for batch in entry.batches() {
+            let new = self.compact_batch(&batch, batch.bytes.len() + spare);
+            spare -= new.as_ref().map_or(0, |new| new.len().saturating_sub(batch.bytes.len()));
+            replacements.push(new);
         }
-        if removed.is_empty() {
+        if replacements.iter().all(Option::is_none) {
             return None;
         }
-        let is_removed = |batch: &BatchSummary| removed.contains(&batch.base_offset);
-        let left = batches.iter().map(|batch| if is_removed(batch) { batch.compacted() } else { *batch }).collect();
-        let head = EntryHead::Batches { epoch: *epoch, stamped_ms: *stamped_ms, batches: left };
-        Some((head, remove_batches(batches, body, is_removed)))
-    }
-
-    fn is_removable(&mut self, batch: &BatchSummary, digest: KeyDigest<'_>) -> bool {
-        let mut must_wait = false;
-        for (delta, Keyed { hash, .. }) in (0..).zip(digest.iter()) {
-            let offset = batch.base_offset.advance(delta);
-            match self.keys.newest.get(&hash) {
-                Some(newest) if newest.offset > offset => {}
-                // Even if the horizon covers it, keep a tombstone whose key has an older record in this scan.
-                Some(newest)
-                    if newest.offset == offset
-                        && newest.tombstone
-                        && self.horizon.covers(offset)
-                        && !self.findings.blocked.contains(&offset) =>
-                {
-                    must_wait |= !self.retention_passed;
-                }
-                _ => return false,
+        let (mut left, mut parts) = (Vec::with_capacity(batches.len()), [const { Vec::new() }; 3]);
+        for (batch, new) in entry.batches().zip(&replacements) {
+            left.push(new.as_ref().map_or(batch.summary, |new| batch.summary.thinned(new.len() as u32)));
+            parts[0].push(new.as_deref().unwrap_or(batch.bytes));
+            if new.is_none() {
+                parts[1].push(batch.header_digest);
+                parts[2].push(batch.key_digest);
             }
         }
-        self.findings.pending |= must_wait;
-        !must_wait
+        let head = EntryHead::Batches { epoch: *epoch, stamped_ms: *stamped_ms, batches: left };
+        Some((head, parts.concat().concat().into()))
     }
 
-    /// Records a batch that stays. Its superseded records block later tombstones of their keys.
-    fn keep(&mut self, batch: &BatchSummary, digest: KeyDigest<'_>) {
-        for (delta, Keyed { hash, .. }) in (0..).zip(digest.iter()) {
-            let offset = batch.base_offset.advance(delta);
-            let Some(&Newest { offset: newest, tombstone: true }) = self.keys.newest.get(&hash) else { continue };
-            if newest >= batch.next_offset() {
-                self.findings.block(newest);
-            } else if newest == offset && !self.horizon.covers(offset) && !self.findings.blocked.contains(&offset) {
-                insert_bounded(&mut self.findings.uncovered, offset);
+    /// The bytes that replace a batch, at most `bytes_max` and none for a placeholder; `None` if it stays as it is.
+    fn compact_batch(&mut self, batch: &KeyedBatch<'_>, bytes_max: usize) -> Option<Bytes> {
+        if batch.summary.is_compacted() {
+            return None;
+        }
+        let Some(keys) = batch.keys() else {
+            self.findings.unknown = true;
+            return None;
+        };
+        let mut found = [false; 3];
+        keys.iter().for_each(|(offset, keyed)| found[self.verdict(offset, keyed) as usize] = true);
+        let [keeps, waits, removes] = [Verdict::Keep, Verdict::Wait, Verdict::Remove].map(|of| found[of as usize]);
+        if !keeps && !waits {
+            return Some(Bytes::new());
+        }
+        self.findings.pending |= waits && (self.thins || !keeps);
+        let thin = || batch.thinned(&keys, |offset, keyed| self.verdict(offset, keyed) != Verdict::Remove);
+        let thinned = (self.thins && removes).then(thin).flatten().filter(|thinned| thinned.len() <= bytes_max);
+        for (offset, keyed) in keys.iter() {
+            let is_left = thinned.is_none() || self.verdict(offset, keyed) != Verdict::Remove;
+            if let Some(Keyed { hash, .. }) = keyed.filter(|_| is_left) {
+                self.keep(offset, hash, batch.summary.next_offset());
             }
+        }
+        thinned
+    }
+
+    fn verdict(&self, offset: Offset, keyed: Option<Keyed>) -> Verdict {
+        match keyed.and_then(|keyed| self.keys.newest.get(&keyed.hash)) {
+            Some(newest) if newest.offset > offset => Verdict::Remove,
+            // Even if the horizon covers it, keep a tombstone whose key has an older record in this scan.
+            Some(newest)
+                if newest.offset == offset
+                    && newest.tombstone
+                    && self.horizon.covers(offset)
+                    && !self.findings.blocked.contains(&offset) =>
+            {
+                if self.retention_passed {
+                    Verdict::Remove
+                } else {
+                    Verdict::Wait
+                }
+            }
+            _ => Verdict::Keep,
+        }
+    }
+
+    /// Notes a record that stays in the batch that ends at `batch_end`. It blocks a later tombstone of its key.
+    fn keep(&mut self, offset: Offset, hash: KeyHash, batch_end: Offset) {
+        let Some(&Newest { offset: newest, tombstone: true }) = self.keys.newest.get(&hash) else { return };
+        // With thinning, another replica could remove a tombstone from a batch that stays whole here.
+        if newest >= batch_end || self.thins && newest > offset {
+            self.findings.block(newest);
+        } else if newest == offset && !self.horizon.covers(offset) && !self.findings.blocked.contains(&offset) {
+            insert_bounded(&mut self.findings.uncovered, offset);
         }
     }
 }
@@ -262,22 +274,4 @@ fn insert_bounded(tombstones: &mut BTreeSet<Offset>, tombstone: Offset) {
     if tombstones.len() > limits::BLOCKED_TOMBSTONES_MAX + 1 {
         tombstones.pop_last();
     }
-}
-
-/// Copies the body without the bytes and digests of the removed batches.
-fn remove_batches(batches: &[BatchSummary], body: &[u8], is_removed: impl Fn(&BatchSummary) -> bool) -> Bytes {
-    let mut left = BytesMut::with_capacity(body.len());
-    let mut at = 0;
-    let parts: [fn(&BatchSummary) -> u32; 3] =
-        [|batch| batch.bytes, |batch| batch.digest_bytes, |batch| batch.key_bytes];
-    for part in parts {
-        for batch in batches {
-            let next = at + part(batch) as usize;
-            if !is_removed(batch) {
-                left.extend_from_slice(&body[at..next]);
-            }
-            at = next;
-        }
-    }
-    left.freeze()
 }

@@ -11,7 +11,8 @@
 //! same order. Consecutive batches are therefore one contiguous range for a reader.
 //!
 //! A batch of 0 bytes is a *compacted placeholder*: compaction removed it from the body. Its summary stays, so that
-//! every replica computes the same offsets and producers.
+//! every replica computes the same offsets and producers. For the same reason a *thinned* batch, which has lost some of
+//! its records, keeps its record count in the summary.
 //!
 //! All numbers are varints, and signed ones are zig-zag encoded. `expected` is the offset after the previous batch, so
 //! in a valid entry each later base offset is one zero byte. A one-record batch takes about 12 bytes.
@@ -47,7 +48,7 @@ pub(super) const OFFSET_END_MAX: u64 = i64::MAX as u64;
 pub struct BatchSummary {
     /// Offset of its first record, as stamped.
     pub base_offset: Offset,
-    /// The number of records.
+    /// The number of records that it was published with, and so of its offsets.
     pub record_count: u32,
     /// The producer's id; negative = no idempotence.
     pub producer_id: ProducerId,
@@ -81,8 +82,7 @@ impl BatchSummary {
         }
     }
 
-    /// The latest time that one of its records may have. If the producer left the header's maximum unset, that is any
-    /// time, because the broker does not read the records.
+    /// The latest time that one of its records may have. If the maximum is unset, that is any time.
     pub fn latest_time_ms(&self) -> i64 {
         if self.max_timestamp_ms == NO_TIMESTAMP { i64::MAX } else { self.max_timestamp_ms }
     }
@@ -96,6 +96,12 @@ impl BatchSummary {
     #[must_use]
     pub fn compacted(self) -> Self {
         Self { bytes: 0, digest_bytes: 0, key_bytes: 0, ..self }
+    }
+
+    /// The summary for a thinned copy of this batch. The digests go, because they describe the removed records too.
+    #[must_use]
+    pub fn thinned(self, bytes: u32) -> Self {
+        Self { bytes, ..self.compacted() }
     }
 
     /// The length of the batch and its digests.

@@ -19,8 +19,10 @@ pub mod compaction;
 mod entry;
 mod fences;
 mod horizon;
+mod keyed;
 mod machine;
 pub mod producers;
+pub mod records;
 mod sequencer;
 
 pub use entry::{BatchSummary, EntryHead};

@@ -13,6 +13,7 @@ mod catalog_users;
 mod compaction_model;
 mod compaction_rules;
 mod compaction_space;
+mod compaction_thinning;
 mod feature_level;
 mod golden;
 mod group_canary;

@@ -92,7 +92,7 @@ pub(super) fn config_change(request: &v1::AlterTopicRequest) -> ConfigChange {
     ConfigChange { retention_bytes, retention_ms, max_batch_bytes: max_batch_bytes.map(or_default) }
 }
 
-pub(super) fn fetch_request(open: &Open) -> Result<FetchRequest, Refusal> {
+pub(super) fn fetch_request(open: &Open, reads_thinned: bool) -> Result<FetchRequest, Refusal> {
     let from = match open.from {
         Some(WireFrom::Offset(offset)) => StartAt::Offset(Offset::new(offset)),
         Some(WireFrom::Latest(_)) => StartAt::Latest,
@@ -105,7 +105,7 @@ pub(super) fn fetch_request(open: &Open) -> Result<FetchRequest, Refusal> {
         text => Some(text.parse().map_err(invalid)?),
     };
     let (topic, partition) = (topic_id(&open.topic_id)?, PartitionId::new(open.partition));
-    Ok(FetchRequest { topic, partition, from, filter, any_replica: open.any_replica })
+    Ok(FetchRequest { topic, partition, from, filter, any_replica: open.any_replica, reads_thinned })
 }
 
 pub(super) fn fetch_event(event: FetchEvent) -> subscribe_response::Event {

@@ -4,7 +4,7 @@
 use std::{pin::Pin, sync::Arc};
 
 use busbar_proto::{
-    Offset, PartitionId, ProducerEpoch, ProducerId,
+    Offset, PartitionId, ProducerEpoch, ProducerId, headers,
     v1::{
         AllocateProducerRequest, AllocateProducerResponse, MetadataRequest, MetadataResponse, OffsetsRequest,
         OffsetsResponse, ProducerStateRequest, ProducerStateResponse, PublishRequest, PublishResponse,
@@ -65,8 +65,9 @@ impl broker_server::Broker for DataService {
         request: Request<Streaming<SubscribeRequest>>,
     ) -> Result<Response<Self::SubscribeStream>, Status> {
         let connection = tracked_connection(request.extensions())?;
+        let reads_thinned = request.metadata().get(headers::THINNED_BATCHES).is_some_and(|value| value == "true");
         let (context, requests) = convert::split(request);
-        let (events, demand) = subscribe::run(self.broker.clone(), context, connection, requests);
+        let (events, demand) = subscribe::run(self.broker.clone(), context, connection, requests, reads_thinned);
         let mut response: Response<Self::SubscribeStream> = Response::new(Box::pin(events));
         response.extensions_mut().insert(demand);
         Ok(response)

@@ -55,6 +55,8 @@ pub(crate) struct FetchRequest {
     pub(crate) filter: Option<Filter>,
     /// Whether a follower may serve it.
     pub(crate) any_replica: bool,
+    /// Whether the client reads batches from which compaction has removed records.
+    pub(crate) reads_thinned: bool,
 }
 
 /// The offsets of a partition on its leader.
@@ -121,7 +123,7 @@ impl FetchHandler {
         credit: &Credit,
         sink: &impl FetchSink,
     ) -> Result<(), Refusal> {
-        let FetchRequest { topic, partition, from, filter, any_replica } = request;
+        let FetchRequest { topic, partition, from, filter, any_replica, reads_thinned } = request;
         if let (true, StartAt::Offset(offset)) = (any_replica, from) {
             let replica = self.node.replica(topic, partition)?;
             if !replica.group().leadership().is_self {
@@ -132,7 +134,7 @@ impl FetchHandler {
         let Self { node, throttle, read_ahead, .. } = self;
         let counters = node.metrics.topic(topic);
         let subscription = Subscription { node, context, throttle, read_ahead, credit, sink, sent: &counters.read };
-        subscription.run(reader.filtered(filter), &replica, any_replica).await
+        subscription.run(reader.filtered(filter).reading_thinned(reads_thinned), &replica, any_replica).await
     }
 
     /// The bounds of a partition and, for `at_time_ms`, the first offset at or after that time. Only on the leader.

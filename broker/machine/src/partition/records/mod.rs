@@ -1,0 +1,142 @@
+//! Reads the offsets, timestamps and keys of a batch's records, for compaction and time lookups.
+//!
+//! ```text
+//!  record = length | attributes u8 | timestamp delta | offset delta | key length, key | value length, value | headers
+//! ```
+//! Invariants: of a value only the length is read, which marks a tombstone, and headers are not read at all. Both are
+//! copied byte for byte when a batch is rewritten. Decompression stops at a limit.
+
+mod write;
+
+use busbar_proto::{
+    Offset,
+    batch::{self, BatchError, BatchHeader},
+    varint,
+};
+use bytes::Bytes;
+pub use write::{DenseBatch, DenseBatches};
+
+/// Why the records of a batch can't be read.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum OpenError {
+    /// The batch is damaged, or can't be decompressed.
+    #[error(transparent)]
+    Batch(#[from] BatchError),
+    /// A record is malformed.
+    #[error("record {index} has an invalid {field}")]
+    Record {
+        /// The record's index in the batch, from 0.
+        index: u32,
+        /// The field's name.
+        field: &'static str,
+    },
+}
+
+impl OpenError {
+    /// Whether the decompressed records exceed the limit.
+    pub fn is_too_large(&self) -> bool {
+        matches!(self, Self::Batch(BatchError::UnfoldsTooLarge { .. }))
+    }
+}
+
+/// What the broker reads of a record.
+#[derive(Clone, Copy, Debug)]
+pub struct RawRecord<'a> {
+    /// Its offset.
+    pub offset: Offset,
+    /// Milliseconds since the Unix epoch.
+    pub timestamp_ms: i64,
+    /// Its key; `None` if it is null.
+    pub key: Option<&'a [u8]>,
+    /// Whether its value is null.
+    pub is_tombstone: bool,
+    /// The whole record, with its length.
+    encoded: &'a [u8],
+    /// The fields between the length and the offset delta.
+    before_delta: &'a [u8],
+    /// The fields after the offset delta.
+    after_delta: &'a [u8],
+}
+
+/// A decompressed batch whose records are well formed and in offset order.
+#[derive(Clone, Debug)]
+pub struct OpenBatch {
+    header: BatchHeader,
+    section: Bytes,
+}
+
+impl OpenBatch {
+    /// Verifies a batch and decompresses its records to at most `limit` bytes.
+    ///
+    /// # Errors
+    /// [`OpenError`].
+    pub fn new(batch: Bytes, limit: usize) -> Result<Self, OpenError> {
+        batch::verify_stored(&batch)?;
+        let (header, section) = batch::records_section(batch, limit)?;
+        let (mut rest, mut next) = (&section[..], header.base_offset);
+        for index in 0..header.record_count {
+            let record = read_record(&header, &mut rest).map_err(|field| OpenError::Record { index, field })?;
+            if record.offset < next {
+                return Err(OpenError::Record { index, field: "offset delta" });
+            }
+            next = record.offset.advance(1);
+        }
+        if !rest.is_empty() {
+            return Err(BatchError::UnreadRecords { bytes: rest.len(), count: header.record_count }.into());
+        }
+        Ok(Self { header, section })
+    }
+
+    /// The batch's header.
+    pub fn header(&self) -> &BatchHeader {
+        &self.header
+    }
+
+    /// The records, in offset order.
+    pub fn records(&self) -> impl Iterator<Item = RawRecord<'_>> {
+        let mut rest = &self.section[..];
+        std::iter::from_fn(move || read_record(&self.header, &mut rest).ok())
+    }
+}
+
+/// Whether compaction has removed records from the batch.
+pub fn is_thinned(header: &BatchHeader) -> bool {
+    header.record_count <= header.last_offset_delta
+}
+
+/// Reads the record at the start of `rest`. The error is the name of the invalid field.
+fn read_record<'a>(header: &BatchHeader, rest: &mut &'a [u8]) -> Result<RawRecord<'a>, &'static str> {
+    let start = *rest;
+    let body = nullable(rest).flatten().ok_or("length")?;
+    let mut fields = body.get(1..).ok_or("length")?;
+    let timestamp_delta = number(&mut fields).ok_or("timestamp delta")?;
+    let before_delta = &body[..body.len() - fields.len()];
+    let offset_delta = number(&mut fields).and_then(|delta| u32::try_from(delta).ok());
+    let offset_delta = offset_delta.filter(|&delta| delta <= header.last_offset_delta).ok_or("offset delta")?;
+    let after_delta = fields;
+    let key = nullable(&mut fields).ok_or("key length")?;
+    let is_tombstone = nullable(&mut fields).ok_or("value length")?.is_none();
+    Ok(RawRecord {
+        offset: header.base_offset.advance(offset_delta.into()),
+        timestamp_ms: header.base_timestamp_ms.wrapping_add(timestamp_delta),
+        key,
+        is_tombstone,
+        encoded: &start[..start.len() - rest.len()],
+        before_delta,
+        after_delta,
+    })
+}
+
+fn number(rest: &mut &[u8]) -> Option<i64> {
+    let (raw, taken) = varint::get_unsigned(rest).ok()?;
+    *rest = &rest[taken..];
+    Some(varint::unzigzag(raw))
+}
+
+/// Reads a length and that many bytes. The inner `None` is a null, whose length is -1.
+fn nullable<'a>(rest: &mut &'a [u8]) -> Option<Option<&'a [u8]>> {
+    match number(rest)? {
+        -1 => Some(None),
+        length => rest.split_off(..usize::try_from(length).ok()?).map(Some),
+    }
+}

@@ -1,0 +1,143 @@
+//! Writes batches from some of the records of another batch.
+//!
+//! A *thinned* batch is what compaction stores. It has the header of the original, except for the length, the checksum
+//! and the record count. So it still spans the same offsets and sequences, and its maximum timestamp is an upper bound.
+//! *Dense* batches have no gaps. They are made for a subscriber that can't read thinned ones, and are never stored.
+
+use std::{io::Write as _, ops::Range};
+
+use busbar_proto::{
+    Offset,
+    batch::{Attributes, BatchHeader, Compression, HEADER_BYTES},
+    varint,
+};
+use bytes::Bytes;
+use lz4_flex::frame::{BlockMode, BlockSize, FrameEncoder, FrameInfo};
+
+use super::{OpenBatch, RawRecord};
+
+/// The leading bytes of a batch that its length does not count.
+const LENGTH_END: usize = 12;
+/// The leading bytes of a batch that its checksum does not cover.
+const CRC_END: usize = 21;
+/// The magic and the two versions of Snappy's xerial framing, which every Kafka client reads.
+const XERIAL_HEADER: &[u8] = b"\x82SNAPPY\0\0\0\0\x01\0\0\0\x01";
+const XERIAL_BLOCK_BYTES: usize = 32 << 10;
+
+/// A batch with a record at each of its offsets.
+#[derive(Clone, Debug)]
+pub struct DenseBatch {
+    /// Its offsets.
+    pub offsets: Range<Offset>,
+    /// The whole batch.
+    pub batch: Bytes,
+}
+
+/// The result of [`OpenBatch::dense`].
+#[derive(Clone, Debug, Default)]
+pub struct DenseBatches {
+    /// The batches, in offset order.
+    pub batches: Vec<DenseBatch>,
+    /// The first record that did not fit.
+    pub rest: Option<Offset>,
+}
+
+impl OpenBatch {
+    /// The batch with only the records that `keep` selects. It has the same codec, which its consumers are known to
+    /// read. `None` if the compressor fails.
+    pub fn thinned(&self, mut keep: impl FnMut(&RawRecord<'_>) -> bool) -> Option<Bytes> {
+        let (mut section, mut record_count) = (Vec::new(), 0);
+        for record in self.records().filter(|record| keep(record)) {
+            section.extend_from_slice(record.encoded);
+            record_count += 1;
+        }
+        assemble(BatchHeader { record_count, ..self.header }, &section)
+    }
+
+    /// The records from offset `from` on, in one batch for each run of consecutive offsets. Stops before the batches
+    /// exceed `bytes_max`, but not before the first record. `None` if the compressor fails.
+    pub fn dense(&self, from: Offset, bytes_max: usize) -> Option<DenseBatches> {
+        let mut dense = DenseBatches::default();
+        let (mut run, mut bytes): (Vec<RawRecord<'_>>, usize) = (Vec::new(), 0);
+        for record in self.records().filter(|record| record.offset >= from) {
+            let continues = run.last().is_some_and(|last| last.offset.advance(1) == record.offset);
+            bytes += record.encoded.len() + if continues { 0 } else { HEADER_BYTES };
+            if bytes > bytes_max && !run.is_empty() {
+                dense.rest = Some(record.offset);
+                break;
+            }
+            if !continues && !run.is_empty() {
+                dense.batches.push(self.dense_batch(&std::mem::take(&mut run), bytes_max)?);
+            }
+            run.push(record);
+        }
+        if !run.is_empty() {
+            dense.batches.push(self.dense_batch(&run, bytes_max)?);
+        }
+        Some(dense)
+    }
+
+    /// A batch of records with consecutive offsets. It is compressed only if it would exceed `bytes_max`.
+    fn dense_batch(&self, run: &[RawRecord<'_>], bytes_max: usize) -> Option<DenseBatch> {
+        let mut section = Vec::new();
+        for (delta, record) in (0..).zip(run) {
+            let delta = varint::zigzag(delta);
+            let length = record.before_delta.len() + varint::unsigned_bytes(delta) + record.after_delta.len();
+            varint::put_unsigned(&mut section, varint::zigzag(length as i64));
+            section.extend_from_slice(record.before_delta);
+            varint::put_unsigned(&mut section, delta);
+            section.extend_from_slice(record.after_delta);
+        }
+        let (base_offset, record_count) = (run.first()?.offset, run.len() as u32);
+        let mut header = BatchHeader { base_offset, record_count, last_offset_delta: record_count - 1, ..self.header };
+        header.max_timestamp_ms = run.iter().map(|record| record.timestamp_ms).max()?;
+        if header.is_idempotent() {
+            let skipped = base_offset.distance_from(self.header.base_offset);
+            header.base_sequence = header.base_sequence.advance(skipped as u32);
+        }
+        if section.len() <= bytes_max {
+            header.attributes = Attributes::published(Compression::None);
+        }
+        Some(DenseBatch { offsets: base_offset..header.next_offset(), batch: assemble(header, &section)? })
+    }
+}
+
+/// Compresses `section` with the header's codec, and sets the length and the checksum.
+fn assemble(mut header: BatchHeader, section: &[u8]) -> Option<Bytes> {
+    let mut batch = vec![0; HEADER_BYTES];
+    compress(header.compression().ok()?, section, &mut batch).ok()?;
+    header.batch_length = u32::try_from(batch.len() - LENGTH_END).ok()?;
+    header.crc = crc32c::crc32c_append(crc32c::crc32c(&header.encode()[CRC_END..]), &batch[HEADER_BYTES..]);
+    batch[..HEADER_BYTES].copy_from_slice(&header.encode());
+    Some(batch.into())
+}
+
+fn compress(compression: Compression, section: &[u8], out: &mut Vec<u8>) -> std::io::Result<()> {
+    match compression {
+        Compression::None => out.extend_from_slice(section),
+        Compression::Gzip => {
+            let mut encoder = flate2::write::GzEncoder::new(out, flate2::Compression::default());
+            encoder.write_all(section)?;
+            encoder.finish()?;
+        }
+        Compression::Snappy => {
+            out.extend_from_slice(XERIAL_HEADER);
+            let mut encoder = snap::raw::Encoder::new();
+            for block in section.chunks(XERIAL_BLOCK_BYTES) {
+                let block = encoder.compress_vec(block)?;
+                out.extend_from_slice(&(block.len() as u32).to_be_bytes());
+                out.extend_from_slice(&block);
+            }
+        }
+        Compression::Lz4 => {
+            // Kafka's Java client rejects linked blocks.
+            let frame = FrameInfo::new().block_mode(BlockMode::Independent).block_size(BlockSize::Max64KB);
+            let mut encoder = FrameEncoder::with_frame_info(frame, out);
+            encoder.write_all(section)?;
+            encoder.finish()?;
+        }
+        // In one step, so that the frame declares its size.
+        Compression::Zstd => out.extend_from_slice(&zstd::bulk::compress(section, zstd::DEFAULT_COMPRESSION_LEVEL)?),
+    }
+    Ok(())
+}
