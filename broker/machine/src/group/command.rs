@@ -11,7 +11,10 @@ use std::collections::BTreeSet;
 use busbar_proto::{ClaimId, CommitNumber, GroupName, MemberId, Offset, PartitionId, TopicId, TopicName, limits};
 use bytes::{BufMut as _, Bytes, BytesMut};
 
-use super::{CanaryRollback, CanaryRule, Committed, PartitionKey, canary};
+use super::{
+    CanaryRollback, CanaryRule, Committed, PartitionKey, canary,
+    kafka::{Field, KafkaCommand},
+};
 use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned};
 
 const WHAT: &str = "a consumer group command";
@@ -172,6 +175,8 @@ pub enum Command {
         /// The failures.
         why: CanaryRollback,
     },
+    /// A change of a Kafka group. Needs feature level 3, as does any command for a group with a free-text name.
+    Kafka(Box<KafkaCommand>),
 }
 
 impl Command {
@@ -240,6 +245,7 @@ impl Command {
                 canary::put_rule(&mut out, rule);
                 canary::put_rollback(&mut out, why);
             }
+            Self::Kafka(command) => put_kafka(&mut out, command),
         }
         out.freeze()
     }
@@ -266,20 +272,20 @@ impl Command {
             }
             4 => commit(&mut reader, false)?,
             5 => {
-                let group = group(&mut reader)?;
+                let group = any_group(&mut reader)?;
                 let count = reader.count("entries", HELD_BYTES_MIN)?;
                 let entry =
                     |_| Ok(ResetEntry { key: key(&mut reader)?, offset: Offset::new(reader.unsigned("offset")?) });
                 let entries = (0..count).map(entry).collect::<Result<_, DecodeError>>()?;
                 Self::Reset { group, entries, force: reader.flag("force")?, topics: seen(&mut reader)? }
             }
-            6 => Self::Delete { group: group(&mut reader)? },
+            6 => Self::Delete { group: any_group(&mut reader)? },
             7 => Self::UpdateTopics(seen(&mut reader)?),
             8 => Self::RemoveIdle { before_ms: reader.signed("time")? },
             9 => commit(&mut reader, true)?,
             10 => Self::JoinAs { join: join(&mut reader)?, version: canary::version(&mut reader)? },
             11 => Self::SetCanary {
-                group: group(&mut reader)?,
+                group: any_group(&mut reader)?,
                 revision: reader.unsigned("revision")?,
                 rule: reader.flag("rule")?.then(|| canary::rule(&mut reader)).transpose()?,
             },
@@ -288,6 +294,7 @@ impl Command {
                 rule: canary::rule(&mut reader)?,
                 why: canary::rollback(&mut reader)?,
             },
+            13 => Self::Kafka(Box::new(Field::get(&mut reader, "Kafka command")?)),
             other => return Err(reader.invalid("kind", other)),
         };
         reader.finish()?;
@@ -302,6 +309,17 @@ fn begin(out: &mut BytesMut, kind: u8, group: &GroupName) {
 
 fn group(reader: &mut Reader<'_>) -> Result<GroupName, DecodeError> {
     reader.text("group", NAME_BYTES_MAX)
+}
+
+/// Also accepts the names that only Kafka clients can give a group.
+pub(super) fn any_group(reader: &mut Reader<'_>) -> Result<GroupName, DecodeError> {
+    let text: String = reader.text("group", limits::GROUP_NAME_BYTES_MAX)?;
+    GroupName::from_free_text(&text).map_err(|_| reader.invalid("group", text.escape_debug()))
+}
+
+fn put_kafka(out: &mut BytesMut, command: &KafkaCommand) {
+    out.put_u8(13);
+    command.put(out);
 }
 
 fn put_join(out: &mut BytesMut, kind: u8, join: &Join) {
@@ -359,7 +377,7 @@ pub(super) fn names(reader: &mut Reader<'_>) -> Result<BTreeSet<TopicName>, Deco
     Ok(names)
 }
 
-fn put_seen(out: &mut BytesMut, seen: &TopicView) {
+pub(super) fn put_seen(out: &mut BytesMut, seen: &TopicView) {
     put_unsigned(out, seen.catalog_version);
     put_unsigned(out, seen.known.len() as u64);
     for TopicInfo { id, name, partitions } in &seen.known {
@@ -371,7 +389,7 @@ fn put_seen(out: &mut BytesMut, seen: &TopicView) {
     seen.gone.iter().for_each(|id| out.put_slice(id.as_bytes()));
 }
 
-fn seen(reader: &mut Reader<'_>) -> Result<TopicView, DecodeError> {
+pub(super) fn seen(reader: &mut Reader<'_>) -> Result<TopicView, DecodeError> {
     let catalog_version = reader.unsigned("catalog version")?;
     let count = reader.count("topics", 19)?;
     let topic = |_| {

@@ -20,20 +20,20 @@ impl GroupShard {
         self.check_view(&join.seen)?;
         check_join(&join)?;
         let known = self.find_member(&join)?;
+        if self.groups.get(&join.group).and_then(Group::kafka).is_some_and(|kafka| kafka.member_count() > 0) {
+            let message = format!("group '{}' has members that use Kafka's protocol: stop them first", join.group);
+            return Err(refusal(Reason::GroupActive, message));
+        }
         self.check_join_fits(&join, &version, known)?;
         let id = known.unwrap_or(self.next_member);
         let Join { group: name, member: _, name: member_name, instance, topics, session_timeout_ms, seen } = join;
         self.apply_view(&seen);
-        if !self.groups.contains_key(&name) {
-            let mut group = Group::new(name.as_str().len());
-            group.last_claim = self.claim_floor;
-            self.bytes += group.bytes();
-            self.groups.insert(name.clone(), group);
-        }
+        self.ensure_group(&name);
         if known.is_none() {
             self.next_member = MemberId::new(id.get() + 1);
         }
         let joins = self.change(&name, |group, _| {
+            group.set_kafka(None);
             let before = group.members.get(&id);
             let joins = before.map_or(0, |before| before.joins) + 1;
             let replaced = before.is_some_and(|before| before.instance != instance);

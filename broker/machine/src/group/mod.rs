@@ -8,6 +8,8 @@
 //!   a partition:   free ──grant(claim n)──▶ held by A ──A releases or leaves──▶ free ──grant(claim n+1)──▶ held by B
 //!                                             └ target B: A is asked to finish; B waits
 //! ```
+//! Kafka clients have [their own protocols](kafka) for membership, on the same offsets.
+//!
 //! Invariants:
 //! - a partition has at most one holder, and its claim increases whenever the holder changes;
 //! - a commit is accepted only under the holder's current claim; under one claim the offset never decreases, and an
@@ -20,6 +22,7 @@
 mod assignment;
 mod canary;
 mod command;
+pub mod kafka;
 mod members;
 mod offsets;
 mod snapshot;
@@ -62,6 +65,8 @@ pub enum Outcome {
     IdleRemoved(usize),
     /// Whether the canary has changed; if not, the command was repeated or is outdated.
     CanaryChanged(bool),
+    /// The result of a Kafka group's command.
+    Kafka(Result<kafka::Reply, kafka::KafkaError>),
     /// The command was rejected and changed nothing.
     Refused(Refusal),
 }
@@ -133,6 +138,7 @@ impl GroupShard {
             Command::RemoveIdle { before_ms } => Ok(self.remove_idle(before_ms)),
             Command::SetCanary { group, revision, rule } => self.set_canary(&group, revision, rule),
             Command::RollBackCanary { group, rule, why } => Ok(self.roll_back_canary(&group, &rule, why)),
+            Command::Kafka(command) => Ok(Outcome::Kafka(kafka::apply(self, *command))),
         };
         result.unwrap_or_else(Outcome::Refused)
     }
@@ -165,6 +171,16 @@ impl GroupShard {
     /// Upper bound on the encoded size of the shard.
     pub fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// Creates a group, unless it exists.
+    fn ensure_group(&mut self, name: &GroupName) {
+        if !self.groups.contains_key(name) {
+            let mut group = Group::new(name.as_str().len());
+            group.last_claim = self.claim_floor;
+            self.bytes += group.bytes();
+            self.groups.insert(name.clone(), group);
+        }
     }
 
     /// Runs `change` on a group and the shard's topics, then updates the size and change counters.

@@ -74,8 +74,8 @@ impl GroupShard {
     ) -> Result<Outcome, Refusal> {
         self.check_view(seen)?;
         let group = self.require(name)?;
-        if !group.members.is_empty() && !force {
-            return Err(active(name, group.members.len(), "stop them first, or force it"));
+        if group.member_count() > 0 && !force {
+            return Err(active(name, group.member_count(), "stop them first, or force it"));
         }
         let new = entries.iter().filter(|entry| !group.partitions.contains_key(&entry.key)).count();
         if group.partitions.len() + new > limits::GROUP_PARTITIONS_MAX {
@@ -96,6 +96,13 @@ impl GroupShard {
             let is_held = |key: &PartitionKey| group.partitions.get(key).is_some_and(|held| held.holder.is_some());
             let held: Vec<PartitionKey> = entries.iter().map(|entry| entry.key).filter(is_held).collect();
             group.free(&held);
+            // A Kafka member reads its offsets only when it gets a partition.
+            if let Some(mut kafka) = group.kafka.clone().filter(|kafka| kafka.member_count() > 0) {
+                kafka.clear();
+                group.set_kafka(Some(kafka));
+                // A reset has no time. The group is idle from its next change.
+                group.idle_since_ms = i64::MAX;
+            }
         });
         Ok(Outcome::Reset)
     }
@@ -116,7 +123,7 @@ impl GroupShard {
     }
 
     pub(super) fn delete(&mut self, name: &GroupName) -> Result<Outcome, Refusal> {
-        let members = self.require(name)?.members.len();
+        let members = self.require(name)?.member_count();
         if members > 0 {
             return Err(active(name, members, "stop them first"));
         }
@@ -126,7 +133,7 @@ impl GroupShard {
 
     /// Deletes the groups that have had no member since before `before_ms`.
     pub(super) fn remove_idle(&mut self, before_ms: i64) -> Outcome {
-        let is_idle = |group: &super::Group| group.members.is_empty() && group.idle_since_ms < before_ms;
+        let is_idle = |group: &super::Group| group.member_count() == 0 && group.idle_since_ms < before_ms;
         let idle = self.groups.iter().filter(|(_, group)| is_idle(group));
         let idle: Vec<GroupName> = idle.map(|(name, _)| name.clone()).collect();
         for name in &idle {
@@ -137,11 +144,11 @@ impl GroupShard {
 
     /// The command that deletes idle groups, if there are any.
     pub fn idle_before(&self, before_ms: i64) -> Option<Command> {
-        let is_idle = |group: &super::Group| group.members.is_empty() && group.idle_since_ms < before_ms;
+        let is_idle = |group: &super::Group| group.member_count() == 0 && group.idle_since_ms < before_ms;
         self.groups.values().any(is_idle).then_some(Command::RemoveIdle { before_ms })
     }
 
-    fn remove_group(&mut self, name: &GroupName) {
+    pub(super) fn remove_group(&mut self, name: &GroupName) {
         if let Some(gone) = self.groups.remove(name) {
             self.bytes -= gone.bytes();
             self.changes += 1;

@@ -8,9 +8,10 @@
 //!             partitions [ id(16) partition holder claim target
 //!                          committed?(1) [ offset state record-time claim number ] ] ]
 //!   canaries (see `canary.rs`)
+//!   kafka    (see `kafka/snapshot.rs`)
 //! ```
-//! Only version 4 has `canaries`, versions 1 and 2 have no `claim-floor`, and version 1 has no `number`. They are written
-//! while those fields are empty, so version 4 appears only from feature level 3 on.
+//! Version 2 adds `number`, 3 `claim-floor`, 4 `canaries`, and 5 `kafka` and free-text names. The lowest version that
+//! holds the state is written, so versions 4 and 5 appear only from feature level 3 on.
 //!
 //! Invariant: a decoded shard satisfies every invariant that can be checked from the bytes, and encodes to the same
 //! bytes.
@@ -20,7 +21,8 @@ use bytes::{BufMut as _, Bytes, BytesMut};
 
 use super::{
     Group, GroupShard, Member, Position, Topic,
-    command::{NAME_BYTES_MAX, committed, key, names, put_committed, put_key, put_names},
+    command::{NAME_BYTES_MAX, any_group, committed, key, names, put_committed, put_key, put_names},
+    kafka,
 };
 use crate::codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned};
 
@@ -29,6 +31,7 @@ const VERSION: u8 = 1;
 const VERSION_WITH_NUMBERS: u8 = 2;
 const VERSION_WITH_FLOOR: u8 = 3;
 const VERSION_WITH_CANARIES: u8 = 4;
+const VERSION_WITH_KAFKA: u8 = 5;
 
 impl GroupShard {
     /// Encodes the whole state.
@@ -57,6 +60,9 @@ impl GroupShard {
         if version >= VERSION_WITH_CANARIES {
             self.put_canaries(&mut out);
         }
+        if version >= VERSION_WITH_KAFKA {
+            kafka::put_state(self, &mut out);
+        }
         out.freeze()
     }
 
@@ -64,6 +70,7 @@ impl GroupShard {
     fn version(&self) -> u8 {
         let mut positions = self.groups.values().flat_map(|group| group.partitions.values());
         match positions.any(|position| position.committed_number.get() > 0) {
+            _ if kafka::has_state(self) => VERSION_WITH_KAFKA,
             _ if self.has_canary_state() => VERSION_WITH_CANARIES,
             _ if self.claim_floor.get() > 0 => VERSION_WITH_FLOOR,
             true => VERSION_WITH_NUMBERS,
@@ -78,8 +85,8 @@ impl GroupShard {
     pub fn decode(bytes: &[u8]) -> Result<Self, DecodeError> {
         let mut reader = Reader::new(WHAT, bytes);
         let version = reader.byte("version")?;
-        if !(VERSION..=VERSION_WITH_CANARIES).contains(&version) {
-            let (found, known) = (version.into(), VERSION_WITH_CANARIES.into());
+        if !(VERSION..=VERSION_WITH_KAFKA).contains(&version) {
+            let (found, known) = (version.into(), VERSION_WITH_KAFKA.into());
             return Err(DecodeError::UnknownVersion { what: WHAT, found, known });
         }
         let is_numbered = version >= VERSION_WITH_NUMBERS;
@@ -100,7 +107,7 @@ impl GroupShard {
             shard.topics.insert(id, topic);
         }
         for _ in 0..reader.count("groups", 7)? {
-            let name: GroupName = reader.text("group", NAME_BYTES_MAX)?;
+            let name = any_group(&mut reader)?;
             ascending(&reader, "group", shard.groups.last_key_value().map(|(last, _)| last), &name)?;
             let group = read_group(&mut reader, &name, shard.next_member, is_numbered)?;
             shard.bytes += group.bytes();
@@ -108,6 +115,9 @@ impl GroupShard {
         }
         if version >= VERSION_WITH_CANARIES {
             shard.read_canaries(&mut reader)?;
+        }
+        if version >= VERSION_WITH_KAFKA {
+            kafka::read_state(&mut shard, &mut reader)?;
         }
         // Each state has exactly one encoding.
         if version != shard.version() {
@@ -119,7 +129,7 @@ impl GroupShard {
 }
 
 fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
-    let Group { generation, last_claim, idle_since_ms, members, partitions, canary: _, bytes: _ } = group;
+    let Group { generation, last_claim, idle_since_ms, members, partitions, canary: _, kafka: _, bytes: _ } = group;
     put_unsigned(out, generation.get());
     put_unsigned(out, last_claim.get());
     put_signed(out, *idle_since_ms);
@@ -134,7 +144,7 @@ fn put_group(out: &mut BytesMut, group: &Group, is_numbered: bool) {
     }
     put_unsigned(out, partitions.len() as u64);
     for (key, position) in partitions {
-        let Position { holder, claim, target, committed, committed_claim, committed_number } = position;
+        let Position { holder, claim, target, committed, committed_claim, committed_number, metadata: _ } = position;
         put_key(out, key);
         put_unsigned(out, holder.map_or(0, MemberId::get));
         put_unsigned(out, claim.get());

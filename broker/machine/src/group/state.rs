@@ -14,6 +14,7 @@ use bytes::Bytes;
 use super::{
     assignment::{self, TopicSubscription},
     canary::Canary,
+    kafka::{Bounds, KafkaGroup, OffsetMetadata},
     topics::Topic,
 };
 
@@ -82,11 +83,14 @@ pub struct Position {
     pub committed_claim: ClaimId,
     /// The number of the last commit; 0 = the member does not number its commits.
     pub committed_number: CommitNumber,
+    /// What a Kafka client has stored with the last commit.
+    pub metadata: Option<OffsetMetadata>,
 }
 
 impl Position {
     pub(super) fn bytes(&self) -> usize {
-        POSITION_BYTES + self.committed.as_ref().map_or(0, |committed| committed.state.len())
+        let state = self.committed.as_ref().map_or(0, |committed| committed.state.len());
+        POSITION_BYTES + state + self.metadata.as_ref().map_or(0, OffsetMetadata::bytes)
     }
 
     fn is_needed(&self) -> bool {
@@ -104,6 +108,8 @@ pub struct Group {
     pub(super) members: BTreeMap<MemberId, Member>,
     pub(super) partitions: BTreeMap<PartitionKey, Position>,
     pub(super) canary: Option<Canary>,
+    /// Set while Kafka clients have used the group last. It has no native members then.
+    pub(super) kafka: Option<KafkaGroup>,
     pub(super) bytes: usize,
 }
 
@@ -116,6 +122,7 @@ impl Group {
             members: BTreeMap::new(),
             partitions: BTreeMap::new(),
             canary: None,
+            kafka: None,
             bytes: GROUP_BYTES + name_bytes,
         }
     }
@@ -125,7 +132,23 @@ impl Group {
         self.generation
     }
 
-    /// Its members, by id.
+    /// Its membership, if Kafka clients have used it last.
+    pub fn kafka(&self) -> Option<&KafkaGroup> {
+        self.kafka.as_ref()
+    }
+
+    /// The number of its members, of any protocol.
+    pub fn member_count(&self) -> usize {
+        self.members.len() + self.kafka().map_or(0, KafkaGroup::member_count)
+    }
+
+    /// The topics whose partitions the shard assigns to its members, with repetitions.
+    pub fn subscriptions(&self) -> impl Iterator<Item = &TopicName> {
+        let consumers = Self::consumer(Some(self)).into_iter().flat_map(|group| group.members.values());
+        self.members.values().flat_map(|member| &member.topics).chain(consumers.flat_map(|it| it.subscription()))
+    }
+
+    /// Its native members, by id.
     pub fn members(&self) -> &BTreeMap<MemberId, Member> {
         &self.members
     }
@@ -176,6 +199,14 @@ impl Group {
         true
     }
 
+    pub(super) fn set_kafka(&mut self, kafka: Option<KafkaGroup>) {
+        if self.kafka.is_some() || kafka.is_some() {
+            self.bytes += kafka.as_ref().map_or(0, KafkaGroup::bytes);
+            self.bytes -= std::mem::replace(&mut self.kafka, kafka).as_ref().map_or(0, KafkaGroup::bytes);
+            self.bump_generation();
+        }
+    }
+
     /// The position of a partition, created if missing.
     pub(super) fn position(&mut self, key: PartitionKey) -> &mut Position {
         let bytes = &mut self.bytes;
@@ -189,10 +220,16 @@ impl Group {
     pub(super) fn set_committed(&mut self, key: PartitionKey, committed: Committed, by: (ClaimId, CommitNumber)) {
         let position = self.position(key);
         let before = position.bytes();
-        position.committed = Some(committed);
+        (position.committed, position.metadata) = (Some(committed), None);
         (position.committed_claim, position.committed_number) = by;
         let after = position.bytes();
         self.bytes = self.bytes - before + after;
+    }
+
+    pub(super) fn set_metadata(&mut self, key: PartitionKey, metadata: Option<OffsetMetadata>) {
+        self.bytes += metadata.as_ref().map_or(0, OffsetMetadata::bytes);
+        let before = std::mem::replace(&mut self.position(key).metadata, metadata);
+        self.bytes -= before.as_ref().map_or(0, OffsetMetadata::bytes);
     }
 
     /// Commits offset 0, as a reset does, in those of the partitions that have no commit.
@@ -235,7 +272,7 @@ impl Group {
         }
     }
 
-    fn remove_position(&mut self, key: PartitionKey) {
+    pub(super) fn remove_position(&mut self, key: PartitionKey) {
         if let Some(gone) = self.partitions.remove(&key) {
             self.bytes -= gone.bytes();
         }
@@ -257,13 +294,19 @@ impl Group {
         let first = PartitionKey { topic: id, partition: PartitionId::new(0) };
         let last = PartitionKey { topic: id, partition: PartitionId::new(u32::MAX) };
         self.members.values().any(|member| member.topics.contains(name))
+            || Self::consumer(Some(self)).is_ok_and(|group| group.members.values().any(|it| it.subscribes(name)))
             || self.partitions.range(first..=last).next().is_some()
     }
 
     /// Recomputes the targets, frees the partitions of removed members, and grants free partitions. New partitions that
     /// do not fit into `free_bytes` stay unassigned.
     pub(super) fn rebalance(&mut self, topics: &BTreeMap<TopicId, Topic>, free_bytes: usize) {
-        let subscriptions = self.subscriptions(topics);
+        if let Ok(mut consumer) = Self::consumer(Some(self)).cloned()
+            && consumer.follow_topics(Bounds { topics, free_bytes })
+        {
+            return self.set_kafka(Some(KafkaGroup::Consumer(consumer)));
+        }
+        let subscriptions = self.subscribed_topics(topics);
         let mut plan = assignment::plan(&subscriptions, |key| {
             let position = self.partitions.get(&key);
             position.map_or((None, None), |position| (position.target, position.holder))
@@ -299,7 +342,7 @@ impl Group {
     }
 
     /// The subscribed topics, each with its subscribers. A topic with a canary has two entries.
-    fn subscriptions(&self, topics: &BTreeMap<TopicId, Topic>) -> Vec<TopicSubscription> {
+    fn subscribed_topics(&self, topics: &BTreeMap<TopicId, Topic>) -> Vec<TopicSubscription> {
         let subscription = |(id, topic): (&TopicId, &Topic)| {
             let subscribes = self.members.iter().filter(|(_, member)| member.topics.contains(&topic.name));
             let sides = self.divide(topic.partitions, subscribes.map(|(id, _)| *id).collect());

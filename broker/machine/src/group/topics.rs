@@ -2,7 +2,8 @@
 //! older catalog is rejected, so that a lagging new leader can't delete a topic and its offsets.
 //!
 //! Invariant: when a topic grows, each group that refers to it gets offset 0 committed in the new partitions before
-//! they are assigned. So no member skips their first records, wherever it would start without a commit.
+//! they are assigned. So no member skips their first records, wherever it would start without a commit. Kafka
+//! groups are left out: their clients expect `auto.offset.reset` to apply.
 
 use std::ops::Range;
 
@@ -97,7 +98,7 @@ impl GroupShard {
     /// Commits offset 0 in a topic's added partitions for the groups that refer to it. Returns false, and changes
     /// nothing, if the shard has no room for that.
     fn start_partitions(&mut self, id: TopicId, name: &TopicName, added: Range<u32>) -> bool {
-        let groups = self.groups.iter().filter(|(_, group)| group.refers_to(id, name));
+        let groups = self.groups.iter().filter(|(_, group)| group.kafka().is_none() && group.refers_to(id, name));
         let groups: Vec<GroupName> = groups.map(|(name, _)| name.clone()).collect();
         let fits = groups.len() * added.len() * POSITION_BYTES <= limits::SHARD_BYTES_MAX.saturating_sub(self.bytes);
         if fits {

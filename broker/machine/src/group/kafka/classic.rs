@@ -1,0 +1,346 @@
+//! The classic protocol. The coordinator reads neither the members' metadata nor their assignments.
+//!
+//! ```text
+//!   Empty ──join──▶ Joining ──all have joined, or timeout──▶ Syncing ──the leader's assignments──▶ Stable
+//!                      ▲         (the next generation)          │                                    │
+//!                      └────────── a member joins, leaves or changes its protocols ──────────────────┘
+//! ```
+//! Invariants: a group has members unless it is `Empty`. While it is `Syncing` or `Stable`, its members and their
+//! protocols are those of the generation, and one of them is the leader. A generation has one set of assignments.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::{MemberId, limits};
+use bytes::Bytes;
+
+use super::{Client, Identity, KafkaError, successor};
+
+/// Upper bounds on the encoded size of a group, a member and a protocol, without their texts and bytes.
+const GROUP_BYTES: usize = 48;
+const MEMBER_BYTES: usize = 48;
+const PROTOCOL_BYTES: usize = 8;
+/// A group with members has room for such a name, so that choosing another protocol never needs more.
+const PROTOCOL_NAME_BYTES_MAX: usize = 255;
+
+/// The step of a rebalance that a group is in.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Phase {
+    /// It has no members.
+    #[default]
+    Empty,
+    /// It has got its first members, and waits a moment for more.
+    Gathering,
+    /// It waits for its members to join again.
+    Joining,
+    /// It waits for the leader's assignments.
+    Syncing,
+    /// Its members have their assignments.
+    Stable,
+}
+
+/// A protocol that a member supports, such as an assignor.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Protocol {
+    /// Its name.
+    pub name: String,
+    /// What the leader needs to know about the member.
+    pub metadata: Bytes,
+}
+
+/// What a member sends when it joins.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClassicJoin {
+    /// Its ids.
+    pub identity: Identity,
+    /// Where it runs.
+    pub client: Client,
+    /// How long it may be silent.
+    pub session_timeout_ms: u32,
+    /// How long it may take to join again.
+    pub rebalance_timeout_ms: u32,
+    /// Its protocols, the preferred one first.
+    pub protocols: Vec<Protocol>,
+}
+
+impl ClassicJoin {
+    /// Its metadata for a protocol.
+    pub fn metadata(&self, protocol: &str) -> Option<&Bytes> {
+        self.protocols.iter().find(|known| known.name == protocol).map(|known| &known.metadata)
+    }
+
+    /// Upper bound on the member's encoded size, without its assignment.
+    pub fn bytes(&self) -> usize {
+        let protocols = self.protocols.iter().map(|it| PROTOCOL_BYTES + it.name.len() + it.metadata.len());
+        MEMBER_BYTES + self.identity.bytes() + self.client.bytes() + protocols.sum::<usize>()
+    }
+
+    fn protocol_names(&self) -> BTreeSet<&str> {
+        self.protocols.iter().map(|protocol| protocol.name.as_str()).collect()
+    }
+}
+
+/// A member of a classic group.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ClassicMember {
+    /// Its last join.
+    pub join: ClassicJoin,
+    /// Whether it waits for the next generation.
+    pub is_waiting: bool,
+    /// Its assignment in the group's `assigned_generation`.
+    pub assignment: Bytes,
+}
+
+/// How far a member's join has come.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum JoinProgress {
+    /// Other members have yet to join.
+    Waiting,
+    /// It is the member with this number in the current generation.
+    Joined(MemberId),
+    /// Another rebalance has started since.
+    Outdated,
+}
+
+/// A group of the classic protocol.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ClassicGroup {
+    /// The step of the rebalance.
+    pub phase: Phase,
+    /// The number of completed joins.
+    pub generation: i32,
+    /// The generation of the members' assignments.
+    pub assigned_generation: i32,
+    /// What the members share, such as "consumer". Empty if there never were any.
+    pub protocol_type: String,
+    /// The protocol of the generation.
+    pub protocol: String,
+    /// The member that assigns.
+    pub leader: Option<MemberId>,
+    /// The members, by their number in the shard.
+    pub members: BTreeMap<MemberId, ClassicMember>,
+}
+
+impl ClassicGroup {
+    /// Checks that a member could join with these protocols.
+    ///
+    /// # Errors
+    /// [`KafkaError::InconsistentGroupProtocol`].
+    pub fn check_protocols(&self, protocol_type: &str, join: &ClassicJoin) -> Result<(), KafkaError> {
+        let has_type =
+            if self.members.is_empty() { !protocol_type.is_empty() } else { protocol_type == self.protocol_type };
+        match has_type && !self.shared_among(join.protocol_names()).is_empty() {
+            true => Ok(()),
+            false => Err(KafkaError::InconsistentGroupProtocol),
+        }
+    }
+
+    /// The number of a member of this generation.
+    ///
+    /// # Errors
+    /// The member is unknown or fenced, or the generation is not the current one.
+    pub fn check_member(&self, identity: &Identity, generation: i32) -> Result<MemberId, KafkaError> {
+        let number = identity.find(self.identities())?;
+        if generation == self.generation { Ok(number) } else { Err(KafkaError::IllegalGeneration) }
+    }
+
+    /// Whether the members must join again.
+    pub fn is_joining(&self) -> bool {
+        matches!(self.phase, Phase::Gathering | Phase::Joining)
+    }
+
+    /// The progress of a member whose join has been applied.
+    ///
+    /// # Errors
+    /// It has been removed or replaced since.
+    pub fn join_progress(&self, identity: &Identity) -> Result<JoinProgress, KafkaError> {
+        let number = identity.find(self.identities())?;
+        Ok(match self.is_joining() {
+            true if self.members[&number].is_waiting => JoinProgress::Waiting,
+            true => JoinProgress::Outdated,
+            false => JoinProgress::Joined(number),
+        })
+    }
+
+    /// A member's assignment in a generation; `None` while the leader has yet to send it.
+    ///
+    /// # Errors
+    /// The member is unknown or fenced, or the generation has ended without assignments.
+    pub fn assignment(&self, identity: &Identity, generation: i32) -> Result<Option<&Bytes>, KafkaError> {
+        let number = identity.find(self.identities())?;
+        match self.phase {
+            _ if generation == self.assigned_generation => Ok(Some(&self.members[&number].assignment)),
+            Phase::Syncing if generation == self.generation => Ok(None),
+            _ => Err(KafkaError::RebalanceInProgress),
+        }
+    }
+
+    /// Adds or updates a member. `unused` is the number for a new one, and is `None` if the member must be known. With
+    /// `gathers`, an empty group waits for more members. Returns the id of the static member that it replaces.
+    pub(super) fn join(
+        &mut self,
+        protocol_type: String,
+        join: ClassicJoin,
+        unused: Option<MemberId>,
+        gathers: bool,
+    ) -> Result<Option<String>, KafkaError> {
+        self.check_protocols(&protocol_type, &join)?;
+        if join.protocols.iter().any(|protocol| protocol.name.len() > PROTOCOL_NAME_BYTES_MAX) {
+            return Err(KafkaError::LimitReached("the name of a protocol has at most 255 bytes"));
+        }
+        let same_id = Identity { instance_id: None, ..join.identity.clone() };
+        let known = match unused {
+            Some(_) => join.identity.find_instance(self.identities()).or(same_id.find(self.identities()).ok()),
+            None => Some(join.identity.find(self.identities())?),
+        };
+        if known.is_none() && self.members.len() >= limits::GROUP_MEMBERS_MAX {
+            return Err(KafkaError::GroupMaxSizeReached);
+        }
+        let number = known.or(unused).ok_or(KafkaError::UnknownMemberId)?;
+        let before = self.members.remove(&number);
+        let assignment = before.as_ref().map(|before| before.assignment.clone()).unwrap_or_default();
+        let is_unchanged = before.as_ref().is_some_and(|before| before.join.protocols == join.protocols);
+        let mut member = ClassicMember { join, is_waiting: false, assignment };
+        let mut replaced = None;
+        if let Some(Identity { member_id, instance_id }) = before.map(|before| before.join.identity) {
+            replaced = Some(member_id).filter(|id| *id != member.join.identity.member_id);
+            member.join.identity.instance_id = instance_id;
+        }
+        self.members.insert(number, member);
+        self.protocol_type = protocol_type;
+        let keeps_generation = match self.phase {
+            // A restarted static member takes over its assignment.
+            Phase::Stable if replaced.is_some() => self.select_protocol() == self.protocol,
+            // The leader joins again when it wants to assign again.
+            Phase::Stable => is_unchanged && self.leader != Some(number),
+            Phase::Syncing => is_unchanged && replaced.is_none(),
+            Phase::Empty | Phase::Gathering | Phase::Joining => false,
+        };
+        if !keeps_generation {
+            let is_first = self.phase == Phase::Gathering || (self.phase == Phase::Empty && gathers);
+            self.phase = if is_first { Phase::Gathering } else { Phase::Joining };
+            self.members.entry(number).and_modify(|member| member.is_waiting = true);
+            self.complete_join_if_ready();
+        }
+        Ok(replaced)
+    }
+
+    /// Stores the leader's assignments, by member id. Does nothing for another member, or if they are stored already.
+    pub(super) fn sync(
+        &mut self,
+        identity: &Identity,
+        generation: i32,
+        mut assignments: BTreeMap<String, Bytes>,
+    ) -> Result<(), KafkaError> {
+        let number = self.check_member(identity, generation)?;
+        if self.is_joining() {
+            return Err(KafkaError::RebalanceInProgress);
+        }
+        if self.phase == Phase::Syncing && self.leader == Some(number) {
+            for member in self.members.values_mut() {
+                member.assignment = assignments.remove(&member.join.identity.member_id).unwrap_or_default();
+            }
+            (self.phase, self.assigned_generation) = (Phase::Stable, generation);
+        }
+        Ok(())
+    }
+
+    /// Removes members, and returns the result for each.
+    pub(super) fn leave(&mut self, leaving: &[Identity]) -> Vec<Result<(), KafkaError>> {
+        let remove = |identity: &Identity| {
+            let number = identity.find_leaving(self.identities())?;
+            self.members.remove(&number);
+            Ok(())
+        };
+        let results: Vec<_> = leaving.iter().map(remove).collect();
+        if results.iter().any(Result::is_ok) {
+            self.leader = self.leader.filter(|leader| self.members.contains_key(leader));
+            if self.phase != Phase::Gathering || self.members.is_empty() {
+                self.phase = Phase::Joining;
+            }
+            self.complete_join_if_ready();
+        }
+        results
+    }
+
+    pub(super) fn clear(&mut self) {
+        if !std::mem::take(&mut self.members).is_empty() {
+            self.start_generation();
+        }
+    }
+
+    /// Ends the wait for the members of `generation`. Those that have not joined are removed, except static ones, which
+    /// stay until their sessions expire.
+    pub(super) fn end_join(&mut self, generation: i32) {
+        if !self.is_joining() || generation != self.generation {
+            return;
+        }
+        self.members.retain(|_, member| member.is_waiting || member.join.identity.instance_id.is_some());
+        self.leader = self.leader.filter(|leader| self.members.contains_key(leader));
+        if self.members.is_empty() || self.members.values().any(|member| member.is_waiting) {
+            self.start_generation();
+        }
+    }
+
+    fn complete_join_if_ready(&mut self) {
+        if self.phase == Phase::Joining && self.members.values().all(|member| member.is_waiting) {
+            self.start_generation();
+        }
+    }
+
+    fn start_generation(&mut self) {
+        let mut waiting = self.members.iter().filter(|(_, member)| member.is_waiting).map(|(number, _)| *number);
+        self.leader = waiting.clone().find(|number| Some(*number) == self.leader).or(waiting.next());
+        self.generation = successor(self.generation);
+        self.protocol = self.select_protocol().to_owned();
+        self.phase = if self.members.is_empty() { Phase::Empty } else { Phase::Syncing };
+        self.members.values_mut().for_each(|member| member.is_waiting = false);
+    }
+
+    /// Those of `names` that all members support.
+    fn shared_among<'a>(&self, mut names: BTreeSet<&'a str>) -> BTreeSet<&'a str> {
+        for member in self.members.values() {
+            let supported = member.join.protocol_names();
+            names.retain(|name| supported.contains(name));
+        }
+        names
+    }
+
+    /// Each member votes for the first of its protocols that all support. The oldest member's order breaks a tie.
+    fn select_protocol(&self) -> &str {
+        let Some(oldest) = self.members.values().next() else { return "" };
+        let shared = self.shared_among(oldest.join.protocol_names());
+        let mut votes: BTreeMap<&str, usize> = BTreeMap::new();
+        for member in self.members.values() {
+            let mut names = member.join.protocols.iter().map(|protocol| protocol.name.as_str());
+            if let Some(name) = names.find(|name| shared.contains(name)) {
+                *votes.entry(name).or_default() += 1;
+            }
+        }
+        let names = oldest.join.protocols.iter().map(|protocol| protocol.name.as_str());
+        names.rev().max_by_key(|name| votes.get(name)).unwrap_or_default()
+    }
+
+    fn identities(&self) -> impl Iterator<Item = (MemberId, &Identity)> {
+        self.members.iter().map(|(number, member)| (*number, &member.join.identity))
+    }
+
+    pub(super) fn bytes(&self) -> usize {
+        let members = self.members.values().map(|member| member.join.bytes() + member.assignment.len());
+        let protocol = if self.members.is_empty() { 0 } else { PROTOCOL_NAME_BYTES_MAX };
+        GROUP_BYTES + self.protocol_type.len() + protocol.max(self.protocol.len()) + members.sum::<usize>()
+    }
+
+    /// Whether a decoded group keeps the invariants.
+    pub(super) fn is_consistent(&self) -> bool {
+        let has_leader = self.leader.is_some() || !matches!(self.phase, Phase::Syncing | Phase::Stable);
+        (self.phase == Phase::Empty) == self.members.is_empty()
+            && has_leader
+            && self.leader.is_none_or(|leader| self.members.contains_key(&leader))
+    }
+}
+
+variants!(Phase { 0 => Empty, 1 => Gathering, 2 => Joining, 3 => Syncing, 4 => Stable, });
+fields!(Protocol { name, metadata });
+fields!(ClassicJoin { identity, client, session_timeout_ms, rebalance_timeout_ms, protocols });
+fields!(ClassicMember { join, is_waiting, assignment });
+fields!(ClassicGroup { phase, generation, assigned_generation, protocol_type, protocol, leader, members });

@@ -1,0 +1,152 @@
+//! The stored form of the Kafka groups' commands and state. A struct is its fields in the order in which `fields!`
+//! lists them, an enum is the number that `variants!` gives it and then its fields, and a collection starts with its
+//! length. So those lists are the format, and must not be reordered.
+//!
+//! Invariants: equal values have equal bytes. Collections grow only as their elements are read.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::{GroupName, MemberId, Offset, TopicName};
+use bytes::{BufMut as _, Bytes, BytesMut};
+
+use crate::{
+    codec::{DecodeError, Reader, put_bytes, put_signed, put_unsigned},
+    group::{PartitionKey, TopicView, command},
+};
+
+/// A value with a stored form.
+pub(in crate::group) trait Field: Sized {
+    fn put(&self, out: &mut BytesMut);
+
+    /// `name` names the value in errors.
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError>;
+}
+
+macro_rules! fields {
+    ($type:ident { $($field:ident),* }) => {
+        impl $crate::group::kafka::Field for $type {
+            fn put(&self, out: &mut bytes::BytesMut) {
+                $($crate::group::kafka::Field::put(&self.$field, out);)*
+            }
+
+            fn get(reader: &mut $crate::codec::Reader<'_>, _: &'static str) -> Result<Self, $crate::codec::DecodeError> {
+                Ok(Self { $($field: $crate::group::kafka::Field::get(reader, stringify!($field))?),* })
+            }
+        }
+    };
+}
+
+macro_rules! variants {
+    ($type:ident { $($number:literal => $variant:ident $(($inner:ident))? $({ $($field:ident),* })?,)* }) => {
+        impl $crate::group::kafka::Field for $type {
+            fn put(&self, out: &mut bytes::BytesMut) {
+                match self {
+                    $(Self::$variant $(($inner))? $({ $($field),* })? => {
+                        bytes::BufMut::put_u8(out, $number);
+                        $($crate::group::kafka::Field::put($inner, out);)?
+                        $($($crate::group::kafka::Field::put($field, out);)*)?
+                    })*
+                }
+            }
+
+            fn get(reader: &mut $crate::codec::Reader<'_>, name: &'static str) -> Result<Self, $crate::codec::DecodeError> {
+                match reader.byte(name)? {
+                    $($number => Ok(Self::$variant
+                        $(($crate::group::kafka::Field::get(reader, stringify!($inner))?))?
+                        $({ $($field: $crate::group::kafka::Field::get(reader, stringify!($field))?),* })?
+                    ),)*
+                    other => Err(reader.invalid(name, other)),
+                }
+            }
+        }
+    };
+}
+
+macro_rules! primitives {
+    ($($type:ty: |$value:ident, $out:ident| $put:expr, |$reader:ident, $name:pat_param| $get:expr;)*) => {$(
+        impl Field for $type {
+            fn put(&self, $out: &mut BytesMut) {
+                let $value = self;
+                $put;
+            }
+
+            fn get($reader: &mut Reader<'_>, $name: &'static str) -> Result<Self, DecodeError> {
+                $get
+            }
+        }
+    )*};
+}
+
+primitives! {
+    bool: |value, out| out.put_u8(u8::from(*value)), |reader, name| reader.flag(name);
+    u32: |value, out| put_unsigned(out, (*value).into()), |reader, name| reader.narrow(name);
+    i32: |value, out| put_signed(out, (*value).into()), |reader, name| reader.narrow_signed(name);
+    i64: |value, out| put_signed(out, *value), |reader, name| reader.signed(name);
+    MemberId: |value, out| put_unsigned(out, value.get()), |reader, name| reader.unsigned(name).map(Self::new);
+    Offset: |value, out| put_unsigned(out, value.get()), |reader, name| reader.unsigned(name).map(Self::new);
+    Bytes: |value, out| put_bytes(out, value), |reader, name| reader.bytes(name, usize::MAX).map(Self::copy_from_slice);
+    String: |value, out| put_bytes(out, value.as_bytes()), |reader, name| reader.text(name, usize::MAX);
+    TopicName: |value, out| put_bytes(out, value.as_str().as_bytes()), |reader, name| reader.text(name, usize::MAX);
+    GroupName: |value, out| put_bytes(out, value.as_str().as_bytes()), |reader, _| command::any_group(reader);
+    PartitionKey: |value, out| command::put_key(out, value), |reader, _| command::key(reader);
+    TopicView: |value, out| command::put_seen(out, value), |reader, _| command::seen(reader);
+}
+
+impl<T: Field> Field for Option<T> {
+    fn put(&self, out: &mut BytesMut) {
+        self.is_some().put(out);
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
+        reader.flag(name)?.then(|| T::get(reader, name)).transpose()
+    }
+}
+
+impl<T: Field> Field for Vec<T> {
+    fn put(&self, out: &mut BytesMut) {
+        put_unsigned(out, self.len() as u64);
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
+        (0..reader.count(name, 1)?).map(|_| T::get(reader, name)).collect()
+    }
+}
+
+impl<T: Field + Ord> Field for BTreeSet<T> {
+    fn put(&self, out: &mut BytesMut) {
+        put_unsigned(out, self.len() as u64);
+        self.iter().for_each(|value| value.put(out));
+    }
+
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
+        let values = Vec::<T>::get(reader, name)?;
+        match values.is_sorted_by(|a, b| a < b) {
+            true => Ok(values.into_iter().collect()),
+            false => Err(reader.invalid(name, "out of order")),
+        }
+    }
+}
+
+impl<K: Field + Ord, V: Field> Field for BTreeMap<K, V> {
+    fn put(&self, out: &mut BytesMut) {
+        put_unsigned(out, self.len() as u64);
+        for (key, value) in self {
+            key.put(out);
+            value.put(out);
+        }
+    }
+
+    fn get(reader: &mut Reader<'_>, name: &'static str) -> Result<Self, DecodeError> {
+        let mut map = Self::new();
+        for _ in 0..reader.count(name, 2)? {
+            let key = K::get(reader, name)?;
+            if map.last_key_value().is_some_and(|(last, _)| *last >= key) {
+                return Err(reader.invalid(name, "out of order"));
+            }
+            map.insert(key, V::get(reader, name)?);
+        }
+        Ok(map)
+    }
+}

@@ -1,0 +1,207 @@
+//! The groups of Kafka clients. They share a [`Group`](super::Group)'s offsets with native members, but not its
+//! membership: a group has members of one protocol at a time, and may change it while it has none.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `classic` | JoinGroup and SyncGroup: the members agree on a generation, and one of them assigns |
+//! | `consumer`, `assignors` | KIP-848: the coordinator assigns, and each member follows at its own pace |
+//! | `offsets` | commits, and the check of the member that sends them |
+//! | `command`, `apply` | the commands, and their effect on a shard |
+//! | `timers` | the leader's deadlines, which are not replicated |
+//! | `view`, `embedded` | descriptions, and the part of classic members' bytes that names partitions |
+//! | `field`, `snapshot` | the stored formats |
+//!
+//! Every step of a rebalance is a command, so a new coordinator continues where the last one stopped. A heartbeat that
+//! changes nothing is answered from the applied state. All of this needs feature level 3.
+
+#[macro_use]
+mod field;
+
+mod apply;
+mod assignors;
+mod classic;
+mod command;
+mod consumer;
+pub mod embedded;
+mod offsets;
+mod snapshot;
+mod timers;
+mod view;
+
+use busbar_proto::MemberId;
+
+pub(super) use self::{
+    apply::apply,
+    consumer::Bounds,
+    field::Field,
+    snapshot::{has_state, put_state, read_state},
+};
+pub use self::{
+    assignors::Assignor,
+    classic::{ClassicGroup, ClassicJoin, ClassicMember, JoinProgress, Phase, Protocol},
+    command::{Change, KafkaCommand, Reply},
+    consumer::{ConsumerGroup, ConsumerMember, Heartbeat, HeartbeatReply, Slot},
+    offsets::{Committer, OffsetEntry, OffsetMetadata},
+    timers::{Timeouts, Timers},
+    view::{GroupState, MemberView},
+};
+
+/// Bytes of one member: its ids, and its subscription or the metadata of all its protocols.
+pub const MEMBER_BYTES_MAX: usize = 1 << 20;
+/// Bytes of a group's members and their assignments.
+pub const MEMBERSHIP_BYTES_MAX: usize = 6 << 20;
+/// Bytes of the metadata beside a committed offset.
+pub const OFFSET_METADATA_BYTES_MAX: usize = 4096;
+
+/// Why a Kafka client's request is refused. The variants have the names of Kafka's errors where it has one.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum KafkaError {
+    /// The member has left, has expired or has never joined.
+    #[error("the group has no such member")]
+    UnknownMemberId,
+    /// The member is of another generation.
+    #[error("the group has another generation")]
+    IllegalGeneration,
+    /// The member must join again.
+    #[error("the group is rebalancing")]
+    RebalanceInProgress,
+    /// The members have no protocol in common.
+    #[error("the group's members use another protocol")]
+    InconsistentGroupProtocol,
+    /// A newer member has the instance id.
+    #[error("another member has joined with this instance id")]
+    FencedInstanceId,
+    /// The member with the instance id has not left.
+    #[error("a member with this instance id is still in the group")]
+    UnreleasedInstanceId,
+    /// The member must give up its partitions and join again.
+    #[error("the member has another epoch: it must give up its partitions and join again")]
+    FencedMemberEpoch,
+    /// The member may retry with its newest epoch.
+    #[error("the member has another epoch")]
+    StaleMemberEpoch,
+    /// The request's version has no place for a member epoch.
+    #[error("a member of the consumer protocol needs version 9 of this request")]
+    UnsupportedVersion,
+    /// No group has the name.
+    #[error("there is no such group")]
+    GroupIdNotFound,
+    /// The group is not of the consumer protocol, and can't change now.
+    #[error("the group has members of another protocol: stop them first")]
+    OtherProtocol,
+    /// The group has members.
+    #[error("the group has members")]
+    NonEmptyGroup,
+    /// A member subscribes to the topic.
+    #[error("the group subscribes to the topic")]
+    GroupSubscribedToTopic,
+    /// The group has the maximum number of members.
+    #[error("the group has the maximum of {} members", busbar_proto::limits::GROUP_MEMBERS_MAX)]
+    GroupMaxSizeReached,
+    /// A limit on bytes, partitions or groups is reached.
+    #[error("{0}")]
+    LimitReached(&'static str),
+    /// The proposer's view of the topics is outdated. It may propose again with a new one.
+    #[error("the topics have changed")]
+    StaleTopics,
+}
+
+/// The membership of a group that Kafka clients have used last.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum KafkaGroup {
+    /// The classic protocol. A group whose offsets were only committed without a member is of this kind.
+    Classic(ClassicGroup),
+    /// The protocol of KIP-848.
+    Consumer(ConsumerGroup),
+}
+
+impl KafkaGroup {
+    /// The number of members.
+    pub fn member_count(&self) -> usize {
+        match self {
+            Self::Classic(group) => group.members.len(),
+            Self::Consumer(group) => group.members.len(),
+        }
+    }
+
+    /// Upper bound on the encoded size.
+    pub(super) fn bytes(&self) -> usize {
+        match self {
+            Self::Classic(group) => group.bytes(),
+            Self::Consumer(group) => group.bytes(),
+        }
+    }
+
+    /// Removes all members. Their next request fails, and they join again.
+    pub(super) fn clear(&mut self) {
+        match self {
+            Self::Classic(group) => group.clear(),
+            Self::Consumer(group) => group.clear(),
+        }
+    }
+}
+
+/// How a request names a member.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Identity {
+    /// The member id. An operator who removes a static member leaves it empty.
+    pub member_id: String,
+    /// The `group.instance.id` of a static member.
+    pub instance_id: Option<String>,
+}
+
+impl Identity {
+    /// The member among `members` that this names. An instance id takes precedence, and its member must have the id.
+    fn find<'a>(&self, mut members: impl Iterator<Item = (MemberId, &'a Self)>) -> Result<MemberId, KafkaError> {
+        let found = match &self.instance_id {
+            Some(_) => members.find(|(_, known)| known.instance_id == self.instance_id),
+            None => members.find(|(_, known)| known.member_id == self.member_id),
+        };
+        match found {
+            Some((number, known)) if known.member_id == self.member_id => Ok(number),
+            Some(_) => Err(KafkaError::FencedInstanceId),
+            None => Err(KafkaError::UnknownMemberId),
+        }
+    }
+
+    /// The member with this instance id, whatever its member id.
+    fn find_instance<'a>(&self, mut members: impl Iterator<Item = (MemberId, &'a Self)>) -> Option<MemberId> {
+        self.instance_id.as_ref()?;
+        members.find(|(_, known)| known.instance_id == self.instance_id).map(|(number, _)| number)
+    }
+
+    /// Like [`Self::find`], but an instance id alone is enough.
+    fn find_leaving<'a>(&self, members: impl Iterator<Item = (MemberId, &'a Self)>) -> Result<MemberId, KafkaError> {
+        match self.member_id.is_empty() {
+            true => self.find_instance(members).ok_or(KafkaError::UnknownMemberId),
+            false => self.find(members),
+        }
+    }
+
+    fn bytes(&self) -> usize {
+        self.member_id.len() + self.instance_id.as_ref().map_or(0, String::len)
+    }
+}
+
+/// Where a member runs.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Client {
+    /// Its `client.id`.
+    pub id: String,
+    /// Its address.
+    pub host: String,
+}
+
+impl Client {
+    fn bytes(&self) -> usize {
+        self.id.len() + self.host.len()
+    }
+}
+
+/// The next generation or epoch. After the largest it starts again, because negative ones have other meanings.
+fn successor(number: i32) -> i32 {
+    number.checked_add(1).unwrap_or(1)
+}
+
+fields!(Identity { member_id, instance_id });
+fields!(Client { id, host });

@@ -1,0 +1,174 @@
+//! The offsets that Kafka clients commit. Unlike a native commit, one may go backwards or beyond the log's end, and
+//! needs no member while the group has none.
+//!
+//! Invariant: while a group has members, only a member in the current generation or epoch commits.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::{ClaimId, CommitNumber, GroupName, Offset, limits};
+use bytes::Bytes;
+
+use super::{
+    ClassicGroup, Identity, KafkaError, KafkaGroup, OFFSET_METADATA_BYTES_MAX, Phase, Reply,
+    apply::{check_room, store},
+    embedded,
+};
+use crate::group::{Committed, Group, GroupShard, PartitionKey, Position, state::POSITION_BYTES};
+
+/// Upper bound on the encoded size of an [`OffsetMetadata`] and its key, without its text.
+const METADATA_BYTES: usize = 32;
+
+/// The sender of a commit.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Committer {
+    /// Its ids, if it is a member.
+    pub identity: Identity,
+    /// Its generation or member epoch; negative without a member.
+    pub generation: i32,
+    /// Whether the request's version allows for a member epoch.
+    pub has_epoch: bool,
+}
+
+/// What a Kafka client stores beside an offset.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OffsetMetadata {
+    /// The leader epoch of the last record that it has read, or -1.
+    pub leader_epoch: i32,
+    /// Its own text.
+    pub text: String,
+}
+
+impl Default for OffsetMetadata {
+    fn default() -> Self {
+        Self { leader_epoch: -1, text: String::new() }
+    }
+}
+
+impl OffsetMetadata {
+    pub(in crate::group) fn bytes(&self) -> usize {
+        METADATA_BYTES + self.text.len()
+    }
+}
+
+/// The commit for one partition.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct OffsetEntry {
+    /// The partition.
+    pub key: PartitionKey,
+    /// The next offset to read. `None` removes the committed one.
+    pub offset: Option<Offset>,
+    /// What is stored beside it.
+    pub metadata: Option<OffsetMetadata>,
+}
+
+fields!(Committer { identity, generation, has_epoch });
+fields!(OffsetMetadata { leader_epoch, text });
+fields!(OffsetEntry { key, offset, metadata });
+
+pub(super) fn commit(
+    shard: &mut GroupShard,
+    name: &GroupName,
+    committer: &Committer,
+    entries: Vec<OffsetEntry>,
+    now_ms: i64,
+) -> Result<Reply, KafkaError> {
+    let entries: BTreeMap<PartitionKey, OffsetEntry> = entries.into_iter().map(|entry| (entry.key, entry)).collect();
+    let group = shard.groups.get(name);
+    check_committer(group, committer, &entries)?;
+    if entries.keys().any(|key| !shard.topics.contains_key(&key.topic)) {
+        return Err(KafkaError::StaleTopics);
+    }
+    let simple = group.and_then(Group::kafka).is_none().then(|| KafkaGroup::Classic(ClassicGroup::default()));
+    check_room(shard, name, growth(group, &entries)? + simple.as_ref().map_or(0, KafkaGroup::bytes))?;
+    if let Some(simple) = simple {
+        store(shard, name, simple, now_ms);
+    }
+    shard.change(name, |group, _| {
+        group.idle_since_ms = now_ms;
+        for OffsetEntry { key, offset, metadata } in entries.into_values() {
+            let Some(offset) = offset else {
+                group.remove_position(key);
+                continue;
+            };
+            // The client does not send its record's time. The record is no newer than the first commit after it.
+            let same = group.position(key).committed.as_ref().filter(|committed| committed.offset == offset);
+            let record_time_ms = same.map_or(now_ms, |committed| committed.record_time_ms);
+            let committed = Committed { offset, state: Bytes::new(), record_time_ms };
+            group.set_committed(key, committed, (ClaimId::new(0), CommitNumber::new(0)));
+            group.set_metadata(key, metadata);
+        }
+    });
+    Ok(Reply::Done)
+}
+
+fn check_committer(
+    group: Option<&Group>,
+    committer: &Committer,
+    entries: &BTreeMap<PartitionKey, OffsetEntry>,
+) -> Result<(), KafkaError> {
+    if committer.generation < 0 && group.is_none_or(|group| group.member_count() == 0) {
+        return Ok(());
+    }
+    let missing = if committer.has_epoch { KafkaError::GroupIdNotFound } else { KafkaError::IllegalGeneration };
+    match group.ok_or(missing)?.kafka().ok_or(KafkaError::UnknownMemberId)? {
+        KafkaGroup::Consumer(consumer) => consumer.check_commit(committer, entries.keys().copied()),
+        KafkaGroup::Classic(classic) => {
+            classic.check_member(&committer.identity, committer.generation)?;
+            // A member commits before it joins again, but not before it has its new assignment.
+            if classic.phase == Phase::Syncing { Err(KafkaError::RebalanceInProgress) } else { Ok(()) }
+        }
+    }
+}
+
+/// The bytes that the entries add.
+fn growth(group: Option<&Group>, entries: &BTreeMap<PartitionKey, OffsetEntry>) -> Result<usize, KafkaError> {
+    let (mut before, mut after, mut added) = (0, 0, 0);
+    for entry in entries.values() {
+        let is_too_long = entry.metadata.as_ref().is_some_and(|it| it.text.len() > OFFSET_METADATA_BYTES_MAX);
+        if is_too_long || entry.offset.is_some_and(|offset| i64::try_from(offset.get()).is_err()) {
+            return Err(KafkaError::LimitReached("an offset or its metadata is too large"));
+        }
+        let position = group.and_then(|group| group.partitions.get(&entry.key));
+        before += position.map_or(0, Position::bytes);
+        if entry.offset.is_some() {
+            after += POSITION_BYTES + entry.metadata.as_ref().map_or(0, OffsetMetadata::bytes);
+            added += usize::from(position.is_none());
+        }
+    }
+    if added > 0 && group.map_or(0, |group| group.partitions.len()) + added > limits::GROUP_PARTITIONS_MAX {
+        return Err(KafkaError::LimitReached("a group has offsets in at most 10,000 partitions"));
+    }
+    Ok(after.saturating_sub(before))
+}
+
+/// Deletes the offsets of topics that no member subscribes to.
+pub(super) fn delete(
+    shard: &mut GroupShard,
+    name: &GroupName,
+    keys: &BTreeSet<PartitionKey>,
+) -> Result<Reply, KafkaError> {
+    let group = shard.groups.get(name).ok_or(KafkaError::GroupIdNotFound)?;
+    let subscribed: BTreeSet<String> = match group.kafka() {
+        Some(KafkaGroup::Classic(classic)) if !classic.members.is_empty() => {
+            // Unless the members' metadata can be read, any topic may be in use.
+            let protocols = classic.members.values().flat_map(|member| &member.join.protocols);
+            let topics: Option<Vec<_>> = protocols.map(|protocol| embedded::topics(&protocol.metadata)).collect();
+            let topics = topics.filter(|_| classic.protocol_type == embedded::CONSUMER);
+            topics.ok_or(KafkaError::NonEmptyGroup)?.into_iter().flatten().collect()
+        }
+        _ => group.subscriptions().map(ToString::to_string).collect(),
+    };
+    let results = shard.change(name, |group, topics| {
+        let delete = |key: &PartitionKey| {
+            if topics.get(&key.topic).is_some_and(|topic| subscribed.contains(topic.name.as_str()))
+                || group.partitions.get(key).is_some_and(|position| position.holder.is_some())
+            {
+                return Err(KafkaError::GroupSubscribedToTopic);
+            }
+            group.remove_position(*key);
+            Ok(())
+        };
+        keys.iter().map(delete).collect()
+    });
+    Ok(Reply::Each(results.unwrap_or_default()))
+}

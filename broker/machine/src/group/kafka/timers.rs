@@ -1,0 +1,224 @@
+//! The deadlines of a shard's Kafka groups. They are in the leader's memory only, so a new leader starts each one anew.
+//! Pure: the caller supplies the time.
+//!
+//! | deadline | runs | then |
+//! |---|---|---|
+//! | session | from a member's last request, except while it waits for a generation | the member is removed |
+//! | gathering | from the last new member of a group that was empty | the first generation starts |
+//! | rebalance | while a classic group waits for joins | those that have not joined are removed |
+//! | rebalance | while a classic group waits for its assignments | the leader is removed |
+//! | revocation | while a member must give up partitions | the member is removed |
+//!
+//! Invariant: no deadline is due before its time has passed.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::{Duration, Instant},
+};
+
+use busbar_proto::GroupName;
+
+use super::{Change, ClassicGroup, ConsumerGroup, Identity, KafkaGroup, Phase};
+use crate::group::GroupShard;
+
+/// The member ids of a shard that have been given out and not used yet. Beyond this, the oldest is forgotten.
+const RESERVED_IDS_MAX: usize = 4096;
+/// A deadline that has had no effect is due again after this.
+const REPEAT: Duration = Duration::from_secs(1);
+
+/// The timeouts that the coordinator sets.
+#[derive(Clone, Copy, Debug)]
+pub struct Timeouts {
+    /// How long a group that was empty waits for one more member.
+    pub gathering: Duration,
+    /// The session timeout in the consumer protocol.
+    pub consumer_session: Duration,
+}
+
+#[derive(Debug)]
+struct MemberTimers {
+    last_seen: Instant,
+    /// `None` while it waits for a generation.
+    session: Option<Duration>,
+    /// The epoch in which it must give up partitions, and the deadline.
+    revocation: Option<(i32, Instant)>,
+}
+
+impl MemberTimers {
+    fn deadline(&self) -> Option<Instant> {
+        let session = self.session.map(|timeout| self.last_seen + timeout);
+        session.into_iter().chain(self.revocation.map(|(_, deadline)| deadline)).min()
+    }
+}
+
+/// A phase of a classic group that has a deadline.
+#[derive(Debug)]
+struct PhaseTimer {
+    phase: (i32, Phase),
+    started: Instant,
+    last_new_member: Instant,
+    deadline: Instant,
+    then: Change,
+}
+
+#[derive(Debug, Default)]
+struct GroupTimers {
+    /// The group's count of changes when these were updated.
+    changes: u64,
+    members: BTreeMap<String, MemberTimers>,
+    phase: Option<PhaseTimer>,
+}
+
+/// All deadlines of a shard.
+#[derive(Debug, Default)]
+pub struct Timers {
+    groups: BTreeMap<GroupName, GroupTimers>,
+    /// No deadline is earlier. Requests only postpone deadlines, so they leave this alone.
+    earliest: Option<Instant>,
+    /// With the order in which they were given out.
+    reserved_ids: BTreeMap<(GroupName, String), u64>,
+    reservations: u64,
+}
+
+impl Timers {
+    /// Follows the shard's state. Deadlines that are new start at `now`.
+    pub fn update(&mut self, shard: &GroupShard, timeouts: Timeouts, now: Instant) {
+        let mut before = std::mem::take(&mut self.groups);
+        for (name, group) in shard.groups() {
+            let Some(kafka) = group.kafka().filter(|kafka| kafka.member_count() > 0) else { continue };
+            let mut timers = before.remove(name).unwrap_or_default();
+            // The counter restarts in a group that is created again.
+            let is_same = timers.changes == group.generation().get() && timers.has_members_of(kafka);
+            timers.changes = group.generation().get();
+            match kafka {
+                _ if is_same => {}
+                KafkaGroup::Classic(classic) => timers.follow_classic(classic, timeouts.gathering, now),
+                KafkaGroup::Consumer(consumer) => timers.follow_consumer(consumer, timeouts.consumer_session, now),
+            }
+            self.groups.insert(name.clone(), timers);
+        }
+        self.earliest = self.groups.values().filter_map(GroupTimers::deadline).min();
+    }
+
+    /// Records a request of a member.
+    pub fn touch(&mut self, group: &GroupName, member_id: &str, now: Instant) {
+        if let Some(member) = self.groups.get_mut(group).and_then(|timers| timers.members.get_mut(member_id)) {
+            member.last_seen = member.last_seen.max(now);
+        }
+    }
+
+    /// When a member last sent a request.
+    pub fn last_seen(&self, group: &GroupName, member_id: &str) -> Option<Instant> {
+        Some(self.groups.get(group)?.members.get(member_id)?.last_seen)
+    }
+
+    /// Nothing is due before this.
+    pub fn next_check(&self) -> Option<Instant> {
+        self.earliest
+    }
+
+    /// The changes that are due. A member's removal stays due until it is applied.
+    pub fn due(&mut self, now: Instant) -> Vec<(GroupName, Change)> {
+        let mut due = Vec::new();
+        if self.earliest.is_none_or(|earliest| now < earliest) {
+            return due;
+        }
+        for (name, timers) in &mut self.groups {
+            let expired = timers.members.iter().filter(|(_, member)| member.deadline().is_some_and(|at| at <= now));
+            let expired: Vec<Identity> = expired.map(|(member_id, _)| by_id(member_id)).collect();
+            if !expired.is_empty() {
+                due.push((name.clone(), Change::Leave(expired)));
+            }
+            if let Some(timer) = timers.phase.as_mut().filter(|timer| timer.deadline <= now) {
+                timer.deadline = now + REPEAT;
+                due.push((name.clone(), timer.then.clone()));
+            }
+        }
+        self.earliest = self.groups.values().filter_map(GroupTimers::deadline).min();
+        due
+    }
+
+    /// Remembers a member id with which a client is to join.
+    pub fn reserve_id(&mut self, group: &GroupName, member_id: &str) {
+        self.reservations += 1;
+        self.reserved_ids.insert((group.clone(), member_id.to_owned()), self.reservations);
+        if self.reserved_ids.len() > RESERVED_IDS_MAX {
+            let oldest = self.reserved_ids.values().copied().min();
+            self.reserved_ids.retain(|_, order| Some(*order) != oldest);
+        }
+    }
+
+    /// Whether a member id was reserved. It no longer is.
+    pub fn take_reserved_id(&mut self, group: &GroupName, member_id: &str) -> bool {
+        self.reserved_ids.remove(&(group.clone(), member_id.to_owned())).is_some()
+    }
+}
+
+impl GroupTimers {
+    fn deadline(&self) -> Option<Instant> {
+        self.members.values().filter_map(MemberTimers::deadline).chain(self.phase.as_ref().map(|it| it.deadline)).min()
+    }
+
+    fn has_members_of(&self, group: &KafkaGroup) -> bool {
+        let first = match group {
+            KafkaGroup::Classic(classic) => classic.members.values().next().map(|member| &member.join.identity),
+            KafkaGroup::Consumer(consumer) => consumer.members.values().next().map(|member| &member.identity),
+        };
+        first.is_some_and(|first| self.members.contains_key(&first.member_id))
+    }
+
+    fn follow_classic(&mut self, group: &ClassicGroup, gathering: Duration, now: Instant) {
+        let mut before = std::mem::take(&mut self.members);
+        let mut has_new_member = false;
+        for member in group.members.values() {
+            let id = &member.join.identity.member_id;
+            let known = before.remove(id);
+            has_new_member |= known.is_none();
+            let last_seen = known.filter(|known| known.session.is_some()).map_or(now, |known| known.last_seen);
+            let session = (!member.is_waiting).then(|| millis(member.join.session_timeout_ms));
+            self.members.insert(id.clone(), MemberTimers { last_seen, session, revocation: None });
+        }
+        let phase = (group.generation, group.phase);
+        let running = self.phase.take().filter(|timer| timer.phase == phase);
+        let leader = group.leader.and_then(|leader| group.members.get(&leader));
+        let then = match (group.phase, leader) {
+            (Phase::Gathering | Phase::Joining, _) => Change::EndJoin { generation: group.generation },
+            (Phase::Syncing, Some(leader)) => Change::Leave(vec![by_id(&leader.join.identity.member_id)]),
+            _ => return,
+        };
+        let started = running.as_ref().map_or(now, |timer| timer.started);
+        let last_new_member = running.filter(|_| !has_new_member).map_or(now, |timer| timer.last_new_member);
+        let timeout = group.members.values().map(|member| member.join.rebalance_timeout_ms).max().unwrap_or(0);
+        let mut deadline = started + millis(timeout);
+        if group.phase == Phase::Gathering {
+            deadline = deadline.min(last_new_member + gathering);
+        }
+        self.phase = Some(PhaseTimer { phase, started, last_new_member, deadline, then });
+    }
+
+    fn follow_consumer(&mut self, group: &ConsumerGroup, session: Duration, now: Instant) {
+        let mut before = std::mem::take(&mut self.members);
+        let revoking: BTreeSet<_> =
+            group.slots.values().filter(|it| it.is_revoking).filter_map(|it| it.owner).collect();
+        for (number, member) in &group.members {
+            let known = before.remove(&member.identity.member_id);
+            let running = known.as_ref().and_then(|known| known.revocation).filter(|(epoch, _)| *epoch == member.epoch);
+            let revocation = running.unwrap_or((member.epoch, now + millis(member.rebalance_timeout_ms)));
+            let timers = MemberTimers {
+                last_seen: known.map_or(now, |known| known.last_seen),
+                session: Some(session),
+                revocation: revoking.contains(number).then_some(revocation),
+            };
+            self.members.insert(member.identity.member_id.clone(), timers);
+        }
+        self.phase = None;
+    }
+}
+
+fn by_id(member_id: &str) -> Identity {
+    Identity { member_id: member_id.to_owned(), instance_id: None }
+}
+
+fn millis(milliseconds: u32) -> Duration {
+    Duration::from_millis(milliseconds.into())
+}

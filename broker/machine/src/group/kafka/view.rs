@@ -1,0 +1,189 @@
+//! What a group looks like to Kafka clients and operators, whatever its protocol.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use busbar_proto::{MemberId, TopicId, TopicName};
+
+use super::{ClassicGroup, Client, ConsumerGroup, Identity, KafkaError, KafkaGroup, Phase, embedded};
+use crate::group::{Group, Topic};
+
+/// The state of a group.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum GroupState {
+    /// It has no members.
+    Empty,
+    /// A classic group waits for its members to join.
+    PreparingRebalance,
+    /// A classic group waits for its assignments.
+    CompletingRebalance,
+    /// Members are moving towards their targets.
+    Reconciling,
+    /// All members have their partitions.
+    Stable,
+}
+
+impl GroupState {
+    /// Its name in Kafka's protocol.
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Empty => "Empty",
+            Self::PreparingRebalance => "PreparingRebalance",
+            Self::CompletingRebalance => "CompletingRebalance",
+            Self::Reconciling => "Reconciling",
+            Self::Stable => "Stable",
+        }
+    }
+}
+
+/// A member of either Kafka protocol.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct MemberView<'a> {
+    /// Its number in the shard.
+    pub number: MemberId,
+    /// Its ids.
+    pub identity: &'a Identity,
+    /// Where it runs.
+    pub client: &'a Client,
+    /// Its session timeout, unless the coordinator sets it.
+    pub session_timeout_ms: Option<u32>,
+    /// The topics that it subscribes to. Empty if it is no consumer.
+    pub topics: BTreeSet<TopicName>,
+    /// The partitions that it has been assigned last.
+    pub partitions: BTreeMap<TopicName, Vec<u32>>,
+}
+
+impl KafkaGroup {
+    /// The name of its protocol.
+    pub fn protocol(&self) -> &'static str {
+        match self {
+            Self::Classic(_) => "classic",
+            Self::Consumer(_) => "consumer",
+        }
+    }
+
+    /// What its members share.
+    pub fn protocol_type(&self) -> &str {
+        match self {
+            Self::Classic(classic) => &classic.protocol_type,
+            Self::Consumer(_) => embedded::CONSUMER,
+        }
+    }
+
+    /// The name of the assignor in use, or empty.
+    pub fn assignor(&self) -> &str {
+        match self {
+            Self::Classic(classic) => &classic.protocol,
+            Self::Consumer(consumer) => consumer.assignor().name(),
+        }
+    }
+
+    /// Its generation or epoch.
+    pub fn generation(&self) -> i32 {
+        match self {
+            Self::Classic(classic) => classic.generation,
+            Self::Consumer(consumer) => consumer.epoch,
+        }
+    }
+
+    /// Its state.
+    pub fn state(&self) -> GroupState {
+        match self {
+            Self::Classic(classic) => match classic.phase {
+                Phase::Empty => GroupState::Empty,
+                Phase::Gathering | Phase::Joining => GroupState::PreparingRebalance,
+                Phase::Syncing => GroupState::CompletingRebalance,
+                Phase::Stable => GroupState::Stable,
+            },
+            Self::Consumer(consumer) if consumer.members.is_empty() => GroupState::Empty,
+            Self::Consumer(consumer) if consumer.is_stable() => GroupState::Stable,
+            Self::Consumer(_) => GroupState::Reconciling,
+        }
+    }
+
+    /// Its members. `topics` are those of its shard.
+    pub fn members(&self, topics: &BTreeMap<TopicId, Topic>) -> Vec<MemberView<'_>> {
+        match self {
+            Self::Classic(classic) => classic_members(classic),
+            Self::Consumer(consumer) => consumer_members(consumer, topics),
+        }
+    }
+}
+
+fn classic_members(group: &ClassicGroup) -> Vec<MemberView<'_>> {
+    let is_consumer = group.protocol_type == embedded::CONSUMER;
+    let mut views = Vec::new();
+    for (number, member) in &group.members {
+        let join = &member.join;
+        let metadata = join.metadata(&group.protocol).or(join.protocols.first().map(|first| &first.metadata));
+        let topics = metadata.filter(|_| is_consumer).and_then(|metadata| embedded::topics(metadata));
+        let partitions = embedded::partitions(&member.assignment).filter(|_| is_consumer).into_iter().flatten();
+        views.push(MemberView {
+            number: *number,
+            identity: &join.identity,
+            client: &join.client,
+            session_timeout_ms: Some(join.session_timeout_ms),
+            topics: topics.iter().flatten().filter_map(|topic| topic.parse().ok()).collect(),
+            partitions: partitions.filter_map(|(topic, numbers)| Some((topic.parse().ok()?, numbers))).collect(),
+        });
+    }
+    views
+}
+
+fn consumer_members<'a>(group: &'a ConsumerGroup, topics: &BTreeMap<TopicId, Topic>) -> Vec<MemberView<'a>> {
+    let mut owned: BTreeMap<MemberId, BTreeMap<TopicName, Vec<u32>>> = BTreeMap::new();
+    for (key, slot) in &group.slots {
+        if let Some((owner, topic)) = slot.owner.zip(topics.get(&key.topic)) {
+            owned.entry(owner).or_default().entry(topic.name.clone()).or_default().push(key.partition.get());
+        }
+    }
+    let views = group.members.iter().map(|(number, member)| MemberView {
+        number: *number,
+        identity: &member.identity,
+        client: &member.client,
+        session_timeout_ms: None,
+        topics: member.subscription().cloned().collect(),
+        partitions: owned.remove(number).unwrap_or_default(),
+    });
+    views.collect()
+}
+
+impl Group {
+    /// The classic group that a member's request is for.
+    ///
+    /// # Errors
+    /// There is none, so it has no such member.
+    pub fn classic(group: Option<&Self>) -> Result<&ClassicGroup, KafkaError> {
+        match group.and_then(Self::kafka) {
+            Some(KafkaGroup::Classic(classic)) => Ok(classic),
+            _ => Err(KafkaError::UnknownMemberId),
+        }
+    }
+
+    /// The classic group that a member joins; `None` if its join starts one.
+    ///
+    /// # Errors
+    /// The group has members of another protocol.
+    pub fn classic_to_join(group: Option<&Self>) -> Result<Option<&ClassicGroup>, KafkaError> {
+        match Self::classic(group) {
+            Err(_) if group.is_some_and(|group| group.member_count() > 0) => Err(KafkaError::InconsistentGroupProtocol),
+            classic => Ok(classic.ok()),
+        }
+    }
+
+    /// The group of the consumer protocol that a request is for.
+    ///
+    /// # Errors
+    /// There is none, or the group has members of another protocol.
+    pub fn consumer(group: Option<&Self>) -> Result<&ConsumerGroup, KafkaError> {
+        match group.and_then(Self::kafka) {
+            Some(KafkaGroup::Consumer(consumer)) => Ok(consumer),
+            _ if group.is_some_and(|group| group.member_count() > 0) => Err(KafkaError::OtherProtocol),
+            _ => Err(KafkaError::GroupIdNotFound),
+        }
+    }
+
+    /// Whether Kafka clients have left the group without members and without offsets.
+    pub fn is_unused_by_kafka(&self) -> bool {
+        self.kafka().is_some_and(|kafka| kafka.member_count() == 0) && self.partitions().is_empty()
+    }
+}
