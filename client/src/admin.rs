@@ -398,6 +398,25 @@ impl Admin {
         crate::canaries::describe(&self.cluster, group.into()).await
     }
 
+    /// The protocol and state of each group that Kafka clients have used last, on the nodes that respond.
+    ///
+    /// # Errors
+    /// No node responds.
+    pub async fn list_kafka_groups(&self) -> Result<Vec<busbar_proto::ops::KafkaGroup>, ClientError> {
+        crate::kafka_groups::describe(&self.cluster, None).await
+    }
+
+    /// The protocol, state and members of a group that Kafka clients have used last; `None` for a native group.
+    ///
+    /// # Errors
+    /// `UNKNOWN_GROUP`; the group's coordinator does not respond.
+    pub async fn describe_kafka_group(
+        &self,
+        group: impl Into<String>,
+    ) -> Result<Option<busbar_proto::ops::KafkaGroup>, ClientError> {
+        Ok(crate::kafka_groups::describe(&self.cluster, Some(group.into())).await?.pop())
+    }
+
     /// Asks what has become of a record in each consumer group; see [`RecordQuery`].
     pub fn why(&self, topic: impl Into<String>, partition: u32, offset: u64) -> RecordQuery {
         RecordQuery::new(self.cluster.clone(), topic.into(), partition, offset)

@@ -102,6 +102,7 @@ mod error;
 #[cfg(feature = "cloudevents")]
 mod events;
 mod group;
+mod kafka_groups;
 mod monitoring;
 mod partition_table;
 mod partitioner;

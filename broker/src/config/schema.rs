@@ -188,6 +188,10 @@ schema! {
         session_timeout_min_ms: Millis = Millis::new(6_000), min Millis::new(1);
         /// The longest session timeout that a member of a classic group may request.
         session_timeout_max_ms: Millis = Millis::new(1_800_000), min Millis::new(1);
+        /// The session timeout of a member that uses the consumer protocol (KIP-848).
+        consumer_session_timeout_ms: Millis = Millis::new(45_000), min Millis::new(limits::SESSION_TIMEOUT_MS_MIN);
+        /// How often such a member sends a heartbeat. Keep it well below the session timeout.
+        consumer_heartbeat_interval_ms: Millis = Millis::new(5_000), min Millis::new(10);
         /// Maximum size of a request. The node closes a connection that announces a larger one.
         request_bytes_max: ByteSize = ByteSize::mib(16), min ByteSize::mib(1);
     }

@@ -9,7 +9,10 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::group::{CanaryRule, Command, GroupShard, TopicView};
+use busbar_machine::group::{
+    CanaryRule, Command, GroupShard, TopicView,
+    kafka::{Change, KafkaCommand, Timeouts, Timers},
+};
 use busbar_proto::{Refusal, Term, TopicName, policy::PolicySet};
 
 use crate::{
@@ -22,6 +25,8 @@ use crate::{
 const TICK: Duration = Duration::from_secs(1);
 /// Delay after a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
+/// How long a Kafka group with neither members nor offsets is kept. Tools make one at each start.
+const UNUSED_KEPT_MS: u64 = 10 * 60_000;
 
 /// Runs the background work of one shard while this node leads it.
 pub(crate) struct GroupCoordinator {
@@ -41,6 +46,7 @@ impl GroupCoordinator {
             if let Ok(term) = shard.require_leading() {
                 self.run_term(&shard, term).await;
                 shard.sessions().lock().clear();
+                *shard.kafka_timers().lock() = Timers::default();
                 shard.failure_rates().lock().clear();
             }
             tokio::select! {
@@ -55,11 +61,11 @@ impl GroupCoordinator {
         let mut applied = shard.group().shared().watch();
         let mut catalog = self.node.catalog.group().shared().watch();
         let mut synced_version = None;
-        shard.watch_members(self.node.clock.now());
+        self.watch_members(shard);
         while shard.require_leading() == Ok(term) {
             if shard.publish_changes() {
                 synced_version = None;
-                shard.watch_members(self.node.clock.now());
+                self.watch_members(shard);
             }
             if let Err(refusal) = self.maintain(shard, &mut synced_version).await {
                 tracing::debug!(shard = %shard.partition(), %refusal, "group coordination failed; retrying");
@@ -68,6 +74,7 @@ impl GroupCoordinator {
             }
             let now = self.node.clock.now();
             let next = shard.sessions().lock().next_expiry();
+            let next = next.into_iter().chain(shard.kafka_timers().lock().next_check()).min();
             let wait = next.map_or(TICK, |end| end.saturating_duration_since(now).min(TICK));
             tokio::select! {
                 alive = leadership.changed() => if !alive { return },
@@ -78,14 +85,45 @@ impl GroupCoordinator {
         }
     }
 
+    /// Starts the deadlines of new members and rebalances.
+    fn watch_members(&self, shard: &Shard) {
+        let (now, kafka) = (self.node.clock.now(), &self.node.config.kafka);
+        shard.watch_members(now);
+        let timeouts = Timeouts {
+            gathering: Duration::from_millis(kafka.initial_rebalance_delay_ms.get()),
+            consumer_session: Duration::from_millis(kafka.consumer_session_timeout_ms.get()),
+        };
+        let machine = shard.read();
+        shard.kafka_timers().lock().update(&machine, timeouts, now);
+    }
+
+    /// Proposes what is due in the Kafka groups. There are none below feature level 3.
+    async fn maintain_kafka_groups(&self, shard: &Shard) -> Result<(), Refusal> {
+        let mut due = shard.kafka_timers().lock().due(self.node.clock.now());
+        let before_ms = self.node.clock.older_than(UNUSED_KEPT_MS, Downtime::Ignored);
+        for (name, group) in shard.read().groups() {
+            if group.idle_since_ms() < before_ms && group.is_unused_by_kafka() {
+                due.push((name.clone(), Change::DeleteIfUnused));
+            }
+        }
+        let propose = |(group, change)| async move {
+            let command = KafkaCommand { group, now_ms: self.node.clock.unix_ms(), topics: None, change };
+            if let Change::Leave(members) = &command.change {
+                let members: Vec<&str> = members.iter().map(|member| member.member_id.as_str()).collect();
+                tracing::info!(group = command.group.as_str(), ?members, "Kafka members timed out; removing them");
+            }
+            shard.propose(&Command::Kafka(Box::new(command))).await.map(drop)
+        };
+        futures::future::join_all(due.into_iter().map(propose)).await.into_iter().collect()
+    }
+
     /// One round. `synced_version` is the catalog version whose topics the shard already knows.
     async fn maintain(&self, shard: &Shard, synced_version: &mut Option<u64>) -> Result<(), Refusal> {
         let version = self.node.catalog.read(|catalog| catalog.version());
         if *synced_version != Some(version) {
             let seen = self.node.catalog.read(|catalog| {
                 let machine = shard.read();
-                let members = machine.groups().flat_map(|(_, group)| group.members().values());
-                let names: BTreeSet<&TopicName> = members.flat_map(|member| &member.topics).collect();
+                let names: BTreeSet<&TopicName> = machine.groups().flat_map(|(_, it)| it.subscriptions()).collect();
                 topic_updates(catalog, &machine, names, [])
             });
             if let Some(seen) = seen.filter(|seen| !seen.known.is_empty() || !seen.gone.is_empty()) {
@@ -100,6 +138,7 @@ impl GroupCoordinator {
             let now_ms = self.node.clock.unix_ms();
             shard.propose(&Command::Remove { group, member, joins, now_ms }).await.map(drop)?;
         }
+        self.maintain_kafka_groups(shard).await?;
         let retention_ms = self.node.config.groups.offsets_retention_ms.get();
         if retention_ms > 0 {
             let idle = shard.read().idle_before(self.node.clock.older_than(retention_ms, Downtime::Ignored));

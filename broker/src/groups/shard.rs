@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use busbar_machine::group::{Command, GroupShard, Outcome};
+use busbar_machine::group::{Command, GroupShard, Outcome, kafka::Timers};
 use busbar_proto::{GroupId, GroupName, LogIndex, MemberId, PartitionId, Reason, Refusal, Term, TopicId, limits};
 use parking_lot::{Mutex, RwLockReadGuard};
 use tokio::sync::watch;
@@ -16,6 +16,7 @@ use super::{Sessions, failure_rate::FailureRate};
 use crate::{
     env::{Clock, Tasks},
     raft::{Applied, Group, GroupError, Leadership, Proposal, ProposeError},
+    telemetry::LogRateLimiter,
 };
 
 /// Entries kept for lagging replicas. A replica that lags further receives a checkpoint.
@@ -44,7 +45,9 @@ pub struct Shard {
     clock: Arc<dyn Clock>,
     tasks: Tasks,
     sessions: Mutex<Sessions>,
+    kafka_timers: Mutex<Timers>,
     failure_rates: Mutex<BTreeMap<GroupName, FailureRate>>,
+    limit_log: LogRateLimiter,
     /// The number of assignment changes that the coordinator has published.
     changes: watch::Sender<u64>,
 }
@@ -54,8 +57,19 @@ impl Shard {
     pub fn new(options: ShardOptions) -> Arc<Self> {
         let ShardOptions { topic, partition, group, clock, tasks } = options;
         let changes = watch::Sender::new(0);
-        let (sessions, failure_rates) = Default::default();
-        Arc::new(Self { topic, partition, group, clock, tasks, sessions, failure_rates, changes })
+        let (sessions, kafka_timers, failure_rates, limit_log) = Default::default();
+        Arc::new(Self {
+            topic,
+            partition,
+            group,
+            clock,
+            tasks,
+            sessions,
+            kafka_timers,
+            failure_rates,
+            limit_log,
+            changes,
+        })
     }
 
     /// The reserved topic.
@@ -130,6 +144,16 @@ impl Shard {
     /// The members' sessions. Only meaningful on the leader.
     pub fn sessions(&self) -> &Mutex<Sessions> {
         &self.sessions
+    }
+
+    /// The deadlines of the Kafka groups. Only meaningful on the leader. Lock it after [`Self::read`], not before.
+    pub(crate) fn kafka_timers(&self) -> &Mutex<Timers> {
+        &self.kafka_timers
+    }
+
+    /// Limits the warnings about requests that reach a limit.
+    pub(crate) fn limit_log(&self) -> &LogRateLimiter {
+        &self.limit_log
     }
 
     /// The failure rates of the groups' canaries. Only meaningful on the leader.

@@ -15,7 +15,8 @@ pub(crate) fn topic_name(text: &str) -> Result<TopicName, Refusal> {
 
 pub(crate) fn group_name(text: &str) -> Result<GroupName, Refusal> {
     let shown: String = text.chars().take(limits::TOPIC_NAME_BYTES_MAX).collect();
-    text.parse().map_err(|error| Refusal::new(Reason::InvalidName, format!("group {shown:?}: {error}")))
+    GroupName::from_free_text(text)
+        .map_err(|error| Refusal::new(Reason::InvalidName, format!("group {shown:?}: {error}")))
 }
 
 /// Checks and deduplicates the topic names of a metadata request. A watch keeps them and scans them at each change.

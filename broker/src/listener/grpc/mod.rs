@@ -8,6 +8,7 @@ mod data;
 mod deliveries;
 mod groups;
 mod health;
+mod kafka_groups;
 mod monitoring;
 mod placement;
 mod policies;
@@ -68,6 +69,7 @@ pub(crate) fn serve_clients(
         .add_service(acls::server(broker.clone()))
         .add_service(groups)
         .add_service(canaries::server(broker.clone()))
+        .add_service(kafka_groups::server(broker.clone()))
         .add_service(deliveries::server(broker.clone()))
         .add_service(admin)
         .add_service(topics)

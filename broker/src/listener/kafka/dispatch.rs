@@ -5,7 +5,7 @@ use busbar_kafka::{
     messages::{ApiVersionsRequest, ApiVersionsResponse},
 };
 
-use super::{Call, login::Login};
+use super::{Call, groups, login::Login};
 
 /// The APIs with state on the connection, which calls their handlers itself.
 const STATEFUL: &[ApiKey] = &[];
@@ -36,6 +36,19 @@ table! {
         // Data.
 
         // Groups.
+        FindCoordinator => groups::find_coordinator,
+        JoinGroup => groups::join_group,
+        SyncGroup => groups::sync_group,
+        Heartbeat => groups::heartbeat,
+        LeaveGroup => groups::leave_group,
+        ConsumerGroupHeartbeat => groups::consumer_group_heartbeat,
+        OffsetCommit => groups::offset_commit,
+        OffsetFetch => groups::offset_fetch,
+        OffsetDelete => groups::offset_delete,
+        ListGroups => groups::list_groups,
+        DescribeGroups => groups::describe_groups,
+        ConsumerGroupDescribe => groups::consumer_group_describe,
+        DeleteGroups => groups::delete_groups,
 
         // Administration.
     }

@@ -9,11 +9,13 @@
 //! | `dispatch` | the table of APIs, and ApiVersions |
 //! | `call` | what a handler knows about its request |
 //! | `errors` | Kafka's code for each refusal |
+//! | `groups` | consumer groups and their offsets |
 
 mod call;
 mod connection;
 mod dispatch;
 mod errors;
+mod groups;
 mod inbox;
 mod login;
 mod outbox;

@@ -12,7 +12,10 @@ use busbar_proto::{GroupId, GroupName, MemberId, NodeId, Refusal, TopicId, v1};
 use bytes::Bytes;
 use futures::future::join_all;
 
-use super::router::{ShardRouter, unknown_group};
+use super::{
+    kafka_members::{self, Owners},
+    router::{ShardRouter, unknown_group},
+};
 use crate::{
     cluster::{LocalNode, shard_topics::topic_updates},
     groups::{Shard, shard::no_leader},
@@ -139,7 +142,8 @@ impl LedGroups {
 
     pub(crate) async fn describe(&self, name: &GroupName) -> Result<v1::DescribeGroupResponse, Refusal> {
         let shard = self.router.led_shard_of_existing(name)?;
-        let mut response = self.describe_applied(&shard, name)?;
+        let (mut response, owners) = self.describe_applied(&shard, name)?;
+        kafka_members::add_owners(&self.node, owners, &mut response);
         let topics: BTreeSet<TopicId> =
             response.partitions.iter().filter_map(|partition| TopicId::from_slice(&partition.topic_id)).collect();
         let requested: Vec<Option<TopicId>> = match topics.len() {
@@ -161,7 +165,11 @@ impl LedGroups {
         Ok(response)
     }
 
-    fn describe_applied(&self, shard: &Shard, name: &GroupName) -> Result<v1::DescribeGroupResponse, Refusal> {
+    fn describe_applied(
+        &self,
+        shard: &Shard,
+        name: &GroupName,
+    ) -> Result<(v1::DescribeGroupResponse, Owners), Refusal> {
         let now = self.node.clock.now();
         let machine = shard.read();
         let group = machine.group(name).ok_or_else(|| unknown_group(name))?;
@@ -195,14 +203,16 @@ impl LedGroups {
             log_start: None,
             high_watermark: None,
         });
-        Ok(v1::DescribeGroupResponse {
+        let mut response = v1::DescribeGroupResponse {
             group: name.as_str().to_owned(),
             shard: shard.partition().get(),
             leader: self.node.id().get(),
             generation: group.generation().get(),
             members: members.collect(),
             partitions: partitions.collect(),
-        })
+        };
+        let owners = kafka_members::add_members(&self.node, (shard, &machine), (name, group), &mut response);
+        Ok((response, owners))
     }
 
     pub(crate) async fn reset(&self, request: &ResetOffsets) -> Result<(), Refusal> {
@@ -244,8 +254,9 @@ fn forwarded_reset(request: &ResetOffsets) -> v1::ResetGroupRequest {
 fn summaries(number: u32, shard: &Shard) -> Vec<v1::list_groups_response::Summary> {
     let machine = shard.read();
     let topics_of = |group: &busbar_machine::group::Group| {
-        let requested =
-            group.members().values().flat_map(|member| &member.topics).map(|topic| topic.as_str().to_owned());
+        let kafka = group.kafka().map(|kafka| kafka.members(machine.topics())).unwrap_or_default();
+        let native = group.members().values().flat_map(|member| &member.topics);
+        let requested = native.chain(kafka.iter().flat_map(|member| &member.topics)).map(ToString::to_string);
         let names = group.partitions().keys().filter_map(|key| machine.topics().get(&key.topic));
         let topics: BTreeSet<String> = requested.chain(names.map(|topic| topic.name.as_str().to_owned())).collect();
         topics.into_iter().collect()
@@ -253,8 +264,8 @@ fn summaries(number: u32, shard: &Shard) -> Vec<v1::list_groups_response::Summar
     let summary = |(name, group): (&GroupName, &busbar_machine::group::Group)| v1::list_groups_response::Summary {
         group: name.as_str().to_owned(),
         shard: number,
-        members: u32::try_from(group.members().len()).unwrap_or(u32::MAX),
-        generation: group.generation().get(),
+        members: u32::try_from(group.member_count()).unwrap_or(u32::MAX),
+        generation: kafka_members::generation(group),
         topics: topics_of(group),
     };
     machine.groups().map(summary).collect()

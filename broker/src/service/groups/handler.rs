@@ -70,6 +70,12 @@ pub(crate) struct CommitOffsets {
     pub(crate) entries: Vec<CommitEntry>,
 }
 
+/// Only Kafka clients can be members of a group with a free-text name.
+fn require_native_name(name: &GroupName) -> Result<(), Refusal> {
+    let invalid = |error| Refusal::new(Reason::InvalidName, format!("group {:?}: {error}", name.as_str()));
+    name.as_str().parse::<GroupName>().map(drop).map_err(invalid)
+}
+
 /// Serves the members of consumer groups.
 pub(crate) struct GroupHandler {
     node: Arc<LocalNode>,
@@ -89,6 +95,7 @@ impl GroupHandler {
         name: &GroupName,
     ) -> Result<Coordinator, Refusal> {
         self.authorizer.require(context, Access::Group(name.as_str())).await?;
+        require_native_name(name)?;
         self.router.ensure_shards().await?;
         let (shard, group) = self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(no_leader)?;
         let led = self.node.leaders.leader(group);
@@ -117,6 +124,7 @@ impl GroupHandler {
             self.authorizer.require(context, access).await?;
         }
         let JoinGroup { group, topics, member, member_name: name, instance, session_timeout_ms, version } = request;
+        require_native_name(&group)?;
         self.router.ensure_shards().await?;
         let shard = self.router.led_shard(&group)?;
         match member {

@@ -9,6 +9,8 @@
 //! | `admin` | list, describe, reset and delete groups, from any node |
 //! | `authorized_admin` | the rights that those calls need |
 //! | `inspection` | passes questions about single records to the members that own them |
+//! | `kafka` | the requests of Kafka clients |
+//! | `kafka_members` | Kafka members in `admin`'s descriptions |
 //!
 //! The coordinator's background work is in `controller/group_coordinator.rs`.
 
@@ -17,5 +19,7 @@ pub(crate) mod authorized_admin;
 pub(crate) mod canaries;
 pub(crate) mod handler;
 pub(crate) mod inspection;
+pub(crate) mod kafka;
+mod kafka_members;
 pub(crate) mod membership;
 mod router;

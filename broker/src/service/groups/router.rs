@@ -77,7 +77,12 @@ impl ShardRouter {
     /// As [`Self::led_shard`], for a group that must exist. None does until the shards are created.
     pub(crate) fn led_shard_of_existing(&self, name: &GroupName) -> Result<Arc<Shard>, Refusal> {
         self.node.catalog.read(|catalog| shard_of(catalog, name)).ok_or_else(|| unknown_group(name))?;
-        self.led_shard(name)
+        let shard = self.led_shard(name)?;
+        // An old node could not decode a command with a free-text name. Such a group exists only once there is none.
+        if name.is_free_text() && shard.read().group(name).is_none() {
+            return Err(unknown_group(name));
+        }
+        Ok(shard)
     }
 
     /// Runs `local_call` if this node leads the group's shard, and otherwise `remote_call` with the leader. Retries up
@@ -126,7 +131,11 @@ pub(super) fn unknown_group(name: &GroupName) -> Refusal {
 
 /// The shard of a group. `None` until the shards are created.
 pub(crate) fn shard_of(catalog: &Catalog, name: &GroupName) -> Option<(PartitionId, GroupId)> {
+    shard_of_text(catalog, name.as_str())
+}
+
+pub(super) fn shard_of_text(catalog: &Catalog, name: &str) -> Option<(PartitionId, GroupId)> {
     let topic = catalog.groups_topic()?;
-    let shard = partition_of_key(name.as_str().as_bytes(), u32::try_from(topic.partitions.len()).ok()?);
+    let shard = partition_of_key(name.as_bytes(), u32::try_from(topic.partitions.len()).ok()?);
     Some((shard, *topic.partitions.get(usize::try_from(shard.get()).ok()?)?))
 }

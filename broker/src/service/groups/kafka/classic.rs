@@ -1,0 +1,209 @@
+//! The requests of a classic group's members. A join and a sync wait until the other members have done their part.
+
+use std::collections::BTreeMap;
+
+use busbar_machine::{
+    catalog::Access,
+    group::{
+        Group,
+        kafka::{Change, ClassicGroup, ClassicJoin, Identity, JoinProgress, KafkaError, Phase, Reply},
+    },
+};
+use busbar_proto::MemberId;
+use bytes::Bytes;
+
+use super::{
+    GroupError, KafkaGroups,
+    led_group::{LedGroup, unexpected},
+    new_member_id,
+};
+use crate::service::RequestContext;
+
+pub(crate) struct JoinRequest {
+    pub(crate) protocol_type: String,
+    /// A new member has an empty member id.
+    pub(crate) join: ClassicJoin,
+    /// Whether the client can first ask for an id. A retry of its join then does not add a second member.
+    pub(crate) can_reserve_id: bool,
+}
+
+/// A member's place in a generation.
+pub(crate) struct Joined {
+    pub(crate) member_id: String,
+    pub(crate) generation: i32,
+    pub(crate) protocol_type: String,
+    pub(crate) protocol: String,
+    pub(crate) leader_id: String,
+    /// For the leader: the members and their metadata.
+    pub(crate) members: Vec<(Identity, Bytes)>,
+    /// Whether the generation has its assignments already.
+    pub(crate) is_assigned: bool,
+    /// The id of the static member that this one has replaced.
+    pub(crate) replaced: Option<String>,
+}
+
+pub(crate) async fn join(
+    groups: &KafkaGroups,
+    context: &RequestContext,
+    name: &str,
+    request: JoinRequest,
+) -> Result<Joined, GroupError> {
+    let JoinRequest { protocol_type, mut join, can_reserve_id } = request;
+    let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    let config = &groups.node.config.kafka;
+    let allowed = config.session_timeout_min_ms.get()..=config.session_timeout_max_ms.get();
+    if !allowed.contains(&join.session_timeout_ms.into()) {
+        return Err(GroupError::InvalidSessionTimeout);
+    }
+    let mut is_new = identify(&led, &protocol_type, &mut join, can_reserve_id)?;
+    let (identity, gathers) = (join.identity.clone(), config.initial_rebalance_delay_ms.get() > 0);
+    loop {
+        led.touch(&identity.member_id);
+        let change = Change::Join { protocol_type: protocol_type.clone(), join: join.clone(), is_new, gathers };
+        let replaced = match led.propose(change).await? {
+            Reply::Joined { replaced } => replaced,
+            other => return Err(unexpected(&other)),
+        };
+        let ended = led.wait(&identity.member_id, |group| {
+            let classic = Group::classic(group)?;
+            Ok(match classic.join_progress(&identity)? {
+                JoinProgress::Waiting => None,
+                JoinProgress::Joined(number) => Some(Some(joined(classic, number))),
+                JoinProgress::Outdated => Some(None),
+            })
+        });
+        // A generation that has ended before the member heard of it is of no use to the member.
+        match ended.await? {
+            Some(joined) => return Ok(Joined { replaced, ..joined }),
+            None => is_new = false,
+        }
+    }
+}
+
+/// Gives a new member its id, and returns whether the member is new.
+fn identify(
+    led: &LedGroup<'_>,
+    protocol_type: &str,
+    join: &mut ClassicJoin,
+    can_reserve_id: bool,
+) -> Result<bool, GroupError> {
+    if !join.identity.member_id.is_empty() {
+        return Ok(led.shard.kafka_timers().lock().take_reserved_id(&led.name, &join.identity.member_id));
+    }
+    led.read(|group, _| {
+        Group::classic_to_join(group)?.unwrap_or(&ClassicGroup::default()).check_protocols(protocol_type, join)
+    })?;
+    let member_id = new_member_id(join.identity.instance_id.as_ref().unwrap_or(&join.client.id));
+    if can_reserve_id && join.identity.instance_id.is_none() {
+        led.shard.kafka_timers().lock().reserve_id(&led.name, &member_id);
+        return Err(GroupError::MemberIdRequired(member_id));
+    }
+    join.identity.member_id = member_id;
+    Ok(true)
+}
+
+fn joined(group: &ClassicGroup, number: MemberId) -> Joined {
+    let id_of = |number| group.members.get(&number).map(|member| member.join.identity.member_id.clone());
+    let members = group.members.values().filter(|_| group.leader == Some(number)).map(|member| {
+        (member.join.identity.clone(), member.join.metadata(&group.protocol).cloned().unwrap_or_default())
+    });
+    Joined {
+        member_id: id_of(number).unwrap_or_default(),
+        generation: group.generation,
+        protocol_type: group.protocol_type.clone(),
+        protocol: group.protocol.clone(),
+        leader_id: group.leader.and_then(id_of).unwrap_or_default(),
+        members: members.collect(),
+        is_assigned: group.phase == Phase::Stable,
+        replaced: None,
+    }
+}
+
+pub(crate) struct SyncRequest {
+    pub(crate) identity: Identity,
+    pub(crate) generation: i32,
+    /// What the member believes them to be, if it says.
+    pub(crate) protocol_type: Option<String>,
+    pub(crate) protocol: Option<String>,
+    /// From the leader, by member id.
+    pub(crate) assignments: BTreeMap<String, Bytes>,
+}
+
+pub(crate) struct Synced {
+    pub(crate) protocol_type: String,
+    pub(crate) protocol: String,
+    pub(crate) assignment: Bytes,
+}
+
+pub(crate) async fn sync(
+    groups: &KafkaGroups,
+    context: &RequestContext,
+    name: &str,
+    request: SyncRequest,
+) -> Result<Synced, GroupError> {
+    let SyncRequest { identity, generation, protocol_type, protocol, assignments } = request;
+    let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    led.touch(&identity.member_id);
+    let (assigns, protocol_type, protocol) = led.read(|group, _| {
+        let classic = Group::classic(group)?;
+        let number = classic.check_member(&identity, generation)?;
+        if protocol_type.is_some_and(|it| it != classic.protocol_type)
+            || protocol.is_some_and(|it| it != classic.protocol)
+        {
+            return Err(KafkaError::InconsistentGroupProtocol);
+        }
+        if classic.is_joining() {
+            return Err(KafkaError::RebalanceInProgress);
+        }
+        let assigns = classic.phase == Phase::Syncing && classic.leader == Some(number);
+        Ok((assigns, classic.protocol_type.clone(), classic.protocol.clone()))
+    })?;
+    if assigns {
+        led.propose(Change::Sync { identity: identity.clone(), generation, assignments }).await?;
+    }
+    let assigned = |group: Option<&Group>| Ok(Group::classic(group)?.assignment(&identity, generation)?.cloned());
+    let assignment = led.wait(&identity.member_id, assigned).await?;
+    Ok(Synced { protocol_type, protocol, assignment })
+}
+
+pub(crate) async fn heartbeat(
+    groups: &KafkaGroups,
+    context: &RequestContext,
+    name: &str,
+    (identity, generation): (&Identity, i32),
+) -> Result<(), GroupError> {
+    let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    led.touch(&identity.member_id);
+    led.read(|group, _| {
+        let classic = Group::classic(group)?;
+        classic.check_member(identity, generation)?;
+        if classic.is_joining() { Err(KafkaError::RebalanceInProgress) } else { Ok(()) }
+    })
+}
+
+/// Removes members of either protocol, and returns the result for each.
+pub(crate) async fn leave(
+    groups: &KafkaGroups,
+    context: &RequestContext,
+    name: &str,
+    members: Vec<Identity>,
+) -> Result<Vec<Result<(), KafkaError>>, GroupError> {
+    let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    let mut results = match led.propose(Change::Leave(members.clone())).await {
+        Ok(Reply::Each(results)) => results,
+        Ok(other) => return Err(unexpected(&other)),
+        Err(GroupError::Protocol(error)) => vec![Err(error); members.len()],
+        Err(error) => return Err(error),
+    };
+    for (Identity { member_id, instance_id }, result) in members.iter().zip(&mut results) {
+        if led.shard.kafka_timers().lock().take_reserved_id(&led.name, member_id) {
+            *result = Ok(());
+        }
+        // Only an operator names a static member without its member id.
+        if let Some(instance) = instance_id.as_ref().filter(|_| member_id.is_empty() && result.is_ok()) {
+            let resource = format!("{name}/{instance}");
+            groups.authorizer.audit().change(context, "group.remove_member", &resource, &Ok(()));
+        }
+    }
+    Ok(results)
+}

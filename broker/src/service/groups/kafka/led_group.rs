@@ -1,0 +1,103 @@
+//! One authorized request's access to a group that this node coordinates.
+
+use std::{pin::pin, sync::Arc, time::Duration};
+
+use busbar_machine::{
+    catalog::Access,
+    group::{
+        Command, Group, GroupShard, Outcome, TopicView,
+        kafka::{Change, KafkaCommand, KafkaError, Reply},
+    },
+};
+use busbar_proto::{GroupName, Reason, Refusal};
+
+use super::{GroupError, KafkaGroups};
+use crate::{groups::Shard, service::RequestContext};
+
+/// How often a waiting request checks that this node still coordinates its group.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// How often a change is proposed while other commands overtake it with newer topics.
+const ATTEMPTS_MAX: usize = 5;
+
+pub(super) struct LedGroup<'a> {
+    pub(super) groups: &'a KafkaGroups,
+    pub(super) context: &'a RequestContext,
+    pub(super) shard: Arc<Shard>,
+    pub(super) name: GroupName,
+}
+
+impl LedGroup<'_> {
+    /// Reads the applied state, unless another node may have become the coordinator. `read` must not lock the catalog.
+    pub(super) fn read<T>(
+        &self,
+        read: impl FnOnce(Option<&Group>, &GroupShard) -> Result<T, KafkaError>,
+    ) -> Result<T, GroupError> {
+        self.shard.require_leading()?;
+        self.groups.router.require_quorum(&self.shard)?;
+        let machine = self.shard.read();
+        Ok(read(machine.group(&self.name), &machine)?)
+    }
+
+    /// Extends a member's session. A request that fails for lack of a quorum counts too.
+    pub(super) fn touch(&self, member_id: &str) {
+        self.shard.kafka_timers().lock().touch(&self.name, member_id, self.groups.node.clock.now());
+    }
+
+    pub(super) async fn propose(&self, change: Change) -> Result<Reply, GroupError> {
+        self.propose_with(|| Ok((change.clone(), None))).await
+    }
+
+    /// Proposes a change together with the topics that it needs.
+    pub(super) async fn propose_with(
+        &self,
+        mut prepare: impl FnMut() -> Result<(Change, Option<TopicView>), GroupError>,
+    ) -> Result<Reply, GroupError> {
+        self.groups.require_level().await?;
+        for _ in 0..ATTEMPTS_MAX {
+            let (change, topics) = prepare()?;
+            let topics = topics.filter(|seen| !seen.known.is_empty() || !seen.gone.is_empty());
+            let now_ms = self.groups.node.clock.unix_ms();
+            let command = Command::Kafka(Box::new(KafkaCommand { group: self.name.clone(), now_ms, topics, change }));
+            match self.shard.propose(&command).await? {
+                Outcome::Kafka(Err(KafkaError::StaleTopics)) => {}
+                Outcome::Kafka(result) => return Ok(result.inspect_err(|error| self.log_limit(*error))?),
+                other => return Err(unexpected(&other)),
+            }
+        }
+        Err(KafkaError::StaleTopics.into())
+    }
+
+    /// Most responses have no place for a message, so only the log can tell which limit it is.
+    fn log_limit(&self, error: KafkaError) {
+        if let KafkaError::LimitReached(limit) = error
+            && let Some(times) = self.shard.limit_log().note(self.groups.node.clock.now())
+        {
+            tracing::warn!(group = self.name.as_str(), limit, times, "refusing requests of a Kafka group");
+        }
+    }
+
+    /// Waits until `check` has a result, and keeps the member's session alive. Ends if the caller loses its right.
+    pub(super) async fn wait<T>(
+        &self,
+        member_id: &str,
+        check: impl Fn(Option<&Group>) -> Result<Option<T>, KafkaError>,
+    ) -> Result<T, GroupError> {
+        let mut changes = self.shard.watch_changes();
+        let rights = [Access::Group(self.name.as_str())];
+        let mut revoked = pin!(self.groups.authorizer.revoked(self.context, &rights));
+        loop {
+            self.touch(member_id);
+            if let Some(result) = self.read(|group, _| check(group))? {
+                return Ok(result);
+            }
+            tokio::select! {
+                refusal = &mut revoked => return Err(refusal.into()),
+                _ = tokio::time::timeout(CHECK_INTERVAL, changes.changed()) => {}
+            }
+        }
+    }
+}
+
+pub(super) fn unexpected(response: &impl std::fmt::Debug) -> GroupError {
+    Refusal::new(Reason::Internal, format!("unexpected response from a group's shard: {response:?}")).into()
+}

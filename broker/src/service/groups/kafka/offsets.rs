@@ -1,0 +1,218 @@
+//! Commits, fetches and deletes the offsets of a group for Kafka clients, which name partitions by their topic's name.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use busbar_machine::{
+    catalog::{Access, Catalog, TopicKind},
+    group::{
+        Group, GroupShard, PartitionKey, Position,
+        kafka::{
+            Change, Committer, Identity, KafkaError, OFFSET_METADATA_BYTES_MAX, OffsetEntry, OffsetMetadata, Reply,
+        },
+    },
+};
+use busbar_proto::{Offset, PartitionId, Reason, Refusal, TopicId};
+
+use super::{
+    GroupError, KafkaGroups,
+    led_group::{LedGroup, unexpected},
+};
+use crate::{
+    cluster::shard_topics::topic_updates,
+    groups::shard::no_leader,
+    service::{RequestContext, authorization::topics::is_visible},
+};
+
+/// How long a commit waits for its topics to appear in the local catalog. They may have just been created.
+const TOPIC_WAIT: Duration = Duration::from_millis(500);
+
+/// A committed offset as Kafka clients see it.
+#[derive(Clone, Debug)]
+pub(crate) struct KafkaOffset {
+    /// Negative if nothing is committed.
+    pub(crate) offset: i64,
+    pub(crate) metadata: OffsetMetadata,
+}
+
+impl KafkaOffset {
+    pub(crate) fn of(position: Option<&Position>) -> Self {
+        let offset = position.and_then(|position| i64::try_from(position.committed.as_ref()?.offset.get()).ok());
+        let metadata = position.and_then(|position| position.metadata.clone());
+        Self { offset: offset.unwrap_or(-1), metadata: metadata.unwrap_or_default() }
+    }
+}
+
+/// Partitions by their topic's name, each with a value.
+pub(crate) type ByTopic<T> = Vec<(String, Vec<(i32, T)>)>;
+
+/// The result for each partition of a request, in order.
+pub(crate) type Results<T> = ByTopic<Result<T, GroupError>>;
+
+fn map<T, U>(topics: ByTopic<T>, mut map: impl FnMut(&str, i32, T) -> U) -> ByTopic<U> {
+    let map_topic = |(topic, partitions): (String, Vec<(i32, T)>)| {
+        let partitions = partitions.into_iter().map(|(number, value)| (number, map(&topic, number, value))).collect();
+        (topic, partitions)
+    };
+    topics.into_iter().map(map_topic).collect()
+}
+
+fn accepted<T>(results: &Results<T>) -> impl Iterator<Item = &T> {
+    results.iter().flat_map(|(_, partitions)| partitions).filter_map(|(_, result)| result.as_ref().ok())
+}
+
+/// Fails the partitions of the topics on which the caller lacks a right.
+async fn authorize<T>(
+    led: &LedGroup<'_>,
+    topics: ByTopic<T>,
+    access: fn(&str) -> Access<'_>,
+) -> Result<Results<T>, GroupError> {
+    let (authorizer, mut denied) = (&led.groups.authorizer, BTreeSet::new());
+    for (topic, _) in &topics {
+        // Confirming a denial takes time, and one confirmation brings all rules up to date.
+        let checked = match denied.is_empty() {
+            true => authorizer.require(led.context, access(topic)).await,
+            false => authorizer.authorize(led.context, access(topic)),
+        };
+        match checked {
+            Err(refusal) if refusal.denies_access() => drop(denied.insert(topic.clone())),
+            checked => checked?,
+        }
+    }
+    Ok(map(topics, |topic, _, value| if denied.contains(topic) { Err(GroupError::TopicDenied) } else { Ok(value) }))
+}
+
+fn resolve(catalog: &Catalog, topic: &str, partition: i32) -> Result<PartitionKey, GroupError> {
+    let topic = catalog.topic_by_name(topic).filter(|topic| topic.kind == TopicKind::Records);
+    let found = topic.zip(u32::try_from(partition).ok()).filter(|(topic, number)| *number < topic.partition_count());
+    let (topic, number) = found.ok_or(GroupError::UnknownPartition)?;
+    Ok(PartitionKey { topic: topic.id, partition: PartitionId::new(number) })
+}
+
+/// Commits the valid entries, all or none.
+pub(crate) async fn commit(
+    groups: &KafkaGroups,
+    context: &RequestContext,
+    name: &str,
+    committer: Committer,
+    topics: ByTopic<KafkaOffset>,
+) -> Result<Results<()>, GroupError> {
+    let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    led.touch(&committer.identity.member_id);
+    let allowed = authorize(&led, topics, |topic| Access::Subscribe(topic)).await?;
+    let is_known = |catalog: &Catalog| {
+        let mut allowed = allowed.iter().filter(|(_, partitions)| partitions.iter().any(|(_, it)| it.is_ok()));
+        allowed.all(|(topic, _)| catalog.topic_by_name(topic).is_some())
+    };
+    groups.node.catalog.wait_until(TOPIC_WAIT, is_known).await;
+    let entries = groups.node.catalog.read(|catalog| {
+        map(allowed, |topic, partition, allowed| {
+            let KafkaOffset { offset, metadata } = allowed?;
+            let key = resolve(catalog, topic, partition)?;
+            if metadata.text.len() > OFFSET_METADATA_BYTES_MAX {
+                return Err(GroupError::OffsetMetadataTooLarge);
+            }
+            let metadata = Some(metadata).filter(|metadata| *metadata != OffsetMetadata::default());
+            Ok(OffsetEntry { key, offset: u64::try_from(offset).ok().map(Offset::new), metadata })
+        })
+    });
+    let valid: Vec<OffsetEntry> = accepted(&entries).cloned().collect();
+    let prepare = || {
+        let is_new = |entry: &OffsetEntry| !led.shard.read().topics().contains_key(&entry.key.topic);
+        let new: BTreeSet<TopicId> = valid.iter().filter(|entry| is_new(entry)).map(|entry| entry.key.topic).collect();
+        let seen = match new.is_empty() {
+            true => None,
+            false => {
+                let seen = groups.node.catalog.read(|catalog| topic_updates(catalog, &led.shard.read(), [], new));
+                Some(seen.ok_or_else(no_leader)?)
+            }
+        };
+        Ok((Change::Commit { committer: committer.clone(), entries: valid.clone() }, seen))
+    };
+    let outcome = if valid.is_empty() { Ok(()) } else { led.propose_with(prepare).await.map(drop) };
+    Ok(map(entries, |_, _, entry| entry.and_then(|_| outcome.clone())))
+}
+
+/// The committed offsets of these partitions or, without `topics`, of all that the caller may see. A member of the
+/// consumer protocol names itself and its epoch.
+pub(crate) async fn fetch(
+    groups: &KafkaGroups,
+    context: &RequestContext,
+    name: &str,
+    member: Option<(String, i32)>,
+    topics: Option<ByTopic<()>>,
+) -> Result<Results<KafkaOffset>, GroupError> {
+    let led = groups.open(context, name, |name| Access::DescribeGroup(name)).await?;
+    let wanted = match topics {
+        Some(topics) => Some(authorize(&led, topics, |topic| Access::DescribeTopic(topic)).await?),
+        None => None,
+    };
+    // Inside the catalog's lock, so that the shard's topics can be compared with it.
+    groups.node.catalog.read(|catalog| {
+        led.read(|group, shard| {
+            if let (Ok(consumer), Some((member_id, epoch))) = (Group::consumer(group), member)
+                && consumer.member(&Identity { member_id, instance_id: None })?.epoch != epoch
+            {
+                return Err(KafkaError::StaleMemberEpoch);
+            }
+            let committed = committed(catalog, shard, group);
+            let Some(wanted) = wanted else {
+                let visible = committed.into_iter().filter(|(topic, _)| is_visible(&groups.authorizer, context, topic));
+                let offsets = |all: BTreeMap<i32, _>| all.into_iter().map(|(n, at)| (n, Ok(KafkaOffset::of(Some(at)))));
+                return Ok(visible.map(|(topic, all)| (topic.to_owned(), offsets(all).collect())).collect());
+            };
+            let find = |topic: &str, partition| committed.get(topic)?.get(&partition).copied();
+            Ok(map(wanted, |topic, partition, allowed| allowed.map(|()| KafkaOffset::of(find(topic, partition)))))
+        })
+    })
+}
+
+/// The positions with an offset. The names are the shard's: the catalog of a new coordinator may lack a topic, and a
+/// client that is told of no offset would skip records or read them again.
+fn committed<'a>(
+    catalog: &Catalog,
+    shard: &'a GroupShard,
+    group: Option<&'a Group>,
+) -> BTreeMap<&'a str, BTreeMap<i32, &'a Position>> {
+    let is_deleted = |id| catalog.version() >= shard.catalog_version() && catalog.topic_by_id(id).is_none();
+    let mut committed: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
+    for (key, position) in group.iter().flat_map(|group| group.partitions()) {
+        let topic = shard.topics().get(&key.topic).filter(|_| position.committed.is_some() && !is_deleted(key.topic));
+        if let Some((topic, number)) = topic.zip(i32::try_from(key.partition.get()).ok()) {
+            committed.entry(topic.name.as_str()).or_default().insert(number, position);
+        }
+    }
+    committed
+}
+
+/// Deletes the offsets of topics that the group's members do not subscribe to.
+pub(crate) async fn delete(
+    groups: &KafkaGroups,
+    context: &RequestContext,
+    name: &str,
+    topics: ByTopic<()>,
+) -> Result<Results<()>, GroupError> {
+    let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    let allowed = authorize(&led, topics, |topic| Access::Subscribe(topic)).await?;
+    let resolved = groups.node.catalog.read(|catalog| {
+        map(allowed, |topic, partition, allowed| allowed.and_then(|()| resolve(catalog, topic, partition)))
+    });
+    let keys: BTreeSet<PartitionKey> = accepted(&resolved).copied().collect();
+    let mut reply = None;
+    let delete = async {
+        let outcome = reply.insert(led.propose(Change::DeleteOffsets(keys.clone())).await);
+        match outcome {
+            Ok(_) => Ok(()),
+            Err(GroupError::Group(refusal)) => Err(refusal.clone()),
+            Err(other) => Err(Refusal::new(Reason::FailedPrecondition, other.to_string())),
+        }
+    };
+    drop(groups.authorizer.audit().record(context, "group.delete_offsets", name, delete).await);
+    let results: BTreeMap<_, _> = match reply.transpose()? {
+        Some(Reply::Each(results)) => keys.into_iter().zip(results).collect(),
+        other => return Err(unexpected(&other)),
+    };
+    Ok(map(resolved, |_, _, key| Ok(results.get(&key?).copied().unwrap_or(Ok(()))?)))
+}

@@ -1,0 +1,101 @@
+//! Finds the topics that match a member's regular expression. Matching takes time in proportion to the sizes of the
+//! expression and of all names, so it runs on a blocking thread, one expression at a time, and only when the topics
+//! have changed.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use busbar_machine::catalog::{Catalog, Topic, TopicKind};
+use busbar_proto::{Reason, Refusal, TopicName};
+use parking_lot::Mutex;
+use regex_lite::{Regex, RegexBuilder};
+use tokio::sync::Semaphore;
+
+use super::GroupError;
+use crate::cluster::LocalNode;
+
+const TEXT_BYTES_MAX: usize = 4 << 10;
+const COMPILED_BYTES_MAX: usize = 256 << 10;
+/// The limits on what is remembered. When one is reached, all is forgotten.
+const CACHED_EXPRESSIONS_MAX: usize = 1024;
+const CACHED_NAMES_MAX: usize = 100_000;
+
+/// The topics that matched, and the fingerprint of all topics at that time.
+type Matches = (u128, Arc<[TopicName]>);
+
+pub(super) struct RegexMatcher {
+    cache: Mutex<BTreeMap<String, Matches>>,
+    running: Arc<Semaphore>,
+}
+
+impl Default for RegexMatcher {
+    fn default() -> Self {
+        Self { cache: Mutex::default(), running: Arc::new(Semaphore::new(1)) }
+    }
+}
+
+impl RegexMatcher {
+    /// The topics whose whole name matches.
+    pub(super) async fn topics(&self, node: &LocalNode, text: String) -> Result<Arc<[TopicName]>, GroupError> {
+        let current = node.catalog.read(fingerprint);
+        if let Some((_, names)) = self.cache.lock().get(&text).filter(|(cached, _)| *cached == current) {
+            return Ok(names.clone());
+        }
+        let stopped = || Refusal::new(Reason::ShuttingDown, "the node is stopping");
+        let permit = self.running.clone().acquire_owned().await.map_err(|_| stopped())?;
+        let (current, mut names) = node.catalog.read(|catalog| {
+            (fingerprint(catalog), topics(catalog).map(|topic| topic.name.clone()).collect::<Vec<_>>())
+        });
+        let expression = text.clone();
+        let matching = node.tasks.spawn_blocking(move || {
+            let _permit = permit;
+            let regex = compile(&expression)?;
+            names.retain(|name| regex.is_match(name.as_str()));
+            Ok::<Arc<[TopicName]>, String>(names.into())
+        });
+        let names = matching.await.map_err(|_| stopped())?.map_err(GroupError::InvalidRegex)?;
+        let mut cache = self.cache.lock();
+        let cached_names: usize = cache.values().map(|(_, names)| names.len()).sum();
+        if cache.len() >= CACHED_EXPRESSIONS_MAX || cached_names >= CACHED_NAMES_MAX {
+            cache.clear();
+        }
+        cache.insert(text, (current, names.clone()));
+        Ok(names)
+    }
+}
+
+fn topics(catalog: &Catalog) -> impl Iterator<Item = &Topic> {
+    catalog.topics().filter(|topic| topic.kind == TopicKind::Records)
+}
+
+/// Changes when a topic is created or deleted, because their ids are random.
+fn fingerprint(catalog: &Catalog) -> u128 {
+    topics(catalog).fold(0, |all, topic| all ^ u128::from_le_bytes(*topic.id.as_bytes()))
+}
+
+fn compile(text: &str) -> Result<Regex, String> {
+    if text.len() > TEXT_BYTES_MAX {
+        return Err(format!("it has {} bytes, and at most {TEXT_BYTES_MAX} are allowed", text.len()));
+    }
+    let build =
+        |text: &str| RegexBuilder::new(text).size_limit(COMPILED_BYTES_MAX).build().map_err(|it| it.to_string());
+    // On its own first, or `a)|(b` would pass.
+    build(text)?;
+    build(&format!("^(?:{text})$"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_expression_matches_whole_names_and_is_bounded() {
+        let regex = compile("orders|(^pay.*)").unwrap();
+        assert_eq!(
+            ["orders", "orders.eu", "payments", "repay"].map(|it| regex.is_match(it)),
+            [true, false, true, false]
+        );
+        for text in ["[", "a)|(b", "(a{1000}){1000}", &"a".repeat(TEXT_BYTES_MAX + 1)] {
+            assert!(compile(text).is_err(), "{text}");
+        }
+    }
+}
