@@ -4,11 +4,11 @@ use std::process::ExitCode;
 
 use busbar_client::{
     Permission,
-    ops::{AclEffect, AclRight, AclRule},
+    ops::{AclEffect, AclRule},
 };
+use busbar_gateway::views::access::{Decision, Rule, Rules};
 use busbar_proto::NamePattern;
 use clap::Subcommand;
-use serde::Serialize;
 
 use crate::{
     output::{self, OutputArgs, Table, UsageError},
@@ -123,28 +123,6 @@ struct CheckArgs {
     common: CommonArgs,
 }
 
-#[derive(Serialize)]
-struct Rules {
-    rules: Vec<RuleView>,
-}
-
-#[derive(Serialize)]
-struct RuleView {
-    id: u64,
-    effect: &'static str,
-    principal: String,
-    right: &'static str,
-    name: Option<String>,
-}
-
-#[derive(Serialize)]
-struct Checked {
-    allowed: bool,
-    rule: Option<RuleView>,
-    reason: String,
-    enforced: bool,
-}
-
 impl PermissionArgs {
     fn into_vec(self) -> Vec<Permission> {
         let named = |names: Vec<NamePattern>, permission: fn(String) -> Permission| {
@@ -158,33 +136,6 @@ impl PermissionArgs {
             .chain(self.monitor.then_some(Permission::Monitor))
             .chain(self.admin.then_some(Permission::Admin))
             .collect()
-    }
-}
-
-impl From<AclRule> for RuleView {
-    fn from(rule: AclRule) -> Self {
-        let effect = match rule.effect() {
-            AclEffect::Allow => "allow",
-            AclEffect::Deny => "deny",
-            _ => "unknown",
-        };
-        let right = match rule.right() {
-            AclRight::Publish => "publish",
-            AclRight::Subscribe => "subscribe",
-            AclRight::Manage => "manage",
-            AclRight::Group => "group",
-            AclRight::Producer => "producer",
-            AclRight::Monitor => "monitor",
-            AclRight::Admin => "admin",
-            _ => "unknown",
-        };
-        Self {
-            id: rule.id,
-            effect,
-            principal: rule.principal,
-            right,
-            name: Some(rule.name).filter(|it| !it.is_empty()),
-        }
     }
 }
 
@@ -243,9 +194,7 @@ async fn check(CheckArgs { principal, permissions, common }: CheckArgs) -> anyho
         return Err(UsageError::new(format!("name exactly one permission: {FLAGS}")).into());
     };
     let acls = common.server.connect().await?.admin().acls();
-    let found = acls.check(principal.as_ref().map(NamePattern::as_str), permission).await?;
-    let rule = found.rule.map(RuleView::from);
-    let checked = Checked { allowed: found.allowed, rule, reason: found.reason, enforced: found.enforced };
+    let checked = Decision::from(acls.check(principal.as_ref().map(NamePattern::as_str), permission).await?);
     common.output.print(&checked, |it| format!("{}: {}", if it.allowed { "allowed" } else { "denied" }, it.reason))?;
     if !checked.enforced {
         output::diagnose("note: the cluster does not act on its rules, because security.mode is not enforced");
@@ -254,16 +203,16 @@ async fn check(CheckArgs { principal, permissions, common }: CheckArgs) -> anyho
 }
 
 fn print(rules: Vec<AclRule>, output: OutputArgs, heading: &str) -> anyhow::Result<()> {
-    let rules = Rules { rules: rules.into_iter().map(RuleView::from).collect() };
+    let rules = Rules::from(rules);
     Ok(output.print(&rules, |rules| format!("{heading}{}", table(&rules.rules)))?)
 }
 
-fn table(rules: &[RuleView]) -> String {
+fn table(rules: &[Rule]) -> String {
     if rules.is_empty() {
         return "no rules".to_owned();
     }
     let mut table = Table::new(["id", "effect", "principal", "right", "name"]);
-    for RuleView { id, effect, principal, right, name } in rules {
+    for Rule { id, effect, principal, right, name } in rules {
         let name = name.clone().unwrap_or_else(|| "-".to_owned());
         table.row([id.to_string(), (*effect).to_owned(), principal.clone(), (*right).to_owned(), name]);
     }

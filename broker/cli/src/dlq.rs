@@ -2,13 +2,14 @@
 //! (`DeadLetters`) does the reading and replaying; this module has the arguments and the output.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     process::ExitCode,
     time::{Duration, UNIX_EPOCH},
 };
 
 use anyhow::ensure;
-use busbar_client::{DeadLetterFilter, DeadLetterMetadata, DeadLetterRecord, Permission, ReplayReport};
+use busbar_client::{DeadLetterFilter, DeadLetterRecord};
+use busbar_gateway::views::dead_letters::{self, DeadLetterTopic, Metadata, Replay, ReplayTarget};
 use busbar_proto::{GroupName, TopicName};
 use clap::Subcommand;
 use serde::Serialize;
@@ -19,8 +20,6 @@ use crate::{
     server::ServerArgs,
 };
 
-/// The suffix of a dead-letter topic's default name.
-const SUFFIX: &str = ".dlq";
 /// The last second that can be formatted as a date.
 const YEAR_9999_ENDS_SECS: u64 = 253_402_300_799;
 
@@ -134,74 +133,18 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
 
 #[derive(Serialize)]
 struct Topics {
-    topics: Vec<TopicView>,
-}
-
-#[derive(Serialize)]
-struct TopicView {
-    topic: String,
-    letters: u64,
-    replayed: u64,
-    others: u64,
-    unread: u64,
-    groups: Vec<GroupView>,
-}
-
-#[derive(Serialize)]
-struct GroupView {
-    group: String,
-    topic: String,
-    letters: u64,
-    replayed: u64,
-    oldest: i64,
-    newest: i64,
-}
-
-impl GroupView {
-    fn count(&mut self, letter: &DeadLetterRecord) {
-        self.letters += 1;
-        self.replayed += u64::from(letter.was_replayed());
-        self.oldest = self.oldest.min(letter.timestamp_ms());
-        self.newest = self.newest.max(letter.timestamp_ms());
-    }
+    topics: Vec<DeadLetterTopic>,
 }
 
 async fn list(args: ListArgs) -> anyhow::Result<()> {
     let client = args.common.server.connect().await?;
-    let names: Vec<String> = match args.topic.is_empty() {
-        true => {
-            let topics = client.admin().list_topics().await?.into_iter().map(|topic| topic.name);
-            topics.filter(|name| name.ends_with(SUFFIX)).collect()
-        }
+    let names = match args.topic.is_empty() {
+        true => dead_letters::readable_topics(&client).await?,
         false => args.topic.iter().map(ToString::to_string).collect(),
     };
     let mut topics = Vec::new();
     for topic in names {
-        // The caller may see a topic that it may not read.
-        let (acls, permission) = (client.admin().acls(), Permission::Subscribe(topic.clone()));
-        if args.topic.is_empty()
-            && acls.check(None, permission).await.is_ok_and(|checked| checked.enforced && !checked.allowed)
-        {
-            continue;
-        }
-        let mut letters = client.dead_letters(&topic).read(DeadLetterFilter::all().newest(args.newest)).await?;
-        let mut groups: BTreeMap<(String, String), GroupView> = BTreeMap::new();
-        while let Some(letter) = letters.next().await? {
-            let DeadLetterMetadata { group, topic, .. } = letter.story();
-            let (oldest, newest) = (i64::MAX, i64::MIN);
-            let fresh =
-                || GroupView { group: group.clone(), topic: topic.clone(), letters: 0, replayed: 0, oldest, newest };
-            groups.entry((group.clone(), topic.clone())).or_insert_with(fresh).count(&letter);
-        }
-        let groups: Vec<_> = groups.into_values().collect();
-        topics.push(TopicView {
-            topic,
-            letters: groups.iter().map(|group| group.letters).sum(),
-            replayed: groups.iter().map(|group| group.replayed).sum(),
-            others: letters.others(),
-            unread: letters.unread(),
-            groups,
-        });
+        topics.push(DeadLetterTopic::count(&client, topic, args.newest).await?);
     }
     args.common.output.print(&Topics { topics }, list_text)?;
     Ok(())
@@ -236,47 +179,10 @@ fn list_text(all: &Topics) -> String {
 struct DeadLetterView<'a> {
     #[serde(flatten)]
     record: RecordView<'a>,
-    metadata: MetadataView<'a>,
+    metadata: Metadata,
     /// The same value as `metadata`, under the key that existing scripts read.
-    story: MetadataView<'a>,
+    story: Metadata,
     replayed: bool,
-}
-
-#[derive(Clone, Copy, Serialize)]
-struct MetadataView<'a> {
-    group: &'a str,
-    topic: &'a str,
-    partition: u32,
-    offset: u64,
-    timestamp: Option<i64>,
-    attempts: Option<u32>,
-    reason: &'a str,
-    first: Option<i64>,
-    last: Option<i64>,
-    left_out_bytes: Option<u64>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    policy: Option<&'a str>,
-    #[serde(skip_serializing_if = "Option::is_none")]
-    policy_version: Option<u64>,
-}
-
-impl<'a> MetadataView<'a> {
-    fn of(metadata: &'a DeadLetterMetadata) -> Self {
-        Self {
-            group: &metadata.group,
-            topic: &metadata.topic,
-            partition: metadata.partition,
-            offset: metadata.offset,
-            timestamp: metadata.timestamp_ms,
-            attempts: metadata.attempts,
-            reason: &metadata.reason,
-            first: metadata.first_ms,
-            last: metadata.last_ms,
-            left_out_bytes: metadata.left_out_bytes,
-            policy: metadata.policy.as_ref().map(|policy| &*policy.name),
-            policy_version: metadata.policy.as_ref().map(|policy| policy.version),
-        }
-    }
 }
 
 impl<'a> DeadLetterView<'a> {
@@ -284,16 +190,16 @@ impl<'a> DeadLetterView<'a> {
         let mut record = RecordView::of(letter);
         let own: BTreeSet<_> = letter.own_headers().map(|(name, _)| name).collect();
         record.headers.retain(|(name, _)| own.contains(name));
-        Self::new(record, MetadataView::of(letter.story()), letter.was_replayed())
+        Self::new(record, Metadata::of(letter.story()), letter.was_replayed())
     }
 
-    fn new(record: RecordView<'a>, metadata: MetadataView<'a>, replayed: bool) -> Self {
-        Self { record, metadata, story: metadata, replayed }
+    fn new(record: RecordView<'a>, metadata: Metadata, replayed: bool) -> Self {
+        Self { record, story: metadata.clone(), metadata, replayed }
     }
 
     /// Formats the position, the metadata and the record. Values are escaped, so that each field stays on one line.
     fn text(&self, letter: &DeadLetterRecord) -> String {
-        let MetadataView { first, last, left_out_bytes, .. } = self.metadata;
+        let Metadata { first, last, left_out_bytes, .. } = self.metadata;
         let replayed = if self.replayed { " (replayed)" } else { "" };
         let mut text = format!("{}{replayed}\n  {}", letter.place(), line_of(letter.story().to_string().as_bytes()));
         let mut add_field = |what: &str, value: String| text.push_str(&format!("\n  {what}: {value}"));
@@ -337,70 +243,25 @@ async fn show(args: ShowArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-#[derive(Serialize)]
-struct Replayed<'a> {
-    topic: &'a str,
-    dry_run: bool,
-    replayed: u64,
-    taken_up: u64,
-    left_out: u64,
-    homeless: u64,
-    unverified: u64,
-    others: u64,
-    to: Vec<Target<'a>>,
-}
-
-#[derive(Serialize)]
-struct Target<'a> {
-    topic: &'a str,
-    letters: u64,
-}
-
 async fn replay(args: ReplayArgs) -> anyhow::Result<()> {
     let selection = if args.all { DeadLetterFilter::all() } else { DeadLetterFilter::waiting() };
     let selection = args.selection.narrow(selection);
-    let topic = args.selection.topic.as_str();
-    let client = args.common.server.connect().await?;
-    let dead = client.dead_letters(topic);
-    let to = args.to.as_ref().map(ToString::to_string);
-    let mut report = ReplayReport::default();
-    if args.dry_run {
-        let mut letters = dead.read(selection).await?;
-        while let Some(letter) = letters.next().await? {
-            match letter.story().is_replayable() {
-                false => report.left_out += 1,
-                true => *report.to.entry(to.clone().unwrap_or_else(|| letter.story().topic.clone())).or_default() += 1,
-            }
-        }
-        report.others = letters.others();
-    } else {
-        report = dead.replay(selection, to).await?;
-    }
+    let dead = args.common.server.connect().await?.dead_letters(args.selection.topic.as_str());
+    let done = Replay::run(&dead, selection, args.to.as_ref().map(ToString::to_string), args.dry_run).await?;
     let one = args.selection.offset;
     ensure!(
-        one.is_none() || report.replayed() + report.left_out + report.homeless + report.unverified > 0,
+        one.is_none() || done.replayed + done.left_out + done.homeless + done.unverified > 0,
         "no dead letter to replay at that offset; check it with `busbar dlq show`, or replay it again with --all"
     );
-    let done = Replayed {
-        topic,
-        dry_run: args.dry_run,
-        replayed: report.replayed(),
-        taken_up: report.taken_up,
-        left_out: report.left_out,
-        homeless: report.homeless,
-        unverified: report.unverified,
-        others: report.others,
-        to: report.to.iter().map(|(topic, &letters)| Target { topic, letters }).collect(),
-    };
     args.common.output.print(&done, replayed_text)?;
     Ok(())
 }
 
-fn replayed_text(done: &Replayed<'_>) -> String {
+fn replayed_text(done: &Replay) -> String {
     let verb = if done.dry_run { "would be replayed" } else { "replayed" };
     let noun = if done.replayed == 1 { "letter" } else { "letters" };
     let mut text = format!("{} {noun} {verb}", done.replayed);
-    for (place, Target { topic, letters }) in done.to.iter().enumerate() {
+    for (place, ReplayTarget { topic, letters }) in done.to.iter().enumerate() {
         text.push_str(&format!("{} {letters} to {topic}", if place == 0 { ":" } else { "," }));
     }
     for (count, what) in [
@@ -430,12 +291,11 @@ mod tests {
 
     #[test]
     fn replay_summaries_are_formatted() {
-        let done = |to: Vec<Target<'static>>, taken_up, left_out, dry_run| {
+        let done = |to: Vec<ReplayTarget>, taken_up, left_out, dry_run| {
             let replayed = to.iter().map(|target| target.letters).sum();
-            let (topic, homeless, unverified, others) = ("t.dlq", 0, 0, 0);
-            replayed_text(&Replayed { topic, dry_run, replayed, taken_up, left_out, homeless, unverified, others, to })
+            replayed_text(&Replay { dry_run, replayed, taken_up, left_out, to, ..Replay::default() })
         };
-        let target = |topic, letters| Target { topic, letters };
+        let target = |topic: &str, letters| ReplayTarget { topic: topic.to_owned(), letters };
         assert_eq!(done(vec![], 0, 0, false), "0 letters replayed");
         assert_eq!(done(vec![target("t", 1)], 0, 0, false), "1 letter replayed: 1 to t");
         assert_eq!(
@@ -457,20 +317,7 @@ mod tests {
             headers: vec![],
             value: None,
         };
-        let metadata = MetadataView {
-            group: "billing",
-            topic: "t",
-            partition: 1,
-            offset: 4,
-            timestamp: None,
-            attempts: Some(5),
-            reason: "failed",
-            first: None,
-            last: None,
-            left_out_bytes: None,
-            policy: None,
-            policy_version: None,
-        };
+        let metadata = Metadata { group: "billing".to_owned(), ..Metadata::default() };
         let json = serde_json::to_value(DeadLetterView::new(record, metadata, false)).unwrap();
         assert_eq!(json["metadata"]["group"], "billing");
         assert_eq!(json["metadata"], json["story"]);

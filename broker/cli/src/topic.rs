@@ -4,7 +4,8 @@ use std::{convert::Infallible, process::ExitCode};
 
 use anyhow::Context;
 use busbar_client::{Admin, Cleanup, Durability, TopicChanges, TopicOptions};
-use busbar_proto::{TopicName, v1};
+use busbar_gateway::views::topics::{Deleted, Partition, Topic, TopicSettings, topic_id_text};
+use busbar_proto::TopicName;
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -12,7 +13,7 @@ use crate::{
     output::{OutputArgs, Table, count, list},
     server::ServerArgs,
     units,
-    view::{PartitionView, TopicSettings, leader_text, topic_id_text},
+    view::{leader_text, replicas_with_lag, settings_text},
 };
 
 #[derive(clap::Args)]
@@ -188,26 +189,6 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-#[derive(Serialize)]
-struct Summary {
-    name: String,
-    id: String,
-    partitions: usize,
-    #[serde(flatten)]
-    settings: TopicSettings,
-}
-
-impl From<v1::Topic> for Summary {
-    fn from(topic: v1::Topic) -> Self {
-        Self {
-            id: topic_id_text(&topic.id),
-            name: topic.name,
-            partitions: topic.partitions.len(),
-            settings: topic.config.unwrap_or_default().into(),
-        }
-    }
-}
-
 async fn create(args: CreateArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
     let options = TopicOptions {
@@ -219,10 +200,10 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         max_batch_bytes: args.max_batch_bytes,
         cleanup: args.cleanup.into(),
     };
-    let created = Summary::from(admin.create_topic(args.topic.as_str(), options).await?);
+    let created = Topic::from(admin.create_topic(args.topic.as_str(), options).await?);
     args.common.output.print(&created, |topic| {
         let partitions = count(topic.partitions as u64, "partition");
-        format!("created {}: {partitions}, {}", topic.name, topic.settings.summary())
+        format!("created {}: {partitions}, {}", topic.name, settings_text(&topic.settings))
     })?;
     Ok(())
 }
@@ -247,7 +228,7 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
         None => admin.alter_topic(name, changes).await?.into(),
     };
     args.common.output.print(&changed, |topic| {
-        let (partitions, settings) = (count(topic.partitions as u64, "partition"), topic.settings.summary());
+        let (partitions, settings) = (count(topic.partitions as u64, "partition"), settings_text(&topic.settings));
         let batches = match u64::from(topic.settings.max_batch_bytes) {
             bytes if bytes.is_multiple_of(1 << 10) => format!("{} ({bytes} bytes)", units::size_text(bytes)),
             bytes => count(bytes, "byte"),
@@ -257,24 +238,23 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn grow(admin: &Admin, name: &str, partitions: u32) -> anyhow::Result<Summary> {
+async fn grow(admin: &Admin, name: &str, partitions: u32) -> anyhow::Result<Topic> {
     let before = admin.describe_topic(name).await?;
     admin.grow_topic(name, partitions).await?;
     if before.partitions.len() < partitions as usize {
         eprintln!("{GROWTH_NOTE}");
     }
-    let (id, settings) = (topic_id_text(&before.id), before.config.unwrap_or_default().into());
-    Ok(Summary { name: before.name, id, partitions: partitions as usize, settings })
+    Ok(Topic { partitions: partitions as usize, ..before.into() })
 }
 
 #[derive(Serialize)]
 struct Topics {
-    topics: Vec<Summary>,
+    topics: Vec<Topic>,
 }
 
 async fn list_topics(args: CommonArgs) -> anyhow::Result<()> {
     let admin = args.server.connect().await?.admin();
-    let mut topics: Vec<_> = admin.list_topics().await?.into_iter().map(Summary::from).collect();
+    let mut topics: Vec<_> = admin.list_topics().await?.into_iter().map(Topic::from).collect();
     topics.sort_by(|a, b| a.name.cmp(&b.name));
     args.output.print(&Topics { topics }, |all| {
         let mut table = Table::new(["topic", "partitions", "replicas", "durability"]);
@@ -293,7 +273,7 @@ struct Description {
     id: String,
     #[serde(flatten)]
     settings: TopicSettings,
-    partitions: Vec<PartitionView>,
+    partitions: Vec<Partition>,
 }
 
 async fn describe(args: NameArgs) -> anyhow::Result<()> {
@@ -303,7 +283,7 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
         id: topic_id_text(&topic.id),
         name: topic.name,
         settings: topic.config.unwrap_or_default().into(),
-        partitions: topic.partitions.into_iter().map(PartitionView::from).collect(),
+        partitions: topic.partitions.into_iter().map(Partition::from).collect(),
     };
     args.common.output.print(&description, |topic| {
         let mut table =
@@ -312,21 +292,16 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
             table.row([
                 partition.partition.to_string(),
                 leader_text(partition.leader),
-                partition.replicas_with_lag(),
+                replicas_with_lag(partition),
                 list(&partition.in_sync),
                 partition.log_start.to_string(),
                 partition.high_watermark.to_string(),
                 list(&partition.moving_to),
             ]);
         }
-        format!("{} ({}): {}\n{table}", topic.name, topic.id, topic.settings.summary())
+        format!("{} ({}): {}\n{table}", topic.name, topic.id, settings_text(&topic.settings))
     })?;
     Ok(())
-}
-
-#[derive(Serialize)]
-struct Deleted<'a> {
-    deleted: &'a str,
 }
 
 async fn delete(args: NameArgs) -> anyhow::Result<()> {
@@ -334,6 +309,6 @@ async fn delete(args: NameArgs) -> anyhow::Result<()> {
     admin.delete_topic(args.topic.as_str()).await?;
     args.common
         .output
-        .print(&Deleted { deleted: args.topic.as_str() }, |topic| format!("deleted {}", topic.deleted))?;
+        .print(&Deleted { deleted: args.topic.to_string() }, |topic| format!("deleted {}", topic.deleted))?;
     Ok(())
 }

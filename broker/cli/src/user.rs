@@ -6,6 +6,7 @@ use std::{
 };
 
 use busbar_client::{IssuedToken, Users};
+use busbar_gateway::views::access::{DeletedUser, User, UserToken};
 use clap::Subcommand;
 use serde::Serialize;
 
@@ -49,27 +50,8 @@ struct NameArgs {
 }
 
 #[derive(Serialize)]
-struct TokenView<'a> {
-    name: &'a str,
-    token: &'a str,
-}
-
-#[derive(Serialize)]
-struct UsersView<'a> {
-    users: Vec<UserView<'a>>,
-}
-
-#[derive(Serialize)]
-struct UserView<'a> {
-    name: &'a str,
-    created_at_ms: i64,
-    token_issued_at_ms: i64,
-}
-
-#[derive(Serialize)]
-struct DeletedView {
-    deleted: String,
-    rules_removed: u32,
+struct UsersView {
+    users: Vec<User>,
 }
 
 #[derive(Serialize)]
@@ -84,15 +66,15 @@ struct CallerView {
 pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     match args.command {
         Command::Create(NameArgs { name, common }) => {
-            print_token(&common.users().await?.create(name).await?, "created user", common.output)?;
+            print_token(common.users().await?.create(name).await?, "created user", common.output)?;
         }
         Command::Rotate(NameArgs { name, common }) => {
-            print_token(&common.users().await?.rotate(name).await?, "replaced the token of user", common.output)?;
+            print_token(common.users().await?.rotate(name).await?, "replaced the token of user", common.output)?;
         }
         Command::List(common) => list(&common).await?,
         Command::Delete(NameArgs { name, common }) => {
             let rules_removed = common.users().await?.delete(&name).await?.rules_removed;
-            common.output.print(&DeletedView { deleted: name, rules_removed }, |view| {
+            common.output.print(&DeletedUser { deleted: name, rules_removed }, |view| {
                 format!("deleted user {} and {}", view.deleted, count(view.rules_removed, "ACL rule"))
             })?;
         }
@@ -129,27 +111,22 @@ impl CommonArgs {
 }
 
 /// As text, stdout gets only the token, so that a script can capture it.
-fn print_token(issued: &IssuedToken, done: &str, output: OutputArgs) -> std::io::Result<()> {
+fn print_token(issued: IssuedToken, done: &str, output: OutputArgs) -> std::io::Result<()> {
     if output.format == Format::Text {
         output::diagnose(format_args!("{done} {}; the token, for BUSBAR_TOKEN, is shown only now:", issued.name));
     }
-    output.print(&TokenView { name: &issued.name, token: &issued.token }, |view| view.token.to_owned())
+    output.print(&UserToken::from(issued), |view| view.token.clone())
 }
 
 async fn list(common: &CommonArgs) -> anyhow::Result<()> {
-    let users = common.users().await?.list().await?;
-    let views = users.iter().map(|user| UserView {
-        name: &user.name,
-        created_at_ms: user.created_at_ms,
-        token_issued_at_ms: user.token_issued_at_ms,
-    });
-    Ok(common.output.print(&UsersView { users: views.collect() }, |UsersView { users: views }| {
+    let users = common.users().await?.list().await?.into_iter().map(User::from).collect();
+    Ok(common.output.print(&UsersView { users }, |UsersView { users: views }| {
         if views.is_empty() {
             return "no users; create one with `busbar user create NAME`".to_owned();
         }
         let mut table = Table::new(["user", "created", "token issued"]);
         for view in views {
-            table.row([view.name.to_owned(), time_text(view.created_at_ms), time_text(view.token_issued_at_ms)]);
+            table.row([view.name.clone(), time_text(view.created_at_ms), time_text(view.token_issued_at_ms)]);
         }
         table.to_string()
     })?)

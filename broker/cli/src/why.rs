@@ -3,8 +3,8 @@
 use std::{fmt::Write, process::ExitCode, time::Duration};
 
 use busbar_client::{DeliveryState, GroupDelivery, RecordPresence, RecordReport};
+use busbar_gateway::views::why::RecordState;
 use busbar_proto::{GroupName, TopicName};
-use serde::Serialize;
 
 use crate::{output::OutputArgs, server::ServerArgs};
 
@@ -25,7 +25,7 @@ pub(crate) struct Args {
     output: OutputArgs,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 struct Location {
     topic: String,
     partition: u32,
@@ -54,86 +54,8 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
         query = query.dead_letter_topic(topic.as_str());
     }
     let report = query.run().await?;
-    args.output.print(&RecordView::of(&args.record, &report), |_| text(&args.record, &report))?;
+    args.output.print(&RecordState::new(topic, *partition, *offset, &report), |_| text(&args.record, &report))?;
     Ok(if report.presence == RecordPresence::NoSuchOffset { ExitCode::FAILURE } else { ExitCode::SUCCESS })
-}
-
-#[derive(Serialize)]
-struct RecordView<'a> {
-    #[serde(flatten)]
-    location: &'a Location,
-    record: &'static str,
-    log_start: Option<u64>,
-    high_watermark: Option<u64>,
-    groups: Vec<GroupView<'a>>,
-    unknown: &'a [String],
-}
-
-#[derive(Serialize)]
-struct GroupView<'a> {
-    group: &'a str,
-    state: &'static str,
-    detail: &'a str,
-    live: bool,
-    member_id: Option<u64>,
-    member_name: Option<&'a str>,
-    attempts: Option<u32>,
-    uncounted_attempts: u32,
-    max_deliveries: Option<u32>,
-    last_reason: Option<&'a str>,
-    wait_ms: Option<u128>,
-    policy: Option<&'a str>,
-    policy_version: Option<u64>,
-    dead_letter: Option<DeadLetterView<'a>>,
-    unknown: &'a [String],
-}
-
-#[derive(Serialize)]
-struct DeadLetterView<'a> {
-    topic: &'a str,
-    partition: u32,
-    offset: u64,
-    replayed: bool,
-}
-
-impl<'a> RecordView<'a> {
-    fn of(location: &'a Location, report: &'a RecordReport) -> Self {
-        Self {
-            location,
-            record: report.presence.as_str(),
-            log_start: report.offsets.as_ref().map(|offsets| offsets.start),
-            high_watermark: report.offsets.as_ref().map(|offsets| offsets.end),
-            groups: report.groups.iter().map(GroupView::of).collect(),
-            unknown: &report.unknown,
-        }
-    }
-}
-
-impl<'a> GroupView<'a> {
-    fn of(delivery: &'a GroupDelivery) -> Self {
-        Self {
-            group: &delivery.group,
-            state: delivery.state.as_str(),
-            detail: &delivery.detail,
-            live: delivery.is_live,
-            member_id: delivery.owner.as_ref().map(|owner| owner.member_id),
-            member_name: delivery.owner.as_ref().and_then(|owner| owner.member_name.as_deref()),
-            attempts: delivery.attempts,
-            uncounted_attempts: delivery.uncounted_attempts,
-            max_deliveries: delivery.max_deliveries,
-            last_reason: delivery.last_reason.as_deref(),
-            wait_ms: delivery.wait.map(|wait| wait.as_millis()),
-            policy: delivery.policy.as_ref().map(|policy| &*policy.name),
-            policy_version: delivery.policy.as_ref().map(|policy| policy.version),
-            dead_letter: delivery.dead_letter.as_ref().map(|letter| DeadLetterView {
-                topic: &letter.topic,
-                partition: letter.partition,
-                offset: letter.offset,
-                replayed: letter.replayed,
-            }),
-            unknown: &delivery.unknown,
-        }
-    }
 }
 
 fn text(Location { topic, partition, offset }: &Location, report: &RecordReport) -> String {

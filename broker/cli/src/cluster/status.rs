@@ -1,12 +1,13 @@
 //! `busbar cluster status`: nodes, leader counts, unhealthy partitions and replica lag.
 
+use busbar_gateway::views::{some_unless_zero, topics::Partition};
 use busbar_proto::{ops, v1};
 use serde::Serialize;
 
 use super::CommonArgs;
 use crate::{
     output::{Table, count, list},
-    view::{PartitionView, leader_text, some_unless_zero},
+    view::{leader_text, replicas_with_lag},
 };
 
 /// With more partitions than this, the text output lists only those that need attention.
@@ -52,7 +53,7 @@ struct NodeView {
 struct TopicPartition {
     topic: String,
     #[serde(flatten)]
-    state: PartitionView,
+    state: Partition,
 }
 
 impl TopicPartition {
@@ -75,11 +76,11 @@ impl From<v1::DescribeClusterResponse> for Status {
                 state: partition.state.unwrap_or_default().into(),
             })
             .collect();
-        let named = |wanted: fn(&PartitionView) -> bool| -> Vec<String> {
+        let named = |wanted: fn(&Partition) -> bool| -> Vec<String> {
             partitions.iter().filter(|partition| wanted(&partition.state)).map(TopicPartition::name).collect()
         };
         Self {
-            under_replicated: named(PartitionView::is_under_replicated),
+            under_replicated: named(Partition::is_under_replicated),
             leaderless: named(|state| state.leader.is_none()),
             cluster: response.cluster,
             cluster_id: None,
@@ -186,7 +187,7 @@ fn status_text(status: &Status) -> String {
         partitions.row([
             partition.name(),
             leader_text(partition.state.leader),
-            partition.state.replicas_with_lag(),
+            replicas_with_lag(&partition.state),
             list(&partition.state.in_sync),
             list(&partition.state.moving_to),
         ]);

@@ -1,14 +1,15 @@
 //! `busbar policy apply | delete | rollback`, and the differences that they print.
 
-use std::{collections::BTreeMap, fs::File, io::Read, path::Path};
+use std::{fs::File, io::Read, path::Path};
 
 use anyhow::Context;
 use busbar_client::Policies;
+use busbar_gateway::views::policies::{Difference, PolicyChange, parse_document};
 use busbar_proto::{ops, policy::limits::FILE_BYTES_MAX};
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use serde_json::Value;
 
-use super::{ChangeArgs, parse_document, settings, value_text};
+use super::{ChangeArgs, value_text};
 
 /// The most that is read of a file. The JSON that `get` prints holds a document twice.
 const READ_BYTES_MAX: u64 = 4 * FILE_BYTES_MAX as u64;
@@ -51,57 +52,15 @@ fn read(path: &Path) -> std::io::Result<Vec<u8>> {
     Ok(if is_unchanged { text } else { format!("{document:#}\n") }.into_bytes())
 }
 
-#[derive(Serialize)]
-struct Change {
-    name: String,
-    /// `created`, `changed`, `unchanged` or `deleted`.
-    result: &'static str,
-    version: Option<u64>,
-    previous_version: Option<u64>,
-    rollback_of: Option<u64>,
-    dry_run: bool,
-    revision: u64,
-    diff: Vec<Difference>,
-}
-
-#[derive(Debug, PartialEq, Serialize)]
-struct Difference {
-    key: String,
-    before: Option<Value>,
-    after: Option<Value>,
-}
-
 fn print(changes: ops::PolicyChanges, args: &ChangeArgs) -> anyhow::Result<()> {
-    for ops::PolicyChange { name, before, after, .. } in changes.changes {
-        let [previous_version, version] = [&before, &after].map(|side| side.as_ref().map(|side| side.version));
-        let result = match (previous_version, version) {
-            (None, _) => "created",
-            (_, None) => "deleted",
-            _ if previous_version == version => "unchanged",
-            _ => "changed",
-        };
-        let rollback_of = after.as_ref().and_then(|after| after.rollback_of).filter(|_| result != "unchanged");
-        let [before, after] = [before, after].map(|side| parse_document(&side.unwrap_or_default().document));
-        let (dry_run, revision, diff) = (args.dry_run, changes.revision, differences(&before, &after));
-        let change = Change { name, result, version, previous_version, rollback_of, dry_run, revision, diff };
+    for change in PolicyChange::all(changes, args.dry_run) {
         args.common.output.print(&change, change_text)?;
     }
     Ok(())
 }
 
-fn differences(before: &Value, after: &Value) -> Vec<Difference> {
-    let mut sides: BTreeMap<String, [Option<Value>; 2]> = BTreeMap::new();
-    for (side, document) in [before, after].into_iter().enumerate() {
-        for (key, value) in settings(document) {
-            sides.entry(key).or_default()[side] = Some(value);
-        }
-    }
-    let differing = sides.into_iter().filter(|(_, [before, after])| before != after);
-    differing.map(|(key, [before, after])| Difference { key, before, after }).collect()
-}
-
-fn change_text(change: &Change) -> String {
-    let Change { name, result, .. } = change;
+fn change_text(change: &PolicyChange) -> String {
+    let PolicyChange { name, result, .. } = change;
     let version = change.version.or(change.previous_version).unwrap_or_default();
     let would = if change.dry_run && *result != "unchanged" { "would be " } else { "" };
     let mut text = format!("policy {name} {would}{result}: version {version}");

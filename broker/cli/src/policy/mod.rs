@@ -5,11 +5,7 @@ mod explain;
 mod show;
 mod status;
 
-use std::{
-    path::PathBuf,
-    process::ExitCode,
-    time::{Duration, UNIX_EPOCH},
-};
+use std::{path::PathBuf, process::ExitCode};
 
 use busbar_client::Policies;
 use clap::Subcommand;
@@ -124,25 +120,6 @@ pub(crate) async fn run(args: Args) -> anyhow::Result<ExitCode> {
     Ok(ExitCode::SUCCESS)
 }
 
-/// A stored document; `null` if the node did not send it.
-fn parse_document(json: &str) -> Value {
-    serde_json::from_str(json).unwrap_or_default()
-}
-
-/// The values of a document by their paths, such as `timeouts.delivery`. A list is one value.
-fn settings(document: &Value) -> Vec<(String, Value)> {
-    let mut found = Vec::new();
-    for (key, value) in document.as_object().into_iter().flatten().filter(|(key, _)| *key != "name") {
-        match value.as_object() {
-            Some(section) => {
-                found.extend(section.iter().map(|(field, value)| (format!("{key}.{field}"), value.clone())))
-            }
-            None => found.push((key.clone(), value.clone())),
-        }
-    }
-    found
-}
-
 /// A value in YAML's flow style, without quotes.
 fn value_text(value: &Value) -> String {
     match value {
@@ -155,21 +132,4 @@ fn value_text(value: &Value) -> String {
         }
         Value::Bool(_) | Value::Number(_) => value.to_string().trim_end_matches(".0").to_owned(),
     }
-}
-
-/// RFC 3339, to the second.
-fn time_text(unix_ms: i64) -> String {
-    // The formatter ends with the year 9999.
-    match u64::try_from(unix_ms) {
-        Ok(ms @ ..253_402_300_800_000) => {
-            humantime::format_rfc3339_seconds(UNIX_EPOCH + Duration::from_millis(ms)).to_string()
-        }
-        _ => unix_ms.to_string(),
-    }
-}
-
-/// When the fault of a document ends, if it has one.
-fn fault_expiry_ms(document: &Value, applied_at_ms: i64) -> Option<i64> {
-    let lasts = humantime::parse_duration(document["fault"]["expires_after"].as_str()?).ok()?;
-    Some(applied_at_ms.saturating_add(i64::try_from(lasts.as_millis()).ok()?))
 }

@@ -1,64 +1,27 @@
 //! `busbar policy list | get | history`.
 
 use anyhow::Context;
-use busbar_proto::ops;
-use serde::Serialize;
-use serde_json::Value;
+use busbar_gateway::views::policies::{PolicyVersion, time_text};
 
-use super::{CommonArgs, fault_expiry_ms, parse_document, time_text, value_text};
+use super::{CommonArgs, value_text};
 use crate::output::{self, Table};
 
 /// The keys of a document that are no sections.
 const HEAD_KEYS: [&str; 4] = ["name", "topics", "principals", "groups"];
 
-#[derive(Serialize)]
-struct Version {
-    name: String,
-    version: u64,
-    author: String,
-    applied_at_ms: i64,
-    rollback_of: Option<u64>,
-    deleted_by: Option<String>,
-    deleted_at_ms: Option<i64>,
-    fault_expires_at_ms: Option<i64>,
-    document: Value,
-    text: String,
+fn sections(policy: &PolicyVersion) -> Vec<&str> {
+    let keys = policy.document.as_object().into_iter().flat_map(|fields| fields.keys());
+    keys.map(String::as_str).filter(|key| !HEAD_KEYS.contains(key)).collect()
 }
 
-impl From<ops::PolicyVersion> for Version {
-    fn from(stored: ops::PolicyVersion) -> Self {
-        let document = parse_document(&stored.document);
-        Self {
-            name: stored.name,
-            version: stored.version,
-            author: stored.author,
-            applied_at_ms: stored.applied_at_ms,
-            rollback_of: stored.rollback_of,
-            deleted_by: stored.deleted_at_ms.map(|_| stored.deleted_by),
-            deleted_at_ms: stored.deleted_at_ms,
-            fault_expires_at_ms: fault_expiry_ms(&document, stored.applied_at_ms),
-            document,
-            text: stored.text,
-        }
-    }
-}
-
-impl Version {
-    fn sections(&self) -> Vec<&str> {
-        let keys = self.document.as_object().into_iter().flat_map(|fields| fields.keys());
-        keys.map(String::as_str).filter(|key| !HEAD_KEYS.contains(key)).collect()
-    }
-
-    fn selector(&self, key: &str) -> String {
-        let patterns =
-            self.document[key].as_array().map(|patterns| patterns.iter().map(value_text).collect::<Vec<_>>());
-        patterns.map_or_else(|| "*".to_owned(), |patterns| patterns.join(","))
-    }
+fn selector(policy: &PolicyVersion, key: &str) -> String {
+    let patterns = policy.document[key].as_array().map(|patterns| patterns.iter().map(value_text).collect::<Vec<_>>());
+    patterns.map_or_else(|| "*".to_owned(), |patterns| patterns.join(","))
 }
 
 pub(super) async fn list(args: &CommonArgs) -> anyhow::Result<()> {
     let listed = args.policies().await?.list().await.context("can't list the policies")?;
-    let policies: Vec<Version> = listed.policies.into_iter().map(Version::from).collect();
+    let policies: Vec<PolicyVersion> = listed.policies.into_iter().map(PolicyVersion::from).collect();
     Ok(args.output.print(&policies, |policies| {
         if policies.is_empty() {
             return "no policies; `busbar policy apply -f FILE` creates one".to_owned();
@@ -71,10 +34,10 @@ pub(super) async fn list(args: &CommonArgs) -> anyhow::Result<()> {
             table.row([
                 policy.name.clone(),
                 policy.version.to_string(),
-                policy.selector("topics"),
-                policy.selector("principals"),
-                policy.selector("groups"),
-                output::list(&policy.sections().into_iter().map(mark).collect::<Vec<_>>()),
+                selector(policy, "topics"),
+                selector(policy, "principals"),
+                selector(policy, "groups"),
+                output::list(&sections(policy).into_iter().map(mark).collect::<Vec<_>>()),
                 time_text(policy.applied_at_ms),
                 policy.author.clone(),
             ]);
@@ -93,12 +56,12 @@ pub(super) async fn get(name: &str, version: Option<u64>, args: &CommonArgs) -> 
             history.into_iter().find(|kept| kept.version == version).with_context(missing)?
         }
     };
-    Ok(args.output.print(&Version::from(stored), |version| version.text.clone())?)
+    Ok(args.output.print(&PolicyVersion::from(stored), |version| version.text.clone())?)
 }
 
 pub(super) async fn history(name: &str, args: &CommonArgs) -> anyhow::Result<()> {
     let stored = args.policies().await?.history(name).await.context("can't get the history")?;
-    let versions: Vec<Version> = stored.into_iter().map(Version::from).collect();
+    let versions: Vec<PolicyVersion> = stored.into_iter().map(PolicyVersion::from).collect();
     Ok(args.output.print(&versions, |versions| {
         let mut table = Table::new(["version", "applied", "by", "sections", "note"]);
         for (at, version) in versions.iter().enumerate() {
@@ -111,7 +74,7 @@ pub(super) async fn history(name: &str, args: &CommonArgs) -> anyhow::Result<()>
                 version.version.to_string(),
                 time_text(version.applied_at_ms),
                 version.author.clone(),
-                output::list(&version.sections()),
+                output::list(&sections(version)),
                 copy.into_iter().chain(state).collect::<Vec<_>>().join("; "),
             ]);
         }

@@ -5,13 +5,13 @@ use std::{pin::pin, process::ExitCode, time::Duration};
 
 use anyhow::Context;
 use busbar_client::{DeadLetterPolicy, GroupBuilder, GroupConsumer, Received, RemovedRecords};
+use busbar_gateway::views::groups::Removed;
 use busbar_proto::TopicName;
 use serde::Serialize;
 
 use super::{Args, idle::IdleCheck, notices::Notices, print, until::Limit};
 use crate::{
     exec::Exec,
-    group::RemovedView,
     output::{Format, OutputArgs, diagnose},
     signals::ShutdownSignals,
     units,
@@ -152,13 +152,13 @@ struct RemovedWarning<'a> {
     warning: String,
     topic: &'a str,
     partition: u32,
-    removed: RemovedView,
+    removed: Removed,
 }
 
 /// Warns on stderr, also in JSON, so that stdout has only records.
 fn report_removed(removed: &RemovedRecords, output: OutputArgs) {
     let (topic, partition) = (removed.topic.as_str(), removed.partition);
-    let view = RemovedWarning { warning: removed.to_string(), topic, partition, removed: RemovedView::of(removed) };
+    let view = RemovedWarning { warning: removed.to_string(), topic, partition, removed: Removed::of(removed) };
     match serde_json::to_string(&view) {
         Ok(json) if output.format == Format::Json => diagnose(json),
         _ => diagnose(format_args!("warning: {removed}")),
