@@ -33,6 +33,7 @@ mod serve;
 mod server;
 mod signals;
 mod subscribe;
+mod top;
 mod topic;
 mod units;
 mod user;
@@ -95,6 +96,8 @@ enum Command {
     Cert(cert::Args),
     /// Show what has become of a record in each consumer group
     Why(why::Args),
+    /// Watch the rates of nodes, topics, producers and groups, and the lag of groups
+    Top(top::Args),
     /// Verify or dump the stored logs of a stopped node, or export its records
     Log(log::Args),
     /// Exit with 0 if a node responds
@@ -128,6 +131,7 @@ fn main() -> ExitCode {
         Command::Acl(args) => block_on(acl::run(args)),
         Command::Cert(args) => cert::run(args),
         Command::Why(args) => block_on(why::run(args)),
+        Command::Top(args) => block_on(top::run(args)),
         Command::Log(args) => log::run(args),
         Command::Health(args) => block_on(health::run(args)),
         Command::Demo(args) => block_on(demo::run(args)),

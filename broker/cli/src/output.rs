@@ -89,6 +89,12 @@ pub(crate) fn explain(error: &anyhow::Error) -> String {
     text
 }
 
+/// Escapes the characters with which an application's text could control the terminal, or reorder its line.
+pub(crate) fn printable(text: &str) -> String {
+    let is_unsafe = |c: char| c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    text.chars().map(|c| if is_unsafe(c) { c.escape_default().to_string() } else { c.to_string() }).collect()
+}
+
 /// A text table with aligned columns.
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,

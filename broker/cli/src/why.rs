@@ -6,7 +6,10 @@ use busbar_client::{DeliveryState, GroupDelivery, RecordPresence, RecordReport};
 use busbar_gateway::views::why::RecordState;
 use busbar_proto::{GroupName, TopicName};
 
-use crate::{output::OutputArgs, server::ServerArgs};
+use crate::{
+    output::{OutputArgs, printable},
+    server::ServerArgs,
+};
 
 #[derive(clap::Args)]
 pub(crate) struct Args {
@@ -105,11 +108,6 @@ fn details(delivery: &GroupDelivery) -> impl Iterator<Item = (&'static str, Stri
     ];
     let notes = delivery.unknown.iter().map(|note| ("note", note.clone()));
     lines.into_iter().filter_map(|(name, value)| Some((name, value?))).chain(notes)
-}
-
-/// A reason comes from an application, and must not control the terminal.
-fn printable(text: &str) -> String {
-    text.chars().map(|c| if c.is_control() { c.escape_default().to_string() } else { c.to_string() }).collect()
 }
 
 #[cfg(test)]
