@@ -173,7 +173,7 @@ fn node_placements(catalog: &Catalog) -> BTreeMap<NodeId, ops::NodePlacement> {
     nodes
 }
 
-fn rebalance_progress(catalog: &Catalog) -> Option<ops::RebalanceProgress> {
+pub(super) fn rebalance_progress(catalog: &Catalog) -> Option<ops::RebalanceProgress> {
     let rebalance = catalog.rebalance()?;
     let mut progress = ops::RebalanceProgress::default();
     progress.set_state(match rebalance.state {

@@ -14,6 +14,7 @@ use super::{
     dead_letter::{DeadLetterPolicy, DlqProducers},
     dedup::{Dedup, IDS_MAX},
     dlq_task::DlqTask,
+    failures,
     inspector::Inspector,
     member::{Member, Options},
     removed::RemovedRecords,
@@ -303,6 +304,7 @@ impl GroupBuilder {
         member.tasks.spawn(Kind::GroupCommitter, Committer::new(member.clone()).run());
         member.tasks.spawn(Kind::DeadLetterTask, DlqTask::new(member.clone()).run());
         member.tasks.spawn(Kind::GroupOutcomes, canary::report_outcomes(member.clone()));
+        member.tasks.spawn(Kind::GroupOutcomes, failures::report(member.clone()));
         let joined = consumer.wait_until(|| member.membership.lock().member_id > 0);
         match tokio::time::timeout(timeout, joined).await {
             Ok(joined) => joined?,

@@ -65,6 +65,7 @@ impl DlqTask {
                 Ok(delivery) => match delivery.await {
                     Ok(_) => {
                         self.member.counters.dead_lettered.add(1);
+                        owned.control.unreported.add_dead_letter();
                         if policy.is_some() {
                             let record = Some((owned.claim.partition, offset));
                             owned.control.report(record, DeliveryAction::DeadLettered, policy);

@@ -8,6 +8,7 @@
 //! | `member`, `membership` | state shared by the member's tasks; its registration with the coordinator |
 //! | `session` | task: the stream to the coordinator |
 //! | `canary` | task: reports the outcomes of a member that names a version |
+//! | `failures` | task: reports failed deliveries and dead letters, for operators |
 //! | `opener` | task: starts reading newly assigned partitions |
 //! | `committer` | task: commits, and releases revoked partitions |
 //! | `dlq_task`, `dead_letter` | task: publishes dead letters; their policy, format and producers |
@@ -32,6 +33,7 @@ mod dedup;
 mod delayed_ranges;
 mod dlq_task;
 mod error;
+mod failures;
 mod inspector;
 mod member;
 mod membership;

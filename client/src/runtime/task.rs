@@ -31,7 +31,7 @@ pub(crate) enum Kind {
     GroupSession,
     /// A group member's commits and revocations.
     GroupCommitter,
-    /// Reports the outcomes of a group member that names a version.
+    /// Reports how a group member's deliveries end.
     GroupOutcomes,
     /// Opens the partitions that were assigned to a group member.
     GroupOpening,

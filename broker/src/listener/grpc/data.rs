@@ -14,7 +14,7 @@ use busbar_proto::{
 use futures::{Stream, TryStreamExt as _};
 use tonic::{Extensions, Request, Response, Status, Streaming};
 
-use super::{convert, publish, subscribe, transport::publish_decoder::RawBody};
+use super::{convert, publish, subscribe, traffic, transport::publish_decoder::RawBody};
 use crate::{
     listener::connection::tracker::TrackedConnection,
     service::{Broker, producers::ProducerInstance, validate},
@@ -55,8 +55,10 @@ impl broker_server::Broker for DataService {
         let requests =
             request.extensions().get::<RawBody>().and_then(RawBody::requests).ok_or_else(unknown_connection)?;
         let connection = tracked_connection(request.extensions())?;
+        let (protocol, client) = traffic::client_of(request.metadata());
         let (context, _) = convert::split(request);
-        let responses = publish::run(self.broker.clone(), context, connection, requests);
+        let meter = self.broker.monitoring.traffic.meter(&context, protocol, &client);
+        let responses = publish::run(self.broker.clone(), context, meter, connection, requests);
         Ok(Response::new(Box::pin(responses)))
     }
 

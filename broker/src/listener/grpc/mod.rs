@@ -17,6 +17,7 @@ mod reflection;
 mod subscribe;
 mod target;
 mod topics;
+mod traffic;
 pub(crate) mod transport;
 mod users;
 
@@ -75,6 +76,7 @@ pub(crate) fn serve_clients(
         .add_service(topics)
         .add_service(users::server(broker.clone()))
         .add_service(monitoring)
+        .add_service(traffic::server(broker.clone()))
         .add_service(placement)
         .add_service(policies::server(broker.clone()))
         .prepare();

@@ -32,6 +32,7 @@ use crate::{
     service::{
         Broker, RequestContext,
         authorization::PublishGuard,
+        monitoring::traffic::{BatchCount, PublishMeter},
         publish_throttle::{Publish, PublishThrottle, Released},
         validate,
     },
@@ -62,6 +63,7 @@ impl StreamTargets {
 struct Reply {
     correlation: u64,
     permit: OwnedSemaphorePermit,
+    count: BatchCount,
 }
 
 type Queued = (Result<PublishResponse, Status>, Option<(OwnedSemaphorePermit, Reservation)>);
@@ -78,11 +80,13 @@ struct PublishStream {
     targets: StreamTargets,
     guard: PublishGuard,
     throttle: PublishThrottle<Reply>,
+    meter: PublishMeter,
 }
 
 pub(super) fn run(
     broker: Arc<Broker>,
     context: RequestContext,
+    meter: PublishMeter,
     connection: Arc<TrackedConnection>,
     requests: PublishDecoder,
 ) -> impl Stream<Item = Result<PublishResponse, Status>> + Send {
@@ -92,7 +96,7 @@ pub(super) fn run(
     let (guard, last_response) = (PublishGuard::new(broker.authorizer.clone(), context.clone()), responses.clone());
     let end = move |refusal: Refusal| drop(last_response.try_send((Err(refusal.to_status()), None)));
     let mut stream =
-        PublishStream { broker, context, connection, responses, permits, in_flight, targets, guard, throttle };
+        PublishStream { broker, context, connection, responses, permits, in_flight, targets, guard, throttle, meter };
     let guard = stream.guard.clone();
     let serve = async move {
         if let Err(status) = stream.serve(requests).await {
@@ -118,7 +122,8 @@ impl PublishStream {
                 tokio::select! {
                     biased;
                     () = self.responses.closed() => return Ok(()),
-                    (publish, decision) = self.throttle.next() => {
+                    (mut publish, decision) = self.throttle.next() => {
+                        publish.reply.count.set_delayed();
                         // The right may have been revoked while the batch waited.
                         if let Some(publish) = self.authorize(publish).await {
                             self.store((publish, decision)).await;
@@ -139,11 +144,13 @@ impl PublishStream {
     async fn accept(&mut self, DecodedPublish { request, batch }: DecodedPublish) {
         let Ok(permit) = self.permits.clone().acquire_owned().await else { return };
         let PublishRequest { correlation, topic_id: id, partition, envelope, deadline_unix_ms, .. } = request;
-        let (reply, Envelope { digest, keys }) = (Reply { correlation, permit }, envelope.unwrap_or_default());
+        let mut reply = Reply { correlation, permit, count: BatchCount::default() };
+        let Envelope { digest, keys } = envelope.unwrap_or_default();
         let topic = match convert::topic_id(&id).and_then(|topic| validate::digests(&digest, &keys).map(|()| topic)) {
             Ok(topic) => topic,
             Err(refusal) => return reply.send(&self.responses, &self.connection, Err(refusal)),
         };
+        reply.count = self.meter.count(topic, &batch);
         let partition = PartitionId::new(partition);
         let deadline_unix_ms = i64::try_from(deadline_unix_ms).ok().filter(|deadline| *deadline > 0);
         let blocks_other_partitions = self.targets.record(topic, partition);
@@ -185,6 +192,7 @@ impl PublishStream {
 
 impl Reply {
     fn send(self, responses: &mpsc::Sender<Queued>, connection: &Arc<TrackedConnection>, result: PublishResult) {
+        self.count.finish(&result);
         let reservation = connection.reserve(PoolKind::Untaken, RESPONSE_BYTES);
         // The queue has a slot for each response, so this fails only if the client has disconnected.
         drop(responses.try_send((Ok(response(self.correlation, result)), Some((self.permit, reservation)))));

@@ -55,6 +55,7 @@ impl HttpServer {
 
     /// Reports on this node from now on.
     pub fn attach(&self, broker: Arc<Broker>) {
+        broker.monitoring.traffic.set_http_address(&self.address);
         self.endpoints.attach(broker);
     }
 

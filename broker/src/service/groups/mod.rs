@@ -22,4 +22,4 @@ pub(crate) mod inspection;
 pub(crate) mod kafka;
 mod kafka_members;
 pub(crate) mod membership;
-mod router;
+pub(super) mod router;

@@ -27,10 +27,10 @@ struct Progress {
 
 /// A group's lag in the partitions of one topic.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
-struct Lag {
-    records: u64,
+pub(super) struct Lag {
+    pub(super) records: u64,
     /// The largest age of the newest finished record, among the partitions that lag.
-    seconds: f64,
+    pub(super) seconds: f64,
     /// Whether a partition lags in which the group has not finished any record.
     has_unknown_age: bool,
 }
@@ -57,10 +57,14 @@ pub(super) struct GroupMetrics {
 }
 
 impl GroupMetrics {
-    pub(super) fn export(&self, node: &LocalNode, out: &mut Exposition) {
+    pub(super) fn lags(&self, node: &LocalNode) -> BTreeMap<Key, Lag> {
         let (now, mut lags) = (node.clock.now(), lags(node));
         self.bound_unknown_ages(&mut lags, now);
-        let mut lags: Vec<(Key, Lag)> = lags.into_iter().collect();
+        lags
+    }
+
+    pub(super) fn export(&self, node: &LocalNode, out: &mut Exposition) {
+        let mut lags: Vec<(Key, Lag)> = self.lags(node).into_iter().collect();
         let omitted = lags.len().saturating_sub(SERIES_MAX);
         lags.sort_by_key(|(_, lag)| Reverse(lag.records));
         lags.truncate(SERIES_MAX);

@@ -14,6 +14,7 @@ use super::{
     node_metrics, quota_metrics,
     readiness::{NodeState, Readiness},
     startup::{self, Recovery},
+    traffic::TrafficHandler,
 };
 use crate::{
     cluster::LocalNode,
@@ -31,13 +32,15 @@ pub struct MonitoringHandler {
     is_stopping: AtomicBool,
     groups: GroupMetrics,
     connections: OnceLock<ConnectionSource>,
+    pub(crate) traffic: Arc<TrafficHandler>,
 }
 
 impl MonitoringHandler {
     pub(crate) fn new(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Self {
         let (recovery, is_stopping, groups, connections) = Default::default();
         node.tasks.spawn("track recovery", Recovery::track(Arc::clone(&recovery), node.clone()));
-        Self { node, authorizer, recovery, is_stopping, groups, connections }
+        let traffic = TrafficHandler::start(node.clone(), authorizer.clone());
+        Self { node, authorizer, recovery, is_stopping, groups, connections, traffic }
     }
 
     /// Waits until a topic can be created through this node. Returns early if it can't reach a quorum, because the
@@ -71,6 +74,15 @@ impl MonitoringHandler {
         self.groups.export(&self.node, out);
         self.authorizer.audit().export(out);
         self.node.tls.export(out);
+    }
+
+    /// What this node has counted, as far as the caller may see it.
+    pub(crate) async fn get_traffic(
+        &self,
+        context: &RequestContext,
+        request: &ops::GetTrafficRequest,
+    ) -> Result<ops::GetTrafficResponse, Refusal> {
+        self.traffic.get(context, request, || self.readiness()).await
     }
 
     /// The cluster's id and feature level, and what each node last reported about its build.

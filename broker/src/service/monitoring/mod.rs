@@ -10,6 +10,7 @@
 //! | `cluster_metrics` | the metrics of nodes, partitions and replicas |
 //! | `group_metrics` | the lag of consumer groups |
 //! | `quota_metrics` | the metrics of rate limits |
+//! | `traffic` | the rates of producers, topics, groups and the node |
 
 mod cluster_metrics;
 mod group_metrics;
@@ -18,6 +19,7 @@ mod node_metrics;
 mod quota_metrics;
 mod readiness;
 mod startup;
+pub(crate) mod traffic;
 
 pub use handler::MonitoringHandler;
 pub(crate) use readiness::Readiness;

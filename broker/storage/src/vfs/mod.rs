@@ -63,6 +63,10 @@ pub trait Vfs: Send + Sync + std::fmt::Debug {
     fn sync_all(&self, dir: &Path) -> io::Result<()>;
     /// Bytes an unprivileged process can still write on the file system of `dir`.
     fn available_bytes(&self, dir: &Path) -> io::Result<u64>;
+    /// The size of the file system of `dir`, if it has one.
+    fn total_bytes(&self, _dir: &Path) -> io::Result<u64> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
     /// Takes an exclusive lock on a lock file, creating it if needed. Returns `None` if the lock is held already.
     fn lock(&self, path: &Path) -> io::Result<Option<Box<dyn VfsLock>>>;
 }

@@ -103,7 +103,9 @@ impl<C> Dispatcher<C> {
             self.faults.end_leases(window, |_, until| until <= clock.now);
         }
         if self.settings.breaker.is_none() && self.settings.lease_policy.is_none() {
-            return window.tick(clock);
+            let expired = window.tick(clock);
+            self.control.unreported.add_failed(expired.len());
+            return expired;
         }
         let mut expired = Vec::new();
         for (offset, delivery) in window.expired_leases(clock.now) {
@@ -114,6 +116,7 @@ impl<C> Dispatcher<C> {
             expired.extend(self.fail(window, offset, delivery, None, reason, clock).ok().map(|()| offset));
         }
         expired.extend(window.tick(clock));
+        self.control.unreported.add_failed(expired.len());
         expired
     }
 
@@ -170,6 +173,7 @@ impl<C> Dispatcher<C> {
                     self.control.start_probe(record, false);
                 }
                 self.control.failed(record, clock.now);
+                self.control.unreported.add_failed(1);
             }
             self.held_events.retain(|held| held.record == event.record && held.action != event.action);
             self.held_events.push(event);
@@ -224,6 +228,7 @@ impl<C> Dispatcher<C> {
         clock: &Clock,
     ) -> Result<(), Stale> {
         let DeliveryId { offset, delivery, .. } = id;
+        let is_failure = !id.is_duplicate && !matches!(settlement, Settlement::Ack);
         match settlement {
             _ if id.is_duplicate => self.faults.end_leases(window, |leased, _| leased == offset),
             Settlement::Ack => {
@@ -239,6 +244,7 @@ impl<C> Dispatcher<C> {
                 self.control.cancel_probe(|probe| probe == (self.partition, offset));
             }
         }
+        self.control.unreported.add_failed(is_failure.into());
         Ok(())
     }
 

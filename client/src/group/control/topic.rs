@@ -13,7 +13,7 @@ use super::{
     events::{DeliveryAction, DeliveryEvent, EventLog},
     settings::DeliverySettings,
 };
-use crate::resilience::breaker::BreakerState;
+use crate::{group::failures::Unreported, resilience::breaker::BreakerState};
 
 #[derive(Debug)]
 struct Inner {
@@ -27,11 +27,13 @@ pub(in crate::group) struct TopicControl {
     topic: Arc<str>,
     events: Arc<EventLog>,
     inner: Mutex<Inner>,
+    pub(in crate::group) unreported: Unreported,
 }
 
 impl TopicControl {
     pub(in crate::group) fn new(topic: Arc<str>, settings: DeliverySettings, events: Arc<EventLog>) -> Self {
-        Self { topic, events, inner: Mutex::new(Inner { settings: Arc::new(settings), breaker: Breaker::default() }) }
+        let inner = Mutex::new(Inner { settings: Arc::new(settings), breaker: Breaker::default() });
+        Self { topic, events, inner, unreported: Unreported::default() }
     }
 
     pub(in crate::group) fn settings(&self) -> Arc<DeliverySettings> {

@@ -95,6 +95,7 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
         "Deliveries/InspectRecord", "group g, publish t", InspectRecordRequest { group: "g".into(), topic: "t".into() };
         "Deliveries/PollInspections", "group g", PollInspectionsRequest { group: "g".into() };
         "Canaries/ReportOutcomes", "group g", ReportOutcomesRequest { group: "g".into() };
+        "Traffic/ReportFailures", "group g", ReportFailuresRequest { group: "g".into() };
         "Canaries/DescribeCanary", "group g", DescribeCanaryRequest { group: "g".into() };
         "KafkaGroups/DescribeKafkaGroups", "group g", DescribeKafkaGroupsRequest { group: "g".into() };
     }
@@ -115,6 +116,8 @@ fn administration(fixture: &Fixture) -> Vec<Row> {
         "Admin/DescribeCluster", "monitor", v1::DescribeClusterRequest {};
         "Monitoring/GetReadiness", "", GetReadinessRequest {};
         "Monitoring/GetVersions", "monitor", GetVersionsRequest {};
+        "Traffic/GetTraffic", "", GetTrafficRequest { flow: true };
+        "Traffic/GetTraffic", "monitor", GetTrafficRequest { status: true };
         "Placement/DescribePlacement", "monitor", DescribePlacementRequest {};
         "Admin/MovePartition", "admin", v1::MovePartitionRequest { topic: "t".into(), to: vec![1] };
         "Admin/DrainNode", "admin", v1::DrainNodeRequest { node: 9 };

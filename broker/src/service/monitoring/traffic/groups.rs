@@ -1,0 +1,156 @@
+//! The rates and the history of the groups that this node coordinates. A group's rate is the advance of its committed
+//! offsets, so it is known for every protocol and costs the readers nothing.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use busbar_machine::group::{Group, Position};
+use busbar_proto::{GroupName, PartitionId, TopicId, TopicName, ops};
+
+use super::{HISTORY_SECONDS, Selection, count, keep_busiest, window::Window};
+use crate::{cluster::LocalNode, service::monitoring::group_metrics::GroupMetrics};
+
+const HISTORY_INTERVAL_MS: i64 = 5_000;
+/// The most pairs of a group and a topic that have rates and a history. Further ones have only their lag.
+const TRACKED_MAX: usize = 10_000;
+
+/// One group in one topic.
+#[derive(Default)]
+struct Edge {
+    /// At the last sample.
+    committed: BTreeMap<PartitionId, u64>,
+    /// Consumed records, failed deliveries and dead letters since the last sample.
+    counts: [u64; 3],
+    /// Longer than that of producers, because Kafka clients commit only every 5 s.
+    window: Window<3, 10>,
+    dead_letter_topic: Option<TopicName>,
+    history: VecDeque<ops::GroupSample>,
+    /// Whether the current sample has found the pair.
+    is_found: bool,
+}
+
+impl Edge {
+    fn observe(&mut self, partition: PartitionId, position: &Position, is_consuming: bool) {
+        self.is_found = true;
+        let Some(now) = position.committed.as_ref().map(|committed| committed.offset.get()) else { return };
+        // The first commit does not tell where the group has started.
+        let before = self.committed.insert(partition, now).filter(|_| is_consuming);
+        self.counts[0] = self.counts[0].saturating_add(before.map_or(0, |before| now.saturating_sub(before)));
+    }
+}
+
+#[derive(Default)]
+pub(super) struct GroupRates {
+    groups: BTreeMap<GroupName, BTreeMap<TopicId, Edge>>,
+    tracked: usize,
+    lags: GroupMetrics,
+}
+
+impl GroupRates {
+    /// Ends an interval.
+    pub(super) fn sample(&mut self, node: &LocalNode, time_ms: i64, seconds: f64) {
+        for shard in node.replicas.shards().iter().filter(|shard| shard.require_leading().is_ok()) {
+            shard.read().groups().for_each(|(name, group)| self.observe(name, group));
+        }
+        self.groups.retain(|_, topics| {
+            topics.retain(|_, edge| {
+                edge.window.push(seconds, std::mem::take(&mut edge.counts));
+                std::mem::take(&mut edge.is_found)
+            });
+            !topics.is_empty()
+        });
+        self.tracked = self.groups.values().map(BTreeMap::len).sum();
+        if time_ms % HISTORY_INTERVAL_MS == 0 {
+            self.extend_histories(node, time_ms);
+        }
+    }
+
+    fn observe(&mut self, name: &GroupName, group: &Group) {
+        if self.tracked < TRACKED_MAX && !self.groups.contains_key(name) {
+            self.groups.insert(name.clone(), BTreeMap::new());
+        }
+        let Some(topics) = self.groups.get_mut(name) else { return };
+        for (key, position) in group.partitions() {
+            if self.tracked < TRACKED_MAX && !topics.contains_key(&key.topic) {
+                topics.insert(key.topic, Edge::default());
+                self.tracked += 1;
+            }
+            // A reset is no consumption. Kafka clients commit without a claim, and are reset only without members.
+            let is_consuming =
+                position.committed_claim.get() > 0 || (group.kafka().is_some() && group.member_count() > 0);
+            if let Some(edge) = topics.get_mut(&key.topic) {
+                edge.observe(key.partition, position, is_consuming);
+            }
+        }
+    }
+
+    fn extend_histories(&mut self, node: &LocalNode, time_ms: i64) {
+        let oldest_ms = time_ms - i64::from(HISTORY_SECONDS) * 1_000;
+        for ((group, topic), lag) in self.lags.lags(node) {
+            let Some(edge) = self.groups.get_mut(&group).and_then(|topics| topics.get_mut(&topic)) else { continue };
+            let mut sample = ops::GroupSample::default();
+            (sample.time_ms, sample.lag, sample.records_per_second) = (time_ms, lag.records, edge.window.rates()[0]);
+            edge.history.retain(|earlier| earlier.time_ms > oldest_ms && earlier.time_ms < time_ms);
+            edge.history.push_back(sample);
+        }
+    }
+
+    pub(super) fn add_failures(&mut self, group: &GroupName, topic: TopicId, failures: &ops::TopicFailures) {
+        // A member may report before the first sample has found its group.
+        let is_new = !self.groups.get(group).is_some_and(|topics| topics.contains_key(&topic));
+        if is_new && self.tracked >= TRACKED_MAX {
+            return;
+        }
+        self.tracked += usize::from(is_new);
+        let edge = self.groups.entry(group.clone()).or_default().entry(topic).or_default();
+        let [_, failed, dead_letters] = &mut edge.counts;
+        *failed = failed.saturating_add(failures.failed.into());
+        *dead_letters = dead_letters.saturating_add(failures.dead_letters.into());
+        if let Ok(name) = failures.dead_letter_topic.parse() {
+            edge.dead_letter_topic = Some(name);
+        }
+    }
+
+    /// The selected groups with their current lag, and how many are left out.
+    pub(super) fn list(
+        &self,
+        node: &LocalNode,
+        selection: &Selection<'_>,
+        is_selected: impl Fn(&str) -> bool,
+    ) -> (Vec<ops::GroupTraffic>, u32) {
+        let edge = |group: &GroupName, topic: &TopicId| self.groups.get(group)?.get(topic);
+        let mut lags: Vec<_> = self.lags.lags(node).into_iter().collect();
+        lags.retain(|((group, topic), _)| selection.topics.contains_key(topic) && is_selected(group.as_str()));
+        let omitted = keep_busiest(&mut lags, |((group, topic), lag)| {
+            lag.records as f64 + edge(group, topic).map_or(0.0, |edge| edge.window.rates()[0])
+        });
+        let (shards, mut listed) = (node.replicas.shards(), Vec::new());
+        for ((group, id), lag) in lags {
+            let Some(topic) = selection.topics.get(&id) else { continue };
+            let found = shards.iter().find_map(|shard| shard.read().group(&group).map(|it| readers(it, topic)));
+            let (mut wire, (members, is_kafka)) = (ops::GroupTraffic::default(), found.unwrap_or_default());
+            (wire.group, wire.topic, wire.members) = (group.to_string(), topic.clone(), members);
+            (wire.lag, wire.lag_seconds) = (lag.records, lag.seconds);
+            wire.policies = selection.policies.of_group(topic, group.as_str(), selection.principal, is_kafka);
+            if let Some(edge) = edge(&group, &id) {
+                [wire.records_per_second, wire.failures_per_second, wire.dead_letters_per_second] = edge.window.rates();
+                let dead_letters = edge.dead_letter_topic.as_ref().map(ToString::to_string);
+                wire.dead_letter_topic =
+                    dead_letters.filter(|it| (selection.policies.may_see_topic)(it)).unwrap_or_default();
+                wire.history =
+                    edge.history.iter().filter(|it| it.time_ms >= selection.history_from_ms).copied().collect();
+            }
+            listed.push(wire);
+        }
+        (listed, omitted)
+    }
+}
+
+/// How many members read a topic, and whether they are Kafka clients.
+fn readers(group: &Group, topic: &str) -> (u32, bool) {
+    let members = match group.subscriptions().next() {
+        Some(_) => group.subscriptions().filter(|name| name.as_str() == topic).count(),
+        // The members of a classic Kafka group do not tell the shard what they read.
+        None => group.member_count(),
+    };
+    (count(members), group.kafka().is_some())
+}

@@ -1,0 +1,200 @@
+//! The rates behind the console and `busbar top`. Requests add to counters, and a task samples them each second. A
+//! response has only what this node knows; the client adds up the nodes.
+//!
+//! | file | contents |
+//! |---|---|
+//! | `window` | rates over the last few samples |
+//! | `producers` | the counters of each producer and topic, and the handle through which listeners add to them |
+//! | `throughput` | the rates of topics and of the node, and the node's history |
+//! | `groups` | the rates and the history of the groups that this node coordinates |
+//! | `policies` | the policies that act on a producer or a group |
+//! | `status` | the summary of the cluster and of this node |
+
+mod groups;
+mod policies;
+mod producers;
+mod status;
+mod throughput;
+mod window;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
+
+use busbar_machine::catalog::{Access, TopicKind};
+use busbar_proto::{GroupName, MemberId, Reason, Refusal, TopicId, ops};
+use parking_lot::Mutex;
+
+pub(crate) use self::producers::{BatchCount, PublishMeter};
+use self::{groups::GroupRates, policies::Policies, producers::Producers, throughput::Throughput};
+use super::Readiness;
+use crate::{
+    cluster::LocalNode,
+    service::{ClientProtocol, RequestContext, authorization::Authorizer, groups::router::ShardRouter},
+};
+
+const HISTORY_SECONDS: u32 = 300;
+/// The most entries in each list of a response.
+const LISTED_MAX: usize = 2_000;
+
+/// Counts and reports the traffic of one node.
+pub(crate) struct TrafficHandler {
+    node: Arc<LocalNode>,
+    authorizer: Arc<Authorizer>,
+    producers: Arc<Producers>,
+    throughput: Mutex<Throughput>,
+    groups: Mutex<GroupRates>,
+    http_address: OnceLock<String>,
+}
+
+/// What a request may see, and asks for.
+struct Selection<'a> {
+    /// The topics, with their names.
+    topics: BTreeMap<TopicId, String>,
+    /// The only principal whose producers and policies it may see; `None` = all.
+    principal: Option<&'a str>,
+    policies: Policies<'a>,
+    history_from_ms: i64,
+}
+
+impl TrafficHandler {
+    /// Starts the task that samples.
+    pub(super) fn start(node: Arc<LocalNode>, authorizer: Arc<Authorizer>) -> Arc<Self> {
+        let (producers, throughput, groups, http_address) = Default::default();
+        let handler = Arc::new(Self { node, authorizer, producers, throughput, groups, http_address });
+        handler.node.tasks.spawn("sample traffic", handler.clone().sample());
+        handler
+    }
+
+    /// The meter for a stream or connection of publishes, whose client calls itself `client`.
+    pub(crate) fn meter(&self, context: &RequestContext, protocol: ClientProtocol, client: &str) -> PublishMeter {
+        PublishMeter::new(self.node.clone(), self.producers.clone(), context.caller.principal(), protocol, client)
+    }
+
+    /// Sets the address that the HTTP port is bound to. Only the first is kept.
+    pub(crate) fn set_http_address(&self, bound: &str) {
+        drop(self.http_address.set(status::reachable_address(bound, &self.node.advertised.client)));
+    }
+
+    /// Samples at whole seconds, so that the samples of all nodes line up.
+    async fn sample(self: Arc<Self>) {
+        let mut last = self.node.clock.now();
+        loop {
+            let wait_ms = 1_500 - (self.node.clock.unix_ms() + 500).rem_euclid(1_000);
+            tokio::time::sleep(Duration::from_millis(wait_ms.unsigned_abs())).await;
+            let (now, time_ms) = (self.node.clock.now(), (self.node.clock.unix_ms() + 500) / 1_000 * 1_000);
+            let seconds = now.saturating_duration_since(std::mem::replace(&mut last, now)).as_secs_f64();
+            let published = self.producers.sample(seconds);
+            self.throughput.lock().sample(&self.node.metrics, &published, time_ms, seconds);
+            self.groups.lock().sample(&self.node, time_ms, seconds);
+        }
+    }
+
+    /// This node's part of the traffic. Takes time in proportion to the number of partitions.
+    pub(super) async fn get(
+        &self,
+        context: &RequestContext,
+        request: &ops::GetTrafficRequest,
+        readiness: impl FnOnce() -> Readiness,
+    ) -> Result<ops::GetTrafficResponse, Refusal> {
+        match request.status {
+            true => self.authorizer.require(context, Access::Monitor).await?,
+            false => self.authorizer.admit(context).await?,
+        }
+        let mut response = ops::GetTrafficResponse::default();
+        (response.node, response.time_ms) = (self.node.id().get(), self.node.clock.unix_ms());
+        response.peers = status::peers(&self.node);
+        let history_from_ms = match request.history_seconds {
+            0 => i64::MAX,
+            seconds => response.time_ms - i64::from(seconds) * 1_000,
+        };
+        if request.status {
+            let mut status = status::of_node(&self.node, &readiness());
+            (status.rates, status.history) = self.throughput.lock().of_node(history_from_ms);
+            status.http_address = self.http_address.get().cloned().unwrap_or_default();
+            (response.cluster, response.status) = (Some(status::of_cluster(&self.node)), Some(status));
+        }
+        if request.flow {
+            self.add_flow(context, request, history_from_ms, &mut response);
+        }
+        Ok(response)
+    }
+
+    fn add_flow(
+        &self,
+        context: &RequestContext,
+        request: &ops::GetTrafficRequest,
+        history_from_ms: i64,
+        response: &mut ops::GetTrafficResponse,
+    ) {
+        let may_see_topic = |name: &str| self.authorizer.allows(context, Access::DescribeTopic(name));
+        let is_asked = |asked: &str, name: &str| asked.is_empty() || asked == name;
+        let (mut topics, set) = self.node.catalog.read(|catalog| {
+            let asked = catalog.topics().filter(|topic| is_asked(&request.topic, topic.name.as_str()));
+            let topics = asked.filter(|topic| topic.kind == TopicKind::Records);
+            let topics = topics.map(|topic| (topic.id, (topic.name.to_string(), topic.partitions.clone())));
+            (topics.collect::<BTreeMap<_, _>>(), catalog.policies().active().clone())
+        });
+        topics.retain(|_, (name, _)| may_see_topic(name));
+        let principal = (!self.authorizer.allows(context, Access::Monitor)).then(|| context.caller.principal());
+        let selection = Selection {
+            topics: topics.iter().map(|(id, (name, _))| (*id, name.clone())).collect(),
+            principal,
+            policies: Policies { set: &set, now_ms: response.time_ms, may_see_topic: &may_see_topic },
+            history_from_ms,
+        };
+        let (published, throughput) = (self.producers.by_topic(), self.throughput.lock());
+        for (id, (name, partitions)) in topics {
+            let mut topic = throughput.of_topic(id, published.get(&id));
+            let leaderless = partitions.iter().filter(|group| self.node.leaders.leader(**group).is_none()).count();
+            (topic.name, topic.partitions, topic.leaderless) = (name, count(partitions.len()), count(leaderless));
+            response.topics.push(topic);
+        }
+        drop(throughput);
+        response.producers = self.producers.list(&selection);
+        let may_see_group =
+            |name: &str| is_asked(&request.group, name) && self.authorizer.allows(context, Access::DescribeGroup(name));
+        let (groups, omitted_groups) = self.groups.lock().list(&self.node, &selection, may_see_group);
+        response.groups = groups;
+        response.omitted = omitted_groups
+            + keep_busiest(&mut response.topics, |topic| topic.records_per_second + topic.read_records_per_second)
+            + keep_busiest(&mut response.producers, |edge| edge.records_per_second + edge.failures_per_second);
+    }
+
+    /// Counts the failed deliveries and the dead letters of a member, in the topics that it reads.
+    pub(crate) async fn report_failures(
+        &self,
+        context: &RequestContext,
+        group: &GroupName,
+        member: MemberId,
+        topics: &[ops::TopicFailures],
+    ) -> Result<(), Refusal> {
+        self.authorizer.require(context, Access::Group(group.as_str())).await?;
+        let shard = ShardRouter::new(self.node.clone()).led_shard_of_existing(group)?;
+        let subscribed = shard.read().group(group).and_then(|found| Some(found.members().get(&member)?.topics.clone()));
+        let unknown = || Refusal::new(Reason::UnknownMember, format!("group {group} has no member {member}"));
+        let subscribed = subscribed.ok_or_else(unknown)?;
+        for failures in topics.iter().filter(|it| subscribed.iter().any(|name| name.as_str() == it.topic)) {
+            if let Some(topic) = self.node.catalog.read(|catalog| Some(catalog.topic_by_name(&failures.topic)?.id)) {
+                self.groups.lock().add_failures(group, topic, failures);
+            }
+        }
+        Ok(())
+    }
+}
+
+/// Shortens a list to [`LISTED_MAX`], and returns how many entries that removed.
+fn keep_busiest<T>(entries: &mut Vec<T>, load: impl Fn(&T) -> f64) -> u32 {
+    let omitted = entries.len().saturating_sub(LISTED_MAX);
+    if omitted > 0 {
+        entries.sort_by(|a, b| load(b).total_cmp(&load(a)));
+        entries.truncate(LISTED_MAX);
+    }
+    count(omitted)
+}
+
+fn count(items: usize) -> u32 {
+    items.try_into().unwrap_or(u32::MAX)
+}

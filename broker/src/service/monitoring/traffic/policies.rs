@@ -1,0 +1,112 @@
+//! The policies that act on a producer or on a group, and with which sections. Kafka clients do not run policies, so
+//! only what the brokers enforce acts on them.
+
+use busbar_proto::{
+    NamePattern, ops,
+    policy::{ActivePolicy, FaultTarget, PolicySet, RateLimit, Scope},
+};
+
+/// The policies in force, for one request.
+pub(super) struct Policies<'a> {
+    pub(super) set: &'a PolicySet,
+    pub(super) now_ms: i64,
+    pub(super) may_see_topic: &'a dyn Fn(&str) -> bool,
+}
+
+impl Policies<'_> {
+    pub(super) fn of_producer(&self, topic: &str, principal: &str, is_kafka: bool) -> Vec<ops::AppliedPolicy> {
+        let applied = |active: &ActivePolicy| {
+            let (policy, routes) = (&active.policy, !is_kafka && !active.policy.routes_to(topic));
+            let limits = |it: &RateLimit| {
+                it.publish_records_per_second.or(it.publish_bytes_per_second).is_some() || it.connections.is_some()
+            };
+            let in_client = [
+                ("timeouts", policy.timeouts.is_some()),
+                ("retries", policy.retries.is_some()),
+                ("breaker", policy.breaker.is_some()),
+                ("split", routes && !policy.split.is_empty()),
+                ("shadow", routes && policy.shadow.is_some()),
+                ("fault", self.has_fault(active, FaultTarget::Publish)),
+            ];
+            let mut applied = applied(active, policy.rate_limit.as_ref().is_some_and(limits), &in_client, is_kafka)?;
+            let targets = policy.split.iter().map(|it| &it.topic).chain(policy.shadow.iter().map(|it| &it.topic));
+            applied.targets = targets.filter(|target| routes && (self.may_see_topic)(target)).cloned().collect();
+            Some(applied)
+        };
+        self.set.matching(Scope::new(topic, principal, None)).filter_map(|active| applied(active)).collect()
+    }
+
+    /// The members' principals are not known. With `only`, policies for other principals than that one are left out.
+    pub(super) fn of_group(
+        &self,
+        topic: &str,
+        group: &str,
+        only: Option<&str>,
+        is_kafka: bool,
+    ) -> Vec<ops::AppliedPolicy> {
+        let selects =
+            |patterns: &[NamePattern], name| patterns.is_empty() || patterns.iter().any(|it| it.matches(name));
+        let mut all = Vec::new();
+        for active in self.set.policies() {
+            let policy = &active.policy;
+            let is_visible = only.is_none_or(|principal| selects(&policy.principals, principal));
+            if !(is_visible && selects(&policy.topics, topic) && selects(&policy.groups, group)) {
+                continue;
+            }
+            let limits = |it: &RateLimit| it.consume_records_per_second.or(it.consume_bytes_per_second).is_some();
+            let native = [
+                ("breaker", policy.breaker.is_some()),
+                ("redelivery", policy.redelivery.is_some()),
+                ("fault", self.has_fault(active, FaultTarget::Delivery)),
+                ("canary", policy.canary.as_ref().is_some_and(|canary| canary.group == group)),
+            ];
+            if let Some(mut applied) =
+                applied(active, policy.rate_limit.as_ref().is_some_and(limits), &native, is_kafka)
+            {
+                applied.conditional = !policy.principals.is_empty();
+                all.push(applied);
+            }
+        }
+        all
+    }
+
+    fn has_fault(&self, active: &ActivePolicy, target: FaultTarget) -> bool {
+        let fault = active.policy.fault.as_ref().filter(|fault| fault.acts_on(&active.policy, target));
+        fault.is_some_and(|fault| self.now_ms < fault.expires_at_ms(active.applied_at_ms))
+    }
+}
+
+/// `None` if no section acts. `native` has those that need Busbar's own client.
+fn applied(active: &ActivePolicy, limits: bool, native: &[(&str, bool)], is_kafka: bool) -> Option<ops::AppliedPolicy> {
+    let native = native.iter().filter(|(_, acts)| *acts && !is_kafka).map(|(section, _)| *section);
+    let mut applied = ops::AppliedPolicy::default();
+    (applied.name, applied.version) = (active.id.name.to_string(), active.id.version);
+    applied.sections = limits.then_some("rate_limit").into_iter().chain(native).map(str::to_owned).collect();
+    Some(applied).filter(|applied| !applied.sections.is_empty())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use busbar_proto::policy::Policy;
+
+    use super::*;
+
+    #[test]
+    fn only_the_sections_that_act_on_an_edge_are_named() {
+        let json = r#"{"name": "p", "topics": ["t*"], "principals": ["shop"], "redelivery": {"max_deliveries": 2},
+            "rate_limit": {"publish_records_per_second": 5}, "split": [{"topic": "t2"}], "shadow": {"topic": "secret"}}"#;
+        let set = PolicySet::new(1, vec![Arc::new(ActivePolicy::new(Policy::from_json(json).unwrap(), 1, 0))]);
+        let policies = Policies { set: &set, now_ms: 0, may_see_topic: &|name| name != "secret" };
+        let text = |all: Vec<ops::AppliedPolicy>| {
+            all.into_iter().flat_map(|it| [it.sections, it.targets].concat()).collect::<Vec<_>>().join(" ")
+        };
+        assert_eq!(text(policies.of_producer("t", "shop", false)), "rate_limit split shadow t2");
+        assert_eq!(text(policies.of_producer("t", "shop", true)), "rate_limit", "a Kafka client");
+        assert_eq!(text(policies.of_producer("t2", "shop", false)), "rate_limit", "the split's target");
+        assert_eq!(text(policies.of_producer("t", "other", false)), "");
+        assert_eq!(text(policies.of_group("t", "g", None, false)), "redelivery");
+        assert_eq!(text(policies.of_group("t", "g", Some("other"), false)), "");
+    }
+}

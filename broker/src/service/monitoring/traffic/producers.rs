@@ -1,0 +1,243 @@
+//! What each producer publishes to each topic. A producer here is all clients of one principal, name and protocol.
+//!
+//! Invariants: a stream looks a topic's counters up once, and a batch only adds to atomics. At most [`EDGES_MAX`] pairs
+//! of a producer and a topic have their own counters; the others share one set for each topic.
+
+use std::{
+    collections::BTreeMap,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+};
+
+use busbar_proto::{
+    ErrorCode, Refusal, TopicId,
+    batch::{ChunkedBatch, HEADER_BYTES},
+    limits::BATCH_RECORDS_MAX,
+    ops,
+};
+use parking_lot::Mutex;
+
+use super::{
+    Selection,
+    window::{Window, sum},
+};
+use crate::{cluster::LocalNode, partition::PublishResult, service::ClientProtocol};
+
+const EDGES_MAX: usize = 2_000;
+/// A producer is forgotten after this many samples without a publish, and its last failure after as many without one.
+const IDLE_SAMPLES_MAX: u32 = 60;
+/// The most topics whose counters a stream remembers.
+const CACHED_MAX: usize = 1_024;
+const NAME_CHARS_MAX: usize = 64;
+
+/// Stored records, their bytes, refused records and throttled records.
+pub(super) type Published<T> = [T; 4];
+
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+struct Producer {
+    principal: String,
+    client: String,
+    protocol: &'static str,
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    totals: Published<AtomicU64>,
+    last_failure: Mutex<&'static str>,
+    /// The table has dropped these counters, so a stream must look its topic up again.
+    is_forgotten: AtomicBool,
+}
+
+#[derive(Default)]
+struct Edge {
+    counters: Arc<Counters>,
+    window: Window<4, 5>,
+    idle_samples: u32,
+    samples_without_failure: u32,
+}
+
+/// The counters of all producers of one node.
+#[derive(Default)]
+pub(super) struct Producers(Mutex<BTreeMap<(TopicId, Producer), Edge>>);
+
+impl Producers {
+    fn counters(&self, topic: TopicId, producer: &Producer) -> Arc<Counters> {
+        let (mut edges, mut key) = (self.0.lock(), (topic, producer.clone()));
+        if edges.len() >= EDGES_MAX && !edges.contains_key(&key) {
+            key.1 = Producer::default();
+        }
+        edges.entry(key).or_default().counters.clone()
+    }
+
+    /// Ends an interval, and returns what all producers have published in it.
+    pub(super) fn sample(&self, seconds: f64) -> Published<u64> {
+        let mut all = [0; 4];
+        self.0.lock().retain(|_, edge| {
+            let counts = edge.window.sample(seconds, edge.counters.totals.each_ref().map(|total| total.load(Relaxed)));
+            let [_, _, failures, _] = counts;
+            all = sum(all, counts);
+            edge.idle_samples = if counts == [0; 4] { edge.idle_samples + 1 } else { 0 };
+            edge.samples_without_failure =
+                if failures > 0 { 0 } else { edge.samples_without_failure.saturating_add(1) };
+            let is_kept = edge.idle_samples < IDLE_SAMPLES_MAX;
+            edge.counters.is_forgotten.store(!is_kept, Relaxed);
+            is_kept
+        });
+        all
+    }
+
+    /// The rates of all producers of each topic.
+    pub(super) fn by_topic(&self) -> BTreeMap<TopicId, Published<f64>> {
+        let mut topics = BTreeMap::<_, Published<f64>>::new();
+        for ((topic, _), edge) in self.0.lock().iter() {
+            topics.entry(*topic).or_default().iter_mut().zip(edge.window.rates()).for_each(|(all, rate)| *all += rate);
+        }
+        topics
+    }
+
+    pub(super) fn list(&self, selection: &Selection<'_>) -> Vec<ops::ProducerTraffic> {
+        let mut listed = Vec::new();
+        for ((topic, producer), edge) in self.0.lock().iter() {
+            let is_visible = selection.principal.is_none_or(|own| own == producer.principal);
+            let Some(topic) = selection.topics.get(topic).filter(|_| is_visible) else { continue };
+            let mut wire = ops::ProducerTraffic::default();
+            (wire.principal, wire.client) = (producer.principal.clone(), producer.client.clone());
+            (wire.protocol, wire.topic) = (producer.protocol.to_owned(), topic.clone());
+            [wire.records_per_second, wire.bytes_per_second, wire.failures_per_second, wire.throttled_per_second] =
+                edge.window.rates();
+            if edge.samples_without_failure < IDLE_SAMPLES_MAX {
+                wire.last_failure = (*edge.counters.last_failure.lock()).to_owned();
+            }
+            listed.push(wire);
+        }
+        // Outside the lock, which new streams wait for.
+        for wire in listed.iter_mut().filter(|wire| !wire.principal.is_empty()) {
+            wire.policies = selection.policies.of_producer(&wire.topic, &wire.principal, wire.protocol == "kafka");
+        }
+        listed
+    }
+}
+
+/// Counts the publishes of one stream or connection.
+pub(crate) struct PublishMeter {
+    node: Arc<LocalNode>,
+    table: Arc<Producers>,
+    producer: Producer,
+    cached: BTreeMap<TopicId, Arc<Counters>>,
+}
+
+impl PublishMeter {
+    pub(super) fn new(
+        node: Arc<LocalNode>,
+        table: Arc<Producers>,
+        principal: &str,
+        protocol: ClientProtocol,
+        client: &str,
+    ) -> Self {
+        let protocol = match protocol {
+            ClientProtocol::Grpc => "grpc",
+            ClientProtocol::Http => "http",
+            ClientProtocol::Kafka => "kafka",
+        };
+        let client = client.chars().take(NAME_CHARS_MAX).map(|c| if c.is_control() { '_' } else { c }).collect();
+        let producer = Producer { principal: principal.to_owned(), client, protocol };
+        Self { node, table, producer, cached: BTreeMap::new() }
+    }
+
+    /// Starts to count a batch, which need not be valid. One for a topic that does not exist is not counted.
+    pub(crate) fn count(&mut self, topic: TopicId, batch: &ChunkedBatch) -> BatchCount {
+        let cached = self.cached.get(&topic).filter(|counters| !counters.is_forgotten.load(Relaxed)).cloned();
+        let counters = cached.or_else(|| self.look_up(topic));
+        BatchCount { counters, records: declared_records(batch), bytes: batch.len() as u64, was_delayed: false }
+    }
+
+    fn look_up(&mut self, topic: TopicId) -> Option<Arc<Counters>> {
+        self.node.catalog.read(|catalog| catalog.topic_by_id(topic).map(drop))?;
+        if self.cached.len() >= CACHED_MAX {
+            self.cached.clear();
+        }
+        let counters = self.table.counters(topic, &self.producer);
+        self.cached.insert(topic, counters.clone());
+        Some(counters)
+    }
+}
+
+/// The record count, which ends the header. The batch is not verified yet, so the count is bounded.
+fn declared_records(batch: &ChunkedBatch) -> u32 {
+    let last_bytes = batch.iter().flatten().skip(HEADER_BYTES - size_of::<u32>()).take(size_of::<u32>());
+    last_bytes.fold(0, |count, byte| count << 8 | u32::from(*byte)).clamp(1, BATCH_RECORDS_MAX)
+}
+
+/// A batch that is counted when it gets its response. The default counts nothing.
+#[derive(Debug, Default)]
+pub(crate) struct BatchCount {
+    counters: Option<Arc<Counters>>,
+    records: u32,
+    bytes: u64,
+    was_delayed: bool,
+}
+
+impl BatchCount {
+    /// Notes that the batch has waited for a rate limit.
+    pub(crate) fn set_delayed(&mut self) {
+        self.was_delayed = true;
+    }
+
+    pub(crate) fn finish(self, result: &PublishResult) {
+        let Some(counters) = &self.counters else { return };
+        let ([stored, bytes, refused, throttled], records) = (&counters.totals, u64::from(self.records));
+        match result {
+            Ok(acknowledged) if acknowledged.duplicate => {}
+            Ok(_) => {
+                stored.fetch_add(records, Relaxed);
+                bytes.fetch_add(self.bytes, Relaxed);
+            }
+            Err(refusal) => {
+                *counters.last_failure.lock() = refusal.label();
+                refused.fetch_add(records, Relaxed);
+            }
+        }
+        if self.was_delayed || result.as_ref().err().and_then(Refusal::error_code) == Some(ErrorCode::Throttled) {
+            throttled.fetch_add(records, Relaxed);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use bytes::{Buf as _, Bytes};
+
+    use super::*;
+
+    const TOPIC: TopicId = TopicId::from_bytes([1; 16]);
+
+    fn named(client: usize) -> Producer {
+        Producer { principal: "shop".to_owned(), client: client.to_string(), protocol: "grpc" }
+    }
+
+    #[test]
+    fn producers_beyond_the_limit_share_counters_and_idle_ones_make_room() {
+        let table = Producers::default();
+        let all: Vec<_> = (0..EDGES_MAX + 3).map(|client| table.counters(TOPIC, &named(client))).collect();
+        assert!(Arc::ptr_eq(&all[EDGES_MAX], &all[EDGES_MAX + 2]) && table.0.lock().len() == EDGES_MAX + 1);
+        for _ in 0..IDLE_SAMPLES_MAX {
+            let count = BatchCount { counters: Some(all[0].clone()), records: 3, ..BatchCount::default() };
+            count.finish(&Err(ErrorCode::Throttled.refusal("slow down")));
+            assert_eq!(table.sample(1.0), [0, 0, 3, 3]);
+        }
+        assert_eq!((table.0.lock().len(), table.by_topic()[&TOPIC]), (1, [0.0, 0.0, 3.0, 3.0]));
+        assert!(!all[0].is_forgotten.load(Relaxed) && all[1].is_forgotten.load(Relaxed));
+    }
+
+    #[test]
+    fn the_record_count_is_read_across_chunks_and_bounded() {
+        let header = |count: u32| [&[0xff; HEADER_BYTES - 4][..], &count.to_be_bytes()].concat();
+        let mut first = Bytes::from(header(258));
+        let second = first.split_off(HEADER_BYTES - 1);
+        assert_eq!(declared_records(&ChunkedBatch::take(&mut first.chain(second), HEADER_BYTES)), 258);
+        assert_eq!(declared_records(&Bytes::from(header(u32::MAX)).into()), BATCH_RECORDS_MAX);
+        assert_eq!(declared_records(&Bytes::from_static(b"short").into()), 1);
+    }
+}

@@ -1,0 +1,140 @@
+//! The summary of the cluster and of this node. Its size does not depend on the number of partitions.
+
+use std::collections::BTreeMap;
+
+use busbar_machine::catalog::{Catalog, Partition, TopicKind};
+use busbar_proto::{GroupId, NodeId, ops};
+
+use super::count;
+use crate::{
+    cluster::{LocalNode, quorum},
+    config::{HostPort, Setting as _},
+    service::{monitoring::Readiness, placement::rebalance_progress, replica_states},
+};
+
+const PARTITIONS_NAMED_MAX: usize = 20;
+const MOVES_LISTED_MAX: usize = 100;
+
+pub(super) fn peers(node: &LocalNode) -> Vec<ops::TrafficPeer> {
+    let nodes: Vec<_> = node.catalog.read(|catalog| catalog.nodes().map(|it| (it.id, it.address.clone())).collect());
+    let peer = |(id, address): (NodeId, String)| {
+        let mut peer = ops::TrafficPeer::default();
+        (peer.node, peer.address, peer.reachable) = (id.get(), address, node.is_in_contact(id));
+        peer
+    };
+    nodes.into_iter().map(peer).collect()
+}
+
+/// The address of a port that is bound to `bound`. If that is all interfaces, it has the host of `advertised`.
+pub(super) fn reachable_address(bound: &str, advertised: &str) -> String {
+    match (HostPort::from_text(bound), HostPort::from_text(advertised)) {
+        (Ok(bound), Ok(advertised)) if bound.is_wildcard() => {
+            HostPort::new(advertised.host(), bound.port()).to_string()
+        }
+        _ => bound.to_owned(),
+    }
+}
+
+/// Without its rates.
+pub(super) fn of_node(node: &LocalNode, readiness: &Readiness) -> ops::NodeStatus {
+    let mut status = ops::NodeStatus::default();
+    status.not_ready = readiness.checks().filter_map(|(name, failure)| Some(format!("{name}: {}", failure?))).collect();
+    status.disk_total_bytes = node.files.total_bytes(&node.config.node.data_dir).unwrap_or(0);
+    status.disk_free_bytes = node.files.available_bytes(&node.config.node.data_dir).unwrap_or(0);
+    status.disk_low = node.admission.disk.is_low();
+    let replicas = node.replicas.all();
+    let led = replicas.iter().filter(|replica| replica.group().leadership().is_self);
+    let states = led.map(|replica| (replica.group_id(), replica_states::replica_state(node, replica)));
+    // A partition whose leader has no quorum counts as leaderless.
+    let in_sync = states.filter(|(_, state)| state.is_leader).map(|(group, state)| (group, state.in_sync));
+    let in_sync: Vec<(GroupId, Vec<u64>)> = in_sync.collect();
+    status.under_replicated = Some(node.catalog.read(|catalog| {
+        let behind = in_sync.iter().filter_map(|(group, nodes)| {
+            let is_current = |replica: &NodeId| nodes.contains(&replica.get());
+            catalog.partition(*group).filter(|partition| !partition.replicas.iter().all(is_current))
+        });
+        partition_list(catalog, behind)
+    }));
+    status
+}
+
+pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {
+    let (mut summary, mut nodes) = (ops::ClusterSummary::default(), BTreeMap::<NodeId, ops::NodeSummary>::new());
+    let groups: Vec<GroupId> = node.catalog.read(|catalog| {
+        describe_catalog(catalog, &mut summary);
+        for known in catalog.nodes() {
+            let listed = nodes.entry(known.id).or_default();
+            (listed.node, listed.draining) = (known.id.get(), known.draining);
+            listed.rack = known.rack.clone().unwrap_or_default();
+        }
+        for replica in catalog.partitions().flat_map(|partition| &partition.replicas) {
+            nodes.entry(*replica).and_modify(|listed| listed.replicas += 1);
+        }
+        catalog.partitions().map(|partition| partition.group).collect()
+    });
+    let mut leaderless = Vec::new();
+    for group in groups {
+        match node.leaders.leader(group).and_then(|(leader, _)| nodes.get_mut(&leader)) {
+            Some(leader) => leader.leaders += 1,
+            None => leaderless.push(group),
+        }
+    }
+    summary.leaderless = Some(
+        node.catalog.read(|catalog| partition_list(catalog, leaderless.iter().filter_map(|it| catalog.partition(*it)))),
+    );
+    for (id, listed) in &mut nodes {
+        listed.version = node.leaders.build_of(*id).unwrap_or_default().0;
+    }
+    let leader = quorum::confirmed_leader(node.catalog.group(), |peer| node.is_in_contact(peer));
+    (summary.name, summary.catalog_leader) = (node.config.cluster.name.clone(), leader.map_or(0, NodeId::get));
+    summary.nodes = nodes.into_values().collect();
+    summary
+}
+
+fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
+    summary.id = catalog.incarnation().unwrap_or_default().to_owned();
+    summary.feature_level = catalog.feature_level().into();
+    summary.topics = count(catalog.topics().filter(|topic| topic.kind == TopicKind::Records).count());
+    summary.partitions = count(catalog.partitions().len());
+    let moving = || catalog.partitions().filter(|partition| partition.moving_to.is_some());
+    summary.moving = count(moving().count());
+    for partition in moving().take(MOVES_LISTED_MAX) {
+        let mut listed = ops::MoveSummary::default();
+        (listed.topic, listed.partition) = (topic_name(catalog, partition).to_owned(), partition.partition.get());
+        [listed.from, listed.to] =
+            [&partition.replicas[..], partition.target()].map(|nodes| nodes.iter().map(|node| node.get()).collect());
+        summary.moves.push(listed);
+    }
+    let running = rebalance_progress(catalog).filter(|latest| latest.state() == ops::RebalanceState::Running);
+    summary.rebalance = running.map(|progress| {
+        let mut rebalance = ops::RebalanceSummary::default();
+        (rebalance.done, rebalance.moving, rebalance.waiting) = (progress.done, progress.moving, progress.waiting);
+        rebalance
+    });
+}
+
+fn partition_list<'a>(catalog: &Catalog, partitions: impl Iterator<Item = &'a Partition>) -> ops::PartitionList {
+    let mut list = ops::PartitionList::default();
+    for partition in partitions {
+        list.count += 1;
+        if list.first.len() < PARTITIONS_NAMED_MAX {
+            list.first.push(format!("{}/{}", topic_name(catalog, partition), partition.partition));
+        }
+    }
+    list
+}
+
+fn topic_name<'a>(catalog: &'a Catalog, partition: &Partition) -> &'a str {
+    catalog.topic_by_id(partition.topic).map_or("", |topic| topic.name.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_wildcard_is_replaced_by_the_advertised_host() {
+        assert_eq!(reachable_address("0.0.0.0:7480", "broker-1:7400"), "broker-1:7480");
+        assert_eq!(reachable_address("127.0.0.1:7480", "broker-1:7400"), "127.0.0.1:7480");
+    }
+}

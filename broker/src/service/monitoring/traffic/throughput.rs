@@ -1,0 +1,115 @@
+//! The rates of topics and of the whole node, the node's latency, and its last minutes.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use busbar_proto::{TopicId, ops};
+
+use super::{
+    HISTORY_SECONDS,
+    producers::Published,
+    window::{Window, per_second, sum},
+};
+use crate::telemetry::{Metrics, metrics::TopicCounters};
+
+/// Stored records, their bytes, refused records, read records and their bytes.
+type Counts<T> = [T; 5];
+
+#[derive(Default)]
+pub(super) struct Throughput {
+    /// The read records and bytes of each topic. `None` stands for the topics that share their counters.
+    reads: BTreeMap<Option<TopicId>, Window<2, 5>>,
+    node: Window<5, 5>,
+    latency: Window<32, 5>,
+    history: VecDeque<ops::NodeSample>,
+}
+
+impl Throughput {
+    /// Ends an interval in which the producers have `published` this.
+    pub(super) fn sample(&mut self, metrics: &Metrics, published: &Published<u64>, time_ms: i64, seconds: f64) {
+        let totals = |counters: &TopicCounters| [counters.read.records(), counters.read.bytes()];
+        let topics = metrics.topics().into_iter().map(|(id, counters)| (Some(id), totals(&counters)));
+        let (mut before, mut read) = (std::mem::take(&mut self.reads), [0; 2]);
+        for (topic, totals) in topics.chain([(None, totals(&metrics.other_topics))]).filter(|(_, all)| all[0] > 0) {
+            let mut window = before.remove(&topic).unwrap_or_default();
+            read = sum(read, window.sample(seconds, totals));
+            self.reads.insert(topic, window);
+        }
+        let [records, bytes, failures, _] = *published;
+        let counts = [records, bytes, failures, read[0], read[1]];
+        self.node.push(seconds, counts);
+        let latency = self.latency.sample(seconds, metrics.publish_duration.snapshot().counts);
+        // The clock may have gone back.
+        let oldest_ms = time_ms - i64::from(HISTORY_SECONDS) * 1_000;
+        self.history.retain(|sample| sample.time_ms > oldest_ms && sample.time_ms < time_ms);
+        self.history.push_back(node_sample(time_ms, per_second(counts, seconds), &per_second(latency, seconds)));
+    }
+
+    /// The node's rates, and its samples from a time on.
+    pub(super) fn of_node(&self, from_ms: i64) -> (Option<ops::NodeSample>, Vec<ops::NodeSample>) {
+        let time_ms = self.history.back().map_or(0, |last| last.time_ms);
+        let history = self.history.iter().filter(|sample| sample.time_ms >= from_ms).copied().collect();
+        (Some(node_sample(time_ms, self.node.rates(), &self.latency.rates())), history)
+    }
+
+    /// The rates of a topic whose producers have these.
+    pub(super) fn of_topic(&self, id: TopicId, published: Option<&Published<f64>>) -> ops::TopicTraffic {
+        let mut topic = ops::TopicTraffic::default();
+        [topic.records_per_second, topic.bytes_per_second, topic.failures_per_second, _] =
+            published.copied().unwrap_or_default();
+        [topic.read_records_per_second, topic.read_bytes_per_second] =
+            self.reads.get(&Some(id)).map(Window::rates).unwrap_or_default();
+        topic
+    }
+}
+
+fn node_sample(time_ms: i64, rates: Counts<f64>, latency: &[f64]) -> ops::NodeSample {
+    let mut sample = ops::NodeSample::default();
+    sample.time_ms = time_ms;
+    [
+        sample.records_per_second,
+        sample.bytes_per_second,
+        sample.failures_per_second,
+        sample.read_records_per_second,
+        sample.read_bytes_per_second,
+    ] = rates;
+    [sample.latency_p50_ms, sample.latency_p99_ms] = [0.5, 0.99].map(|quantile| quantile_ms(latency, quantile));
+    sample
+}
+
+/// Interpolates in a histogram whose bucket `n` ends at 2^n microseconds. `None` if it is empty.
+fn quantile_ms(buckets: &[f64], quantile: f64) -> Option<f64> {
+    let (mut left, mut end_us) = (buckets.iter().sum::<f64>() * quantile, 1.0);
+    for &count in buckets {
+        if count > 0.0 && left <= count {
+            return Some(end_us / 2.0 * (1.0 + left / count) / 1e3);
+        }
+        (left, end_us) = (left - count, end_us * 2.0);
+    }
+    None
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::env::SystemClock;
+
+    #[test]
+    fn a_quantile_lies_within_its_bucket() {
+        let mut buckets = [0.0; 32];
+        assert_eq!(quantile_ms(&buckets, 0.5), None);
+        (buckets[10], buckets[13]) = (3.0, 1.0);
+        assert_eq!([0.375, 0.875].map(|quantile| quantile_ms(&buckets, quantile)), [Some(0.768), Some(6.144)]);
+    }
+
+    #[test]
+    fn the_history_is_bounded_and_ascends_even_if_the_clock_goes_back() {
+        let (mut throughput, metrics) = (Throughput::default(), Metrics::new(Arc::new(SystemClock)));
+        for second in (0..400).chain([398]) {
+            throughput.sample(&metrics, &[2, 0, 0, 0], second * 1_000, 1.0);
+        }
+        let times: Vec<i64> = throughput.of_node(0).1.iter().map(|sample| sample.time_ms / 1_000).collect();
+        assert_eq!(times, (100..=398).collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,70 @@
+//! Reports a member's failed deliveries and dead letters to its coordinator, for the console and `busbar top`. A member
+//! without failures sends nothing.
+
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU32, Ordering::Relaxed},
+    },
+    time::Duration,
+};
+
+use busbar_proto::ops::{ReportFailuresRequest, TopicFailures, traffic_client::TrafficClient};
+
+use super::member::Member;
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The failures in one topic since the last report.
+#[derive(Debug, Default)]
+pub(super) struct Unreported {
+    failed: AtomicU32,
+    dead_letters: AtomicU32,
+}
+
+impl Unreported {
+    pub(super) fn add_failed(&self, deliveries: usize) {
+        if deliveries > 0 {
+            self.failed.fetch_add(deliveries.try_into().unwrap_or(u32::MAX), Relaxed);
+        }
+    }
+
+    pub(super) fn add_dead_letter(&self) {
+        self.dead_letters.fetch_add(1, Relaxed);
+    }
+}
+
+/// Runs until the member stops. A report that fails is dropped: sent late, it would show as a burst.
+pub(super) async fn report(member: Arc<Member>) {
+    loop {
+        tokio::time::sleep(REPORT_INTERVAL).await;
+        let mut request = ReportFailuresRequest::default();
+        request.topics = member.options.topics.iter().filter_map(|topic| take(&member, topic)).collect();
+        if request.topics.is_empty() {
+            continue;
+        }
+        request.group.clone_from(&member.options.group);
+        let coordinator = {
+            let membership = member.membership.lock();
+            request.member_id = membership.member_id;
+            membership.coordinator.clone()
+        };
+        if let Some(Ok(channel)) = coordinator.map(|address| member.cluster.pool.channel(&address)) {
+            drop(tokio::time::timeout(REPORT_INTERVAL, TrafficClient::new(channel).report_failures(request)).await);
+        }
+    }
+}
+
+fn take(member: &Member, topic: &str) -> Option<TopicFailures> {
+    let control = member.controls.get(topic)?;
+    let counts = [&control.unreported.failed, &control.unreported.dead_letters].map(|count| count.swap(0, Relaxed));
+    if counts == [0, 0] {
+        return None;
+    }
+    let mut failures = TopicFailures::default();
+    (failures.topic, [failures.failed, failures.dead_letters]) = (topic.to_owned(), counts);
+    if let Some(producer) = member.dlq.producer(topic).filter(|_| failures.dead_letters > 0) {
+        failures.dead_letter_topic = producer.topic().to_owned();
+    }
+    Some(failures)
+}
