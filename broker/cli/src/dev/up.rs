@@ -108,6 +108,10 @@ async fn supervise(
     if let (Format::Text, Some(path)) = (format, &admin_env) {
         output::diagnose(format_args!("the cluster is secure; for the admin's credentials, run: . {}", path.display()));
     }
+    if let (Format::Text, Some(address)) = (format, nodes.iter().find_map(|node| node.http_address.as_ref())) {
+        let scheme = if cluster.file().secure { "https" } else { "http" };
+        output::diagnose(format_args!("the console is at {scheme}://{address}/"));
+    }
     match format {
         Format::Text => output::line("ready")?,
         Format::Json => output::json(&Up { ready: true, dir: layout.dir(), nodes: &nodes, admin_env })?,

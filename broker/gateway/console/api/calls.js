@@ -1,0 +1,113 @@
+// The calls of the HTTP API that the console makes.
+
+import { parse, stringify } from "../lib/json.js";
+import { lines, list, noResponse, open, Problem, request } from "./http.js";
+
+/**
+ * @import { Query } from "../lib/route.js"
+ * @import * as Api from "./types.js"
+ */
+
+const ITEMS_MAX = 1000;
+/** The cluster's state is due within this time, so that a node that hangs is noticed soon. */
+const HEARTBEAT_TIMEOUT_MS = 5000;
+
+/** @type {(signal?: AbortSignal) => Promise<Api.Identity>} */
+export const whoAmI = (signal) => request("GET", ["whoami"], { signal, timeoutMs: HEARTBEAT_TIMEOUT_MS });
+
+/** @type {(historySeconds: number, signal: AbortSignal) => Promise<Api.Cluster>} */
+export const cluster = (history, signal) =>
+  request("GET", ["cluster"], { query: { history }, signal, timeoutMs: HEARTBEAT_TIMEOUT_MS });
+
+/** @type {(query: { topic?: string, group?: string, history?: number }, signal: AbortSignal) => Promise<Api.Flow>} */
+export const flow = (query, signal) => request("GET", ["flow"], { query: { ...query, limit: ITEMS_MAX }, signal });
+
+/** @type {(signal: AbortSignal) => Promise<Api.Topic[]>} */
+export const topics = async (signal) => (await list("topics", ["topics"], { signal })).topics;
+
+/** @type {(name: string, signal: AbortSignal) => Promise<Api.Topic>} */
+export const topic = (name, signal) => request("GET", ["topics", name], { signal });
+
+/** @type {(name: string, signal: AbortSignal) => Promise<Api.Partition[]>} */
+export const partitions = async (name, signal) =>
+  (await list("partitions", ["topics", name, "partitions"], { signal })).partitions;
+
+/** @type {(json: object) => Promise<Api.Topic>} */
+export const createTopic = (json) => request("POST", ["topics"], { json });
+
+/** @type {(name: string, json: object) => Promise<Api.Topic>} */
+export const changeTopic = (name, json) => request("PATCH", ["topics", name], { json });
+
+/** @type {(name: string) => Promise<unknown>} */
+export const deleteTopic = (name) => request("DELETE", ["topics", name]);
+
+/** @type {(name: string, record: object) => Promise<Api.Position>} */
+export const publish = async (name, record) => {
+  const options = { body: `${stringify(record)}\n`, headers: { "content-type": "application/x-ndjson" } };
+  return (await request("POST", ["topics", name, "records"], options)).records[0];
+};
+
+/**
+ * Reads records as they arrive, each with the size of its JSON.
+ * @param {string} name
+ * @param {Query} query
+ * @param {AbortSignal} signal
+ * @returns {AsyncGenerator<{ record: Api.StoredRecord, size: number }>}
+ */
+export async function* records(name, query, signal) {
+  const headers = { accept: "text/event-stream" };
+  let event = "";
+  for await (const line of lines(await open("GET", ["topics", name, "records"], { query, headers, signal }))) {
+    if (line === "" || line.startsWith("event:")) event = line.slice("event:".length).trim();
+    if (event === "end") return;
+    if (!line.startsWith("data:")) continue;
+    const data = parse(line.slice("data:".length));
+    if (event === "problem") throw new Problem(data);
+    if (event === "") yield { record: data, size: line.length };
+  }
+  throw noResponse("GET");
+}
+
+/** @type {(position: Api.Position, signal: AbortSignal) => Promise<Api.Why>} */
+export const why = ({ topic: name, partition, offset }, signal) =>
+  request("GET", ["topics", name, "partitions", partition, "records", offset, "why"], { signal, timeoutMs: 60_000 });
+
+/** @type {(signal: AbortSignal) => Promise<{ groups: Api.GroupSummary[], unanswered_shards: number[] }>} */
+export const groups = (signal) => list("groups", ["groups"], { signal });
+
+/** @type {(name: string, signal: AbortSignal) => Promise<Api.Group>} */
+export const group = (name, signal) => list("partitions", ["groups", name], { signal });
+
+/** @type {(name: string, json: object) => Promise<{ offsets: Api.Position[] }>} */
+export const resetGroup = (name, json) => request("POST", ["groups", name, "reset"], { json });
+
+/** @type {(name: string) => Promise<unknown>} */
+export const deleteGroup = (name) => request("DELETE", ["groups", name]);
+
+/** @type {(signal: AbortSignal) => Promise<Api.DeadLetterTopic[]>} */
+export const deadLetterTopics = async (signal) =>
+  (await list("topics", ["dead-letters"], { signal, timeoutMs: 60_000 })).topics;
+
+/** @type {(name: string, query: Query, signal: AbortSignal) => Promise<Api.DeadLetterPage>} */
+export const deadLetters = (name, query, signal) =>
+  request("GET", ["dead-letters", name], { query, signal, timeoutMs: 60_000 });
+
+/** @type {(name: string, json: object) => Promise<Api.Replay>} */
+export const replay = (name, json) => request("POST", ["dead-letters", name, "replay"], { json });
+
+/** @type {(signal: AbortSignal) => Promise<Api.PolicyVersion[]>} */
+export const policies = async (signal) => (await list("policies", ["policies"], { signal })).policies;
+
+/** Oldest first. @type {(name: string, signal: AbortSignal) => Promise<Api.PolicyVersion[]>} */
+export const policyHistory = async (name, signal) =>
+  (await list("versions", ["policies", name, "history"], { signal })).versions;
+
+/** @type {(json: object) => Promise<{ changes: Api.PolicyChange[] }>} */
+export const applyPolicies = (json) => request("POST", ["policies"], { json });
+
+/** @type {(name: string, json: object) => Promise<{ changes: Api.PolicyChange[] }>} */
+export const rollBackPolicy = (name, json) => request("POST", ["policies", name, "rollback"], { json });
+
+/** @type {(name: string, version: number) => Promise<unknown>} */
+export const deletePolicy = (name, version) =>
+  request("DELETE", ["policies", name], { query: { expected_version: version } });

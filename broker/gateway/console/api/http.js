@@ -1,0 +1,130 @@
+// Requests to the node that served the page, with the user's token.
+
+import { parse, stringify } from "../lib/json.js";
+import { address } from "../lib/route.js";
+
+/**
+ * @import { Query } from "../lib/route.js"
+ * @typedef {object} Options
+ * @property {Query} [query]
+ * @property {unknown} [json]
+ * @property {string} [body]
+ * @property {Record<string, string>} [headers]
+ * @property {AbortSignal} [signal]
+ * @property {number} [timeoutMs] For the whole response.
+ */
+
+const TOKEN_KEY = "busbar.token";
+const READ_TIMEOUT_MS = 15_000;
+const CHANGE_TIMEOUT_MS = 120_000;
+const PAGE_ITEMS = 1000;
+
+/** A failed request. */
+export class Problem extends Error {
+  /** @param {{ status: number, title?: string, detail?: string, reason?: string, side_effects?: string }} document */
+  constructor({ status, title, detail, reason, side_effects }) {
+    super(detail || title || `The node responded with status ${status}.`);
+    /** 0 if no response arrived. */
+    this.status = status;
+    this.reason = reason;
+    this.isDenial = status === 403;
+    this.mayHaveActed = side_effects === "possible";
+  }
+}
+
+/**
+ * @param {unknown} error
+ * @param {number} status
+ */
+export function hasStatus(error, status) {
+  return error instanceof Problem && error.status === status;
+}
+
+/** The token stays in this tab, and no other site can make the browser send it. */
+export const token = {
+  get: () => sessionStorage.getItem(TOKEN_KEY),
+  set: (/** @type {string} */ value) => sessionStorage.setItem(TOKEN_KEY, value),
+  clear: () => sessionStorage.removeItem(TOKEN_KEY),
+};
+
+/** Has the event `unauthenticated` whenever the node does not accept the credentials. */
+export const refusals = new EventTarget();
+
+/**
+ * Sends a request to `/v1/PATH`, and returns the response once its head has arrived.
+ * @param {string} method
+ * @param {(string | number)[]} path
+ * @param {Options} options
+ */
+export async function open(method, path, { query, json, body, headers, signal }) {
+  const bearer = token.get();
+  const response = await fetch(address(["v1", ...path], query), {
+    method,
+    signal,
+    body: json === undefined ? body : stringify(json),
+    headers: {
+      ...(bearer && { authorization: `Bearer ${bearer}` }),
+      ...(json !== undefined && { "content-type": "application/json" }),
+      ...headers,
+    },
+  }).catch(() => Promise.reject(noResponse(method)));
+  if (response.ok) return response;
+  if (response.status === 401) refusals.dispatchEvent(new Event("unauthenticated"));
+  throw new Problem({ ...(await response.json().catch(() => ({}))), status: response.status });
+}
+
+/**
+ * Sends a request, and returns the JSON of its response.
+ * @param {string} method
+ * @param {(string | number)[]} path
+ * @param {Options} [options]
+ * @returns {Promise<any>}
+ */
+export async function request(method, path, options = {}) {
+  const timeout = AbortSignal.timeout(options.timeoutMs ?? (method === "GET" ? READ_TIMEOUT_MS : CHANGE_TIMEOUT_MS));
+  const signal = options.signal ? AbortSignal.any([options.signal, timeout]) : timeout;
+  const response = await open(method, path, { ...options, signal });
+  const text = await response.text().catch(() => Promise.reject(noResponse(method)));
+  return text === "" ? null : parse(text);
+}
+
+/**
+ * All pages of a list.
+ * @param {string} member The part of a page that has its items.
+ * @param {string[]} path
+ * @param {Options} options
+ * @returns {Promise<any>} The last page, with the items of all.
+ */
+export async function list(member, path, options) {
+  const items = [];
+  for (let after = null; ;) {
+    const page = await request("GET", path, { ...options, query: { ...options.query, limit: PAGE_ITEMS, after } });
+    items.push(...page[member]);
+    after = page.next;
+    if (!after) return { ...page, [member]: items };
+  }
+}
+
+/**
+ * The lines of a response, as they arrive.
+ * @param {Response} response
+ * @returns {AsyncGenerator<string>}
+ */
+export async function* lines(response) {
+  const reader = response.body?.pipeThrough(new TextDecoderStream()).getReader();
+  let rest = "";
+  while (reader) {
+    const { done, value } = await reader.read().catch(() => Promise.reject(noResponse("GET")));
+    if (done) return;
+    const pieces = value.split("\n");
+    pieces[0] = rest + pieces[0];
+    rest = pieces.pop() ?? "";
+    yield* pieces;
+  }
+}
+
+/** @param {string} method */
+export function noResponse(method) {
+  const side_effects = method === "GET" ? "none" : "possible";
+  return new Problem({ status: 0, detail: "The node that serves this page does not respond.", side_effects });
+}

@@ -1,0 +1,248 @@
+// The parts of the API's responses that the console reads. /openapi.json describes them in full.
+
+import type { Int } from "../lib/json.js";
+
+export interface Identity {
+  principal: string;
+  method: "token" | "jwt" | "certificate" | "none";
+  mode: "open" | "permissive" | "enforced";
+  credentials_error: string | null;
+}
+
+export interface Flow {
+  time_ms: number;
+  topics: FlowTopic[];
+  producers: FlowProducer[];
+  groups: FlowGroup[];
+  omitted: number;
+  unreachable_nodes: number[];
+}
+
+export interface FlowTopic {
+  name: string;
+  partitions: number;
+  leaderless: number;
+  records_per_second: number;
+  bytes_per_second: number;
+  failures_per_second: number;
+  read_records_per_second: number;
+  read_bytes_per_second: number;
+}
+
+export interface FlowProducer {
+  principal: string;
+  client: string;
+  protocol: string;
+  topic: string;
+  records_per_second: number;
+  bytes_per_second: number;
+  failures_per_second: number;
+  throttled_per_second: number;
+  last_failure: string | null;
+  policies: FlowPolicy[];
+}
+
+export interface FlowGroup {
+  group: string;
+  topic: string;
+  members: number;
+  records_per_second: number;
+  lag: Int;
+  lag_seconds: number | null;
+  failures_per_second: number;
+  dead_letters_per_second: number;
+  dead_letter_topic: string | null;
+  policies: FlowPolicy[];
+  history?: { time_ms: number; lag: Int; records_per_second: number }[];
+}
+
+export interface FlowPolicy {
+  name: string;
+  version: number;
+  sections: string[];
+  targets: string[];
+  conditional: boolean;
+}
+
+export interface Cluster {
+  cluster: string;
+  catalog_leader: number | null;
+  time_ms: number;
+  topics: number;
+  partitions: number;
+  leaderless: number;
+  under_replicated: number;
+  nodes: ClusterNode[];
+  moves: { topic: string; partition: number; from: number[]; to: number[] }[];
+  moving: number;
+  rebalance: { done: number; moving: number; waiting: number } | null;
+  problems: {
+    severity: "critical" | "warning";
+    kind: string;
+    node: number | null;
+    message: string;
+    partitions: string[];
+  }[];
+}
+
+export interface ClusterNode {
+  id: number;
+  address: string;
+  http_address: string | null;
+  alive: boolean;
+  draining: boolean;
+  ready: boolean | null;
+  rack: string | null;
+  version: string | null;
+  leaders: number;
+  replicas: number;
+  disk: { total_bytes: number; free_bytes: number; low: boolean } | null;
+  rates: Rates | null;
+  history: Rates[];
+}
+
+export interface Rates {
+  time_ms: number;
+  records_per_second: number;
+  bytes_per_second: number;
+  read_records_per_second: number;
+  read_bytes_per_second: number;
+  failures_per_second: number;
+  latency_p50_ms: number | null;
+  latency_p99_ms: number | null;
+}
+
+export interface Topic {
+  name: string;
+  partitions: number;
+  replicas: number;
+  durability: "fsync" | "replicated";
+  cleanup: "delete" | "compact" | "both";
+  retention_ms: Int | null;
+  retention_bytes: Int | null;
+  max_batch_bytes: number | null;
+}
+
+export interface Partition {
+  partition: number;
+  leader: number | null;
+  replicas: number[];
+  in_sync: number[];
+  moving_to: number[];
+  log_start: Int | null;
+  high_watermark: Int | null;
+  asleep: boolean;
+}
+
+export interface Position {
+  topic: string;
+  partition: number;
+  offset: Int;
+}
+
+/** Read the key and the values with `field` of `lib/bytes.js`. */
+export interface StoredRecord extends Position {
+  timestamp: Int;
+  headers: { name: string }[];
+}
+
+export interface Why {
+  record: "stored" | "no_such_offset" | "removed_by_retention" | "removed_by_compaction" | "unknown";
+  groups: Delivery[];
+  unknown: string[];
+}
+
+export interface Delivery {
+  group: string;
+  state: "waiting" | "delayed" | "in_flight" | "done" | "dead_letter" | "removed" | "unknown";
+  detail: string;
+  attempts: number | null;
+  max_deliveries: number | null;
+  last_reason: string | null;
+  policy: string | null;
+  dead_letter: (Position & { replayed: boolean }) | null;
+  unknown: string[];
+}
+
+export interface GroupSummary {
+  group: string;
+  members: number;
+  topics: string[];
+}
+
+export interface Group {
+  group: string;
+  leader: number;
+  members: Member[];
+  partitions: GroupPartition[];
+  lag: Int | null;
+  removed_records: Int | null;
+  canary: { state: "active" | "rolled_back"; policy: string; summary: string } | null;
+}
+
+export interface Member {
+  id: Int;
+  name: string | null;
+  version: string | null;
+  topics: string[];
+  silent_ms: number;
+  partitions: number;
+}
+
+export interface GroupPartition {
+  topic: string;
+  partition: number;
+  member: Int | null;
+  committed: Int | null;
+  high_watermark: Int | null;
+  lag: Int | null;
+  lag_seconds: number | null;
+}
+
+export interface DeadLetterTopic {
+  topic: string;
+  letters: number;
+  replayed: number;
+  unread: number;
+  groups: { group: string; topic: string; newest: Int | null }[];
+}
+
+export interface DeadLetter extends StoredRecord {
+  replayed: boolean;
+  metadata: Position & { group: string; attempts: number; reason: string; last: Int | null; policy?: string | null };
+}
+
+export interface DeadLetterPage {
+  letters: DeadLetter[];
+  next: string | null;
+}
+
+export interface Replay {
+  replayed: number;
+  taken_up: number;
+  left_out: number;
+  homeless: number;
+  unverified: number;
+  to: { topic: string; letters: number }[];
+}
+
+export interface PolicyVersion {
+  name: string;
+  version: number;
+  author: string;
+  applied_at_ms: number;
+  rollback_of: number | null;
+  deleted_by: string | null;
+  deleted_at_ms: number | null;
+  fault_expires_at_ms: number | null;
+  document: { topics?: string[]; principals?: string[]; groups?: string[]; [section: string]: unknown };
+  text: string;
+}
+
+export interface PolicyChange {
+  name: string;
+  result: "created" | "changed" | "unchanged" | "deleted";
+  version: number;
+  previous_version: number | null;
+  diff: { key: string; before: unknown; after: unknown }[];
+}

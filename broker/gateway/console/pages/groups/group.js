@@ -1,0 +1,148 @@
+// The page of one consumer group: its lag over time, its members and its partitions.
+
+import * as api from "../../api/calls.js";
+import { HISTORY_SECONDS } from "../../api/cluster-watch.js";
+import { visible } from "../../lib/bytes.js";
+import { groupBy, sum } from "../../lib/collections.js";
+import { h } from "../../lib/dom.js";
+import { count, duration, plural, rate, short, UNKNOWN } from "../../lib/format.js";
+import { Poll } from "../../lib/poll.js";
+import { button, card, link, muted, pageHeader, series, stats } from "../../ui/parts.js";
+import { createPlot } from "../../ui/plot.js";
+import { loaded, notice, sentence } from "../../ui/states.js";
+import { createTable } from "../../ui/table.js";
+import { failuresView, isBehind, policyBadges } from "../traffic.js";
+import { openDeleteGroup, openReset } from "./actions.js";
+
+/**
+ * @import { FlowGroup, Group, GroupPartition, Member } from "../../api/types.js"
+ * @import { Column } from "../../ui/table.js"
+ */
+
+const memberName = (/** @type {Member} */ { id, name }) => (name ? visible(name) : `Member ${id}`);
+
+/** @type {Column<Member>[]} */
+const MEMBER_COLUMNS = [
+  { title: "Member", cell: (row) => h("span.name", memberName(row)), sortBy: memberName },
+  { title: "Version", cell: ({ version }) => (version ? visible(version) : muted(UNKNOWN)) },
+  { title: "Topics", kind: "fill", cell: (row) => series(row.topics.map((topic) => link("topics", topic))) },
+  { title: "Partitions", kind: "number", cell: (row) => count(row.partitions), sortBy: (row) => row.partitions },
+  { title: "Silent for", kind: "number", cell: (row) => duration(row.silent_ms) },
+];
+
+/** @type {Column<GroupPartition & { owner?: string }>[]} */
+const PARTITION_COLUMNS = [
+  { title: "Topic", cell: ({ topic, partition }) => link("topics", topic, { partition }), sortBy: (row) => row.topic },
+  { title: "Partition", kind: "number", cell: (row) => row.partition },
+  { title: "Owner", kind: "fill", cell: (row) => row.owner ?? muted("none"), sortBy: (row) => row.owner ?? "" },
+  { title: "Committed", kind: "number", cell: (row) => count(row.committed) },
+  { title: "Next offset", kind: "number", cell: (row) => count(row.high_watermark) },
+  { title: "Lag", kind: "number", cell: (row) => count(row.lag), sortBy: (row) => Number(row.lag) },
+  { title: "Behind by", kind: "number", cell: ({ lag_seconds: seconds }) => duration(seconds ? seconds * 1000 : null) },
+];
+
+/** @type {import("../index.js").PageFactory} */
+export function groupPage({ path: [, name] }, signal) {
+  const poll = new Poll(signal, 2000, () => api.group(name, signal));
+  const flow = new Poll(signal, 2000, () => api.flow({ group: name, history: HISTORY_SECONDS }, signal));
+  const lagPlot = createPlot({ title: "Lag", lines: ["Records"], format: short });
+  const ratePlot = createPlot({ title: "Finished", lines: ["Records"], format: rate });
+  const membersTable = createTable({
+    label: "Members",
+    key: ({ id }) => id,
+    columns: MEMBER_COLUMNS,
+    none: "No member is running. The group keeps its offsets.",
+  });
+  const partitionsTable = createTable({
+    label: "Partitions",
+    key: (row) => `${row.topic}/${row.partition}`,
+    columns: PARTITION_COLUMNS,
+    none: "The group has not read anything yet.",
+  });
+
+  /** @param {Group} group */
+  function content(group) {
+    const { groups: edges, time_ms: now } = flow.value ?? { groups: [], time_ms: 0 };
+    const owners = new Map(group.members.map((member) => [member.id, memberName(member)]));
+    const policies = new Map(edges.flatMap((edge) => edge.policies).map((policy) => [policy.name, policy]));
+    return [
+      warnings(group),
+      totals(group, edges),
+      h("div.columns", lagPlot(samples(edges, "lag"), now), ratePlot(samples(edges, "records_per_second"), now)),
+      card({ title: "Members", actions: policyBadges([...policies.values()]) }, membersTable(group.members)),
+      card(
+        { title: "Partitions" },
+        partitionsTable(group.partitions.map((row) => ({ ...row, owner: owners.get(row.member ?? "") }))),
+      ),
+    ];
+  }
+
+  function view() {
+    const group = poll.value;
+    const topics = [...new Set(group?.partitions.map(({ topic }) => topic))].map((topic) => link("topics", topic));
+    return [
+      pageHeader(
+        { title: name, parent: ["Groups", "groups"], summary: topics.length > 0 && ["Reads ", series(topics)] },
+        group && button("Delete", () => openDeleteGroup(group), { class: "destructive" }),
+        group && button("Reset offsets", () => openReset(group, () => poll.refresh())),
+      ),
+      loaded(poll, content),
+    ];
+  }
+  return { title: name, view };
+}
+
+/** @param {Group} group */
+function warnings({ canary, removed_records: removed }) {
+  return [
+    removed ? notice("bad", `Retention has removed ${plural(removed, "record")} before this group read them.`) : null,
+    canary &&
+      notice(
+        canary.state === "active" ? "neutral" : "warning",
+        sentence(canary.summary),
+        " ",
+        link("policies", canary.policy),
+      ),
+  ];
+}
+
+/**
+ * @param {Group} group
+ * @param {FlowGroup[]} edges
+ */
+function totals({ lag, members, partitions }, edges) {
+  const oldest = partitions.reduce((most, row) => Math.max(most, Number(row.lag_seconds)), 0);
+  const letters = [...new Set(edges.flatMap((edge) => edge.dead_letter_topic ?? []))];
+  return stats([
+    {
+      label: "Lag",
+      value: count(lag),
+      note: oldest >= 1 && `${duration(oldest * 1000)} behind`,
+      tone: edges.some(isBehind) && "warning",
+    },
+    { label: "Finished", value: rate(sum(edges, (edge) => edge.records_per_second)) },
+    {
+      label: "Failures",
+      value: failuresView(edges),
+      note: series(
+        letters.map((topic) => link("dead-letters", topic)),
+        1,
+      ),
+    },
+    { label: "Members", value: count(members.length), note: `for ${plural(partitions.length, "partition")}` },
+  ]);
+}
+
+/**
+ * The sum over the group's topics.
+ * @param {FlowGroup[]} edges
+ * @param {"lag" | "records_per_second"} name
+ */
+function samples(edges, name) {
+  const times = groupBy(
+    edges.flatMap((edge) => edge.history ?? []),
+    (point) => point.time_ms,
+  );
+  const sums = [...times].map(([time, points]) => ({ time, values: [sum(points, (point) => point[name])] }));
+  return sums.sort((a, b) => a.time - b.time);
+}

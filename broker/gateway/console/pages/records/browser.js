@@ -1,0 +1,187 @@
+// Browses and tails a topic's records.
+
+import { field } from "../../lib/bytes.js";
+import { h } from "../../lib/dom.js";
+import { count, dateTime, plural } from "../../lib/format.js";
+import { remember } from "../../lib/route.js";
+import { form, input, labelled, select } from "../../ui/form.js";
+import { icon } from "../../ui/icons.js";
+import { button, muted, status } from "../../ui/parts.js";
+import { empty, errorNotice, loading } from "../../ui/states.js";
+import { createTable } from "../../ui/table.js";
+import { Reading } from "./reading.js";
+import { openRecord, preview } from "./record.js";
+import { readQuery, selectionOf, STARTS, tailQuery } from "./selection.js";
+
+/**
+ * @import { StoredRecord, Topic } from "../../api/types.js"
+ * @import { Selection } from "./selection.js"
+ */
+
+const LIMIT_FIRST = 200;
+const LIMIT_MAX = 6400;
+
+/**
+ * @param {Topic} topic
+ * @param {URLSearchParams} query
+ * @param {AbortSignal} signal
+ */
+export function createBrowser(topic, query, signal) {
+  const selection = selectionOf(query);
+  let table = createRecordsTable(signal);
+  /** @type {Reading | undefined} */
+  let reading;
+  /** What is wrong with the selection. @type {Error | undefined} */
+  let mistake;
+  /** @type {StoredRecord[]} */
+  let rows = [];
+
+  /** @param {() => import("../../lib/route.js").Query} toQuery */
+  function start(toQuery) {
+    reading?.stop();
+    [reading, mistake, rows] = [undefined, undefined, []];
+    try {
+      reading = new Reading(topic.name, toQuery(), signal);
+    } catch (error) {
+      mistake = /** @type {Error} */ (error);
+    }
+  }
+
+  const isTailing = () => Boolean(reading?.isTail && reading.isRunning);
+  const read = () => start(() => readQuery(selection, topic, LIMIT_FIRST));
+  /** @param {boolean} asTail */
+  function restart(asTail) {
+    remember(selection);
+    table = createRecordsTable(signal);
+    if (asTail) start(() => tailQuery(selection, topic));
+    else read();
+  }
+
+  /** @param {Reading} current */
+  function results(current) {
+    const isHeld = isTailing() && isUserInTable();
+    if (!isHeld) rows = inOrder(current);
+    if (rows.length === 0) return !current.error && nothingView(current);
+    const limit = Number(current.query.limit);
+    const more = () => start(() => ({ ...current.query, limit: limit * 2 }));
+    return [
+      h(
+        "div.spread.reading",
+        summaryView(current, rows.length, isHeld),
+        rows.length === limit && limit < LIMIT_MAX && button("Read more", more, { class: "small" }),
+      ),
+      table(rows),
+    ];
+  }
+
+  read();
+  return {
+    refresh: () => isTailing() || read(),
+    view: (/** @type {Topic} */ latest) =>
+      h(
+        "section.card",
+        { key: "records", "aria-label": "Records" },
+        form(
+          "form.toolbar",
+          () => restart(false),
+          selectionFields(selection, (topic = latest)),
+          h(
+            "div.actions",
+            h("button.button", "Read"),
+            isTailing()
+              ? button([icon("pause"), "Stop"], () => reading?.stop())
+              : button([icon("play"), "Tail"], () => restart(true)),
+          ),
+        ),
+        errorNotice(mistake ?? reading?.error),
+        reading && results(reading),
+      ),
+  };
+}
+
+/**
+ * @param {Selection} selection
+ * @param {Topic} topic
+ */
+function selectionFields(selection, { partitions }) {
+  const hint = "ce_type = 'order.paid' and not exists(test)";
+  return [
+    labelled("From", select(selection, "from", STARTS)),
+    selection.from === "offset" &&
+      labelled("Offset", input(selection, "offset", { inputmode: "numeric", required: true })),
+    selection.from === "time" &&
+      labelled("Local time", input(selection, "time", { type: "datetime-local", step: 1, required: true })),
+    labelled(
+      "Partition",
+      input(selection, "partition", { type: "number", min: 0, max: partitions - 1, placeholder: "All" }),
+    ),
+    labelled("Filter on headers", input(selection, "filter", { type: "search", class: "mono", placeholder: hint })),
+  ];
+}
+
+/** @param {AbortSignal} signal */
+function createRecordsTable(signal) {
+  const opener = (/** @type {StoredRecord} */ record) =>
+    h("button.opens-row", { onclick: () => openRecord(record, signal) }, count(record.offset));
+  /** @type {import("../../ui/table.js").Column<StoredRecord>[]} */
+  const columns = [
+    { title: "Time", cell: ({ timestamp }) => h("span.muted.number", dateTime(timestamp, { withMillis: true })) },
+    { title: "Partition", kind: "number", cell: ({ partition }) => partition },
+    { title: "Offset", kind: "number", cell: opener },
+    { title: "Key", cell: (record) => preview(field(record, "key")) },
+    { title: "Value", kind: "fill", cell: (record) => preview(field(record, "value")) },
+  ];
+  return createTable({ label: "Records", key: ({ partition, offset }) => `${partition}/${offset}`, columns });
+}
+
+/** A tail must not move the row that the user has focused, or the text that the user has selected. */
+function isUserInTable() {
+  const selection = getSelection();
+  const isSelecting = selection?.isCollapsed === false && selection.anchorNode?.parentElement?.closest("tbody");
+  return Boolean(isSelecting || document.querySelector("tbody :focus-visible"));
+}
+
+/**
+ * One partition is in the order of its offsets, several in that of their timestamps. A read from the end has the
+ * newest first.
+ * @param {Reading} reading
+ */
+function inOrder({ records, query }) {
+  if (records.some(({ partition }) => partition !== records[0].partition)) {
+    records.sort((a, b) => Number(a.timestamp) - Number(b.timestamp));
+  }
+  return query.limit ? records : records.reverse();
+}
+
+/** @param {Reading} reading */
+function nothingView({ isTail, isRunning, query }) {
+  if (isTail && isRunning) return empty("play", "Waiting for records", "They appear here as they are published.");
+  if (isRunning) return loading();
+  if (!query.filter)
+    return empty("topic", "No records", query.limit ? "None is stored from there on." : "Publish one to see it here.");
+  return empty(
+    "search",
+    "No record matches",
+    query.limit
+      ? "Check the filter's header names and values."
+      : "Only the newest were searched. Read from Earliest to search all.",
+  );
+}
+
+/**
+ * @param {Reading} reading
+ * @param {number} records
+ * @param {boolean} isHeld
+ */
+function summaryView({ isTail, isRunning, isIncomplete, query }, records, isHeld) {
+  if (isTail) {
+    const state = !isRunning ? "Stopped." : isHeld ? "Held while you are in the table." : "Live, newest first.";
+    return status(isRunning && !isHeld ? "good" : "neutral", [
+      state,
+      isIncomplete && " The topic is busy, so some records are skipped.",
+    ]);
+  }
+  const scope = query.limit ? "oldest first" : `from the last ${-Number(query.from)} of each partition, newest first`;
+  const end = isRunning ? " Reading on…" : isIncomplete && " They are large, so the rest was not read.";
+  return muted([`${plural(records, "record")}, ${scope}.`, end]);
+}

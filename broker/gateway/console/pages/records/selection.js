@@ -1,0 +1,75 @@
+// Which records the user wants to see, and the query that reads them.
+
+import { parseOffset } from "../../lib/format.js";
+
+/**
+ * @import { Topic } from "../../api/types.js"
+ * @import { Query } from "../../lib/route.js"
+ * @typedef {{ from: string, offset: string, time: string, partition: string, filter: string }} Selection
+ */
+
+/** @type {[string, string][]} */
+export const STARTS = [
+  ["newest", "Newest"],
+  ["earliest", "Earliest"],
+  ["offset", "Offset"],
+  ["time", "Time"],
+];
+
+/** The newest records are read in equal numbers from each partition: at most this many from one, and from all. */
+const NEWEST = { each: 100, all: 800 };
+
+/**
+ * @param {URLSearchParams} query
+ * @returns {Selection}
+ */
+export function selectionOf(query) {
+  const [offset, time, partition, filter] = ["offset", "time", "partition", "filter"].map(
+    (name) => query.get(name) ?? "",
+  );
+  return {
+    from: STARTS.find(([name]) => name === query.get("from"))?.[0] ?? "newest",
+    offset,
+    time,
+    partition,
+    filter,
+  };
+}
+
+/**
+ * @param {Selection} selection
+ * @param {Topic} topic
+ * @param {number} limit
+ * @returns {Query}
+ */
+export function readQuery({ from, offset, time, partition, filter }, topic, limit) {
+  const common = { partition, filter: filter.trim(), until: "end" };
+  if (from === "newest") return { ...common, from: -Math.max(newestEach(partition, topic), 1) };
+  if (from === "earliest") return { ...common, from, limit };
+  if (from === "time") {
+    if (Number.isNaN(Date.parse(time))) throw new Error("Choose the date and the time to start from.");
+    return { ...common, from: new Date(time).toISOString(), limit };
+  }
+  if (partition === "" && topic.partitions > 1)
+    throw new Error("Each partition has its own offsets: choose a partition.");
+  return { ...common, from: parseOffset(offset), limit };
+}
+
+/**
+ * A tail starts with a few stored records, so that a quiet topic shows something.
+ * @param {Selection} selection
+ * @param {Topic} topic
+ * @returns {Query}
+ */
+export function tailQuery({ partition, filter }, topic) {
+  const each = Math.floor(newestEach(partition, topic) / 10);
+  return { partition, filter: filter.trim(), from: each > 0 ? -each : "latest", until: "never" };
+}
+
+/**
+ * @param {string} partition
+ * @param {Topic} topic
+ */
+function newestEach(partition, topic) {
+  return Math.min(Math.floor(NEWEST.all / (partition === "" ? topic.partitions : 1)), NEWEST.each);
+}

@@ -1,0 +1,191 @@
+// The dialogs that create, change and delete a topic.
+
+import * as api from "../../api/calls.js";
+import { h } from "../../lib/dom.js";
+import { exactBytes, exactDuration, parseBytes, parseDuration, plural } from "../../lib/format.js";
+import { navigate } from "../../lib/route.js";
+import { openDialog } from "../../ui/dialog.js";
+import { checkbox, input, labelled, select } from "../../ui/form.js";
+import { notice } from "../../ui/states.js";
+import { toast } from "../../ui/toast.js";
+
+/**
+ * @import { Topic } from "../../api/types.js"
+ * @typedef {{ retention: string, retentionBytes: string }} Limits
+ */
+
+/** What a topic keeps, in a few words. @param {Topic} topic */
+export function retention({ retention_ms: ms, retention_bytes: size, cleanup }) {
+  const limits = [cleanup !== "delete" && "compacted", ms && exactDuration(ms), size && exactBytes(size)];
+  return limits.filter(Boolean).join(", ") || "forever";
+}
+
+export function openCreateTopic() {
+  const values = {
+    name: "",
+    partitions: "1",
+    replicas: "",
+    durability: "fsync",
+    cleanup: "delete",
+    retention: "",
+    retentionBytes: "",
+  };
+  const body = () => [
+    labelled("Name", input(values, "name", { required: true, autofocus: true })),
+    h(
+      "div.fields",
+      labelled("Partitions", input(values, "partitions", { type: "number", min: 1, required: true })),
+      labelled("Replicas", input(values, "replicas", { type: "number", min: 1, placeholder: "Default" })),
+    ),
+    h(
+      "div.fields",
+      labelled(
+        "Acknowledge when",
+        select(values, "durability", [
+          ["fsync", "A quorum has synced"],
+          ["replicated", "A quorum has it in memory"],
+        ]),
+      ),
+      labelled(
+        "Cleanup",
+        select(values, "cleanup", [
+          ["delete", "By retention"],
+          ["compact", "Keep each key's newest"],
+          ["both", "Both"],
+        ]),
+      ),
+    ),
+    values.cleanup !== "compact" && limitFields(values),
+  ];
+  const run = async () => {
+    const { ms, size } = values.cleanup === "compact" ? { ms: 0n, size: 0n } : parseLimits(values);
+    const { name } = await api.createTopic({
+      name: values.name.trim(),
+      partitions: Number(values.partitions),
+      replicas: values.replicas ? Number(values.replicas) : undefined,
+      durability: values.durability,
+      cleanup: values.cleanup,
+      retention_ms: ms || undefined,
+      retention_bytes: size || undefined,
+    });
+    toast(`Created the topic ${name}.`);
+    navigate(["topics", name]);
+  };
+  openDialog({ title: "Create a topic", body, submit: { label: "Create topic", run } });
+}
+
+/**
+ * @param {Topic} topic
+ * @param {() => unknown} onChanged
+ */
+export function openChangeTopic(topic, onChanged) {
+  const initial = {
+    partitions: String(topic.partitions),
+    retention: topic.retention_ms ? exactDuration(topic.retention_ms) : "",
+    retentionBytes: topic.retention_bytes ? exactBytes(topic.retention_bytes) : "",
+    batch: topic.max_batch_bytes ? exactBytes(topic.max_batch_bytes) : "",
+  };
+  const values = { ...initial };
+  let isAccepted = false;
+  const isChanged = (/** @type {keyof typeof initial} */ name) => values[name] !== initial[name];
+  const body = () => {
+    const risks = irreversibleEffects(topic, values);
+    return [
+      h(
+        "div.fields",
+        labelled(
+          "Partitions",
+          input(values, "partitions", { type: "number", min: topic.partitions, required: true }),
+          "They can only grow.",
+        ),
+        labelled("Largest batch", input(values, "batch", { placeholder: "1MiB" })),
+      ),
+      topic.cleanup !== "compact" && limitFields(values),
+      risks && [
+        notice("warning", risks),
+        h(
+          "label.option",
+          checkbox(isAccepted, (checked) => (isAccepted = checked)),
+          "I understand that this can't be undone",
+        ),
+      ],
+    ];
+  };
+  const isReady = () =>
+    JSON.stringify(values) !== JSON.stringify(initial) && (isAccepted || !irreversibleEffects(topic, values));
+  // Only what the user changed is sent, so that another's change of the rest stays.
+  const run = async () => {
+    const { ms, size } = parseLimits(values);
+    await api.changeTopic(topic.name, {
+      partitions: isChanged("partitions") ? Number(values.partitions) : undefined,
+      retention_ms: isChanged("retention") ? ms : undefined,
+      retention_bytes: isChanged("retentionBytes") ? size : undefined,
+      max_batch_bytes: isChanged("batch") ? parseBytes(values.batch.trim() || "0") : undefined,
+    });
+    toast(`Changed the topic ${topic.name}.`);
+    onChanged();
+  };
+  openDialog({ title: `Change ${topic.name}`, body, submit: { label: "Save changes", run, isReady } });
+}
+
+/** @param {Topic} topic */
+export function openDeleteTopic({ name, partitions }) {
+  const values = { name: "" };
+  const body = () => [
+    h(
+      "p",
+      `This deletes all records in its ${plural(partitions, "partition")}, and can't be undone. Its producers and consumers will fail.`,
+    ),
+    labelled("Type the topic's name to confirm", input(values, "name", { autofocus: true })),
+  ];
+  const run = async () => {
+    await api.deleteTopic(name);
+    toast(`Deleted the topic ${name}.`);
+    navigate(["topics"]);
+  };
+  const isReady = () => values.name === name;
+  openDialog({ title: `Delete ${name}?`, body, submit: { label: "Delete topic", run, isReady, isDestructive: true } });
+}
+
+/** @param {Limits} values */
+function limitFields(values) {
+  return h(
+    "div.fields",
+    labelled("Retention time", input(values, "retention", { placeholder: "No limit" }), "Such as 7d or 1h30m."),
+    labelled(
+      "Retention size",
+      input(values, "retentionBytes", { placeholder: "No limit" }),
+      "For each partition, such as 10GiB.",
+    ),
+  );
+}
+
+/** 0 is no limit. @param {Limits} values */
+function parseLimits({ retention: time, retentionBytes: size }) {
+  return { ms: /^\s*0?\s*$/.test(time) ? 0n : parseDuration(time), size: parseBytes(size.trim() || "0") };
+}
+
+/**
+ * @param {Topic} topic
+ * @param {Limits & { partitions: string }} values
+ */
+function irreversibleEffects(topic, values) {
+  /** @type {(parse: (text: string) => bigint, text: string, old: Topic["retention_ms"]) => boolean} */
+  const isLower = (parse, text, old) => {
+    try {
+      return parse(text) > 0n && (!old || parse(text) < BigInt(old));
+    } catch {
+      return false;
+    }
+  };
+  const deletes =
+    isLower(parseDuration, values.retention, topic.retention_ms) ||
+    isLower(parseBytes, values.retentionBytes, topic.retention_bytes);
+  return [
+    deletes && "Records beyond the lower retention limit will be deleted, also those that no group has read.",
+    Number(values.partitions) > topic.partitions &&
+      "Keys will move to other partitions, so a key's new records may be read before its old ones.",
+  ]
+    .filter(Boolean)
+    .join(" ");
+}

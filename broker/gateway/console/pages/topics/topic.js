@@ -1,0 +1,103 @@
+// The page of one topic.
+
+import * as api from "../../api/calls.js";
+import { h } from "../../lib/dom.js";
+import { bytes, plural, rate } from "../../lib/format.js";
+import { Poll } from "../../lib/poll.js";
+import { remember } from "../../lib/route.js";
+import { button, pageHeader, stats } from "../../ui/parts.js";
+import { loaded } from "../../ui/states.js";
+import { createBrowser } from "../records/browser.js";
+import { openPublish } from "../records/publish.js";
+import { openWhy } from "../records/why.js";
+import { isBehind, lagView } from "../traffic.js";
+import { createClients } from "./clients.js";
+import { createPartitions } from "./partitions.js";
+import { openChangeTopic, openDeleteTopic, retention } from "./settings.js";
+
+/** @import { Flow, Topic } from "../../api/types.js" */
+
+const TABS = new Map([
+  ["records", "Records"],
+  ["partitions", "Partitions"],
+  ["clients", "Producers and groups"],
+]);
+
+/** @type {import("../index.js").PageFactory} */
+export function topicPage({ path: [, name], query }, signal) {
+  const poll = new Poll(signal, 5000, () => api.topic(name, signal));
+  const flow = new Poll(signal, 1000, () => api.flow({ topic: name }, signal));
+  const clients = createClients(flow);
+  let tab = [...TABS.keys()].find((key) => key === query.get("tab")) ?? "records";
+  // A tab starts its requests when it is first shown.
+  /** @type {ReturnType<typeof createBrowser> | undefined} */
+  let browser;
+  /** @type {ReturnType<typeof createPartitions> | undefined} */
+  let partitions;
+
+  /** @param {Topic} topic */
+  const content = (topic) => [
+    totals(name, flow.value),
+    h(
+      "div.tabs",
+      { role: "group", "aria-label": "Views" },
+      [...TABS].map(([key, label]) =>
+        h("button", { "aria-current": key === tab, onclick: () => remember({ tab: (tab = key) }) }, label),
+      ),
+    ),
+    tab === "records" && (browser ??= createBrowser(topic, query, signal)).view(topic),
+    tab === "partitions" && (partitions ??= createPartitions(name, signal))(),
+    tab === "clients" && clients(),
+  ];
+
+  /** @param {Topic} topic */
+  const actions = (topic) => [
+    button("Delete", () => openDeleteTopic(topic), { class: "destructive" }),
+    button("Change", () => openChangeTopic(topic, () => poll.refresh())),
+    button("Why?", () => openWhy(topic, signal), { title: "What happened to one record" }),
+    button("Publish", () => openPublish(topic, () => browser?.refresh()), { class: "primary" }),
+  ];
+
+  const view = () => [
+    pageHeader(
+      { title: name, parent: ["Topics", "topics"], summary: poll.value && describe(poll.value) },
+      poll.value && actions(poll.value),
+    ),
+    loaded(poll, content),
+  ];
+  return { title: name, view };
+}
+
+/** @param {Topic} topic */
+function describe(topic) {
+  const { partitions, replicas, durability } = topic;
+  return `${plural(partitions, "partition")} · ${plural(replicas, "replica")} · durability: ${durability} · retention: ${retention(topic)}`;
+}
+
+/**
+ * @param {string} name
+ * @param {Flow | undefined} flow
+ */
+function totals(name, flow) {
+  const topic = flow?.topics.find((found) => found.name === name);
+  const groups = flow?.groups ?? [];
+  return stats([
+    { label: "Published", value: rate(topic?.records_per_second), note: topic && `${bytes(topic.bytes_per_second)}/s` },
+    {
+      label: "Read",
+      value: rate(topic?.read_records_per_second),
+      note: topic && `${bytes(topic.read_bytes_per_second)}/s`,
+    },
+    {
+      label: "Lag",
+      value: lagView(groups),
+      note: flow && `in ${plural(groups.length, "group")}`,
+      tone: groups.some(isBehind) && "warning",
+    },
+    {
+      label: "Failed publishes",
+      value: rate(topic?.failures_per_second),
+      tone: Number(topic?.failures_per_second) > 0 && "bad",
+    },
+  ]);
+}

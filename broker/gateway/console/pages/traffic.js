@@ -1,0 +1,80 @@
+// How the pages name producers and policies, and when they call traffic troubled.
+
+import { sum } from "../lib/collections.js";
+import { h } from "../lib/dom.js";
+import { count, rate, UNKNOWN } from "../lib/format.js";
+import { href } from "../lib/route.js";
+
+/**
+ * @import { FlowGroup, FlowPolicy, FlowProducer } from "../api/types.js"
+ * @import { Tone } from "../ui/parts.js"
+ */
+
+/** Fewer failures than this share of all attempts are shown, and are no trouble. */
+const FAILING_SHARE = 0.05;
+const BEHIND_SECONDS = 30;
+const PROTOCOLS = new Map([
+  ["grpc", "gRPC"],
+  ["http", "HTTP"],
+  ["kafka", "Kafka"],
+]);
+
+/** A node adds up the producers that it has too many of to tell apart. @param {FlowProducer} producer */
+export function producerName({ client, principal }) {
+  return client || principal || "others";
+}
+
+/** @param {FlowProducer} producer */
+export function producerNote({ client, principal, protocol }) {
+  const name = PROTOCOLS.get(protocol) ?? protocol;
+  return client && principal !== "anonymous" ? `${principal} · ${name}` : name;
+}
+
+/** @param {FlowProducer | FlowGroup} edge */
+export function isFailing({ failures_per_second: failures, records_per_second: records }) {
+  return failures > FAILING_SHARE * (records + failures);
+}
+
+/** @param {FlowGroup} group */
+export function isBehind({ lag, lag_seconds: seconds, members }) {
+  return Number(lag) > 0 && (members === 0 || Number(seconds) >= BEHIND_SECONDS);
+}
+
+/** @type {(edge: FlowProducer) => Tone} */
+export const producerTone = (edge) => (isFailing(edge) ? "bad" : edge.throttled_per_second > 0 ? "warning" : "neutral");
+
+/** @type {(edge: FlowGroup) => Tone} */
+export const groupTone = (edge) => (isFailing(edge) ? "bad" : isBehind(edge) ? "warning" : "neutral");
+
+/** The lag of groups on topics, in all. @param {FlowGroup[]} edges */
+export function lagView(edges) {
+  if (edges.length === 0) return h("span.muted", UNKNOWN);
+  return h("span", { class: edges.some(isBehind) && "toned warning" }, count(sum(edges, ({ lag }) => lag)));
+}
+
+/** @param {(FlowProducer | FlowGroup)[]} edges */
+export function failuresView(edges) {
+  const failures = sum(edges, (edge) => edge.failures_per_second);
+  return h("span", { class: failures > 0 ? "toned bad" : "muted" }, rate(failures));
+}
+
+/** @param {{ sections: string[] }} policy */
+export function policyEffects({ sections }) {
+  return sections.map((section) => section.replaceAll("_", " ")).join(", ");
+}
+
+/** @param {FlowPolicy} policy */
+export function policyTitle(policy) {
+  const scope = policy.conditional ? ", for some principals" : "";
+  return `Policy ${policy.name}, version ${policy.version}: ${policyEffects(policy)}${scope}`;
+}
+
+/** @param {FlowPolicy[]} policies */
+export function policyBadges(policies) {
+  return h(
+    "span.badges",
+    policies.map((policy) =>
+      h("a.badge.policy", { href: href(["policies", policy.name]), title: policyTitle(policy) }, policy.name),
+    ),
+  );
+}
