@@ -9,7 +9,7 @@ RUFF := busbar-python -m ruff
 PACKAGES := $(if $(P),--package $(P),--workspace)
 
 .DEFAULT_GOAL := help
-.PHONY: help deps busbar build demo check test lint fix compat dist installcheck deny bench soak fuzz image clean
+.PHONY: help deps busbar build demo check test lint fix compat dist installcheck deny bench soak fuzz image screenshot clean
 
 help: ## list the targets
 	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
@@ -35,6 +35,7 @@ lint: deps ## format and lints; never writes to the tree
 	$(CARGO) fmt $(if $(P),--package $(P),--all) --check
 	$(CARGO) clippy --locked $(PACKAGES) --all-targets -- -D warnings
 	$(ENV); $(RUFF) format --no-cache --quiet --check tests/python && $(RUFF) check --no-cache --quiet tests/python
+	tests/console/lint.sh
 
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
 test: lint build ## lints, documentation, and every test but the long ones of `soak`
@@ -49,6 +50,7 @@ fix: deps ## format and apply clippy's suggestions
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
 	$(ENV); $(RUFF) format --no-cache --quiet tests/python
+	tests/console/lint.sh --fix
 
 compat: build ## against the last release: public API, old and new clients and brokers, a rolling upgrade
 	@.ci/deps compat
@@ -77,6 +79,9 @@ fuzz: ## libFuzzer on decoders and the log's recovery, SECONDS=60 each (TARGETS:
 
 image: busbar ## the container image busbar:dev, from the binary built here
 	@$(ENV); docker/image.sh
+
+screenshot: deps busbar ## docs/console.png, from a local cluster with traffic
+	@$(ENV); BUSBAR_PROGRAM="$$CARGO_TARGET_DIR/release/busbar" busbar-node tests/console/screenshot.js
 
 clean: ## remove what cargo built for Busbar; RocksDB and the other dependencies stay
 	$(CARGO) clean --workspace

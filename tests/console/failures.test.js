@@ -1,0 +1,46 @@
+// The console while nodes are down.
+
+import { test } from "node:test";
+
+import { rows, shows, useConsole } from "./support/browser.js";
+
+const { cluster, open } = useConsole({ nodes: 3 });
+
+/** Kills a node, and reports how long it takes until the page shows the text. The target is 3 s. */
+async function kill(t, node, page, text) {
+  const start = performance.now();
+  await Promise.all([
+    cluster.dev("stop", String(node), "--kill"),
+    shows(page, text).then(() =>
+      t.diagnostic(`"${text}" showed ${Math.round(performance.now() - start)} ms after the kill`),
+    ),
+  ]);
+}
+
+test("a killed node shows, and so does its return", async (t) => {
+  await cluster.createTopic("orders", "--partitions", "3");
+  const page = await open("cluster");
+  await shows(page, "Healthy");
+  await kill(t, 3, page, "Node 3 down");
+  await shows(rows(page, "Nodes").nth(2), "Down");
+  await page.getByRole("link", { name: "orders/0" }).first().click();
+  await shows(rows(page, "Partitions"), "3 not in sync");
+  await cluster.dev("start", "3");
+  await shows(page, "Healthy");
+});
+
+test("without the node that served it, the page keeps its data and leads to another node", async (t) => {
+  await cluster.createTopic("payments");
+  const page = await open("topics");
+  await shows(page, "Healthy");
+  await shows(page, "payments");
+  await kill(t, 1, page, "The node that served this page does not respond");
+  await shows(page, "payments");
+  await cluster.dev("start", "1");
+  await shows(page, "Healthy");
+
+  await cluster.dev("stop", "1", "--kill");
+  await page.getByRole("link", { name: "Open on node 2" }).click();
+  await shows(page, "Node 1 down");
+  await shows(rows(page, "Topics"), "payments");
+});

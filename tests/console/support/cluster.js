@@ -1,0 +1,108 @@
+// A local cluster from `busbar dev up`, and commands against it. BUSBAR_PROGRAM names the program, and
+// BUSBAR_BASE_PORT the first port.
+
+import { execFile, spawn } from "node:child_process";
+import { once } from "node:events";
+import { mkdtempSync, readFileSync, rmSync } from "node:fs";
+import { tmpdir } from "node:os";
+import { join } from "node:path";
+import { createInterface } from "node:readline";
+import { setTimeout as sleep } from "node:timers/promises";
+import { promisify } from "node:util";
+
+/** No wait in these tests is about speed, so this only ends one that would never end. */
+export const LIMIT_MS = 60_000;
+
+const PROGRAM = process.env.BUSBAR_PROGRAM ?? "busbar";
+const BASE_PORT = process.env.BUSBAR_BASE_PORT ?? "17400";
+
+/** Repeats `check` until it throws no more, and returns its value. */
+export async function eventually(check) {
+  for (const deadline = Date.now() + LIMIT_MS; ; await sleep(200)) {
+    try {
+      return await check();
+    } catch (error) {
+      if (Date.now() > deadline) throw error;
+    }
+  }
+}
+
+export class Cluster {
+  /** The address that `dev up` has printed. */
+  url;
+  #dir = mkdtempSync(join(tmpdir(), "busbar-console-"));
+  #env = { PATH: process.env.PATH, XDG_CONFIG_HOME: "/dev/null", BUSBAR_SERVER: `127.0.0.1:${BASE_PORT}` };
+  #children = [];
+
+  async start({ nodes, secure = false }) {
+    const flags = ["-n", String(nodes), "--dir", this.#dir, "--base-port", BASE_PORT, ...(secure ? ["--secure"] : [])];
+    const up = this.spawn(["dev", "up", ...flags], { stdio: ["ignore", "ignore", "pipe"] });
+    const said = [];
+    for await (const line of createInterface(up.stderr)) {
+      said.push(line);
+      this.url = /the console is at (\S+)/.exec(line)?.[1];
+      if (this.url) break;
+    }
+    if (!this.url) throw new Error(`dev up did not name the console:\n${said.join("\n")}`);
+    up.stderr.resume();
+    const admin = secure ? readFileSync(join(this.#dir, "admin.env"), "utf8") : "";
+    for (const [, name, value] of admin.matchAll(/^export (\w+)=['"]?(.*?)['"]?$/gm)) this.#env[name] = value;
+    this.adminToken = this.#env.BUSBAR_TOKEN;
+  }
+
+  /** Runs a command to its end, and returns the lines of JSON that it prints. */
+  async run(args, input = "") {
+    const options = { env: this.#env, timeout: 5 * LIMIT_MS, maxBuffer: 2 ** 28 };
+    const running = promisify(execFile)(PROGRAM, [...args, "-o", "json"], options);
+    // A command may exit without reading its input.
+    running.child.stdin.on("error", () => {}).end(input);
+    const { stdout } = await running;
+    return stdout
+      .split("\n")
+      .filter(Boolean)
+      .map((line) => JSON.parse(line));
+  }
+
+  /** Starts a command that runs until the cluster stops. */
+  spawn(args, { token, stdio = ["pipe", "ignore", "ignore"] } = {}) {
+    const child = spawn(PROGRAM, args, { env: { ...this.#env, ...(token && { BUSBAR_TOKEN: token }) }, stdio });
+    child.stdin?.on("error", () => {});
+    this.#children.push(child);
+    return child;
+  }
+
+  createTopic(name, ...flags) {
+    return this.run(["topic", "create", name, ...flags]);
+  }
+
+  /** Publishes records in the JSON form of `busbar sub`. */
+  publish(topic, records) {
+    return this.run(["pub", topic, "--input", "json"], records.map((record) => `${JSON.stringify(record)}\n`).join(""));
+  }
+
+  read(topic) {
+    return this.run(["sub", topic, "--until", "end"]);
+  }
+
+  /** A new cluster takes policies and rules shortly after it has formed. */
+  applyPolicy(text) {
+    return eventually(() => this.run(["policy", "apply", "-f", "-"], text));
+  }
+
+  /** Returns the user's token. */
+  async createUser(name, ...rights) {
+    await eventually(() => this.run(["acl", "allow", name, ...rights]));
+    return (await this.run(["user", "create", name]))[0].token;
+  }
+
+  dev(...args) {
+    return this.run(["dev", ...args, "--dir", this.#dir]);
+  }
+
+  async stop() {
+    const [up, ...clients] = this.#children;
+    for (const client of clients) client.kill("SIGKILL");
+    if (up?.exitCode === null && up.kill("SIGTERM")) await once(up, "exit");
+    rmSync(this.#dir, { recursive: true, force: true });
+  }
+}
