@@ -141,11 +141,16 @@ apis! {
     36 SaslAuthenticate(SaslAuthenticateRequest, SaslAuthenticateResponse) [0..=2] flexible[2..],
     37 CreatePartitions(CreatePartitionsRequest, CreatePartitionsResponse) [0..=3] flexible[2..],
     42 DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) [0..=2] flexible[2..],
+    43 ElectLeaders(ElectLeadersRequest, ElectLeadersResponse) [0..=2] flexible[2..],
     44 IncrementalAlterConfigs(IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse) [0..=1] flexible[1..],
+    45 AlterPartitionReassignments(AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse) [0..=1] flexible[0..],
+    46 ListPartitionReassignments(ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse) [0..=0] flexible[0..],
     47 OffsetDelete(OffsetDeleteRequest, OffsetDeleteResponse) [0..=0],
     60 DescribeCluster(DescribeClusterRequest, DescribeClusterResponse) [0..=2] flexible[0..],
     68 ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) [0..=1] flexible[0..],
     69 ConsumerGroupDescribe(ConsumerGroupDescribeRequest, ConsumerGroupDescribeResponse) [0..=1] flexible[0..],
+    74 ListConfigResources(ListConfigResourcesRequest, ListConfigResourcesResponse) [0..=1] flexible[0..],
+    75 DescribeTopicPartitions(DescribeTopicPartitionsRequest, DescribeTopicPartitionsResponse) [0..=0] flexible[0..],
 }
 
 impl ApiKey {

@@ -199,6 +199,13 @@ macro_rules! structs {
             }
         }
 
+        #[cfg(test)]
+        impl $crate::tests::Sample for $name {
+            fn sample(random: &mut $crate::tests::Random) -> Self {
+                Self { $($field: $crate::tests::Sample::sample(random),)* }
+            }
+        }
+
         impl $crate::field::Nullable for $name {}
 
         impl $crate::field::Field for $name {

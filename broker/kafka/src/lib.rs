@@ -30,6 +30,8 @@ mod error_code;
 mod frame;
 pub mod messages;
 mod reader;
+#[cfg(test)]
+mod tests;
 mod types;
 mod writer;
 
