@@ -1,9 +1,9 @@
 //! Descriptions of replicas, topics and the cluster for administrators.
 
-use std::sync::Arc;
+use std::{collections::BTreeMap, sync::Arc};
 
 use busbar_machine::catalog::Access;
-use busbar_proto::{NodeId, Reason, Refusal, TopicId, v1};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, TopicName, v1};
 use bytes::Bytes;
 
 use super::{
@@ -15,6 +15,12 @@ use crate::{
     cluster::{LocalNode, quorum},
     telemetry::VERSION,
 };
+
+/// The space on a node's disk.
+pub(crate) struct DiskUsage {
+    pub(crate) replica_bytes: BTreeMap<(TopicName, PartitionId), u64>,
+    pub(crate) free_bytes: u64,
+}
 
 /// Describes replicas. Topic and cluster descriptions call every node.
 pub(crate) struct DescribeHandler {
@@ -41,6 +47,16 @@ impl DescribeHandler {
             },
         }
         Ok(replica_states::local_states(&self.node, topic))
+    }
+
+    /// The size of each replica of a partition on this node, and the free space.
+    pub(crate) async fn disk_usage(&self, context: &RequestContext) -> Result<DiskUsage, Refusal> {
+        self.authorizer.require(context, Access::Monitor).await?;
+        let sizes = self.node.replicas.partitions().into_iter().filter_map(|replica| {
+            let name = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(replica.topic())?.name.clone()))?;
+            Some(((name, replica.partition()), replica.group().log().size_bytes()))
+        });
+        Ok(DiskUsage { replica_bytes: sizes.collect(), free_bytes: self.node.engine.free_disk_bytes() })
     }
 
     /// Describes a topic and the state of its partitions.

@@ -2,24 +2,30 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_machine::catalog::{Access, Command, ConfigChange, Outcome, Topic, TopicConfig, TopicKind};
-use busbar_proto::{Reason, Refusal, TopicId, TopicName, v1};
+use busbar_machine::catalog::{
+    Access, Catalog, Command, ConfigChange, Growth, NewTopic, Outcome, Properties, Reconfiguration, Topic, TopicConfig,
+    TopicKind,
+};
+use busbar_proto::{Reason, Refusal, TopicId, TopicName, limits, v1};
 
 use super::{
     authorization::{
-        Authorizer,
+        Authorizer, TopicAccess,
         topics::{filter_hint, is_visible, require_creation},
     },
     context::RequestContext,
     views,
 };
-use crate::cluster::{LocalNode, placement::wait_for_racks};
+use crate::cluster::{LocalNode, local_node::unknown_topic_id, placement::wait_for_racks};
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
 const APPLIED_WAIT: Duration = Duration::from_secs(10);
 
 /// How long the creation or growth of a topic waits for the partitions' leaders before it responds anyway.
 const LEADERS_WAIT: Duration = Duration::from_secs(10);
+
+/// How often a reconfiguration starts over because another change came first.
+const RECONFIGURE_ATTEMPTS_MAX: usize = 8;
 
 /// Changes topics through the catalog.
 pub(crate) struct TopicHandler {
@@ -40,9 +46,20 @@ impl TopicHandler {
         partitions: u32,
         config: TopicConfig,
     ) -> Result<v1::Topic, Refusal> {
-        require_creation(&self.authorizer, context, name.as_str(), partitions, &config).await?;
+        self.create_with(context, name, NewTopic { partitions, config, ..NewTopic::default() }).await
+    }
+
+    /// Like [`Self::create`], with properties or assigned replicas.
+    pub(crate) async fn create_with(
+        &self,
+        context: &RequestContext,
+        name: TopicName,
+        wanted: NewTopic,
+    ) -> Result<v1::Topic, Refusal> {
+        self.authorize_creation(context, &name, &wanted).await?;
         wait_for_racks(&self.node).await;
         let id = TopicId::from_bytes(rand::random());
+        let NewTopic { partitions, config, properties, assignments } = wanted;
         let command = Command::CreateTopic {
             name: name.as_str().to_owned(),
             id,
@@ -50,8 +67,8 @@ impl TopicHandler {
             config,
             unreachable: self.node.unreachable_nodes(),
             node_replicas_max: Some(self.node.config.limits.replicas_max),
-            properties: Default::default(),
-            assignments: Vec::new(),
+            properties,
+            assignments,
         };
         let _: Outcome = self.submit(context, "topic.create", name.as_str(), command).await?;
         self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topic_by_id(id).is_some()).await;
@@ -62,8 +79,93 @@ impl TopicHandler {
             .read(|catalog| Ok(views::topic(&self.node, catalog, catalog.topic_by_id(id).ok_or_else(gone)?)))
     }
 
+    /// Checks a creation against this node's catalog, and changes nothing.
+    pub(crate) async fn check_creation(
+        &self,
+        context: &RequestContext,
+        name: &TopicName,
+        wanted: &NewTopic,
+    ) -> Result<(), Refusal> {
+        self.authorize_creation(context, name, wanted).await?;
+        let (id, unreachable) = (TopicId::from_bytes(rand::random()), self.node.unreachable_nodes());
+        let max = Some(self.node.config.limits.replicas_max);
+        self.node.catalog.read(|catalog| catalog.check_creation(name, id, wanted, &unreachable, max).map(drop))
+    }
+
+    /// A right that is only implied does not include the choice of nodes or properties.
+    async fn authorize_creation(
+        &self,
+        context: &RequestContext,
+        name: &TopicName,
+        wanted: &NewTopic,
+    ) -> Result<(), Refusal> {
+        if wanted.assignments.is_empty() && wanted.properties.is_empty() {
+            return require_creation(&self.authorizer, context, name.as_str(), wanted.partitions, &wanted.config).await;
+        }
+        self.authorizer.require(context, Access::ManageTopic(name.as_str())).await
+    }
+
+    /// The number of replicas of a new topic that asks for none.
+    pub(crate) fn default_replicas(&self) -> u32 {
+        let unreachable = self.node.unreachable_nodes();
+        self.node.catalog.read(|catalog| catalog.default_replicas(&unreachable))
+    }
+
+    /// The topic with this name, for a caller with `access` to it. The node catches up before it says that there is none.
+    pub(crate) async fn get(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        access: TopicAccess,
+    ) -> Result<Topic, Refusal> {
+        self.authorizer.require(context, access(name)).await?;
+        let found = self.find(|catalog| catalog.topic_by_name(name)).await?;
+        found.ok_or_else(|| {
+            let shown = &name[..name.floor_char_boundary(limits::TOPIC_NAME_BYTES_MAX)];
+            Refusal::new(Reason::UnknownTopic, format!("there is no topic '{shown}'"))
+        })
+    }
+
+    /// Like [`Self::get`], by id.
+    pub(crate) async fn get_by_id(
+        &self,
+        context: &RequestContext,
+        id: TopicId,
+        access: TopicAccess,
+    ) -> Result<Topic, Refusal> {
+        self.authorizer.admit(context).await?;
+        let topic = self.find(|catalog| catalog.topic_by_id(id)).await?.ok_or_else(|| unknown_topic_id(id))?;
+        self.authorizer.require_topic(context, id, access).await.map(|_| topic)
+    }
+
+    async fn find(&self, select: impl Fn(&Catalog) -> Option<&Topic>) -> Result<Option<Topic>, Refusal> {
+        let read = || self.node.catalog.read(|it| select(it).filter(|topic| topic.kind == TopicKind::Records).cloned());
+        if let Some(topic) = read() {
+            return Ok(Some(topic));
+        }
+        self.authorizer.catch_up().await?;
+        Ok(read())
+    }
+
+    /// Checks the growth of a topic from [`Self::get`] against this node's catalog, and changes nothing.
+    pub(crate) fn check_growth(&self, topic: &Topic, growth: &Growth) -> Result<(), Refusal> {
+        let (unreachable, max) = (self.node.unreachable_nodes(), self.node.config.limits.replicas_max);
+        self.node.catalog.read(|catalog| catalog.check_growth(topic, growth, &unreachable, max))
+    }
+
     /// Adds partitions to the topic that currently has this name, and waits until they have leaders.
     pub(crate) async fn grow(&self, context: &RequestContext, name: String, partitions: u32) -> Result<(), Refusal> {
+        self.grow_with(context, name, Growth { partitions, assignments: Vec::new() }).await
+    }
+
+    /// Like [`Self::grow`], with assigned replicas.
+    pub(crate) async fn grow_with(
+        &self,
+        context: &RequestContext,
+        name: String,
+        growth: Growth,
+    ) -> Result<(), Refusal> {
+        let Growth { partitions, assignments } = growth;
         self.authorizer.require(context, Access::ManageTopic(&name)).await?;
         wait_for_racks(&self.node).await;
         let command = Command::GrowTopic {
@@ -72,7 +174,7 @@ impl TopicHandler {
             partitions,
             unreachable: self.node.unreachable_nodes(),
             node_replicas_max: self.node.config.limits.replicas_max,
-            assignments: Vec::new(),
+            assignments,
         };
         let id = match self.submit(context, "topic.grow", &name, command).await? {
             Outcome::TopicGrown { id } => id,
@@ -162,6 +264,51 @@ impl TopicHandler {
             );
             Refusal::new(Reason::OutcomeUnknown, message)
         })
+    }
+
+    /// Replaces a topic's settings and properties with what `change` makes of the current ones, and waits until this
+    /// node has applied that. `change` runs again if another change comes first. A dry run only checks. Returns the
+    /// topic with the new values.
+    pub(crate) async fn reconfigure(
+        &self,
+        context: &RequestContext,
+        name: &str,
+        is_dry_run: bool,
+        change: impl Fn(&Topic) -> Result<(TopicConfig, Properties), Refusal>,
+    ) -> Result<Topic, Refusal> {
+        for _ in 0..RECONFIGURE_ATTEMPTS_MAX {
+            let topic = self.get(context, name, |name| Access::ManageTopic(name)).await?;
+            let (config, properties) = change(&topic)?;
+            self.node.catalog.read(|catalog| catalog.check_reconfiguration(&topic, &config, &properties))?;
+            let changed = Topic { config, properties: properties.clone(), ..topic };
+            if is_dry_run {
+                return Ok(changed);
+            }
+            let (id, number, after_changes) = (changed.id, rand::random(), changed.changes.count());
+            let wanted = Reconfiguration { name: name.to_owned(), id, number, after_changes, config, properties };
+            let (changes, is_done) =
+                match self.submit(context, "topic.alter", name, Command::ReconfigureTopic(wanted)).await? {
+                    Outcome::TopicAltered { changes, .. } => (changes, true),
+                    Outcome::TopicChangedMeanwhile { changes } => (changes, false),
+                    other => return Err(unexpected(&other)),
+                };
+            let is_applied = |catalog: &Catalog| catalog.topic_by_id(id).is_none_or(|it| it.changes.count() >= changes);
+            self.node.catalog.wait_until(APPLIED_WAIT, is_applied).await;
+            if is_done {
+                return Ok(changed);
+            }
+        }
+        Err(Refusal::new(Reason::Overloaded, format!("others keep changing topic '{name}': try again")))
+    }
+
+    /// Deletes a topic from [`Self::get`], and waits until this node has applied that.
+    pub(crate) async fn delete_exactly(&self, context: &RequestContext, topic: &Topic) -> Result<(), Refusal> {
+        let name = topic.name.as_str();
+        self.authorizer.require(context, Access::ManageTopic(name)).await?;
+        let command = Command::DeleteTopic { name: name.to_owned(), id: Some(topic.id) };
+        let _: Outcome = self.submit(context, "topic.delete", name, command).await?;
+        self.node.catalog.wait_until(APPLIED_WAIT, |catalog| catalog.topic_by_id(topic.id).is_none()).await;
+        Ok(())
     }
 
     /// Deletes the topic that currently has this name.

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{Reason, Refusal, TopicId};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Cleanup, Outcome, Topic, TopicConfig, refusal};
+use super::{Catalog, Outcome, Topic, TopicConfig, refusal};
 
 /// The bytes of one topic's properties.
 const TOPIC_BYTES_MAX: usize = 2 << 10;
@@ -71,8 +71,8 @@ impl Catalog {
         if (config.replicas, config.durability) != (before.replicas, before.durability) {
             return invalid("keeps the replica count and the durability that it was created with");
         }
-        if before.cleanup == Cleanup::Delete && config.cleanup.compacts() {
-            return invalid("was not created as a compacted topic: create one, and copy the records there");
+        if config.cleanup.compacts() && !topic.earlier_counts.is_empty() {
+            return invalid("has grown and can't be compacted, because a key may have records in two partitions");
         }
         config.validate()?;
         self.check_properties(properties, &topic.properties)

@@ -81,6 +81,8 @@ fn assigned_replicas_are_checked_and_kept() {
     assert_eq!(catalog.apply(grow(&[&[3, 1]])), Outcome::TopicGrown { id: id(1) });
     let placed: Vec<_> = catalog.partitions().map(|partition| partition.replicas.clone()).collect();
     assert_eq!(placed, nodes(&[&[3, 1], &[3, 2], &[3, 1]]));
+    let compacted = TopicConfig { cleanup: Cleanup::Compact, ..TopicConfig::default() };
+    assert_refused(&mut catalog, reconfigure(1, 0, compacted, Properties::new()), Reason::InvalidArgument);
 }
 
 #[test]

@@ -12,6 +12,7 @@ use super::{
     inbox::{FrameError, Inbox},
     login::Login,
     outbox::Outbox,
+    sasl,
 };
 use crate::{
     cluster::serving::Target,
@@ -132,8 +133,8 @@ impl Server {
     }
 
     /// Passes a frame without a header to the SASL exchange, and returns the frame to send.
-    async fn raw_token(&mut self, _token: Bytes) -> Result<Chunks, Closed> {
-        Err(Closed::Expected("no SASL exchange is in progress"))
+    async fn raw_token(&mut self, token: Bytes) -> Result<Chunks, Closed> {
+        Ok(Box::pin(sasl::raw_token(&self.call.broker, &mut self.login, &token)).await?)
     }
 
     async fn request(&mut self, mut frame: Bytes) -> Result<Chunks, Closed> {

@@ -5,7 +5,7 @@ use busbar_kafka::{
     messages::{ApiVersionsRequest, ApiVersionsResponse},
 };
 
-use super::{Call, groups, login::Login};
+use super::{Call, admin, groups, login::Login, sasl};
 
 /// The APIs with state on the connection, which calls their handlers itself.
 const STATEFUL: &[ApiKey] = &[];
@@ -31,6 +31,8 @@ macro_rules! table {
 table! {
     before_login {
         ApiVersions => api_versions,
+        SaslHandshake => sasl::handshake,
+        SaslAuthenticate => sasl::authenticate,
     }
     after_login {
         // Data.
@@ -51,6 +53,21 @@ table! {
         DeleteGroups => groups::delete_groups,
 
         // Administration.
+        CreateTopics => admin::topics::create,
+        CreatePartitions => admin::topics::grow,
+        DeleteTopics => admin::topics::delete,
+        DescribeConfigs => admin::configs::describe,
+        AlterConfigs => admin::configs::replace,
+        IncrementalAlterConfigs => admin::configs::edit,
+        ListConfigResources => admin::configs::list,
+        AlterPartitionReassignments => admin::placement::reassign,
+        ListPartitionReassignments => admin::placement::reassignments,
+        ElectLeaders => admin::placement::elect,
+        DescribeCluster => admin::cluster::describe,
+        DescribeLogDirs => admin::cluster::log_dirs,
+        DescribeAcls => admin::acls::describe,
+        CreateAcls => admin::acls::create,
+        DeleteAcls => admin::acls::delete,
     }
 }
 

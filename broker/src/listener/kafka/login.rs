@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use busbar_proto::Refusal;
 
+use super::sasl::Exchange;
 use crate::{
     listener::connection::tracker::TrackedConnection,
     service::{Broker, ClientProtocol, RequestContext, authentication::Caller, authentication::Credentials},
@@ -17,6 +18,7 @@ pub(super) struct Login {
     pub(super) security: ConnectionSecurity,
     /// Whether the next frame is a SASL token without a header, as after version 0 of SaslHandshake.
     pub(super) expects_raw_token: bool,
+    pub(super) exchange: Exchange,
     tracked: Arc<TrackedConnection>,
     context: RequestContext,
     is_accepted: bool,
@@ -27,7 +29,15 @@ impl Login {
     pub(super) fn new(tracked: Arc<TrackedConnection>, security: ConnectionSecurity) -> Self {
         let remote_address = Some(tracked.peer().clone());
         let context = RequestContext { protocol: ClientProtocol::Kafka, remote_address, caller: Caller::ANONYMOUS };
-        Self { security, expects_raw_token: false, tracked, context, is_accepted: false, is_closing: false }
+        Self {
+            security,
+            expects_raw_token: false,
+            exchange: Exchange::None,
+            tracked,
+            context,
+            is_accepted: false,
+            is_closing: false,
+        }
     }
 
     /// The context of the connection's requests. It is anonymous until a login is accepted.

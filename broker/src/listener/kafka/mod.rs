@@ -6,11 +6,14 @@
 //! | `connection` | the loop of one connection |
 //! | `inbox`, `outbox` | frames in, and responses out in the order of their requests |
 //! | `login` | who the connection belongs to |
+//! | `sasl` | PLAIN, SCRAM and OAUTHBEARER |
 //! | `dispatch` | the table of APIs, and ApiVersions |
 //! | `call` | what a handler knows about its request |
+//! | `admin` | topics, configs, the cluster and ACLs |
 //! | `errors` | Kafka's code for each refusal |
 //! | `groups` | consumer groups and their offsets |
 
+mod admin;
 mod call;
 mod connection;
 mod dispatch;
@@ -19,6 +22,7 @@ mod groups;
 mod inbox;
 mod login;
 mod outbox;
+mod sasl;
 
 use std::sync::Arc;
 

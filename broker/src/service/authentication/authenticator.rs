@@ -2,6 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use busbar_machine::catalog::Octets;
 use busbar_proto::{ErrorCode, Refusal};
 use parking_lot::Mutex;
 
@@ -9,6 +10,7 @@ use super::{
     caller::{Caller, Proof},
     failures::{Failures, Source, TokenDigest},
     jwt::{JwtError, JwtVerifier},
+    scram::{ScramChallenge, ScramHash},
     user_token,
     user_verifier::UserVerifier,
 };
@@ -55,33 +57,96 @@ impl Authenticator {
     /// `NO_CREDENTIALS`, `BAD_CREDENTIALS` or `EXPIRED_CREDENTIALS`; a retryable reason if a token can't be checked now.
     pub async fn authenticate(
         &self,
-        mut context: RequestContext,
+        context: RequestContext,
         credentials: Credentials<'_>,
     ) -> Result<RequestContext, Refusal> {
-        let mode = self.node.config.security.mode;
         let refusal = match self.identify(&context, credentials).await {
             Ok(Some(caller)) => return Ok(RequestContext { caller, ..context }),
-            Ok(None) if mode == SecurityMode::Open => return Ok(context),
-            Ok(None) => ErrorCode::NoCredentials.refusal(
-                "this cluster requires a token (BUSBAR_TOKEN) or a client certificate (BUSBAR_TLS_CERT, BUSBAR_TLS_KEY)",
-            ),
-            Err(refusal) => {
-                context.caller = Caller::refused(refusal.clone());
-                refusal
+            Ok(None) if self.mode() == SecurityMode::Open => return Ok(context),
+            Ok(None) => {
+                let message = "this cluster requires a token (BUSBAR_TOKEN) or a client certificate (BUSBAR_TLS_CERT, \
+                               BUSBAR_TLS_KEY)";
+                return self.fail(context, ErrorCode::NoCredentials.refusal(message)).await;
             }
+            Err(refusal) => refusal,
         };
-        if mode != SecurityMode::Open && refusal.error_code().is_some() {
-            self.audit.denial(&context, &refusal);
+        self.fail(RequestContext { caller: Caller::refused(refusal.clone()), ..context }, refusal).await
+    }
+
+    /// Like [`Self::authenticate`], for a token from SASL. A user's token must belong to `user`, if that is given. With a
+    /// JWT the name is not used, because clients that need one can't know the principal.
+    pub(crate) async fn authenticate_token(
+        &self,
+        context: RequestContext,
+        token: &str,
+        user: Option<&str>,
+    ) -> Result<RequestContext, Refusal> {
+        let verified = match user_token::user_of(token).zip(user) {
+            _ if token.len() > TOKEN_BYTES_MAX => Err(ErrorCode::BadCredentials.refusal("the token is too long")),
+            Some((owner, user)) if owner != user => {
+                Err(ErrorCode::BadCredentials.refusal("the user name is not the one in the token"))
+            }
+            _ => self.verify_token(&context, token).await,
+        };
+        match verified.and_then(|caller| self.revalidate(&caller).map(|()| caller)) {
+            Ok(caller) => Ok(RequestContext { caller, ..context }),
+            Err(refusal) => {
+                self.fail(RequestContext { caller: Caller::refused(refusal.clone()), ..context }, refusal).await
+            }
         }
-        if mode != SecurityMode::Enforced {
-            return Ok(context);
+    }
+
+    /// Starts a SCRAM exchange, also for a user that does not exist.
+    pub(crate) fn scram_challenge(&self, hash: ScramHash, user: &str) -> ScramChallenge {
+        self.users.challenge(hash, user)
+    }
+
+    /// Ends a SCRAM exchange, and also returns the server's signature of `message`. A wrong proof fails in every mode,
+    /// because a client does not go on without that signature.
+    pub(crate) async fn authenticate_scram(
+        &self,
+        context: RequestContext,
+        challenge: &ScramChallenge,
+        message: &[u8],
+        proof: &[u8],
+    ) -> Result<(RequestContext, Vec<u8>), Refusal> {
+        let verified = match challenge.verify(message, proof) {
+            Some(signature) => Caller::new(&challenge.user, Proof::UserToken { salt: Octets(challenge.salt()) })
+                .and_then(|caller| self.revalidate(&caller).map(|()| (caller, signature))),
+            None => Err(self.users.explain_mismatch(challenge).await),
+        };
+        match verified {
+            Ok((caller, signature)) => Ok((RequestContext { caller, ..context }, signature)),
+            Err(refusal) => Err(self.record_failure(&context, refusal).await),
         }
-        if refusal.error_code() == Some(ErrorCode::BadCredentials) {
+    }
+
+    /// Audits and delays a login that breaks its protocol's rules, like one with wrong credentials.
+    pub(crate) async fn refuse_login(&self, context: &RequestContext, message: &str) -> Refusal {
+        self.record_failure(context, ErrorCode::BadCredentials.refusal(message)).await
+    }
+
+    /// Refuses a login if the mode is enforced. Otherwise the caller goes on with `context`.
+    async fn fail(&self, context: RequestContext, refusal: Refusal) -> Result<RequestContext, Refusal> {
+        let refusal = self.record_failure(&context, refusal).await;
+        if self.mode() == SecurityMode::Enforced { Err(refusal) } else { Ok(context) }
+    }
+
+    /// Audits a failed login, and on an enforcing node delays the response to wrong credentials.
+    async fn record_failure(&self, context: &RequestContext, refusal: Refusal) -> Refusal {
+        if self.mode() != SecurityMode::Open && refusal.error_code().is_some() {
+            self.audit.denial(context, &refusal);
+        }
+        if self.mode() == SecurityMode::Enforced && refusal.error_code() == Some(ErrorCode::BadCredentials) {
             let source = Source::of(context.remote_address.as_deref());
             let delay = self.failures.lock().record(source, self.node.clock.now());
             tokio::time::sleep(delay).await;
         }
-        Err(refusal)
+        refusal
+    }
+
+    fn mode(&self) -> SecurityMode {
+        self.node.config.security.mode
     }
 
     /// Checks that the credentials of `caller` have not expired and were not revoked since it authenticated. Costs at
@@ -167,7 +232,7 @@ impl Authenticator {
         }
         let refreshed = refresh.await;
         // A node that refuses nothing must not delay every call of a client while it can't refresh.
-        if refreshed.is_ok() || self.node.config.security.mode != SecurityMode::Enforced {
+        if refreshed.is_ok() || self.mode() != SecurityMode::Enforced {
             self.failures.lock().remember(token);
         }
         refreshed

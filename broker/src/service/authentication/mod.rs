@@ -5,6 +5,7 @@
 //! | `authenticator` | [`Authenticator`], which listeners call for each request, and what each security mode refuses |
 //! | `caller` | [`Caller`]: the principal, and how it was proven |
 //! | `user_token`, `user_verifier` | the form and the verifiers of a user's token; its check against the catalog |
+//! | `scram` | the proof that a client has a user's token, without the token |
 //! | `jwt` | tokens from an identity provider |
 //! | `refresh` | the rate-limited refresh that precedes the refusal of an unknown token |
 //! | `streams` | how the end of credentials reaches the client of a stream |
@@ -19,11 +20,13 @@ mod caller;
 mod failures;
 mod jwt;
 mod refresh;
+mod scram;
 mod streams;
 mod user_token;
 mod user_verifier;
 
 pub use authenticator::{Authenticator, Credentials};
 pub use caller::Caller;
+pub(crate) use scram::{ScramChallenge, ScramHash};
 pub(crate) use streams::{ends_stream, unless_stream_ends};
 pub(crate) use user_token::issue as issue_token;

@@ -15,7 +15,7 @@ use subtle::ConstantTimeEq as _;
 const PREFIX: &str = "busbar_";
 const SECRET_BYTES: usize = 32;
 /// The minimum of RFC 7677, and Kafka's default.
-const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
+pub(super) const SCRAM_ITERATIONS: NonZeroU32 = NonZeroU32::new(4096).expect("not zero");
 
 /// A new token for a user, and its verifiers. Takes milliseconds.
 pub(crate) fn issue(name: &str, random: &mut impl CryptoRng) -> (String, TokenVerifiers) {

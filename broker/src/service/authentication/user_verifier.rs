@@ -14,6 +14,7 @@ use busbar_proto::{ErrorCode, Reason, Refusal};
 use super::{
     caller::{Caller, Proof},
     refresh::Refresh,
+    scram::{ScramChallenge, ScramHash},
     user_token,
 };
 use crate::cluster::LocalNode;
@@ -53,9 +54,8 @@ impl UserVerifier {
 
     /// Checks a token against the catalog as this node has it now.
     pub(super) fn verify(&self, name: &str, token: &str) -> Result<Caller, Refusal> {
-        // One message for both cases, so that it does not tell which users exist.
-        let wrong = || ErrorCode::BadCredentials.refusal("the token is wrong, was rotated, or its user was deleted");
-        let salt = self.node.catalog.read(|catalog| self.matching_salt(catalog, name, token)).ok_or_else(wrong)?;
+        let salt =
+            self.node.catalog.read(|catalog| self.matching_salt(catalog, name, token)).ok_or_else(wrong_token)?;
         Caller::new(name, Proof::UserToken { salt })
     }
 
@@ -71,9 +71,27 @@ impl UserVerifier {
             true = self.node.catalog.wait_until(CATCH_UP_LIMIT, has_token) => true,
             has_caught_up = self.catch_up.wait(CATCH_UP_LIMIT) => has_caught_up,
         };
-        let message = "this node can't check the token, because it can't catch up with the catalog: is a quorum of the \
-                       cluster's nodes running?";
-        is_current.then_some(()).ok_or_else(|| Refusal::new(Reason::NoLeader, message))
+        is_current.then_some(()).ok_or_else(not_caught_up)
+    }
+
+    /// The challenge for a user, by the catalog as this node has it now. It takes no longer for an unknown user.
+    pub(super) fn challenge(&self, hash: ScramHash, name: &str) -> ScramChallenge {
+        self.node.catalog.read(|catalog| {
+            let user = catalog.users().get(name).filter(|_| self.has_recovered.load(Ordering::Acquire));
+            let secret = catalog.users().iter().next().map_or([0; 32], |(_, first)| first.token.bearer.0);
+            ScramChallenge::new(hash, name, user.map(|user| &user.token), &secret)
+        })
+    }
+
+    /// Why a proof did not match. If the node was behind when it made the challenge, the client must try again.
+    pub(super) async fn explain_mismatch(&self, challenge: &ScramChallenge) -> Refusal {
+        if !self.catch_up.wait(CATCH_UP_LIMIT).await {
+            return not_caught_up();
+        }
+        match self.challenge(challenge.hash(), &challenge.user).has_same_token(challenge) {
+            true => wrong_token(),
+            false => Refusal::new(Reason::NoLeader, "this node was behind when the login began: connect again"),
+        }
     }
 
     /// Whether the user still has the token with this salt.
@@ -87,4 +105,15 @@ impl UserVerifier {
         let is_match = user_token::matches(token, verifiers);
         verifiers.filter(|_| is_match).map(|verifiers| verifiers.salt)
     }
+}
+
+/// One message for all cases, so that it does not tell which users exist.
+fn wrong_token() -> Refusal {
+    ErrorCode::BadCredentials.refusal("the token is wrong, was rotated, or its user was deleted")
+}
+
+fn not_caught_up() -> Refusal {
+    let message = "this node can't check the token, because it can't catch up with the catalog: is a quorum of the \
+                   cluster's nodes running?";
+    Refusal::new(Reason::NoLeader, message)
 }

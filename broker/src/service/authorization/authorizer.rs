@@ -177,6 +177,12 @@ impl Authorizer {
         std::future::pending().await
     }
 
+    /// Waits briefly until this node's catalog has everything that was committed before this call. All callers share
+    /// the entries that this takes, so any client may cause it. Cancel safe.
+    pub(crate) async fn catch_up(&self) -> Result<(), Refusal> {
+        self.rules.confirm().await
+    }
+
     pub(crate) fn audit(&self) -> &Audit {
         &self.audit
     }
