@@ -12,6 +12,7 @@
 //! | [`flood`] | publishers that send all that a rate limit allows |
 //! | [`hostile`] | clients that never finish a request or never read a response |
 //! | [`http`] | requests to a node's HTTP port, and its metrics |
+//! | [`kafka`] | raw requests of Kafka's protocol |
 //! | [`wire`] | raw `busbar.v1` calls, for requests that the client library would never send |
 //! | [`workload`] | publishers that record each outcome, and a reader of whole topics |
 //! | [`verify`] | a pure comparison of the records read with the records acknowledged |
@@ -25,6 +26,7 @@ pub mod flood;
 pub mod groups;
 pub mod hostile;
 pub mod http;
+pub mod kafka;
 pub mod node;
 mod ports;
 pub mod process;

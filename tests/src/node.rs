@@ -66,6 +66,10 @@ pub struct ServerNode {
     pub peer_address: String,
     /// The advertised client and peer addresses. They differ from the above when the node is behind a proxy.
     pub advertised: [String; 2],
+    /// The address for Kafka clients, if the node serves them.
+    pub kafka_address: Option<String>,
+    /// The advertised one, if the node is behind a proxy.
+    pub advertised_kafka: Option<String>,
     /// The binary for the next start. `None` means [`busbar`].
     pub binary: Option<PathBuf>,
     http_address: Option<String>,
@@ -81,7 +85,18 @@ impl ServerNode {
     pub fn new(id: u64, dir: PathBuf, [address, peer_address]: [String; 2]) -> anyhow::Result<Self> {
         fs::create_dir_all(&dir)?;
         let advertised = [address.clone(), peer_address.clone()];
-        Ok(Self { id, address, peer_address, advertised, binary: None, http_address: None, dir, child: None })
+        Ok(Self {
+            id,
+            address,
+            peer_address,
+            advertised,
+            kafka_address: None,
+            advertised_kafka: None,
+            binary: None,
+            http_address: None,
+            dir,
+            child: None,
+        })
     }
 
     /// Writes the configuration file.
@@ -120,6 +135,14 @@ impl ServerNode {
     /// The node has none.
     pub fn http_address(&self) -> anyhow::Result<&str> {
         self.http_address.as_deref().with_context(|| format!("node {} serves no HTTP", self.id))
+    }
+
+    /// The address for Kafka clients.
+    ///
+    /// # Errors
+    /// The node has none.
+    pub fn kafka_address(&self) -> anyhow::Result<&str> {
+        self.kafka_address.as_deref().with_context(|| format!("node {} serves no Kafka clients", self.id))
     }
 
     /// Whether the process is running or paused.

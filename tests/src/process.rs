@@ -4,7 +4,7 @@
 //! A test ends with [`ProcessCluster::finish`]. If the cluster is dropped before that, the test has failed: the nodes'
 //! logs are printed, and with `BUSBAR_TESTS_KEEP=1` the directory is kept.
 
-use std::{collections::BTreeMap, process::ExitStatus, time::Duration};
+use std::{collections::BTreeMap, path::PathBuf, process::ExitStatus, time::Duration};
 
 use anyhow::{Context, bail, ensure};
 use busbar_client::Client;
@@ -13,7 +13,8 @@ use rustix::process::Signal;
 use tempfile::TempDir;
 
 use crate::{
-    node::{ServerNode, free_addresses},
+    kafka,
+    node::{ServerNode, free_address, free_addresses},
     secure::{Certificates, Credentials},
     wait::eventually,
 };
@@ -31,6 +32,10 @@ pub const SMALL_LOG: &[(&str, &str)] = &[
     ("log.tail_cache_bytes", "16MiB"),
     ("log.reserve_disk_bytes", "64MiB"),
 ];
+
+/// The setting that gives each node a free port for Kafka clients.
+pub const KAFKA: &[(&str, &str)] = &[(KAFKA_ADDRESS, "")];
+const KAFKA_ADDRESS: &str = "listen.kafka_address";
 
 /// The nodes of a cluster, running or not.
 #[derive(Debug)]
@@ -57,6 +62,14 @@ impl ProcessCluster {
     /// As [`Self::start`].
     pub async fn start_with(count: u64, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
         Self::start_custom(count, &[SMALL_LOG, settings].concat(), |_| Ok(())).await
+    }
+
+    /// Like [`Self::start_with`], with [`KAFKA`].
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_kafka(count: u64, settings: &[(&str, &str)]) -> anyhow::Result<Self> {
+        Self::start_with(count, &[KAFKA, settings].concat()).await
     }
 
     /// Like [`Self::start_with`], but with TLS on all ports and `security.mode = enforced`.
@@ -97,7 +110,7 @@ impl ProcessCluster {
         let settings = secure.chain(given).map(|(key, value)| (key.to_owned(), value)).collect();
         let mut cluster = Self { dir: None, nodes: Vec::new(), settings, certificates, finished: false };
         for id in 1..=count {
-            let mut node = ServerNode::new(id, dir.path().join(format!("node-{id}")), free_addresses()?)?;
+            let mut node = cluster.new_node(id, dir.path().join(format!("node-{id}")))?;
             prepare(&mut node)?;
             cluster.nodes.push(node);
         }
@@ -126,7 +139,7 @@ impl ProcessCluster {
         let peers: Vec<String> = running.map(|node| format!("{:?}", node.advertised[1])).collect();
         let dir = self.dir.as_ref().context("the cluster has no directory")?;
         let node_dir = dir.path().join(format!("joiner-{}", self.nodes.len() + 1));
-        let mut node = ServerNode::new(0, node_dir, free_addresses()?)?;
+        let mut node = self.new_node(0, node_dir)?;
         let text = self.config_of(&node, false, "");
         node.configure(&text.replace("[cluster]\n", &format!("[cluster]\njoin = [{}]\n", peers.join(", "))))?;
         node.spawn()?;
@@ -177,6 +190,13 @@ impl ProcessCluster {
     /// The advertised client addresses of all nodes, comma-separated.
     pub fn servers(&self) -> String {
         self.nodes.iter().map(|node| node.advertised[0].as_str()).collect::<Vec<_>>().join(",")
+    }
+
+    /// The advertised Kafka addresses of all nodes, as `bootstrap.servers` takes them.
+    pub fn kafka_servers(&self) -> String {
+        let addresses =
+            self.nodes.iter().filter_map(|node| node.advertised_kafka.clone().or(node.kafka_address.clone()));
+        addresses.collect::<Vec<_>>().join(",")
     }
 
     /// The HTTP addresses of the running nodes that have one.
@@ -375,7 +395,7 @@ impl ProcessCluster {
             })
             .await?;
         }
-        Ok(())
+        kafka::wait_until_listed(self).await
     }
 
     /// Ends a passed test: stops all running nodes gracefully and checks that no node has panicked.
@@ -398,6 +418,12 @@ impl ProcessCluster {
         Ok(())
     }
 
+    fn new_node(&self, id: u64, dir: PathBuf) -> anyhow::Result<ServerNode> {
+        let mut node = ServerNode::new(id, dir, free_addresses()?)?;
+        node.kafka_address = self.settings.contains_key(KAFKA_ADDRESS).then(free_address).transpose()?;
+        Ok(node)
+    }
+
     fn config_of(&self, node: &ServerNode, with_id: bool, tail: &str) -> String {
         let mut sections: BTreeMap<&str, String> = BTreeMap::new();
         let mut set = |section, key: &str, value: String| {
@@ -411,7 +437,10 @@ impl ProcessCluster {
         set("listen", "peer_address", format!("{:?}", node.peer_address));
         set("listen", "advertise", format!("{:?}", node.advertised[0]));
         set("listen", "advertise_peer", format!("{:?}", node.advertised[1]));
-        for (key, value) in &self.settings {
+        for (key, address) in [("kafka_address", &node.kafka_address), ("advertise_kafka", &node.advertised_kafka)] {
+            address.iter().for_each(|address| set("listen", key, format!("{address:?}")));
+        }
+        for (key, value) in self.settings.iter().filter(|(key, _)| *key != KAFKA_ADDRESS) {
             let (section, key) = key.split_once('.').unwrap_or(("", key));
             let number_or_text = if value.parse::<u64>().is_ok() { value.clone() } else { format!("{value:?}") };
             set(section, key, number_or_text);

@@ -178,7 +178,7 @@ impl Credentials {
     /// The node does not respond, or the handshake fails.
     pub async fn channel(&self, address: &str) -> anyhow::Result<Channel> {
         let endpoint = Channel::from_shared(format!("http://{address}"))?;
-        let Some(tls) = self.tls()? else { return Ok(endpoint.connect().await?) };
+        let Some(tls) = self.tls(&[b"h2"])? else { return Ok(endpoint.connect().await?) };
         let host = ServerName::try_from(address.rsplit_once(':').context("no port")?.0.to_owned())?;
         let address = address.to_owned();
         let connector = tower::service_fn(move |_| {
@@ -188,7 +188,7 @@ impl Credentials {
         Ok(endpoint.connect_with_connector(connector).await?)
     }
 
-    fn tls(&self) -> anyhow::Result<Option<TlsConnector>> {
+    pub(crate) fn tls(&self, alpn: &[&[u8]]) -> anyhow::Result<Option<TlsConnector>> {
         let Some(ca_file) = &self.ca_file else { return Ok(None) };
         let mut roots = RootCertStore::empty();
         for certificate in CertificateDer::pem_file_iter(ca_file)? {
@@ -202,7 +202,7 @@ impl Credentials {
             )?,
             None => builder.with_no_client_auth(),
         };
-        config.alpn_protocols = vec![b"h2".to_vec()];
+        config.alpn_protocols = alpn.iter().map(|protocol| protocol.to_vec()).collect();
         Ok(Some(Arc::new(config).into()))
     }
 }

@@ -112,7 +112,13 @@ async fn serve(config: Config) -> anyhow::Result<Stop> {
 async fn announce(node: &Node, http: Option<&HttpServer>) -> std::io::Result<()> {
     node.broker().monitoring.wait_for_cluster().await;
     let http = http.map(|http| format!(" http={}", http.address())).unwrap_or_default();
-    output::line(format_args!("ready node={} address={} peer={}{http}", node.id(), node.address(), node.peer_address()))
+    let kafka = node.kafka_address().map(|address| format!(" kafka={address}")).unwrap_or_default();
+    output::line(format_args!(
+        "ready node={} address={} peer={}{http}{kafka}",
+        node.id(),
+        node.address(),
+        node.peer_address()
+    ))
 }
 
 /// Refuses to start as a new node while the default directory holds one. Images of the first release used that

@@ -109,6 +109,7 @@ pub(crate) async fn publish(brokers: &[&Broker], topic: TopicId, value: &[u8]) -
             keys,
             deadline_unix_ms: None,
             blocks_other_partitions: false,
+            precondition: None,
         };
         let respond = Box::new(move |result| drop(respond.send(result)));
         broker.publish.publish(&CONTEXT, topic, PartitionId::new(0), request, respond).await;

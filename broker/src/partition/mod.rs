@@ -19,6 +19,7 @@ pub mod replica;
 pub mod retention;
 pub mod sequencer;
 mod settings;
+pub(crate) mod terms;
 #[cfg(test)]
 mod tests;
 mod times;

@@ -31,7 +31,7 @@ use super::{
     opener::BatchOpener,
     reader::{Reader, out_of_range},
     retention::Retention,
-    sequencer::{Publish, PublishResult, SequencerTask, no_leader, not_leader},
+    sequencer::{Precondition, Publish, PublishResult, SequencerTask, no_leader, not_leader},
     settings::Settings,
     times::{TimeSearch, TimedOffset},
 };
@@ -99,6 +99,8 @@ pub struct PublishBatch {
     pub deadline_unix_ms: Option<i64>,
     /// Whether publishes to other partitions wait until this one is admitted.
     pub blocks_other_partitions: bool,
+    /// The batch is refused unless this holds when its turn comes.
+    pub precondition: Option<Arc<dyn Precondition>>,
 }
 
 /// One partition's replica on this node.
@@ -204,7 +206,7 @@ impl Replica {
     /// Verifies a batch, waits for admission and queues it. `respond` is called exactly once, also on refusal. Not
     /// cancel safe: a cancelled call may have queued the batch.
     pub async fn publish(&self, request: PublishBatch, respond: Box<dyn FnOnce(PublishResult) + Send>) {
-        let PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions } = request;
+        let PublishBatch { batch, digest, keys, deadline_unix_ms, blocks_other_partitions, precondition } = request;
         let leadership = self.group.leadership();
         if !leadership.is_self && leadership.leader.is_some() {
             return respond(Err(not_leader(leadership)));
@@ -231,7 +233,7 @@ impl Replica {
                 Ok(Err(refusal)) => return respond(Err(refusal)),
                 Err(_) => return respond(Err(overloaded())),
             };
-        let publish = Publish { header, batch, digest, keys, deadline_unix_ms, respond, permits };
+        let publish = Publish { header, batch, digest, keys, deadline_unix_ms, precondition, respond, permits };
         if let Err(Closed(publish)) = self.queue.send(publish).await {
             (publish.respond)(Err(stopping()));
         }

@@ -47,6 +47,16 @@ pub struct Stored {
 /// The response to a publish.
 pub type PublishResult = Result<Stored, Refusal>;
 
+/// Lets the sender of a batch withdraw it. The sequencer checks it when it has reported every failure that could leave
+/// an earlier batch unstored and this one stored.
+pub trait Precondition: Send + Sync {
+    /// Runs just before the batch gets its offsets. `now_ms` is the time in milliseconds since the Unix epoch.
+    ///
+    /// # Errors
+    /// The response to the publish, which is then not stored.
+    fn check(&self, header: &BatchHeader, now_ms: i64) -> Result<(), Refusal>;
+}
+
 /// A verified and admitted batch, queued for the sequencer.
 pub struct Publish {
     /// The verified header. If the leader has read the records, it has their maximum timestamp.
@@ -59,6 +69,8 @@ pub struct Publish {
     pub keys: Bytes,
     /// The batch is refused after this time, in milliseconds since the Unix epoch.
     pub deadline_unix_ms: Option<i64>,
+    /// The batch is refused unless this holds.
+    pub precondition: Option<Arc<dyn Precondition>>,
     /// Called once with the outcome.
     pub respond: Box<dyn FnOnce(PublishResult) + Send>,
     /// The bytes taken from the partition's and the node's budget, released on drop.
@@ -351,9 +363,13 @@ fn admit(
     in_flight: &mut VecDeque<InFlight>,
     waiters: &mut Vec<Waiter>,
 ) -> Option<Accepted> {
-    let Publish { header, batch, digest, keys, deadline_unix_ms, respond, permits } = publish;
+    let Publish { header, batch, digest, keys, deadline_unix_ms, precondition, respond, permits } = publish;
     if deadline_unix_ms.is_some_and(|deadline| deadline < now_ms) {
         respond(Err(Refusal::new(Reason::DeadlineExceeded, "the publish's deadline passed before it was stored")));
+        return None;
+    }
+    if let Some(Err(refusal)) = precondition.map(|precondition| precondition.check(&header, now_ms)) {
+        respond(Err(refusal));
         return None;
     }
     let waiter = |base_offset, duplicate, respond| Waiter {
@@ -426,7 +442,8 @@ pub(crate) fn no_leader() -> Refusal {
         .retry_after(Duration::from_millis(50))
 }
 
-pub(super) fn refusal(error: &ProposeError, now: Leadership) -> Refusal {
+/// The error for a failed proposal.
+pub(crate) fn refusal(error: &ProposeError, now: Leadership) -> Refusal {
     match error {
         ProposeError::NotLeader { leader } => not_leader(Leadership { leader: leader.or(now.leader), ..now }),
         ProposeError::NoQuorum => no_leader(),

@@ -133,8 +133,14 @@ impl World {
     async fn publish_batch(&self, batch: Bytes) -> oneshot::Receiver<PublishResult> {
         let (respond, response) = oneshot::channel();
         let (digest, keys) = (Bytes::new(), Bytes::new());
-        let request =
-            PublishBatch { batch: batch.into(), digest, keys, deadline_unix_ms: None, blocks_other_partitions: false };
+        let request = PublishBatch {
+            batch: batch.into(),
+            digest,
+            keys,
+            deadline_unix_ms: None,
+            blocks_other_partitions: false,
+            precondition: None,
+        };
         self.replica.publish(request, Box::new(move |result| drop(respond.send(result)))).await;
         response
     }

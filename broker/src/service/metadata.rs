@@ -2,16 +2,17 @@
 
 use std::{collections::BTreeSet, sync::Arc};
 
-use busbar_machine::catalog::{Access, TopicKind};
+use busbar_machine::catalog::{Access, Catalog, TopicKind};
 use busbar_proto::{NodeId, Reason, Refusal, v1};
 use futures::Stream;
 
 use super::{
     authorization::{
-        Authorizer,
+        Authorizer, TopicAccess,
         topics::{is_visible, unknown_topic},
     },
     context::RequestContext,
+    topic_lookup::TopicLookup,
     views,
 };
 use crate::{
@@ -66,6 +67,26 @@ impl MetadataHandler {
         let address = self.node.leaders.kafka_address(id).filter(|_| is_alive)?;
         let rack = self.node.catalog.read(|catalog| catalog.node(id)?.rack.clone());
         Some(KafkaNode { id: id.get().try_into().ok()?, address, rack })
+    }
+
+    /// Starts to look up the topics of one request, to each of which the caller needs `access`.
+    pub(crate) fn lookup<'a>(&'a self, context: &'a RequestContext, access: TopicAccess) -> TopicLookup<'a> {
+        TopicLookup::new(&self.node, &self.authorizer, context, access)
+    }
+
+    /// The topics that the caller may see, without the internal ones. The caller must have been admitted.
+    pub(crate) fn visible_topics(&self, context: &RequestContext) -> Vec<v1::Topic> {
+        self.current(context, &[]).topics
+    }
+
+    /// Waits until this node knows the topic and a leader for each of its partitions. Cancel safe.
+    pub(crate) async fn wait_for_leaders(&self, topic: &str) {
+        let is_led = |catalog: &Catalog| {
+            let topic = catalog.topic_by_name(topic);
+            topic.is_some_and(|topic| topic.partitions.iter().all(|group| self.node.leaders.leader(*group).is_some()))
+        };
+        let mut versions = self.node.leaders.watch();
+        while !self.node.catalog.read(is_led) && versions.changed().await.is_ok() {}
     }
 
     /// The cluster as this node sees it, limited to `topics` unless that is empty. Unknown topics, and those that the

@@ -9,6 +9,8 @@
 //! | `validate` | the names and limits that every listener checks while it translates |
 //! | `publish`, `producers` | publishes; producer ids, names and state |
 //! | `publish_throttle` | the rate limits of a stream of publishes |
+//! | `record_check` | whether the records of a Kafka client's batch can be read |
+//! | `topic_lookup`, `delete_records` | the topics of a request that names many; deleting a partition's oldest records |
 //! | `fetch` | offset lookups and the read loop of a subscription |
 //! | `groups` | consumer groups |
 //! | `metadata`, `describe` | the cluster as this node sees it; the state of replicas on all nodes |
@@ -27,6 +29,7 @@ pub mod authorization;
 mod broker;
 mod cluster_admin;
 mod context;
+mod delete_records;
 mod describe;
 pub(crate) mod fetch;
 pub(crate) mod groups;
@@ -39,7 +42,9 @@ pub mod policies;
 pub(crate) mod producers;
 mod publish;
 pub(crate) mod publish_throttle;
+mod record_check;
 mod replica_states;
+pub(crate) mod topic_lookup;
 mod topics;
 mod users;
 pub(crate) mod validate;
@@ -47,3 +52,4 @@ pub(crate) mod views;
 
 pub use broker::Broker;
 pub use context::{ClientProtocol, RequestContext};
+pub(crate) use delete_records::delete_records;

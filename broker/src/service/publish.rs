@@ -2,9 +2,11 @@
 
 use std::sync::Arc;
 
-use busbar_proto::{PartitionId, TopicId};
+use busbar_machine::partition::PartitionMachine;
+use busbar_proto::{PartitionId, Reason, Refusal, TopicId, batch::BatchError};
+use bytes::Bytes;
 
-use super::context::RequestContext;
+use super::{context::RequestContext, record_check::RecordCheck};
 use crate::{
     admission::fairness::FairPermit,
     cluster::LocalNode,
@@ -14,11 +16,32 @@ use crate::{
 /// Admits batches and passes them to their partitions.
 pub(crate) struct PublishHandler {
     node: Arc<LocalNode>,
+    records: RecordCheck,
 }
 
 impl PublishHandler {
     pub(crate) fn new(node: Arc<LocalNode>) -> Self {
-        Self { node }
+        Self { records: RecordCheck::new(node.tasks.clone()), node }
+    }
+
+    /// Checks that consumers can read the records of a batch. The inner error says why not. Cancel safe.
+    pub(crate) async fn check_records(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
+        self.records.run(batch).await
+    }
+
+    /// Counts a batch that a listener has refused by itself.
+    pub(crate) fn count_refusal(&self, topic: TopicId, reason: Reason) {
+        self.node.metrics.topic(topic).published.add_error(reason);
+    }
+
+    /// Reads the applied state of a partition that the caller has published to; `None` if this node has no replica.
+    pub(crate) fn inspect<T>(
+        &self,
+        topic: TopicId,
+        partition: PartitionId,
+        read: impl FnOnce(&PartitionMachine) -> T,
+    ) -> Option<T> {
+        self.node.replica(topic, partition).ok().map(|replica| read(&replica.group().shared().read()))
     }
 
     /// Waits for fair admission of a batch of `bytes`. `in_flight` counts the stream's unacknowledged bytes, including
@@ -28,7 +51,8 @@ impl PublishHandler {
     }
 
     /// Stores a batch and calls `respond` once with the result. Waits while the byte budgets are exhausted. Not cancel
-    /// safe. The batch must have passed its stream's [`PublishGuard`](super::authorization::PublishGuard).
+    /// safe. The batch must be authorized: by its stream's [`PublishGuard`](super::authorization::PublishGuard), or by
+    /// a [`TopicLookup`](super::topic_lookup::TopicLookup) and the right to its producer.
     pub(crate) async fn publish(
         &self,
         _context: &RequestContext,

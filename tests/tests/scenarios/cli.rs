@@ -262,7 +262,7 @@ async fn use_local_cluster(dir: &str) -> anyhow::Result<()> {
     let nodes = file["nodes"].as_array().context("no nodes")?;
     assert_eq!(nodes.len(), 2);
     for node in nodes {
-        assert_keys(node, &["id", "pid", "address", "peer_address", "http_address", "data"]);
+        assert_keys(node, &["id", "pid", "address", "peer_address", "http_address", "kafka_address", "data"]);
         let http = node["http_address"].as_str().context("no HTTP address")?;
         assert_eq!(busbar_tests::http::get(http, "/readyz").await?.0, 200);
     }

@@ -38,6 +38,9 @@ pub(crate) struct NodeEntry {
     /// The address of `/readyz` and `/metrics`. Absent if the first release started the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) http_address: Option<String>,
+    /// The address for Kafka clients. Absent like `http_address`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(crate) kafka_address: Option<String>,
     pub(crate) data: PathBuf,
     /// Whether the node was permanently removed from the cluster. It is never started again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
@@ -53,6 +56,7 @@ impl ClusterFile {
             address: ports.address(id),
             peer_address: ports.peer_address(id),
             http_address: Some(ports.free_http_address(id)),
+            kafka_address: Some(ports.free_kafka_address(id)),
             data: layout.node_data(id),
             removed: false,
         };

@@ -24,9 +24,14 @@ pub(crate) const BASE_PORT_DEFAULT: u16 = 7400;
 const PEER_PORT_OFFSET: u16 = 100;
 /// The distance from a node's client port to its HTTP port.
 const HTTP_PORT_OFFSET: u16 = 64;
+/// The distance from a node's client port to its Kafka port, unless the base port is the default.
+const KAFKA_PORT_OFFSET: u16 = 32;
+/// The Kafka port of node 1 with the default base port. Kafka's clients and tools default to it.
+const KAFKA_PORT_DEFAULT: u16 = 9092;
 /// The most nodes in a local cluster.
 pub(super) const NODES_MAX: u16 = 32;
-const _: () = assert!(NODES_MAX <= HTTP_PORT_OFFSET && HTTP_PORT_OFFSET + NODES_MAX <= PEER_PORT_OFFSET);
+const _: () = assert!(NODES_MAX <= KAFKA_PORT_OFFSET && KAFKA_PORT_OFFSET + NODES_MAX <= HTTP_PORT_OFFSET);
+const _: () = assert!(HTTP_PORT_OFFSET + NODES_MAX <= PEER_PORT_OFFSET);
 /// The name of every local cluster. Their incarnations tell them apart.
 const CLUSTER_NAME: &str = "dev";
 
@@ -113,9 +118,12 @@ impl Layout {
         // A path may contain quotes and backslashes, so let the TOML writer escape it.
         let data = toml::Value::String(self.node_data(*id).display().to_string());
         let http = node.http_address.as_deref().unwrap_or_default();
+        let kafka = node.kafka_address.as_deref().unwrap_or_default();
         let mut text = format!(
             "# Written by `busbar dev up`.\n[node]\nid = {id}\ndata_dir = {data}\n\n\
-             [listen]\naddress = \"{address}\"\npeer_address = \"{peer}\"\nhttp_address = \"{http}\"\n\n\
+             [listen]\naddress = \"{address}\"\npeer_address = \"{peer}\"\nhttp_address = \"{http}\"\n\
+             kafka_address = \"{kafka}\"\n\n\
+             [kafka]\nauto_create_topics = true\ninitial_rebalance_delay_ms = 0\n\n\
              [cluster]\nname = \"{CLUSTER_NAME}\"\n"
         );
         for NodeEntry { id, address, peer_address: peer, .. } in &cluster.nodes {
@@ -130,7 +138,8 @@ impl Layout {
     }
 }
 
-/// The ports of a local cluster: clients from the base on, HTTP 64 above, peers 100 above.
+/// The ports of a local cluster: clients from the base on, Kafka 32 above or from 9092 on, HTTP 64 above, peers 100
+/// above.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Ports {
     base: u16,
@@ -174,9 +183,16 @@ impl Ports {
     /// The node's usual HTTP address, or any free one if that is taken. Nothing in the cluster depends on it, so it is no
     /// reason to fail.
     pub(super) fn free_http_address(self, id: u64) -> String {
-        let usual = format!("127.0.0.1:{}", self.client_port(id) + HTTP_PORT_OFFSET);
-        let free = TcpListener::bind(&usual).or_else(|_| TcpListener::bind("127.0.0.1:0"));
-        free.and_then(|listener| listener.local_addr()).map_or(usual, |address| address.to_string())
+        first_free_address(&[self.client_port(id) + HTTP_PORT_OFFSET])
+    }
+
+    /// Like [`Self::free_http_address`], for Kafka clients. A real Kafka may well have the default port.
+    pub(super) fn free_kafka_address(self, id: u64) -> String {
+        let (client, beside) = (self.client_port(id), self.client_port(id) + KAFKA_PORT_OFFSET);
+        match self.base {
+            BASE_PORT_DEFAULT => first_free_address(&[KAFKA_PORT_DEFAULT + (client - self.base), beside]),
+            _ => first_free_address(&[beside]),
+        }
     }
 
     fn client_port(self, id: u64) -> u16 {
@@ -206,6 +222,13 @@ impl Ports {
     }
 }
 
+/// The first of `ports` that is free, otherwise any free port.
+fn first_free_address(ports: &[u16]) -> String {
+    let free =
+        ports.iter().chain(&[0]).find_map(|port| TcpListener::bind(("127.0.0.1", *port)).ok()?.local_addr().ok());
+    format!("127.0.0.1:{}", free.map_or(ports[0], |address| address.port()))
+}
+
 #[cfg(test)]
 mod tests {
     use busbar_broker::config::Config;
@@ -226,6 +249,11 @@ mod tests {
             assert_eq!(config.node.data_dir, layout.node_data(id));
             assert_eq!(config.listen.address.to_string(), ports.address(id));
             assert_eq!(config.listen.http_address.map(|http| http.to_string()), nodes[id as usize - 1].http_address);
+            assert_eq!(
+                config.listen.kafka_address.map(|kafka| kafka.to_string()),
+                nodes[id as usize - 1].kafka_address
+            );
+            assert!(config.kafka.auto_create_topics);
             assert_eq!(config.cluster.initial_nodes.len(), 3);
         }
     }

@@ -24,8 +24,8 @@ pub(crate) struct Args {
     /// Number of nodes [default: 3, or that of the existing cluster]
     #[arg(short = 'n', long, value_name = "N", value_parser = clap::value_parser!(u16).range(1..=i64::from(NODES_MAX)))]
     nodes: Option<u16>,
-    /// Client port of the first node; the others follow, HTTP ports are 64 above and peer ports 100 above [default:
-    /// 7400, or that of the existing cluster]
+    /// Client port of the first node; the others follow. Kafka ports are 32 above (from 9092 with the default), HTTP
+    /// ports 64 above and peer ports 100 above [default: 7400, or that of the existing cluster]
     #[arg(long, value_name = "PORT")]
     base_port: Option<u16>,
     /// Use a temporary directory and remove it on exit
@@ -140,12 +140,13 @@ async fn supervise(
 }
 
 fn table(nodes: &[NodeEntry]) -> String {
-    let mut table = Table::new(["node", "address", "peer address", "http address", "pid", "data"]);
+    let mut table = Table::new(["node", "address", "peer address", "http address", "kafka address", "pid", "data"]);
     for node in nodes {
         let pid = node.pid.map_or_else(|| "-".to_owned(), |pid| pid.to_string());
         let data = node.data.display().to_string();
-        let http = node.http_address.clone().unwrap_or_default();
-        table.row([node.id.to_string(), node.address.clone(), node.peer_address.clone(), http, pid, data]);
+        let [http, kafka] =
+            [&node.http_address, &node.kafka_address].map(|address| address.clone().unwrap_or_default());
+        table.row([node.id.to_string(), node.address.clone(), node.peer_address.clone(), http, kafka, pid, data]);
     }
     table.to_string()
 }

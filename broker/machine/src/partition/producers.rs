@@ -113,6 +113,14 @@ impl Producer {
         last.base_sequence.advance(last.record_count)
     }
 
+    /// Whether all records of `batch` are stored, even if its offset is no longer known.
+    pub fn has_stored(&self, batch: &BatchSummary) -> bool {
+        matches!(
+            self.check(batch),
+            SequenceCheck::Duplicate { .. } | SequenceCheck::Error(SequenceError::TooOld { .. })
+        )
+    }
+
     /// Appends the producer's next batch.
     pub(super) fn push(&mut self, batch: StoredBatch) {
         self.epoch_records = self.epoch_records.saturating_add(batch.record_count.into());

@@ -1,4 +1,7 @@
-//! One connection of a Kafka client: reads its requests, runs them and sends the responses in order.
+//! One connection of a Kafka client: reads its requests, runs them and sends the responses in order, all in one task.
+//!
+//! Produce requests are pipelined. Any other request starts when all earlier responses are sent, as it does in Kafka.
+//! So a client that does not read holds the memory of one large response at most.
 
 use std::{io, sync::Arc, time::Duration};
 
@@ -9,9 +12,11 @@ use tokio::io::{ReadHalf, WriteHalf};
 
 use super::{
     Call, dispatch,
+    fetch::{self, Fetcher},
     inbox::{FrameError, Inbox},
     login::Login,
     outbox::Outbox,
+    produce::Producer,
     sasl,
 };
 use crate::{
@@ -62,6 +67,9 @@ struct Server {
     tracked: Arc<TrackedConnection>,
     login: Login,
     call: Call,
+    /// Created by the first Produce request, for the principal that has logged in.
+    producer: Option<Box<Producer>>,
+    fetcher: Fetcher,
 }
 
 /// Serves a connection until it closes or is evicted, or the node stops.
@@ -97,10 +105,11 @@ impl Server {
     fn new(connection: Connection, broker: Arc<Broker>) -> Self {
         let tracked = connection.tracked().clone();
         let login = Login::new(tracked.clone(), connection.security().clone());
-        let call = Call { broker, context: login.context().clone(), version: 0, client_id: String::new() };
         let (reading, writing) = tokio::io::split(connection);
-        let (inbox, outbox) = (Inbox::new(reading, tracked.clone()), Outbox::new(writing, &tracked));
-        Self { inbox, outbox, tracked, login, call }
+        let (inbox, outbox) =
+            (Inbox::new(reading, tracked.clone()), Outbox::new(writing, broker.clone(), tracked.clone()));
+        let call = Call { broker, context: login.context().clone(), version: 0, client_id: String::new() };
+        Self { inbox, outbox, tracked, login, call, producer: None, fetcher: Fetcher::default() }
     }
 
     async fn run(&mut self) -> Closed {
@@ -119,14 +128,16 @@ impl Server {
             true => self.call.broker.config().kafka.request_bytes_max.as_usize(),
             false => LOGIN_REQUEST_BYTES_MAX,
         };
-        let frame = unless_idle(self.inbox.next(limit)).await??;
+        let frame = unless_idle(self.outbox.send_until(self.inbox.next(limit))).await??;
+        let frame = frame.ok_or(Closed::Expected("a batch was refused, and the client must start again"))??;
         self.tracked.record_request();
         let _permit = self.tracked.try_start_request();
         self.call.broker.metadata.admit(&Target::default(), None)?;
         let response = match self.login.expects_raw_token {
-            true => self.raw_token(frame).await?,
+            true => Some(self.raw_token(frame).await?),
             false => self.request(frame).await?,
         };
+        let Some(response) = response else { return Ok(()) };
         self.outbox.push(response);
         unless_idle(self.outbox.flush()).await??;
         if self.login.is_closing() { Err(Closed::Expected("the login failed")) } else { Ok(()) }
@@ -137,12 +148,16 @@ impl Server {
         Ok(Box::pin(sasl::raw_token(&self.call.broker, &mut self.login, &token)).await?)
     }
 
-    async fn request(&mut self, mut frame: Bytes) -> Result<Chunks, Closed> {
+    /// Returns the response, unless the outbox waits for it.
+    async fn request(&mut self, mut frame: Bytes) -> Result<Option<Chunks>, Closed> {
         let mut header = RequestHeader::decode(&mut frame)?;
+        if header.api_key != ApiKey::Produce.code() {
+            unless_idle(self.outbox.flush()).await??;
+        }
         (self.call.version, self.call.client_id) = (header.api_version, header.client_id.take().unwrap_or_default());
         let api = match header.api() {
             Err(DecodeError::UnsupportedVersion { api: ApiKey::ApiVersions, .. }) => {
-                return Ok(dispatch::unsupported_api_versions().encode(0, header.correlation_id));
+                return Ok(Some(dispatch::unsupported_api_versions().encode(0, header.correlation_id)));
             }
             api => api?,
         };
@@ -151,19 +166,31 @@ impl Server {
             self.require_login().await?;
         }
         let request = Request::decode(&header, frame, Limits::default())?;
-        let Self { inbox, login, call, .. } = self;
+        let Self { inbox, outbox, tracked, login, call, producer, fetcher } = self;
+        if let Request::Produce(request) = request {
+            let producer = producer.get_or_insert_with(|| Box::new(Producer::new(call)));
+            let pending = outbox.send_during(producer.submit(call, header.correlation_id, request)).await?;
+            outbox.push_pending(pending);
+            return Ok(None);
+        }
+        let handled = async {
+            match request {
+                Request::Fetch(request) => Some(Box::pin(fetch::fetch(call, request, fetcher, tracked)).await.into()),
+                other => dispatch::handle(call, login, other).await,
+            }
+        };
         let abandoned = async {
             inbox.closed().await;
             tokio::time::sleep(ABANDONED_TIMEOUT).await;
         };
         let response = tokio::select! {
             biased;
-            response = dispatch::handle(call, login, request) => response,
+            response = handled => response,
             refusal = call.broker.authorizer.revoked(&call.context, &[]), if needs_login => return Err(refusal.into()),
             () = abandoned => return Err(Closed::Expected("the client has gone")),
         };
         let response = response.ok_or(DecodeError::UnsupportedApi(header.api_key))?;
-        Ok(response.encode(header.api_version, header.correlation_id))
+        Ok(Some(response.encode(header.api_version, header.correlation_id)))
     }
 
     /// Checks that the connection has logged in, and that its credentials still hold. A client that is disconnected
@@ -171,6 +198,10 @@ impl Server {
     async fn require_login(&mut self) -> Result<(), Refusal> {
         if !self.login.is_accepted() {
             Box::pin(self.login.without_sasl(&self.call.broker)).await?;
+        }
+        if self.call.context.caller.principal() != self.login.context().caller.principal() {
+            // They hold the rate limits of the earlier principal.
+            (self.producer, self.fetcher) = (None, Fetcher::default());
         }
         self.call.context.clone_from(self.login.context());
         self.call.broker.authorizer.admit(&self.call.context).await

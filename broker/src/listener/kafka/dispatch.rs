@@ -8,7 +8,7 @@ use busbar_kafka::{
 use super::{Call, admin, groups, login::Login, sasl};
 
 /// The APIs with state on the connection, which calls their handlers itself.
-const STATEFUL: &[ApiKey] = &[];
+const STATEFUL: &[ApiKey] = &[ApiKey::Produce, ApiKey::Fetch];
 
 macro_rules! table {
     (before_login { $($open:ident => $open_handler:path,)* } after_login { $($api:ident => $handler:path,)* }) => {
@@ -36,6 +36,11 @@ table! {
     }
     after_login {
         // Data.
+        Metadata => super::metadata::metadata,
+        InitProducerId => super::produce::init_producer_id,
+        ListOffsets => super::offsets::list_offsets,
+        OffsetForLeaderEpoch => super::offsets::offset_for_leader_epoch,
+        DeleteRecords => super::offsets::delete_records,
 
         // Groups.
         FindCoordinator => groups::find_coordinator,

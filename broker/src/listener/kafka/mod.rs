@@ -12,17 +12,24 @@
 //! | `admin` | topics, configs, the cluster and ACLs |
 //! | `errors` | Kafka's code for each refusal |
 //! | `groups` | consumer groups and their offsets |
+//! | `topics` | topics, offsets and leader epochs in Kafka's types |
+//! | `metadata`, `produce`, `fetch`, `offsets` | the APIs for records |
 
 mod admin;
 mod call;
 mod connection;
 mod dispatch;
 mod errors;
+mod fetch;
 mod groups;
 mod inbox;
 mod login;
+mod metadata;
+mod offsets;
 mod outbox;
+mod produce;
 mod sasl;
+mod topics;
 
 use std::sync::Arc;
 

@@ -9,6 +9,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::{
     credit::Credit,
+    cursor::Cursor,
     producer_batches::{self, ProducerBatches},
     read_ahead::ReadAheadBuffer,
     sink::FetchSink,
@@ -18,7 +19,7 @@ use super::{
 use crate::{
     cluster::LocalNode,
     partition::{Replica, reader::Reader, sequencer::not_leader},
-    service::{RequestContext, authorization::Authorizer},
+    service::{RequestContext, authorization::Authorizer, topic_lookup::AllowedTopic},
 };
 
 /// The read-ahead buffer is `limits.untaken_bytes` divided by this.
@@ -72,7 +73,7 @@ pub(crate) struct FetchHandler {
     node: Arc<LocalNode>,
     authorizer: Arc<Authorizer>,
     subscriptions: Arc<Semaphore>,
-    throttle: ReadThrottle,
+    throttle: Arc<ReadThrottle>,
     read_ahead: ReadAheadBuffer,
 }
 
@@ -81,15 +82,36 @@ impl FetchHandler {
         let read_ahead =
             ReadAheadBuffer::new(node.config.limits.untaken_bytes.as_usize() / READ_AHEAD_DIVISOR, READ_AHEAD_TIMEOUT);
         let subscriptions = Arc::new(Semaphore::new(SUBSCRIPTIONS_MAX));
-        Self { throttle: ReadThrottle::new(node.clone()), node, authorizer, subscriptions, read_ahead }
+        Self { throttle: Arc::new(ReadThrottle::new(node.clone())), node, authorizer, subscriptions, read_ahead }
     }
 
     /// Counts a subscription against the node's limit until the permit is dropped.
     pub(crate) fn admit(&self, _context: &RequestContext) -> Result<OwnedSemaphorePermit, Refusal> {
-        self.subscriptions.clone().try_acquire_owned().map_err(|_| {
+        self.admit_many(1)
+    }
+
+    /// Like [`Self::admit`], for the partitions that a polling client keeps open.
+    pub(crate) fn admit_many(&self, count: usize) -> Result<OwnedSemaphorePermit, Refusal> {
+        self.subscriptions.clone().try_acquire_many_owned(count.try_into().unwrap_or(u32::MAX)).map_err(|_| {
             let message = format!("this node has reached its limit of {SUBSCRIPTIONS_MAX} subscriptions");
             Refusal::new(Reason::LimitReached, message)
         })
+    }
+
+    /// Opens a cursor in a partition that this node leads. The caller must have looked `topic` up for subscribing.
+    pub(crate) fn cursor(
+        &self,
+        context: &RequestContext,
+        topic: &AllowedTopic<'_>,
+        partition: i32,
+    ) -> Result<Cursor, Refusal> {
+        let open = |replica| Cursor::new(self.node.clone(), self.throttle.clone(), context, replica);
+        topic.leader(partition).and_then(open).inspect_err(|refusal| self.count_refusal(topic.id(), refusal.reason))
+    }
+
+    /// Counts a failed read.
+    pub(crate) fn count_refusal(&self, topic: TopicId, reason: Reason) {
+        self.node.metrics.topic(topic).read.add_error(reason);
     }
 
     /// Sends a partition's records to `sink` as `credit` allows. Returns `Ok` when the client is gone, and an error
@@ -113,7 +135,7 @@ impl FetchHandler {
             }
         };
         let ended = ended.await;
-        ended.inspect_err(|refusal| self.node.metrics.topic(topic).read.add_error(refusal.reason))
+        ended.inspect_err(|refusal| self.count_refusal(topic, refusal.reason))
     }
 
     async fn serve(

@@ -1,4 +1,4 @@
-//! Reading records: offset lookups and the read loop of a subscription.
+//! Reading records: offset lookups, the read loop of a subscription, and the cursors of clients that poll (`cursor`).
 //!
 //! ```text
 //!   wait for credit, memory and a slot ──▶ read ──▶ events into the sink ──▶ at the high watermark: wait for records
@@ -8,6 +8,7 @@
 //! of the read-ahead buffer. Nothing is read for a connection that does not receive.
 
 mod credit;
+mod cursor;
 mod handler;
 mod pacer;
 mod producer_batches;
@@ -17,5 +18,6 @@ mod subscription;
 mod throttle;
 
 pub(crate) use credit::Credit;
+pub(crate) use cursor::{Allowance, CONTACT_CHECK_INTERVAL, Cursor, Read};
 pub(crate) use handler::{FetchHandler, FetchRequest, StartAt};
 pub(crate) use sink::{FetchEvent, FetchSink};

@@ -24,9 +24,9 @@ const PAYMENT_SECONDS: f64 = 0.05;
 const READ_BYTES_MIN: usize = 16 << 10;
 
 /// The rate limits of one subscription.
-pub(super) struct FetchPacer<'a> {
-    node: &'a LocalNode,
-    context: &'a RequestContext,
+pub(super) struct FetchPacer {
+    node: Arc<LocalNode>,
+    context: RequestContext,
     topic: TopicId,
     /// Identifies the partition.
     source: u64,
@@ -40,11 +40,11 @@ pub(super) struct FetchPacer<'a> {
     read_bytes: usize,
 }
 
-impl<'a> FetchPacer<'a> {
+impl FetchPacer {
     /// # Errors
     /// `THROTTLED` if a limit on connections is reached.
-    pub(super) fn new(node: &'a LocalNode, context: &'a RequestContext, replica: &Replica) -> Result<Self, Refusal> {
-        let (topic, source) = (replica.topic(), replica.group_id().get());
+    pub(super) fn new(node: Arc<LocalNode>, context: &RequestContext, replica: &Replica) -> Result<Self, Refusal> {
+        let (topic, source, context) = (replica.topic(), replica.group_id().get(), context.clone());
         let (meter, wake, prepaid, due, payment) = Default::default();
         let mut pacer =
             Self { node, context, topic, source, meter, wake, prepaid, due, payment, read_bytes: usize::MAX };

@@ -1,11 +1,12 @@
 //! The read loop of one subscription.
 
-use std::time::Duration;
+use std::sync::Arc;
 
 use busbar_proto::{Offset, Reason, Refusal, limits};
 
 use super::{
     credit::Credit,
+    cursor::CONTACT_CHECK_INTERVAL,
     pacer::FetchPacer,
     read_ahead::ReadAheadBuffer,
     sink::{FetchEvent, FetchSink},
@@ -26,12 +27,9 @@ use crate::{
 /// The maximum bytes of one read.
 const READ_BYTES: usize = 1 << 20;
 
-/// How often an idle subscription checks that its replica still receives new records.
-const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-
 /// One open subscription and the node-wide resources that it reads with.
 pub(super) struct Subscription<'a, S> {
-    pub(super) node: &'a LocalNode,
+    pub(super) node: &'a Arc<LocalNode>,
     pub(super) context: &'a RequestContext,
     pub(super) throttle: &'a ReadThrottle,
     pub(super) read_ahead: &'a ReadAheadBuffer,
@@ -52,7 +50,7 @@ struct Step {
 impl<S: FetchSink> Subscription<'_, S> {
     /// Sends records until the client is gone or the replica can't serve it.
     pub(super) async fn run(&self, mut reader: Reader, replica: &Replica, any_replica: bool) -> Result<(), Refusal> {
-        let mut pacer = FetchPacer::new(self.node, self.context, replica)?;
+        let mut pacer = FetchPacer::new(self.node.clone(), self.context, replica)?;
         let (log_start, high_watermark) = replica.bounds();
         let opened = FetchEvent::Opened { start_offset: reader.next_offset(), log_start, high_watermark };
         if !self.sink.send(opened).await {
@@ -102,7 +100,7 @@ impl<S: FetchSink> Subscription<'_, S> {
     }
 
     /// Waits for credit, rate limits, node memory and a slot. Cancel safe.
-    async fn ready(&self, pacer: &mut FetchPacer<'_>) -> Result<(usize, S::Slot), Refusal> {
+    async fn ready(&self, pacer: &mut FetchPacer) -> Result<(usize, S::Slot), Refusal> {
         let bytes = self.credit.available().await?.min(pacer.ready().await?);
         self.sink.wait_for_memory().await;
         Ok((bytes, self.sink.slot().await))

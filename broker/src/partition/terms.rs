@@ -1,0 +1,44 @@
+//! Finds where a leader's term ends in a partition. A consumer that has read past that offset under this term has read
+//! records that the partition has lost, which only `durability = replicated` allows.
+
+use busbar_proto::{LogIndex, Offset, Reason, Refusal, Term};
+use busbar_storage::{ReadError, ReadMode};
+
+use super::{Replica, offsets};
+
+/// The latest term in the log up to `term`, and the offset after its last record. If the log has no such term, returns
+/// `term` and the log start. Cancel safe.
+pub(crate) async fn end_of(replica: &Replica, term: Term) -> Result<(Term, Offset), Refusal> {
+    loop {
+        match search(replica, term).await {
+            // Retention has removed entries during the search.
+            Err(ReadError::Purged { .. }) => tokio::task::yield_now().await,
+            Err(error) => return Err(Refusal::new(Reason::StorageCorrupt, format!("the log can't be read: {error}"))),
+            Ok(found) => return Ok(found),
+        }
+    }
+}
+
+async fn search(replica: &Replica, term: Term) -> Result<(Term, Offset), ReadError> {
+    let group = replica.group();
+    let applied = group.shared().applied().at;
+    if applied.term <= term {
+        return Ok((applied.term, replica.bounds().1));
+    }
+    // Entries below `low` have at most `term`, and the entry at `high` has a later one.
+    let mut high = applied.index.get();
+    let (mut low, mut latest) = (group.log().state().first.unwrap_or(high), term);
+    // The term is usually a recent one, so the steps start small, where the log is in memory.
+    let mut step = 1_u64;
+    while low < high {
+        let probe = high.saturating_sub(step).max(low.midpoint(high));
+        let entries = group.log().read(probe, probe + 1, 0, ReadMode::HeadOnly).await?;
+        match entries.first().map(|entry| Term::new(entry.term)).filter(|found| *found <= term) {
+            Some(found) => (low, latest) = (probe + 1, found),
+            None => high = probe,
+        }
+        step = step.saturating_mul(2);
+    }
+    let end = offsets::stored_from(group, LogIndex::new(high)).await?;
+    Ok((latest, end.max(replica.bounds().0)))
+}

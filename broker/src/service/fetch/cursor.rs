@@ -1,0 +1,220 @@
+//! Reads for a client that polls with an offset in each request. A cursor is kept between requests, so that the next
+//! one neither searches the log nor loses its place in the queue of a rate limit.
+//!
+//! ```text
+//!   seek ──▶ allowance ──▶ read ──▶ take ──▶ the response
+//!               └─ none: wait for `changed`
+//! ```
+
+use std::{
+    ops::Range,
+    sync::Arc,
+    time::{Duration, Instant},
+};
+
+use busbar_proto::{Offset, Reason, Refusal, batch};
+use bytes::Bytes;
+use futures::FutureExt as _;
+
+use super::{
+    pacer::FetchPacer,
+    throttle::{ReadResult, ReadThrottle},
+};
+use crate::{
+    cluster::LocalNode,
+    partition::{
+        Replica,
+        reader::{Reader, Run, out_of_range},
+    },
+    raft::LeadershipWatch,
+    service::{RequestContext, topic_lookup::require_undisputed},
+    telemetry::metrics::TopicCounters,
+};
+
+/// How often a reader checks that its replica still receives new records.
+pub(crate) const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The most reads in search of a batch that compaction has left.
+const READS_MAX: usize = 4;
+
+/// A position in a partition that this node leads.
+pub(crate) struct Cursor {
+    node: Arc<LocalNode>,
+    throttle: Arc<ReadThrottle>,
+    replica: Arc<Replica>,
+    reader: Reader,
+    leadership: LeadershipWatch,
+    pacer: FetchPacer,
+    counters: Arc<TopicCounters>,
+    contact_checked_at: Instant,
+    /// No more old records may be read before this time.
+    resume_at: Option<tokio::time::Instant>,
+}
+
+/// Whether a cursor may read now.
+pub(crate) enum Allowance {
+    /// Up to this many bytes are worth reading.
+    Bytes(usize),
+    /// There are no records, or old records must wait for live publishes.
+    Nothing,
+    /// There are records, and they wait for a rate limit.
+    Throttled,
+}
+
+/// The result of a read, which must be passed to [`Cursor::take`].
+pub(crate) struct Read {
+    from: Offset,
+    runs: Vec<Run>,
+    /// Bytes from the disk that stay in memory as long as any of the batches.
+    pub(crate) held_bytes: usize,
+}
+
+/// What goes into a response.
+pub(crate) struct Taken {
+    /// Whole batches, as they are stored.
+    pub(crate) batches: Vec<Bytes>,
+    /// If there are no batches: offsets whose batches compaction has removed.
+    pub(crate) gap: Option<Range<Offset>>,
+    /// Whether the next batch did not fit.
+    pub(crate) is_full: bool,
+}
+
+impl Cursor {
+    pub(super) fn new(
+        node: Arc<LocalNode>,
+        throttle: Arc<ReadThrottle>,
+        context: &RequestContext,
+        replica: Arc<Replica>,
+    ) -> Result<Self, Refusal> {
+        Ok(Self {
+            reader: replica.reader(replica.bounds().1)?,
+            leadership: replica.group().watch_leadership(),
+            pacer: FetchPacer::new(node.clone(), context, &replica)?,
+            counters: node.metrics.topic(replica.topic()),
+            contact_checked_at: node.clock.now(),
+            resume_at: None,
+            node,
+            throttle,
+            replica,
+        })
+    }
+
+    pub(crate) fn replica(&self) -> &Replica {
+        &self.replica
+    }
+
+    /// The offset of the next record.
+    pub(crate) fn position(&self) -> Offset {
+        self.reader.next_offset()
+    }
+
+    /// Whether the replica still leads. If not, open another cursor to learn why.
+    pub(crate) fn is_valid(&mut self) -> bool {
+        let now = self.node.clock.now();
+        if now < self.contact_checked_at + CONTACT_CHECK_INTERVAL {
+            return self.replica.require_leading().is_ok();
+        }
+        self.contact_checked_at = now;
+        require_undisputed(&self.node, &self.replica).is_ok()
+    }
+
+    /// Moves to `offset`, and returns the log start and the high watermark.
+    pub(crate) fn seek(&mut self, offset: Offset) -> Result<(Offset, Offset), Refusal> {
+        let (log_start, high_watermark) = self.replica.bounds();
+        if offset < log_start || offset > high_watermark {
+            require_undisputed(&self.node, &self.replica)?;
+            return Err(out_of_range(offset, log_start, high_watermark));
+        }
+        if offset != self.position() {
+            self.reader.rewind(offset);
+        }
+        Ok((log_start, high_watermark))
+    }
+
+    /// # Errors
+    /// `THROTTLED` if the connection exceeds a limit on connections.
+    pub(crate) fn allowance(&mut self) -> Result<Allowance, Refusal> {
+        let paid = self.pacer.ready().now_or_never().transpose()?;
+        if self.position() >= self.reader.high_watermark() || self.is_resting() {
+            return Ok(Allowance::Nothing);
+        }
+        Ok(paid.map_or(Allowance::Throttled, Allowance::Bytes))
+    }
+
+    fn is_resting(&self) -> bool {
+        self.resume_at.is_some_and(|at| at > crate::env::clock::deadline_after(Duration::ZERO))
+    }
+
+    /// Reads about `bytes`, but at least one entry. After a cancellation, seek again.
+    pub(crate) async fn read(&mut self, bytes: usize) -> Result<Read, Refusal> {
+        let mut read = Read { from: self.position(), runs: Vec::new(), held_bytes: 0 };
+        for _ in 0..READS_MAX {
+            let ReadResult { runs, resume_at, .. } = self.throttle.read(&mut self.reader, bytes, ()).await?;
+            (read.runs, self.resume_at) = (runs, resume_at);
+            read.held_bytes = usize::try_from(self.reader.history_bytes()).unwrap_or(usize::MAX);
+            if !read.runs.is_empty() || self.position() >= self.reader.high_watermark() || self.is_resting() {
+                break;
+            }
+        }
+        Ok(read)
+    }
+
+    /// Takes the batches that fit into `bytes` and that the rate limits allow, and moves back to the first other one.
+    /// With `at_least_one`, the first batch always fits.
+    pub(crate) fn take(&mut self, Read { from, mut runs, .. }: Read, bytes: usize, at_least_one: bool) -> Taken {
+        if runs.is_empty() {
+            let gap = Some(from..self.position()).filter(|gap| !gap.is_empty());
+            return Taken { batches: Vec::new(), gap, is_full: false };
+        }
+        let unfit = truncate(&mut runs, bytes, at_least_one);
+        if let Some(next) = self.pacer.admit(&mut runs).or(unfit) {
+            self.reader.rewind(next.max(from));
+        }
+        for run in &runs {
+            self.counters.read.add(run.next_offset.distance_from(run.first_offset.max(from)), run.batches.len());
+        }
+        Taken { batches: runs.into_iter().map(|run| run.batches).collect(), gap: None, is_full: unfit.is_some() }
+    }
+
+    /// Waits until a read may return records, or the leadership has changed. Cancel safe.
+    pub(crate) async fn changed(&mut self) -> Result<(), Refusal> {
+        let Self { reader, pacer, leadership, resume_at, .. } = self;
+        let readable = async {
+            if let Some(at) = *resume_at {
+                tokio::time::sleep_until(at).await;
+            }
+            pacer.ready().await?;
+            reader.readable().await
+        };
+        tokio::select! {
+            biased;
+            readable = readable => readable,
+            alive = leadership.changed() => match alive {
+                true => Ok(()),
+                false => Err(Refusal::new(Reason::NotLeader, "the partition left this node: look it up again")),
+            },
+        }
+    }
+}
+
+/// Removes the batches beyond `bytes`, and returns the offset of the first of them.
+fn truncate(runs: &mut Vec<Run>, mut bytes: usize, at_least_one: bool) -> Option<Offset> {
+    for at in 0..runs.len() {
+        let run = &mut runs[at];
+        if let Some(left) = bytes.checked_sub(run.batches.len()) {
+            bytes = left;
+            continue;
+        }
+        let mut kept = 0;
+        for (header, batch) in batch::split(run.batches.clone()).map_while(Result::ok) {
+            if kept + batch.len() > bytes && !(at_least_one && at == 0 && kept == 0) {
+                run.batches.truncate(kept);
+                run.next_offset = header.base_offset;
+                runs.truncate(at + usize::from(kept > 0));
+                return Some(header.base_offset);
+            }
+            kept += batch.len();
+        }
+        bytes = 0;
+    }
+    None
+}

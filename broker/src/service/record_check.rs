@@ -1,0 +1,56 @@
+//! Checks that the records of a batch can be read, for batches that Busbar's own client did not build. A stored batch
+//! that can't be read would stop every consumer at its offset.
+//!
+//! The check uses the consumers' parser, and looks at lengths and offsets only. Decompression is tried with growing
+//! limits, so that the usual small batch needs neither another thread nor a large part of the memory budget.
+
+use std::sync::Arc;
+
+use busbar_proto::{
+    Refusal,
+    batch::{self, BatchError},
+    limits,
+};
+use bytes::Bytes;
+use tokio::sync::Semaphore;
+
+use crate::{admission::budget::stopping, env::Tasks};
+
+/// Records that decompress to at most this are checked in the caller's task.
+const INLINE_BYTES: usize = 256 << 10;
+/// The limits of the attempts on a blocking thread.
+const LIMITS: [usize; 2] = [4 << 20, limits::RECORDS_BYTES_MAX];
+/// The sum of the limits of all those attempts on a node.
+const BUDGET_BYTES: usize = limits::RECORDS_BYTES_MAX + (32 << 20);
+
+/// Checks records within a node-wide memory budget.
+pub(super) struct RecordCheck {
+    tasks: Tasks,
+    budget: Arc<Semaphore>,
+}
+
+impl RecordCheck {
+    pub(super) fn new(tasks: Tasks) -> Self {
+        Self { tasks, budget: Arc::new(Semaphore::new(BUDGET_BYTES)) }
+    }
+
+    /// The inner error says what is wrong with the batch. Cancel safe.
+    pub(super) async fn run(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
+        let mut checked = check(batch.clone(), INLINE_BYTES);
+        for limit in LIMITS {
+            if !matches!(checked, Err(BatchError::UnfoldsTooLarge { .. })) {
+                break;
+            }
+            let bytes = u32::try_from(limit).unwrap_or(u32::MAX);
+            let permit = self.budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
+            let batch = batch.clone();
+            let attempt = self.tasks.spawn_blocking(move || (check(batch, limit), permit));
+            (checked, _) = attempt.await.map_err(|_| stopping())?;
+        }
+        Ok(checked)
+    }
+}
+
+fn check(batch: Bytes, limit: usize) -> Result<(), BatchError> {
+    batch::records_within(batch, limit)?.verify()
+}

@@ -1,0 +1,134 @@
+//! Finds and authorizes the topics of a request that names many, each with a result of its own.
+
+use std::sync::Arc;
+
+use busbar_machine::catalog::{Catalog, Topic, TopicKind};
+use busbar_proto::{ErrorCode, PartitionId, Reason, Refusal, TopicId, TopicName, v1};
+
+use super::{
+    RequestContext,
+    authorization::{Authorizer, TopicAccess},
+    views,
+};
+use crate::{
+    cluster::{LocalNode, local_node::unknown_topic_id},
+    partition::{Replica, sequencer::no_leader},
+};
+
+/// How a request names a topic.
+#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+pub(crate) enum TopicKey {
+    Name(Arc<str>),
+    Id(TopicId),
+}
+
+/// Checks one right to each topic of one request.
+pub(crate) struct TopicLookup<'a> {
+    node: &'a LocalNode,
+    authorizer: &'a Authorizer,
+    context: &'a RequestContext,
+    access: TopicAccess,
+    /// Whether a denial has confirmed that the rules are current. That takes time, and once is enough for a request.
+    has_current_rules: bool,
+}
+
+/// A topic of records to which the caller has the right that was looked up.
+#[derive(Clone, Copy)]
+pub(crate) struct AllowedTopic<'a> {
+    node: &'a LocalNode,
+    id: TopicId,
+    partitions: u32,
+}
+
+impl<'a> TopicLookup<'a> {
+    pub(super) fn new(
+        node: &'a LocalNode,
+        authorizer: &'a Authorizer,
+        context: &'a RequestContext,
+        access: TopicAccess,
+    ) -> Self {
+        Self { node, authorizer, context, access, has_current_rules: false }
+    }
+
+    /// Finds a topic. Without the right to a name, the caller does not learn whether it exists. Cancel safe.
+    ///
+    /// # Errors
+    /// `UNKNOWN_TOPIC`, also for an invalid name; those of [`Authorizer::require`].
+    pub(crate) async fn find(&mut self, key: &TopicKey) -> Result<AllowedTopic<'a>, Refusal> {
+        let node = self.node;
+        let allowed = |topic: &Topic| {
+            let (id, partitions) = (topic.id, topic.partition_count());
+            (topic.kind == TopicKind::Records).then_some(AllowedTopic { node, id, partitions })
+        };
+        match key {
+            TopicKey::Name(name) => {
+                let found = node.catalog.read(|catalog| catalog.topic_by_name(name).and_then(allowed));
+                if found.is_none() {
+                    // The name is about to appear in messages and audit records.
+                    name.parse::<TopicName>().map_err(|error| Refusal::new(Reason::UnknownTopic, error.to_string()))?;
+                }
+                self.authorize(name).await?;
+                found.ok_or_else(|| Refusal::new(Reason::UnknownTopic, format!("there is no topic '{name}'")))
+            }
+            TopicKey::Id(id) => {
+                let named = |catalog: &Catalog| {
+                    catalog.topic_by_id(*id).and_then(|topic| Some((topic.name.clone(), allowed(topic)?)))
+                };
+                let (name, found) = node.catalog.read(named).ok_or_else(|| unknown_topic_id(*id))?;
+                // The denial must not reveal the name.
+                self.authorize(name.as_str()).await.map(|()| found).map_err(|refusal| match refusal.error_code() {
+                    Some(code @ ErrorCode::PermissionDenied) => {
+                        let (principal, id) = (self.context.caller.principal(), id.to_string());
+                        code.refusal(format!("'{principal}' is not allowed to {}", (self.access)(&id)))
+                    }
+                    _ => refusal,
+                })
+            }
+        }
+    }
+
+    async fn authorize(&mut self, name: &str) -> Result<(), Refusal> {
+        let access = (self.access)(name);
+        if self.has_current_rules {
+            return self.authorizer.authorize(self.context, access);
+        }
+        let decided = self.authorizer.require(self.context, access).await;
+        self.has_current_rules = decided.as_ref().is_err_and(Refusal::denies_access);
+        decided
+    }
+}
+
+impl AllowedTopic<'_> {
+    pub(crate) fn id(&self) -> TopicId {
+        self.id
+    }
+
+    /// The partition with this number.
+    pub(crate) fn partition(&self, number: i32) -> Result<PartitionId, Refusal> {
+        let found = u32::try_from(number).ok().filter(|number| *number < self.partitions);
+        found.map(PartitionId::new).ok_or_else(|| {
+            let message = format!("the topic has no partition {number}: it has {}", self.partitions);
+            Refusal::new(Reason::UnknownPartition, message)
+        })
+    }
+
+    /// This node's replica of a partition, which must be its leader.
+    pub(crate) fn leader(&self, partition: i32) -> Result<Arc<Replica>, Refusal> {
+        let replica = self.node.replica(self.id, self.partition(partition)?)?;
+        require_undisputed(self.node, &replica).map(|()| replica)
+    }
+
+    /// The topic's partitions and their leaders; `None` if it has just been deleted.
+    pub(crate) fn describe(&self) -> Option<v1::Topic> {
+        self.node.catalog.read(|catalog| Some(views::topic(self.node, catalog, catalog.topic_by_id(self.id)?)))
+    }
+}
+
+/// Checks that the replica leads, hears from a quorum, and that no other node reports a later term. A leader that was
+/// replaced without noticing has an old high watermark, and would make consumers reset their position.
+pub(super) fn require_undisputed(node: &LocalNode, replica: &Replica) -> Result<(), Refusal> {
+    replica.require_leading()?;
+    let group = replica.group();
+    let is_replaced = node.leaders.leader(group.id()).is_some_and(|(_, term)| term > group.leadership().term);
+    if is_replaced || !node.leaders.leads_with_quorum(group, node.clock.now()) { Err(no_leader()) } else { Ok(()) }
+}
