@@ -202,6 +202,10 @@ const ERROR_CASES: &[Case] = &[
         "listen.advertise: is required: clients and peers can't connect to 0.0.0.0",
     ),
     ("", None, Some(("listen.http_address", "127.0.0.1:7500")), "listen.http_address: is 127.0.0.1:7500, the address"),
+    ("", None, Some(("listen.kafka_address", "127.0.0.1:7400")), "listen.kafka_address: is 127.0.0.1:7400, the"),
+    ("", None, Some(("listen.kafka_address", "0.0.0.0:9092")), "listen.advertise_kafka: is required"),
+    ("", None, Some(("listen.advertise_kafka", "a:9092")), "listen.advertise_kafka: has no effect"),
+    ("", None, Some(("kafka.session_timeout_min_ms", "1h")), "kafka.session_timeout_min_ms: 1h is more than"),
     ("", None, Some(("listen.advertise_peer", "a:0")), "listen.advertise_peer: a:0 is not reachable"),
     (
         "",

@@ -26,7 +26,12 @@ impl PublishHandler {
 
     /// Checks that consumers can read the records of a batch. The inner error says why not. Cancel safe.
     pub(crate) async fn check_records(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
-        self.records.run(batch).await
+        self.records.verify(batch).await
+    }
+
+    /// The positions of the records for which a compacted topic has refused a batch. Cancel safe.
+    pub(crate) async fn keyless_records(&self, batch: &Bytes) -> Vec<usize> {
+        self.records.keyless(batch).await
     }
 
     /// Counts a batch that a listener has refused by itself.

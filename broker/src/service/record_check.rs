@@ -6,6 +6,7 @@
 
 use std::sync::Arc;
 
+use busbar_machine::partition::records::{OpenBatch, OpenError};
 use busbar_proto::{
     Refusal,
     batch::{self, BatchError},
@@ -22,6 +23,8 @@ const INLINE_BYTES: usize = 256 << 10;
 const LIMITS: [usize; 2] = [4 << 20, limits::RECORDS_BYTES_MAX];
 /// The sum of the limits of all those attempts on a node.
 const BUDGET_BYTES: usize = limits::RECORDS_BYTES_MAX + (32 << 20);
+/// The most records without a key that are listed.
+const KEYLESS_MAX: usize = 1_000;
 
 /// Checks records within a node-wide memory budget.
 pub(super) struct RecordCheck {
@@ -35,22 +38,40 @@ impl RecordCheck {
     }
 
     /// The inner error says what is wrong with the batch. Cancel safe.
-    pub(super) async fn run(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
-        let mut checked = check(batch.clone(), INLINE_BYTES);
+    pub(super) async fn verify(&self, batch: &Bytes) -> Result<Result<(), BatchError>, Refusal> {
+        let verify = |batch, limit| batch::records_within(batch, limit)?.verify();
+        self.run(batch, verify, |error| matches!(error, BatchError::UnfoldsTooLarge { .. })).await
+    }
+
+    /// The positions of the first records without a key; none if they can't be read. Cancel safe.
+    pub(super) async fn keyless(&self, batch: &Bytes) -> Vec<usize> {
+        let find = |batch, limit| {
+            let open = OpenBatch::new(batch, limit)?;
+            let keyless = open.records().enumerate().filter(|(_, record)| record.key.is_none());
+            Ok(keyless.map(|(at, _)| at).take(KEYLESS_MAX).collect())
+        };
+        self.run(batch, find, OpenError::is_too_large).await.ok().and_then(Result::ok).unwrap_or_default()
+    }
+
+    async fn run<T: Send + 'static, E: Send + 'static>(
+        &self,
+        batch: &Bytes,
+        read: fn(Bytes, usize) -> Result<T, E>,
+        is_too_large: fn(&E) -> bool,
+    ) -> Result<Result<T, E>, Refusal> {
+        // A request can hold thousands of batches that are refused without any other wait.
+        tokio::task::coop::consume_budget().await;
+        let mut result = read(batch.clone(), INLINE_BYTES);
         for limit in LIMITS {
-            if !matches!(checked, Err(BatchError::UnfoldsTooLarge { .. })) {
+            if !result.as_ref().is_err_and(is_too_large) {
                 break;
             }
             let bytes = u32::try_from(limit).unwrap_or(u32::MAX);
             let permit = self.budget.clone().acquire_many_owned(bytes).await.map_err(|_| stopping())?;
             let batch = batch.clone();
-            let attempt = self.tasks.spawn_blocking(move || (check(batch, limit), permit));
-            (checked, _) = attempt.await.map_err(|_| stopping())?;
+            let attempt = self.tasks.spawn_blocking(move || (read(batch, limit), permit));
+            (result, _) = attempt.await.map_err(|_| stopping())?;
         }
-        Ok(checked)
+        Ok(result)
     }
-}
-
-fn check(batch: Bytes, limit: usize) -> Result<(), BatchError> {
-    batch::records_within(batch, limit)?.verify()
 }

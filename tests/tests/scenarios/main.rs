@@ -36,6 +36,7 @@ mod hibernation;
 mod hostile;
 mod independent_clients;
 mod jwt;
+mod kafka_records;
 mod limits;
 mod lost_quorum;
 mod membership;

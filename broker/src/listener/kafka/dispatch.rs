@@ -7,7 +7,7 @@ use busbar_kafka::{
 
 use super::{Call, admin, groups, login::Login, sasl};
 
-/// The APIs with state on the connection, which calls their handlers itself.
+/// The APIs with state on the connection, which calls their handlers itself. They need a login.
 const STATEFUL: &[ApiKey] = &[ApiKey::Produce, ApiKey::Fetch];
 
 macro_rules! table {

@@ -8,7 +8,10 @@ use busbar_proto::Refusal;
 use super::sasl::Exchange;
 use crate::{
     listener::connection::tracker::TrackedConnection,
-    service::{Broker, ClientProtocol, RequestContext, authentication::Caller, authentication::Credentials},
+    service::{
+        Broker, ClientProtocol, RequestContext,
+        authentication::{Caller, Credentials},
+    },
     tls::ConnectionSecurity,
 };
 

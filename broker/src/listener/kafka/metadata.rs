@@ -10,6 +10,7 @@ use super::{Call, topics};
 use crate::service::{
     metadata::KafkaNode,
     topic_lookup::{TopicKey, TopicLookup},
+    validate,
 };
 
 /// The most topics that one request creates. A client asks again for the others.
@@ -121,9 +122,9 @@ async fn create(call: &Call, missing: &mut Described) {
     };
 }
 
+/// Succeeds also if another client was first.
 async fn auto_create(call: &Call, name: &str) -> Result<(), Refusal> {
-    let (name, partitions) =
-        (crate::service::validate::topic_name(name)?, call.broker.config().kafka.default_partitions);
+    let (name, partitions) = (validate::topic_name(name)?, call.broker.config().kafka.default_partitions);
     match call.broker.topics.create(&call.context, name, partitions, TopicConfig::default()).await {
         Err(refusal) if refusal.reason != Reason::TopicExists => Err(refusal),
         _ => Ok(()),

@@ -22,6 +22,7 @@ use super::{
 };
 use crate::{
     cluster::LocalNode,
+    env::clock::deadline_after,
     partition::{
         Replica,
         reader::{Reader, Run, out_of_range},
@@ -130,6 +131,8 @@ impl Cursor {
         Ok((log_start, high_watermark))
     }
 
+    /// Whether the cursor may read now.
+    ///
     /// # Errors
     /// `THROTTLED` if the connection exceeds a limit on connections.
     pub(crate) fn allowance(&mut self) -> Result<Allowance, Refusal> {
@@ -141,7 +144,7 @@ impl Cursor {
     }
 
     fn is_resting(&self) -> bool {
-        self.resume_at.is_some_and(|at| at > crate::env::clock::deadline_after(Duration::ZERO))
+        self.resume_at.is_some_and(|at| at > deadline_after(Duration::ZERO))
     }
 
     /// Reads about `bytes`, but at least one entry. After a cancellation, seek again.

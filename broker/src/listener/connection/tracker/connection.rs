@@ -155,6 +155,11 @@ impl TrackedConnection {
         Reservation::new(self.clone(), kind, bytes)
     }
 
+    /// The bytes of responses that the node can take on before it starts to evict connections.
+    pub(crate) fn spare_response_bytes(&self) -> usize {
+        self.tracker.untaken.spare()
+    }
+
     /// Waits until the pool of requests is below its limit, for a protocol without flow-control windows. Cancel safe.
     pub(crate) async fn wait_for_request_memory(&self) {
         while self.tracker.unfinished.is_full() {

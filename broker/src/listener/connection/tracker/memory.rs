@@ -45,6 +45,11 @@ impl MemoryPool {
         self.bytes.load(Relaxed).saturating_sub(self.soft_limit())
     }
 
+    /// Bytes below the soft limit.
+    pub(super) fn spare(&self) -> usize {
+        self.soft_limit().saturating_sub(self.bytes.load(Relaxed))
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.bytes.load(Relaxed) >= self.limit
     }

@@ -29,6 +29,10 @@ use crate::{
 
 /// The most bytes in a response, whatever the client allows.
 const RESPONSE_BYTES_MAX: usize = 16 << 20;
+/// A response takes at most this fraction (1/n) of the node's spare memory for responses, or else the minimum. Consumers
+/// leave a response unread while they work on the one before, and would be evicted for that if they filled the memory.
+const SPARE_MEMORY_DIVISOR: usize = 4;
+const RESPONSE_BYTES_MIN: usize = 256 << 10;
 /// The most partitions of one request that are read at a time.
 const READS_MAX: usize = 8;
 
@@ -91,12 +95,13 @@ impl<'a> Gather<'a> {
         };
         let mut parts: Vec<Part<'a>> = slots.iter_mut().enumerate().map(part).collect();
         parts.rotate_left(first);
+        let share = tracked.spare_response_bytes() / SPARE_MEMORY_DIVISOR;
         Self {
             call,
             tracked,
             parts,
             min_bytes: non_negative(request.min_bytes),
-            max_bytes: non_negative(request.max_bytes).min(RESPONSE_BYTES_MAX),
+            max_bytes: non_negative(request.max_bytes).min(share.clamp(RESPONSE_BYTES_MIN, RESPONSE_BYTES_MAX)),
             max_wait: Duration::from_millis(request.max_wait_ms.try_into().unwrap_or(0)),
             bytes: 0,
             held_bytes: 0,
@@ -193,11 +198,13 @@ impl<'a> Gather<'a> {
         let (log_start, high_watermark) = cursor.replica().bounds();
         part.bounds = Some((topics::offset(log_start), topics::offset(high_watermark)));
         (part.position, part.is_full) = (cursor.position(), taken.is_full);
+        part.is_full |= !part.records.is_empty() && part.room() == 0;
         let bytes = part.records.len() - before;
         let held_bytes = if bytes > 0 { held_bytes.max(bytes) } else { 0 };
         self.reservation.grow(held_bytes);
         (self.bytes, self.held_bytes) = (self.bytes + bytes, self.held_bytes + held_bytes);
-        self.is_full |= (taken.is_full && room <= own_room) || self.held_bytes >= RESPONSE_BYTES_MAX;
+        let is_at_limit = bytes > 0 && (self.bytes >= self.max_bytes || self.held_bytes >= RESPONSE_BYTES_MAX);
+        self.is_full |= is_at_limit || (taken.is_full && room <= own_room);
     }
 
     /// Waits until a partition that has room may have changed. Cancel safe.

@@ -76,7 +76,7 @@ impl Fetcher {
         Ok(true)
     }
 
-    /// Returns the session id for the response. Forgets everything if it is too much to keep.
+    /// Returns the session id for the response. Ends the session if it is empty, or too much to keep.
     pub(super) fn end(&mut self, call: &Call) -> i32 {
         let count = self.slots.len();
         if self.permit.as_ref().is_none_or(|permit| permit.num_permits() != count) {
@@ -86,7 +86,7 @@ impl Fetcher {
         let is_oversized =
             |slot: &Slot| matches!(&slot.topic, TopicKey::Name(name) if name.len() > limits::TOPIC_NAME_BYTES_MAX);
         let count_max = call.broker.config().limits.subscriptions_per_stream_max as usize;
-        if self.permit.is_none() || count > count_max || self.slots.iter().any(is_oversized) {
+        if self.permit.is_none() || !(1..=count_max).contains(&count) || self.slots.iter().any(is_oversized) {
             *self = Self { last_session_id: self.last_session_id, ..Self::default() };
         }
         self.session.map_or(0, |session| session.id)

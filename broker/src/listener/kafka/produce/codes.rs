@@ -5,7 +5,10 @@
 //! it. A batch that may be stored gets REQUEST_TIMED_OUT, never a code that says it is not.
 
 use busbar_kafka::ErrorCode;
-use busbar_proto::{Reason, Refusal, batch::BatchError};
+use busbar_proto::{
+    Reason, Refusal,
+    batch::{Attributes, BatchError},
+};
 
 use crate::{
     listener::kafka::{
@@ -37,9 +40,7 @@ impl Failure {
             BatchError::Checksum { .. } => ErrorCode::CORRUPT_MESSAGE,
             BatchError::TooLarge { .. } | BatchError::UnfoldsTooLarge { .. } => ErrorCode::MESSAGE_TOO_LARGE,
             BatchError::UnknownCodec { .. } => ErrorCode::UNSUPPORTED_COMPRESSION_TYPE,
-            BatchError::Attributes { found }
-                if busbar_proto::batch::Attributes::from_bits(*found).is_transactional() =>
-            {
+            BatchError::Attributes { found } if Attributes::from_bits(*found).is_transactional() => {
                 return Self::new(ErrorCode::INVALID_RECORD, NO_TRANSACTIONS);
             }
             _ => ErrorCode::INVALID_RECORD,

@@ -53,6 +53,8 @@ const ZSTD_VERSION: i16 = 7;
 const THROTTLE_WAIT_MIN_MS: i32 = 1_000;
 /// From this many partitions on, a connection forgets those that it has no reason to remember.
 const ORDERS_MIN: usize = 1024;
+/// How long InitProducerId waits for the catalog, before the client is told to ask again.
+const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The publishes of one connection.
 pub(super) struct Producer {
@@ -89,7 +91,12 @@ impl Producer {
                     Err(failure) => Err(failure.clone()),
                 };
                 match checked {
-                    Ok(checked) => self.publish(call, checked, batch, times, &mut pending).await,
+                    Ok(checked) => {
+                        self.publish(call, checked, batch.clone(), times, &mut pending).await;
+                        if pending.has_invalid_records() {
+                            pending.name_keyless(call.broker.publish.keyless_records(&batch).await);
+                        }
+                    }
                     Err(failure) => pending.refuse(index, failure),
                 }
             }
@@ -187,9 +194,6 @@ async fn check(
     call.broker.publish.check_records(batch).await?.map_err(invalid)?;
     Ok((topic.id(), partition, header))
 }
-
-/// How long InitProducerId waits for the catalog, before the client is told to ask again.
-const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Gives an idempotent producer a new id. It raises its epoch by itself.
 pub(super) async fn init_producer_id(call: &Call, request: InitProducerIdRequest) -> InitProducerIdResponse {

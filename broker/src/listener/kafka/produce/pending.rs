@@ -17,6 +17,8 @@ use crate::{listener::kafka::topics, partition::PublishResult, service::Broker};
 
 /// The memory that a request, a topic or a partition is charged with, including an error message.
 const ELEMENT_BYTES: usize = 256;
+/// A request that is charged with this much gets no more errors of single records.
+const RECORD_ERRORS_BYTES_MAX: usize = 1 << 20;
 /// The first version that knows KAFKA_STORAGE_ERROR.
 const STORAGE_ERROR_VERSION: i16 = 4;
 
@@ -112,6 +114,26 @@ impl PendingProduce {
         }
     }
 
+    /// Whether the partition has refused the last batch for some of its records.
+    pub(super) fn has_invalid_records(&self) -> bool {
+        let results = self.results.lock();
+        let refusal = results.results.last().and_then(|result| result.as_ref()?.as_ref().err());
+        refusal.is_some_and(|refusal| refusal.error_code() == Some(busbar_proto::ErrorCode::InvalidRecord))
+    }
+
+    /// Names the records of the last batch that have no key. Clients report them apart from the rest of the batch.
+    pub(super) fn name_keyless(&mut self, mut positions: Vec<usize>) {
+        let Some(&(topic_at, partition_at, _)) = self.submitted.last() else { return };
+        positions.truncate(RECORD_ERRORS_BYTES_MAX.saturating_sub(self.bytes) / ELEMENT_BYTES);
+        self.bytes += positions.len() * ELEMENT_BYTES;
+        let error = |at: usize| BatchIndexAndErrorMessage {
+            batch_index: at.try_into().unwrap_or(i32::MAX),
+            batch_index_error_message: Some("the topic is compacted, and this record has no key".to_owned()),
+        };
+        let response = &mut self.response.responses[topic_at].partition_responses[partition_at];
+        response.record_errors = positions.into_iter().map(error).collect();
+    }
+
     pub(super) fn add_throttle_time(&mut self, waited: Duration) {
         self.throttled += waited;
     }
@@ -141,6 +163,7 @@ impl PendingProduce {
             let state = broker.publish.inspect(batch.topic, batch.partition, |machine| {
                 (machine.log_start(), reason.and_then(|it| sequence_code(machine, &batch.header, it, follows_refusal)))
             });
+            let state = state.filter(|_| reason != Some(Reason::NotLeader));
             response.log_start_offset = state.map_or(-1, |(log_start, _)| topics::offset(log_start));
             match result {
                 Ok(stored) => response.base_offset = topics::offset(stored.base_offset),
