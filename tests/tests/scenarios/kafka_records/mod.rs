@@ -48,7 +48,7 @@ async fn single_node(
 }
 
 fn partitions(partitions: u32) -> TopicOptions {
-    TopicOptions { partitions, ..TopicOptions::default() }
+    TopicOptions { partitions, replicas: 1, ..TopicOptions::default() }
 }
 
 async fn connect(cluster: &ProcessCluster) -> anyhow::Result<KafkaClient> {

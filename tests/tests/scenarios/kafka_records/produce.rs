@@ -81,6 +81,7 @@ async fn a_batch_that_consumers_could_not_read_is_refused() -> anyhow::Result<()
         ("a wrong checksum", damaged.into(), ErrorCode::CORRUPT_MESSAGE),
         ("a wrong record length", patched(&valid, HEADER_BYTES, 2), ErrorCode::INVALID_RECORD),
         ("a repeated offset", patched(&valid, HEADER_BYTES + 3, 2), ErrorCode::INVALID_RECORD),
+        ("more offsets than records", patched(&valid, 26, 5), ErrorCode::INVALID_RECORD),
         ("no gzip stream", patched(&valid, 22, 1), ErrorCode::INVALID_RECORD),
         ("no zstd frame", patched(&zstd, HEADER_BYTES, 0), ErrorCode::INVALID_RECORD),
         ("a transaction", patched(&valid, 22, 0x10), ErrorCode::INVALID_RECORD),

@@ -188,6 +188,11 @@ async fn check(
     if call.version < ZSTD_VERSION && header.compression() == Ok(Compression::Zstd) {
         return Err(Failure::new(ErrorCode::UNSUPPORTED_COMPRESSION_TYPE, "zstd needs version 7 of Produce"));
     }
+    // The partition would call these corrupt, which clients retry.
+    let lacks_sequence = header.is_idempotent() && (header.producer_epoch.get() < 0 || header.base_sequence.get() < 0);
+    if lacks_sequence || header.record_count.checked_sub(1) != Some(header.last_offset_delta) {
+        batch::verify(batch, limits::BATCH_BYTES_MAX as usize).map_err(invalid)?;
+    }
     if header.is_idempotent() {
         call.broker.authorizer.require_producer(&call.context, header.producer_id).await?;
     }
