@@ -163,7 +163,7 @@ pub use self::{
     placement::Placement,
     policies::{NodePolicyStatus, Policies, RunningPolicies},
     policy_effect::{PolicyAction, PolicyEffect},
-    producer::{Delivered, Delivery, LastStored, Producer, ProducerBuilder, ProducerStats},
+    producer::{Delivered, Delivery, LastStored, Producer, ProducerBuilder, ProducerStats, StoredOnce},
     record::Record,
     report::{Attempt, AttemptOutcome, DeliveryReport, RetryDecision},
     resilience::{

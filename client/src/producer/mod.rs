@@ -17,6 +17,7 @@
 //! | `publish_stream`, `send_state` | the Publish streams; whether a request has been sent |
 //! | `responses`, `clock_skew` | handling responses; detecting a broker's wrong clock |
 //! | `identity` | the producer id and its epochs |
+//! | `once` | lists of records under an idempotency key, which bypass all of the above |
 //! | `sealed`, `attempt_log` | a batch's bytes; its attempts |
 //! | `outcome`, `failure` | a batch's result; the error of one that failed |
 //! | `completion`, `stats` | the futures that wait for a result; the counters |
@@ -34,6 +35,7 @@ mod growth;
 mod identity;
 mod key_routing;
 mod maintenance;
+mod once;
 mod outcome;
 mod pacer;
 mod partition_queue;
@@ -57,6 +59,7 @@ pub use self::{
     builder::ProducerBuilder,
     completion::{Delivered, Delivery},
     identity::LastStored,
+    once::StoredOnce,
     stats::ProducerStats,
 };
 use self::{core::Core, routing::Router};
@@ -180,6 +183,18 @@ impl Producer {
                 Err(error)
             }
         }
+    }
+
+    /// For the HTTP gateway: stores `records` unless a call with the same key and records has, in any process. Each
+    /// partition's records are one batch. Of the policies, only rate limits apply. The cluster must be at feature
+    /// level 3, because older nodes evict such producers in another order.
+    #[doc(hidden)]
+    pub async fn send_once(
+        &self,
+        key: &[u8],
+        records: &[Record],
+    ) -> Result<Vec<Result<StoredOnce, crate::Refusal>>, crate::Refusal> {
+        once::send(&self.handle.core, key, records).await
     }
 
     /// Accepts a record if there is buffer space now and no rate limit holds it back, and returns it otherwise.

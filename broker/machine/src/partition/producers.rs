@@ -20,8 +20,11 @@
 //! offset order, which needs no clock) and those idle for longer than the time limit (by the leaders' timestamps). An
 //! evicted producer must restart at sequence 0, preferably with a new id. Duplicates of its old batches are then not
 //! detected, which is the cost of the bound.
+//!
+//! An HTTP request with an idempotency key is a producer of its own, with a *derived* id. There can be very many, so a
+//! full table evicts from the kind that has more than half of it.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_planted::{Bug, planted};
 use busbar_proto::{Offset, ProducerEpoch, ProducerId, Reason, Refusal, Sequence};
@@ -33,6 +36,8 @@ use super::{
 
 /// The number of batches per producer that are kept to detect retries.
 pub const RECENT_BATCHES: usize = 5;
+/// Ids from here on are derived from idempotency keys. The catalog allocates none of them.
+const DERIVED_ID_MIN: i64 = 1 << 62;
 /// Sequences run from 0 to `i32::MAX` and then wrap.
 const SEQUENCES: u64 = 1 << 31;
 
@@ -259,13 +264,22 @@ pub(super) struct ProducerTable {
     log_time_ms: i64,
     producers: BTreeMap<ProducerId, Producer>,
     by_age: BTreeMap<Offset, ProducerId>,
+    /// The keys of `by_age`: of allocated ids, and of derived ones.
+    ages_by_kind: [BTreeSet<Offset>; 2],
     fences: Fences,
 }
 
 impl ProducerTable {
     pub(super) fn new(limits: ProducerLimits) -> Self {
         let (producers, by_age) = (BTreeMap::new(), BTreeMap::new());
-        Self { limits, log_time_ms: i64::MIN, producers, by_age, fences: Fences::default() }
+        Self {
+            limits,
+            log_time_ms: i64::MIN,
+            producers,
+            by_age,
+            ages_by_kind: Default::default(),
+            fences: Fences::default(),
+        }
     }
 
     pub(super) fn limits(&self) -> ProducerLimits {
@@ -288,6 +302,7 @@ impl ProducerTable {
     /// Inserts a producer from a checkpoint; `false` if its id or its last offset is a duplicate.
     pub(super) fn restore(&mut self, id: ProducerId, producer: Producer) -> bool {
         let is_new_age = self.by_age.insert(producer.last().base_offset, id).is_none();
+        self.ages_of(id).insert(producer.last().base_offset);
         self.producers.insert(id, producer).is_none() && is_new_age
     }
 
@@ -332,15 +347,16 @@ impl ProducerTable {
         for (id, mut producer) in draft.touched {
             producer.last_ms = self.log_time_ms;
             self.by_age.insert(producer.last().base_offset, id);
+            self.ages_of(id).insert(producer.last().base_offset);
             if let Some(before) = self.producers.insert(id, producer) {
+                self.ages_of(id).remove(&before.last().base_offset);
                 self.by_age.remove(&before.last().base_offset);
             }
             self.fences.remove(id);
         }
-        while self.should_evict_oldest() {
-            if let Some((_, id)) = self.by_age.pop_first() {
-                self.producers.remove(&id);
-            }
+        while let Some((age, id)) = self.next_to_evict().and_then(|age| self.by_age.remove_entry(&age)) {
+            self.ages_of(id).remove(&age);
+            self.producers.remove(&id);
         }
         assert_eq!(self.by_age.len(), self.producers.len(), "each producer has one age");
         self.evict_fences();
@@ -351,12 +367,19 @@ impl ProducerTable {
         self.fences.evict(self.log_time_ms.saturating_sub(idle_ms_max));
     }
 
-    fn should_evict_oldest(&self) -> bool {
-        let Some(oldest) = self.by_age.first_key_value().and_then(|(_, id)| self.producers.get(id)) else {
-            return false;
-        };
-        let idle_ms = i128::from(self.log_time_ms) - i128::from(oldest.last_ms);
-        self.producers.len() > self.limits.producers_max as usize || idle_ms > i128::from(self.limits.idle_ms_max)
+    fn ages_of(&mut self, id: ProducerId) -> &mut BTreeSet<Offset> {
+        &mut self.ages_by_kind[usize::from(id.get() >= DERIVED_ID_MIN)]
+    }
+
+    /// The age of the producer to evict now.
+    fn next_to_evict(&self) -> Option<Offset> {
+        let (&oldest, id) = self.by_age.first_key_value()?;
+        let idle_ms = i128::from(self.log_time_ms) - i128::from(self.producers.get(id)?.last_ms);
+        if idle_ms > i128::from(self.limits.idle_ms_max) {
+            return Some(oldest);
+        }
+        let is_full = self.producers.len() > self.limits.producers_max as usize;
+        self.ages_by_kind.iter().max_by_key(|ages| ages.len()).filter(|_| is_full)?.first().copied()
     }
 }
 

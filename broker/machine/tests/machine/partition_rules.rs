@@ -278,6 +278,23 @@ fn the_table_evicts_the_longest_idle_producer() {
 }
 
 #[test]
+fn producers_with_derived_ids_and_the_others_each_keep_half_of_a_full_table() {
+    const KEY: i64 = 1 << 62;
+    let (mut machine, mut sequencer, mut log) = led_with(ProducerLimits { producers_max: 4, idle_ms_max: 100 });
+    for (producers, want) in [
+        (&[5, KEY, KEY + 1, KEY + 2, KEY + 3, KEY + 4][..], [5, KEY + 2, KEY + 3, KEY + 4]),
+        (&[6, 7, 8, 9], [8, 9, KEY + 3, KEY + 4]),
+    ] {
+        for &producer in producers {
+            assert!(matches!(sequencer.admit(&Sent::new(producer, 0, 0, 1).header()), Admission::Accept { .. }));
+            assert!(matches!(machine.apply(log.next(TERM), &sequencer.seal(0).unwrap()), Applied::Stored { .. }));
+        }
+        assert_eq!(machine.producers().map(|(id, _)| id.get()).collect::<Vec<_>>(), want);
+        assert!(machine.producers().eq(sequencer.producers()));
+    }
+}
+
+#[test]
 fn record_times_do_not_age_producers() {
     let (mut machine, _, mut log) = led();
     let _ = machine.apply(log.next(TERM), &batches(0, &[(Sent::new(7, 0, 0, 1), 0)]));

@@ -1,0 +1,195 @@
+//! Stores a list of records once, whichever process sends it and however often.
+//!
+//! The producer id is a hash of an idempotency key and the records, and each partition's records are that producer's
+//! only batch. So a partition takes a repetition for a retry, and responds with the offsets of the first copy.
+//!
+//! Invariant: a batch always has epoch 0 and sequence 0. It is never split, routed to another topic or resealed.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use busbar_proto::{
+    PartitionId, ProducerEpoch, ProducerId, Reason, Refusal, Sequence,
+    batch::{BatchBuilder, BatchOptions, ProducerState},
+    compaction::KeyDigestBuilder,
+    filter::{DigestBuilder, DigestNames},
+    limits, partition_of_key, v1,
+};
+use bytes::Bytes;
+use futures::{StreamExt as _, stream};
+use tokio::time::{Instant, sleep, timeout_at};
+use twox_hash::XxHash3_128;
+
+use super::{core::Core, growth};
+use crate::{
+    cluster::pool,
+    record::{Record, push_record},
+};
+
+/// The catalog never allocates such an id. A partition keeps these producers from evicting the others.
+const DERIVED_ID_MIN: i64 = 1 << 62;
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(10);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(1);
+/// Batches of one list that are in flight together.
+const IN_FLIGHT_MAX: usize = 16;
+
+/// Where a record of [`Producer::send_once`](super::Producer::send_once) is stored.
+#[doc(hidden)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct StoredOnce {
+    /// Its partition.
+    pub partition: u32,
+    /// Its offset.
+    pub offset: u64,
+    /// Whether an earlier call or attempt had stored it.
+    pub duplicate: bool,
+}
+
+type Outcome = Result<StoredOnce, Refusal>;
+
+/// The outcome of each record. An error of the whole list means that nothing was sent.
+pub(super) async fn send(core: &Core, key: &[u8], records: &[Record]) -> Result<Vec<Outcome>, Refusal> {
+    if let Some(highest) =
+        records.iter().filter_map(|record| record.partition).max().filter(|&p| p >= core.partitions())
+    {
+        growth::find_partition(core, highest).await;
+    }
+    let (id, count) = (producer_id(key, records), core.partitions());
+    let mut members: BTreeMap<u32, Vec<usize>> = BTreeMap::new();
+    for (index, record) in records.iter().enumerate() {
+        let by_key = || partition_of_key(record.key.as_deref().unwrap_or(&id.get().to_be_bytes()), count).get();
+        members.entry(record.partition.unwrap_or_else(by_key)).or_default().push(index);
+    }
+    let mut requests = Vec::new();
+    for (&partition, indexes) in &members {
+        if partition >= count {
+            let message = format!("topic {:?} has partitions 0 to {}, not {partition}", core.topic.name, count - 1);
+            return Err(Refusal::new(Reason::UnknownPartition, message));
+        }
+        requests.push(request(core, id, partition, &indexes.iter().map(|&index| &records[index]).collect::<Vec<_>>())?);
+    }
+    let deadline = core.cluster.env.now() + core.options.delivery_timeout;
+    let delivered = stream::iter(requests).map(|request| deliver(core, request, deadline)).buffered(IN_FLIGHT_MAX);
+    let mut outcomes = BTreeMap::new();
+    for (indexes, first) in members.into_values().zip(delivered.collect::<Vec<_>>().await) {
+        let nth = |at| first.clone().map(|first| StoredOnce { offset: first.offset + at, ..first });
+        outcomes.extend(indexes.into_iter().zip((0..).map(nth)));
+    }
+    Ok(outcomes.into_values().collect())
+}
+
+/// Headers and timestamps do not count: a retry may have another trace context.
+fn producer_id(key: &[u8], records: &[Record]) -> ProducerId {
+    let mut hash = 0_u128;
+    let mut add = |bytes: Option<&[u8]>| {
+        let pair = [hash, bytes.map_or(0, XxHash3_128::oneshot)].map(u128::to_le_bytes);
+        hash = XxHash3_128::oneshot(pair.as_flattened());
+    };
+    add(Some(key));
+    for record in records {
+        add(record.partition.map(u32::to_le_bytes).as_ref().map(|bytes| &bytes[..]));
+        add(record.key.as_deref());
+        add((!record.tombstone).then_some(&record.value));
+    }
+    ProducerId::new(DERIVED_ID_MIN | (hash as i64 & i64::MAX))
+}
+
+fn request(core: &Core, id: ProducerId, partition: u32, records: &[&Record]) -> Result<v1::PublishRequest, Refusal> {
+    let (topic_id, max_bytes) = {
+        let view = core.topic.view();
+        (Bytes::copy_from_slice(view.id.as_bytes()), view.batch_bytes_max)
+    };
+    let too_large = |limit: String| {
+        let message = format!("the records for partition {partition} must fit into one batch, of at most {limit}");
+        Refusal::new(Reason::BatchTooLarge, message)
+    };
+    let mut batch = BatchBuilder::new(BatchOptions { max_bytes, ..BatchOptions::default() });
+    let mut digest = DigestBuilder::new(DigestNames::new(DigestNames::EVENTS).unwrap_or_default());
+    let mut keys = core.options.compacted.then(KeyDigestBuilder::new);
+    let now_ms = core.cluster.env.unix_ms();
+    for record in records {
+        push_record(record, record.timestamp_ms.unwrap_or(now_ms), &mut batch, &mut digest)
+            .map_err(|_| too_large(format!("{max_bytes} bytes")))?;
+        let Some(keys) = &mut keys else { continue };
+        if keys.len() == limits::COMPACTED_BATCH_RECORDS_MAX as usize {
+            return Err(too_large(format!("{} records in a compacted topic", keys.len())));
+        }
+        let no_key = || Refusal::new(Reason::InvalidArgument, "the topic is compacted, so each record needs a key");
+        keys.push(record.key.as_ref().ok_or_else(no_key)?, record.tombstone);
+    }
+    Ok(v1::PublishRequest {
+        topic_id,
+        partition,
+        batch: batch.build(ProducerState { id, epoch: ProducerEpoch::new(0), sequence: Sequence::new(0) }),
+        envelope: Some(v1::Envelope {
+            digest: digest.build(),
+            keys: keys.map_or_else(Bytes::new, |keys| keys.build()),
+        }),
+        ..v1::PublishRequest::default()
+    })
+}
+
+/// Retries until the deadline. The error is `OUTCOME_UNKNOWN` if any attempt may have stored the batch.
+async fn deliver(core: &Core, request: v1::PublishRequest, deadline: Instant) -> Outcome {
+    let (mut delay, mut may_be_stored) = (RETRY_DELAY_MIN, false);
+    loop {
+        let limit = deadline.min(core.cluster.env.now() + core.options.response_timeout);
+        let silent = |_| Err(Refusal::new(Reason::OutcomeUnknown, "the partition's leader did not respond"));
+        let refusal = match timeout_at(limit, attempt(core, &request)).await.unwrap_or_else(silent) {
+            Ok(stored) => return Ok(stored),
+            Err(refusal) => refusal,
+        };
+        may_be_stored |= !refusal.reason.has_no_side_effects();
+        let wait = delay.max(refusal.retry_after.unwrap_or_default());
+        // A node may not have heard of a new topic or partition yet.
+        let is_early =
+            matches!(refusal.reason, Reason::UnknownTopic | Reason::UnknownPartition) && !core.topic.view().gone;
+        if !(refusal.reason.is_retryable() || is_early) || core.cluster.env.now() + wait >= deadline {
+            return Err(match may_be_stored {
+                true => Refusal::new(Reason::OutcomeUnknown, format!("may or may not be stored: {refusal}")),
+                false => refusal,
+            });
+        }
+        if refusal.reason != Reason::Overloaded {
+            core.topic.request_refresh();
+        }
+        sleep(wait).await;
+        delay = (delay * 2).min(RETRY_DELAY_MAX);
+    }
+}
+
+async fn attempt(core: &Core, request: &v1::PublishRequest) -> Outcome {
+    let (partition, pool) = (request.partition, &core.cluster.pool);
+    let no_leader = || Refusal::new(Reason::NoLeader, format!("partition {partition} has no leader now"));
+    let node = core.topic.view().leader(PartitionId::new(partition)).ok_or_else(no_leader)?;
+    let address = core.cluster.address_of(node).ok_or_else(no_leader)?;
+    let (channel, _permit) = pool.stream(&address).map_err(|_| no_leader())?;
+    let broke = |cause: &str| Refusal::new(Reason::OutcomeUnknown, format!("the stream to node {node} ended: {cause}"));
+    let opened = pool::broker(channel.only(node)).publish(pool.name.on(stream::iter([request.clone()]))).await;
+    let mut responses =
+        opened.map_err(|status| Refusal::from_status(&status).unwrap_or_else(|| broke(status.message())))?;
+    let response = responses.get_mut().message().await.map_err(|status| broke(status.message()))?;
+    match response.and_then(|response| response.outcome) {
+        Some(v1::publish_response::Outcome::Acknowledged(done)) => {
+            Ok(StoredOnce { partition, offset: done.base_offset, duplicate: done.duplicate })
+        }
+        Some(v1::publish_response::Outcome::Error(error)) => Err(Refusal::from_wire(error)),
+        None => Err(broke("no response")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_id_follows_the_key_and_the_content_but_not_the_headers() {
+        let record = || Record::new("v").key("k");
+        let id = producer_id(b"a", &[record()]);
+        assert_eq!(producer_id(b"a", &[record().header("h", "1").timestamp_ms(5)]), id);
+        let others = [Record::new("").key("kv"), Record::new("v"), Record::tombstone("k"), record().partition(0)];
+        assert!(others.into_iter().all(|other| producer_id(b"a", &[other]) != id));
+        assert!(producer_id(b"b", &[record()]) != id && producer_id(b"a", &[record(), record()]) != id);
+        assert_eq!(id.get(), 5_435_493_123_606_013_536, "a retry across an upgrade needs the same id");
+    }
+}
