@@ -18,6 +18,7 @@ mod demo;
 mod dev;
 mod dlq;
 mod exec;
+mod gateway;
 mod group;
 mod health;
 mod log;

@@ -16,7 +16,7 @@ use busbar_broker::{
 use busbar_rocks::RocksState;
 use tracing_subscriber::{EnvFilter, fmt};
 
-use crate::{config_flags::ConfigArgs, output, signals::ShutdownSignals};
+use crate::{config_flags::ConfigArgs, gateway::Gateway, output, signals::ShutdownSignals};
 
 /// The variable with the log filter, such as `info,busbar_broker::raft=debug`.
 const LOG_VARIABLE: &str = "BUSBAR_LOG";
@@ -84,12 +84,14 @@ async fn serve(config: Config) -> anyhow::Result<Stop> {
     let tls = Tls::load(&config, &env)?;
     let http_address = config.listen.http_address.as_ref();
     let http = http_address.map(|address| HttpServer::start(address, &env, tls.clone())).transpose()?;
+    let gateway = Gateway::start(&config, http.as_ref());
     // Recovery blocks this thread. The runtime's workers serve the HTTP port meanwhile.
     let node = tokio::select! {
         biased;
         () = signals.next() => return Ok(Stop::Graceful),
         started = Node::start_with_tls(config, env, tls) => started?,
     };
+    gateway.attach(&node);
     if let Some(http) = &http {
         http.attach(node.broker().clone());
     }

@@ -66,7 +66,7 @@ impl BodyBudget {
     }
 
     /// Does not wait: bodies that wait for each other's bytes would all wait until their timeouts.
-    pub(crate) fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Refusal> {
+    fn reserve(&self, reservation: &mut Reservation, bytes: usize) -> Result<(), Refusal> {
         let permit = self.0.clone().try_acquire_many_owned(bytes.try_into().unwrap_or(u32::MAX)).map_err(|_| {
             let message = format!("this node holds its limit of {} MiB of HTTP requests", BUDGET_BYTES >> 20);
             Refusal::new(Reason::Overloaded, message).retry_after(Duration::from_secs(1))

@@ -61,6 +61,11 @@ impl<K: Clone + Eq + Hash, V> Cache<K, V> {
         Ok(slots.entry(key.clone()).or_insert(Slot { cell: Arc::default(), used_at: now }).cell.clone())
     }
 
+    /// Any open value that matches. This does not count as a use.
+    pub(crate) fn find(&self, matches: impl Fn(&V) -> bool) -> Option<Arc<V>> {
+        self.slots.lock().values().filter_map(|slot| slot.cell.get()).find(|value| matches(value)).cloned()
+    }
+
     /// Forgets `value`, unless it has already been replaced. Those who hold it keep it.
     pub(crate) fn remove(&self, key: &K, value: &Arc<V>) {
         let mut slots = self.slots.lock();

@@ -7,7 +7,12 @@ use busbar_client::Client;
 use serde::Serialize;
 use utoipa::ToSchema;
 
-use crate::{backend::Identity, extract::Json, problem::Problem, state::Gateway};
+use crate::{
+    backend::{Identity, IdentityKey},
+    extract::Json,
+    problem::Problem,
+    state::Gateway,
+};
 
 /// What the requests with the same credentials from the same host share.
 pub(crate) struct Session {
@@ -19,6 +24,7 @@ pub(crate) struct Session {
 #[derive(Clone)]
 pub(crate) struct Caller {
     identity: Arc<dyn Identity>,
+    key: IdentityKey,
     session: Arc<Session>,
 }
 
@@ -26,6 +32,10 @@ impl Caller {
     /// A client with exactly the caller's rights.
     pub(crate) fn client(&self) -> &Client {
         &self.session.client
+    }
+
+    pub(crate) fn key(&self) -> IdentityKey {
+        self.key
     }
 
     pub(crate) fn identity(&self) -> &dyn Identity {
@@ -39,8 +49,9 @@ impl FromRequestParts<Gateway> for Caller {
     async fn from_request_parts(head: &mut Parts, gateway: &Gateway) -> Result<Self, Problem> {
         let identity = gateway.backend.identify(head).await?;
         let connect = async || Ok(Session { client: identity.connect().await? });
-        let session = gateway.sessions.get_or_open(&identity.key(), connect).await?;
-        Ok(Self { identity, session })
+        let key = identity.key();
+        let session = gateway.sessions.get_or_open(&key, connect).await?;
+        Ok(Self { identity, key, session })
     }
 }
 

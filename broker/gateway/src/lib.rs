@@ -5,10 +5,11 @@
 //! |---|---|
 //! | `backend` | what the gateway needs from the node that runs it |
 //! | `state`, `cache`, `caller` | the state that requests share; the client of each caller |
-//! | `problem`, `extract`, `body`, `paging` | errors, inputs and their limits, pages |
+//! | `problem`, `extract`, `body`, `in_flight`, `paging` | errors, inputs and their limits, pages |
 //! | `browser` | the defence against other sites' pages |
 //! | `openapi` | `/openapi.json` |
-//! | `record` | the JSON form of a record |
+//! | `record`, `events` | a record as JSON, and as a CloudEvent |
+//! | `publish`, `read`, `groups` | the paths for records |
 //! | `admin`, `console` | administration; the pages at `/` |
 //! | [`views`] | the JSON documents that administration shares with the `busbar` command |
 //!
@@ -21,10 +22,15 @@ mod browser;
 mod cache;
 mod caller;
 mod console;
+mod events;
 mod extract;
+mod groups;
+mod in_flight;
 mod openapi;
 mod paging;
 mod problem;
+mod publish;
+mod read;
 mod record;
 mod state;
 pub mod views;
@@ -46,11 +52,16 @@ pub fn router(backend: impl Backend, options: Options) -> Router {
         .merge(console::router())
         .method_not_allowed_fallback(async || Problem::method_not_allowed())
         .fallback(async |uri: Uri| Problem::unknown_path(uri.path()))
+        .layer(from_fn_with_state(gateway.clone(), in_flight::limit))
         .layer(from_fn_with_state(gateway.clone(), browser::guard))
         .with_state(gateway)
 }
 
 /// The paths that the OpenAPI document describes.
 fn api() -> OpenApiRouter<Gateway> {
-    OpenApiRouter::with_openapi(openapi::base()).routes(routes!(caller::whoami)).merge(admin::router())
+    OpenApiRouter::with_openapi(openapi::base())
+        .routes(routes!(caller::whoami))
+        .routes(routes!(publish::publish, read::read))
+        .merge(groups::router())
+        .merge(admin::router())
 }

@@ -6,24 +6,38 @@ use std::{
     time::Duration,
 };
 
+use busbar_client::Producer;
+use tokio::sync::Semaphore;
+
 use crate::{
     backend::{Backend, IdentityKey},
     body::BodyBudget,
     cache::Cache,
     caller::Session,
+    groups::Members,
+    read,
 };
 
 /// Callers that have a client at one time. Each client has two or three connections to each node.
 const SESSIONS_MAX: usize = 256;
+const PRODUCERS_MAX: usize = 1024;
 /// A client or producer that is unused for this long is closed.
-pub(crate) const IDLE_MAX: Duration = Duration::from_secs(60);
+const IDLE_MAX: Duration = Duration::from_secs(60);
 const SWEEP_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The gateway's settings.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct Options {
     /// Host names under which a browser may use the gateway, beside IP addresses and `localhost`. `*` allows any.
     pub browser_hosts: Vec<String>,
+    /// Requests and streams in flight.
+    pub requests_max: usize,
+}
+
+impl Default for Options {
+    fn default() -> Self {
+        Self { browser_hosts: Vec::new(), requests_max: 1024 }
+    }
 }
 
 /// The state of all handlers. Cheap to clone.
@@ -34,13 +48,27 @@ pub(crate) struct Shared {
     pub(crate) backend: Box<dyn Backend>,
     pub(crate) options: Options,
     pub(crate) sessions: Cache<IdentityKey, Session>,
+    /// By caller and topic.
+    pub(crate) producers: Cache<(IdentityKey, String), Producer>,
+    pub(crate) members: Members,
     pub(crate) bodies: BodyBudget,
+    pub(crate) requests: Arc<Semaphore>,
+    /// One for each read of stored records that is under way.
+    pub(crate) reads: Semaphore,
 }
 
 impl Gateway {
     pub(crate) fn start(backend: Box<dyn Backend>, options: Options) -> Self {
-        let sessions = Cache::new("callers", SESSIONS_MAX);
-        let shared = Arc::new(Shared { backend, options, sessions, bodies: BodyBudget::default() });
+        let shared = Arc::new(Shared {
+            sessions: Cache::new("callers", SESSIONS_MAX),
+            producers: Cache::new("producers", PRODUCERS_MAX),
+            members: Members::default(),
+            bodies: BodyBudget::default(),
+            requests: Arc::new(Semaphore::new(options.requests_max)),
+            reads: Semaphore::new(read::PASSES_MAX),
+            backend,
+            options,
+        });
         tokio::spawn(sweep(Arc::downgrade(&shared)));
         Self(shared)
     }
@@ -59,6 +87,7 @@ async fn sweep(shared: Weak<Shared>) {
     loop {
         tokio::time::sleep(SWEEP_INTERVAL).await;
         let Some(shared) = shared.upgrade() else { return };
+        shared.producers.evict_idle(IDLE_MAX);
         shared.sessions.evict_idle(IDLE_MAX);
     }
 }

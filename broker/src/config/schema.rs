@@ -50,8 +50,15 @@ schema! {
         advertise: Option<HostPort> = None;
         /// Address advertised to other nodes. Defaults to `listen.peer_address`.
         advertise_peer: Option<HostPort> = None;
-        /// Address to listen on for HTTP: `/livez`, `/readyz` and `/metrics`. If not set, the node serves no HTTP.
+        /// Address to listen on for HTTP: probes, metrics, the API and the console. If not set, the node serves no
+        /// HTTP.
         http_address: Option<HostPort> = None;
+        /// Whether that port serves the API and the console. If not set, it does, unless that would give other machines
+        /// access without credentials while `listen.address` is on loopback.
+        http_api: Option<bool> = None;
+        /// Host names under which a browser may use the API and the console, beside IP addresses, `localhost` and this
+        /// node's own names. `*` allows any, as does `security.mode = "enforced"`.
+        http_hosts: Vec<String> = Vec::new();
         /// Address to listen on for Kafka clients. Set it on all nodes or on none. If not set, the node serves no Kafka
         /// clients.
         kafka_address: Option<HostPort> = None;

@@ -52,6 +52,15 @@ impl Config {
         let exposed = bound.filter(|address| self.security.mode == SecurityMode::Open && !is_loopback(address.host()));
         exposed.map(ToString::to_string).collect()
     }
+
+    /// Whether the HTTP port serves the API and the console. A port that was opened for a scraper must not give
+    /// others the access that the client port keeps from them.
+    pub fn serves_http_api(&self) -> bool {
+        let listen = &self.listen;
+        let is_local = listen.http_address.as_ref().is_none_or(|address| is_loopback(address.host()));
+        let exposes_nothing = is_local || !is_loopback(listen.address.host());
+        listen.http_api.unwrap_or(exposes_nothing || self.security.mode == SecurityMode::Enforced)
+    }
 }
 
 pub(super) fn validate(config: &Config, errors: &mut Vec<ConfigError>) {
@@ -150,7 +159,9 @@ mod tests {
         assert_eq!(config.open_addresses(), [""; 0]);
         config.listen.http_address = Some(HostPort::new("0.0.0.0", 3));
         assert_eq!(config.open_addresses(), ["0.0.0.0:3"]);
+        assert!(!config.serves_http_api(), "the client port is on loopback");
         config.security.mode = SecurityMode::Enforced;
+        assert!(config.serves_http_api());
         assert_eq!(config.open_addresses(), [""; 0]);
     }
 

@@ -35,6 +35,25 @@ pub struct Shares {
     pub segments: usize,
 }
 
+/// The descriptors of the HTTP port and its gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct HttpShares {
+    pub(crate) connections: usize,
+    /// The gateway's connections to other nodes.
+    pub(crate) tunnels: usize,
+}
+
+/// 64 connections and 32 tunnels count among [`OTHERS`]. More come from this part of a high limit.
+fn http_extra(limit: u64) -> u64 {
+    (limit.saturating_sub(1024) / 4).min(4800)
+}
+
+/// Up to 1,024 connections and 3,872 tunnels.
+pub(crate) fn http_shares(limit: Option<u64>) -> HttpShares {
+    let extra = http_extra(limit.unwrap_or(u64::MAX)) as usize;
+    HttpShares { connections: 64 + extra / 5, tunnels: 32 + extra / 5 * 4 }
+}
+
 /// The limit is too low even for a node without clients.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("the limit of {limit} open files is too low, a node needs {needed}: raise the limit (ulimit -n, LimitNOFILE)")]
@@ -57,7 +76,7 @@ pub fn allocate(limit: Option<u64>, journal_files: u64, connections_wanted: usiz
     if limit < needed {
         return Err(LimitTooLow { limit, needed });
     }
-    let rest = limit - fixed;
+    let rest = (limit - fixed).saturating_sub(http_extra(limit)).max(SEGMENTS_MIN + CONNECTIONS_MIN);
     let segments = (rest / 4).clamp(SEGMENTS_MIN, SEGMENTS_MAX);
     let connections = connections_wanted.min(usize::try_from(rest - segments).unwrap_or(usize::MAX));
     Ok(Shares { connections, segments: segments as usize })

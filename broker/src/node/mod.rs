@@ -24,7 +24,7 @@ use crate::{
     controller::{Controllers, discovery},
     data_dir::DataDir,
     env::{Env, NodeClock, Tasks},
-    listener::{grpc, kafka},
+    listener::{grpc, http, kafka},
     raft::{
         Group, GroupOptions, RaftTiming, Registry,
         network::{Links, rpc_client::RpcClient, server::PeerServer},
@@ -50,6 +50,7 @@ pub struct Node {
     broker: Arc<Broker>,
     controllers: Controllers,
     fatal: watch::Receiver<Option<String>>,
+    tunnels: http::Tunnels,
 }
 
 impl Node {
@@ -86,7 +87,7 @@ impl Node {
         let (registry, hooks) = (Arc::new(Registry::default()), Arc::new(PeerHandler::new(engine.clone())));
         let watch = wiring::watch_peers(&config, membership.node, &registry, &links, &clock, &tasks);
         let peers = PeerServer::new(identity.clone(), registry.clone(), watch, tasks.clone(), hooks.clone());
-        grpc::serve_peers(listeners.peers, peers, tls.clone(), clock.clone(), &tasks);
+        let tunnels = grpc::serve_peers(listeners.peers, peers, tls.clone(), clock.clone(), &tasks);
         let log = engine.group(busbar_storage::GroupId(GroupId::CATALOG.get()))?;
         let stored = StoredGroup { id: GroupId::CATALOG, log: log.clone(), store: store.clone() };
         let others = || [addresses.others(membership.node), seed_addresses.clone()].concat();
@@ -128,11 +129,21 @@ impl Node {
         });
         hooks.attach(local.clone());
         let (initial_voters, listening_since) = (membership.initial_voters, listeners.since);
-        Ok(Self::serve(Guard { local, dir, initial_voters, listening_since, failed }, fatal, listeners.clients))
+        Ok(Self::serve(
+            Guard { local, dir, initial_voters, listening_since, failed },
+            fatal,
+            listeners.clients,
+            tunnels,
+        ))
     }
 
     /// The last step of the start: background work, then clients.
-    fn serve(guard: Guard, fatal: watch::Receiver<Option<String>>, clients: wiring::ClientListeners) -> Self {
+    fn serve(
+        guard: Guard,
+        fatal: watch::Receiver<Option<String>>,
+        clients: wiring::ClientListeners,
+        tunnels: http::Tunnels,
+    ) -> Self {
         let local = guard.local.clone();
         wiring::watch_security(&local.config, &local.tls, &local.tasks);
         discovery::learn_from_catalog(&local);
@@ -145,8 +156,8 @@ impl Node {
         if let Some(listener) = clients.kafka {
             kafka::serve(listener, broker.clone(), local.tls.clone(), tracker.clone(), &local.tasks);
         }
-        grpc::serve_clients(clients.grpc, broker.clone(), local.tls.clone(), tracker, &local.tasks);
-        Self { local, broker, controllers, fatal }
+        grpc::serve_clients(clients.grpc, broker.clone(), local.tls.clone(), tracker, &tunnels, &local.tasks);
+        Self { local, broker, controllers, fatal, tunnels }
     }
 
     #[cfg(test)]
@@ -172,6 +183,11 @@ impl Node {
     /// The address that Kafka clients connect to, if this node serves them.
     pub fn kafka_address(&self) -> Option<&str> {
         self.local.advertised.kafka.as_deref()
+    }
+
+    /// What the HTTP gateway needs from this node.
+    pub fn delegate(&self) -> http::Delegate {
+        http::Delegate::new(self.local.clone(), self.broker.clone(), self.tunnels.clone())
     }
 
     /// The request handlers, for in-process tests.

@@ -25,6 +25,8 @@ use crate::{
 
 /// The HTTP/2 connection preface.
 const HTTP2: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
+/// The preface of a tunnel. It is as long as [`PREAMBLE`], and differs only in its last byte.
+pub(crate) const TUNNEL: &[u8; 8] = b"BUSBAR/T";
 /// The first bytes of a TLS handshake record.
 const TLS: &[u8; 2] = &[0x16, 0x03];
 
@@ -33,8 +35,10 @@ const TLS: &[u8; 2] = &[0x16, 0x03];
 pub(crate) enum Protocol {
     /// HTTP/2, and therefore gRPC.
     Http2,
-    /// The frame protocol between nodes. Its preface is the only one that reads do not return again.
+    /// The frame protocol between nodes. Reads do not return its preface again.
     Frames,
+    /// A connection that another node's gateway makes for its caller. Reads do not return its preface again.
+    Tunnel,
     /// A TLS handshake. An open connection never has this protocol.
     Tls,
     /// Anything else. Only the HTTP and Kafka ports accept it.
@@ -66,6 +70,11 @@ impl Connection {
         &self.security
     }
 
+    /// Frees the slot. Nothing may be left of the preface.
+    pub(crate) fn into_stream(self) -> Stream {
+        self.stream
+    }
+
     /// Reads until the protocol is known, and never past the end of its preface.
     async fn detect_protocol(&mut self) -> io::Result<Protocol> {
         let mut bytes = [0; HTTP2.len()];
@@ -79,6 +88,7 @@ impl Connection {
             }
             match &bytes[..read] {
                 received if received == PREAMBLE => return Ok(Protocol::Frames),
+                received if received == TUNNEL => return Ok(Protocol::Tunnel),
                 received if received == HTTP2 => break Protocol::Http2,
                 received if received.starts_with(TLS) && !self.security.is_encrypted => break Protocol::Tls,
                 received if [&HTTP2[..], PREAMBLE, TLS].iter().any(|preface| preface.starts_with(received)) => {}

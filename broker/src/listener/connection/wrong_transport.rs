@@ -41,6 +41,7 @@ pub(super) async fn refuse_plaintext(mut connection: Connection, protocol: Proto
         }
         // Kafka's protocol has no such response, and a client would take the text for the length of one.
         Protocol::Other if port == Port::Kafka => {}
+        Protocol::Tunnel => {}
         Protocol::Tls | Protocol::Other => respond_http(&mut connection, message).await,
     }
     close_after_response(connection, CLOSE_TIMEOUT).await;

@@ -36,6 +36,7 @@ use super::connection::{
 };
 use crate::{
     env::{Clock, Tasks, net::Listener},
+    listener::http::Tunnels,
     raft::network::{PeerHooks, grpc::PeerService, server::PeerServer},
     service::Broker,
     tls::{Port, Tls, Transports},
@@ -51,6 +52,7 @@ pub(crate) fn serve_clients(
     broker: Arc<Broker>,
     tls: Arc<Tls>,
     tracker: Arc<ConnectionTracker>,
+    tunnels: &Tunnels,
     tasks: &Tasks,
 ) {
     let streams_max = broker.config().limits.streams_per_connection_max;
@@ -83,6 +85,7 @@ pub(crate) fn serve_clients(
     // Probes have no credentials, so the health service comes after the check.
     let routes =
         target::checked(reflection::add_to(routes), broker.clone()).add_service(health::server(broker)).prepare();
+    tunnels.attach(routes.clone().into_axum_router(), tracker.clone(), streams_max, tasks.clone());
     let inner = tasks.clone();
     accept::serve(listener, (Port::Client, tls), tracker, tasks, move |connection, protocol| {
         let (routes, tasks) = (routes.clone(), inner.clone());
@@ -96,22 +99,26 @@ pub(crate) fn serve_clients(
 }
 
 /// Serves the other nodes until the tasks are cancelled. Raft links and gRPC calls share the port; the preface
-/// distinguishes them.
+/// distinguishes them. Returns the end at which the port's tunnels arrive.
 pub fn serve_peers<H: PeerHooks>(
     listener: Box<dyn Listener>,
     peers: PeerServer<H>,
     tls: Arc<Tls>,
     clock: Arc<dyn Clock>,
     tasks: &Tasks,
-) {
+) -> Tunnels {
     let routes = Routes::new(PeerService::new(peers.clone())).prepare();
-    let inner = tasks.clone();
+    let (inner, tunnels) = (tasks.clone(), Tunnels::default());
+    let arriving = tunnels.clone();
     let limits =
         ConnectionLimits { requires_authentication: tls.transports(Port::Peer) == Transports::Tls, ..PEER_LIMITS };
     let tracker = ConnectionTracker::start(limits, clock, tasks);
     accept::serve(listener, (Port::Peer, tls), tracker, tasks, move |connection, protocol| {
-        let (routes, tasks, peers) = (routes.clone(), inner.clone(), peers.clone());
+        let (routes, tasks, peers, tunnels) = (routes.clone(), inner.clone(), peers.clone(), arriving.clone());
         async move {
+            if protocol == Protocol::Tunnel {
+                return tunnels.accept(connection).await;
+            }
             if protocol == Protocol::Http2 {
                 return transport::connection::serve(connection, routes, PEER_STREAMS_MAX, tasks).await;
             }
@@ -123,4 +130,5 @@ pub fn serve_peers<H: PeerHooks>(
             }
         }
     });
+    tunnels
 }

@@ -1,17 +1,23 @@
-//! The HTTP port (`listen.http_address`), for probes and scrapes. It starts before the node and stops after it, so that
-//! `/livez` responds during a long recovery and during the shutdown.
+//! The HTTP port (`listen.http_address`), for probes, scrapes and the gateway. It starts before the node and stops after
+//! it, so that `/livez` responds during a long recovery and during the shutdown.
 //!
 //! | file | contents |
 //! |---|---|
 //! | `routes` | the paths and their responses |
 //! | `transport` | one HTTP/1.1 connection, with its limits |
+//! | `delegate` | what the node does for its gateway |
+//! | `tunnel` | the connections that a gateway makes for its callers |
 
+mod delegate;
 mod routes;
 #[cfg(test)]
 mod tests;
 mod transport;
+mod tunnel;
 
 use std::{io, sync::Arc};
+
+use axum::Router;
 
 use super::connection::{
     accept,
@@ -19,15 +25,21 @@ use super::connection::{
 };
 use crate::{
     config::HostPort,
-    env::{Env, Tasks},
+    env::{Env, Tasks, descriptors},
     service::Broker,
     tls::{Port, Tls},
 };
+pub use delegate::{Delegate, HttpCaller};
 use routes::Endpoints;
+pub use tunnel::Tunnels;
 
-/// The connections fit into the file descriptors that a node keeps for its own use. They reserve no memory: request
-/// bodies are not read, and a connection holds one response at a time.
-const LIMITS: ConnectionLimits = ConnectionLimits::new(64, 0, 0);
+/// The gateway's requests leave this many connections idle, and so evictable for a probe or a scrape.
+const PROBE_CONNECTIONS: usize = 16;
+
+/// The connections reserve no memory here: the gateway limits the bodies that it reads and the records that it streams.
+fn limits() -> ConnectionLimits {
+    ConnectionLimits::new(descriptors::http_shares(descriptors::raise_limit()).connections, 0, 0)
+}
 
 /// Serves the HTTP port until it is dropped.
 pub struct HttpServer {
@@ -47,7 +59,7 @@ impl HttpServer {
         let tasks = Tasks::with_blocking(env.blocking);
         let endpoints = Arc::new(Endpoints::new(tasks.clone(), env.clock.unix_ms(), tls.mode()));
         let router = routes::router(endpoints.clone());
-        let tracker = ConnectionTracker::new(LIMITS, env.clock.clone());
+        let tracker = ConnectionTracker::new(limits(), env.clock.clone());
         let serve = move |connection, _| transport::serve(connection, router.clone());
         accept::serve(listener, (Port::Http, tls), tracker, &tasks, serve);
         Ok(Self { address, endpoints, tasks })
@@ -57,6 +69,16 @@ impl HttpServer {
     pub fn attach(&self, broker: Arc<Broker>) {
         broker.monitoring.traffic.set_http_address(&self.address);
         self.endpoints.attach(broker);
+    }
+
+    /// Passes the paths that are not the node's own to `gateway`, which must keep to [`Self::api_requests_max`].
+    pub fn serve_api(&self, gateway: Router) {
+        self.endpoints.attach_gateway(gateway);
+    }
+
+    /// How many requests the gateway may have in flight.
+    pub fn api_requests_max() -> usize {
+        limits().connections_max - PROBE_CONNECTIONS
     }
 
     /// The address that the port is bound to.

@@ -18,6 +18,7 @@ use axum::{
 use busbar_machine::catalog::{Access, FeatureLevel};
 use busbar_proto::{ErrorCode, Reason, Refusal};
 use tokio::sync::Mutex;
+use tower::ServiceExt as _;
 
 use crate::{
     config::SecurityMode,
@@ -31,12 +32,15 @@ use crate::{
     },
 };
 
-const NOT_FOUND: &str = "not found: this port serves /livez, /healthz, /readyz, /metrics and /version\n";
+const NOT_FOUND: &str = "not found: this port serves /livez, /healthz, /readyz, /metrics and /version; for the API and \
+                         the console, set listen.http_api\n";
 
 /// The state behind the paths.
 pub(super) struct Endpoints {
     /// Empty while the node starts.
     broker: OnceLock<Arc<Broker>>,
+    /// Empty if the port does not serve the API.
+    gateway: OnceLock<Router>,
     tasks: Tasks,
     started_unix_ms: i64,
     mode: SecurityMode,
@@ -46,11 +50,22 @@ pub(super) struct Endpoints {
 
 impl Endpoints {
     pub(super) fn new(tasks: Tasks, started_unix_ms: i64, mode: SecurityMode) -> Self {
-        Self { broker: OnceLock::new(), tasks, started_unix_ms, mode, scraping: Arc::default() }
+        Self {
+            broker: OnceLock::new(),
+            gateway: OnceLock::new(),
+            tasks,
+            started_unix_ms,
+            mode,
+            scraping: Arc::default(),
+        }
     }
 
     pub(super) fn attach(&self, broker: Arc<Broker>) {
         drop(self.broker.set(broker));
+    }
+
+    pub(super) fn attach_gateway(&self, gateway: Router) {
+        drop(self.gateway.set(gateway));
     }
 
     async fn admit(&self, head: &Parts) -> Result<(), Refusal> {
@@ -95,7 +110,7 @@ pub(super) fn router(endpoints: Arc<Endpoints>) -> Router {
         .route("/livez", get(livez))
         .route("/healthz", get(livez))
         .route("/readyz", get(readyz))
-        .fallback(async || (StatusCode::NOT_FOUND, NOT_FOUND))
+        .fallback(gateway)
         .with_state(endpoints)
 }
 
@@ -110,6 +125,13 @@ async fn guard(State(endpoints): State<Arc<Endpoints>>, request: Request, next: 
             (StatusCode::UNAUTHORIZED, challenge, text).into_response()
         }
         _ => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
+    }
+}
+
+async fn gateway(State(endpoints): State<Arc<Endpoints>>, request: Request) -> Response {
+    match endpoints.gateway.get() {
+        Some(gateway) => gateway.clone().oneshot(request).await.into_response(),
+        None => (StatusCode::NOT_FOUND, NOT_FOUND).into_response(),
     }
 }
 

@@ -76,7 +76,7 @@ async fn bad_requests_are_refused() {
 async fn silent_connections_do_not_lock_out_a_probe() {
     let server = start();
     let mut silent = Vec::new();
-    for _ in 0..LIMITS.connections_max * 2 {
+    for _ in 0..limits().connections_max + 64 {
         silent.push(TcpStream::connect(server.address()).await.unwrap());
     }
     assert!(request(&server, "GET /livez").await.starts_with("HTTP/1.1 200 "));
@@ -87,7 +87,7 @@ async fn silent_connections_do_not_lock_out_a_probe() {
 #[tokio::test(start_paused = true)]
 async fn a_client_that_stops_sending_or_reading_is_disconnected() {
     let router = routes::router(Arc::new(Endpoints::new(Tasks::new(), 0, SecurityMode::Open)));
-    let tracker = ConnectionTracker::new(LIMITS, Arc::new(SystemClock));
+    let tracker = ConnectionTracker::new(limits(), Arc::new(SystemClock));
     for sent in ["", "GET /li", "GET /livez HTTP/1.1\r\n\r\n"] {
         // Too small for a response.
         let (mut client, server) = tokio::io::duplex(32);

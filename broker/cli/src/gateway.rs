@@ -1,0 +1,102 @@
+//! Runs the HTTP gateway in a node: the gateway's clients reach the brokers through the node's tunnels.
+
+use std::sync::{Arc, OnceLock};
+
+use axum::{Router, extract::Request, http::request::Parts, response::Response};
+use busbar_broker::{
+    config::{Config, SecurityMode},
+    listener::http::{Delegate, HttpCaller, HttpServer},
+    node::Node,
+};
+use busbar_client::{
+    Client, ClientError,
+    env::{Connection, Dialer, Dialing, Env},
+};
+use busbar_gateway::{Backend, Identity, IdentityKey, Options};
+use busbar_proto::{NodeId, Reason, Refusal, headers::HTTP_CLIENT_PREFIX};
+use futures::{FutureExt as _, future::BoxFuture};
+
+/// A node's gateway. A node without an HTTP port has one too, for the requests that others forward.
+pub(crate) struct Gateway {
+    router: Router,
+    node: NodeBackend,
+}
+
+/// Empty while the node starts.
+#[derive(Clone, Default)]
+struct NodeBackend(Arc<OnceLock<Delegate>>);
+
+#[derive(Clone)]
+struct Caller(HttpCaller);
+
+impl Gateway {
+    pub(crate) fn start(config: &Config, http: Option<&HttpServer>) -> Self {
+        let node = NodeBackend::default();
+        let listen = &config.listen;
+        let own = [listen.advertise.as_ref(), Some(&listen.address), listen.http_address.as_ref()];
+        let mut browser_hosts: Vec<_> = own.into_iter().flatten().map(|address| address.host().to_owned()).collect();
+        browser_hosts.extend_from_slice(&listen.http_hosts);
+        if config.security.mode == SecurityMode::Enforced {
+            // Under any other name, the browser does not accept the node's certificate.
+            browser_hosts.push("*".to_owned());
+        }
+        let options = Options { browser_hosts, requests_max: HttpServer::api_requests_max() };
+        let router = busbar_gateway::router(node.clone(), options);
+        if let Some(http) = http.filter(|_| config.serves_http_api()) {
+            http.serve_api(router.clone());
+        }
+        Self { router, node }
+    }
+
+    pub(crate) fn attach(self, node: &Node) {
+        self.node.0.get_or_init(|| node.delegate()).serve_forwarded(self.router);
+    }
+}
+
+impl Backend for NodeBackend {
+    fn identify<'a>(&'a self, head: &'a Parts) -> BoxFuture<'a, Result<Arc<dyn Identity>, Refusal>> {
+        Box::pin(async move {
+            let node = self.0.get().ok_or_else(|| Refusal::new(Reason::NoLeader, "the node is starting"))?;
+            Ok(Arc::new(Caller(node.identify(head).await?)) as Arc<dyn Identity>)
+        })
+    }
+
+    fn home_of(&self, subject: &str) -> Option<u64> {
+        Some(self.0.get()?.home_of(subject).get()).filter(|home| *home != self.node())
+    }
+
+    fn node(&self) -> u64 {
+        self.0.get().map_or(0, |node| node.node().get())
+    }
+
+    fn policy_schema(&self) -> Option<serde_json::Value> {
+        Some(busbar_broker::service::policies::document::schema())
+    }
+}
+
+impl Identity for Caller {
+    fn key(&self) -> IdentityKey {
+        self.0.key()
+    }
+
+    fn principal(&self) -> &str {
+        self.0.principal()
+    }
+
+    fn connect(&self) -> BoxFuture<'_, Result<Client, ClientError>> {
+        // The node's own variables must not give a caller credentials.
+        let builder = Client::builder().without_environment().name(HTTP_CLIENT_PREFIX).servers(self.0.first_server());
+        builder.env(Env::system().with_dialer(Arc::new(self.clone()))).build().boxed()
+    }
+
+    fn forward(&self, node: u64, request: Request) -> BoxFuture<'_, Result<Response, Refusal>> {
+        self.0.forward(NodeId::new(node), request).boxed()
+    }
+}
+
+impl Dialer for Caller {
+    fn dial(&self, address: &str) -> Dialing {
+        let (caller, address) = (self.0.clone(), address.to_owned());
+        Box::pin(async move { Ok(Box::new(caller.dial(&address).await?) as Box<dyn Connection>) })
+    }
+}

@@ -1,0 +1,175 @@
+//! A member of a consumer group that pulls share. It holds their deliveries until they are settled.
+//!
+//! Invariant: a record counts as done only after an ack or a reject with its receipt. Whatever happens to a response,
+//! a worker or this node, the record's lease or the member's session expires, and the group delivers it again.
+
+use std::{
+    collections::HashMap,
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    time::Duration,
+};
+
+use busbar_client::{
+    GroupBuilder, GroupConsumer, Received,
+    env::{Entropy as _, SystemEntropy},
+};
+use parking_lot::Mutex;
+use tokio::{
+    sync::{Notify, RwLock, RwLockReadGuard},
+    time::{Instant, sleep_until, timeout, timeout_at},
+};
+
+use crate::problem::Problem;
+
+pub(super) const LEASE_MIN: Duration = Duration::from_secs(1);
+const LEASE_DEFAULT: Duration = Duration::from_secs(30);
+/// A pull takes no further record beyond this.
+const PULL_BYTES: usize = 1 << 20;
+const COMMIT_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Pulls with equal keys share a member.
+#[derive(Clone, PartialEq, Eq, Hash)]
+pub(super) struct MemberKey {
+    pub(super) principal: String,
+    pub(super) group: String,
+    pub(super) topics: Vec<String>,
+    pub(super) filter: Option<String>,
+}
+
+pub(super) struct Member {
+    pub(super) key: MemberKey,
+    /// Tells its receipts from those of all other members.
+    pub(super) id: u64,
+    /// Whether a task looks after it.
+    pub(super) is_kept: AtomicBool,
+    /// A pull waits with the write lock, and gives it up when a commit asks through `wanted`.
+    consumer: RwLock<GroupConsumer>,
+    wanted: Notify,
+    /// Pulls queue here, so that at most one is ahead of a commit.
+    turn: tokio::sync::Mutex<()>,
+    leases: Mutex<HashMap<u64, Lease>>,
+    next_lease: AtomicU64,
+    /// The end of the latest pull.
+    used_until: Mutex<Instant>,
+}
+
+struct Lease {
+    record: Received,
+    until: Instant,
+}
+
+/// What became of a receipt.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Settled {
+    Done,
+    /// Its lease is over.
+    Stale,
+    /// It was not committed in time.
+    Unknown,
+}
+
+impl Member {
+    pub(super) async fn join(key: MemberKey, builder: GroupBuilder) -> Result<Self, Problem> {
+        // Each delivery's lease is extended from this to what its pull asks for.
+        let builder = builder.topics(&key.topics).lease(LEASE_MIN);
+        let consumer = key.filter.iter().fold(builder, |builder, filter| builder.filter(filter)).build().await?;
+        Ok(Self {
+            key,
+            id: SystemEntropy.next_u64(),
+            is_kept: AtomicBool::new(false),
+            consumer: RwLock::new(consumer),
+            wanted: Notify::new(),
+            turn: tokio::sync::Mutex::new(()),
+            leases: Mutex::default(),
+            next_lease: AtomicU64::new(0),
+            used_until: Mutex::new(Instant::now()),
+        })
+    }
+
+    /// Waits for a record until `deadline`, and takes up to `max` that are there then. `None` if the member is closed.
+    pub(super) async fn pull<T>(
+        &self,
+        (max, lease, deadline): (usize, Option<Duration>, Instant),
+        describe: impl Fn(u64, Duration, &Received) -> T,
+    ) -> Result<Option<Vec<T>>, Problem> {
+        self.use_until(deadline);
+        let Ok(_turn) = timeout_at(deadline, self.turn.lock()).await else { return Ok(Some(Vec::new())) };
+        let (mut consumer, first) = loop {
+            // Even without a wait, a pull lets a commit finish: it must not report an empty group because of one.
+            let mut consumer = self.consumer.write().await;
+            let first = tokio::select! {
+                biased;
+                first = consumer.next() => first?,
+                () = sleep_until(deadline) => return Ok(Some(Vec::new())),
+                () = self.wanted.notified() => continue,
+            };
+            break (consumer, first);
+        };
+        let (Some(mut record), mut pulled, mut bytes) = (first, Vec::new(), 0) else { return Ok(None) };
+        loop {
+            let settings = record.settings();
+            let lease = if settings.lease_policy.is_some() { settings.lease } else { lease.unwrap_or(LEASE_DEFAULT) };
+            if record.extend(lease).is_ok() {
+                let number = self.next_lease.fetch_add(1, Relaxed);
+                bytes += record.value().len() + record.key().map_or(0, |key| key.len());
+                bytes += record.headers().map(|(name, value)| name.len() + value.len()).sum::<usize>();
+                pulled.push(describe(number, lease, &record));
+                self.leases.lock().insert(number, Lease { record, until: Instant::now() + lease });
+            }
+            if pulled.len() >= max || bytes >= PULL_BYTES {
+                return Ok(Some(pulled));
+            }
+            // An error comes again, for the next pull.
+            let Ok(Some(next)) = consumer.try_next() else { return Ok(Some(pulled)) };
+            record = next;
+        }
+    }
+
+    pub(super) fn extend(&self, number: u64, by: Duration) -> Settled {
+        let mut leases = self.leases.lock();
+        let Some(lease) = leases.get_mut(&number).filter(|lease| lease.record.extend(by).is_ok()) else {
+            return Settled::Stale;
+        };
+        lease.until = lease.until.max(Instant::now() + by);
+        Settled::Done
+    }
+
+    /// Settles deliveries, and waits until the group has committed that.
+    pub(super) async fn settle(&self, numbers: &[u64], settle: impl Fn(Received) -> bool) -> Vec<Settled> {
+        self.use_until(Instant::now());
+        let consumer = self.shared_consumer().await;
+        let lost = consumer.stats().lost;
+        let settle = |number| self.leases.lock().remove(number).is_some_and(|lease| settle(lease.record));
+        let settled: Vec<bool> = numbers.iter().map(settle).collect();
+        // A commit also returns if the member loses the partition, and then nothing may be stored.
+        let is_committed = matches!(timeout(COMMIT_TIMEOUT, consumer.commit()).await, Ok(Ok(())));
+        let done = if is_committed && consumer.stats().lost == lost { Settled::Done } else { Settled::Unknown };
+        settled.into_iter().map(|is_settled| if is_settled { done } else { Settled::Stale }).collect()
+    }
+
+    async fn shared_consumer(&self) -> RwLockReadGuard<'_, GroupConsumer> {
+        // In this order, the pull that gives up the lock queues behind this call.
+        tokio::join!(biased; self.consumer.read(), async { self.wanted.notify_one() }).0
+    }
+
+    fn use_until(&self, until: Instant) {
+        let mut used_until = self.used_until.lock();
+        *used_until = until.max(*used_until);
+    }
+
+    /// Forgets the leases that are over. Returns for how long the member has had neither a lease nor a pull.
+    pub(super) fn expire(&self) -> Duration {
+        let (mut leases, now) = (self.leases.lock(), Instant::now());
+        leases.retain(|_, lease| lease.until > now);
+        if leases.is_empty() { now.saturating_duration_since(*self.used_until.lock()) } else { Duration::ZERO }
+    }
+
+    /// Leaves the group, so that other members get its partitions at once.
+    pub(super) async fn close(&self) {
+        self.leases.lock().clear();
+        let mut consumer = tokio::join!(biased; self.consumer.write(), async { self.wanted.notify_one() }).0;
+        if let Err(error) = consumer.close().await {
+            tracing::debug!(%error, "a member for HTTP did not leave its group in order");
+        }
+    }
+}

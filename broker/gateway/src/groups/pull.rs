@@ -1,0 +1,135 @@
+//! `POST /v1/groups/{group}/pull`.
+
+use std::time::Duration;
+
+use axum::{
+    extract::State,
+    http::request::Parts,
+    response::{IntoResponse as _, Response},
+};
+use busbar_client::{Reason, Received, StartAt};
+use serde::{Deserialize, Serialize};
+use serde_json::value::RawValue;
+use tokio::time::Instant;
+use utoipa::ToSchema;
+
+use super::{Members, Receipt, forward, lease, member::MemberKey, within};
+use crate::{
+    caller::Caller,
+    events::{self, CloudEvent},
+    extract::{Json, Path},
+    problem::Problem,
+    read::{Format, Point},
+    record::RecordJson,
+    state::Gateway,
+};
+
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Pull {
+    /// All workers of a group should name the same topics and filter.
+    #[schema(min_items = 1, max_items = 100)]
+    topics: Vec<String>,
+    /// The most records. The response also ends after 1 MiB.
+    #[schema(minimum = 1, maximum = 1000, default = 1)]
+    max: Option<u64>,
+    /// How long to wait for the first record.
+    #[schema(maximum = 30000, default = 10000)]
+    wait_ms: Option<u64>,
+    /// How long the records are leased. A policy's lease overrides it.
+    #[schema(minimum = 1000, maximum = 3600000, default = 30000)]
+    lease_ms: Option<u64>,
+    /// Where the group starts in partitions for which it has no offset: `earliest` (the default), `latest`, a time or
+    /// an age.
+    from: Option<String>,
+    /// Only records whose headers match. The others count as done.
+    filter: Option<String>,
+    format: Option<Format>,
+}
+
+#[derive(Serialize, ToSchema)]
+struct Pulled {
+    /// Empty if no record came in time.
+    deliveries: Vec<Delivery>,
+}
+
+/// A leased record.
+#[derive(Serialize, ToSchema)]
+struct Delivery {
+    /// Settles this delivery.
+    receipt: String,
+    /// The number of this delivery of the record, from 1.
+    attempt: u32,
+    lease_ms: u64,
+    /// With the format `record`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(nullable = false)]
+    record: Option<RecordJson>,
+    /// With the format `cloudevents`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<CloudEvent>, nullable = false)]
+    event: Option<Box<RawValue>>,
+}
+
+/// Pull records for a group
+///
+/// Each record is leased. One that is not settled in time is delivered again, and becomes a dead letter after its
+/// fifth delivery, unless a policy says otherwise.
+#[utoipa::path(
+    post,
+    path = "/v1/groups/{group}/pull",
+    tag = "records",
+    params(("group" = String, Path)),
+    request_body = Pull,
+    responses((status = OK, description = "The deliveries.", body = Pulled))
+)]
+pub(super) async fn pull(
+    caller: Caller,
+    State(gateway): State<Gateway>,
+    Path(group): Path<String>,
+    head: Parts,
+    Json(pull): Json<Pull>,
+) -> Result<Response, Problem> {
+    let max = within("max", pull.max.unwrap_or(1), 1..=1000)? as usize;
+    let wait = Duration::from_millis(within("wait_ms", pull.wait_ms.unwrap_or(10_000), 0..=30_000)?);
+    let lease = pull.lease_ms.map(lease).transpose()?;
+    let from = match Point::parse("from", pull.from.as_deref().unwrap_or("earliest"))? {
+        Point::Earliest => StartAt::Earliest,
+        Point::End => StartAt::Latest,
+        Point::Time(time_ms) => StartAt::Time(time_ms),
+        Point::Offset(_) | Point::BeforeEnd(_) => {
+            return Err(Problem::invalid("to start a group at an offset, reset it"));
+        }
+    };
+    if let Some(response) = forward(&caller, gateway.backend.home_of(&group), &head, &pull).await? {
+        return Ok(response);
+    }
+    let Pull { mut topics, filter, format, .. } = pull;
+    topics.sort();
+    topics.dedup();
+    let key = MemberKey { principal: caller.identity().principal().to_owned(), group, topics, filter };
+    let mut failure = Problem::new(Reason::Overloaded, "the group's member on this node was closed: pull again");
+    // A member may have failed for a cause that is past, such as the expiry of an earlier caller's token.
+    for _ in 0..2 {
+        let member = Members::get_or_join(&gateway, &caller, &key, from).await?;
+        let describe = |number, lease: Duration, record: &Received| Delivery {
+            receipt: Receipt { node: gateway.backend.node(), member: member.id, number }.to_string(),
+            attempt: record.attempt(),
+            lease_ms: lease.as_millis().try_into().unwrap_or(u64::MAX),
+            record: (format != Some(Format::CloudEvents)).then(|| RecordJson::of(record)),
+            event: (format == Some(Format::CloudEvents)).then(|| events::to_json(record)),
+        };
+        match member.pull((max, lease, Instant::now() + wait), describe).await {
+            Ok(Some(deliveries)) => return Ok(Json(Pulled { deliveries }).into_response()),
+            Ok(None) => {}
+            // One partition can't be read. The member goes on with the others.
+            Err(problem) if matches!(problem.reason(), Reason::StorageCorrupt | Reason::CorruptBatch) => {
+                return Err(problem);
+            }
+            Err(problem) if problem.is_retryable() => return Err(problem),
+            Err(problem) => failure = problem,
+        }
+        gateway.members.retire(&member);
+    }
+    Err(failure)
+}

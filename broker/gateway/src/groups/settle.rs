@@ -1,0 +1,195 @@
+//! `ack`, `nack`, `reject` and `extend`: what a worker does with its receipts.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use axum::{
+    extract::{FromRequest, FromRequestParts as _, Request},
+    http::{StatusCode, request::Parts},
+    response::{IntoResponse as _, Response},
+};
+use busbar_client::Reason;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use utoipa::ToSchema;
+
+use super::{
+    Receipt, forward, lease,
+    member::{Member, Settled},
+    within,
+};
+use crate::{
+    caller::Caller,
+    extract::{Json, Path},
+    problem::Problem,
+    state::Gateway,
+};
+
+const REASON_BYTES_MAX: u64 = 1024;
+
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Ack {
+    #[schema(max_items = 1000)]
+    receipts: Vec<String>,
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Nack {
+    #[schema(max_items = 1000)]
+    receipts: Vec<String>,
+    /// The time until the next delivery. Default: a backoff that grows with each delivery.
+    #[schema(maximum = 86400000)]
+    delay_ms: Option<u64>,
+    /// For the dead letter, if the record becomes one. At most 1 KiB.
+    reason: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Reject {
+    #[schema(max_items = 1000)]
+    receipts: Vec<String>,
+    /// For the dead letter. At most 1 KiB.
+    reason: Option<String>,
+}
+
+#[derive(Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub(super) struct Extend {
+    #[schema(max_items = 1000)]
+    receipts: Vec<String>,
+    /// The leases last at least this long from now.
+    #[schema(minimum = 1000, maximum = 3600000)]
+    lease_ms: u64,
+}
+
+enum Action<'a> {
+    Ack,
+    Nack(Option<Duration>, &'a str),
+    Reject(&'a str),
+    Extend(Duration),
+}
+
+/// A request about receipts.
+pub(super) struct Settlement<T> {
+    gateway: Gateway,
+    caller: Caller,
+    group: String,
+    head: Parts,
+    body: T,
+}
+
+impl<T: DeserializeOwned> FromRequest<Gateway> for Settlement<T> {
+    type Rejection = Problem;
+
+    async fn from_request(request: Request, gateway: &Gateway) -> Result<Self, Problem> {
+        let (mut head, body) = request.into_parts();
+        let caller = Caller::from_request_parts(&mut head, gateway).await?;
+        let Path(group) = Path::from_request_parts(&mut head, gateway).await?;
+        let Json(body) = Json::from_request(Request::from_parts(head.clone(), body), gateway).await?;
+        Ok(Self { gateway: gateway.clone(), caller, group, head, body })
+    }
+}
+
+impl<T: Serialize + Sync> Settlement<T> {
+    /// The node of the first receipt serves the request.
+    async fn apply(&self, texts: &[String], action: Action<'_>) -> Result<Response, Problem> {
+        within("the number of receipts", texts.len() as u64, 0..=1000)?;
+        let receipts = texts.iter().map(|text| text.parse()).collect::<Result<Vec<Receipt>, _>>()?;
+        let elsewhere = receipts.first().map(|first| first.node).filter(|node| *node != self.gateway.backend.node());
+        let mut outcomes = BTreeMap::new();
+        match forward(&self.caller, elsewhere, &self.head, &self.body).await {
+            Ok(Some(response)) => return Ok(response),
+            Ok(None) => {}
+            // The node was removed, and its leases are over with it.
+            Err(problem) if problem.reason() == Reason::UnknownNode => {}
+            Err(problem) => return Err(problem),
+        }
+        let mut by_member: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
+        receipts.iter().for_each(|receipt| by_member.entry(receipt.member).or_default().push(receipt.number));
+        for (id, mut numbers) in by_member {
+            numbers.sort_unstable();
+            numbers.dedup();
+            if let Some(member) = self.gateway.members.find(id, self.caller.identity().principal(), &self.group) {
+                let settled = action.apply(&member, &numbers).await;
+                outcomes.extend(numbers.iter().map(|number| (id, *number)).zip(settled));
+            }
+        }
+        let outcome = |receipt: &Receipt| *outcomes.get(&(receipt.member, receipt.number)).unwrap_or(&Settled::Stale);
+        let with =
+            |wanted| texts.iter().zip(&receipts).filter(move |(_, it)| outcome(it) == wanted).map(|(text, _)| text);
+        respond(with(Settled::Stale).collect(), with(Settled::Unknown).collect(), texts.len())
+    }
+}
+
+impl Action<'_> {
+    async fn apply(&self, member: &Member, numbers: &[u64]) -> Vec<Settled> {
+        match *self {
+            Self::Ack => member.settle(numbers, |record| record.ack().is_ok()).await,
+            Self::Nack(delay, reason) => {
+                member.settle(numbers, |record| record.nack_because(delay, reason).is_ok()).await
+            }
+            Self::Reject(reason) => member.settle(numbers, |record| record.reject(reason).is_ok()).await,
+            Self::Extend(by) => numbers.iter().map(|number| member.extend(*number, by)).collect(),
+        }
+    }
+}
+
+fn respond(stale: Vec<&String>, unknown: Vec<&String>, count: usize) -> Result<Response, Problem> {
+    let problem = match (stale.len(), unknown.len()) {
+        (0, 0) => return Ok(StatusCode::NO_CONTENT.into_response()),
+        (failed, 0) => {
+            let detail = format!("{failed} of {count} receipts were used before, or their leases are over");
+            Problem::new(Reason::StaleClaim, detail).with_outcome(false, failed == count)
+        }
+        _ => Problem::new(Reason::OutcomeUnknown, "the group did not commit in time: records may be delivered again")
+            .with_outcome(false, false),
+    };
+    Err(problem.with("stale", stale).with("unknown", unknown))
+}
+
+fn reason<'a>(given: Option<&'a str>, default: &'a str) -> Result<&'a str, Problem> {
+    within("the length of reason", given.map_or(0, str::len) as u64, 0..=REASON_BYTES_MAX)?;
+    Ok(given.unwrap_or(default))
+}
+
+/// Acknowledge deliveries
+///
+/// The response follows the group's commit. If any receipt fails, the others still count, and the problem lists those
+/// that are `stale` (used before, or too late) and those whose outcome is `unknown`. So do `nack`, `reject` and `extend`.
+#[utoipa::path(
+    post, path = "/v1/groups/{group}/ack", tag = "records", params(("group" = String, Path)), request_body = Ack,
+    responses((status = NO_CONTENT, description = "The records are done."))
+)]
+pub(super) async fn ack(request: Settlement<Ack>) -> Result<Response, Problem> {
+    request.apply(&request.body.receipts, Action::Ack).await
+}
+
+/// Return deliveries for another attempt
+#[utoipa::path(
+    post, path = "/v1/groups/{group}/nack", tag = "records", params(("group" = String, Path)), request_body = Nack,
+    responses((status = NO_CONTENT, description = "The records will be delivered again, or become dead letters."))
+)]
+pub(super) async fn nack(request: Settlement<Nack>) -> Result<Response, Problem> {
+    let delay_ms = request.body.delay_ms.map(|ms| within("delay_ms", ms, 0..=86_400_000)).transpose()?;
+    let reason = reason(request.body.reason.as_deref(), "not acknowledged")?;
+    request.apply(&request.body.receipts, Action::Nack(delay_ms.map(Duration::from_millis), reason)).await
+}
+
+/// Give up records
+#[utoipa::path(
+    post, path = "/v1/groups/{group}/reject", tag = "records", params(("group" = String, Path)), request_body = Reject,
+    responses((status = NO_CONTENT, description = "The records become dead letters, and are done once those are stored."))
+)]
+pub(super) async fn reject(request: Settlement<Reject>) -> Result<Response, Problem> {
+    request.apply(&request.body.receipts, Action::Reject(reason(request.body.reason.as_deref(), "rejected")?)).await
+}
+
+/// Extend leases
+#[utoipa::path(
+    post, path = "/v1/groups/{group}/extend", tag = "records", params(("group" = String, Path)), request_body = Extend,
+    responses((status = NO_CONTENT, description = "The leases are extended."))
+)]
+pub(super) async fn extend(request: Settlement<Extend>) -> Result<Response, Problem> {
+    request.apply(&request.body.receipts, Action::Extend(lease(request.body.lease_ms)?)).await
+}

@@ -1,0 +1,160 @@
+//! The records in a request's headers and body. A request with any invalid record publishes none.
+
+use axum::http::{HeaderMap, StatusCode};
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use busbar_client::Record;
+use bytes::Bytes;
+use serde_json::value::RawValue;
+
+use crate::{body, events, problem::Problem, record::NewRecord};
+
+const RECORDS_MAX: usize = 10_000;
+const IDEMPOTENCY_KEY_BYTES_MAX: usize = 255;
+const HEADER_PREFIX: &str = "busbar-header-";
+/// Request headers that become record headers of the same name.
+const TRACE_HEADERS: [&str; 3] = ["traceparent", "tracestate", "baggage"];
+const TIME_HEADERS: [&str; 2] = ["busbar-deliver-at", "busbar-expires-at"];
+
+pub(super) struct Input {
+    pub(super) records: Vec<Record>,
+    /// Whether the body's format is a list, even if it has one record.
+    pub(super) is_list: bool,
+}
+
+pub(super) fn parse(headers: &HeaderMap, body: Bytes) -> Result<Input, Problem> {
+    let (mut records, is_list) = match &*body::media_type(headers) {
+        "application/x-ndjson" | "application/ndjson" | "application/jsonl" => {
+            let lines = (1..).zip(body.split(|&byte| byte == b'\n')).filter(|(_, line)| !line.trim_ascii().is_empty());
+            (list("line", lines, NewRecord::parse)?, true)
+        }
+        events::BATCH => {
+            let batch: Vec<&RawValue> = serde_json::from_slice(&body).map_err(Problem::invalid)?;
+            let batch = (1..).zip(batch.iter().map(|event| event.get().as_bytes()));
+            (list("event", batch, |event| events::from_structured(body.slice_ref(event)))?, true)
+        }
+        events::STRUCTURED => (vec![events::from_structured(body).map_err(Problem::invalid)?], false),
+        other if other.starts_with("application/cloudevents") => {
+            let problem = Problem::invalid("of the formats for CloudEvents, only JSON is supported");
+            return Err(problem.with_status(StatusCode::UNSUPPORTED_MEDIA_TYPE));
+        }
+        media_type => {
+            let event = events::from_binary(headers, &body).map_err(Problem::invalid)?;
+            let mut record = event.unwrap_or_else(|| Record::new(body));
+            // `curl -d` sends this type for any body.
+            if let Some(value) = bytes(headers, events::CONTENT_TYPE)
+                && media_type != "application/x-www-form-urlencoded"
+            {
+                record = record.header(events::CONTENT_TYPE, value);
+            }
+            (vec![record], false)
+        }
+    };
+    apply_headers(headers, &mut records)?;
+    Ok(Input { records, is_list })
+}
+
+fn list<'a>(
+    unit: &str,
+    items: impl Iterator<Item = (usize, &'a [u8])>,
+    parse: impl Fn(&'a [u8]) -> Result<Record, String>,
+) -> Result<Vec<Record>, Problem> {
+    let mut records = Vec::new();
+    for (number, item) in items {
+        if records.len() == RECORDS_MAX {
+            let problem = Problem::invalid(format_args!("a request has at most {RECORDS_MAX} records"));
+            return Err(problem.with_status(StatusCode::PAYLOAD_TOO_LARGE));
+        }
+        records.push(parse(item).map_err(|error| Problem::invalid(format_args!("{unit} {number}: {error}")))?);
+    }
+    Ok(records)
+}
+
+/// The request's headers apply to each record, unless it has its own key, partition or header of that name.
+fn apply_headers(headers: &HeaderMap, records: &mut [Record]) -> Result<(), Problem> {
+    let key = match (bytes(headers, "busbar-key"), bytes(headers, "busbar-key-base64")) {
+        (Some(_), Some(_)) => return Err(Problem::invalid("send Busbar-Key or Busbar-Key-Base64, not both")),
+        (key, None) => key,
+        (None, Some(key)) => {
+            Some(STANDARD.decode(key).map_err(|_| Problem::invalid("Busbar-Key-Base64 is not base64"))?.into())
+        }
+    };
+    let partition = number::<u32>(headers, "busbar-partition")?;
+    let mut shared: Vec<(&str, Bytes)> = Vec::new();
+    for (name, value) in headers {
+        let is_copied = TRACE_HEADERS.contains(&name.as_str()) || TIME_HEADERS.contains(&name.as_str());
+        if let Some(name) = name.as_str().strip_prefix(HEADER_PREFIX).or(is_copied.then_some(name.as_str())) {
+            shared.push((name, Bytes::copy_from_slice(value.as_bytes())));
+        }
+    }
+    for name in TIME_HEADERS {
+        number::<i64>(headers, name)?;
+    }
+    let shared_bytes: usize =
+        shared.iter().map(|(name, value)| size_of::<(String, Bytes)>() + name.len() + value.len()).sum();
+    if (shared_bytes + key.as_ref().map_or(0, Bytes::len)) * records.len() > super::BODY_BYTES_MAX {
+        let problem = Problem::invalid("the request's headers are too large to be copied to this many records");
+        return Err(problem.with_status(StatusCode::PAYLOAD_TOO_LARGE));
+    }
+    for record in records {
+        record.key = record.key.take().or_else(|| key.clone());
+        record.partition = record.partition.or(partition);
+        let missing = shared.iter().filter(|(name, _)| record.headers.iter().all(|(own, _)| own != name));
+        let missing: Vec<_> = missing.map(|(name, value)| ((*name).to_owned(), value.clone())).collect();
+        record.headers.extend(missing);
+    }
+    Ok(())
+}
+
+pub(super) fn idempotency_key(headers: &HeaderMap) -> Result<Option<Bytes>, Problem> {
+    match bytes(headers, "idempotency-key") {
+        Some(key) if !(1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len()) => {
+            Err(Problem::invalid(format_args!("Idempotency-Key must have 1 to {IDEMPOTENCY_KEY_BYTES_MAX} bytes")))
+        }
+        key => Ok(key),
+    }
+}
+
+fn bytes(headers: &HeaderMap, name: &str) -> Option<Bytes> {
+    headers.get(name).map(|value| Bytes::copy_from_slice(value.as_bytes()))
+}
+
+fn number<T: std::str::FromStr>(headers: &HeaderMap, name: &str) -> Result<Option<T>, Problem> {
+    let Some(value) = headers.get(name) else { return Ok(None) };
+    let digits = value.to_str().ok().filter(|text| text.bytes().all(|byte| byte.is_ascii_digit()));
+    let parsed = digits.and_then(|digits| digits.parse().ok());
+    parsed.map(Some).ok_or_else(|| Problem::invalid(format_args!("the header {name} must be a number, 0 or more")))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn parsed(headers: &[(&'static str, &str)], body: &'static str) -> Result<Vec<Record>, String> {
+        let headers = headers.iter().map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap())).collect();
+        parse(&headers, body.into())
+            .map(|input| input.records)
+            .map_err(|problem| serde_json::to_string(&problem).unwrap())
+    }
+
+    #[test]
+    fn request_headers_are_defaults_for_each_line() {
+        let headers = [("content-type", "application/x-ndjson"), ("busbar-key", "k"), ("busbar-header-a", "1")];
+        let body =
+            "{\"value\":\"x\"}\r\n\n{\"value\":\"y\",\"key\":\"own\",\"headers\":[{\"name\":\"a\",\"value\":\"2\"}]}";
+        let expected = vec![Record::new("x").key("k").header("a", "1"), Record::new("y").key("own").header("a", "2")];
+        assert_eq!(parsed(&headers, body), Ok(expected));
+        assert!(parsed(&headers, "{\"value\":\"x\"}\n\n{}").unwrap_err().contains("line 3: "));
+    }
+
+    #[test]
+    fn a_raw_body_keeps_its_type_and_no_credentials() {
+        let headers = [("content-type", "text/csv"), ("authorization", "Bearer a"), ("busbar-key-base64", "/w==")];
+        assert_eq!(
+            parsed(&headers, "a"),
+            Ok(vec![Record::new("a").key(&b"\xff"[..]).header("content-type", "text/csv")])
+        );
+        for header in [("busbar-partition", "-1"), ("busbar-deliver-at", "noon"), ("ce-id", "1")] {
+            assert!(parsed(&[header], "a").is_err(), "{header:?}");
+        }
+    }
+}

@@ -1,0 +1,127 @@
+//! `GET /v1/topics/{topic}/records`.
+//!
+//! | module | job |
+//! |---|---|
+//! | `params` | the query and event ids (pure) |
+//! | `plan` | where to start and to stop in each partition |
+//! | `reader` | reading within bounded memory |
+//! | `output` | JSON lines, Server-Sent Events and batches of CloudEvents |
+
+mod output;
+mod params;
+mod plan;
+mod reader;
+
+use std::{io, time::Duration};
+
+use axum::{
+    body::Body,
+    extract::State,
+    http::{HeaderMap, HeaderName, header::CONTENT_TYPE},
+    response::{IntoResponse as _, Response},
+};
+use bytes::Bytes;
+use futures::{Stream, StreamExt as _, stream};
+use tokio::{sync::mpsc, task::JoinHandle};
+
+pub(crate) use self::params::{Format, Point};
+use self::{
+    output::{Framing, Output},
+    params::ReadQuery,
+    plan::{Plan, Source},
+    reader::Reader,
+};
+use crate::{
+    caller::Caller,
+    events::CloudEvent,
+    extract::{Path, Query},
+    problem::Problem,
+    state::Gateway,
+};
+
+/// Passes over stored records that run at one time on a node.
+pub(crate) const PASSES_MAX: usize = 16;
+/// The partitions of one such pass.
+const PASS_PARTITIONS: usize = 8;
+/// How often positions are checked while no record arrives.
+const POSITION_INTERVAL: Duration = Duration::from_millis(20);
+/// An event's id names all partitions, and must fit into a request's head.
+const STREAM_PARTITIONS_MAX: usize = 1024;
+/// Keeps proxies from closing a silent stream, and finds clients that are gone.
+const KEEP_ALIVE_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Read records
+///
+/// Each partition's records come in order. `Accept` chooses the framing.
+///
+/// **JSON lines** have a `Record` on each line. If the read fails later, the last line is `{"error": Problem}`, and the
+/// connection is closed before the body is complete. That goes for a batch of CloudEvents too.
+///
+/// **Server-Sent Events** have a `Record` as the data of each unnamed event. The first event is `start`, and the last
+/// is `end` or `problem`. A stream has at most 1,024 partitions.
+#[utoipa::path(
+    get,
+    path = "/v1/topics/{topic}/records",
+    tag = "records",
+    params(
+        ("topic" = String, Path),
+        ReadQuery,
+        ("last-event-id" = Option<String>, Header, nullable = false, description = "Resumes after this event, on any node. It replaces `from`."),
+    ),
+    responses((status = OK, description = "The records.", content(
+        ("application/x-ndjson"),
+        ("text/event-stream"),
+        (Vec<CloudEvent> = "application/cloudevents-batch+json"),
+    )))
+)]
+pub(crate) async fn read(
+    caller: Caller,
+    State(gateway): State<Gateway>,
+    Path(topic): Path<String>,
+    Query(query): Query<ReadQuery>,
+    headers: HeaderMap,
+) -> Result<Response, Problem> {
+    let framing = Framing::accepted(&headers);
+    let is_event_stream = framing == Framing::ServerSentEvents;
+    let chosen = query.partition.as_deref().map(params::partitions).transpose()?;
+    let source = Source { client: caller.client().clone(), topic, chosen, filter: query.filter.clone() };
+    let last_event_id = headers.get("last-event-id").filter(|id| !id.is_empty()).map(|id| id.to_str().unwrap_or("?"));
+    let plan = Plan::new(&gateway, source, &query, is_event_stream, last_event_id).await?;
+    if (is_event_stream || plan.ends.is_none()) && plan.positions.len() > STREAM_PARTITIONS_MAX {
+        let detail =
+            format!("a stream has at most {STREAM_PARTITIONS_MAX} partitions: choose some with partition=0-999");
+        return Err(Problem::invalid(detail));
+    }
+    let output =
+        Output::new(framing, query.format.unwrap_or_default(), plan::topic_tag(plan.topic_id), &plan.positions);
+    let (chunks, written) = mpsc::channel(1);
+    let reader = Reader { gateway, plan, output, left: query.limit.unwrap_or(u64::MAX), chunks };
+    let reader = tokio::spawn(async move {
+        let _caller = caller;
+        reader.run().await
+    });
+    // The second header keeps nginx from holding records back.
+    let headers = [(CONTENT_TYPE, framing.media_type()), (HeaderName::from_static("x-accel-buffering"), "no")];
+    Ok((headers, Body::from_stream(body(written, reader, framing))).into_response())
+}
+
+fn body(
+    written: mpsc::Receiver<Bytes>,
+    reader: JoinHandle<bool>,
+    framing: Framing,
+) -> impl Stream<Item = io::Result<Bytes>> {
+    let chunks = stream::unfold(written, move |mut written| async move {
+        let chunk = tokio::time::timeout(KEEP_ALIVE_INTERVAL, written.recv()).await;
+        Some((Ok(chunk.unwrap_or_else(|_| Some(framing.keep_alive()))?), written))
+    });
+    // A program that looks only at the status and the exit code must not take a failed read for a complete one.
+    let abort = stream::once(reader).filter_map(move |is_complete| async move {
+        if is_complete.is_ok_and(|it| it) || framing == Framing::ServerSentEvents {
+            return None;
+        }
+        // An error discards what the connection has buffered, so the last line needs time to leave.
+        tokio::time::sleep(Duration::from_millis(100)).await;
+        Some(Err(io::Error::other("the read failed")))
+    });
+    chunks.chain(abort)
+}

@@ -1,0 +1,150 @@
+//! Writes a read's records in the framing that the request accepts, in chunks.
+
+use axum::http::{HeaderMap, header::ACCEPT};
+use busbar_client::ConsumedRecord;
+use bytes::Bytes;
+use serde::Serialize;
+
+use super::params::{self, Format, Offsets};
+use crate::{events, problem::Problem, record::RecordJson};
+
+const CHUNK_BYTES: usize = 64 << 10;
+/// With more partitions, only the last event of a chunk has an id, because ids would outweigh the records.
+const ID_ON_EACH_EVENT_PARTITIONS_MAX: usize = 64;
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Framing {
+    Lines,
+    ServerSentEvents,
+    /// A JSON array of CloudEvents.
+    Batch,
+}
+
+impl Framing {
+    /// The first type in `Accept` that is known; JSON lines if there is none.
+    pub(super) fn accepted(headers: &HeaderMap) -> Self {
+        let types =
+            headers.get_all(ACCEPT).iter().filter_map(|value| value.to_str().ok()).flat_map(|list| list.split(','));
+        let known = |text: &str| {
+            let name = text.split(';').next()?.trim();
+            [Self::Lines, Self::ServerSentEvents, Self::Batch]
+                .into_iter()
+                .find(|it| it.media_type().eq_ignore_ascii_case(name))
+        };
+        types.into_iter().find_map(known).unwrap_or(Self::Lines)
+    }
+
+    pub(super) fn media_type(self) -> &'static str {
+        match self {
+            Self::Lines => "application/x-ndjson",
+            Self::ServerSentEvents => "text/event-stream",
+            Self::Batch => events::BATCH,
+        }
+    }
+
+    /// Bytes that a parser ignores between two records.
+    pub(super) fn keep_alive(self) -> Bytes {
+        Bytes::from_static(if self == Self::ServerSentEvents { b":\n" } else { b" " })
+    }
+}
+
+pub(super) struct Output {
+    framing: Framing,
+    format: Format,
+    topic_tag: String,
+    chunk: Vec<u8>,
+    has_records: bool,
+    /// Whether the chunk ends with an event that still lacks its id and its empty line.
+    is_event_open: bool,
+}
+
+impl Output {
+    pub(super) fn new(framing: Framing, format: Format, topic_tag: String, positions: &Offsets) -> Self {
+        let format = if framing == Framing::Batch { Format::CloudEvents } else { format };
+        let mut output =
+            Self { framing, format, topic_tag, chunk: Vec::new(), has_records: false, is_event_open: false };
+        match framing {
+            Framing::Lines => {}
+            Framing::Batch => output.chunk.push(b'['),
+            // A stream that breaks before its first record resumes where it began, not at a later `latest`.
+            Framing::ServerSentEvents => {
+                output.chunk.extend(b"event: start\ndata: {}\n");
+                output.close_event(positions);
+            }
+        }
+        output
+    }
+
+    /// `positions` are those after the record.
+    pub(super) fn push(&mut self, record: &ConsumedRecord, positions: &Offsets) {
+        self.chunk.extend_from_slice(match self.framing {
+            Framing::ServerSentEvents if self.is_event_open => b"\ndata: ",
+            Framing::ServerSentEvents => b"data: ",
+            Framing::Batch if self.has_records => b",",
+            Framing::Lines | Framing::Batch => b"",
+        });
+        match self.format {
+            Format::Record => self.line(&RecordJson::of(record)),
+            Format::CloudEvents => self.line(&events::to_json(record)),
+        }
+        (self.has_records, self.is_event_open) = (true, self.framing == Framing::ServerSentEvents);
+        if self.is_event_open && positions.len() <= ID_ON_EACH_EVENT_PARTITIONS_MAX {
+            self.close_event(positions);
+        }
+    }
+
+    /// Sends an id without an event.
+    pub(super) fn report(&mut self, positions: &Offsets) {
+        if self.framing == Framing::ServerSentEvents {
+            self.close_event(positions);
+        }
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.chunk.len() >= CHUNK_BYTES
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.chunk.is_empty()
+    }
+
+    pub(super) fn take(&mut self, positions: &Offsets) -> Bytes {
+        if self.is_event_open {
+            self.close_event(positions);
+        }
+        std::mem::take(&mut self.chunk).into()
+    }
+
+    /// The last chunk. A batch that fails stays without its closing bracket.
+    pub(super) fn finish(mut self, outcome: &Result<(), Problem>, positions: &Offsets) -> Bytes {
+        if self.is_event_open {
+            self.close_event(positions);
+        }
+        match (self.framing, outcome) {
+            (Framing::Lines, Ok(())) => {}
+            (Framing::Batch, Ok(())) => self.chunk.extend(b"]\n"),
+            (Framing::Lines | Framing::Batch, Err(problem)) => self.line(&serde_json::json!({ "error": problem })),
+            (Framing::ServerSentEvents, Ok(())) => {
+                self.chunk.extend(b"event: end\ndata: {}\n");
+                self.close_event(positions);
+            }
+            (Framing::ServerSentEvents, Err(problem)) => {
+                self.chunk.extend(b"event: problem\ndata: ");
+                self.line(problem);
+                self.chunk.push(b'\n');
+            }
+        }
+        self.chunk.into()
+    }
+
+    fn line(&mut self, value: &impl Serialize) {
+        // Writing to memory fails only for a map whose keys are not strings.
+        let _ = serde_json::to_writer(&mut self.chunk, value);
+        self.chunk.push(b'\n');
+    }
+
+    fn close_event(&mut self, positions: &Offsets) {
+        self.chunk.extend(format!("id: {}\n\n", params::event_id(&self.topic_tag, positions)).as_bytes());
+        self.is_event_open = false;
+    }
+}

@@ -1,0 +1,187 @@
+//! Turns a read's query into offsets. Everything that can be checked before the response starts is checked here.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ops::Range,
+    time::Duration,
+};
+
+use busbar_client::{Client, Reason, StartAt};
+use busbar_proto::TopicId;
+use futures::{StreamExt as _, TryStreamExt as _, stream};
+use tokio::time::{Instant, sleep, timeout};
+
+use super::{
+    PASS_PARTITIONS, POSITION_INTERVAL,
+    params::{self, Offsets, Point, ReadQuery},
+};
+use crate::{problem::Problem, state::Gateway};
+
+/// How long a read waits for a partition's leader.
+pub(super) const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_millis(100);
+
+/// The partitions that a request reads.
+pub(super) struct Source {
+    pub(super) client: Client,
+    pub(super) topic: String,
+    /// `None` for all.
+    pub(super) chosen: Option<BTreeSet<u32>>,
+    pub(super) filter: Option<String>,
+}
+
+/// What the partitions hold now.
+pub(super) struct Bounds {
+    pub(super) topic_id: TopicId,
+    pub(super) stored: BTreeMap<u32, Range<u64>>,
+}
+
+pub(super) struct Plan {
+    pub(super) source: Source,
+    pub(super) topic_id: TopicId,
+    /// The next offset of each partition.
+    pub(super) positions: Offsets,
+    /// Partitions that start at whatever is the oldest record: if retention moves that, the reader misses nothing.
+    pub(super) unstarted: BTreeSet<u32>,
+    /// `None` for a read that follows the topic.
+    pub(super) ends: Option<Offsets>,
+}
+
+impl Source {
+    /// Only a leader's high watermark counts, because a follower may lag.
+    pub(super) async fn bounds(&self) -> Result<Bounds, Problem> {
+        let deadline = Instant::now() + LEADER_TIMEOUT;
+        loop {
+            let described = self.client.admin().describe_topic(&self.topic).await?;
+            let (mut states, topic) = (described.partitions, &self.topic);
+            if let Some(unknown) = self.chosen.iter().flatten().find(|&&partition| partition as usize >= states.len()) {
+                let detail =
+                    format!("topic {topic:?} has {} partitions, from 0, and no partition {unknown}", states.len());
+                return Err(Problem::new(Reason::UnknownPartition, detail));
+            }
+            states.retain(|state| self.chosen.as_ref().is_none_or(|chosen| chosen.contains(&state.partition)));
+            let Some(leaderless) = states.iter().find(|state| state.leader == 0) else {
+                let topic_id = TopicId::from_slice(&described.id);
+                let topic_id = topic_id.ok_or_else(|| Problem::new(Reason::Internal, "the topic has no valid id"))?;
+                let stored = states.iter().map(|state| (state.partition, state.log_start..state.high_watermark));
+                return Ok(Bounds { topic_id, stored: stored.collect() });
+            };
+            if Instant::now() >= deadline {
+                let detail = format!("partition {} of {topic:?} has no leader", leaderless.partition);
+                return Err(Problem::new(Reason::NoLeader, detail));
+            }
+            sleep(LEADER_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn resolve(&self, gateway: &Gateway, point: Point, bounds: &Bounds) -> Result<Offsets, Problem> {
+        let offset = |(partition, stored): (u32, Range<u64>)| async move {
+            let offset = match point {
+                Point::Earliest => stored.start,
+                Point::End => stored.end,
+                Point::Offset(offset) => offset,
+                Point::BeforeEnd(count) => stored.end.saturating_sub(count),
+                Point::Time(_) if stored.is_empty() => stored.end,
+                Point::Time(time_ms) => {
+                    let batch = self.client.admin().offset_at(bounds.topic_id, partition, time_ms).await?;
+                    let _turn = gateway.reads.acquire().await;
+                    let found = timeout(LEADER_TIMEOUT, self.first_since(partition, batch..stored.end, time_ms)).await;
+                    found.map_err(|_| {
+                        Problem::new(Reason::NoLeader, format_args!("partition {partition} can't be read"))
+                    })??
+                }
+            };
+            Ok((partition, offset.max(stored.start)))
+        };
+        stream::iter(bounds.stored.clone()).map(offset).buffered(PASS_PARTITIONS).try_collect().await
+    }
+
+    /// The first record at or after a time. A broker finds only its batch.
+    async fn first_since(&self, partition: u32, within: Range<u64>, time_ms: i64) -> Result<u64, Problem> {
+        if within.is_empty() {
+            return Ok(within.end);
+        }
+        let builder = self.client.consumer(&self.topic).partitions([partition]).credit_bytes(0);
+        let mut consumer = builder.from(StartAt::Offset(within.start)).build().await?;
+        while consumer.positions().get(&partition).is_none_or(|next| *next < within.end) {
+            if let Ok(next) = timeout(POSITION_INTERVAL, consumer.next()).await
+                && let Some(record) = next?.filter(|record| record.timestamp_ms() >= time_ms)
+            {
+                return Ok(record.offset().min(within.end));
+            }
+        }
+        Ok(within.end)
+    }
+}
+
+impl Plan {
+    /// `last_event_id` replaces `from`.
+    pub(super) async fn new(
+        gateway: &Gateway,
+        source: Source,
+        query: &ReadQuery,
+        follows_by_default: bool,
+        last_event_id: Option<&str>,
+    ) -> Result<Self, Problem> {
+        let from = Point::parse("from", query.from.as_deref().unwrap_or("earliest"))?;
+        let until = query.until.as_deref().unwrap_or(if follows_by_default { "never" } else { "end" });
+        let until = (until != "never").then(|| Point::parse("until", until)).transpose()?;
+        let bounds = source.bounds().await?;
+        // This checks the filter and the right to read, also if there is nothing to read.
+        let probe =
+            source.client.consumer(&source.topic).partitions(Vec::from_iter(bounds.stored.keys().copied().take(1)));
+        drop(
+            source
+                .filter
+                .iter()
+                .fold(probe, |probe, filter| probe.filter(filter))
+                .from(StartAt::Latest)
+                .build()
+                .await?,
+        );
+        let oldest = || bounds.stored.iter().map(|(&partition, stored)| (partition, stored.start));
+        let (positions, unstarted): (Offsets, BTreeSet<u32>) = match last_event_id {
+            Some(id) => {
+                let resumed = resume(id, bounds.topic_id)?;
+                let positions =
+                    oldest().map(|(partition, start)| (partition, *resumed.get(&partition).unwrap_or(&start)));
+                (positions.collect(), bounds.stored.keys().filter(|key| !resumed.contains_key(key)).copied().collect())
+            }
+            None => {
+                let positions = source.resolve(gateway, from, &bounds).await?;
+                let is_oldest = |(partition, start): &(u32, u64)| positions.get(partition) == Some(start);
+                let unstarted = oldest().filter(is_oldest).map(|(partition, _)| partition).collect();
+                (positions, unstarted)
+            }
+        };
+        let mut ends = None;
+        if let Some(until) = until {
+            let wanted = source.resolve(gateway, until, &bounds).await?.into_iter().zip(bounds.stored.values());
+            ends = Some(wanted.map(|((partition, end), stored)| (partition, end.min(stored.end))).collect());
+        }
+        for ((partition, &next), stored) in positions.iter().zip(bounds.stored.values()) {
+            if next < stored.start || (next > stored.end && ends.is_none()) {
+                let Range { start, end } = stored;
+                let detail =
+                    format!("partition {partition} can be read from offsets {start} to {end}, not from {next}");
+                return Err(Problem::new(Reason::OffsetOutOfRange, detail));
+            }
+        }
+        Ok(Self { source, topic_id: bounds.topic_id, positions, unstarted, ends })
+    }
+}
+
+/// Tells a topic from an earlier one of its name.
+pub(super) fn topic_tag(id: TopicId) -> String {
+    id.as_bytes().iter().rev().take(4).map(|byte| format!("{byte:02x}")).collect()
+}
+
+fn resume(id: &str, topic_id: TopicId) -> Result<Offsets, Problem> {
+    let (tag, positions) = params::parse_event_id(id)
+        .ok_or_else(|| Problem::invalid("Last-Event-ID is not an id that a stream has sent"))?;
+    if tag != topic_tag(topic_id) {
+        let detail = "Last-Event-ID belongs to another topic, or to a deleted one of this name";
+        return Err(Problem::new(Reason::OffsetOutOfRange, detail));
+    }
+    Ok(positions)
+}

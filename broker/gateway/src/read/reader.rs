@@ -1,0 +1,237 @@
+//! Reads a plan's records into the response, in passes.
+//!
+//! A consumer buffers up to a batch for each of its partitions, and here that is the broker's memory. So stored records
+//! are read a few partitions at a time, by a limited number of passes on the node. A pass that follows the topic has
+//! all partitions, and ends when it falls behind. Between passes, a read holds only its positions and one chunk.
+//!
+//! Invariant: each partition's position is the offset after its last record in the output, or after filtered ones.
+
+use std::time::Duration;
+
+use busbar_client::{ClientError, ConsumeError, ConsumedRecord, Consumer, OnLoss, Reason, StartAt};
+use bytes::Bytes;
+use tokio::{
+    sync::mpsc,
+    time::{Instant, timeout},
+};
+
+use super::{
+    PASS_PARTITIONS, POSITION_INTERVAL,
+    output::Output,
+    params::Offsets,
+    plan::{Bounds, LEADER_TIMEOUT, Plan},
+};
+use crate::{problem::Problem, state::Gateway};
+
+/// How long a pass waits for the HTTP client, stays behind the topic, or keeps its turn from other reads.
+const PATIENCE: Duration = Duration::from_secs(1);
+/// How often a stream's event id follows records that its filter has dropped.
+const POSITION_REPORT_INTERVAL: Duration = Duration::from_secs(5);
+
+pub(super) struct Reader {
+    pub(super) gateway: Gateway,
+    pub(super) plan: Plan,
+    pub(super) output: Output,
+    /// Records until the request's limit.
+    pub(super) left: u64,
+    pub(super) chunks: mpsc::Sender<Bytes>,
+}
+
+impl Reader {
+    /// Returns whether the read is complete. It ends early if the response is dropped.
+    pub(super) async fn run(mut self) -> bool {
+        let chunks = self.chunks.clone();
+        let outcome = tokio::select! {
+            () = chunks.closed() => return false,
+            outcome = self.read() => outcome,
+        };
+        chunks.send(self.output.finish(&outcome, &self.plan.positions)).await.is_ok() && outcome.is_ok()
+    }
+
+    async fn read(&mut self) -> Result<(), Problem> {
+        if let Some(ends) = self.plan.ends.clone() {
+            return self.catch_up(&ends).await;
+        }
+        while self.left > 0 {
+            let (started, stored) = (Instant::now(), self.bounds().await?.stored);
+            for (&partition, stored) in &stored {
+                self.plan.positions.entry(partition).or_insert_with(|| {
+                    self.plan.unstarted.insert(partition);
+                    stored.start
+                });
+            }
+            self.catch_up(&stored.into_iter().map(|(partition, stored)| (partition, stored.end)).collect()).await?;
+            self.flush().await;
+            if self.left > 0 && started.elapsed() < PATIENCE {
+                self.follow().await?;
+            }
+        }
+        Ok(())
+    }
+
+    async fn bounds(&mut self) -> Result<Bounds, Problem> {
+        let bounds = self.plan.source.bounds().await?;
+        if bounds.topic_id != self.plan.topic_id {
+            return Err(Problem::new(Reason::UnknownTopic, "the topic was deleted, and another one has its name"));
+        }
+        Ok(bounds)
+    }
+
+    async fn catch_up(&mut self, ends: &Offsets) -> Result<(), Problem> {
+        let (gateway, mut progressed_at) = (self.gateway.clone(), Instant::now());
+        loop {
+            let behind = ends.iter().filter(|(partition, end)| self.plan.positions.get(partition) < Some(end));
+            let pass: Offsets = behind.take(PASS_PARTITIONS).map(|(&partition, &end)| (partition, end)).collect();
+            if pass.is_empty() || self.left == 0 {
+                return Ok(());
+            }
+            let waiting_since = Instant::now();
+            self.flush().await;
+            let _turn = gateway.reads.acquire().await;
+            progressed_at += waiting_since.elapsed();
+            self.read_stored(pass, &mut progressed_at).await?;
+        }
+    }
+
+    /// One pass, up to the `ends` of its partitions.
+    async fn read_stored(&mut self, mut ends: Offsets, progressed_at: &mut Instant) -> Result<(), Problem> {
+        let mut consumer = self.open(Some(ends.keys().copied().collect())).await?;
+        let (started, count) = (Instant::now(), ends.len());
+        // A partition that is done would go on sending, so the pass starts anew without it after a while.
+        let must_yield = |reader: &Self, ends: &Offsets| {
+            (ends.len() < count || reader.gateway.reads.available_permits() == 0) && started.elapsed() >= PATIENCE
+        };
+        while !ends.is_empty() && self.left > 0 {
+            let next = match consumer.try_next().transpose() {
+                Some(next) => Some(next.map(Some)),
+                None => timeout(POSITION_INTERVAL, consumer.next()).await.ok(),
+            };
+            match next {
+                Some(Ok(Some(record))) => {
+                    let partition = record.partition();
+                    if let Some(&end) = ends.get(&partition) {
+                        if record.offset() < end {
+                            self.push(&record);
+                        }
+                        if record.offset() + 1 >= end {
+                            ends.remove(&partition);
+                            self.plan.positions.insert(partition, end);
+                        }
+                        *progressed_at = Instant::now();
+                    }
+                }
+                Some(Ok(None)) => return Err(ClientError::Closed.into()),
+                Some(Err(error)) => return self.recover(error).await,
+                None if self.advance(&consumer, &mut ends) => *progressed_at = Instant::now(),
+                None if progressed_at.elapsed() >= LEADER_TIMEOUT * 3 => {
+                    let partitions: Vec<_> = ends.keys().collect();
+                    return Err(Problem::new(
+                        Reason::NoLeader,
+                        format_args!("partitions {partitions:?} can't be read"),
+                    ));
+                }
+                None if !self.flush_in_time().await => break,
+                None => {}
+            }
+            if (self.output.is_full() && !self.flush_in_time().await) || must_yield(self, &ends) {
+                break;
+            }
+        }
+        self.advance(&consumer, &mut ends);
+        Ok(())
+    }
+
+    /// Takes over the positions that moved without a record: past filtered or compacted ones.
+    fn advance(&mut self, consumer: &Consumer, ends: &mut Offsets) -> bool {
+        let (reached, mut has_moved) = (consumer.positions(), false);
+        ends.retain(|partition, end| {
+            let position = self.plan.positions.entry(*partition).or_default();
+            let next = reached.get(partition).map_or(0, |next| *next.min(end));
+            has_moved |= next > *position;
+            *position = next.max(*position);
+            position < end
+        });
+        has_moved
+    }
+
+    /// One pass over all partitions, for as long as the HTTP client keeps up.
+    async fn follow(&mut self) -> Result<(), Problem> {
+        let mut consumer = self.open(self.plan.source.chosen.clone().map(Vec::from_iter)).await?;
+        let mut synced_at = Instant::now();
+        loop {
+            let mut next = match timeout(POSITION_REPORT_INTERVAL, consumer.next()).await {
+                Ok(Ok(None)) => return Err(ClientError::Closed.into()),
+                waited => waited.unwrap_or(Ok(None)),
+            };
+            let behind_since = Instant::now();
+            loop {
+                match next {
+                    Ok(Some(record)) => self.push(&record),
+                    Ok(None) => break,
+                    Err(error) => return self.recover(error).await,
+                }
+                let is_late =
+                    self.output.is_full() && (!self.flush_in_time().await || behind_since.elapsed() >= PATIENCE);
+                if is_late || self.left == 0 {
+                    return Ok(());
+                }
+                next = consumer.try_next();
+            }
+            // Otherwise a filter that rarely matches would leave the event id behind, where retention removes records.
+            if synced_at.elapsed() >= POSITION_REPORT_INTERVAL {
+                synced_at = Instant::now();
+                if self.advance(&consumer, &mut consumer.positions()) {
+                    self.output.report(&self.plan.positions);
+                }
+            }
+            if !self.flush_in_time().await {
+                return Ok(());
+            }
+        }
+    }
+
+    async fn open(&mut self, partitions: Option<Vec<u32>>) -> Result<Consumer, Problem> {
+        let Plan { source, positions, .. } = &self.plan;
+        let mut builder = source.client.consumer(&source.topic).on_loss(OnLoss::Fail).credit_bytes(0);
+        for (&partition, &next) in positions {
+            if partitions.as_ref().is_none_or(|partitions| partitions.binary_search(&partition).is_ok()) {
+                builder = builder.from_in(partition, StartAt::Offset(next));
+            }
+        }
+        let builder = partitions.into_iter().fold(builder, |builder, partitions| builder.partitions(partitions));
+        Ok(source.filter.iter().fold(builder, |builder, filter| builder.filter(filter)).build().await?)
+    }
+
+    /// Goes on if retention has only moved the start of a partition of which nothing was sent.
+    async fn recover(&mut self, error: ConsumeError) -> Result<(), Problem> {
+        if let ConsumeError::Refused { partition, refusal, .. } = &error
+            && refusal.reason == Reason::OffsetOutOfRange
+            && self.plan.unstarted.contains(partition)
+            && let Some(stored) = self.bounds().await?.stored.get(partition)
+            && self.plan.positions.insert(*partition, stored.start) < Some(stored.start)
+        {
+            return Ok(());
+        }
+        Err(error.into())
+    }
+
+    fn push(&mut self, record: &ConsumedRecord) {
+        self.plan.positions.insert(record.partition(), record.offset() + 1);
+        self.plan.unstarted.remove(&record.partition());
+        self.output.push(record, &self.plan.positions);
+        self.left -= 1;
+    }
+
+    /// Cancel safe: the chunk stays in the output until there is room for it.
+    async fn flush(&mut self) {
+        if !self.output.is_empty()
+            && let Ok(room) = self.chunks.reserve().await
+        {
+            room.send(self.output.take(&self.plan.positions));
+        }
+    }
+
+    async fn flush_in_time(&mut self) -> bool {
+        timeout(PATIENCE, self.flush()).await.is_ok()
+    }
+}
