@@ -8,6 +8,7 @@
 //! | [`rot`] | corruption of a stopped node's files |
 //! | [`secure`] | the certificates of a secure cluster, and credentials for it |
 //! | [`cli`] | running the `busbar` command and capturing its output |
+//! | [`curl`] | calling the HTTP API with curl |
 //! | [`groups`] | consumer group members that use the RPCs directly |
 //! | [`flood`] | publishers that send all that a rate limit allows |
 //! | [`hostile`] | clients that never finish a request or never read a response |
@@ -22,6 +23,7 @@
 //! harness signals only processes that it started, and they exit with it.
 
 pub mod cli;
+pub mod curl;
 pub mod flood;
 pub mod groups;
 pub mod hostile;

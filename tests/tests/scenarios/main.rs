@@ -34,6 +34,7 @@ mod groups_records;
 mod growth;
 mod hibernation;
 mod hostile;
+mod http;
 mod independent_clients;
 mod jwt;
 mod kafka_records;

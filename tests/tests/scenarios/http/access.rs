@@ -1,0 +1,122 @@
+//! The gateway acts as its caller, and other sites' pages can't use it.
+
+use anyhow::ensure;
+use busbar_client::{Permission, TopicOptions};
+use busbar_tests::{
+    curl::{Curl, EventStream},
+    http::HTTP_PORT,
+    process::ProcessCluster,
+    secure::create_user,
+    wait::eventually,
+};
+use serde_json::json;
+
+use super::{LIMIT, RECORDS, curls, prepare};
+
+const PULL: &str = r#"{"topics":["t"],"wait_ms":30000}"#;
+
+async fn idle_stream(node: &Curl) -> anyhow::Result<EventStream> {
+    let mut stream = node.events(&format!("{RECORDS}?from=latest"), &[])?;
+    ensure!(stream.next().await?.name == "start");
+    Ok(stream)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn tokens_and_certificates_have_their_own_rights_on_every_node() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(3, &[HTTP_PORT]).await?;
+    let ((admin, _), certificates) = (prepare(&cluster, 1).await?, cluster.certificates()?);
+    admin.admin().create_topic("secret", TopicOptions::default()).await?;
+    let rights = [Permission::Publish("t".into()), Permission::Subscribe("t".into()), Permission::Group("g".into())];
+    let token = certificates.token(&create_user(&admin, "shop", &rights).await?);
+    admin.admin().acls().allow("till", rights.to_vec()).await?;
+    let nobody = curls(&cluster, &certificates.token(&create_user(&admin, "nobody", &[Permission::Monitor]).await?))?;
+    for (principal, credentials) in [("shop", token), ("till", certificates.client("till").await?)] {
+        for node in curls(&cluster, &credentials)? {
+            assert_eq!(node.get("/v1/whoami", &[]).await?.json()?["principal"], principal);
+            let stored = node.post(RECORDS, &["Idempotency-Key: k"], "a").await?.json()?;
+            assert_eq!(stored["offset"], u64::from(principal == "till"), "keys belong to their principal");
+            node.get(RECORDS, &[]).await?.lines()?;
+            node.post("/v1/topics/secret/records", &[], "a").await?.problem(403, "PERMISSION_DENIED")?;
+            node.get("/v1/topics/secret/records", &[]).await?.problem(403, "PERMISSION_DENIED")?;
+            node.post("/v1/groups/other/pull", &[], PULL).await?.problem(403, "PERMISSION_DENIED")?;
+        }
+    }
+    let till = curls(&cluster, &certificates.identity("clients/till"))?;
+    let delivery = till[0].post("/v1/groups/g/pull", &[], PULL).await?.json()?["deliveries"][0].take();
+    let receipts = json!({"receipts": [delivery["receipt"]]}).to_string();
+    for node in &nobody {
+        // It may describe the topic, but neither read nor write it.
+        node.get(&format!("{RECORDS}?from=latest"), &[]).await?.problem(403, "PERMISSION_DENIED")?;
+        node.post(RECORDS, &[], "a").await?.problem(403, "PERMISSION_DENIED")?;
+        node.post(RECORDS, &["Idempotency-Key: k"], "a").await?.problem(403, "PERMISSION_DENIED")?;
+        node.post("/v1/groups/g/pull", &[], PULL).await?.problem(403, "PERMISSION_DENIED")?;
+        for action in ["ack", "nack", "reject"] {
+            node.post(&format!("/v1/groups/g/{action}"), &[], &receipts).await?.problem(409, "STALE_CLAIM")?;
+        }
+    }
+    till[1].post("/v1/groups/g/ack", &[], &receipts).await?.json()?;
+
+    for (credentials, label) in
+        [(certificates.anonymous(), "NO_CREDENTIALS"), (certificates.token("x"), "BAD_CREDENTIALS")]
+    {
+        let node = Curl::new(cluster.node(1)?, &credentials)?;
+        node.get(RECORDS, &[]).await?.problem(401, label)?;
+        node.post("/v1/groups/g/extend", &[], &receipts).await?.problem(401, label)?;
+        node.post(RECORDS, &[], "a").await?.problem(401, label)?;
+    }
+    let log: String = cluster.ids().into_iter().filter_map(|id| Some(cluster.node(id).ok()?.log())).collect();
+    let is_audited = |line: &str| ["denial", "till", "127.0.0.1:0", "secret"].iter().all(|word| line.contains(word));
+    ensure!(log.lines().any(is_audited) && !log.contains("busbar_shop_"), "{log}");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_revocation_ends_streams_and_a_grant_works_at_once() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
+    let ((admin, _), certificates) = (prepare(&cluster, 1).await?, cluster.certificates()?);
+    let token = certificates.token(&create_user(&admin, "shop", &[Permission::Subscribe("t".into())]).await?);
+    let shop = Curl::new(cluster.node(1)?, &token)?;
+    shop.post(RECORDS, &[], "a").await?.problem(403, "PERMISSION_DENIED")?;
+    admin.admin().acls().allow("shop", [Permission::Publish("t".into())]).await?;
+    shop.post(RECORDS, &[], "a").await?.json()?;
+    let mut stream = idle_stream(&shop).await?;
+    admin.admin().users().rotate("shop").await?;
+    assert_eq!(stream.next().await?.data["code"], "BAD_CREDENTIALS");
+    shop.post(RECORDS, &[], "a").await?.problem(401, "BAD_CREDENTIALS")?;
+
+    admin.admin().acls().allow("till", [Permission::Subscribe("t".into())]).await?;
+    let till = Curl::new(cluster.node(1)?, &certificates.client("till").await?)?;
+    let mut stream = idle_stream(&till).await?;
+    admin.admin().acls().deny("till", [Permission::Subscribe("t".into())]).await?;
+    assert_eq!(stream.next().await?.data["code"], "PERMISSION_DENIED");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn another_sites_page_changes_nothing_and_policies_apply() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(1, &[HTTP_PORT, ("listen.http_hosts", "console.example")]).await?;
+    let (client, nodes) = prepare(&cluster, 1).await?;
+    let node = &nodes[0];
+    for headers in [
+        &["Origin: https://other.example", "Content-Type: text/plain"][..],
+        &["Origin: null"],
+        &["Sec-Fetch-Site: same-site"],
+        &["Host: rebound.example", "Origin: http://rebound.example"],
+    ] {
+        node.post(RECORDS, headers, "a").await?.problem(403, "PERMISSION_DENIED")?;
+    }
+    let own_origin = format!("Origin: {}", node.origin);
+    let allowed =
+        [&[&*own_origin][..], &["Host: console.example", "Origin: http://console.example"], &["Host: any.example"]];
+    for (offset, headers) in allowed.into_iter().enumerate() {
+        assert_eq!(node.post(RECORDS, headers, "a").await?.json()?["offset"], offset);
+    }
+    client.admin().create_topic("next", TopicOptions { replicas: 1, ..TopicOptions::default() }).await?;
+    client.admin().policies().apply("{name: p, topics: [t], split: [{topic: next, percent: 100}]}").await?;
+    eventually(LIMIT, "the split applies", || async {
+        ensure!(node.post(RECORDS, &[], "a").await?.json()?["topic"] == "next");
+        Ok(())
+    })
+    .await?;
+    cluster.finish().await
+}

@@ -1,0 +1,94 @@
+//! Pulling and settling, with each request on another node as behind a load balancer.
+
+use anyhow::ensure;
+use busbar_client::GroupProgress;
+use busbar_tests::{
+    curl::{Curl, Reply},
+    http::HTTP_PORT,
+    process::ProcessCluster,
+    wait::{eventually, within},
+};
+use serde_json::{Value, json};
+
+use super::{JSON_LINES, LIMIT, RECORDS, numbered, numbers, prepare};
+
+async fn call(node: &Curl, action: &str, body: Value) -> anyhow::Result<Reply> {
+    node.post(&format!("/v1/groups/g/{action}"), &[], body.to_string()).await
+}
+
+/// Waits for at least one delivery.
+async fn pull(node: &Curl, max: usize, lease_ms: u64) -> anyhow::Result<Vec<Value>> {
+    eventually(LIMIT, "a delivery", || async {
+        let pulled = call(node, "pull", json!({"topics": ["t"], "max": max, "lease_ms": lease_ms})).await?.json()?;
+        let deliveries: Vec<Value> = serde_json::from_value(pulled["deliveries"].clone())?;
+        ensure!(!deliveries.is_empty());
+        Ok(deliveries)
+    })
+    .await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_record_is_delivered_until_it_is_settled_through_any_node() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_with(3, &[HTTP_PORT]).await?;
+    let (client, nodes) = prepare(&cluster, 1).await?;
+    nodes[0].post(RECORDS, &[], "0").await?.json()?;
+    let expired = pull(&nodes[0], 1, 1000).await?.remove(0);
+    let returned = pull(&nodes[1], 1, 60_000).await?.remove(0);
+    assert_eq!((&returned["record"], &returned["attempt"]), (&expired["record"], &json!(2)));
+    let late = call(&nodes[2], "ack", json!({"receipts": [expired["receipt"]]})).await?.problem(409, "STALE_CLAIM")?;
+    assert_eq!(late["stale"], json!([expired["receipt"]]));
+    call(&nodes[0], "extend", json!({"receipts": [returned["receipt"]], "lease_ms": 90_000})).await?.json()?;
+    call(&nodes[2], "nack", json!({"receipts": [returned["receipt"]], "delay_ms": 0})).await?.json()?;
+    let rejected = pull(&nodes[2], 1, 60_000).await?.remove(0);
+    assert_eq!(rejected["attempt"], 3);
+    call(&nodes[0], "reject", json!({"receipts": [rejected["receipt"]], "reason": "bad"})).await?.json()?;
+    eventually(LIMIT, "the dead letter", || async {
+        ensure!(numbers(&nodes[1].get("/v1/topics/t.dlq/records", &[]).await?.lines()?) == [0]);
+        ensure!(GroupProgress::of(&client.admin().describe_group("g").await?.partitions[0]).lag == Some(0));
+        Ok(())
+    })
+    .await?;
+
+    nodes[0].post(RECORDS, &[], "1").await?.json()?;
+    let done = pull(&nodes[1], 1, 60_000).await?.remove(0);
+    // Another worker's long poll must not delay the commit.
+    tokio::select! {
+        polled = call(&nodes[2], "pull", json!({"topics": ["t"], "wait_ms": 30_000})) => panic!("{polled:?}"),
+        acked = call(&nodes[0], "ack", json!({"receipts": [done["receipt"]]})) => acked?.json()?,
+    };
+    let group = client.admin().describe_group("g").await?;
+    assert_eq!(group.partitions[0].committed.as_ref().map(|committed| committed.offset), Some(2));
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_crash_of_the_node_with_the_leases_loses_no_record_and_repeats_no_acknowledged_one() -> anyhow::Result<()> {
+    let mut cluster = ProcessCluster::start_with(3, &[HTTP_PORT, ("groups.session_timeout_ms", "3000")]).await?;
+    let (_client, nodes) = prepare(&cluster, 2).await?;
+    nodes[0].post(RECORDS, &[JSON_LINES], numbered(0..12)).await?.json()?;
+    let (mut acked, mut delivered_again) = (Vec::new(), Vec::new());
+    let mut work = async |node: &Curl, acked: &mut Vec<Value>| {
+        let delivery = pull(node, 1, 5000).await?.remove(0);
+        delivered_again.extend(acked.iter().filter(|record| **record == delivery["record"]).cloned());
+        let reply = call(node, "ack", json!({"receipts": [delivery["receipt"]]})).await?;
+        ensure!(reply.status == 204, "{reply:?}");
+        acked.push(delivery["record"].clone());
+        Ok(())
+    };
+    for node in &nodes {
+        work(node, &mut acked).await?;
+    }
+    let held = pull(&nodes[0], 3, 60_000).await?;
+    let home: u64 =
+        held[0]["receipt"].as_str().and_then(|receipt| receipt.split('-').next()).expect("a node").parse()?;
+    cluster.kill(home).await?;
+    within(LIMIT * 2, "all records are done", async {
+        while acked.len() < 12 {
+            work(&nodes[(home as usize + acked.len() % 2) % 3], &mut acked).await?;
+        }
+        Ok(())
+    })
+    .await?;
+    assert_eq!((numbers(&acked), delivered_again), ((0..12).collect(), Vec::<Value>::new()));
+    cluster.finish().await
+}
