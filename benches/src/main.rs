@@ -2,6 +2,7 @@
 
 mod chaos;
 mod disk;
+mod http;
 mod limits;
 mod load;
 mod matrix;
@@ -54,6 +55,8 @@ enum Command {
     Disk(disk::Options),
     /// Measure how closely a policy's rate limit is kept, and another principal's latency meanwhile
     Limits(limits::Options),
+    /// Compare publishing single records over HTTP with the Rust client
+    Http(http::Options),
 }
 
 fn main() -> ExitCode {
@@ -65,6 +68,7 @@ fn main() -> ExitCode {
         Some(Command::Propagation(options)) => propagation::run(&options),
         Some(Command::Matrix(options)) => run_matrix(&options),
         Some(Command::Limits(options)) => run_limits(&options),
+        Some(Command::Http(options)) => http::run(&options),
         Some(Command::Disk(options)) => disk::run(&options).and_then(|results| show(&results)),
     };
     match outcome {

@@ -34,6 +34,7 @@ struct Ready {
 #[derive(Deserialize)]
 struct Node {
     address: String,
+    http_address: String,
     pid: Option<u32>,
 }
 
@@ -61,6 +62,11 @@ impl LocalCluster {
     /// The nodes' client addresses.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = &str> {
         self.ready.nodes.iter().map(|node| node.address.as_str())
+    }
+
+    /// The nodes' HTTP addresses.
+    pub(crate) fn http_addresses(&self) -> impl Iterator<Item = &str> + Clone {
+        self.ready.nodes.iter().map(|node| node.http_address.as_str())
     }
 
     /// The resident memory of each node in bytes.
