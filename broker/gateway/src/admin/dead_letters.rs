@@ -162,7 +162,7 @@ struct LetterPosition {
 ///
 /// If a replay is interrupted, the next one first finishes it, whatever it selects.
 #[utoipa::path(post, path = "/v1/dead-letters/{topic}/replay", tag = "dead letters", params(TopicPath),
-    request_body = Option<ReplayOptions>, responses((status = OK, description = "What was replayed.", body = Replay)))]
+    request_body = ReplayOptions, responses((status = OK, description = "What was replayed.", body = Replay)))]
 async fn replay_dead_letters(
     caller: Caller,
     Path(path): Path<TopicPath>,

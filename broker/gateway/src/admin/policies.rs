@@ -169,7 +169,7 @@ struct RollbackOptions {
 
 /// Apply an earlier version again, as a new version
 #[utoipa::path(post, path = "/v1/policies/{policy}/rollback", tag = "policies", params(PolicyPath),
-    request_body = Option<RollbackOptions>, responses((status = OK, description = "The change.", body = PolicyChanges)))]
+    request_body = RollbackOptions, responses((status = OK, description = "The change.", body = PolicyChanges)))]
 async fn roll_policy_back(
     caller: Caller,
     Path(path): Path<PolicyPath>,

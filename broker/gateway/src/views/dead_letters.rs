@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use busbar_client::{
     Client, ClientError, DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters, Permission, ReplayReport,
 };
+use busbar_proto::{TopicName, limits::{GROUP_NAME_BYTES_MAX, TOPICS_MAX}};
 use serde::Serialize;
 use utoipa::ToSchema;
 
 /// The suffix of a dead-letter topic's default name.
 const SUFFIX: &str = ".dlq";
+/// Whoever may publish dead letters chooses the names in them, so their number and their length are bounded.
+const SOURCES_MAX: usize = 1_000;
 
 /// The topics with the default name of a dead-letter topic that the caller may read, by name.
 ///
@@ -38,6 +41,7 @@ pub struct DeadLetterTopic {
     pub others: u64,
     /// Older records, which were not counted.
     pub unread: u64,
+    /// The first 1,000 that occur.
     pub groups: Vec<DeadLetterSource>,
 }
 
@@ -60,10 +64,15 @@ impl DeadLetterTopic {
     /// The topic can't be read.
     pub async fn count(client: &Client, topic: String, newest: u64) -> Result<Self, DeadLetterError> {
         let mut letters = client.dead_letters(&topic).read(DeadLetterFilter::all().newest(newest)).await?;
-        let mut groups = BTreeMap::new();
+        let (mut groups, mut all, mut replayed) = (BTreeMap::new(), 0, 0);
         while let Some(letter) = letters.next().await? {
             let (DeadLetterMetadata { group, topic, .. }, time) = (letter.metadata(), letter.timestamp_ms());
-            let source = groups.entry((group.clone(), topic.clone())).or_insert_with(|| DeadLetterSource {
+            (all, replayed) = (all + 1, replayed + u64::from(letter.was_replayed()));
+            let key = [group, topic].map(|name| name[..name.floor_char_boundary(GROUP_NAME_BYTES_MAX)].to_owned());
+            if groups.len() >= SOURCES_MAX && !groups.contains_key(&key) {
+                continue;
+            }
+            let source = groups.entry(key).or_insert_with_key(|[group, topic]| DeadLetterSource {
                 group: group.clone(),
                 topic: topic.clone(),
                 letters: 0,
@@ -75,15 +84,8 @@ impl DeadLetterTopic {
             source.replayed += u64::from(letter.was_replayed());
             (source.oldest, source.newest) = (source.oldest.min(time), source.newest.max(time));
         }
-        let groups: Vec<_> = groups.into_values().collect();
-        Ok(Self {
-            topic,
-            letters: groups.iter().map(|group| group.letters).sum(),
-            replayed: groups.iter().map(|group| group.replayed).sum(),
-            others: letters.non_dead_letters(),
-            unread: letters.unread(),
-            groups,
-        })
+        let (others, unread) = (letters.non_dead_letters(), letters.unread());
+        Ok(Self { topic, letters: all, replayed, others, unread, groups: groups.into_values().collect() })
     }
 }
 
@@ -184,9 +186,13 @@ async fn count(
 ) -> Result<ReplayReport, DeadLetterError> {
     let (mut letters, mut report) = (dead.read(selection).await?, ReplayReport::default());
     while let Some(letter) = letters.next().await? {
-        match letter.metadata().is_replayable() {
-            false => report.left_out += 1,
-            true => *report.to.entry(to.as_ref().unwrap_or(&letter.metadata().topic).clone()).or_default() += 1,
+        let target = to.as_ref().unwrap_or(&letter.metadata().topic);
+        // A forged dead letter may name anything as its topic.
+        let may_exist = target.parse::<TopicName>().is_ok() && (report.to.len() < TOPICS_MAX || report.to.contains_key(target));
+        match (letter.metadata().is_replayable(), may_exist) {
+            (false, _) => report.left_out += 1,
+            (true, false) => report.homeless += 1,
+            (true, true) => *report.to.entry(target.clone()).or_default() += 1,
         }
     }
     report.others = letters.non_dead_letters();
