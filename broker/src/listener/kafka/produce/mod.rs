@@ -30,7 +30,7 @@ use busbar_kafka::{
 use busbar_machine::catalog::Access;
 use busbar_proto::{
     PartitionId, Reason, TopicId,
-    batch::{self, BatchError, BatchHeader, Compression},
+    batch::{self, BatchError, BatchHeader, ChunkedBatch, Compression},
     limits,
 };
 use bytes::Bytes;
@@ -41,6 +41,7 @@ use super::{Call, topics};
 use crate::{
     partition::{PublishBatch, PublishResult, sequencer::Precondition},
     service::{
+        monitoring::traffic::{BatchCount, PublishMeter},
         publish_throttle::{Publish, PublishThrottle},
         topic_lookup::AllowedTopic,
     },
@@ -59,6 +60,7 @@ const ALLOCATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// The publishes of one connection.
 pub(super) struct Producer {
     throttle: PublishThrottle<()>,
+    meter: PublishMeter,
     orders: HashMap<(TopicId, PartitionId), Arc<PartitionOrder>>,
     prune_at: usize,
     /// Bytes that were admitted and have no result yet.
@@ -68,7 +70,8 @@ pub(super) struct Producer {
 impl Producer {
     pub(super) fn new(call: &Call) -> Self {
         let throttle = call.broker.publish_throttle(&call.context);
-        Self { throttle, orders: HashMap::new(), prune_at: ORDERS_MIN, in_flight: Arc::default() }
+        let meter = call.broker.monitoring.traffic.meter(&call.context, call.context.protocol, &call.client_id);
+        Self { throttle, meter, orders: HashMap::new(), prune_at: ORDERS_MIN, in_flight: Arc::default() }
     }
 
     /// Passes the request's batches to their partitions. Not cancel safe.
@@ -90,14 +93,19 @@ impl Producer {
                     Ok(topic) => check(call, topic, index, &batch).await,
                     Err(failure) => Err(failure.clone()),
                 };
+                let chunked = ChunkedBatch::from(batch.clone());
+                let count = topic.as_ref().map(|topic| self.meter.count(topic.id(), &chunked)).unwrap_or_default();
                 match checked {
                     Ok(checked) => {
-                        self.publish(call, checked, batch.clone(), times, &mut pending).await;
+                        self.publish(call, checked, (chunked, count), times, &mut pending).await;
                         if pending.has_invalid_records() {
                             pending.name_keyless(call.broker.publish.keyless_records(&batch).await);
                         }
                     }
-                    Err(failure) => pending.refuse(index, failure),
+                    Err(failure) => {
+                        count.refuse(failure.code.name().unwrap_or_default());
+                        pending.refuse(index, failure);
+                    }
                 }
             }
         }
@@ -108,7 +116,7 @@ impl Producer {
         &mut self,
         call: &Call,
         (topic, partition, header): (TopicId, PartitionId, BatchHeader),
-        batch: Bytes,
+        (batch, mut count): (ChunkedBatch, BatchCount),
         (arrived_ms, deadline_ms): (i64, i64),
         pending: &mut PendingProduce,
     ) {
@@ -117,7 +125,7 @@ impl Producer {
         // Sequences order the batches of an idempotent producer, and nothing is sent again without acknowledgements.
         let guarded = (!header.is_idempotent() && pending.is_acknowledged()).then(|| order.clone());
         let batch = PublishBatch {
-            batch: batch.into(),
+            batch,
             digest: Bytes::new(),
             keys: Bytes::new(),
             deadline_unix_ms: Some(deadline_ms),
@@ -136,6 +144,7 @@ impl Producer {
             match self.throttle.offer(Publish { topic, partition, batch, reply: () }) {
                 Some(released) => released,
                 None => {
+                    count.set_delayed();
                     let started = broker.clock().now();
                     let (publish, decision) = self.throttle.next().await;
                     pending.add_throttle_time(broker.clock().now().saturating_duration_since(started));
@@ -144,6 +153,10 @@ impl Producer {
                     (publish, allowed.and(decision))
                 }
             };
+        let respond = move |result: PublishResult| {
+            count.finish(&result);
+            respond(result);
+        };
         let receipt = match decision {
             Ok(receipt) => receipt,
             Err(refusal) => return respond(Err(refusal)),

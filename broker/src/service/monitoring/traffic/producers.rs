@@ -185,19 +185,26 @@ impl BatchCount {
         self.was_delayed = true;
     }
 
+    /// Counts the batch as refused, for this cause.
+    pub(crate) fn refuse(&self, label: &'static str) {
+        if let Some(counters) = &self.counters {
+            let [_, _, refused, _] = &counters.totals;
+            *counters.last_failure.lock() = label;
+            refused.fetch_add(self.records.into(), Relaxed);
+        }
+    }
+
+    /// Counts the batch by its result.
     pub(crate) fn finish(self, result: &PublishResult) {
         let Some(counters) = &self.counters else { return };
-        let ([stored, bytes, refused, throttled], records) = (&counters.totals, u64::from(self.records));
+        let ([stored, bytes, _, throttled], records) = (&counters.totals, u64::from(self.records));
         match result {
             Ok(acknowledged) if acknowledged.duplicate => {}
             Ok(_) => {
                 stored.fetch_add(records, Relaxed);
                 bytes.fetch_add(self.bytes, Relaxed);
             }
-            Err(refusal) => {
-                *counters.last_failure.lock() = refusal.label();
-                refused.fetch_add(records, Relaxed);
-            }
+            Err(refusal) => self.refuse(refusal.label()),
         }
         if self.was_delayed || result.as_ref().err().and_then(Refusal::error_code) == Some(ErrorCode::Throttled) {
             throttled.fetch_add(records, Relaxed);
