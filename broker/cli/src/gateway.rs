@@ -40,7 +40,8 @@ impl Gateway {
             // Under any other name, the browser does not accept the node's certificate.
             browser_hosts.push("*".to_owned());
         }
-        let options = Options { browser_hosts, requests_max: HttpServer::api_requests_max() };
+        let has_tls = config.tls.cert_file.is_some();
+        let options = Options { browser_hosts, requests_max: HttpServer::api_requests_max(), has_tls };
         let router = busbar_gateway::router(node.clone(), options);
         if let Some(http) = http.filter(|_| config.serves_http_api()) {
             http.serve_api(router.clone());

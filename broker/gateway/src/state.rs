@@ -32,11 +32,13 @@ pub struct Options {
     pub browser_hosts: Vec<String>,
     /// Requests and streams in flight.
     pub requests_max: usize,
+    /// Whether callers can reach the gateway with TLS.
+    pub has_tls: bool,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { browser_hosts: Vec::new(), requests_max: 1024 }
+        Self { browser_hosts: Vec::new(), requests_max: 1024, has_tls: false }
     }
 }
 

@@ -1,7 +1,10 @@
 //! `/asyncapi.json`: the topics that the caller may see, as an AsyncAPI 3 document. The application that it describes is
 //! the cluster, so publishing is an operation that receives.
 
-use axum::http::{HeaderMap, header::HOST};
+use axum::{
+    extract::State,
+    http::{HeaderMap, header::HOST},
+};
 use serde_json::{Map, Value, json};
 use utoipa_axum::{router::OpenApiRouter, routes};
 
@@ -14,13 +17,18 @@ pub(super) fn router() -> OpenApiRouter<Gateway> {
 /// Describe the topics that the caller may see, in AsyncAPI 3
 #[utoipa::path(get, path = "/asyncapi.json", tag = "topics",
     responses((status = OK, description = "The AsyncAPI document.", body = Object)))]
-async fn get_asyncapi(caller: Caller, headers: HeaderMap) -> Result<Json<Value>, Problem> {
+async fn get_asyncapi(
+    caller: Caller,
+    State(gateway): State<Gateway>,
+    headers: HeaderMap,
+) -> Result<Json<Value>, Problem> {
     let topics = caller.client().admin().list_topics().await?;
     let host = headers.get(HOST).and_then(|host| host.to_str().ok()).unwrap_or("localhost");
-    Ok(Json(document(host, topics.into_iter().map(Topic::from))))
+    let protocol = if gateway.options.has_tls { "https" } else { "http" };
+    Ok(Json(document(protocol, host, topics.into_iter().map(Topic::from))))
 }
 
-fn document(host: &str, topics: impl Iterator<Item = Topic>) -> Value {
+fn document(protocol: &str, host: &str, topics: impl Iterator<Item = Topic>) -> Value {
     let (mut channels, mut operations) = (Map::new(), Map::new());
     for topic in topics {
         // A topic's name has no character that a JSON pointer must escape.
@@ -45,7 +53,7 @@ fn document(host: &str, topics: impl Iterator<Item = Topic>) -> Value {
             "version": env!("CARGO_PKG_VERSION"),
             "description": "The topics that the caller may see. /openapi.json has the parameters of the operations.",
         },
-        "servers": { "node": { "host": host, "protocol": "http", "description": "Any node serves any topic." } },
+        "servers": { "node": { "host": host, "protocol": protocol, "description": "Any node serves any topic." } },
         "channels": channels,
         "operations": operations,
         "components": { "messages": messages() },

@@ -1,5 +1,6 @@
 //! Policies.
 
+use axum::extract::State;
 use busbar_client::{Policies, ops, policy::Scope};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -222,7 +223,7 @@ async fn get_policy_status(caller: Caller) -> Result<Json<PolicyStatus>, Problem
 /// Get the JSON Schema of a policy
 #[utoipa::path(get, path = "/v1/policy-schema", tag = "policies",
     responses((status = OK, description = "The schema, in draft 7.", body = Object)))]
-async fn get_policy_schema(_: Caller, gateway: axum::extract::State<Gateway>) -> Result<Json<Value>, Problem> {
+async fn get_policy_schema(_: Caller, State(gateway): State<Gateway>) -> Result<Json<Value>, Problem> {
     let schema = gateway.backend.policy_schema();
     schema.map(Json).ok_or_else(|| Problem::not_found("this gateway runs outside a node: use `busbar policy schema`"))
 }

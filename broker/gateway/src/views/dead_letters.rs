@@ -5,7 +5,10 @@ use std::collections::BTreeMap;
 use busbar_client::{
     Client, ClientError, DeadLetterError, DeadLetterFilter, DeadLetterMetadata, DeadLetters, Permission, ReplayReport,
 };
-use busbar_proto::{TopicName, limits::{GROUP_NAME_BYTES_MAX, TOPICS_MAX}};
+use busbar_proto::{
+    TopicName,
+    limits::{GROUP_NAME_BYTES_MAX, TOPICS_MAX},
+};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -188,7 +191,8 @@ async fn count(
     while let Some(letter) = letters.next().await? {
         let target = to.as_ref().unwrap_or(&letter.metadata().topic);
         // A forged dead letter may name anything as its topic.
-        let may_exist = target.parse::<TopicName>().is_ok() && (report.to.len() < TOPICS_MAX || report.to.contains_key(target));
+        let may_exist =
+            target.parse::<TopicName>().is_ok() && (report.to.len() < TOPICS_MAX || report.to.contains_key(target));
         match (letter.metadata().is_replayable(), may_exist) {
             (false, _) => report.left_out += 1,
             (true, false) => report.homeless += 1,
