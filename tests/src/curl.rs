@@ -101,6 +101,15 @@ impl Curl {
         self.run(path, headers, &["--data-binary", "@-"], body.as_ref()).await
     }
 
+    /// Sends a request with any method, and with JSON if it has a body.
+    ///
+    /// # Errors
+    /// No response arrives.
+    pub async fn send(&self, method: &str, path: &str, body: Option<&str>) -> anyhow::Result<Reply> {
+        let data = body.map(|body| ["--json", body]);
+        self.run(path, &[], &[&["--request", method][..], data.as_slice().as_flattened()].concat(), b"").await
+    }
+
     /// Opens a stream of Server-Sent Events.
     ///
     /// # Errors

@@ -35,6 +35,7 @@ mod growth;
 mod hibernation;
 mod hostile;
 mod http;
+mod http_admin;
 mod independent_clients;
 mod jwt;
 mod kafka_records;

@@ -1,0 +1,154 @@
+//! Each path of the administration on a secure cluster: without credentials, without its right, and with it.
+
+use std::collections::BTreeSet;
+
+use anyhow::{Context as _, ensure};
+use busbar_client::Permission::{self, Group, Monitor, Publish};
+use busbar_tests::{cli::Busbar, http::HTTP_PORT, process::ProcessCluster, secure::create_user, wait::eventually};
+use serde_json::{Value, json};
+
+use super::{Api, LIMIT, column, create_topic, make_dead_letters};
+
+/// The operations, in an order in which each succeeds: the rights that suffice, as `RIGHT [NAME], ..`, and a request.
+/// `ID` stands for the id of a rule. Without rights, any principal may call it.
+const ROWS: &[(&str, &str, &str)] = &[
+    ("list_topics", "", "GET /v1/topics"),
+    ("get_asyncapi", "", "GET /asyncapi.json"),
+    ("list_groups", "", "GET /v1/groups"),
+    ("list_dead_letter_topics", "", "GET /v1/dead-letters"),
+    ("get_flow", "", "GET /v1/flow"),
+    ("get_policy_schema", "", "GET /v1/policy-schema"),
+    ("check_access", "", "GET /v1/acls/check?right=admin"),
+    ("get_cluster", "monitor", "GET /v1/cluster"),
+    ("create_topic", "manage new", r#"POST /v1/topics {"name":"new","replicas":1}"#),
+    ("change_topic", "manage new", r#"PATCH /v1/topics/new {"partitions":2,"retention_ms":1000}"#),
+    ("get_topic", "publish new", "GET /v1/topics/new"),
+    ("list_partitions", "subscribe new", "GET /v1/topics/new/partitions"),
+    ("delete_topic", "manage new", "DELETE /v1/topics/new"),
+    ("explain_record", "subscribe orders", "GET /v1/topics/orders/partitions/0/records/0/why"),
+    ("read_dead_letters", "subscribe orders", "GET /v1/dead-letters/orders.dlq"),
+    ("replay_dead_letters", "subscribe orders, publish orders", "POST /v1/dead-letters/orders.dlq/replay"),
+    ("get_group", "group billing", "GET /v1/groups/billing"),
+    ("reset_group", "group billing, subscribe orders", r#"POST /v1/groups/billing/reset {"to":"0","force":true}"#),
+    ("delete_group", "group billing", "DELETE /v1/groups/billing"),
+    (
+        "apply_policies",
+        "admin",
+        r#"POST /v1/policies {"text":"{name: p, topics: [orders], timeouts: {delivery: 9s}}"}"#,
+    ),
+    ("list_policies", "admin", "GET /v1/policies"),
+    ("get_policy", "admin", "GET /v1/policies/p"),
+    ("list_policy_versions", "admin", "GET /v1/policies/p/history"),
+    ("explain_policies", "admin", "GET /v1/topics/orders/policies"),
+    ("get_policy_status", "admin", "GET /v1/policy-status"),
+    ("delete_policy", "admin", "DELETE /v1/policies/p"),
+    ("roll_policy_back", "admin", "POST /v1/policies/p/rollback"),
+    ("create_user", "admin", r#"POST /v1/users {"name":"u"}"#),
+    ("list_users", "admin", "GET /v1/users"),
+    ("rotate_token", "admin", "POST /v1/users/u/rotate"),
+    ("delete_user", "admin", "DELETE /v1/users/u"),
+    ("add_rules", "admin", r#"POST /v1/acls {"effect":"deny","principal":"u","permissions":[{"right":"monitor"}]}"#),
+    ("list_rules", "admin", "GET /v1/acls"),
+    ("remove_rule", "admin", "DELETE /v1/acls/ID"),
+];
+
+/// The tags of the operations that these scenarios cover.
+const TAGS: &[&str] = &["topics", "dead letters", "policies", "users", "ACLs", "cluster"];
+
+async fn allow(admin: &Api, principal: &str, rights: &str) -> anyhow::Result<Vec<Value>> {
+    let permission = |text: &str| json!({"right": text.split(' ').next(), "name": text.split(' ').nth(1)});
+    let permissions: Vec<_> = rights.split(", ").map(permission).collect();
+    let rules = json!({"effect": "allow", "principal": principal, "permissions": permissions});
+    let added = admin.expect(201, &format!("POST /v1/acls {rules}")).await?;
+    Ok(serde_json::from_value(column(&added["rules"], "id"))?)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_path_needs_credentials_and_its_right() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
+    let (client, certificates) = (cluster.client().await?, cluster.certificates()?);
+    create_topic(&client, "orders", 1).await?;
+    let nobody = create_user(&client, "nobody", &[Publish("other".to_owned())]).await?;
+    make_dead_letters(&client, &["a"]).await?;
+    let api = |credentials| Api::new(&cluster, 1, credentials);
+    let (admin, anonymous) = (api(cluster.admin())?, api(certificates.anonymous())?);
+    let created = admin.expect(201, r#"POST /v1/users {"name":"shop"}"#).await?;
+    let shop = api(certificates.token(created["token"].as_str().context("no token")?))?;
+    let (nobody, spare_rule) = (api(certificates.token(&nobody))?, allow(&admin, "spare", "monitor").await?.remove(0));
+
+    let document = admin.get("/openapi.json").await?;
+    let paths = document["paths"].as_object().context("no paths")?.values().filter_map(Value::as_object);
+    let operations = paths.flat_map(|path| path.values()).filter(|it| TAGS.iter().any(|tag| it["tags"][0] == *tag));
+    let documented: BTreeSet<_> = operations.filter_map(|operation| operation["operationId"].as_str()).collect();
+    let missing: Vec<_> = documented.iter().filter(|id| ROWS.iter().all(|row| row.0 != **id)).collect();
+    assert!(missing.is_empty() && documented.len() >= 30, "operations without a row: {missing:?}");
+
+    for (_, rights, request) in ROWS {
+        let (request, mut rules) = (request.replace("ID", &spare_rule.to_string()), Vec::new());
+        assert_eq!(anonymous.expect(401, &request).await?["code"], "NO_CREDENTIALS");
+        if !rights.is_empty() {
+            assert_eq!(nobody.expect(403, &request).await?["code"], "PERMISSION_DENIED");
+            rules = allow(&admin, "shop", rights).await?;
+        }
+        let (status, body) = shop.send(&request).await?;
+        ensure!(matches!(status, 200 | 201), "{request} with {rights:?}: {body}");
+        for id in rules {
+            admin.expect(200, &format!("DELETE /v1/acls/{id}")).await?;
+        }
+    }
+    admin
+        .expect(400, r#"POST /v1/acls {"effect":"allow","principal":"u","permissions":[{"right":"admin","name":"t"}]}"#)
+        .await?;
+    admin.expect(200, "POST /v1/users/shop/rotate").await?;
+    eventually(LIMIT, "the old token is refused", || shop.expect(401, "GET /v1/topics")).await?;
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn lists_and_the_flow_name_only_what_the_caller_may_see() -> anyhow::Result<()> {
+    let cluster = ProcessCluster::start_secure(1, &[HTTP_PORT]).await?;
+    let (client, certificates) = (cluster.client().await?, cluster.certificates()?);
+    for topic in ["orders", "public"] {
+        create_topic(&client, topic, 1).await?;
+    }
+    let user =
+        async |name, rights: &[Permission]| anyhow::Ok(certificates.token(&create_user(&client, name, rights).await?));
+    let shop = user("shop", &[Publish("public".to_owned()), Group("own".to_owned())]).await?;
+    let monitor = Api::new(&cluster, 1, user("watch", &[Monitor]).await?)?;
+    make_dead_letters(&client, &["a"]).await?;
+    let _members = [
+        client.group("own").topics(["orders", "public"]).build().await?,
+        client.group("foreign").topics(["public"]).build().await?,
+    ];
+    let producers = [
+        client.producer("public").build().await?,
+        shop.connect(&cluster.servers()).await?.producer("public").build().await?,
+    ];
+    eventually(LIMIT, "a monitor sees both producers and all groups", || async {
+        for producer in &producers {
+            producer.send("x").await?.await?;
+        }
+        let flow = monitor.get("/v1/flow?topic=public").await?;
+        ensure!(
+            [&flow["producers"], &flow["groups"]].map(|all| all.as_array().map(Vec::len)) == [Some(2); 2],
+            "{flow}"
+        );
+        Ok(())
+    })
+    .await?;
+
+    let api = Api::new(&cluster, 1, shop.clone())?;
+    let flow = api.get("/v1/flow").await?;
+    assert_eq!(column(&flow["topics"], "name"), json!(["public"]));
+    assert_eq!(column(&flow["producers"], "principal"), json!(["shop"]));
+    assert_eq!(column(&flow["groups"], "group"), json!(["own"]));
+    for path in ["/v1/flow", "/v1/topics", "/v1/groups", "/v1/groups/own", "/v1/dead-letters", "/asyncapi.json"] {
+        let text = api.get(path).await?.to_string();
+        assert!(["orders", "billing", "foreign"].iter().all(|name| !text.contains(name)), "{path}: {text}");
+    }
+    let document = api.get("/asyncapi.json").await?;
+    assert!(document["channels"]["public"].is_object() && document["servers"]["node"]["protocol"] == "https");
+    let top = Busbar::new(cluster.servers()).with(shop).run(&["top", "-o", "json"]).await?.success()?.json()?;
+    assert_eq!((&top["cluster"], column(&top["topics"], "name")), (&Value::Null, json!(["public"])));
+    cluster.finish().await
+}
