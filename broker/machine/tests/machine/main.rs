@@ -17,6 +17,7 @@ mod compaction_thinning;
 mod feature_level;
 mod golden;
 mod group_canary;
+mod group_kafka;
 mod group_model;
 mod group_rules;
 mod partition_codec;

@@ -1,0 +1,85 @@
+//! The rules of the consumer protocol.
+
+use busbar_machine::group::{
+    Command, PartitionKey,
+    kafka::{Assignor, Heartbeat, HeartbeatReply, KafkaError},
+};
+
+use super::{World, beat, id, key, subscribe};
+
+fn reply(epoch: i32, partitions: &[u32]) -> Result<HeartbeatReply, KafkaError> {
+    Ok(HeartbeatReply { epoch, assignment: Some(partitions.iter().map(|number| key(0, *number)).collect()) })
+}
+
+fn owning(member: &str, epoch: i32, partitions: &[u32]) -> Heartbeat {
+    Heartbeat { owned: Some(partitions.iter().map(|number| key(0, *number)).collect()), ..beat(member, epoch) }
+}
+
+#[test]
+fn a_partition_moves_only_after_its_owner_has_given_it_up() {
+    let mut world = World::new([4, 1]);
+    assert_eq!(world.heartbeat(beat("a", 1)), Err(KafkaError::GroupIdNotFound));
+    assert_eq!(world.heartbeat(subscribe("a", &["t0"])), reply(1, &[0, 1, 2, 3]));
+    assert_eq!(world.heartbeat(subscribe("b", &["t0"])), reply(2, &[]));
+    assert_eq!(world.heartbeat(beat("a", 1)), reply(1, &[0, 1]));
+    let unchanged = |epoch| Ok(HeartbeatReply { epoch, assignment: None });
+    assert_eq!(world.heartbeat(owning("a", 1, &[0, 1, 2])), unchanged(1));
+    assert_eq!(world.heartbeat(beat("b", 2)), unchanged(2));
+    assert_eq!(world.commit(id("a"), 1, &[key(0, 3)]), Ok(()), "it commits what it gives up");
+    assert_eq!(world.heartbeat(owning("a", 1, &[0, 1])), unchanged(2));
+    assert_eq!(world.heartbeat(beat("b", 2)), reply(2, &[2, 3]));
+    assert!(world.consumer().is_stable());
+
+    assert_eq!(world.commit(id("a"), 1, &[key(0, 0)]), Ok(()), "it has had this one since epoch 1");
+    assert_eq!(world.commit(id("a"), 1, &[key(0, 3)]), Err(KafkaError::StaleMemberEpoch));
+    assert_eq!(world.commit(id("a"), 3, &[key(0, 0)]), Err(KafkaError::StaleMemberEpoch));
+    assert_eq!(world.heartbeat(owning("a", 1, &[0, 1])), unchanged(2), "it has missed a response");
+    assert_eq!(world.heartbeat(owning("a", 1, &[0, 2])), Err(KafkaError::FencedMemberEpoch));
+    assert_eq!(world.heartbeat(beat("a", 3)), Err(KafkaError::FencedMemberEpoch));
+    assert_eq!(world.heartbeat(beat("x", 2)), Err(KafkaError::UnknownMemberId));
+    assert_eq!(world.heartbeat(subscribe("a", &["t0"])), reply(2, &[0, 1]), "a fenced member joins again");
+}
+
+#[test]
+fn a_static_member_is_replaced_only_after_it_has_stopped() {
+    let mut world = World::new([2, 1]);
+    world.heartbeat(subscribe("a@i", &["t0"])).unwrap();
+    assert_eq!(world.heartbeat(subscribe("b@i", &["t0"])), Err(KafkaError::UnreleasedInstanceId));
+    world.heartbeat(beat("a@i", Heartbeat::PAUSE)).unwrap();
+    assert_eq!(world.commit(id("a@i"), 1, &[key(0, 0)]), Err(KafkaError::StaleMemberEpoch));
+    assert_eq!(world.heartbeat(subscribe("b@i", &["t0"])), reply(1, &[0, 1]), "no new epoch");
+    assert_eq!(world.heartbeat(beat("a@i", 1)), Err(KafkaError::FencedInstanceId));
+    assert_eq!(world.commit(id("a@i"), 1, &[key(0, 0)]), Err(KafkaError::UnknownMemberId));
+}
+
+#[test]
+fn targets_follow_topics_that_appear_grow_and_go() {
+    let mut world = World::new([1, 1]);
+    let mut topic = world.topics.known.remove(0);
+    assert_eq!(world.heartbeat(subscribe("a", &["t0"])), reply(1, &[]));
+    for (epoch, partitions, expected) in [(1, 1, reply(2, &[0])), (2, 2, reply(3, &[0, 1]))] {
+        topic.partitions = partitions;
+        world.topics.known = vec![topic.clone()];
+        let _ = world.run(Command::UpdateTopics(world.topics.clone()));
+        assert_eq!(world.heartbeat(beat("a", epoch)), expected);
+    }
+    assert!(world.group().unwrap().partitions().is_empty(), "auto.offset.reset decides where new partitions start");
+    (world.topics.known, world.topics.gone) = (vec![], vec![topic.id]);
+    let _ = world.run(Command::UpdateTopics(world.topics.clone()));
+    assert_eq!(world.heartbeat(beat("a", 3)), reply(3, &[]));
+    world.heartbeat(owning("a", 3, &[])).unwrap();
+    assert!(world.consumer().is_stable() && world.consumer().slots.is_empty());
+}
+
+#[test]
+fn the_range_assignor_divides_equal_topics_alike() {
+    let mut world = World::new([5, 5]);
+    for member in ["c", "b@2", "a@1"] {
+        world.heartbeat(Heartbeat { assignor: Some(Assignor::Range), ..subscribe(member, &["t0", "t1"]) }).unwrap();
+    }
+    let group = world.consumer();
+    let target = |key: PartitionKey| group.members[&group.slots[&key].target.unwrap()].identity.member_id.as_str();
+    for topic in [0, 1] {
+        assert_eq!((0..5).map(|number| target(key(topic, number))).collect::<String>(), "aabbc");
+    }
+}

@@ -1,0 +1,146 @@
+//! Random histories of the consumer protocol, with lost responses, slow revocations, expiries and changing topics.
+
+use std::collections::BTreeSet;
+
+use busbar_machine::group::{
+    Command, PartitionKey,
+    kafka::{Assignor, Change, Heartbeat, Identity},
+};
+use proptest::{collection::vec, prelude::*};
+
+use super::{World, beat, id, key, subscribe};
+
+const SUBSCRIPTIONS: [&[&str]; 3] = [&["t0", "t1"], &["t0"], &["t1", "missing"]];
+
+/// A client knows only what the responses have told it.
+#[derive(Debug, Default)]
+struct Client {
+    name: String,
+    epoch: i32,
+    subscription: usize,
+    assigned: BTreeSet<PartitionKey>,
+    /// It reads a new partition at once, and gives one up later.
+    reading: BTreeSet<PartitionKey>,
+    reported: BTreeSet<PartitionKey>,
+    must_repeat: bool,
+}
+
+struct Model {
+    world: World,
+    assignor: Assignor,
+    clients: Vec<Client>,
+}
+
+impl Model {
+    fn heartbeat(&mut self, index: usize, is_response_lost: bool) {
+        let client = &mut self.clients[index];
+        let mut heartbeat = beat(&client.name, client.epoch);
+        if client.epoch == 0 || client.must_repeat {
+            let full = subscribe(&client.name, SUBSCRIPTIONS[client.subscription]);
+            heartbeat = Heartbeat { epoch: client.epoch, assignor: Some(self.assignor), ..full };
+        }
+        if heartbeat.owned.is_some() || client.reported != client.reading {
+            heartbeat.owned = Some(client.reading.clone());
+            client.reported.clone_from(&client.reading);
+        }
+        let response = self.world.heartbeat(heartbeat);
+        client.must_repeat = is_response_lost;
+        match response {
+            _ if is_response_lost => {}
+            Ok(reply) => {
+                assert!(reply.epoch >= client.epoch, "{client:?} goes back to epoch {}", reply.epoch);
+                client.epoch = reply.epoch;
+                if let Some(assignment) = reply.assignment {
+                    client.reading.extend(&assignment);
+                    client.assigned = assignment.into_iter().collect();
+                }
+            }
+            Err(_) => client.lose_partitions(),
+        }
+    }
+
+    fn revoke(&mut self, index: usize) {
+        let Client { reading, assigned, .. } = &mut self.clients[index];
+        reading.retain(|key| assigned.contains(key));
+    }
+
+    /// A static client's process ends, and another starts with its instance id.
+    fn restart(&mut self, index: usize) {
+        let client = &mut self.clients[index];
+        let epoch = if client.name.contains('@') { Heartbeat::PAUSE } else { Heartbeat::LEAVE };
+        client.lose_partitions();
+        let _ = self.world.heartbeat(beat(&client.name, epoch));
+        client.name.insert(0, '+');
+    }
+
+    fn commit(&mut self, index: usize) {
+        let client = &self.clients[index];
+        for key in &client.reading {
+            if self.world.commit(id(&client.name), client.epoch, &[*key]).is_ok() {
+                assert!(self.is_member(client), "{client:?} commits after its removal");
+            }
+        }
+    }
+
+    fn is_member(&self, client: &Client) -> bool {
+        self.world.consumer().member(&id(&client.name)).is_ok()
+    }
+
+    /// The partitions that members read, after checking that no two read the same.
+    fn read(&self) -> BTreeSet<PartitionKey> {
+        let mut read = BTreeSet::new();
+        for key in self.clients.iter().filter(|client| self.is_member(client)).flat_map(|client| &client.reading) {
+            assert!(read.insert(*key), "{key:?} has two owners: {:#?}", self.clients);
+        }
+        read
+    }
+}
+
+impl Client {
+    fn lose_partitions(&mut self) {
+        *self = Self { name: std::mem::take(&mut self.name), subscription: self.subscription, ..Self::default() };
+    }
+}
+
+proptest! {
+    #![proptest_config(crate::support::seeded(48))]
+
+    #[test]
+    fn no_partition_has_two_owners_and_the_group_settles(steps in vec((0..24u8, 0..4usize), 1..200), is_range: bool) {
+        let clients = ["a", "b@i", "c", "d@j"].map(|name| Client { name: name.to_owned(), ..Client::default() });
+        let assignor = if is_range { Assignor::Range } else { Assignor::Uniform };
+        let mut model = Model { world: World::new([5, 2]), assignor, clients: clients.into() };
+        model.heartbeat(0, false);
+        for (step, index) in steps {
+            let client = &mut model.clients[index];
+            match step {
+                0 => model.restart(index),
+                1 => {
+                    let expired = Identity { instance_id: None, ..id(&client.name) };
+                    model.world.apply(Change::Leave(vec![expired])).unwrap();
+                }
+                2 => (client.subscription, client.must_repeat) = ((client.subscription + 1) % 3, true),
+                3 => {
+                    model.world.topics.known[index % 2].partitions += 1;
+                    model.world.topics.catalog_version += 1;
+                    let _ = model.world.run(Command::UpdateTopics(model.world.topics.clone()));
+                }
+                4..=6 => model.heartbeat(index, true),
+                7..=8 => model.commit(index),
+                9..=13 => model.revoke(index),
+                _ => model.heartbeat(index, false),
+            }
+            model.read();
+        }
+        for index in (0..4).cycle().take(4 * 8) {
+            model.revoke(index);
+            model.heartbeat(index, false);
+            model.read();
+        }
+        let is_read = |name: &str| model.clients.iter().any(|client| SUBSCRIPTIONS[client.subscription].contains(&name));
+        let topics = (0..).zip(&model.world.topics.known).filter(|(_, topic)| is_read(topic.name.as_str()));
+        let expected = topics.flat_map(|(number, topic)| (0..topic.partitions).map(move |at| key(number, at)));
+        prop_assert_eq!(model.read(), expected.collect::<BTreeSet<_>>());
+        prop_assert!(model.world.consumer().is_stable());
+    }
+}

@@ -1,0 +1,80 @@
+//! The offsets of Kafka groups, and the stored bytes of all their commands.
+
+use busbar_machine::group::{
+    Command, Outcome, PartitionKey,
+    kafka::{Assignor, Change, Committer, Heartbeat, KafkaError, OffsetEntry, OffsetMetadata, Reply, embedded},
+};
+use busbar_proto::{GroupName, Offset};
+
+use super::{NOW_MS, World, classic::stable, hex, id, key, subscribe};
+use crate::golden;
+
+fn commit_alone(key: PartitionKey, offset: Option<u64>, text: &str) -> Change {
+    let metadata = (!text.is_empty()).then(|| OffsetMetadata { leader_epoch: 3, text: text.to_owned() });
+    let entries = vec![OffsetEntry { key, offset: offset.map(Offset::new), metadata }];
+    Change::Commit { committer: Committer { identity: id(""), generation: -1, has_epoch: false }, entries }
+}
+
+fn stored(world: &World) -> Option<(u64, Option<&str>)> {
+    let position = world.group()?.partitions().get(&key(0, 0))?;
+    Some((position.committed.as_ref()?.offset.get(), position.metadata.as_ref().map(|it| it.text.as_str())))
+}
+
+#[test]
+fn a_commit_without_a_member_creates_the_group_and_may_go_backwards() {
+    let mut world = World::new([1, 1]);
+    world.name = GroupName::from_free_text("größe / 2").unwrap();
+    assert_eq!(world.commit(id("a"), 1, &[key(0, 0)]), Err(KafkaError::GroupIdNotFound));
+    world.apply(commit_alone(key(0, 0), Some(1 << 60), "note")).unwrap();
+    assert_eq!(stored(&world), Some((1 << 60, Some("note"))));
+    world.apply(commit_alone(key(0, 0), Some(2), "")).unwrap();
+    assert_eq!(stored(&world), Some((2, None)));
+    assert_eq!(world.apply(commit_alone(key(9, 0), Some(2), "")), Err(KafkaError::StaleTopics));
+    assert!(world.apply(commit_alone(key(0, 0), Some(2), &"x".repeat(4097))).is_err());
+
+    assert_eq!(world.run(Command::RemoveIdle { before_ms: NOW_MS }), Outcome::IdleRemoved(0), "a commit is use");
+    world.apply(Change::DeleteIfUnused).unwrap();
+    assert!(stored(&world).is_some());
+    world.apply(commit_alone(key(0, 0), None, "")).unwrap();
+    world.apply(Change::DeleteIfUnused).unwrap();
+    assert!(world.group().is_none());
+}
+
+#[test]
+fn offsets_of_subscribed_topics_are_not_deleted() {
+    let mut world = stable(["a", "b"]);
+    assert_eq!(world.apply(commit_alone(key(0, 0), Some(1), "")), Err(KafkaError::UnknownMemberId));
+    world.commit(id("a"), 2, &[key(0, 0), key(1, 0)]).unwrap();
+    let deleted = world.apply(Change::DeleteOffsets([key(0, 0), key(1, 0)].into()));
+    assert_eq!(deleted, Ok(Reply::Each(vec![Err(KafkaError::GroupSubscribedToTopic), Ok(())])));
+    assert_eq!(world.group().unwrap().partitions().keys().collect::<Vec<_>>(), [&key(0, 0)]);
+}
+
+#[test]
+fn consumers_bytes_are_read_without_trusting_their_counts() {
+    let assignment = embedded::assignment([("t0", &[1, 2][..])].into_iter());
+    assert_eq!(hex(&assignment), "0000000000010002743000000002".to_owned() + "0000000100000002ffffffff");
+    assert_eq!(embedded::partitions(&assignment), Some(vec![("t0".to_owned(), vec![1, 2])]));
+    assert_eq!(embedded::partitions(&assignment[..15]), None);
+    assert_eq!(embedded::topics(&[0, 0, 0x7f, 0xff, 0xff, 0xff, 0, 0]), None);
+}
+
+#[test]
+fn stored_bytes_do_not_change() {
+    golden::replay("group_kafka.txt", |protocol| {
+        let mut world = World::new([2, 1]);
+        if protocol == "classic" {
+            world = stable(["a", "b@i"]);
+            world.apply(Change::EndJoin { generation: 1 }).unwrap();
+            world.apply(Change::DeleteOffsets([key(1, 0)].into())).unwrap();
+        } else {
+            world.apply(commit_alone(key(0, 0), Some(300), "note")).unwrap();
+            let (regex, matched) = (Some("t1.*".to_owned()), Some(["t1".parse().unwrap()].into()));
+            let (rack, assignor) = (Some("r".to_owned()), Some(Assignor::Range));
+            world.heartbeat(Heartbeat { regex, matched, rack, assignor, ..subscribe("a@i", &["t0"]) }).unwrap();
+            world.apply(Change::Leave(vec![id("x")])).unwrap();
+            world.apply(Change::DeleteIfUnused).unwrap();
+        }
+        format!("{}\ncheckpoint {}", world.log.join("\n"), hex(&world.shard.encode()))
+    });
+}
