@@ -157,7 +157,7 @@ fn commands_are_idempotent_and_ids_are_not_reused() {
 
 #[test]
 fn rules_that_can_not_match_or_exceed_a_limit_are_refused() {
-    for rule in ["deny a publish t orders,payments", "deny a group ä*", "deny a publish", "deny a admin t"] {
+    for rule in ["deny a publish t orders,payments", "deny a producer ä*", "deny a publish", "deny a admin t"] {
         assert!(apply(&mut Catalog::new(), add(rule)).is_err(), "{rule}");
     }
     for (padding, fitting) in [(0, RULES_MAX / 100), (200, 50)] {

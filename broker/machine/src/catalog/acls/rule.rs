@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use busbar_proto::{ANONYMOUS, NamePattern, Reason, Refusal, TopicName};
+use busbar_proto::{ANONYMOUS, GroupName, NamePattern, Reason, Refusal, TopicName};
 use serde::{Deserialize, Serialize};
 
 /// Identifies a rule. Ids are never reused.
@@ -104,10 +104,13 @@ impl Permission {
             (false, None) => return invalid("needs a name, or a prefix followed by `*`"),
             (false, Some(name)) => name,
         };
-        // Topics, groups and producers share the rules for names. With a letter appended, a valid prefix is a name.
+        // Topics and producers share the rules for names. With a letter appended, a valid prefix is a name.
         let shortest = name.prefix().map_or_else(|| name.to_string(), |prefix| format!("{prefix}a"));
         let no_match = |error| Refusal::new(Reason::InvalidName, format!("no name can match '{name}': {error}"));
-        shortest.parse::<TopicName>().map(drop).map_err(no_match)
+        match self.right {
+            Right::Group => GroupName::from_free_text(&shortest).map(drop).map_err(|error| no_match(error.to_string())),
+            _ => shortest.parse::<TopicName>().map(drop).map_err(|error| no_match(error.to_string())),
+        }
     }
 }
 
