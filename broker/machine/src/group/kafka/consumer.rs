@@ -284,8 +284,6 @@ impl ConsumerGroup {
         if heartbeat.epoch == Heartbeat::PAUSE {
             self.members.entry(number).and_modify(|member| member.epoch = Heartbeat::PAUSE);
             self.release(|slot| slot.owner == Some(number) && slot.is_revoking);
-            // Its successor has no earlier epoch in which it could have read them.
-            self.slots.values_mut().filter(|slot| slot.owner == Some(number)).for_each(|slot| slot.since_epoch = 0);
         } else {
             self.remove(number);
             self.start_epoch(bounds);

@@ -43,10 +43,12 @@ pub(crate) async fn heartbeat(
         heartbeat.identity.member_id = new_member_id(&heartbeat.client.id);
     }
     let member_id = heartbeat.identity.member_id.clone();
-    led.touch(&member_id);
-    if heartbeat.epoch >= Heartbeat::JOIN {
-        subscribe(&led, &mut heartbeat).await?;
+    let subscribed = if heartbeat.epoch < Heartbeat::JOIN { Ok(()) } else { subscribe(&led, &mut heartbeat).await };
+    // A member whose subscription is refused can't be told to give up partitions, so its session must expire.
+    if matches!(subscribed, Ok(()) | Err(GroupError::Group(_))) {
+        led.touch(&member_id);
     }
+    subscribed?;
     let answer = led.read(|group, _| match heartbeat.epoch {
         Heartbeat::JOIN => Ok(None),
         _ => Group::consumer(group)?.answer(&heartbeat),
