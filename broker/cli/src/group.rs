@@ -2,9 +2,9 @@
 
 use std::{process::ExitCode, time::Duration};
 
-use busbar_client::{GroupProgress, StartAt};
+use busbar_client::{ClientError, GroupProgress, StartAt};
 use busbar_gateway::views::{
-    groups::{Group, GroupSummary, Reset},
+    groups::{Group, GroupSummary, KafkaGroup, Reset},
     topics::Deleted,
 };
 use busbar_proto::{GroupName, TopicName};
@@ -48,6 +48,7 @@ struct CommonArgs {
 #[derive(clap::Args)]
 struct NameArgs {
     /// The group
+    #[arg(value_parser = GroupName::from_free_text)]
     group: GroupName,
     #[command(flatten)]
     common: CommonArgs,
@@ -56,6 +57,7 @@ struct NameArgs {
 #[derive(clap::Args)]
 struct ResetArgs {
     /// The group
+    #[arg(value_parser = GroupName::from_free_text)]
     group: GroupName,
     /// The new position: earliest, latest, an offset, a time such as 2026-11-20T12:00Z, or an age such as 15m
     #[arg(long, value_name = "POSITION", value_parser = subscribe::start_at)]
@@ -90,13 +92,20 @@ struct Groups {
 }
 
 async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
-    let response = args.server.connect().await?.admin().list_groups().await?;
-    let groups = response.groups.into_iter().map(GroupSummary::from).collect();
+    let admin = args.server.connect().await?.admin();
+    let response = admin.list_groups().await?;
+    let groups = GroupSummary::list(response.groups, &or_warn(admin.list_kafka_groups().await));
     let groups = Groups { groups, unanswered_shards: response.unanswered_shards };
     args.output.print(&groups, |all| {
-        let mut table = Table::new(["group", "members", "topics", "shard"]);
+        let mut table = Table::new(["group", "members", "topics", "shard", "protocol"]);
         for group in &all.groups {
-            table.row([group.group.clone(), group.members.to_string(), list(&group.topics), group.shard.to_string()]);
+            table.row([
+                group.group.clone(),
+                group.members.to_string(),
+                list(&group.topics),
+                group.shard.to_string(),
+                group.kafka.as_ref().map_or_else(|| "native".to_owned(), |kafka| format!("kafka {}", kafka.protocol)),
+            ]);
         }
         table.to_string()
     })?;
@@ -107,12 +116,23 @@ async fn list_groups(args: CommonArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// The rest of the output is useful without the details of Kafka groups.
+fn or_warn<T: Default>(details: Result<T, ClientError>) -> T {
+    details.unwrap_or_else(|error| {
+        if error.reason() != Some(busbar_proto::Reason::UnknownGroup) {
+            diagnose(format_args!("warning: a Kafka group may be shown as a native one: {error}"));
+        }
+        T::default()
+    })
+}
+
 async fn describe(args: NameArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
     let described = admin.describe_group(args.group.as_str()).await?;
     let removed: Vec<_> = described.partitions.iter().filter_map(|state| GroupProgress::of(state).removed).collect();
     let versions = canary::describe(&admin, args.group.as_str()).await;
-    args.common.output.print(&Group::new(described, versions), description_text)?;
+    let kafka = or_warn(admin.describe_kafka_group(args.group.as_str()).await);
+    args.common.output.print(&Group::new(described, versions, kafka.as_ref()), description_text)?;
     for removed in removed {
         diagnose(format_args!("warning: {removed}"));
     }
@@ -121,8 +141,10 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
 
 fn description_text(group: &Group) -> String {
     let number = |number: Option<u64>| number.map_or_else(|| "-".to_owned(), |number| number.to_string());
-    let mut members = Table::new(["member", "name", "partitions", "topics", "silent", "session timeout", "version"]);
+    let last = if group.kafka.is_some() { "client" } else { "version" };
+    let mut members = Table::new(["member", "name", "partitions", "topics", "silent", "session timeout", last]);
     for member in &group.members {
+        let client = member.kafka.as_ref().map(|kafka| format!("{}{}", kafka.client_id, kafka.client_host));
         members.row([
             member.id.to_string(),
             member.name.clone().unwrap_or_else(|| "-".to_owned()),
@@ -130,7 +152,7 @@ fn description_text(group: &Group) -> String {
             list(&member.topics),
             duration_text(Duration::from_millis(member.silent_ms)),
             duration_text(Duration::from_millis(member.session_timeout_ms)),
-            member.version.clone().unwrap_or_else(|| "-".to_owned()),
+            client.or(member.version.clone()).unwrap_or_else(|| "-".to_owned()),
         ]);
     }
     let mut partitions = Table::new(["partition", "member", "committed", "high watermark", "lag", "lag in time"]);
@@ -152,7 +174,13 @@ fn description_text(group: &Group) -> String {
     };
     let head = format!("{name}: {size}, generation {generation}, lag {lag}{removed}; shard {shard} on node {leader}");
     let canary = group.canary.as_ref().map(|canary| format!("\n{canary}")).unwrap_or_default();
-    format!("{head}{canary}\n\n{members}\n\n{partitions}")
+    let kafka = group.kafka.as_ref().map(kafka_text).unwrap_or_default();
+    format!("{head}{kafka}{canary}\n\n{members}\n\n{partitions}")
+}
+
+fn kafka_text(KafkaGroup { protocol, protocol_type, state, assignor }: &KafkaGroup) -> String {
+    let named = |what, name: &Option<String>| name.as_ref().map(|name| format!(", {what} {name}")).unwrap_or_default();
+    format!("\nKafka's {protocol} protocol: {state}{}{}", named("type", protocol_type), named("assignor", assignor))
 }
 
 async fn reset(args: ResetArgs) -> anyhow::Result<()> {

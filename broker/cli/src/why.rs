@@ -17,7 +17,7 @@ pub(crate) struct Args {
     #[arg(value_name = "TOPIC/PARTITION/OFFSET", value_parser = location)]
     record: Location,
     /// Only this consumer group [default: all that read the topic]
-    #[arg(long, value_name = "GROUP")]
+    #[arg(long, value_name = "GROUP", value_parser = GroupName::from_free_text)]
     group: Option<GroupName>,
     /// Where to search for dead letters [default: the topic that the member names, or TOPIC.dlq]
     #[arg(long, value_name = "TOPIC")]

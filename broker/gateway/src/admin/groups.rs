@@ -53,7 +53,7 @@ async fn list_groups(
     let mut listed = caller.client().admin().list_groups().await?;
     listed.groups.retain(|summary| search.matches(&summary.group));
     let (groups, page) = page(&paging, listed.groups, |summary| summary.group.clone())?;
-    let groups = groups.into_iter().map(GroupSummary::from).collect();
+    let groups = GroupSummary::list(groups, &caller.client().admin().list_kafka_groups().await.unwrap_or_default());
     Ok(Json(GroupList { groups, unanswered_shards: listed.unanswered_shards, page }))
 }
 
@@ -76,8 +76,9 @@ async fn get_group(
 ) -> Result<Json<GroupPage>, Problem> {
     let admin = caller.client().admin();
     let described = admin.describe_group(&path.group).await?;
-    // The rest is useful without the versions.
-    let group = Group::new(described, admin.describe_canary(&path.group).await.unwrap_or_default());
+    // The rest is useful without the versions and the details of a Kafka group.
+    let (versions, kafka) = tokio::join!(admin.describe_canary(&path.group), admin.describe_kafka_group(&path.group));
+    let group = Group::new(described, versions.unwrap_or_default(), kafka.unwrap_or_default().as_ref());
     let (partitions, page) =
         page(&paging, group.partitions, |it| format!("{} {}", it.topic, number_key(it.partition)))?;
     Ok(Json(GroupPage { group: Group { partitions, ..group }, page }))

@@ -1,6 +1,7 @@
 //! Consumer groups: their members, lag and canary, and the offsets of a reset.
 
 use std::{
+    collections::BTreeMap,
     fmt,
     time::{SystemTime, UNIX_EPOCH},
 };
@@ -23,12 +24,57 @@ pub struct GroupSummary {
     pub members: u32,
     pub generation: u64,
     pub topics: Vec<String>,
+    /// Null for a native group.
+    pub kafka: Option<KafkaGroup>,
 }
 
-impl From<v1::list_groups_response::Summary> for GroupSummary {
-    fn from(summary: v1::list_groups_response::Summary) -> Self {
-        let v1::list_groups_response::Summary { group, shard, members, generation, topics } = summary;
-        Self { group, shard, members, generation, topics }
+impl GroupSummary {
+    pub fn list(groups: Vec<v1::list_groups_response::Summary>, kafka: &[ops::KafkaGroup]) -> Vec<Self> {
+        let by_name: BTreeMap<&str, _> = kafka.iter().map(|details| (details.group.as_str(), details)).collect();
+        let summary = |v1::list_groups_response::Summary { group, shard, members, generation, topics }| {
+            let kafka = by_name.get(group.as_str()).copied().map(KafkaGroup::new);
+            Self { group, shard, members, generation, topics, kafka }
+        };
+        groups.into_iter().map(summary).collect()
+    }
+}
+
+/// A group that Kafka clients have used last.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct KafkaGroup {
+    /// `classic`, or `consumer` for KIP-848.
+    pub protocol: String,
+    /// What the members share, such as `consumer` or `connect`. Null if offsets were only committed without a member.
+    pub protocol_type: Option<String>,
+    /// Kafka's name of the state, such as `Stable`.
+    pub state: String,
+    pub assignor: Option<String>,
+}
+
+impl KafkaGroup {
+    fn new(wire: &ops::KafkaGroup) -> Self {
+        Self {
+            protocol: wire.protocol.clone(),
+            protocol_type: some_unless_empty(wire.protocol_type.clone()),
+            state: wire.state.clone(),
+            assignor: some_unless_empty(wire.assignor.clone()),
+        }
+    }
+}
+
+/// A Kafka client in a group.
+#[derive(Debug, Serialize, ToSchema)]
+pub struct KafkaMember {
+    pub member_id: String,
+    pub instance_id: Option<String>,
+    pub client_id: String,
+    pub client_host: String,
+}
+
+impl KafkaMember {
+    fn new(wire: &ops::KafkaMember) -> Self {
+        let ops::KafkaMember { kafka_member_id, instance_id, client_id, client_host, .. } = wire.clone();
+        Self { member_id: kafka_member_id, instance_id: some_unless_empty(instance_id), client_id, client_host }
     }
 }
 
@@ -49,6 +95,8 @@ pub struct Group {
     pub removed_records: u64,
     #[schema(required)]
     pub canary: Option<Canary>,
+    /// Null for a native group.
+    pub kafka: Option<KafkaGroup>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -64,6 +112,8 @@ pub struct Member {
     pub silent_ms: u64,
     /// How many it owns.
     pub partitions: usize,
+    /// Null for a native member.
+    pub kafka: Option<KafkaMember>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -129,18 +179,24 @@ impl GroupPartition {
 }
 
 impl Group {
-    pub fn new(wire: v1::DescribeGroupResponse, versions: ops::DescribeCanaryResponse) -> Self {
+    pub fn new(
+        wire: v1::DescribeGroupResponse,
+        versions: ops::DescribeCanaryResponse,
+        kafka: Option<&ops::KafkaGroup>,
+    ) -> Self {
         let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         let now_ms = i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX);
         let partitions: Vec<_> =
             wire.partitions.into_iter().map(|partition| GroupPartition::new(partition, now_ms)).collect();
         let version =
             |id| versions.members.iter().find(|named| named.member_id == id).map(|named| named.version.clone());
+        let kafka_member = |id| kafka?.members.iter().find(|known| known.member_id == id).map(KafkaMember::new);
         let member = |member: v1::describe_group_response::Member| Member {
             partitions: partitions.iter().filter(|held| held.member == Some(member.member_id)).count(),
             id: member.member_id,
             name: some_unless_empty(member.member_name),
             version: version(member.member_id),
+            kafka: kafka_member(member.member_id),
             topics: member.topics,
             session_timeout_ms: member.session_timeout_ms,
             silent_ms: member.silent_ms,
@@ -151,6 +207,7 @@ impl Group {
             lag: partitions.iter().try_fold(0_u64, |sum, partition| Some(sum.saturating_add(partition.lag?))),
             removed_records: removed.fold(0, |sum, gone| gone.records.saturating_add(sum)),
             canary: versions.canary.map(|status| Canary::new(&wire.group, status)),
+            kafka: kafka.map(KafkaGroup::new),
             group: wire.group,
             shard: wire.shard,
             leader: some_unless_zero(wire.leader),
