@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{MemberId, PartitionId, TopicId, limits};
+use busbar_proto::{MemberId, PartitionId, TopicId, TopicName, limits};
 
 use super::ConsumerGroup;
 use crate::group::{
@@ -37,21 +37,43 @@ variants!(Assignor { 0 => Uniform, 1 => Range, });
 
 /// The target of each partition that a member subscribes to, up to [`limits::GROUP_PARTITIONS_MAX`].
 pub(super) fn targets(group: &ConsumerGroup, topics: &BTreeMap<TopicId, Topic>) -> BTreeMap<PartitionKey, MemberId> {
-    let subscription = |(id, topic): (&TopicId, &Topic)| {
-        let subscribers = group.members.iter().filter(|(_, member)| member.subscribes(&topic.name));
-        let members: Vec<MemberId> = subscribers.map(|(number, _)| *number).collect();
-        (!members.is_empty()).then_some(TopicSubscription { topic: *id, partitions: 0..topic.partitions, members })
-    };
-    let subscriptions: Vec<_> = topics.iter().filter_map(subscription).collect();
-    match group.assignor() {
-        Assignor::Uniform => assignment::plan(&subscriptions, |key| {
-            group.slots.get(&key).map_or((None, None), |slot| (slot.target, slot.owner))
-        }),
-        Assignor::Range => {
-            let all = subscriptions.into_iter().flat_map(|subscription| ranges(group, subscription));
-            all.take(limits::GROUP_PARTITIONS_MAX).collect()
-        }
+    let mut subscribers: BTreeMap<&TopicName, Vec<MemberId>> = BTreeMap::new();
+    for (number, member) in &group.members {
+        member.subscription().for_each(|name| subscribers.entry(name).or_default().push(*number));
     }
+    let mut left = limits::GROUP_PARTITIONS_MAX as u32;
+    let subscriptions = topics.iter().filter_map(|(id, topic)| {
+        let (members, count) = (subscribers.remove(&topic.name)?, topic.partitions.min(left));
+        left -= count;
+        Some(TopicSubscription { topic: *id, partitions: 0..count, members })
+    });
+    match group.assignor() {
+        Assignor::Uniform => uniform(group, subscriptions),
+        Assignor::Range => subscriptions.flat_map(|subscription| ranges(group, subscription)).collect(),
+    }
+}
+
+/// Topics with the same subscribers are planned as one, because each move of the planner looks at every topic, and a
+/// regular expression may match thousands. Their partitions alternate, so a new member gets some of each topic.
+fn uniform(
+    group: &ConsumerGroup,
+    subscriptions: impl Iterator<Item = TopicSubscription>,
+) -> BTreeMap<PartitionKey, MemberId> {
+    let mut by_members: BTreeMap<Vec<MemberId>, Vec<PartitionKey>> = BTreeMap::new();
+    for TopicSubscription { topic, partitions, members } in subscriptions {
+        let keys = partitions.map(|partition| PartitionKey { topic, partition: PartitionId::new(partition) });
+        by_members.entry(members).or_default().extend(keys);
+    }
+    let (mut merged, mut originals) = (Vec::new(), BTreeMap::new());
+    for (members, mut keys) in by_members {
+        keys.sort_by_key(|key| key.partition);
+        let Some(topic) = keys.first().map(|first| first.topic) else { continue };
+        merged.push(TopicSubscription { topic, partitions: 0..keys.len() as u32, members });
+        originals.insert(topic, keys);
+    }
+    let original = |key: PartitionKey| originals[&key.topic][key.partition.get() as usize];
+    let current = |key| group.slots.get(&original(key)).map_or((None, None), |slot| (slot.target, slot.owner));
+    assignment::plan(&merged, current).into_iter().map(|(key, member)| (original(key), member)).collect()
 }
 
 /// Static members come first, by instance id, so that they get the same ranges in whatever order they join.

@@ -72,6 +72,16 @@ fn targets_follow_topics_that_appear_grow_and_go() {
 }
 
 #[test]
+fn the_uniform_assignor_gives_a_new_member_some_of_each_topic() {
+    let mut world = World::new([4, 4]);
+    for member in ["a", "b"] {
+        world.heartbeat(subscribe(member, &["t0", "t1"])).unwrap();
+    }
+    let moving = world.consumer().slots.iter().filter(|(_, slot)| slot.owner != slot.target);
+    assert_eq!(moving.map(|(key, _)| *key).collect::<Vec<_>>(), [key(0, 2), key(0, 3), key(1, 2), key(1, 3)]);
+}
+
+#[test]
 fn the_range_assignor_divides_equal_topics_alike() {
     let mut world = World::new([5, 5]);
     for member in ["c", "b@2", "a@1"] {
