@@ -9,7 +9,7 @@ use busbar_machine::{
         kafka::{Change, ClassicGroup, ClassicJoin, Identity, JoinProgress, KafkaError, Phase, Reply},
     },
 };
-use busbar_proto::MemberId;
+use busbar_proto::{MemberId, Reason, Refusal};
 use bytes::Bytes;
 
 use super::{
@@ -18,6 +18,9 @@ use super::{
     new_member_id,
 };
 use crate::service::RequestContext;
+
+/// Apply searches the group for each.
+const LEAVING_MEMBERS_MAX: usize = 4 * busbar_proto::limits::GROUP_MEMBERS_MAX;
 
 pub(crate) struct JoinRequest {
     pub(crate) protocol_type: String,
@@ -189,6 +192,10 @@ pub(crate) async fn leave(
     members: Vec<Identity>,
 ) -> Result<Vec<Result<(), KafkaError>>, GroupError> {
     let led = groups.open(context, name, |name| Access::Group(name)).await?;
+    if members.len() > LEAVING_MEMBERS_MAX {
+        let message = format!("a request removes at most {LEAVING_MEMBERS_MAX} members");
+        return Err(Refusal::new(Reason::InvalidArgument, message).into());
+    }
     let mut results = match led.propose(Change::Leave(members.clone())).await {
         Ok(Reply::Each(results)) => results,
         Ok(other) => return Err(unexpected(&other)),

@@ -27,13 +27,18 @@ pub(super) struct LedGroup<'a> {
 }
 
 impl LedGroup<'_> {
-    /// Reads the applied state, unless another node may have become the coordinator. `read` must not lock the catalog.
+    /// Fails if another node may have become the coordinator.
+    pub(super) fn require_coordinator(&self) -> Result<(), Refusal> {
+        self.shard.require_leading()?;
+        self.groups.router.require_quorum(&self.shard)
+    }
+
+    /// Reads the applied state as its coordinator. `read` must not lock the catalog.
     pub(super) fn read<T>(
         &self,
         read: impl FnOnce(Option<&Group>, &GroupShard) -> Result<T, KafkaError>,
     ) -> Result<T, GroupError> {
-        self.shard.require_leading()?;
-        self.groups.router.require_quorum(&self.shard)?;
+        self.require_coordinator()?;
         let machine = self.shard.read();
         Ok(read(machine.group(&self.name), &machine)?)
     }

@@ -149,23 +149,23 @@ pub(crate) async fn fetch(
         Some(topics) => Some(authorize(&led, topics, |topic| Access::DescribeTopic(topic)).await?),
         None => None,
     };
-    // Inside the catalog's lock, so that the shard's topics can be compared with it.
+    led.require_coordinator()?;
     groups.node.catalog.read(|catalog| {
-        led.read(|group, shard| {
-            if let (Ok(consumer), Some((member_id, epoch))) = (Group::consumer(group), member)
-                && consumer.member(&Identity { member_id, instance_id: None })?.epoch != epoch
-            {
-                return Err(KafkaError::StaleMemberEpoch);
-            }
-            let committed = committed(catalog, shard, group);
-            let Some(wanted) = wanted else {
-                let visible = committed.into_iter().filter(|(topic, _)| is_visible(&groups.authorizer, context, topic));
-                let offsets = |all: BTreeMap<i32, _>| all.into_iter().map(|(n, at)| (n, Ok(KafkaOffset::of(Some(at)))));
-                return Ok(visible.map(|(topic, all)| (topic.to_owned(), offsets(all).collect())).collect());
-            };
-            let find = |topic: &str, partition| committed.get(topic)?.get(&partition).copied();
-            Ok(map(wanted, |topic, partition, allowed| allowed.map(|()| KafkaOffset::of(find(topic, partition)))))
-        })
+        let shard = led.shard.read();
+        let group = shard.group(&led.name);
+        if let (Ok(consumer), Some((member_id, epoch))) = (Group::consumer(group), member)
+            && consumer.member(&Identity { member_id, instance_id: None })?.epoch != epoch
+        {
+            return Err(KafkaError::StaleMemberEpoch.into());
+        }
+        let committed = committed(catalog, &shard, group);
+        let Some(wanted) = wanted else {
+            let visible = committed.into_iter().filter(|(topic, _)| is_visible(&groups.authorizer, context, topic));
+            let offsets = |all: BTreeMap<i32, _>| all.into_iter().map(|(n, at)| (n, Ok(KafkaOffset::of(Some(at)))));
+            return Ok(visible.map(|(topic, all)| (topic.to_owned(), offsets(all).collect())).collect());
+        };
+        let find = |topic: &str, partition| committed.get(topic)?.get(&partition).copied();
+        Ok(map(wanted, |topic, partition, allowed| allowed.map(|()| KafkaOffset::of(find(topic, partition)))))
     })
 }
 
