@@ -39,6 +39,7 @@ mod http_admin;
 mod independent_clients;
 mod jwt;
 mod kafka_records;
+mod kafka_groups;
 mod limits;
 mod lost_quorum;
 mod membership;

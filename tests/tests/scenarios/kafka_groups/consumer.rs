@@ -1,0 +1,69 @@
+//! The consumer protocol of KIP-848, with raw requests.
+
+use anyhow::ensure;
+use busbar_kafka::{
+    ErrorCode,
+    messages::{ConsumerGroupDescribeRequest, ConsumerGroupHeartbeatRequest},
+};
+use busbar_tests::wait::eventually;
+
+use super::{Group, LIMIT, create_topic, start};
+
+pub(super) fn join_request(group: &str, member: &str, topic: &str) -> ConsumerGroupHeartbeatRequest {
+    ConsumerGroupHeartbeatRequest {
+        group_id: group.to_owned(),
+        member_id: member.to_owned(),
+        rebalance_timeout_ms: 500,
+        subscribed_topic_names: Some(vec![topic.to_owned()]),
+        topic_partitions: Some(Vec::new()),
+        ..Default::default()
+    }
+}
+
+/// Sends one heartbeat of each member in the epoch that it is in, and returns how many partitions each has of which
+/// topics. No member ever confirms a revocation.
+async fn beat(group: &Group) -> anyhow::Result<Vec<String>> {
+    let request = ConsumerGroupDescribeRequest { group_ids: vec![group.name.clone()], ..Default::default() };
+    let mut assigned = Vec::new();
+    for member in group.call(1, request).await?.groups.remove(0).members {
+        let (group_id, member_id, member_epoch) = (group.name.clone(), member.member_id.clone(), member.member_epoch);
+        group
+            .call(1, ConsumerGroupHeartbeatRequest { group_id, member_id, member_epoch, ..Default::default() })
+            .await?;
+        let topics = member.assignment.topic_partitions.iter();
+        assigned.extend(topics.map(|it| format!("{} {} {}", member.member_id, it.topic_name, it.partitions.len())));
+    }
+    assigned.sort();
+    Ok(assigned)
+}
+
+async fn becomes(group: &Group, expected: &[&str]) -> anyhow::Result<()> {
+    eventually(LIMIT, "the members have their partitions", || async {
+        let assigned = beat(group).await?;
+        ensure!(assigned == expected, "{assigned:?}");
+        Ok(())
+    })
+    .await
+}
+
+#[tokio::test]
+async fn subscriptions_follow_new_topics_and_a_member_that_keeps_partitions_is_removed() -> anyhow::Result<()> {
+    let (cluster, client) = start(1).await?;
+    let group = Group::new(&cluster, "g");
+    let with_regex = |regex: &str| ConsumerGroupHeartbeatRequest {
+        subscribed_topic_regex: Some(regex.to_owned()),
+        ..join_request("g", "a", "later")
+    };
+    ensure!(group.call(1, with_regex("(")).await?.error_code == ErrorCode::INVALID_REGULAR_EXPRESSION);
+    let joined = group.call(1, with_regex("ord.rs|logs-.*|_.*")).await?;
+    becomes(&group, &["a orders 4"]).await?;
+    for topic in ["later", "logs-eu", "orders-eu"] {
+        create_topic(&client, topic, 1).await?;
+    }
+    becomes(&group, &["a later 1", "a logs-eu 1", "a orders 4"]).await?;
+
+    ensure!(group.call(1, join_request("g", "b", "orders")).await?.error_code.is_ok());
+    becomes(&group, &["b orders 4"]).await?;
+    ensure!(group.commit(("a", joined.member_epoch), 1).await? == ErrorCode::UNKNOWN_MEMBER_ID);
+    cluster.finish().await
+}

@@ -1,0 +1,94 @@
+//! Offsets that Kafka and native clients share, and what operators see of them.
+
+use anyhow::ensure;
+use busbar_kafka::{
+    ErrorCode,
+    messages::{DescribeGroupsRequest, JoinGroupRequest, ListGroupsRequest},
+};
+use busbar_tests::{cli::Busbar, groups::Member, http::Scrape, wait::eventually};
+use serde_json::json;
+
+use super::{Group, LIMIT, classic, consumer, fill, start};
+
+const NO_MEMBER: (&str, i32) = ("", -1);
+
+#[tokio::test]
+async fn native_and_kafka_members_take_turns_on_the_same_offsets() -> anyhow::Result<()> {
+    let (cluster, client) = start(1).await?;
+    fill(&cluster, &client, 0).await?;
+    let group = Group::new(&cluster, "billing");
+    for offset in [1_000, 3] {
+        ensure!(group.commit(NO_MEMBER, offset).await?.is_ok(), "beyond the end, and backwards");
+    }
+    let mut member = Member::join(&cluster, crate::groups::join("billing", &["orders"], "one")).await?;
+    member.holds(4).await?;
+    ensure!(member.committed(0) == Some(3));
+    ensure!(member.commit(&member.claims()[0], 8).await?.is_none());
+    let committed = group.committed().await?;
+    ensure!((committed.committed_offset, committed.committed_leader_epoch) == (8, -1), "{committed:?}");
+
+    ensure!(group.commit(NO_MEMBER, 1).await? == ErrorCode::UNKNOWN_MEMBER_ID);
+    let refused = group.call(9, classic::join_request("billing", "")).await?;
+    ensure!(refused.error_code == ErrorCode::INCONSISTENT_GROUP_PROTOCOL, "{refused:?}");
+    let request = DescribeGroupsRequest { groups: vec![group.name.clone()], ..Default::default() };
+    let described = group.call(5, request).await?.groups.remove(0);
+    ensure!(described.group_state == "Stable" && described.members.len() == 1, "{described:?}");
+
+    member.leave().await?;
+    eventually(LIMIT, "a Kafka member joins", || async {
+        ensure!(group.call(1, consumer::join_request("billing", "a", "orders")).await?.error_code.is_ok());
+        Ok(())
+    })
+    .await?;
+    let native = Busbar::new(cluster.servers()).run(&["sub", "orders", "--group", "billing"]).await?;
+    ensure!(native.code != Some(0) && native.stderr.contains("use Kafka's protocol"), "{native:?}");
+    cluster.finish().await
+}
+
+#[tokio::test]
+async fn operators_see_reset_and_delete_a_group_with_a_free_text_name() -> anyhow::Result<()> {
+    const NAME: &str = r#"größe "a\b" / *"#;
+    let (mut cluster, client) = start(1).await?;
+    fill(&cluster, &client, 0).await?;
+    let (group, busbar) = (Group::new(&cluster, NAME), Busbar::new(cluster.servers()));
+    let hostile = Group::new(&cluster, "a\u{1b}[2J");
+    let refused = hostile.call(9, JoinGroupRequest { group_id: hostile.name.clone(), ..Default::default() }).await?;
+    ensure!(refused.error_code == ErrorCode::INVALID_GROUP_ID, "{refused:?}");
+    let epoch = group.call(1, consumer::join_request(NAME, "a\u{1b}[2J", "orders")).await?.member_epoch;
+    let member = ("a\u{1b}[2J", epoch);
+    ensure!(group.commit(member, 6).await?.is_ok());
+
+    cluster.stop(1).await?;
+    cluster.restart(1).await?;
+    cluster.in_sync(&client, "orders").await?;
+    let committed = group.committed().await?;
+    ensure!((committed.committed_leader_epoch, committed.metadata.as_deref()) == (2, Some("note")), "{committed:?}");
+    eventually(LIMIT, "the lag is exported", || async {
+        let scrape = Scrape::of(&cluster.http_addresses()).await?;
+        ensure!(scrape.values(r#"busbar_group_lag_records{group="größe \"a\\b\" / *",topic="orders"}"#) == [4.0]);
+        Ok(())
+    })
+    .await?;
+    let listed =
+        group.call(5, ListGroupsRequest { types_filter: vec!["Consumer".into()], ..Default::default() }).await?;
+    ensure!(listed.groups.len() == 1 && listed.groups[0].group_id == NAME, "{listed:?}");
+    let listed = busbar.run(&["group", "list", "-o", "json"]).await?.json()?;
+    ensure!(listed["groups"][0]["members"] == 1 && listed["groups"][0]["kafka"]["protocol"] == "consumer", "{listed}");
+    let described = busbar.run(&["group", "describe", NAME, "-o", "json"]).await?.json()?;
+    let kafka = json!({"protocol": "consumer", "protocol_type": "consumer", "state": "Stable", "assignor": "uniform"});
+    ensure!(described["kafka"] == kafka && described["members"][0]["partitions"] == 4, "{described}");
+    ensure!(described["partitions"][0]["lag"] == 4 && described["members"][0]["kafka"]["client_host"] == "/127.0.0.1");
+    let text = busbar.text(&["group", "describe", NAME]).await?;
+    ensure!(text.contains(r"a\u{1b}[2J") && !text.contains('\u{1b}'), "{text}");
+
+    let reset = ["group", "reset", NAME, "--to", "earliest"];
+    for command in [&reset[..], &["group", "delete", NAME]] {
+        ensure!(busbar.run(command).await?.stderr.contains("has members"), "{command:?}");
+    }
+    busbar.text(&[&reset[..], &["--force"]].concat()).await?;
+    ensure!(group.commit(member, 7).await? == ErrorCode::UNKNOWN_MEMBER_ID);
+    ensure!(group.committed().await?.committed_offset == 0);
+    busbar.text(&["group", "delete", NAME]).await?;
+    ensure!(group.committed().await?.committed_offset == -1);
+    cluster.finish().await
+}
