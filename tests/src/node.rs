@@ -222,6 +222,19 @@ impl ServerNode {
         resident_bytes(self.pid()?.as_raw_nonzero().get().unsigned_abs())
     }
 
+    /// Makes the process's allocations fail once it has mapped `more_bytes` beyond what it has now.
+    ///
+    /// # Errors
+    /// The node is not running.
+    pub fn cap_memory(&self, more_bytes: u64) -> anyhow::Result<()> {
+        use rustix::process::{Resource, Rlimit, prlimit};
+        let status = fs::read_to_string(format!("/proc/{}/status", self.pid()?.as_raw_nonzero()))?;
+        let mapped = status.lines().find_map(|line| line.strip_prefix("VmData:")?.trim().strip_suffix(" kB"));
+        let limit = Some(mapped.context("no VmData")?.parse::<u64>()? * 1024 + more_bytes);
+        prlimit(Some(self.pid()?), Resource::Data, Rlimit { current: limit, maximum: limit })?;
+        Ok(())
+    }
+
     /// The binary that the process is running, as the kernel reports it.
     ///
     /// # Errors

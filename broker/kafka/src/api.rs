@@ -143,8 +143,10 @@ apis! {
     42 DeleteGroups(DeleteGroupsRequest, DeleteGroupsResponse) [0..=2] flexible[2..],
     43 ElectLeaders(ElectLeadersRequest, ElectLeadersResponse) [0..=2] flexible[2..],
     44 IncrementalAlterConfigs(IncrementalAlterConfigsRequest, IncrementalAlterConfigsResponse) [0..=1] flexible[1..],
-    45 AlterPartitionReassignments(AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse) [0..=1] flexible[0..],
-    46 ListPartitionReassignments(ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse) [0..=0] flexible[0..],
+    45 AlterPartitionReassignments(AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse)
+        [0..=1] flexible[0..],
+    46 ListPartitionReassignments(ListPartitionReassignmentsRequest, ListPartitionReassignmentsResponse)
+        [0..=0] flexible[0..],
     47 OffsetDelete(OffsetDeleteRequest, OffsetDeleteResponse) [0..=0],
     60 DescribeCluster(DescribeClusterRequest, DescribeClusterResponse) [0..=2] flexible[0..],
     68 ConsumerGroupHeartbeat(ConsumerGroupHeartbeatRequest, ConsumerGroupHeartbeatResponse) [0..=1] flexible[0..],

@@ -61,6 +61,7 @@ table! {
         CreateTopics => admin::topics::create,
         CreatePartitions => admin::topics::grow,
         DeleteTopics => admin::topics::delete,
+        DescribeTopicPartitions => admin::topic_partitions::describe,
         DescribeConfigs => admin::configs::describe,
         AlterConfigs => admin::configs::replace,
         IncrementalAlterConfigs => admin::configs::edit,

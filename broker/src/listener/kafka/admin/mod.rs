@@ -3,6 +3,7 @@
 //! | file | contents |
 //! |---|---|
 //! | `topics` | CreateTopics, CreatePartitions, DeleteTopics |
+//! | `topic_partitions` | DescribeTopicPartitions |
 //! | `configs` | DescribeConfigs, AlterConfigs, IncrementalAlterConfigs, ListConfigResources |
 //! | `cluster` | DescribeCluster, DescribeLogDirs |
 //! | `placement` | AlterPartitionReassignments, ListPartitionReassignments, ElectLeaders |
@@ -14,6 +15,7 @@ pub(super) mod acls;
 pub(super) mod cluster;
 pub(super) mod configs;
 pub(super) mod placement;
+pub(super) mod topic_partitions;
 pub(super) mod topics;
 
 use std::collections::{BTreeMap, BTreeSet};

@@ -15,7 +15,7 @@ use busbar_kafka::{
         describe_acls::{AclDescription, DescribeAclsRequest, DescribeAclsResource, DescribeAclsResponse},
     },
 };
-use busbar_machine::catalog::{Access, Effect, RULES_PER_COMMAND_MAX, Rule};
+use busbar_machine::catalog::{Effect, RULES_PER_COMMAND_MAX, Rule};
 
 use self::binding::{Binding, Filter, Subject, bindings};
 use super::{Failure, error_fields, for_each};
@@ -57,7 +57,14 @@ pub(in crate::listener::kafka) async fn describe(call: &Call, request: DescribeA
 }
 
 pub(in crate::listener::kafka) async fn create(call: &Call, request: CreateAclsRequest) -> CreateAclsResponse {
-    let allowed = call.broker.authorizer.require(&call.context, Access::Admin).await.map_err(Failure::of_cluster);
+    let rules = call.broker.acls.list(&call.context, None).await.map_err(Failure::of_cluster);
+    let allowed = rules.as_ref().map(drop).map_err(Failure::clone);
+    let mut existing: BTreeMap<Subject, Vec<i8>> = BTreeMap::new();
+    for binding in rules.iter().flatten().flat_map(bindings) {
+        if let Ok(subject) = Subject::of(&binding) {
+            existing.entry(subject).or_default().push(binding.operation);
+        }
+    }
     let mut results = vec![Ok(()); request.creations.len()];
     // For each subject, the operations and their positions in the request.
     let mut subjects: BTreeMap<Subject, Vec<(i8, usize)>> = BTreeMap::new();
@@ -67,7 +74,10 @@ pub(in crate::listener::kafka) async fn create(call: &Call, request: CreateAclsR
             Err(failure) => results[position] = Err(failure),
         }
     }
-    let added = for_each(subjects.into_iter().collect(), |(subject, creations)| add(call, subject, creations));
+    let added = for_each(subjects.into_iter().collect(), |(subject, creations)| {
+        let existing = existing.remove(&subject).unwrap_or_default();
+        add(call, subject, creations, existing)
+    });
     for (position, result) in added.await.into_iter().flatten() {
         results[position] = result;
     }
@@ -76,8 +86,14 @@ pub(in crate::listener::kafka) async fn create(call: &Call, request: CreateAclsR
     CreateAclsResponse { results: results.collect(), ..Default::default() }
 }
 
-/// Adds the rules for one subject. Returns the result for each position.
-async fn add(call: &Call, subject: Subject, creations: Vec<(i8, usize)>) -> Vec<(usize, Result<(), Failure>)> {
+/// Adds the rules for one subject. Returns the result for each position. Tools send only what they don't find listed,
+/// so an operation may also be implied by the `existing` ones.
+async fn add(
+    call: &Call,
+    subject: Subject,
+    creations: Vec<(i8, usize)>,
+    existing: Vec<i8>,
+) -> Vec<(usize, Result<(), Failure>)> {
     let mut operations: Vec<i8> = creations.iter().map(|(operation, _)| *operation).collect();
     operations.sort_unstable();
     operations.dedup();
@@ -87,6 +103,7 @@ async fn add(call: &Call, subject: Subject, creations: Vec<(i8, usize)>) -> Vec<
         false => call.broker.acls.add(&call.context, subject.effect(), subject.principal.clone(), permissions).await,
     };
     let added = added.map(drop).map_err(Failure::of_cluster);
+    operations.extend(existing);
     let result = |operation| subject.require_covered(operation, &operations).map_err(Failure::invalid_request);
     creations.into_iter().map(|(operation, position)| (position, result(operation).and(added.clone()))).collect()
 }

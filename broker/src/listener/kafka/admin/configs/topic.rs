@@ -1,7 +1,7 @@
 //! One topic's configs as Kafka clients see them, and their translation to and from Busbar's settings. Pure.
 //!
-//! Invariant: the settings are the truth. A stored property is shown only while it agrees with them, so a change through
-//! the native API shows here too.
+//! Invariant: the settings are the truth. A stored property is shown only while it agrees with them, so a change
+//! through the native API shows here too.
 
 use busbar_machine::catalog::{Cleanup, Durability, Properties, Topic, TopicConfig};
 use busbar_proto::{Reason, Refusal, limits};

@@ -1,0 +1,320 @@
+//! Kafka's administration APIs: topics, configs, placement and ACLs, and what the native API then shows.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use anyhow::{Context as _, ensure};
+use busbar_client::{Client, Permission, TopicChanges};
+use busbar_kafka::{
+    ErrorCode,
+    messages::{
+        AlterPartitionReassignmentsRequest, CreateAclsRequest, CreatePartitionsRequest, CreateTopicsRequest,
+        DeleteAclsRequest, DeleteTopicsRequest, DescribeAclsRequest, DescribeConfigsRequest, DescribeLogDirsRequest,
+        DescribeTopicPartitionsRequest, ElectLeadersRequest, IncrementalAlterConfigsRequest,
+        ListPartitionReassignmentsRequest, alter_configs,
+        alter_partition_reassignments::{ReassignablePartition, ReassignableTopic},
+        create_acls::AclCreation,
+        create_partitions::{CreatePartitionsAssignment, CreatePartitionsTopic},
+        create_topics::{CreatableReplicaAssignment, CreatableTopic, CreatableTopicConfig, CreatableTopicResult},
+        delete_acls::DeleteAclsFilter,
+        delete_topics::DeleteTopicState,
+        describe_configs::DescribeConfigsResource,
+        elect_leaders::TopicPartitions,
+        incremental_alter_configs::{AlterConfigsResource, AlterableConfig},
+    },
+};
+use busbar_proto::v1;
+use busbar_tests::{kafka::KafkaClient, process::ProcessCluster, wait::eventually};
+use futures::future::try_join_all;
+
+const LIMIT: Duration = Duration::from_secs(60);
+const TOPIC: i8 = 2;
+const SET: i8 = 0;
+const DELETE: i8 = 1;
+const APPEND: i8 = 2;
+
+async fn start(nodes: u64) -> anyhow::Result<(ProcessCluster, Client, KafkaClient)> {
+    let cluster = ProcessCluster::start_kafka(nodes, &[("kafka.default_partitions", "2")]).await?;
+    let (client, mut kafka) = (cluster.client().await?, connect(&cluster, 1).await?);
+    // A stored config needs the newest feature level, which the cluster reaches when all nodes have reported.
+    let acls = client.admin().acls();
+    eventually(LIMIT, "the cluster takes rules", || async {
+        Ok(acls.allow("ready", vec![Permission::Monitor]).await?)
+    })
+    .await?;
+    ensure!(create(&mut kafka, topic("first", &[])).await?.error_code.is_ok());
+    Ok((cluster, client, kafka))
+}
+
+async fn connect(cluster: &ProcessCluster, node: u64) -> anyhow::Result<KafkaClient> {
+    KafkaClient::connect(cluster.node(node)?.kafka_address()?).await
+}
+
+fn topic(name: &str, configs: &[(&str, &str)]) -> CreatableTopic {
+    let config = |&(name, value): &(&str, &str)| CreatableTopicConfig { name: name.into(), value: Some(value.into()) };
+    let configs = configs.iter().map(config).collect();
+    CreatableTopic { name: name.into(), num_partitions: -1, replication_factor: -1, configs, assignments: vec![] }
+}
+
+fn assigned(name: &str, nodes: &[&[i32]]) -> CreatableTopic {
+    let assign = |(nodes, partition_index): (&&[i32], _)| CreatableReplicaAssignment {
+        partition_index,
+        broker_ids: nodes.to_vec(),
+    };
+    CreatableTopic { assignments: nodes.iter().zip(0..).map(assign).collect(), ..topic(name, &[]) }
+}
+
+async fn create(kafka: &mut KafkaClient, topic: CreatableTopic) -> anyhow::Result<CreatableTopicResult> {
+    Ok(kafka.call(7, CreateTopicsRequest { topics: vec![topic], ..Default::default() }).await?.topics.remove(0))
+}
+
+/// The configs that are not at their defaults, as `name=value`.
+async fn describe(kafka: &mut KafkaClient, name: &str) -> anyhow::Result<String> {
+    let resources =
+        vec![DescribeConfigsResource { resource_type: TOPIC, resource_name: name.into(), configuration_keys: None }];
+    let result = kafka.call(4, DescribeConfigsRequest { resources, ..Default::default() }).await?.results.remove(0);
+    ensure!(result.error_code.is_ok() && result.configs.len() > 30, "{result:?}");
+    let set = result.configs.into_iter().filter(|config| config.config_source != 5);
+    Ok(set.map(|config| format!("{}={}", config.name, config.value.unwrap_or_default())).collect::<Vec<_>>().join(" "))
+}
+
+async fn edit(kafka: &mut KafkaClient, name: &str, edits: &[(i8, &str, &str)]) -> anyhow::Result<ErrorCode> {
+    let config = |&(config_operation, name, value): &(i8, &str, &str)| AlterableConfig {
+        name: name.into(),
+        config_operation,
+        value: Some(value.into()),
+    };
+    let resource = AlterConfigsResource {
+        resource_type: TOPIC,
+        resource_name: name.into(),
+        configs: edits.iter().map(config).collect(),
+    };
+    let request = IncrementalAlterConfigsRequest { resources: vec![resource], validate_only: false };
+    Ok(kafka.call(1, request).await?.responses[0].error_code)
+}
+
+async fn settings(client: &Client, name: &str) -> anyhow::Result<v1::TopicConfig> {
+    client.admin().describe_topic(name).await?.config.context("no settings")
+}
+
+async fn replicas(client: &Client, name: &str) -> anyhow::Result<Vec<Vec<u64>>> {
+    Ok(client.admin().describe_topic(name).await?.partitions.into_iter().map(|partition| partition.replicas).collect())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn topics_are_checked_created_and_deleted() -> anyhow::Result<()> {
+    let (cluster, _client, mut kafka) = start(1).await?;
+    let counted =
+        |num_partitions, replication_factor| CreatableTopic { num_partitions, replication_factor, ..topic("t", &[]) };
+    for (topic, code) in [
+        (topic("first", &[]), ErrorCode::TOPIC_ALREADY_EXISTS),
+        (topic("a b", &[]), ErrorCode::INVALID_TOPIC_EXCEPTION),
+        (counted(0, 1), ErrorCode::INVALID_PARTITIONS),
+        (counted(1, 4), ErrorCode::INVALID_REPLICATION_FACTOR),
+        (assigned("t", &[&[1], &[9]]), ErrorCode::INVALID_REPLICA_ASSIGNMENT),
+        (topic("t", &[("no.such.config", "1")]), ErrorCode::INVALID_CONFIG),
+        (topic("t", &[("message.timestamp.type", "LogAppendTime")]), ErrorCode::INVALID_CONFIG),
+        (
+            CreatableTopic { replication_factor: 3, ..topic("t", &[("min.insync.replicas", "3")]) },
+            ErrorCode::INVALID_CONFIG,
+        ),
+        (topic("t", &[]), ErrorCode::NONE),
+    ] {
+        let request = CreateTopicsRequest { topics: vec![topic], validate_only: code.is_ok(), ..Default::default() };
+        assert_eq!(kafka.call(7, request.clone()).await?.topics[0].error_code, code, "{request:?}");
+    }
+    let created = create(&mut kafka, topic("t", &[])).await?;
+    assert_eq!((created.error_code, created.num_partitions), (ErrorCode::NONE, 2), "validating created it");
+
+    let by_id = DeleteTopicsRequest {
+        topics: vec![DeleteTopicState { name: None, topic_id: created.topic_id }],
+        ..Default::default()
+    };
+    let deleted = kafka.call(6, by_id.clone()).await?.responses.remove(0);
+    assert_eq!((deleted.error_code, deleted.name.as_deref()), (ErrorCode::NONE, Some("t")));
+    assert_eq!(kafka.call(6, by_id).await?.responses[0].error_code, ErrorCode::UNKNOWN_TOPIC_ID);
+    let by_name = DeleteTopicsRequest { topic_names: vec!["first".into(), "t".into()], ..Default::default() };
+    let codes: Vec<_> = kafka.call(1, by_name).await?.responses.iter().map(|result| result.error_code).collect();
+    assert_eq!(codes, [ErrorCode::NONE, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn partitions_are_assigned_added_moved_and_described() -> anyhow::Result<()> {
+    let (cluster, client, mut kafka) = start(3).await?;
+    let created = create(&mut kafka, assigned("t", &[&[3], &[2]])).await?;
+    assert_eq!((created.error_code, created.num_partitions, created.replication_factor), (ErrorCode::NONE, 2, 1));
+
+    // Another node, which may not have applied the creation yet.
+    let mut other = connect(&cluster, 2).await?;
+    for (count, validate_only, code) in
+        [(3, true, ErrorCode::NONE), (3, false, ErrorCode::NONE), (3, false, ErrorCode::INVALID_PARTITIONS)]
+    {
+        let assignments = Some(vec![CreatePartitionsAssignment { broker_ids: vec![2] }]);
+        let topics = vec![CreatePartitionsTopic { name: "t".into(), count, assignments }];
+        let request = CreatePartitionsRequest { topics, validate_only, timeout_ms: 0 };
+        assert_eq!(other.call(3, request).await?.results[0].error_code, code);
+    }
+    let partitions = vec![ReassignablePartition { partition_index: 0, replicas: Some(vec![1]) }];
+    let request = AlterPartitionReassignmentsRequest {
+        topics: vec![ReassignableTopic { name: "t".into(), partitions }],
+        ..Default::default()
+    };
+    assert_eq!(other.call(1, request).await?.responses[0].partitions[0].error_code, ErrorCode::NONE);
+    eventually(LIMIT, "the move is finished", || async {
+        let listed = connect(&cluster, 1).await?.call(0, ListPartitionReassignmentsRequest::default()).await?;
+        ensure!(listed.error_code.is_ok() && listed.topics.is_empty(), "{listed:?}");
+        ensure!(replicas(&client, "t").await? == [[1], [2], [2]]);
+        Ok(())
+    })
+    .await?;
+    let topic_partitions = Some(vec![TopicPartitions { topic: "t".into(), partitions: vec![1, 7] }]);
+    let elected = other.call(2, ElectLeadersRequest { topic_partitions, ..Default::default() }).await?;
+    let codes: Vec<_> = elected.replica_election_results[0].partition_result.iter().map(|it| it.error_code).collect();
+    ensure!(
+        matches!(codes[..], [ErrorCode::ELECTION_NOT_NEEDED | ErrorCode::NONE, ErrorCode::UNKNOWN_TOPIC_OR_PARTITION]),
+        "{codes:?}"
+    );
+    let directory = other.call(4, DescribeLogDirsRequest { topics: None }).await?.results.remove(0);
+    let sizes = directory.topics.into_iter().find(|topic| topic.name == "t").context("no replica")?.partitions;
+    ensure!(sizes.iter().map(|size| size.partition_index).eq([1, 2]) && directory.usable_bytes > 0, "{sizes:?}");
+
+    let (mut pages, mut cursor) = (Vec::new(), None);
+    while pages.is_empty() || cursor.is_some() {
+        let page = other
+            .call(0, DescribeTopicPartitionsRequest { topics: vec![], response_partition_limit: 2, cursor })
+            .await?;
+        let listed = page
+            .topics
+            .iter()
+            .flat_map(|it| it.partitions.iter().map(move |partition| (it, partition.partition_index)));
+        pages.push(
+            listed
+                .map(|(it, index)| format!("{}/{index}", it.name.as_deref().unwrap_or_default()))
+                .collect::<Vec<_>>()
+                .join(" "),
+        );
+        cursor = page.next_cursor;
+    }
+    assert_eq!(pages, ["first/0 first/1", "t/0 t/1", "t/2"]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn configs_are_applied_refused_or_reported_as_ignored() -> anyhow::Result<()> {
+    let (mut cluster, client, mut kafka) = start(1).await?;
+    assert_eq!(describe(&mut kafka, "first").await?, "");
+    let configs = [("cleanup.policy", "compact"), ("retention.ms", "5000"), ("segment.ms", "100")];
+    let created = create(&mut kafka, topic("t", &configs)).await?;
+    assert_eq!(
+        (created.error_code, created.error_message.as_deref()),
+        (ErrorCode::NONE, Some("Busbar ignores segment.ms"))
+    );
+    let shown = "busbar.ignored.configs=segment.ms cleanup.policy=compact retention.ms=5000 segment.ms=100";
+    assert_eq!(describe(&mut kafka, "t").await?, shown);
+    assert_eq!(settings(&client, "t").await?.retention_ms, 0, "a topic that only compacts deletes nothing by age");
+
+    let half_valid = [(SET, "retention.ms", "1"), (SET, "min.compaction.lag.ms", "60000")];
+    assert_eq!(edit(&mut kafka, "t", &half_valid).await?, ErrorCode::INVALID_CONFIG);
+    assert_eq!(edit(&mut kafka, "t", &[(SET, "max.message.bytes", "9000000")]).await?, ErrorCode::INVALID_CONFIG);
+    assert_eq!(describe(&mut kafka, "t").await?, shown);
+    assert_eq!(
+        edit(&mut kafka, "t", &[(APPEND, "cleanup.policy", "delete"), (DELETE, "segment.ms", "")]).await?,
+        ErrorCode::NONE
+    );
+    let native = settings(&client, "t").await?;
+    assert_eq!((native.cleanup(), native.retention_ms), (v1::Cleanup::Both, 5_000));
+
+    client.admin().alter_topic("t", TopicChanges { retention_ms: Some(7_000), ..TopicChanges::default() }).await?;
+    cluster.stop(1).await?;
+    cluster.restart(1).await?;
+    // Edits that run at once don't undo each other.
+    let edits = ["delete.retention.ms", "max.message.bytes", "retention.bytes"].map(|name| {
+        let cluster = &cluster;
+        eventually(LIMIT, "a config is set", move || async move {
+            ensure!(edit(&mut connect(cluster, 1).await?, "t", &[(SET, name, "2048")]).await?.is_ok());
+            Ok(())
+        })
+    });
+    try_join_all(edits).await?;
+    let mut kafka = connect(&cluster, 1).await?;
+    assert_eq!(
+        describe(&mut kafka, "t").await?,
+        "cleanup.policy=compact,delete delete.retention.ms=2048 max.message.bytes=2048 retention.bytes=2048 \
+         retention.ms=7000"
+    );
+
+    let configs = vec![alter_configs::AlterableConfig { name: "retention.ms".into(), value: Some("9000".into()) }];
+    let resources =
+        vec![alter_configs::AlterConfigsResource { resource_type: TOPIC, resource_name: "t".into(), configs }];
+    let replaced = kafka.call(2, alter_configs::AlterConfigsRequest { resources, validate_only: false }).await?;
+    assert_eq!(
+        (replaced.responses[0].error_code, &*describe(&mut kafka, "t").await?),
+        (ErrorCode::NONE, "retention.ms=9000")
+    );
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn acls_become_rules_that_allow_no_more_than_was_asked() -> anyhow::Result<()> {
+    let [all, read, write, create, describe] = [2, 3, 4, 5, 8];
+    let [deny, allow] = [2, 3];
+    let (cluster, _client, mut kafka) = start(1).await?;
+    let acl = |name: &str, operation, permission_type| AclCreation {
+        resource_type: TOPIC,
+        resource_name: name.trim_end_matches('*').into(),
+        resource_pattern_type: if name.ends_with('*') { 4 } else { 3 },
+        principal: "User:shop".into(),
+        host: "*".into(),
+        operation,
+        permission_type,
+    };
+    let (creations, accepted): (Vec<_>, Vec<_>) = [
+        (acl("orders*", write, allow), true),
+        (acl("orders*", describe, allow), true),
+        // The right to manage would also allow deleting.
+        (acl("orders*", create, allow), false),
+        (acl("other", describe, allow), false),
+        (AclCreation { host: "192.0.2.1".into(), ..acl("other", read, allow) }, false),
+        (acl("orders.eu", all, deny), true),
+    ]
+    .into_iter()
+    .unzip();
+    let results = kafka.call(3, CreateAclsRequest { creations }).await?.results;
+    assert_eq!(results.iter().map(|result| result.error_code.is_ok()).collect::<Vec<_>>(), accepted, "{results:?}");
+    let again = CreateAclsRequest { creations: vec![acl("orders*", describe, allow)] };
+    assert_eq!(kafka.call(3, again).await?.results[0].error_code, ErrorCode::NONE, "an existing rule implies it");
+
+    let listed = async |kafka: &mut KafkaClient| {
+        let request = DescribeAclsRequest {
+            resource_type_filter: TOPIC,
+            resource_name_filter: Some("orders.eu".into()),
+            pattern_type_filter: 2,
+            principal_filter: None,
+            host_filter: None,
+            operation: 1,
+            permission_type: 1,
+        };
+        let resources = kafka.call(3, request).await?.resources.into_iter();
+        anyhow::Ok(resources.map(|it| (it.resource_name, it.acls.len())).collect::<BTreeMap<_, _>>())
+    };
+    assert_eq!(listed(&mut kafka).await?, [("orders".into(), 1), ("orders.eu".into(), 6)].into());
+    for (operation, code, removed) in
+        [(create, ErrorCode::INVALID_REQUEST, 0), (read, ErrorCode::NONE, 1), (all, ErrorCode::NONE, 5)]
+    {
+        let filter = DeleteAclsFilter {
+            resource_type_filter: TOPIC,
+            resource_name_filter: None,
+            pattern_type_filter: 1,
+            principal_filter: Some("User:shop".into()),
+            host_filter: None,
+            operation,
+            permission_type: deny,
+        };
+        let result = kafka.call(3, DeleteAclsRequest { filters: vec![filter] }).await?.filter_results.remove(0);
+        assert_eq!((result.error_code, result.matching_acls.len()), (code, removed), "{result:?}");
+    }
+    assert_eq!(listed(&mut kafka).await?, [("orders".into(), 1)].into());
+    let rules = busbar_tests::cli::run(&["acl", "list", "--server", &cluster.servers()]).await?.success()?.stdout;
+    ensure!(rules.contains("orders*") && rules.contains("publish") && !rules.contains("manage"), "{rules}");
+    cluster.finish().await
+}
