@@ -26,6 +26,9 @@ echo "== the released client against new brokers"
 "$here/with-cluster.sh" "$new/busbar" "$dir/old-program"
 "$here/with-cluster.sh" "$new/busbar" "$old/busbar-bench" --duration 3 --server
 
+echo "== the released consumer on thinned batches"
+"$here/thinned.sh" "$old/busbar" "$new/busbar"
+
 echo "== the new client against released brokers"
 "$here/program.sh" "$PWD/client" "$PWD/proto" "$dir/new-program"
 "$here/with-cluster.sh" "$old/busbar" "$dir/new-program"

@@ -140,6 +140,13 @@ impl Machine {
         }
     }
 
+    /// Makes the node compact, and remove tombstones, within seconds. Takes effect at its next start.
+    pub fn compact_often(&mut self) {
+        let compaction = &mut self.config.compaction;
+        (compaction.check_interval_ms, compaction.delete_retention_ms) = (Millis::new(500), Millis::new(2_000));
+        compaction.dirty_percent = 10;
+    }
+
     /// The node's client address.
     pub fn address(&self) -> &HostPort {
         &self.config.listen.address

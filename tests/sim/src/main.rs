@@ -94,6 +94,9 @@ struct RunArgs {
     /// Change policies during the run [default: by seed]
     #[arg(long)]
     policies: Option<bool>,
+    /// Also write a compacted topic, and check each of its replicas
+    #[arg(long)]
+    compaction: bool,
     /// Run with this bug planted; with --seeds, stop when it is found
     #[arg(long, value_parser = bug_named)]
     planted: Option<Bug>,
@@ -127,6 +130,7 @@ impl RunArgs {
             retention_ms: None,
             consumer_records: CONSUMER_RECORDS,
             has_policies: self.policies.unwrap_or(rng.percent(POLICIES_PERCENT)),
+            has_compaction: self.compaction,
         };
         if self.hours.is_some() {
             load.retention_bytes = Some(LONG_RETENTION_BYTES);
@@ -148,6 +152,7 @@ impl RunArgs {
         arguments.extend(self.nodes.map(|nodes| format!("--nodes={nodes}")));
         arguments.extend(self.pause_ms.map(|pause| format!("--pause-ms={pause}")));
         arguments.extend(self.policies.map(|policies| format!("--policies={policies}")));
+        arguments.extend(self.compaction.then(|| "--compaction".to_owned()));
         arguments.extend(self.only.iter().map(|Only(numbers)| only(numbers)));
         arguments.extend(self.planted.map(|bug| format!("--planted={}", bug.name())));
         arguments

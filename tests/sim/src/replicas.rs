@@ -124,13 +124,18 @@ pub fn compare_producers(machines: &[Machine]) -> Result<(), String> {
 /// What a replica holds: the last offset of each entry with records, and a hash over its bytes.
 pub type Content = Vec<(u64, u64)>;
 
-/// Reads the content of all replicas of a node. Must run as a task of that node.
+/// Whether the replica's topic is compacted, so that its replicas may hold different bytes.
+pub fn is_compacted(replica: &Replica) -> bool {
+    replica.config().cleanup.compacts()
+}
+
+/// Reads the content of all replicas of a node that are not compacted. Must run as a task of that node.
 ///
 /// # Errors
 /// A replica cannot read its log.
 pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32, Content)>, String> {
     let mut held = Vec::new();
-    for replica in replicas {
+    for replica in replicas.into_iter().filter(|replica| !is_compacted(replica)) {
         let partition = number_of(&replica);
         let failed = |error: String| format!("{} on node {node}: {error}", Workload::key(partition));
         check_start(&replica).await.map_err(failed)?;

@@ -164,6 +164,9 @@ impl Run {
         }
         let may_rot = rounds.iter().flat_map(|round| &round.plan).any(|fault| fault.kind.corrupts());
         self.invariants = Invariants::new(may_rot);
+        if options.load.has_compaction {
+            self.world.machines.iter_mut().for_each(Machine::compact_often);
+        }
         self.world.machines.iter_mut().for_each(|machine| machine.start());
         let beginning = self.world.clients.spawn(self.workload.clone().begin());
         self.until(BEGIN_LIMIT, "the topic is created", |_| beginning.is_finished())?;
@@ -239,7 +242,7 @@ impl Run {
         self.world.network.heal();
         self.workload.open(true);
         let (load, healed) = (self.workload.load, self.workload.progress.sent());
-        let partitions = load.partitions + load.targets().len() as u32;
+        let partitions = load.partitions + load.targets().len() as u32 + u32::from(load.has_compaction);
         let works = |run: &Self| {
             run.workload.progress.is_everywhere_past(healed) && replicas::are_healthy(&run.world.machines, partitions)
         };
@@ -260,6 +263,7 @@ impl Run {
         self.until(HEAL_LIMIT, "all replicas are caught up", |run| replicas::are_caught_up(&run.world.machines))?;
         replicas::compare_producers(&self.world.machines).map_err(Failure::Invariant)?;
         self.read_replicas(is_last)?;
+        self.check_compacted_replicas()?;
         let reading = self.world.clients.spawn(workload::read_all(self.workload.clone()));
         self.until(HEAL_LIMIT, "a new client reads everything", |_| reading.is_finished())?;
         let read = result_of(reading)?;
@@ -290,6 +294,24 @@ impl Run {
             held.extend(read);
         }
         replicas::compare_content(&held).map_err(Failure::Invariant)
+    }
+
+    /// Each node checks its replica of the compacted topic.
+    fn check_compacted_replicas(&mut self) -> Result<(), Failure> {
+        let mut checks = Vec::new();
+        for machine in &self.world.machines {
+            let Some(node) = machine.node() else { continue };
+            for replica in node.broker().partitions().into_iter().filter(|replica| replicas::is_compacted(replica)) {
+                let check = machine.spawn(workload::check_states(self.workload.clone(), replica));
+                checks.extend(check.map(|check| (node.id(), check)));
+            }
+        }
+        self.until(HEAL_LIMIT, "compacted replicas are read", |_| checks.iter().all(|(_, check)| check.is_finished()))?;
+        for (node, check) in checks {
+            let of_node = |text| format!("compacted on node {node}: {text}");
+            self.timeline.note(result_of(check)?.map(of_node).map_err(of_node).map_err(Failure::Invariant)?);
+        }
+        Ok(())
     }
 
     /// Steps until `condition` holds. Exceeding `limit` is a liveness failure.

@@ -43,3 +43,17 @@ fn a_seed_runs_the_same_in_a_campaign_as_alone() {
 fn fifty_seeds_lose_duplicate_and_reorder_nothing() {
     assert_eq!(traces("--seeds 50 --from 2000 --seconds 20").len(), 50);
 }
+
+#[test]
+fn compaction_loses_no_newest_record_and_restores_no_deleted_key() {
+    let timelines =
+        [1, 2, 3, 4, 5, 7].map(|seed| simulate(&format!("--seed {seed} --seconds 20 --compaction"))).concat();
+    let replicas = || timelines.lines().filter(|line| line.contains("compacted on node"));
+    let has_both = |line: &str| !line.contains(" 0 thinned") && !line.contains(" 0 keys gone");
+    assert!(replicas().count() >= 18 && replicas().any(has_both), "{timelines}");
+}
+
+#[test]
+fn soak_compaction_under_many_seeds() {
+    assert_eq!(traces("--seeds 200 --compaction").len(), 200);
+}

@@ -1,21 +1,25 @@
 //! Log matching: a term and an index identify one entry and its predecessor, on every node and whether committed or
 //! not. By induction, two logs that share an entry are equal up to it. From the Raft paper, figure 3.
 //!
-//! Only cached entries are checked, because disk reads would change the run.
+//! Only cached entries are checked, because disk reads would change the run. In a compacted topic only what
+//! compaction keeps of an entry is compared.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use busbar_machine::partition::EntryHead;
 use busbar_proto::GroupId;
 use busbar_storage::{Entry, ReadMode};
 use twox_hash::XxHash3_128;
 
-use super::{GroupOnNode, GroupView, Invariant, forget_oldest};
+use super::{GroupOnNode, GroupView, Invariant, NodeView, forget_oldest};
+use crate::replicas::is_compacted;
 
 #[derive(Default)]
 pub(super) struct LogMatching {
     groups: BTreeMap<GroupId, Entries>,
     /// The commit index at the last check. Earlier entries cannot have been replaced since.
     checked_up_to: BTreeMap<GroupOnNode, u64>,
+    compacted: BTreeSet<GroupId>,
 }
 
 /// By index and term: a hash of the payload and, once seen, the term of the previous entry.
@@ -35,14 +39,34 @@ impl Entries {
     }
 }
 
+/// Replaces an entry's batches with their placeholders.
+fn remove_batches(entry: &mut Entry) {
+    if let Some(Ok(EntryHead::Batches { epoch, stamped_ms, batches })) =
+        entry.payload.get(..entry.head_len as usize).map(EntryHead::decode)
+    {
+        let batches = batches.into_iter().map(|batch| batch.compacted()).collect();
+        entry.payload = EntryHead::Batches { epoch, stamped_ms, batches }.encode();
+    }
+}
+
 impl Invariant for LogMatching {
+    fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
+        let compacted = seen.partitions.iter().filter(|replica| is_compacted(replica));
+        self.compacted.extend(compacted.map(|replica| replica.group_id()));
+        Ok(())
+    }
+
     fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
         let (group, node, log) = (seen.group.id(), seen.node, seen.group.log());
         let committed = seen.progress.committed.map_or(0, |at| at.index.get());
         let from = self.checked_up_to.insert((group, node), committed).unwrap_or(0);
         let end = log.state().last.map_or(0, |last| last.index + 1);
         let run = (from..end).find_map(|from| log.try_read_cached(from, end, usize::MAX, ReadMode::Full));
-        match self.groups.entry(group).or_default().mismatch(&run.unwrap_or_default()) {
+        let mut run = run.unwrap_or_default();
+        if self.compacted.contains(&group) {
+            run.iter_mut().for_each(remove_batches);
+        }
+        match self.groups.entry(group).or_default().mismatch(&run) {
             Some(Entry { term, index, .. }) => {
                 Err(format!("group {group} on node {node} has a different log up to entry {index} of term {term}"))
             }

@@ -10,6 +10,7 @@ mod policies;
 mod producer;
 mod progress;
 mod sends;
+mod states;
 mod topics;
 
 use std::{
@@ -23,7 +24,7 @@ use std::{
 
 use busbar_checker::Key;
 use busbar_client::{
-    Client, TopicOptions,
+    Cleanup, Client, TopicOptions,
     env::{Env, SeededEntropy, SystemClock},
 };
 use parking_lot::Mutex;
@@ -33,7 +34,8 @@ use tokio_util::sync::CancellationToken;
 pub use self::{
     final_read::read_all,
     progress::Progress,
-    topics::{SHADOW, SPLIT, TOPIC, Target, is_main, number_of},
+    states::check_states,
+    topics::{SHADOW, SPLIT, STATES, TOPIC, Target, is_main, number_of},
 };
 use crate::{
     history::History,
@@ -67,6 +69,8 @@ pub struct Load {
     pub consumer_records: (u64, u64),
     /// Whether an operator changes policies.
     pub has_policies: bool,
+    /// Whether a compacted topic is written too.
+    pub has_compaction: bool,
 }
 
 impl Load {
@@ -105,6 +109,7 @@ pub struct Workload {
     rng: Arc<Mutex<SimRng>>,
     processes: Arc<AtomicU32>,
     in_flight: Arc<AtomicU64>,
+    ledger: Arc<Mutex<states::Ledger>>,
 }
 
 impl Workload {
@@ -122,6 +127,7 @@ impl Workload {
             rng: Arc::new(Mutex::new(rng)),
             processes: Arc::default(),
             in_flight: Arc::default(),
+            ledger: Arc::default(),
         };
         workload.update_nodes(machines);
         workload
@@ -195,6 +201,12 @@ impl Workload {
         create(&client, TOPIC, options).await;
         for target in self.load.targets() {
             target.created(&create(&client, target.name, TopicOptions { partitions: 1, ..options }).await.id);
+        }
+        if self.load.has_compaction {
+            let options =
+                TopicOptions { partitions: 1, replicas, cleanup: Cleanup::Compact, ..TopicOptions::default() };
+            STATES.created(&create(&client, STATES.name, options).await.id);
+            tokio::spawn(states::write(self.clone()));
         }
         if self.load.has_policies {
             tokio::spawn(policies::run(self.clone()));

@@ -1,7 +1,7 @@
 //! The topics of a run, and the numbers under which the simulator tracks their partitions.
 //!
-//! The partitions of the main topic have their own numbers. Each target of a policy has one partition, and a number
-//! above those.
+//! The partitions of the main topic have their own numbers. Each other topic has one partition, and a number above
+//! those.
 
 use std::sync::LazyLock;
 
@@ -16,6 +16,8 @@ pub const TOPIC: &str = "events";
 pub const SPLIT: Target = Target { name: "events.v2", number: PARTITIONS_MAX };
 /// The target of shadows.
 pub const SHADOW: Target = Target { name: "events.shadow", number: PARTITIONS_MAX + 1 };
+/// The topic that only runs with compaction have.
+pub const STATES: Target = Target { name: "states", number: PARTITIONS_MAX + 2 };
 /// The topics that only runs with policies have.
 pub(super) const TARGETS: [Target; 2] = [SPLIT, SHADOW];
 /// The most partitions of the main topic.
@@ -24,7 +26,7 @@ const PARTITIONS_MAX: u32 = 16;
 /// The ids of the targets. A replica knows its topic only by id, and its node's catalog may lag. A process has one run.
 static TARGET_IDS: Mutex<Vec<(TopicId, u32)>> = Mutex::new(Vec::new());
 
-/// A topic that policies write to.
+/// A topic beside the main one.
 #[derive(Clone, Copy, Debug)]
 pub struct Target {
     /// Its name.
@@ -59,7 +61,7 @@ pub fn is_main(number: u32) -> bool {
 pub(super) fn key(number: u32) -> Key {
     static KEYS: LazyLock<Vec<Key>> = LazyLock::new(|| {
         let main = (0..PARTITIONS_MAX).map(|partition| Key::new(TOPIC, partition));
-        main.chain(TARGETS.map(|target| Key::new(target.name, 0))).collect()
+        main.chain([SPLIT, SHADOW, STATES].map(|target| Key::new(target.name, 0))).collect()
     });
     KEYS[number as usize].clone()
 }
