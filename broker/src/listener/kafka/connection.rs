@@ -34,7 +34,9 @@ const LOGIN_REQUEST_BYTES_MAX: usize = 64 << 10;
 const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long a request runs on after its client has gone. Clients close without waiting for a last commit or leave.
 const ABANDONED_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long a closing connection may take to deliver the responses that it owes.
+/// How long a closing connection may take to deliver the responses that it owes. Their batches have results by then.
+const OWED_RESPONSES_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long it then waits for the client to close, and how long it may delay the node's stop.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Why a connection ends. Kafka's protocol has no response for a request that can't be read.
@@ -92,7 +94,16 @@ pub(super) async fn serve(connection: Connection, broker: Arc<Broker>, fault_log
         }
         _ => tracing::debug!(%peer, ?client_id, "closing a Kafka connection: {closed}"),
     }
-    drop(tokio::time::timeout(CLOSE_TIMEOUT, server.close()).await);
+    let stopped = async {
+        broker.tasks().cancelled().await;
+        tokio::time::sleep(CLOSE_TIMEOUT).await;
+    };
+    tokio::select! {
+        biased;
+        () = tracked.evicted() => {}
+        () = stopped => {}
+        _closed = tokio::time::timeout(OWED_RESPONSES_TIMEOUT, server.close()) => {}
+    }
 }
 
 async fn login_missed(tracked: &TrackedConnection) {
@@ -210,7 +221,7 @@ impl Server {
     async fn close(&mut self) -> io::Result<()> {
         self.outbox.flush().await?;
         self.outbox.shutdown().await?;
-        self.inbox.discard().await;
+        let _timed_out = tokio::time::timeout(CLOSE_TIMEOUT, self.inbox.discard()).await;
         Ok(())
     }
 }
