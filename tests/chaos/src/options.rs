@@ -88,6 +88,9 @@ impl Options {
 pub enum Target {
     /// Busbar: the binary named by TEST_BUSBAR, or else the release build next to this program
     Busbar,
+    /// The same, with librdkafka's producers and consumers on its Kafka port
+    #[cfg(feature = "kafka")]
+    BusbarKafka,
     /// NATS JetStream, three replicas, default settings: it syncs to disk every two minutes
     #[cfg(feature = "nats")]
     Nats,
@@ -97,10 +100,21 @@ pub enum Target {
 }
 
 impl Target {
+    /// Whether the clients use Busbar's Kafka port.
+    pub(crate) fn uses_kafka_port(self) -> bool {
+        match self {
+            #[cfg(feature = "kafka")]
+            Self::BusbarKafka => true,
+            _ => false,
+        }
+    }
+
     /// The name used in reports.
     pub(crate) fn text(self) -> &'static str {
         match self {
             Self::Busbar => "Busbar",
+            #[cfg(feature = "kafka")]
+            Self::BusbarKafka => "Busbar, through librdkafka",
             #[cfg(feature = "nats")]
             Self::Nats => "NATS JetStream, default",
             #[cfg(feature = "nats")]

@@ -70,6 +70,13 @@ async fn run_once(options: &Options, seed: u64, print: Print<'_>) -> anyhow::Res
             let (nodes, clients) = BusbarNodes::start(options).await?;
             run_faults(nodes, &clients, options, seed, print).await
         }
+        #[cfg(feature = "kafka")]
+        Target::BusbarKafka => {
+            anyhow::ensure!(!options.secure, "--secure needs --target busbar");
+            let (nodes, native) = BusbarNodes::start(options).await?;
+            let clients = crate::target::busbar::librdkafka::KafkaClients::new(&nodes.cluster, native, options);
+            run_faults(nodes, &clients, options, seed, print).await
+        }
         #[cfg(feature = "nats")]
         Target::Nats | Target::NatsSync => {
             anyhow::ensure!(!options.secure, "--secure needs --target busbar");

@@ -116,6 +116,8 @@ async fn finish(recorder: &Recorder, in_flight: &mut InFlight) {
 fn record(recorder: &Recorder, (process, key, value, outcome): (u32, Key, u64, SendOutcome)) {
     let (kind, offset) = match outcome {
         SendOutcome::Stored(offset) => (Kind::Ok, Some(offset)),
+        #[cfg(feature = "kafka")]
+        SendOutcome::StoredEarlier => (Kind::Ok, None),
         SendOutcome::Rejected => (Kind::Fail, None),
         SendOutcome::Unknown => (Kind::Info, None),
     };

@@ -16,6 +16,9 @@ use crate::{net::Net, recorder::Recorder};
 pub(crate) enum SendOutcome {
     /// Stored at this offset.
     Stored(u64),
+    /// Stored by an earlier attempt, at an offset that the client does not know.
+    #[cfg(feature = "kafka")]
+    StoredEarlier,
     /// Definitely not stored, now or later.
     Rejected,
     Unknown,

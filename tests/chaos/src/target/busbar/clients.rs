@@ -41,7 +41,7 @@ impl BusbarClients {
 }
 
 /// Encodes a value as eight bytes followed by padding.
-fn encode(value: u64, bytes: usize) -> Vec<u8> {
+pub(super) fn encode(value: u64, bytes: usize) -> Vec<u8> {
     let mut encoded = value.to_be_bytes().to_vec();
     encoded.resize(bytes.max(encoded.len()), 0);
     encoded

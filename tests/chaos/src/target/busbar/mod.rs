@@ -2,6 +2,8 @@
 
 mod clients;
 mod disk;
+#[cfg(feature = "kafka")]
+pub(crate) mod librdkafka;
 mod members;
 
 use std::{collections::BTreeMap, hash::Hasher as _, time::Duration};
@@ -58,6 +60,11 @@ impl BusbarNodes {
         let cluster = ProcessCluster::start_with_certificates(options.nodes, certificates, &settings, |node| {
             node.binary.clone_from(&options.upgrade_from);
             node.advertised = free_addresses()?;
+            if options.target.uses_kafka_port() {
+                let [public, inner] = free_addresses()?;
+                net.open(node.id, PortKind::Clients, &public, &inner)?;
+                (node.advertised_kafka, node.kafka_address) = (Some(public), Some(inner));
+            }
             dirs.push((node.id, node.config_file().with_file_name("")));
             routes.push((node.id, node.advertised.clone(), [node.address.clone(), node.peer_address.clone()]));
             if dirs.len() as u64 == options.nodes {
