@@ -6,13 +6,17 @@ SHELL := /bin/sh
 ENV := . ./.ci/env
 CARGO := $(ENV); cargo
 RUFF := busbar-python -m ruff
+PYTHON_SOURCES := tests/python tests/kafka
+KAFKA := busbar-python -B tests/kafka
+PROGRAMS := -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
 PACKAGES := $(if $(P),--package $(P),--workspace)
 
 .DEFAULT_GOAL := help
 .PHONY: help deps busbar build demo check test lint fix compat dist installcheck deny bench soak fuzz image screenshot clean
+.PHONY: kafka-conformance kafka-chaos kafka-bench
 
 help: ## list the targets
-	@sed -n 's/^\([a-z]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 14
+	@sed -n 's/^\([a-z-]*\):.*## /\1\t/p' $(MAKEFILE_LIST) | expand -t 19
 
 deps: ## install what the build and the tests need and this machine lacks
 	@.ci/deps
@@ -23,7 +27,7 @@ busbar: ## build busbar
 
 build: ## build busbar, busbar-bench, busbar-sim, busbar-chaos and busbar-checker
 	@.ci/deps build
-	$(CARGO) build --release --locked -p busbar -p busbar-bench -p busbar-sim -p busbar-chaos -p busbar-checker
+	$(CARGO) build --release --locked $(PROGRAMS)
 
 demo: busbar ## start three brokers, kill the leader, check every acknowledged record
 	@$(ENV); "$$CARGO_TARGET_DIR/release/busbar" demo
@@ -34,7 +38,8 @@ check: lint ## format, lints and the quick tests (P=crate: that crate, with all 
 lint: deps ## format and lints; never writes to the tree
 	$(CARGO) fmt $(if $(P),--package $(P),--all) --check
 	$(CARGO) clippy --locked $(PACKAGES) --all-targets -- -D warnings
-	$(ENV); $(RUFF) format --no-cache --quiet --check tests/python && $(RUFF) check --no-cache --quiet tests/python
+	$(ENV); $(RUFF) format --no-cache --quiet --check $(PYTHON_SOURCES) && $(RUFF) check --no-cache --quiet $(PYTHON_SOURCES)
+	$(ENV); cd tests/kafka && busbar-python -m mypy --cache-dir "$$CARGO_TARGET_DIR/mypy" .
 	tests/console/lint.sh
 
 # The workspace turns on the client's optional features, so the client is also linted and documented without them.
@@ -49,7 +54,7 @@ test: lint build ## lints, documentation, and every test but the long ones of `s
 fix: deps ## format and apply clippy's suggestions
 	$(CARGO) clippy --workspace --all-targets --fix --allow-dirty --allow-staged
 	$(CARGO) fmt --all
-	$(ENV); $(RUFF) format --no-cache --quiet tests/python
+	$(ENV); $(RUFF) format --no-cache --quiet $(PYTHON_SOURCES)
 	tests/console/lint.sh --fix
 
 compat: build ## against the last release: public API, old and new clients and brokers, a rolling upgrade
@@ -70,6 +75,20 @@ deny: ## check the dependencies' licences, sources and bans against deny.toml (n
 
 bench: build ## a local three-node cluster under full load for 10 s (ARGS: --secure or --policy, then options of busbar-bench)
 	@$(ENV); benches/local.sh $(ARGS)
+
+kafka-conformance: busbar ## Kafka clients' test suites and Kafka's tools, against Busbar and Apache Kafka (ARGS: --help)
+	@.ci/deps kafka
+	@$(ENV); $(KAFKA)/conformance.py $(ARGS)
+
+kafka-chaos: ## 30 kills under load from librdkafka, judged by the checker (ARGS: other options of busbar-chaos)
+	@.ci/deps kafka
+	@$(ENV); lib=$$($(KAFKA)/install.py librdkafka)/prefix/lib && export PKG_CONFIG_PATH="$$lib/pkgconfig:$$PKG_CONFIG_PATH" && \
+	cargo build --release --locked $(PROGRAMS) --features busbar-chaos/kafka && \
+	LD_LIBRARY_PATH="$$lib:$$LD_LIBRARY_PATH" "$$CARGO_TARGET_DIR/release/busbar-chaos" --target busbar-kafka \
+		$(or $(ARGS),--kills 30 --minutes 3 --rate 2000)
+
+kafka-bench: deps busbar ## Kafka's own performance tests, against Busbar and Apache Kafka (ARGS: --help)
+	@$(ENV); $(KAFKA)/perf.py $(ARGS)
 
 soak: deps build ## HOURS=8 of simulated and real clusters under faults, then the other long tests; writes soak.md
 	@$(ENV); tests/soak.sh $(or $(HOURS),8)

@@ -1,0 +1,158 @@
+"""A cluster of Busbar or of Apache Kafka on loopback, with the same settings, in a temporary directory."""
+
+import contextlib
+import json
+import os
+import socket
+import subprocess
+import tempfile
+from collections.abc import Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import install
+from processes import Process, eventually, output_of, running
+
+SIDES = ("kafka", "busbar")
+# librdkafka's tests expect this many partitions in a topic that is created on first use.
+DEFAULT_PARTITIONS = 4
+
+
+@dataclass(frozen=True)
+class Settings:
+    """What differs between the clusters that the tests need."""
+
+    nodes: int = 3
+    auto_create_topics: bool = True
+    # Whether the brokers are set up as in production, not for a short start and quick tests.
+    measured: bool = False
+
+    @property
+    def node_ids(self) -> range:
+        return range(1, self.nodes + 1)
+
+
+@dataclass(frozen=True)
+class Launcher:
+    """Starts clusters. They use ports from `base_port` to 200 above it."""
+
+    busbar: Path
+    base_port: int
+    logs: Path
+
+    @contextlib.contextmanager
+    def cluster(self, side: str, settings: Settings) -> Iterator[str]:
+        """Runs a new cluster, and yields its bootstrap addresses."""
+        logs = self.logs / side / "cluster"
+        logs.mkdir(parents=True, exist_ok=True)
+        with tempfile.TemporaryDirectory(prefix=f"{side}-conformance-") as directory:
+            start = self._kafka if side == "kafka" else self._busbar
+            with start(Path(directory), logs, settings) as addresses:
+                yield ",".join(addresses)
+
+    @contextlib.contextmanager
+    def _busbar(self, directory: Path, logs: Path, settings: Settings) -> Iterator[list[str]]:
+        env = {
+            "BUSBAR_KAFKA__AUTO_CREATE_TOPICS": str(settings.auto_create_topics).lower(),
+            "BUSBAR_KAFKA__DEFAULT_PARTITIONS": str(DEFAULT_PARTITIONS),
+            # The default of both brokers, which `dev up` lowers.
+            "BUSBAR_KAFKA__INITIAL_REBALANCE_DELAY_MS": "3000",
+        }
+        if not settings.measured:
+            # librdkafka's test of compaction sets `max.compaction.lag.ms`, for which Busbar has these node settings.
+            env |= {"BUSBAR_RETENTION__ERASE_WITHIN_MS": "10000", "BUSBAR_COMPACTION__CHECK_INTERVAL_MS": "1000"}
+        log = directory / "up.log"
+        home = directory / "cluster"
+        options = [f"--nodes={settings.nodes}", f"--dir={home}", f"--base-port={self.base_port}"]
+        with running([self.busbar, "dev", "up", *options], log, env) as up:
+            try:
+                _wait_for_line(up, log, "\nready\n")
+                yield [node["kafka_address"] for node in json.loads((home / "cluster.json").read_text())["nodes"]]
+            finally:
+                up.terminate()
+                with contextlib.suppress(subprocess.TimeoutExpired):
+                    up.wait(60)
+                for node_log in home.glob("node-*/log.txt"):
+                    with (logs / f"{node_log.parent.name}.log").open("ab") as kept:
+                        kept.write(node_log.read_bytes())
+
+    @contextlib.contextmanager
+    def _kafka(self, directory: Path, logs: Path, settings: Settings) -> Iterator[list[str]]:
+        # Kafka's own start script gives a broker this heap and this collector.
+        fast = "-Xms1g -Xmx1g -XX:+UseG1GC -XX:MaxGCPauseMillis=20 -XX:InitiatingHeapOccupancyPercent=35"
+        env = {"KAFKA_JVM_OPTIONS": fast if settings.measured else "-Xmx768m -XX:TieredStopAtLevel=1 -XX:+UseSerialGC"}
+        cluster_id = "A" + os.urandom(10).hex() + "A"
+        with contextlib.ExitStack() as stack:
+            brokers = []
+            for node in settings.node_ids:
+                config = directory / f"node-{node}.properties"
+                properties = self._kafka_properties(node, directory, settings)
+                config.write_text("".join(f"{key}={value}\n" for key, value in properties.items()))
+                output_of([install.kafka_tool("kafka-storage"), "format", "-t", cluster_id, "-c", config])
+            for node in settings.node_ids:
+                command = [install.kafka_tool("kafka-server-start"), directory / f"node-{node}.properties"]
+                brokers.append(stack.enter_context(running(command, logs / f"node-{node}.log", env)))
+            for node, broker in zip(settings.node_ids, brokers, strict=True):
+                _wait_for_broker(broker, self._kafka_port(node), logs / f"node-{node}.log")
+            yield [f"127.0.0.1:{self._kafka_port(node)}" for node in settings.node_ids]
+
+    def _kafka_port(self, node: int) -> int:
+        return self.base_port + 80 + node
+
+    def _kafka_properties(self, node: int, directory: Path, settings: Settings) -> dict[str, object]:
+        def controller(node: int) -> str:
+            return f"127.0.0.1:{self._kafka_port(node) + 10}"
+
+        properties: dict[str, object] = {
+            "node.id": node,
+            "process.roles": "broker,controller",
+            "listeners": f"PLAINTEXT://127.0.0.1:{self._kafka_port(node)},CONTROLLER://{controller(node)}",
+            "advertised.listeners": f"PLAINTEXT://127.0.0.1:{self._kafka_port(node)}",
+            "controller.listener.names": "CONTROLLER",
+            "controller.quorum.voters": ",".join(f"{voter}@{controller(voter)}" for voter in settings.node_ids),
+            "log.dirs": directory / f"node-{node}",
+            "auto.create.topics.enable": str(settings.auto_create_topics).lower(),
+            "num.partitions": DEFAULT_PARTITIONS,
+            "default.replication.factor": settings.nodes,
+            "offsets.topic.replication.factor": settings.nodes,
+            # Removes a deleted topic's files now, as Busbar does, and not during a later measurement.
+            "log.segment.delete.delay.ms": 0,
+        }
+        for_tests = {
+            "authorizer.class.name": "org.apache.kafka.metadata.authorizer.StandardAuthorizer",
+            "allow.everyone.if.no.acl.found": "true",
+            # Only super users are served before the ACLs are loaded, and the tests' clients must not be one.
+            "super.users": "User:node",
+            "listener.security.protocol.map": "PLAINTEXT:PLAINTEXT,CONTROLLER:SASL_PLAINTEXT",
+            "sasl.mechanism.controller.protocol": "PLAIN",
+            "listener.name.controller.sasl.enabled.mechanisms": "PLAIN",
+            "listener.name.controller.plain.sasl.jaas.config": (
+                "org.apache.kafka.common.security.plain.PlainLoginModule required "
+                'username="node" password="node" user_node="node";'
+            ),
+            "offsets.topic.num.partitions": 4,
+            "log.cleaner.dedupe.buffer.size": 16 << 20,
+            "log.index.size.max.bytes": 1 << 20,
+            # A busy machine must not make the controller fence a broker.
+            "broker.session.timeout.ms": 60_000,
+            "controller.quorum.fetch.timeout.ms": 20_000,
+        }
+        return properties if settings.measured else properties | for_tests
+
+
+def _wait_for_line(process: Process, log: Path, line: str) -> None:
+    eventually("the cluster is ready", lambda: line in log.read_text() or process.poll() is not None)
+    if process.poll() is not None:
+        raise RuntimeError(f"the cluster did not start:\n{log.read_text()}")
+
+
+def _wait_for_broker(process: Process, port: int, log: Path) -> None:
+    """Kafka accepts connections only after it has joined the cluster."""
+
+    def accepts() -> bool:
+        if process.poll() is not None:
+            raise RuntimeError(f"Kafka did not start:\n{log.read_text()[-3000:]}")
+        with socket.socket() as connection:
+            return connection.connect_ex(("127.0.0.1", port)) == 0
+
+    eventually("Kafka listens", accepts, 300)

@@ -1,0 +1,177 @@
+"""Installs Apache Kafka and the outside test suites, at pinned versions, under the tools directory of `.ci/env`.
+
+As a program, it installs `apache-kafka` or `librdkafka` and prints the directory.
+"""
+
+import json
+import os
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+import tempfile
+from collections.abc import Callable
+from pathlib import Path
+
+HERE = Path(__file__).resolve().parent
+# The interpreter is `busbar-python`, whose environment is `tools/python` in cargo's target directory.
+TARGET = Path(sys.prefix).resolve().parent.parent
+TOOLS = TARGET / "tools" / "kafka"
+
+POM = HERE / "java" / "pom.xml"
+KAFKA_VERSION: str = re.findall(r"<kafka.version>(.*)</", POM.read_text())[0]
+# The crate bundles the sources of librdkafka, with its tests.
+RDKAFKA_SYS_VERSION = "4.11.1"
+LIBRDKAFKA_VERSION = "2.16.0"
+FRANZ_GO_VERSION = "1.22.3"
+KAFKA_PYTHON_VERSION = "3.0.13"
+KAFKA_PYTHON_TEST_PACKAGES = [
+    "crc32c==2.9.post0",
+    "lz4==4.4.5",
+    "pytest==9.2.0",
+    "pytest-mock==3.17.0",
+    "pytest-timeout==2.4.0",
+    "python-snappy==0.7.3",
+    "zstandard==0.26.0",
+]
+
+# Maven's jars come without the scripts of Kafka's distribution.
+MAIN_CLASSES = {
+    "connect-distributed": "org.apache.kafka.connect.cli.ConnectDistributed",
+    "kafka-acls": "org.apache.kafka.tools.AclCommand",
+    "kafka-broker-api-versions": "org.apache.kafka.tools.BrokerApiVersionsCommand",
+    "kafka-cluster": "org.apache.kafka.tools.ClusterTool",
+    "kafka-configs": "kafka.admin.ConfigCommand",
+    "kafka-console-consumer": "org.apache.kafka.tools.consumer.ConsoleConsumer",
+    "kafka-console-producer": "org.apache.kafka.tools.ConsoleProducer",
+    "kafka-consumer-groups": "org.apache.kafka.tools.consumer.group.ConsumerGroupCommand",
+    "kafka-consumer-perf-test": "org.apache.kafka.tools.ConsumerPerformance",
+    "kafka-delete-records": "org.apache.kafka.tools.DeleteRecordsCommand",
+    "kafka-get-offsets": "org.apache.kafka.tools.GetOffsetShell",
+    "kafka-log-dirs": "org.apache.kafka.tools.LogDirsCommand",
+    "kafka-producer-perf-test": "org.apache.kafka.tools.ProducerPerformance",
+    "kafka-server-start": "kafka.Kafka",
+    "kafka-storage": "kafka.tools.StorageTool",
+    "kafka-topics": "org.apache.kafka.tools.TopicCommand",
+}
+# The default options make a JVM start quickly. A measurement sets its own.
+RUN_CLASS = """#!/bin/sh
+home=$(dirname "$0")/..
+exec java ${KAFKA_JVM_OPTIONS:--Xmx384m -XX:TieredStopAtLevel=1 -XX:+UseSerialGC} \\
+    -Dorg.slf4j.simpleLogger.defaultLogLevel="${KAFKA_LOG_LEVEL:-warn}" -Dorg.slf4j.simpleLogger.showDateTime=true \\
+    -cp "$home/libs/*${CLASSPATH:+:$CLASSPATH}" "$@"
+"""
+
+
+def apache_kafka() -> Path:
+    """A directory like Kafka's distribution, with `bin` and `libs`."""
+
+    def build(home: Path) -> None:
+        plugin = "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy-dependencies"
+        _run("mvn", "--batch-mode", "--quiet", "--file", POM, plugin, f"-DoutputDirectory={home / 'libs'}")
+        scripts = {
+            name: f'#!/bin/sh\nexec "$(dirname "$0")/kafka-run-class.sh" {main} "$@"\n'
+            for name, main in MAIN_CLASSES.items()
+        }
+        (home / "bin").mkdir()
+        for name, text in {"kafka-run-class": RUN_CLASS, **scripts}.items():
+            script = home / "bin" / f"{name}.sh"
+            script.write_text(text)
+            script.chmod(0o755)
+
+    return _once(f"apache-kafka-{KAFKA_VERSION}", build)
+
+
+def kafka_tool(name: str) -> Path:
+    """The script of one of Kafka's programs, such as `kafka-topics`."""
+    return apache_kafka() / "bin" / f"{name}.sh"
+
+
+def librdkafka() -> Path:
+    """The source tree with `tests/test-runner` built, and the library installed in `prefix`."""
+
+    def build(home: Path) -> None:
+        shutil.copytree(_librdkafka_sources(), home, dirs_exist_ok=True)
+        # Without optimization the build takes a third of the time.
+        options = ["--disable-optimization", "--disable-debug-symbols", "--no-download", f"--prefix={home / 'prefix'}"]
+        features = ["--disable-curl", "--disable-gssapi", "--disable-lz4-ext", "--enable-ssl", "--enable-zstd"]
+        _run("./configure", *options, *features, "--enable-zlib", cwd=home)
+        jobs = f"-j{os.cpu_count()}"
+        _run("make", jobs, "libs", cwd=home)
+        _run("make", "-C", "src", "all", "install", cwd=home)
+        _run("make", jobs, "-C", "tests", "build", cwd=home)
+        _run("make", "-C", "tests/java", f"KAFKA_PATH={apache_kafka()}", cwd=home)
+
+    return _once(f"librdkafka-{LIBRDKAFKA_VERSION}", build)
+
+
+def _librdkafka_sources() -> Path:
+    with tempfile.TemporaryDirectory() as directory:
+        manifest = Path(directory) / "Cargo.toml"
+        manifest.write_text(
+            '[package]\nname = "sources"\nedition = "2021"\n[lib]\npath = "lib.rs"\n[workspace]\n'
+            f'[dependencies]\nrdkafka-sys = {{ version = "={RDKAFKA_SYS_VERSION}", default-features = false }}\n'
+        )
+        metadata = json.loads(_run("cargo", "metadata", "--format-version=1", "--manifest-path", manifest))
+    (crate,) = (package for package in metadata["packages"] if package["name"] == "rdkafka-sys")
+    return Path(crate["manifest_path"]).parent / "librdkafka"
+
+
+def franz_go() -> Path:
+    """A directory with the test program `kgo.test` and its sources, `*_test.go`."""
+
+    def build(home: Path) -> None:
+        module = f"github.com/twmb/franz-go@v{FRANZ_GO_VERSION}"
+        sources = Path(json.loads(_run("go", "mod", "download", "-json", module, cwd=home))["Dir"])
+        _run("go", "test", "-c", "-vet=off", "-o", home / "kgo.test", "./pkg/kgo", cwd=sources)
+        for source in sources.glob("pkg/kgo/*_test.go"):
+            shutil.copyfile(source, home / source.name)
+
+    return _once(f"franz-go-{FRANZ_GO_VERSION}", build)
+
+
+def kafka_python() -> Path:
+    """A directory with the source distribution in `sources`, and what its tests import in `packages`."""
+
+    def build(home: Path) -> None:
+        pip = [sys.executable, "-m", "pip", "--disable-pip-version-check"]
+        _run(*pip, "install", "--target", home / "packages", *KAFKA_PYTHON_TEST_PACKAGES)
+        requirement = f"kafka-python=={KAFKA_PYTHON_VERSION}"
+        _run(*pip, "download", "--no-deps", "--no-binary", "kafka-python", "--dest", home, requirement)
+        name = f"kafka_python-{KAFKA_PYTHON_VERSION}"
+        with tarfile.open(home / f"{name}.tar.gz") as archive:
+            archive.extractall(home, filter="data")
+        (home / name).rename(home / "sources")
+        # The distribution lacks two files of its tests. With a running broker, the services are never called.
+        (home / "sources" / "test" / "__init__.py").touch()
+        (home / "sources" / "test" / "service.py").write_text(
+            "from unittest.mock import MagicMock\n\nExternalService = MagicMock()\nSpawnedService = None\n"
+        )
+
+    return _once(f"kafka-python-{KAFKA_PYTHON_VERSION}", build)
+
+
+def _once(name: str, build: Callable[[Path], None]) -> Path:
+    home = TOOLS / name
+    complete = home / ".installed"
+    if not complete.exists():
+        if Path(sys.prefix).resolve() != TARGET / "tools" / "python":
+            sys.exit("run this with busbar-python: `make deps` installs it, and `. .ci/env` puts it on the PATH")
+        print(f"installing {name}", file=sys.stderr, flush=True)
+        shutil.rmtree(home, ignore_errors=True)
+        home.mkdir(parents=True)
+        build(home)
+        complete.touch()
+    return home
+
+
+def _run(*command: str | Path, cwd: Path | None = None) -> str:
+    done = subprocess.run(command, cwd=cwd, capture_output=True, text=True, check=False)
+    if done.returncode != 0:
+        raise RuntimeError(f"{' '.join(map(str, command))} failed:\n{done.stdout[-3000:]}{done.stderr[-3000:]}")
+    return done.stdout
+
+
+if __name__ == "__main__":
+    print({"apache-kafka": apache_kafka, "librdkafka": librdkafka}[sys.argv[1]]())

@@ -1,0 +1,20 @@
+"""The checks of `applications.py`."""
+
+import sys
+
+import install
+from applications import CHECKS
+from cases import Case, Invocation, Target
+from clusters import SIDES
+
+
+def cases() -> list[Case]:
+    return [_case(check) for check in CHECKS]
+
+
+def _case(check: str) -> Case:
+    def invocation(target: Target) -> Invocation:
+        return Invocation([sys.executable, "-Bu", install.HERE / "applications.py", target.bootstrap, check])
+
+    sides = ("busbar",) if check == "transactions-are-refused" else SIDES
+    return Case(f"applications/{check}", invocation, jobs_max=3, sides=sides, seconds_max=900)
