@@ -42,6 +42,7 @@ mod jwt;
 mod kafka_access;
 mod kafka_admin;
 mod kafka_groups;
+mod kafka_groups;
 mod kafka_hostile;
 mod kafka_records;
 mod kafka_sasl;

@@ -37,7 +37,7 @@ async fn responses_hold_whole_batches_within_the_limits() -> anyhow::Result<()> 
         ("within a batch", both(3), "cdef", "xy"),
         ("a partition's limit", with_limit(both(0), 2 * size - 1), "ab", "xy"),
         ("only the first batch exceeds it", patient(with_limit(both(2), 1)), "cd", ""),
-        ("the response's limit", patient(FetchRequest { max_bytes: 2 * size + 1, ..both(0) }), "abcd", ""),
+        ("the response's limit", patient(FetchRequest { max_bytes: size + 1, ..both(0) }), "ab", ""),
         ("only the first batch exceeds that", FetchRequest { max_bytes: 1, ..both(6) }, "", "xy"),
     ] {
         assert_eq!(contents(kafka.call(FETCH, request).await?)?, [(0, first.into()), (1, second.into())], "{what}");
