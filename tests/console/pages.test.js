@@ -1,6 +1,7 @@
 // Each page's main actions, on an open cluster. What the page does is checked with the `busbar` command.
 
 import assert from "node:assert/strict";
+import { join } from "node:path";
 import { test } from "node:test";
 
 import { click, rows, shows, useConsole } from "./support/browser.js";
@@ -8,6 +9,7 @@ import { eventually } from "./support/cluster.js";
 
 const MARKUP = "<img src=x onerror=alert(1)>";
 const GROUP = `</a>${MARKUP}&amp;?#%`;
+const KAFKA_MEMBER = join(import.meta.dirname, "../python/kafka_member.py");
 
 const { cluster, open } = useConsole({ nodes: 1 });
 const createTopic = (name, ...flags) => cluster.createTopic(name, "--replicas", "1", ...flags);
@@ -31,6 +33,7 @@ test("a topic is created, changed and deleted", async () => {
   await click(page, "Create topic");
   await dialog.getByLabel("Name").fill("made");
   await dialog.getByLabel("Partitions").fill("2");
+  await dialog.getByLabel("Replicas").fill("1");
   await dialog.getByLabel("Retention time").fill("a week");
   await click(dialog, "Create topic");
   await shows(dialog, "is not a time");
@@ -104,7 +107,12 @@ test("records are published, browsed and tailed, and stay text", async () => {
 test("the map shows a producer, its policy and a group, and leads to the group", async () => {
   await createTopic("clicks");
   await cluster.applyPolicy("{name: cap, topics: [clicks], rate_limit: {publish_records_per_second: 100000}}");
-  const member = cluster.spawn(["sub", "clicks", "--group", GROUP, "--member", MARKUP]);
+  // Only Kafka clients may name a group freely.
+  const [{ nodes }] = await cluster.dev("status");
+  const names = [`client.id=${MARKUP}`, `group.instance.id=${MARKUP}`];
+  const member = cluster.spawn([KAFKA_MEMBER, nodes[0].kafka_address, GROUP, "clicks", ...names], {
+    program: "busbar-python",
+  });
   const producer = cluster.spawn(["pub", "clicks"]);
   const feeding = setInterval(() => producer.stdin.write("click\n"), 100).unref();
   const page = await open("flow?search=clicks");

@@ -64,8 +64,8 @@ export class Cluster {
   }
 
   /** Starts a command that runs until the cluster stops. */
-  spawn(args, { token, stdio = ["pipe", "ignore", "ignore"] } = {}) {
-    const child = spawn(PROGRAM, args, { env: { ...this.#env, ...(token && { BUSBAR_TOKEN: token }) }, stdio });
+  spawn(args, { program = PROGRAM, token, stdio = ["pipe", "ignore", "ignore"] } = {}) {
+    const child = spawn(program, args, { env: { ...this.#env, ...(token && { BUSBAR_TOKEN: token }) }, stdio });
     child.stdin?.on("error", () => {});
     this.#children.push(child);
     return child;

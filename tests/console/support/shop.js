@@ -1,13 +1,13 @@
 // The traffic of a small shop, on a secure cluster: each application has its own principal.
 
-const TOPICS = { orders: 8, "orders.v2": 4, payments: 4, shipments: 2, "page-views": 6 };
+const TOPICS = { orders: 4, "orders.v2": 2, payments: 2, shipments: 1, "page-views": 3 };
 
 /** Principal, topic, records per second. */
 const PRODUCERS = [
   ["checkout", "orders", 420],
   ["mobile-app", "orders", 160],
   ["checkout", "payments", 380],
-  ["warehouse", "shipments", 24],
+  ["warehouse", "shipments", 12],
   ["storefront", "page-views", 1800],
 ];
 
@@ -17,7 +17,7 @@ const GROUPS = [
   ["fulfilment", "orders", 1],
   ["fulfilment-v2", "orders.v2", 1],
   ["ledger", "payments", 2],
-  ["mailer", "shipments", 1, "--max-deliveries", "1", "--exec", `grep -qv '"total":7\\.'`],
+  ["mailer", "shipments", 1, "--max-deliveries", "1", "--exec", `grep -qv '"total":[789]\\.'`],
   ["analytics", "page-views", 1],
 ];
 
@@ -36,7 +36,7 @@ redelivery: {max_deliveries: 8, lease: 1m}
 breaker: {failures: 5, open_for: 1s}
 `;
 
-const TICK_MS = 100;
+const TICK_MS = 250;
 
 /** Starts the traffic, and returns a function that ends it. */
 export async function runShop(cluster) {

@@ -9,8 +9,8 @@ import { lines, list, noResponse, open, Problem, request } from "./http.js";
  */
 
 const ITEMS_MAX = 1000;
-/** The cluster's state is due within this time, so that a node that hangs is noticed soon. */
-const HEARTBEAT_TIMEOUT_MS = 5000;
+/** Short, so that a node that hangs is noticed, yet longer than the node waits for the cluster. */
+const HEARTBEAT_TIMEOUT_MS = 8000;
 
 /** @type {(signal?: AbortSignal) => Promise<Api.Identity>} */
 export const whoAmI = (signal) => request("GET", ["whoami"], { signal, timeoutMs: HEARTBEAT_TIMEOUT_MS });
@@ -62,7 +62,7 @@ export async function* records(name, query, signal) {
     if (event === "end") return;
     if (!line.startsWith("data:")) continue;
     const data = parse(line.slice("data:".length));
-    if (event === "problem") throw new Problem(data);
+    if (event === "problem") throw new Problem(data, "GET");
     if (event === "") yield { record: data, size: line.length };
   }
   throw noResponse("GET");

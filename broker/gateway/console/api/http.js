@@ -21,14 +21,16 @@ const PAGE_ITEMS = 1000;
 
 /** A failed request. */
 export class Problem extends Error {
-  /** @param {{ status: number, title?: string, detail?: string, reason?: string, side_effects?: string }} document */
-  constructor({ status, title, detail, reason, side_effects }) {
+  /**
+   * @param {{ status: number, title?: string, detail?: string, side_effects?: string }} document
+   * @param {string} method
+   */
+  constructor({ status, title, detail, side_effects }, method) {
     super(detail || title || `The node responded with status ${status}.`);
     /** 0 if no response arrived. */
     this.status = status;
-    this.reason = reason;
     this.isDenial = status === 403;
-    this.mayHaveActed = side_effects === "possible";
+    this.mayHaveActed = method !== "GET" && side_effects !== "none";
   }
 }
 
@@ -70,7 +72,7 @@ export async function open(method, path, { query, json, body, headers, signal })
   }).catch(() => Promise.reject(noResponse(method)));
   if (response.ok) return response;
   if (response.status === 401) refusals.dispatchEvent(new Event("unauthenticated"));
-  throw new Problem({ ...(await response.json().catch(() => ({}))), status: response.status });
+  throw new Problem({ ...(await response.json().catch(() => ({}))), status: response.status }, method);
 }
 
 /**
@@ -125,6 +127,5 @@ export async function* lines(response) {
 
 /** @param {string} method */
 export function noResponse(method) {
-  const side_effects = method === "GET" ? "none" : "possible";
-  return new Problem({ status: 0, detail: "The node that serves this page does not respond.", side_effects });
+  return new Problem({ status: 0, detail: "The node that served this page does not respond." }, method);
 }

@@ -21,13 +21,13 @@ const PROTOCOLS = new Map([
 
 /** A node adds up the producers that it has too many of to tell apart. @param {FlowProducer} producer */
 export function producerName({ client, principal }) {
-  return client || principal || "others";
+  return (principal === "anonymous" && client) || principal || "others";
 }
 
 /** @param {FlowProducer} producer */
 export function producerNote({ client, principal, protocol }) {
   const name = PROTOCOLS.get(protocol) ?? protocol;
-  return client && principal !== "anonymous" ? `${principal} · ${name}` : name;
+  return client && principal !== "anonymous" ? `${client} · ${name}` : name;
 }
 
 /** @param {FlowProducer | FlowGroup} edge */

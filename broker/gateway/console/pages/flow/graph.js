@@ -89,7 +89,7 @@ export function searchLanes(lanes, search) {
   return lanes.flatMap((lane) => {
     if (lane.vertices.some(({ topic }) => matches(search, topic.name))) return [lane];
     const vertices = lane.vertices.map((vertex) => {
-      const producers = vertex.producers.filter((edge) => matches(search, producerName(edge), edge.principal));
+      const producers = vertex.producers.filter((edge) => matches(search, producerName(edge), edge.client));
       const groups = vertex.groups.filter(({ group }) => matches(search, group));
       return { ...vertex, producers, groups };
     });

@@ -24,7 +24,7 @@ export function openCreateTopic() {
   const values = {
     name: "",
     partitions: "1",
-    replicas: "",
+    replicas: "3",
     durability: "fsync",
     cleanup: "delete",
     retention: "",
@@ -35,7 +35,7 @@ export function openCreateTopic() {
     h(
       "div.fields",
       labelled("Partitions", input(values, "partitions", { type: "number", min: 1, required: true })),
-      labelled("Replicas", input(values, "replicas", { type: "number", min: 1, placeholder: "Default" })),
+      labelled("Replicas", input(values, "replicas", { type: "number", min: 1, required: true })),
     ),
     h(
       "div.fields",
@@ -62,7 +62,7 @@ export function openCreateTopic() {
     const { name } = await api.createTopic({
       name: values.name.trim(),
       partitions: Number(values.partitions),
-      replicas: values.replicas ? Number(values.replicas) : undefined,
+      replicas: Number(values.replicas),
       durability: values.durability,
       cleanup: values.cleanup,
       retention_ms: ms || undefined,
