@@ -52,12 +52,6 @@ impl Paging {
     }
 }
 
-impl<T> Page<T> {
-    pub(crate) fn map<U>(self, convert: impl FnMut(T) -> U) -> Page<U> {
-        Page { items: self.items.into_iter().map(convert).collect(), next: self.next }
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -67,10 +61,7 @@ mod tests {
         let first = Paging { limit: Some(2), after: None }.page(["c", "a", "b"], ToString::to_string).unwrap();
         assert_eq!((&first.items[..], first.next.as_deref()), (&["a", "b"][..], Some("b")));
         let last = Paging { limit: Some(2), after: first.next }.page(["d", "c", "a"], ToString::to_string).unwrap();
-        assert_eq!(
-            (last.next.clone(), last.map(str::to_uppercase).items),
-            (None, vec!["C".to_owned(), "D".to_owned()])
-        );
+        assert_eq!((last.items, last.next), (vec!["c", "d"], None));
         assert!([0, 1001].iter().all(|&limit| Paging { limit: Some(limit), after: None }.limit().is_err()));
     }
 }

@@ -1,14 +1,18 @@
 //! The gateway acts as its caller, and other sites' pages can't use it.
 
+use std::time::UNIX_EPOCH;
+
 use anyhow::ensure;
+use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use busbar_client::{Permission, TopicOptions};
 use busbar_tests::{
     curl::{Curl, EventStream},
     http::HTTP_PORT,
     process::ProcessCluster,
-    secure::create_user,
+    secure::{Certificates, create_user},
     wait::eventually,
 };
+use rcgen::{KeyPair, SigningKey as _};
 use serde_json::json;
 
 use super::{LIMIT, RECORDS, curls, prepare};
@@ -89,6 +93,30 @@ async fn a_revocation_ends_streams_and_a_grant_works_at_once() -> anyhow::Result
     let mut stream = idle_stream(&till).await?;
     admin.admin().acls().deny("till", [Permission::Subscribe("t".into())]).await?;
     assert_eq!(stream.next().await?.data["code"], "PERMISSION_DENIED");
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_stream_ends_when_its_jwt_expires() -> anyhow::Result<()> {
+    let (certificates, key) = (Certificates::new().await?, KeyPair::generate_for(&rcgen::PKCS_ED25519)?);
+    let (file, public) = (certificates.file("keys.json"), URL_SAFE_NO_PAD.encode(key.public_key_raw()));
+    std::fs::write(&file, json!({"keys": [{"kty": "OKP", "crv": "Ed25519", "x": public}]}).to_string())?;
+    let settings = [HTTP_PORT, ("jwt.jwks_file", &file), ("jwt.issuer", "issuer"), ("jwt.audience", "busbar")];
+    let cluster = ProcessCluster::start_with_certificates(1, Some(certificates.clone()), &settings, |_| Ok(())).await?;
+    let (admin, _) = prepare(&cluster, 1).await?;
+    admin.admin().acls().allow("jwt:shop", [Permission::Subscribe("t".into())]).await?;
+    let (node, mut stream) = eventually(LIMIT, "a stream opens before its token expires", || async {
+        let expiry = UNIX_EPOCH.elapsed()?.as_secs() + 3;
+        let parts = [json!({"alg": "EdDSA"}), json!({"iss": "issuer", "aud": "busbar", "sub": "shop", "exp": expiry})];
+        let signed = parts.map(|part| URL_SAFE_NO_PAD.encode(part.to_string())).join(".");
+        let token = format!("{signed}.{}", URL_SAFE_NO_PAD.encode(key.sign(signed.as_bytes())?));
+        let node = Curl::new(cluster.node(1)?, &certificates.token(&token))?;
+        let stream = idle_stream(&node).await?;
+        Ok((node, stream))
+    })
+    .await?;
+    assert_eq!(stream.next().await?.data["code"], "EXPIRED_CREDENTIALS");
+    node.get(RECORDS, &[]).await?.problem(401, "EXPIRED_CREDENTIALS")?;
     cluster.finish().await
 }
 
