@@ -75,7 +75,7 @@ impl Caller {
 #[tokio::test]
 async fn each_api_needs_its_rights_and_shows_only_what_the_caller_may_see() -> anyhow::Result<()> {
     let cluster = ProcessCluster::start_secure(1, &[busbar_tests::process::KAFKA, super::SETTINGS].concat()).await?;
-    create_topic(&cluster.client().await?, "orders", 4).await?;
+    create_topic(&cluster, "orders", 4).await?;
     let (group, topic) = (Permission::Group("team a/*".into()), Permission::Subscribe("orders".into()));
     let mut stranger = Caller::with(&cluster, "stranger", &[Permission::Group("team".into()), topic.clone()]).await?;
     let mut monitor = Caller::with(&cluster, "monitor", &[Permission::Monitor]).await?;

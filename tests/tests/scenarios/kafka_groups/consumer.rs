@@ -48,7 +48,7 @@ async fn becomes(group: &Group, expected: &[&str]) -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn subscriptions_follow_new_topics_and_a_member_that_keeps_partitions_is_removed() -> anyhow::Result<()> {
-    let (cluster, client) = start(1).await?;
+    let (cluster, _) = start(1).await?;
     let group = Group::new(&cluster, "g");
     let with_regex = |regex: &str| ConsumerGroupHeartbeatRequest {
         subscribed_topic_regex: Some(regex.to_owned()),
@@ -58,7 +58,7 @@ async fn subscriptions_follow_new_topics_and_a_member_that_keeps_partitions_is_r
     let joined = group.call(1, with_regex("ord.rs|logs-.*|_.*")).await?;
     becomes(&group, &["a orders 4"]).await?;
     for topic in ["later", "logs-eu", "orders-eu"] {
-        create_topic(&client, topic, 1).await?;
+        create_topic(&cluster, topic, 1).await?;
     }
     becomes(&group, &["a later 1", "a logs-eu 1", "a orders 4"]).await?;
 

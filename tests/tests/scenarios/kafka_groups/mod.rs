@@ -34,12 +34,13 @@ const SETTINGS: &[(&str, &str)] = &[
 async fn start(nodes: u64) -> anyhow::Result<(ProcessCluster, Client)> {
     let cluster = ProcessCluster::start_kafka(nodes, SETTINGS).await?;
     let client = cluster.client().await?;
-    create_topic(&client, "orders", 4).await?;
+    create_topic(&cluster, "orders", 4).await?;
     Ok((cluster, client))
 }
 
-async fn create_topic(client: &Client, name: &str, partitions: u32) -> anyhow::Result<()> {
-    client.admin().create_topic(name, TopicOptions { partitions, ..TopicOptions::default() }).await?;
+async fn create_topic(cluster: &ProcessCluster, name: &str, partitions: u32) -> anyhow::Result<()> {
+    let options = TopicOptions { partitions, replicas: cluster.ids().len().try_into()?, ..TopicOptions::default() };
+    cluster.client().await?.admin().create_topic(name, options).await?;
     Ok(())
 }
 
