@@ -119,7 +119,15 @@ fn group_rows() -> Vec<(Allowed, Request)> {
                 protocols: protocols
             }),
         ),
-        row(MEMBERS, with!(SyncGroupRequest { group_id: "g", member_id: "m" })),
+        row(
+            MEMBERS,
+            with!(SyncGroupRequest {
+                group_id: "g",
+                member_id: "m",
+                protocol_type: text("p"),
+                protocol_name: text("p")
+            }),
+        ),
         row(MEMBERS, with!(HeartbeatRequest { group_id: "g", member_id: "m" })),
         row(
             MEMBERS,
