@@ -51,11 +51,30 @@ type PromotedFile = (u32, u64);
 /// The segments in one promoted file.
 type Shares = Vec<(Arc<Group>, Arc<Segment>)>;
 
+/// What decides whether erasing the journal again would remove anything.
+#[derive(PartialEq, Eq)]
+struct JournalState {
+    entry_bytes: u64,
+    /// For each group, how far its entries may move to segments. An erasure leaves the later ones in the journal.
+    movable: BTreeMap<GroupId, (Option<u64>, u64)>,
+}
+
+impl JournalState {
+    fn of(core: &Core) -> JournalState {
+        let groups: Vec<Arc<Group>> = core.groups.read().values().cloned().collect();
+        let movable = groups.iter().map(|group| {
+            let inner = group.inner.lock();
+            (group.id, (inner.hard.committed.map(|at| at.index), inner.movable))
+        });
+        JournalState { entry_bytes: core.stats.entry_bytes.load(Relaxed), movable: movable.collect() }
+    }
+}
+
 /// Erases the deleted entries of one engine. It remembers its work, so a run costs little if nothing has changed.
 pub struct Eraser {
     core: Arc<Core>,
-    /// The bytes of entries that had been written when the journal was last erased.
-    journal_erased_at: Option<u64>,
+    /// The state before the journal was last erased.
+    journal_erased_at: Option<JournalState>,
     torn_tails: BTreeSet<String>,
     promoted: BTreeMap<PromotedFile, Contents>,
     /// For each group, the index below which its segments hold no payload.
@@ -74,10 +93,10 @@ impl Eraser {
     /// # Errors
     /// The disk is full, or the engine has stopped.
     pub async fn erase_journal(&mut self) -> io::Result<()> {
-        let written = Some(self.core.stats.entry_bytes.load(Relaxed));
-        if self.journal_erased_at != written {
+        let state = Some(JournalState::of(&self.core));
+        if self.journal_erased_at != state {
             self.run_job(Job::EraseJournal).await?;
-            self.journal_erased_at = written;
+            self.journal_erased_at = state;
         }
         let seen = self.torn_tails.clone();
         self.torn_tails = self.run_blocking(move |core| remove_torn_tails(core, &seen)).await?;

@@ -113,6 +113,24 @@ fn after_a_run_a_rewrite_removes_the_only_copy() {
     assert_eq!(on_disk(&vfs), [2, 4]);
 }
 
+/// A follower learns of a commit up to a second after it has written the entry.
+#[test]
+fn an_entry_that_is_committed_after_a_run_leaves_the_journal_in_the_next() {
+    let vfs = SimVfs::new();
+    let (engine, _) = open(&vfs);
+    let (log, mut eraser) = (store(&engine, 1..=1), Eraser::new(&engine));
+    log.append(vec![secret(2)], Box::new(|_| ())).unwrap();
+    engine.drive();
+    erase(&engine, &mut eraser, Removal::Rewrites);
+    log.save_committed(Some(Position { term: 1, index: 2 }));
+    erase(&engine, &mut eraser, Removal::Rewrites);
+    for segment in log.oldest_segments() {
+        let remove = |_: &Entry| Some(NewPayload { head_len: 0, payload: Bytes::new() });
+        driven(&engine, log.rewrite_segment(segment.first_index, Box::new(remove))).unwrap();
+    }
+    assert_eq!(on_disk(&vfs), Vec::<u64>::new());
+}
+
 #[test]
 fn a_power_loss_during_a_run_loses_nothing() {
     let vfs = SimVfs::new();
