@@ -96,7 +96,7 @@ impl Credentials {
 
     /// Gives a client these settings, and none from the environment.
     pub(crate) fn apply(&self, builder: ClientBuilder) -> Result<ClientBuilder, UsageError> {
-        let mut builder = builder.without_environment();
+        let mut builder = builder.without_environment().name("busbar");
         if self.tls {
             builder = builder.tls();
         }
