@@ -13,7 +13,7 @@ const SETTLE_MS = 15_000;
 const cluster = new Cluster();
 let browser, stopShop;
 try {
-  await cluster.start({ nodes: 3, secure: true });
+  await cluster.start({ nodes: 1, secure: true });
   stopShop = await runShop(cluster);
   await sleep(SETTLE_MS);
   browser = await launch();

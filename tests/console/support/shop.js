@@ -4,11 +4,11 @@ const TOPICS = { orders: 4, "orders.v2": 2, payments: 2, shipments: 1, "page-vie
 
 /** Principal, topic, records per second. */
 const PRODUCERS = [
-  ["checkout", "orders", 420],
-  ["mobile-app", "orders", 160],
-  ["checkout", "payments", 380],
+  ["checkout", "orders", 160],
+  ["mobile-app", "orders", 60],
+  ["checkout", "payments", 140],
   ["warehouse", "shipments", 12],
-  ["storefront", "page-views", 1800],
+  ["storefront", "page-views", 600],
 ];
 
 /** Group, topic, members, more flags. */
@@ -41,7 +41,7 @@ const TICK_MS = 250;
 /** Starts the traffic, and returns a function that ends it. */
 export async function runShop(cluster) {
   for (const [name, partitions] of Object.entries(TOPICS))
-    await cluster.createTopic(name, "--partitions", `${partitions}`, "--retention", "7d");
+    await cluster.createTopic(name, "--partitions", `${partitions}`, "--replicas", "1", "--retention", "7d");
   await cluster.applyPolicy(POLICIES);
   for (const [group, topic, members, ...flags] of GROUPS) {
     for (let member = 1; member <= members; member++) {
