@@ -25,7 +25,9 @@ fn parse_relative_to(text: &str, now: SystemTime) -> Result<StartAt, String> {
     if let Ok(offset) = text.parse() {
         return Ok(StartAt::Offset(offset));
     }
-    if let Ok(ago) = humantime::parse_duration(text) {
+    // humantime panics on some sums of exactly 2^64 seconds, which take more digits than any useful age has.
+    let is_short = text.bytes().filter(u8::is_ascii_digit).count() <= 11;
+    if is_short && let Ok(ago) = humantime::parse_duration(text) {
         return now.checked_sub(ago).ok_or_else(|| "the duration is too long".to_owned()).and_then(at);
     }
     // Accept a time without seconds.
@@ -66,6 +68,7 @@ mod tests {
             ("18446744073709551616", None),
             ("2026-13-01T00:00Z", None),
             ("2026-11-20T12:00+02:00", None),
+            ("18446744073709551615s 1000ms", None),
             ("noon", None),
             ("", None),
         ];
