@@ -40,7 +40,10 @@ async fn librdkafka_and_java_log_in_over_tls_and_get_only_their_rights() -> anyh
     let cluster = ProcessCluster::start_secure(1, KAFKA).await?;
     let admin = cluster.client().await?;
     for topic in ["orders", "salaries"] {
-        admin.admin().create_topic(topic, TopicOptions { partitions: 1, ..TopicOptions::default() }).await?;
+        admin
+            .admin()
+            .create_topic(topic, TopicOptions { partitions: 1, replicas: 1, ..TopicOptions::default() })
+            .await?;
     }
     let rights = [
         Permission::Publish("orders".into()),
