@@ -26,12 +26,14 @@ def json_line(_: object, value: object) -> bytes:
 
 @schemathesis.hook
 def map_case(_: object, case: schemathesis.Case) -> schemathesis.Case:
-    """Sends half of the requests to a topic and a group that exist, and keeps all from waiting."""
+    """Sends half of the requests to a topic and a group that exist and stay, and keeps all from waiting."""
     names = case.path_parameters or {}
     if case.method.upper() != "DELETE":
         for parameter, name in [("topic", "t"), ("group", "g")]:
             if parameter in names and len(str(names[parameter])) % 2 == 1:
                 names[parameter] = name
+    elif names.get("topic") == "t":
+        names["topic"] = "other"
     if case.path.endswith("/pull") and isinstance(case.body, dict):
         case.body["wait_ms"] = 0
         if names["group"] == "g":
