@@ -22,6 +22,8 @@ pub mod backoff;
 pub mod batch;
 pub mod codec;
 pub mod compaction;
+#[doc(hidden)]
+pub mod duration;
 pub mod error;
 pub mod error_code;
 pub mod filter;

@@ -15,7 +15,7 @@ pub(crate) fn size<T: TryFrom<u64>>(text: &str) -> Result<T, String> {
 
 /// Parses a time such as `7d`, `1h30m` or `250ms`. Only 0 needs no unit: a guess could be wrong by a factor of 1,000.
 pub(crate) fn duration(text: &str) -> Result<Duration, String> {
-    humantime::parse_duration(text.trim()).map_err(|error| match error {
+    busbar_proto::duration::parse(text.trim()).map_err(|error| match error {
         humantime::DurationError::NumberOverflow => format!("{text:?} is too long"),
         _ => format!("{text:?} is not a duration: write a number with ms, s, m, h or d, such as 30s or 7d"),
     })

@@ -106,7 +106,7 @@ impl Setting for Millis {
             return Ok(Self(ms));
         }
         let invalid = || format!("{text:?} is not a duration: write milliseconds or a number with ms, s, m or h");
-        let duration = humantime::parse_duration(text.trim()).map_err(|_| invalid())?;
+        let duration = busbar_proto::duration::parse(text.trim()).map_err(|_| invalid())?;
         if duration.subsec_nanos() % 1_000_000 != 0 {
             return Err(format!("{text:?} is not a whole number of milliseconds"));
         }

@@ -28,7 +28,7 @@ impl TryFrom<String> for Period {
 
     fn try_from(text: String) -> Result<Self, String> {
         let invalid = |_| format!("{text:?} is no duration: write a number and a unit, such as 200ms, 10s or 1m");
-        humantime::parse_duration(&text).map(Self).map_err(invalid)
+        crate::duration::parse(&text).map(Self).map_err(invalid)
     }
 }
 

@@ -25,9 +25,7 @@ fn parse_relative_to(text: &str, now: SystemTime) -> Result<StartAt, String> {
     if let Ok(offset) = text.parse() {
         return Ok(StartAt::Offset(offset));
     }
-    // humantime panics on some sums of exactly 2^64 seconds, which take more digits than any useful age has.
-    let is_short = text.bytes().filter(u8::is_ascii_digit).count() <= 11;
-    if is_short && let Ok(ago) = humantime::parse_duration(text) {
+    if let Ok(ago) = busbar_proto::duration::parse(text) {
         return now.checked_sub(ago).ok_or_else(|| "the duration is too long".to_owned()).and_then(at);
     }
     // Accept a time without seconds.

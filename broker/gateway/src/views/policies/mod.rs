@@ -147,6 +147,6 @@ pub fn time_text(unix_ms: i64) -> String {
 
 /// When the fault of a document ends, if it has one.
 fn fault_expiry_ms(document: &Value, applied_at_ms: i64) -> Option<i64> {
-    let lasts = humantime::parse_duration(document["fault"]["expires_after"].as_str()?).ok()?;
+    let lasts = busbar_proto::duration::parse(document["fault"]["expires_after"].as_str()?).ok()?;
     Some(applied_at_ms.saturating_add(i64::try_from(lasts.as_millis()).ok()?))
 }
