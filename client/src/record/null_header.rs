@@ -40,13 +40,16 @@ pub(crate) fn push_record(
         return Ok(());
     }
     // For a filter, the last header of a name counts, and is absent if it is null.
+    let mut hidden = std::collections::BTreeSet::new();
     let mut visible: Vec<(&str, Bytes)> = Vec::new();
-    for (name, value) in headers {
-        match is_null(value) {
-            true => visible.retain(|(earlier, _)| earlier != name),
-            false => visible.push((name, value.clone())),
+    for (name, value) in headers.iter().rev() {
+        if is_null(value) {
+            hidden.insert(name);
+        } else if !hidden.contains(name) {
+            visible.push((name, value.clone()));
         }
     }
+    visible.reverse();
     digest.push(&visible);
     Ok(())
 }
