@@ -102,6 +102,7 @@ struct InFlight {
 }
 
 /// The sequencer's state.
+#[allow(clippy::large_enum_variant, reason = "a partition has one, and it is not moved")]
 enum Role {
     /// Another node is the leader, or there is none.
     Following,

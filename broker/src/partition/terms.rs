@@ -27,7 +27,11 @@ async fn search(replica: &Replica, term: Term) -> Result<(Term, Offset), ReadErr
     }
     // Entries below `low` have at most `term`, and the entry at `high` has a later one.
     let mut high = applied.index.get();
-    let (mut low, mut latest) = (group.log().state().first.unwrap_or(high), term);
+    let Some(first) = group.log().state().first.filter(|first| *first <= high) else {
+        // Every applied entry is purged.
+        return Ok((term, replica.bounds().0));
+    };
+    let (mut low, mut latest) = (first, term);
     // The term is usually a recent one, so the steps start small, where the log is in memory.
     let mut step = 1_u64;
     while low < high {
