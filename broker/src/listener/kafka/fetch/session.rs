@@ -53,6 +53,13 @@ pub(in crate::listener::kafka) struct Fetcher {
 impl Fetcher {
     /// Updates the slots from a request, and returns whether it is incremental.
     pub(super) fn begin(&mut self, request: &FetchRequest, version: i16) -> Result<bool, ErrorCode> {
+        // A name is hashed, and may be sent back, once for each partition. Valid names stay below this.
+        const NAME_BYTES_MAX: usize = 32 << 20;
+        let wanted = request.topics.iter().map(|it| it.topic.len() * it.partitions.len());
+        let forgotten = request.forgotten_topics_data.iter().map(|it| it.topic.len() * it.partitions.len());
+        if wanted.chain(forgotten).sum::<usize>() > NAME_BYTES_MAX {
+            return Err(ErrorCode::INVALID_REQUEST);
+        }
         let uses_ids = version >= TOPIC_IDS_VERSION;
         if matches!(request.session_epoch, INITIAL_EPOCH | FINAL_EPOCH) {
             self.replace(request, uses_ids);

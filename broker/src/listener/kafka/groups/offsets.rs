@@ -61,6 +61,12 @@ fn names<T>(topics: &ByTopic<T>) -> ByTopic<()> {
 
 /// For the responses that have no error of their own.
 fn fail_each<T>(topics: ByTopic<()>, error: &GroupError) -> Results<T> {
+    let mut error = error.clone();
+    // Each partition gets a copy. Only the start of the message is needed, because it has the error code.
+    if let GroupError::Group(refusal) = &mut error {
+        let end = refusal.message.floor_char_boundary(64);
+        refusal.message.truncate(end);
+    }
     let fail = |(number, ())| (number, Err(error.clone()));
     topics.into_iter().map(|(name, all)| (name, all.into_iter().map(fail).collect())).collect()
 }
