@@ -93,6 +93,9 @@ impl Subject {
             (other, _) => return Err(format!("Busbar has no rules for resource type {other}")),
         };
         let principal = pattern(binding.principal.strip_prefix(USER).ok_or("a principal has the form User:NAME")?)?;
+        if principal.prefix().is_some_and(|prefix| !prefix.is_empty()) {
+            return Err("Kafka's principals have no prefixes: give a whole name, or * alone".to_owned());
+        }
         Ok(Self { principal, is_allowed: binding.permission_type == ALLOW, resource_type: binding.resource_type, name })
     }
 
