@@ -78,7 +78,8 @@ pub(super) fn commit(
     if entries.keys().any(|key| !shard.topics.contains_key(&key.topic)) {
         return Err(KafkaError::StaleTopics);
     }
-    let simple = group.and_then(Group::kafka).is_none().then(|| KafkaGroup::Classic(ClassicGroup::default()));
+    // A native group stays native, so that it still starts new partitions at offset 0.
+    let simple = group.is_none().then(|| KafkaGroup::Classic(ClassicGroup::default()));
     check_room(shard, name, growth(group, &entries)? + simple.as_ref().map_or(0, KafkaGroup::bytes))?;
     if let Some(simple) = simple {
         store(shard, name, simple, now_ms);
