@@ -39,9 +39,8 @@ pub(crate) async fn guard(State(gateway): State<Gateway>, request: Request, next
 fn check(method: &Method, headers: &HeaderMap, browser_hosts: &[String]) -> Result<(), Refusal> {
     let (site, origin) = (headers.get(SEC_FETCH_SITE), headers.get(header::ORIGIN));
     // To a plain HTTP address, a page's GET to its own origin has neither header.
-    let has_browser_agent =
-        headers.get(header::USER_AGENT).is_some_and(|agent| agent.as_bytes().starts_with(b"Mozilla/"));
-    let looks_like_browser = has_browser_agent && headers.contains_key(header::ACCEPT_LANGUAGE);
+    // The page can replace `User-Agent` and `Accept-Language`, but it can't remove the latter.
+    let looks_like_browser = headers.contains_key(header::ACCEPT_LANGUAGE);
     if site.is_none() && origin.is_none() && !looks_like_browser {
         return Ok(());
     }
