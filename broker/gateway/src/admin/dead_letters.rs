@@ -98,6 +98,7 @@ impl DeadLetter {
     responses((status = OK, description = "Dead letters, by partition and offset.", body = DeadLetterList)))]
 async fn read_dead_letters(
     caller: Caller,
+    axum::extract::State(gateway): axum::extract::State<Gateway>,
     Path(path): Path<TopicPath>,
     Query(selection): Query<Selection>,
     Query(paging): Query<Paging>,
@@ -108,9 +109,14 @@ async fn read_dead_letters(
         let (partition, offset) = parsed.ok_or_else(|| Problem::invalid("after must be the next of a page"))?;
         filter = filter.after(partition, offset);
     }
+    let deadline = tokio::time::Instant::now() + std::time::Duration::from_secs(30);
+    let late = |_: tokio::time::error::Elapsed| {
+        Problem::new(busbar_client::Reason::DeadlineExceeded, "the search took more than 30 s")
+    };
+    let _turn = tokio::time::timeout_at(deadline, gateway.reads.acquire()).await.map_err(late)?;
     let mut reader = caller.client().dead_letters(path.topic).read(filter).await?;
     let (mut letters, mut bytes, mut last) = (Vec::new(), 0, None);
-    while let Some(letter) = reader.next().await? {
+    while let Some(letter) = tokio::time::timeout_at(deadline, reader.next()).await.map_err(late)?? {
         if letters.len() == limit || bytes >= PAGE_BYTES {
             return Ok(Json(DeadLetterList { letters, next: last }));
         }
