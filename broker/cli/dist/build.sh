@@ -27,7 +27,8 @@ install -D -m 755 -t "$root/usr/bin" "$stage/$name/busbar"
 install -D -m 644 -t "$root/lib/systemd/system" "$here/busbar.service"
 install -D -m 644 -t "$root/etc/busbar" "$here/node.toml"
 install -D -m 644 -t "$root/usr/share/doc/busbar" README.md CHANGELOG.md \
-    docs/CLI.md docs/MONITORING.md docs/OPERATIONS.md docs/POLICIES.md docs/RECOVERY.md docs/SECURITY.md
+    docs/CLI.md docs/HTTP.md docs/KAFKA.md \
+    docs/MONITORING.md docs/OPERATIONS.md docs/POLICIES.md docs/RECOVERY.md docs/SECURITY.md
 install -D -m 644 -t "$root/usr/share/doc/busbar/examples" docker/alerts.yml docker/grafana/dashboard.json
 cat LICENSE-MIT LICENSE-APACHE >"$root/usr/share/doc/busbar/copyright"
 size=$(du -sk "$root" | cut -f 1)

@@ -117,7 +117,7 @@ pub(crate) async fn publish(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Problem> {
-    // One principal can't take up another's keys.
+    // Principals' keys don't collide, but a publisher who predicts a key and its records can take it up over gRPC.
     let principal = caller.identity().principal().as_bytes();
     let idempotency_key = input::idempotency_key(&headers)?.map(|key| [principal, b"\0", &key].concat());
     let (body, _reservation) = gateway.bodies.read(&headers, body, BODY_BYTES_MAX).await?;
