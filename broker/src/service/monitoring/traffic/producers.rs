@@ -234,7 +234,8 @@ mod tests {
             count.finish(&Err(ErrorCode::Throttled.refusal("slow down")));
             assert_eq!(table.sample(1.0), [0, 0, 3, 3]);
         }
-        assert_eq!((table.0.lock().len(), table.by_topic()[&TOPIC]), (1, [0.0, 0.0, 3.0, 3.0]));
+        assert_eq!(table.0.lock().len(), 1);
+        assert_eq!(table.by_topic()[&TOPIC], [0.0, 0.0, 3.0, 3.0]);
         assert!(!all[0].is_forgotten.load(Relaxed) && all[1].is_forgotten.load(Relaxed));
     }
 
