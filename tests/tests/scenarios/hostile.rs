@@ -115,9 +115,9 @@ async fn a_connection_flood_neither_blocks_clients_nor_floods_the_log() -> anyho
     drop(flood);
     let log = cluster.node(1)?.log();
     let logged = lines(&log, "closing");
-    // The log is rate-limited, so a slow run may have more lines.
+    // The log is rate-limited, so a slow run may have more lines. It has none if evictions always made room in time.
     let lines_max = 10 + started.elapsed().as_secs() as usize;
-    ensure!((1..lines_max).contains(&logged), "{logged} lines about closed connections");
+    ensure!(logged < lines_max, "{logged} lines about closed connections");
     cluster.finish().await
 }
 
