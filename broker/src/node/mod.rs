@@ -104,7 +104,7 @@ impl Node {
             tasks: tasks.child(),
             lazy: false,
         };
-        let group = Group::start(options, Catalog::new()).await?;
+        let (group, initial_voters) = (Group::start(options, Catalog::new()).await?, membership.initial_voters);
         let local = Arc::new(LocalNode {
             catalog: ReplicatedCatalog::new(membership.node, group, rpc.clone(), addresses.clone(), clock.clone()),
             leaders: Leaders::default(),
@@ -128,13 +128,8 @@ impl Node {
             tls,
         });
         hooks.attach(local.clone());
-        let (initial_voters, listening_since) = (membership.initial_voters, listeners.since);
-        Ok(Self::serve(
-            Guard { local, dir, initial_voters, listening_since, failed },
-            fatal,
-            listeners.clients,
-            tunnels,
-        ))
+        let guard = Guard { local, dir, initial_voters, listening_since: listeners.since, failed };
+        Ok(Self::serve(guard, fatal, listeners.clients, tunnels))
     }
 
     /// The last step of the start: background work, then clients.
@@ -222,6 +217,7 @@ impl Node {
         if !self.local.tasks.shutdown(SHUTDOWN_TIMEOUT).await {
             tracing::warn!("some tasks did not stop in time");
         }
+        self.tunnels.detach_gateway();
         let engine = self.local.engine.clone();
         // Closing does the last writes and syncs, so it blocks.
         if self.local.tasks.spawn_blocking(move || engine.close()).await.is_err() {

@@ -124,16 +124,11 @@ async fn a_node_without_a_reserve_serves_reads_and_recovers_when_space_returns()
     disk.fill()?;
     cluster.restart(1).await?;
     check_reads(&client).await?;
-    // A start can free some space before it opens the state store, but not every time.
-    let mut starts = 0;
-    while starts == 0 || !cluster.node(1)?.log().contains("the state store is read-only") {
-        starts += 1;
-        ensure!(starts <= 10, "the state store always had space");
-        cluster.stop(1).await?;
-        disk.fill()?;
-        cluster.restart(1).await?;
-        check_reads(&client).await?;
-    }
+    cluster.stop(1).await?;
+    disk.fill()?;
+    cluster.restart(1).await?;
+    check_reads(&client).await?;
+    ensure!(cluster.node(1)?.log().contains("the state store is read-only"));
     fs::remove_file(disk.root.join("filler"))?;
     check_recovery(&disk, &client).await?;
     cluster.finish().await

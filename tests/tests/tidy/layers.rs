@@ -58,7 +58,6 @@ const RULES: &[Rule] = &[
     Rule {
         names: &[
             "tokio",
-            "Instant",
             "SystemTime",
             "fs",
             "thread",
@@ -71,6 +70,13 @@ const RULES: &[Rule] = &[
         within: &["broker/machine/src/"],
         except: &[],
         why: "a state machine gives the same effects on every node: no clock, no I/O, no randomness, no order by hash",
+    },
+    Rule {
+        names: &["Instant"],
+        within: &["broker/machine/src/"],
+        // The leader's deadlines, which are not replicated.
+        except: &["broker/machine/src/group/kafka/timers.rs"],
+        why: "monotonic time differs between nodes",
     },
     Rule {
         names: &["busbar_broker", "busbar_storage", "busbar_machine"],

@@ -13,6 +13,7 @@ use std::{
     time::Duration,
 };
 
+use arc_swap::ArcSwapOption;
 use axum::{
     Router,
     extract::Request,
@@ -83,7 +84,7 @@ impl Origin {
 #[derive(Clone, Default)]
 pub struct Tunnels {
     clients: Arc<OnceLock<Clients>>,
-    gateway: Arc<OnceLock<Router>>,
+    gateway: Arc<ArcSwapOption<Router>>,
 }
 
 struct Clients {
@@ -100,7 +101,12 @@ impl Tunnels {
     }
 
     pub(super) fn attach_gateway(&self, gateway: Router) {
-        drop(self.gateway.set(gateway));
+        self.gateway.store(Some(Arc::new(gateway)));
+    }
+
+    /// The gateway holds the node and these tunnels, so without this the node's state store would never be closed.
+    pub(crate) fn detach_gateway(&self) {
+        self.gateway.store(None);
     }
 
     /// Serves a connection to the peer port that has sent the tunnel's preface. It gives up its slot there, so that
@@ -121,7 +127,8 @@ impl Tunnels {
         let client_certificate =
             certificate.map(|(name, expires_at_ms)| ClientCertificate { name: name.into(), expires_at_ms });
         let connection = Connection::new(stream, ConnectionSecurity { is_encrypted, client_certificate }, permit);
-        match (carries, self.gateway.get()) {
+        let gateway = self.gateway.load_full();
+        match (carries, gateway.as_deref()) {
             (Carries::Grpc, _) => {
                 let routes = with_authorization(services.clone(), authorization).into();
                 grpc::transport::connection::serve(connection, routes, *streams_max, tasks.clone()).await;
