@@ -55,7 +55,7 @@ pub(crate) struct Shared {
     pub(crate) members: Members,
     pub(crate) bodies: BodyBudget,
     pub(crate) requests: Arc<Semaphore>,
-    /// One for each read of stored records that is under way.
+    /// One for each read of stored records that is in flight.
     pub(crate) reads: Semaphore,
 }
 
