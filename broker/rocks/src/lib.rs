@@ -16,7 +16,7 @@ use std::{
 
 use busbar_broker::env::state::{LostHook, Pair, StateError, StateStore};
 use parking_lot::RwLock;
-use rocksdb::{DB, Direction, IteratorMode, Options, WriteBatch, WriteOptions};
+use rocksdb::{DB, Options, ReadOptions, WriteBatch, WriteOptions};
 
 mod space;
 
@@ -24,6 +24,8 @@ mod space;
 const FULL: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
 /// Reopening is tried once this much more space is free than at the last failed attempt.
 const REOPEN_BYTES: u64 = 1 << 20;
+/// A range with at most this many keys is deleted key by key, because each range tombstone slows all reads.
+const KEY_DELETES_MAX: usize = 256;
 
 /// A RocksDB instance in its own directory.
 pub struct RocksState {
@@ -100,7 +102,7 @@ impl RocksState {
     }
 
     /// Runs an idempotent write. If it finds the disk full, it runs again with the reserve.
-    fn write(&self, write: impl Fn(&DB) -> Result<(), rocksdb::Error>) -> Result<(), StateError> {
+    fn run_write(&self, write: impl Fn(&DB) -> Result<(), rocksdb::Error>) -> Result<(), StateError> {
         let attempt = || {
             self.reopen_if_full()?;
             let opened = self.opened.read();
@@ -114,6 +116,16 @@ impl RocksState {
                 lost(&format!("{error}; the store refuses writes until it is reopened"));
             }
         })
+    }
+
+    /// The keys in the range, or `None` if there are more than [`KEY_DELETES_MAX`].
+    fn few_keys(&self, range: &RangeInclusive<Vec<u8>>) -> Result<Option<Vec<Vec<u8>>>, StateError> {
+        let mut keys = Vec::new();
+        self.visit(range.clone(), &mut |key, _| {
+            keys.push(key.to_vec());
+            keys.len() <= KEY_DELETES_MAX
+        })?;
+        Ok((keys.len() <= KEY_DELETES_MAX).then_some(keys))
     }
 
     /// Makes the store writable again after the disk was full.
@@ -160,6 +172,11 @@ fn not_opened(dir: &Path, error: &rocksdb::Error) -> StateError {
     StateError(format!("can't open {}: {error}", dir.display()))
 }
 
+/// The exclusive end of a range whose last key is `last`.
+fn end_after(last: &[u8]) -> Vec<u8> {
+    [last, &[0]].concat()
+}
+
 fn synced() -> WriteOptions {
     let mut options = WriteOptions::default();
     options.set_sync(true);
@@ -176,17 +193,29 @@ impl StateStore for RocksState {
     }
 
     fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StateError> {
-        self.write(|db| db.put_opt(key, value, &synced()))
+        self.run_write(|db| db.put_opt(key, value, &synced()))
     }
 
     fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
-        let pairs = self.scan(range)?;
-        if pairs.is_empty() {
+        self.write(&[], &[range])
+    }
+
+    fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError> {
+        let (mut keys, mut ranges) = (Vec::new(), Vec::new());
+        for range in deletes {
+            match self.few_keys(range)? {
+                Some(few) => keys.extend(few),
+                None => ranges.push((range.start().clone(), end_after(range.end()))),
+            }
+        }
+        if puts.is_empty() && keys.is_empty() && ranges.is_empty() {
             return Ok(()); // so that this succeeds on a full disk
         }
-        self.write(|db| {
+        self.run_write(|db| {
             let mut batch = WriteBatch::default();
-            pairs.iter().for_each(|(key, _)| batch.delete(key));
+            keys.iter().for_each(|key| batch.delete(key));
+            ranges.iter().for_each(|(start, end)| batch.delete_range(start, end));
+            puts.iter().for_each(|(key, value)| batch.put(key, value));
             db.write_opt(batch, &synced())
         })
     }
@@ -207,13 +236,15 @@ impl StateStore for RocksState {
     ) -> Result<(), StateError> {
         let (first, last) = range.into_inner();
         let opened = self.opened.read();
-        for pair in opened.db()?.iterator(IteratorMode::From(&first, Direction::Forward)) {
-            let (key, value) = pair.map_err(failed)?;
-            if key.as_ref() > last.as_slice() || !visitor(&key, &value) {
-                break;
-            }
+        // With a bound, the iterator does not step over the deleted keys after the range.
+        let mut options = ReadOptions::default();
+        options.set_iterate_upper_bound(end_after(&last));
+        let mut pairs = opened.db()?.raw_iterator_opt(options);
+        pairs.seek(first);
+        while pairs.item().is_some_and(|(key, value)| visitor(key, value)) {
+            pairs.next();
         }
-        Ok(())
+        pairs.status().map_err(failed)
     }
 
     fn maintain(&self) {

@@ -1,5 +1,6 @@
-//! The injected state store: a small ordered key-value store for the checkpoints of the replicated state machines. It
-//! never holds payloads. If it is lost, a log that was purged needs a checkpoint from another replica.
+//! The injected state store: a small ordered key-value store for the checkpoints of the replicated state machines and
+//! the section indexes of shared groups. It never holds payloads. If it is lost, a log that was purged needs a
+//! checkpoint from another replica.
 
 use std::{collections::BTreeMap, ops::RangeInclusive};
 
@@ -24,6 +25,8 @@ pub trait StateStore: Send + Sync + 'static {
     fn put(&self, key: &[u8], value: &[u8]) -> Result<(), StateError>;
     /// Deletes the keys in the range, both ends included.
     fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError>;
+    /// Deletes the keys in `deletes` and then stores `puts`, atomically and with one sync.
+    fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError>;
     /// Pairs in the range in key order.
     fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError>;
     /// Calls `visitor` for each pair in the range, from one snapshot, until it returns false. Use it when the values
@@ -62,7 +65,16 @@ impl StateStore for MemoryState {
     }
 
     fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
-        self.0.lock().retain(|key, _| !range.contains(key));
+        self.write(&[], &[range])
+    }
+
+    fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError> {
+        let mut pairs = self.0.lock();
+        for range in deletes.iter().filter(|range| !range.is_empty()) {
+            let keys: Vec<Vec<u8>> = pairs.range(range.clone()).map(|(key, _)| key.clone()).collect();
+            keys.iter().for_each(|key| drop(pairs.remove(key)));
+        }
+        pairs.extend(puts.iter().cloned());
         Ok(())
     }
 
@@ -119,6 +131,10 @@ pub(crate) mod faulty {
 
         fn delete_range(&self, range: RangeInclusive<Vec<u8>>) -> Result<(), StateError> {
             self.inner.delete_range(range)
+        }
+
+        fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError> {
+            self.inner.write(puts, deletes)
         }
 
         fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError> {

@@ -44,6 +44,7 @@ mod journal;
 mod log;
 mod maintenance;
 mod options;
+mod parts;
 mod read;
 mod repair;
 mod replica_tombstone;
@@ -70,6 +71,6 @@ pub use repair::{Damaged, RepairReport};
 pub use replica_tombstone::ReplicaTombstone;
 pub use shared::FatalHook;
 pub use types::{
-    EngineStats, Entry, FlushCallback, GroupId, LogState, NewPayload, Position, ReadMode, RepairData, RepairRequest,
-    RepairSource, RewriteFn, RewriteReport, SegmentInfo, Vote,
+    EngineStats, Entry, FlushCallback, GroupId, LogState, NewPayload, Part, Position, ReadMode, RepairData,
+    RepairRequest, RepairSource, RewriteFn, RewriteReport, SegmentInfo, Vote,
 };

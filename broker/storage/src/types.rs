@@ -102,6 +102,15 @@ pub enum ReadMode {
     HeadOnly,
 }
 
+/// A range of bytes in one entry's payload.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Part {
+    /// The entry's index.
+    pub index: u64,
+    /// Offsets in the payload, which starts with the head.
+    pub range: Range<u32>,
+}
+
 /// One segment of a group's log, for retention decisions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SegmentInfo {

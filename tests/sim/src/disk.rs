@@ -260,6 +260,10 @@ impl StateStore for SimStateStore {
         self.inner.delete_range(range)
     }
 
+    fn write(&self, puts: &[Pair], deletes: &[RangeInclusive<Vec<u8>>]) -> Result<(), StateError> {
+        self.inner.write(puts, deletes)
+    }
+
     fn scan(&self, range: RangeInclusive<Vec<u8>>) -> Result<Vec<Pair>, StateError> {
         self.inner.scan(range)
     }
