@@ -22,10 +22,13 @@ use tokio::sync::Semaphore;
 use super::removal::remove_replica;
 use crate::{
     cluster::LocalNode,
-    raft::recovery::conflict::{
-        Conflict,
-        archive::{self, Archive, Description},
-        search::{Difference, Search},
+    raft::recovery::{
+        conflict::{
+            Conflict,
+            archive::{self, Archive, Description, OwnRecords},
+            search::{Difference, Search},
+        },
+        sections,
     },
 };
 
@@ -96,28 +99,34 @@ impl ConflictController {
                 (leader, self.search(&log, leader, Some(conflict.index)).await?)
             }
         };
-        let Some(Difference { first_index, first_offset, end_offset }) = difference else { return Ok(None) };
-        if !archive::read_contents(&log, first_index).await?.has_data {
+        let Some(difference) = difference else { return Ok(None) };
+        if !archive::read_contents(&log, difference.first_index).await?.has_data {
             return Ok(None);
         }
-        let named = self.node.catalog.read(|catalog| {
-            let found = catalog.partition(group)?;
-            Some((catalog.topic_by_id(found.topic)?.name.to_string(), found.partition.get()))
-        });
-        let ((topic, partition), leader) = (named.unwrap_or_default(), leader.get());
-        let certain = conflict.is_certain;
-        let description = Description {
-            group: group.get(),
-            topic,
-            partition,
-            leader,
-            first_index,
-            first_offset,
-            end_offset,
-            certain,
-        };
+        let description = self.describe(&log, leader, difference, conflict.is_certain).await?;
         let (files, data) = (self.node.files.clone(), self.node.config.node.data_dir.clone());
         self.node.tasks.spawn_blocking(move || Archive::create(files, &data, description, unix_ms)).await?.map(Some)
+    }
+
+    /// Names the topic, the partitions and the offsets of a difference.
+    async fn describe(&self, log: &GroupLog, leader: NodeId, at: Difference, certain: bool) -> io::Result<Description> {
+        let (group, Difference { first_index, first_offset, end_offset }) = (log.id().0, at);
+        let named = self.node.catalog.read(|catalog| {
+            let found = catalog.partition(GroupId::new(group))?;
+            Some((catalog.topic_by_id(found.topic)?.name.to_string(), found.members().collect::<Vec<_>>()))
+        });
+        let ((topic, members), mut shared) = (named.unwrap_or_default(), Vec::new());
+        if members.len() > 1 {
+            let offsets = sections::offsets_from(log, first_index).await?;
+            shared.extend(members.iter().map(|partition| {
+                let own = offsets.get(partition).cloned().unwrap_or_default();
+                OwnRecords { partition: partition.get(), first_offset: own.start, end_offset: own.end }
+            }));
+        }
+        let sole = OwnRecords { partition: members.first().map_or(0, |first| first.get()), first_offset, end_offset };
+        let OwnRecords { partition, first_offset, end_offset } = shared.first().copied().unwrap_or(sole);
+        let leader = leader.get();
+        Ok(Description { group, topic, partition, leader, first_index, first_offset, end_offset, certain, shared })
     }
 
     async fn resolve(self: Arc<Self>, group: GroupId, archive: Option<Archive>, is_certain: bool) {
@@ -212,27 +221,50 @@ impl ConflictController {
 
     async fn log_difference(&self, group: GroupId, peer: NodeId) {
         let Some(log) = self.log(group) else { return };
-        let name = self.node.display_name(group);
-        match self.search(&log, peer, None).await {
-            Ok(Some(Difference { first_offset, end_offset, .. })) if first_offset < end_offset => tracing::error!(
-                %group,
-                "{name} has two histories: the records at offsets {first_offset} to {} on this node are not those of \
-                 node {peer}",
-                end_offset - 1
-            ),
-            Ok(_) => {}
-            Err(error) => tracing::warn!(%group, %error, "{name} can't be compared with node {peer}"),
+        let described = async {
+            let Some(difference) = self.search(&log, peer, None).await? else { return io::Result::Ok(None) };
+            self.describe(&log, peer, difference, true).await.map(Some)
+        };
+        match described.await {
+            Ok(Some(description)) => {
+                for (partition, own) in own_records(&description) {
+                    let topic = &description.topic;
+                    tracing::error!(
+                        %group,
+                        "topic {topic}, partition {partition} has two histories: {own} on this node are not those of \
+                         node {peer}"
+                    );
+                }
+            }
+            Ok(None) => {}
+            Err(error) => {
+                let name = self.node.display_name(group);
+                tracing::warn!(%group, %error, "{name} can't be compared with node {peer}");
+            }
         }
     }
 }
 
+/// Each partition with records that the leader lacks, and their offsets as text.
+fn own_records(description: &Description) -> Vec<(u32, String)> {
+    let text = |own: &OwnRecords| format!("the records at offsets {} to {}", own.first_offset, own.end_offset - 1);
+    let with_records = description.partitions().into_iter().filter(|own| own.first_offset < own.end_offset);
+    with_records.map(|own| (own.partition, text(&own))).collect()
+}
+
+/// Logs a line for each partition with records in the archive, or one for the group if there is none.
 fn log_conflict(archive: &Archive) {
-    let Description { group, ref topic, partition, leader, first_index, first_offset, end_offset, certain } =
-        archive.description;
-    let own = match first_offset < end_offset {
-        true => format!("the records at offsets {first_offset} to {}", end_offset - 1),
-        false => format!("the entries from index {first_index} on"),
-    };
+    let Description { partition, first_index, .. } = archive.description;
+    let mut lines = own_records(&archive.description);
+    if lines.is_empty() {
+        lines.push((partition, format!("the entries from index {first_index} on")));
+    }
+    lines.iter().for_each(|(partition, own)| log_partition(archive, *partition, own));
+}
+
+fn log_partition(archive: &Archive, partition: u32, own: &str) {
+    let Description { group, ref topic, leader, certain, ref shared, .. } = archive.description;
+    let stopped = if shared.is_empty() { "The partition is not" } else { "No partition of its Raft group is" };
     if !certain {
         return tracing::error!(
             group,
@@ -245,8 +277,8 @@ fn log_conflict(archive: &Archive) {
     tracing::error!(
         group,
         "topic {topic}, partition {partition} has two histories: {own} on this node are not those of its leader, node \
-         {leader}. The partition is not served. This node's history is kept in {}, where `busbar log export` reads it. \
-         To continue with the leader's history, create the file {}",
+         {leader}. {stopped} served. This node's history is kept in {}, where `busbar log export` reads it. To \
+         continue with the leader's history, create the file {}",
         archive.dir.display(),
         archive.resolve_file().display()
     );

@@ -5,10 +5,15 @@
 
 use std::{collections::BTreeMap, ops::Range, sync::Arc, time::Duration};
 
-use busbar_proto::{GroupId, LogIndex, NodeId};
+use busbar_proto::{GroupId, LogIndex, NodeId, PartitionId};
 use busbar_storage::GroupLog;
 
-use super::{lag::is_responsive, offset_range::Offsets, rebuild, supervisor::Supervisor};
+use super::{
+    lag::is_responsive,
+    offset_range::{NEIGHBOURS_MAX, Offsets, SharedOffsets},
+    rebuild,
+    supervisor::Supervisor,
+};
 use crate::cluster::LocalNode;
 
 /// Time between two repair rounds.
@@ -78,8 +83,14 @@ impl RepairController {
 
     async fn log_missing(&self, group: GroupId, log: &GroupLog, missing: &[Range<u64>]) {
         let name = self.node.display_name(group);
+        let shared = self.node.catalog.read(|catalog| {
+            catalog.partition(group).filter(|found| found.is_shared()).map(|found| found.members().collect::<Vec<_>>())
+        });
         for entries in missing {
-            let offsets = offsets(log, entries).await;
+            let offsets = match &shared {
+                Some(partitions) => shared_offsets(log, entries, partitions).await.to_string(),
+                None => offsets(log, entries).await.to_string(),
+            };
             tracing::error!(
                 %group,
                 ?entries,
@@ -127,6 +138,22 @@ async fn offsets(log: &GroupLog, entries: &Range<u64>) -> Offsets {
         None => None,
     };
     Offsets::between(before.as_ref(), log.peek(entries.end).await.as_ref())
+}
+
+/// The same for each partition of a shared group.
+async fn shared_offsets(log: &GroupLog, entries: &Range<u64>, partitions: &[PartitionId]) -> SharedOffsets {
+    let (mut found, state) = (SharedOffsets::new(partitions.iter().copied()), log.state());
+    for index in (state.first.unwrap_or(0)..entries.start).rev().take(NEIGHBOURS_MAX) {
+        if log.peek(index).await.is_some_and(|entry| !found.note_before(&entry)) {
+            break;
+        }
+    }
+    for index in (entries.end..state.last.map_or(0, |last| last.index + 1)).take(NEIGHBOURS_MAX) {
+        if log.peek(index).await.is_some_and(|entry| !found.note_after(&entry)) {
+            break;
+        }
+    }
+    found
 }
 
 #[cfg(test)]

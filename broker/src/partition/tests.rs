@@ -2,6 +2,7 @@
 //! [`World::driven`].
 
 mod records;
+mod shared;
 
 use std::{
     path::{Path, PathBuf},
@@ -11,7 +12,7 @@ use std::{
 
 use busbar_machine::{
     catalog::TopicConfig,
-    partition::{self, BatchSummary, EntryHead, PartitionMachine},
+    partition::{self, BatchSummary, EntryHead, SetMachine},
 };
 use busbar_proto::{
     GroupId, LogIndex, NodeId, Offset, PartitionId, ProducerEpoch, ProducerId, Reason, TopicId,
@@ -25,7 +26,7 @@ use bytes::Bytes;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::{
-    BatchOpener, Claims, InflightLimiter, PublishBatch, PublishResult, Replica, ReplicaOptions, Stored,
+    BatchOpener, Claims, InflightLimiter, PartitionSet, PublishBatch, PublishResult, Replica, SetOptions, Stored,
     offsets::stored_from,
 };
 use crate::{
@@ -51,6 +52,7 @@ impl Claims for NoClaims {
 struct World {
     files: SimVfs,
     engine: LogEngine,
+    state: Arc<MemoryState>,
     tasks: Tasks,
     replica: Arc<Replica>,
 }
@@ -63,30 +65,36 @@ impl World {
 
     /// Like [`Self::start`], with the given journal file size.
     async fn with_journal(config: TopicConfig, file_bytes: u64) -> Self {
+        Self::with_partitions(config, file_bytes, 1).await
+    }
+
+    /// Like [`Self::with_journal`], with the replica as the first of this many partitions in its group.
+    async fn with_partitions(config: TopicConfig, file_bytes: u64, partitions: u32) -> Self {
         let small = LogOptions { file_bytes, files_max: 4, segment_bytes: 64 << 10, ..LogOptions::default() };
         let options = LogOptions { threading: Threading::Manual, ..small };
         let files = SimVfs::new();
         let (engine, _) = LogEngine::open(Arc::new(files.clone()), Path::new("/log"), options).unwrap();
-        let tasks = Tasks::new();
+        let (tasks, state) = (Tasks::new(), Arc::new(MemoryState::default()));
         let identity = Arc::new(Identity::new("test".into(), String::new(), NODE));
         let (addresses, deadline) = (Arc::new(AddressBook::default()), Duration::from_secs(1));
         let options = GroupOptions {
             id: GroupId::new(7),
             node: NODE,
             log: engine.group(busbar_storage::GroupId(7)).unwrap(),
-            store: Arc::new(MemoryState::default()),
+            store: state.clone(),
             links: Arc::new(Links::new(identity, addresses, Arc::new(Tcp), tasks.child(), deadline)),
             registry: Arc::new(Registry::default()),
             timing: RaftTiming { heartbeat_ms: 20, election_min_ms: 100, election_max_ms: 200 },
             tasks: tasks.child(),
             lazy: false,
         };
-        let replica = Replica::start(ReplicaOptions {
+        let set = PartitionSet::start(SetOptions {
             topic: TopicId::from_bytes([1; 16]),
-            partition: PartitionId::new(0),
-            group: Group::start(options, PartitionMachine::new()).await.unwrap(),
+            partitions: (0..partitions).map(PartitionId::new).collect(),
+            group: Group::start(options, SetMachine::new()).await.unwrap(),
             config,
             config_changed: false,
+            store: state.clone(),
             disk: Arc::new(DiskSpace::new(engine.clone(), Arc::new(SystemClock))),
             clock: Arc::new(SystemClock),
             claims: Arc::new(NoClaims),
@@ -95,9 +103,9 @@ impl World {
             inflight: InflightLimiter::default(),
             opener: BatchOpener::new(tasks.child()),
             metrics: crate::telemetry::Metrics::new(Arc::new(SystemClock)).partition(TopicId::from_bytes([1; 16])),
-            partition_bytes: 1 << 20,
+            budget_bytes: 1 << 20,
         });
-        let world = Self { files, engine, tasks, replica };
+        let world = Self { files, engine, state, tasks, replica: set.replicas().remove(0) };
         world.driven(world.replica.group().initialize([NODE])).await.unwrap();
         world.driven(world.wait_until_leader()).await;
         world
@@ -159,7 +167,8 @@ impl World {
         let payload = Bytes::from([&head[..], &batch[..]].concat());
         let (time_ms, head_len) = (header.max_timestamp_ms, head.len() as u32);
         let applied = self.driven(group.propose(Proposal { mark: 901, time_ms, head_len, payload })).await.unwrap();
-        assert!(matches!(applied, Applied::Partition(partition::Applied::Rejected(_))), "{applied:?}");
+        let Applied::Partition(applied) = applied else { panic!("{applied:?}") };
+        assert!(matches!(applied.sections[..], [partition::Applied::Rejected(_)]), "{applied:?}");
         group.shared().applied().at.index.get()
     }
 
@@ -172,7 +181,7 @@ impl World {
     }
 
     async fn stop(self) {
-        self.driven(self.replica.stop(false)).await;
+        self.driven(self.replica.set().stop(false)).await;
         self.tasks.shutdown(Duration::from_secs(5)).await;
         self.engine.close();
     }

@@ -54,6 +54,10 @@ pub struct Options {
     /// Number of partitions, with three replicas each
     #[arg(long, default_value_t = 6, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=256))]
     pub partitions: u32,
+    /// Busbar only: number of Raft groups that the partitions share [default: one for each, or the brokers' choice for
+    /// many partitions]
+    #[arg(long, value_name = "N", conflicts_with = "upgrade_from", value_parser = clap::value_parser!(u32).range(1..=256))]
+    pub raft_groups: Option<u32>,
     /// Number of producers
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=64))]
     pub producers: u32,

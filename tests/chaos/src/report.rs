@@ -48,6 +48,7 @@ impl Outcome {
         let list = |items: Vec<String>| if items.is_empty() { "none".to_owned() } else { items.join(", ") };
         let faults = list(faults.iter().map(|(name, count)| format!("{name} {count}")).collect());
         let found = list(findings.counts.iter().map(|(class, count)| format!("{class} {count}")).collect());
+        let groups = self.options.raft_groups.map(|groups| format!(" in {groups} Raft groups")).unwrap_or_default();
         let rows = [
             ("verdict", format!("**{verdict}**")),
             ("records acknowledged", acknowledged.to_string()),
@@ -60,7 +61,7 @@ impl Outcome {
             ("fault duration", format!("{stretch} times the default")),
             ("unavailability after a leader was killed", unavailable.to_string()),
             ("anomalies", found),
-            ("cluster", format!("{}: {nodes} nodes, {partitions} partitions", self.options.target.text())),
+            ("cluster", format!("{}: {nodes} nodes, {partitions} partitions{groups}", self.options.target.text())),
             ("security", if self.options.secure { "TLS, a user and ACLs" } else { "none" }.to_owned()),
             ("load", format!("{producers} producers, {rate} records/s of {size} bytes")),
             ("time", format!("{seconds:.0} s, {} runs", self.runs)),

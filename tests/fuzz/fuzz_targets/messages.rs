@@ -8,7 +8,7 @@
 use busbar_machine::{
     catalog::{self, Catalog},
     group::{self, GroupShard},
-    partition::{EntryHead, PartitionMachine},
+    partition::{EntryHead, Section, SetHead, SetMachine},
 };
 use busbar_peer as peer;
 use busbar_proto::{LogPosition, compaction::KeyDigest, filter::Digest, filter::Filter, v1};
@@ -40,16 +40,30 @@ fn sealed(bytes: &[u8]) -> Vec<u8> {
     [bytes, &crc32fast::hash(bytes).to_be_bytes()].concat()
 }
 
-fn apply_heads(machine: &mut PartitionMachine, heads: &[u8]) {
+fn apply_heads(machine: &mut SetMachine, heads: &[u8]) {
     let (term, from) = machine.applied().map_or((1, 1), |at| (at.term.get(), at.index.get() + 1));
     for (index, bytes) in (from..).zip(parts(heads)) {
         if let Ok(head) = EntryHead::decode(bytes) {
             assert!(EntryHead::decode(&head.encode()).as_ref() == Ok(&head));
-            let _ = machine.apply(LogPosition::new(term, index), &head);
         }
+        if let Ok(head) = SetHead::decode(bytes) {
+            open_sections(&head, heads);
+        }
+        let _ = machine.apply(LogPosition::new(term, index), bytes);
     }
     let encoded = machine.encode();
-    assert_eq!(PartitionMachine::decode(&encoded).expect("an encoded value decodes").encode(), encoded);
+    assert_eq!(SetMachine::decode(&encoded).expect("an encoded value decodes").encode(), encoded);
+}
+
+/// Takes any bytes as the body of a shared entry.
+fn open_sections(head: &SetHead, body: &[u8]) {
+    assert!(SetHead::decode(&head.encode()).as_ref() == Ok(head));
+    for bytes in head.ranges().filter_map(|(_, range)| body.get(range)) {
+        drop(Section::open(bytes.to_vec().into(), crc32fast::hash(bytes)));
+    }
+    if let Some(rest) = head.without(body, |section| section.partition.get() % 2 == 0) {
+        SetHead::decode(&rest.bytes[..rest.head_len as usize]).expect("a rewritten head decodes");
+    }
 }
 
 fn again<M: Message + Default + PartialEq>(bytes: &[u8]) {
@@ -60,7 +74,7 @@ fn again<M: Message + Default + PartialEq>(bytes: &[u8]) {
 }
 
 fn restore_partition(checkpoint: &[u8], heads: &[u8]) {
-    let Ok(mut machine) = PartitionMachine::decode(&sealed(checkpoint)) else { return };
+    let Ok(mut machine) = SetMachine::decode(&sealed(checkpoint)) else { return };
     // Each head takes an index.
     if machine.applied().is_none_or(|at| at.index.get() < u64::MAX / 2) {
         apply_heads(&mut machine, heads);
@@ -84,7 +98,7 @@ fuzz_target!(|input: &[u8]| {
     let first = parts(bytes).next().unwrap_or_default();
     match which.wrapping_sub(b'0') % 9 {
         0 => {
-            let mut machine = PartitionMachine::new();
+            let mut machine = SetMachine::new();
             apply_heads(&mut machine, bytes);
             let encoded = machine.encode();
             restore_partition(&changed(&encoded[..encoded.len() - size_of::<u32>()], bytes), bytes);

@@ -63,6 +63,10 @@ bugs! {
     RecycleEarly = "recycle-early",
     /// A node that was restored from an older copy votes and acknowledges as if it had lost nothing.
     TrustRestoredLog = "trust-restored-log",
+    /// The section index of a shared group misses an entry when it resumes after a restart.
+    IndexSkipsSection = "index-skips-section",
+    /// A section is served without a check of its CRC.
+    TrustSectionBytes = "trust-section-bytes",
 }
 
 /// The chosen bug's index plus one, or 0 for none.

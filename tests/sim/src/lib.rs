@@ -10,6 +10,7 @@
 //! ```
 
 pub mod campaign;
+pub mod content;
 pub mod disk;
 pub mod faults;
 pub mod fork_server;

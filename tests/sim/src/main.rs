@@ -9,6 +9,7 @@ use std::{
 };
 
 use anyhow::Context;
+use busbar_client::Durability;
 use busbar_planted::Bug;
 use busbar_sim::{
     campaign::{Campaign, only, shrink},
@@ -32,6 +33,15 @@ const RETENTION_PERCENT: u64 = 30;
 const RETENTION_BYTES: u64 = 200_000;
 /// The share of seeds in which an operator changes policies.
 const POLICIES_PERCENT: u64 = 30;
+/// The topic's Raft groups. Without sharing, each has one partition.
+const RAFT_GROUPS: u32 = 2;
+/// The share of seeds in which partitions share groups, and the choices for their number. Three leave one alone.
+const SHARED_PERCENT: u64 = 50;
+const SHARED_PARTITIONS: [u32; 3] = [3, 5, 8];
+/// The share of those seeds that get a retention limit in addition to [`RETENTION_PERCENT`].
+const SHARED_RETENTION_PERCENT: u64 = 30;
+/// The share of seeds whose topic acknowledges from memory. They have fewer kinds of faults.
+const REPLICATED_PERCENT: u64 = 10;
 /// Long runs always have retention, by size and by age, to bound their memory.
 const LONG_RETENTION_BYTES: u64 = 1_000_000;
 const LONG_RETENTION_MINUTES: [u64; 3] = [5, 15, 40];
@@ -94,6 +104,12 @@ struct RunArgs {
     /// Change policies during the run [default: by seed]
     #[arg(long)]
     policies: Option<bool>,
+    /// Let the topic's partitions share Raft groups [default: by seed]
+    #[arg(long)]
+    shared: Option<bool>,
+    /// Give the topic the durability `replicated`, and inject faults on one node only [default: by seed]
+    #[arg(long)]
+    replicated: Option<bool>,
     /// Also write a compacted topic, and check each of its replicas
     #[arg(long)]
     compaction: bool,
@@ -121,7 +137,9 @@ impl RunArgs {
         let mut rng = SimRng::new(seed ^ 0xc0f);
         let nodes = *rng.pick(&NODES);
         let mut load = Load {
-            partitions: 2,
+            partitions: RAFT_GROUPS,
+            raft_groups: RAFT_GROUPS,
+            durability: Durability::Fsync,
             producers: 2,
             consumers: 1,
             members: 2,
@@ -137,12 +155,26 @@ impl RunArgs {
             load.retention_ms = Some(*rng.pick(&LONG_RETENTION_MINUTES) * 60_000);
             load.consumer_records = LONG_CONSUMER_RECORDS;
         }
+        self.draw_layout(&mut load, SimRng::new(seed ^ 0x5e75));
         let only = self.only.clone().map(|Only(numbers)| numbers);
         let length = match self.hours {
             None => Length::Short(Duration::from_secs(self.seconds)),
             Some(hours) => Length::Long(Duration::from_secs(hours * 3600)),
         };
         Options { seed, nodes: self.nodes.unwrap_or(nodes), length, only, load }
+    }
+
+    /// Chooses the partitions and the durability of the topic.
+    fn draw_layout(&self, load: &mut Load, mut rng: SimRng) {
+        if self.replicated.unwrap_or(rng.percent(REPLICATED_PERCENT)) {
+            load.durability = Durability::Replicated;
+        }
+        if self.shared.unwrap_or(rng.percent(SHARED_PERCENT)) {
+            load.partitions = *rng.pick(&SHARED_PARTITIONS);
+            let bytes = load.retention_bytes.or(rng.percent(SHARED_RETENTION_PERCENT).then_some(RETENTION_BYTES));
+            // The topic keeps the same total, so that its logs are purged as often.
+            load.retention_bytes = bytes.map(|bytes| bytes * u64::from(RAFT_GROUPS) / u64::from(load.partitions));
+        }
     }
 
     /// These options as command-line arguments.
@@ -152,6 +184,8 @@ impl RunArgs {
         arguments.extend(self.nodes.map(|nodes| format!("--nodes={nodes}")));
         arguments.extend(self.pause_ms.map(|pause| format!("--pause-ms={pause}")));
         arguments.extend(self.policies.map(|policies| format!("--policies={policies}")));
+        arguments.extend(self.shared.map(|shared| format!("--shared={shared}")));
+        arguments.extend(self.replicated.map(|replicated| format!("--replicated={replicated}")));
         arguments.extend(self.compaction.then(|| "--compaction".to_owned()));
         arguments.extend(self.only.iter().map(|Only(numbers)| only(numbers)));
         arguments.extend(self.planted.map(|bug| format!("--planted={}", bug.name())));

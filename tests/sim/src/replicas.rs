@@ -1,22 +1,19 @@
-//! Inspects the replicas of the topics directly: their leaders, positions and content.
+//! Inspects the replicas of the topics directly: their leaders and positions.
 
 use std::{collections::BTreeMap, fmt::Write as _, sync::Arc};
 
-use busbar_broker::{partition::Replica, raft::AppliedState};
+use busbar_broker::{
+    partition::{PartitionSet, Replica},
+    raft::Shared,
+};
 use busbar_checker::{Kind, Op};
-use busbar_proto::LogIndex;
-use busbar_storage::ReadMode;
-use tokio::sync::watch;
-use twox_hash::XxHash3_128;
+use busbar_machine::partition::{SetMachine, Slot};
 
 use crate::{
     history::History,
     machine::Machine,
     workload::{REPLICAS, Workload, number_of},
 };
-
-/// Bytes read at once.
-const READ_BYTES: usize = 1 << 20;
 
 /// A partition's replicas, each with its node.
 type Replicas = Vec<(u64, Arc<Replica>)>;
@@ -31,6 +28,12 @@ fn all(machines: &[Machine]) -> Option<BTreeMap<u32, Replicas>> {
         }
     }
     Some(found)
+}
+
+/// The Raft groups of a node's partitions, each once.
+pub fn sets(replicas: &[Arc<Replica>]) -> Vec<Arc<PartitionSet>> {
+    let firsts = replicas.iter().filter(|replica| replica.set().partitions().first() == Some(&replica.partition()));
+    firsts.map(|replica| replica.set().clone()).collect()
 }
 
 /// Whether the cluster is healthy: every node runs, the catalog lists no other node, no move is in progress, and each
@@ -112,8 +115,7 @@ pub fn compare_producers(machines: &[Machine]) -> Result<(), String> {
     for (partition, replicas) in all(machines).unwrap_or_default() {
         for pair in replicas.windows(2) {
             let [(one, first), (other, second)] = pair else { continue };
-            let (first, second) = (first.group().shared().read(), second.group().shared().read());
-            if !first.producers().eq(second.producers()) {
+            if !first.read_state(|first| second.read_state(|second| first.producers().eq(second.producers()))) {
                 return Err(format!("nodes {one} and {other} differ about the producers of partition {partition}"));
             }
         }
@@ -121,122 +123,56 @@ pub fn compare_producers(machines: &[Machine]) -> Result<(), String> {
     Ok(())
 }
 
-/// What a replica holds: the last offset of each entry with records, and a hash over its bytes.
-pub type Content = Vec<(u64, u64)>;
-
 /// Whether the replica's topic is compacted, so that its replicas may hold different bytes.
 pub fn is_compacted(replica: &Replica) -> bool {
     replica.config().cleanup.compacts()
 }
 
-/// Reads the content of all replicas of a node that are not compacted. Must run as a task of that node.
-///
-/// # Errors
-/// A replica cannot read its log.
-pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32, Content)>, String> {
-    let mut held = Vec::new();
-    for replica in replicas.into_iter().filter(|replica| !is_compacted(replica)) {
-        let partition = number_of(&replica);
-        let failed = |error: String| format!("{} on node {node}: {error}", Workload::key(partition));
-        check_start(&replica).await.map_err(failed)?;
-        held.push((partition, hashed(&replica).await.map_err(|error| failed(error.to_string()))?));
-    }
-    Ok(held)
-}
-
-/// Checks that each entry is the same on all replicas.
-///
-/// # Errors
-/// An entry differs.
-pub fn compare_content(held: &[(u32, Content)]) -> Result<(), String> {
-    let mut known = BTreeMap::new();
-    for (partition, content) in held {
-        for (offset, hash) in content {
-            if known.insert((partition, offset), hash).is_some_and(|other| other != hash) {
-                return Err(format!("replicas of {} differ at offset {offset}", Workload::key(*partition)));
-            }
-        }
-    }
-    Ok(())
-}
-
-/// Checks that the record at the log start is readable. Clients cannot see such a gap on a replica that does not lead.
-async fn check_start(replica: &Arc<Replica>) -> Result<(), String> {
-    loop {
-        let (start, end) = replica.bounds();
-        if start == end {
-            return Ok(());
-        }
-        let read = match replica.reader(start) {
-            Ok(mut reader) => reader.next(1).await,
-            Err(refusal) => Err(refusal),
-        };
-        if replica.bounds().0 != start {
-            continue; // retention advanced the log start meanwhile
-        }
-        return match read.map_err(|refusal| refusal.to_string())?.first() {
-            Some(run) if run.first_offset <= start => Ok(()),
-            first => {
-                Err(format!("it begins at {start}, and its first record is {:?}", first.map(|run| run.first_offset)))
-            }
-        };
-    }
-}
-
-async fn hashed(replica: &Replica) -> Result<Content, busbar_storage::ReadError> {
-    let log = replica.group().log();
-    let end = log.state().last.map_or(0, |last| last.index + 1);
-    // Skip entries before the log start. Other replicas may have deleted them, so damage there is never repaired.
-    let first = replica.retention().first_needed().await?;
-    let (mut from, mut found) = (first.map_or(end, LogIndex::get), Vec::new());
-    let mut mark = (replica.bounds().0.get() == 0).then_some(0);
-    while from < end {
-        for entry in log.read(from, end, READ_BYTES, ReadMode::Full).await? {
-            from = entry.index + 1;
-            // Only the previous entry's mark shows whether an entry has records, so a trimmed log skips its first.
-            if mark.is_some_and(|mark| entry.mark > mark) {
-                found.push((entry.mark - 1, XxHash3_128::oneshot(&entry.payload) as u64));
-            }
-            mark = Some(entry.mark);
-        }
-    }
-    Ok(found)
-}
-
 /// The highest high watermark that any node has ever known for each partition. No reader may get records beyond it.
 #[derive(Default)]
 pub struct Watermarks {
-    /// The applied state of each existing replica.
-    known: Vec<(u32, watch::Receiver<AppliedState>, *const Replica)>,
+    /// The applied state of each existing replica of a group.
+    known: Vec<Tracked>,
     /// The last values of replicas that are gone.
     past: BTreeMap<u32, u64>,
+}
+
+struct Tracked {
+    state: Arc<Shared<SetMachine>>,
+    /// The number and the slot of each partition.
+    partitions: Vec<(u32, Slot)>,
+}
+
+impl Tracked {
+    fn high_watermark(&self, slot: Slot) -> u64 {
+        self.state.read().partition(slot).high_watermark().get()
+    }
 }
 
 impl Watermarks {
     /// Starts to track new replicas, and saves the last value of those that are gone.
     pub fn update(&mut self, machines: &[Machine]) {
-        let Self { known, past } = self;
-        known.retain(|(partition, applied, _)| {
-            let is_there = applied.has_changed().is_ok();
-            if !is_there {
-                let last = past.entry(*partition).or_default();
-                *last = applied.borrow().mark.max(*last);
+        for gone in self.known.extract_if(.., |tracked| Arc::strong_count(&tracked.state) == 1) {
+            for (partition, slot) in &gone.partitions {
+                let last = self.past.entry(*partition).or_default();
+                *last = gone.high_watermark(*slot).max(*last);
             }
-            is_there
-        });
-        for node in machines.iter().filter_map(Machine::node) {
-            for replica in node.broker().partitions() {
-                let at = Arc::as_ptr(&replica);
-                if known.iter().all(|(.., other)| *other != at) {
-                    known.push((number_of(&replica), replica.group().shared().watch(), at));
-                }
+        }
+        for set in machines.iter().filter_map(Machine::node).flat_map(|node| sets(&node.broker().partitions())) {
+            let state = set.group().shared();
+            if !self.known.iter().any(|tracked| Arc::ptr_eq(&tracked.state, state)) {
+                let partitions = set.replicas().iter().map(|replica| (number_of(replica), replica.slot())).collect();
+                self.known.push(Tracked { state: state.clone(), partitions });
             }
         }
     }
 
     /// The offset after a partition's last committed record.
     pub fn of(&self, partition: u32) -> u64 {
-        let marks = self.known.iter().filter(|(of, ..)| *of == partition).map(|(_, applied, _)| applied.borrow().mark);
-        marks.chain(self.past.get(&partition).copied()).max().unwrap_or(0)
+        let known = self.known.iter().filter_map(|tracked| {
+            let (_, slot) = tracked.partitions.iter().find(|(number, _)| *number == partition)?;
+            Some(tracked.high_watermark(*slot))
+        });
+        known.chain(self.past.get(&partition).copied()).max().unwrap_or(0)
     }
 }

@@ -9,6 +9,7 @@ use futures::FutureExt as _;
 use tokio::task::JoinHandle;
 
 use crate::{
+    content,
     faults::{Fault, FaultInjector, FaultProfile},
     history::History,
     invariants::Invariants,
@@ -155,6 +156,7 @@ fn run_here(options: &Options) -> Outcome {
 impl Run {
     fn all_phases(&mut self, options: &Options, mut rng: SimRng, planned: &mut usize) -> Result<(), Failure> {
         let profile = FaultProfile::draw(&mut rng, options.nodes, options.load.partitions);
+        let profile = profile.confined(options.load.is_lazy());
         let mut rounds = options.length.rounds(&mut rng, &profile);
         *planned = rounds.iter().map(|round| round.plan.len()).sum();
         if let Some(only) = &options.only {
@@ -170,7 +172,9 @@ impl Run {
         self.world.machines.iter_mut().for_each(|machine| machine.start());
         let beginning = self.world.clients.spawn(self.workload.clone().begin());
         self.until(BEGIN_LIMIT, "the topic is created", |_| beginning.is_finished())?;
-        self.timeline.note("the cluster is up");
+        let Load { partitions, raft_groups, durability, .. } = options.load;
+        self.timeline
+            .note(format!("the cluster is up: {partitions} partitions in {raft_groups} groups, {durability:?}"));
         let last = rounds.len() - 1;
         for (number, round) in rounds.into_iter().enumerate() {
             self.idle(&round)?;
@@ -215,12 +219,18 @@ impl Run {
             let next = next.into_iter().chain(injector.next_end()).fold(until, Duration::min);
             self.step(next)?;
         }
+        // A node that has forgotten acknowledged records must not return early.
+        while let Some(end) = injector.next_end().filter(|_| self.workload.load.is_lazy()) {
+            self.step(end)?;
+            let now = self.world.now();
+            injector.end_due(&mut self.world, now);
+        }
         injector.end_due(&mut self.world, Duration::MAX);
         Ok(())
     }
 
     fn inject(&mut self, injector: &mut FaultInjector, fault: Fault, is_busy: bool) -> Result<(), Failure> {
-        self.check_before_loss()?;
+        self.check_invariants()?;
         let led = self.world.machines.iter().map(|machine| (machine.machine_id, machine.led())).collect::<Vec<_>>();
         let hit = injector.begin(&mut self.world, &self.workload, &mut self.rng, fault);
         self.timeline.note(format!("{fault} hits {hit:?}"));
@@ -277,7 +287,7 @@ impl Run {
         for machine in &self.world.machines {
             let Some(node) = machine.node() else { continue };
             let id = node.id().get();
-            let reading = machine.spawn(replicas::read_own(id, node.broker().partitions()));
+            let reading = machine.spawn(content::read_own(id, node.broker().partitions()));
             readings.extend(reading.map(|reading| (id, reading)));
         }
         self.until(HEAL_LIMIT, "every replica is read", |_| readings.iter().all(|(_, reading)| reading.is_finished()))?;
@@ -293,7 +303,7 @@ impl Run {
             }
             held.extend(read);
         }
-        replicas::compare_content(&held).map_err(Failure::Invariant)
+        content::compare(&held).map_err(Failure::Invariant)
     }
 
     /// Each node checks its replica of the compacted topic.
@@ -347,18 +357,13 @@ impl Run {
         self.check_invariants()
     }
 
-    /// Checks the invariants.
+    /// Checks the invariants and updates the watermarks. Call it before destroying state that only one node may have.
     fn check_invariants(&mut self) -> Result<(), Failure> {
         if self.has_operator {
             self.workload.update_nodes(&self.world.machines);
         }
-        self.invariants.check(&self.world.machines).map_err(Failure::Invariant)
-    }
-
-    /// Also updates the watermarks. Call it before destroying state that only one node may have.
-    fn check_before_loss(&mut self) -> Result<(), Failure> {
         self.watermarks.update(&self.world.machines);
-        self.check_invariants()
+        self.invariants.check(&self.world.machines).map_err(Failure::Invariant)
     }
 
     /// Restarts exited processes, like a supervisor. A node that has lost its data is rejected by its peers and exits;
@@ -380,7 +385,7 @@ impl Run {
         let ended = |machine: &Machine| Some((machine.machine_id, machine.ended()?));
         let ended: Vec<(MachineId, String)> = self.world.machines.iter().filter_map(ended).collect();
         for (machine_id, reason) in ended {
-            self.check_before_loss()?;
+            self.check_invariants()?;
             self.timeline.note(format!("node {} has exited: {reason}", machine_id.0));
             let loss = Loss::Some(self.rng.draw());
             self.world.machine(machine_id).crash(loss);

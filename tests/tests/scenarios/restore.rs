@@ -14,6 +14,7 @@ use busbar_tests::{
     cli,
     process::{ProcessCluster, partition_state},
     wait::{eventually, within},
+    wire,
 };
 
 const TOPIC: &str = "orders";
@@ -24,17 +25,23 @@ const CAUGHT_UP: &str = "have caught up after its restore";
 const SLOW_ELECTIONS: &[(&str, &str)] = &[("raft.election_min_ms", "1500"), ("raft.election_max_ms", "2000")];
 
 async fn start(settings: &[(&str, &str)]) -> anyhow::Result<(ProcessCluster, Client)> {
+    start_in_one_group(settings, 1).await
+}
+
+async fn start_in_one_group(settings: &[(&str, &str)], partitions: u32) -> anyhow::Result<(ProcessCluster, Client)> {
     let cluster = ProcessCluster::start_with(3, settings).await?;
     let client = cluster.client().await?;
-    client.admin().create_topic(TOPIC, TopicOptions::default()).await?;
+    client.admin().placement().create_topic(TOPIC, TopicOptions { partitions, ..TopicOptions::default() }, 1).await?;
     publish(&client, TOPIC, &["old"]).await?;
     cluster.caught_up(&client, TOPIC).await?;
     Ok((cluster, client))
 }
 
+/// Sends to the last partition.
 async fn send(producer: &Producer, values: &[&'static str]) -> anyhow::Result<()> {
     for value in values {
-        within(LIMIT, value, async { Ok(producer.send(Record::new(*value)).await?.await?) }).await?;
+        let record = Record::new(*value).partition(producer.partitions() - 1);
+        within(LIMIT, value, async { Ok(producer.send(record).await?.await?) }).await?;
     }
     Ok(())
 }
@@ -298,6 +305,30 @@ async fn a_partition_with_two_histories_stops_until_the_operator_resolves_it() -
     cluster.kill(if leader == 1 { 2 } else { leader }).await?;
     expect_records(&client, TOPIC, &["old", "shared", "new"]).await?;
     assert_eq!(dumped_offsets(&archive, &[]).await?, [3, 4]);
+    cluster.finish().await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn two_histories_in_a_shared_group_are_named_and_exported_by_partition() -> anyhow::Result<()> {
+    let (mut cluster, client) = start_in_one_group(SLOW_ELECTIONS, 3).await?;
+    client.producer(TOPIC).build().await?.send(Record::new("beside").partition(0)).await?.await?;
+    let client = fork(&mut cluster, Lost::Records).await?;
+
+    let told = logged(&cluster, 1, "topic orders, partition 2 has two histories", 1).await?;
+    assert!(told.contains("offsets 2 to 3"), "{told}");
+    let archive = archive_of(&cluster, 1)?;
+    let exported = cli::run(&["log", "export", &archive.to_string_lossy(), "--topic", TOPIC]).await?.success()?;
+    let position = |record: &serde_json::Value| format!("{}@{}", record["partition"], record["offset"]);
+    assert_eq!(exported.json_lines()?.iter().map(position).collect::<Vec<_>>(), ["2@2", "2@3"]);
+
+    fs::write(archive.join("resolve"), "")?;
+    cluster.caught_up(&client, TOPIC).await?;
+    let topic = wire::topic_id(&client, TOPIC).await?;
+    let mut copies = Vec::new();
+    for id in [1, 2] {
+        copies.push(wire::replica_bytes(&cluster.node(id)?.address, &topic, 2, 3).await?);
+    }
+    assert_eq!(copies[0], copies[1]);
     cluster.finish().await
 }
 

@@ -32,24 +32,25 @@ pub(super) struct ExportArgs {
 
 pub(super) fn run(args: &ExportArgs) -> anyhow::Result<ExitCode> {
     let offline = super::open(&args.dir)?;
-    let logs = offline.inspection().groups().into_iter().filter_map(|log| {
-        let (topic, partition) = offline.owner(&log).partition?;
-        (topic == args.topic && args.partition.is_none_or(|wanted| wanted == partition)).then_some((partition, log))
-    });
-    let logs: Vec<_> = logs.collect();
-    check_partitions(args, &offline, &logs.iter().map(|(partition, _)| *partition).collect::<Vec<_>>())?;
+    let logs = offline.inspection().groups().into_iter().map(|log| (offline.owner(&log), log));
+    let logs: Vec<_> = logs.filter(|(owner, _)| super::matches(owner, Some(&args.topic), args.partition)).collect();
+    let found: Vec<u32> = logs.iter().flat_map(|(owner, _)| owner.partitions.iter().copied()).collect();
+    check_partitions(args, &offline, &found)?;
     let (mut out, mut is_complete) = (BufWriter::new(io::stdout().lock()), true);
-    for (partition, log) in &logs {
-        let say = |text: &str| diagnose(format_args!("{}/{partition}: {text}", args.topic));
-        export(&offline, log, |exported| {
+    for (owner, log) in &logs {
+        let say = |text: &str| diagnose(format_args!("{owner}: {text}"));
+        export(&offline, log, args.partition, |exported| {
             let failure = match exported {
-                Exported::Batch { batch, from } => print_batch(&mut out, &args.topic, *partition, batch, from.get())?
-                    .err()
-                    .map(|error| format!("a batch can't be decoded: {error}")),
+                Exported::Batch { partition, batch, from } => {
+                    let printed = print_batch(&mut out, &args.topic, partition, batch, from.get())?;
+                    printed.err().map(|error| format!("a batch can't be decoded: {error}"))
+                }
                 Exported::Unreadable(why) => Some(why),
-                Exported::Uncommitted(offset) => {
-                    say(&format!(
-                        "the node had not noted whether the records from offset {offset} on were acknowledged"
+                Exported::Uncommitted { partition, offset } => {
+                    diagnose(format_args!(
+                        "{}/{partition}: the node had not noted whether the records from offset {offset} on were \
+                         acknowledged",
+                        args.topic
                     ));
                     None
                 }

@@ -5,7 +5,7 @@ mod export;
 use std::{path::PathBuf, process::ExitCode, sync::Arc};
 
 use anyhow::{Context, ensure};
-use busbar_broker::service::offline::{Finding, Offline, Owner};
+use busbar_broker::service::offline::{Finding, Offline, Offsets, Owner, Part, parts_of};
 use busbar_rocks::RocksState;
 use busbar_storage::{Entry, InspectedLog};
 use clap::Subcommand;
@@ -68,7 +68,7 @@ struct DumpArgs {
     output: OutputArgs,
 }
 
-/// One damaged range, as JSON.
+/// One damaged range of one partition, as JSON.
 #[derive(Serialize)]
 struct Damage<'a> {
     topic: Option<&'a str>,
@@ -82,7 +82,7 @@ struct Damage<'a> {
     place: &'a str,
 }
 
-/// One entry, as JSON.
+/// One entry, or one section of an entry of a shared group, as JSON.
 #[derive(Serialize)]
 struct Stored<'a> {
     topic: Option<&'a str>,
@@ -91,8 +91,8 @@ struct Stored<'a> {
     index: u64,
     term: u64,
     kind: &'static str,
-    /// The offset after its last record.
-    next_offset: u64,
+    /// The offset after its last record. A shared group has it only for sections with records.
+    next_offset: Option<u64>,
     time_ms: i64,
     bytes: usize,
 }
@@ -118,9 +118,11 @@ fn verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
         for finding in offline.findings(&log) {
             ranges += 1;
             lost += finding.entries.end - finding.entries.start;
-            match args.output.format {
-                Format::Text => line(damage_text(&finding))?,
-                Format::Json => json(&damage_json(&finding))?,
+            for (partition, offsets) in finding.offsets.iter().copied() {
+                match args.output.format {
+                    Format::Text => line(damage_text(&finding, partition, offsets))?,
+                    Format::Json => json(&damage_json(&finding, partition, offsets))?,
+                }
             }
         }
     }
@@ -134,8 +136,13 @@ fn verify(args: &VerifyArgs) -> anyhow::Result<ExitCode> {
     Ok(if ranges == 0 { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
-fn damage_text(finding: &Finding) -> String {
-    let Finding { owner, entries, offsets, place } = finding;
+fn damage_text(finding: &Finding, partition: Option<u32>, offsets: Offsets) -> String {
+    let Finding { owner, entries, place, .. } = finding;
+    let owner = match (&owner.topic, partition) {
+        (Some(topic), Some(partition)) => format!("{topic}/{partition}"),
+        (None, Some(partition)) => format!("{owner}, partition {partition}"),
+        (_, None) => owner.to_string(),
+    };
     match entries.end - entries.start {
         0 => format!("{owner}: {place}: damaged, but no entry is lost"),
         1 => format!("{owner}: {offsets}, entry {}: damaged in {place}", entries.start),
@@ -143,20 +150,21 @@ fn damage_text(finding: &Finding) -> String {
     }
 }
 
-fn names(owner: &Owner) -> (Option<&str>, Option<u32>) {
-    owner.partition.as_ref().map(|(topic, partition)| (topic.as_str(), *partition)).unzip()
+/// Whether a log has this topic and partition, as far as they are given.
+fn matches(owner: &Owner, topic: Option<&str>, partition: Option<u32>) -> bool {
+    topic.is_none_or(|wanted| owner.topic.as_deref() == Some(wanted))
+        && partition.is_none_or(|wanted| owner.partitions.contains(&wanted))
 }
 
-fn damage_json(finding: &Finding) -> Damage<'_> {
-    let (topic, partition) = names(&finding.owner);
+fn damage_json(finding: &Finding, partition: Option<u32>, offsets: Offsets) -> Damage<'_> {
     Damage {
-        topic,
+        topic: finding.owner.topic.as_deref(),
         partition,
         group: finding.owner.group.get(),
         first_index: finding.entries.start,
         next_index: finding.entries.end,
-        first_offset: finding.offsets.0,
-        next_offset: finding.offsets.1,
+        first_offset: offsets.0,
+        next_offset: offsets.1,
         place: &finding.place,
     }
 }
@@ -164,10 +172,8 @@ fn damage_json(finding: &Finding) -> Damage<'_> {
 fn dump(args: &DumpArgs) -> anyhow::Result<ExitCode> {
     let offline = open(&args.dir)?;
     let is_wanted = |owner: &Owner| {
-        let (topic, partition) = names(owner);
         args.group.is_none_or(|group| owner.group.get() == group)
-            && args.topic.as_deref().is_none_or(|wanted| topic == Some(wanted))
-            && args.partition.is_none_or(|wanted| partition == Some(wanted))
+            && matches(owner, args.topic.as_deref(), args.partition)
     };
     let logs = offline.inspection().groups().into_iter().map(|log| (offline.owner(&log), log));
     let logs: Vec<_> = logs.filter(|(owner, _)| is_wanted(owner)).collect();
@@ -215,15 +221,21 @@ fn print_entry(args: &DumpArgs, owner: &Owner, entry: &Entry) -> std::io::Result
         2 => "members",
         _ => "unknown",
     };
-    let Entry { index, term, mark, time_ms, ref payload, .. } = *entry;
-    match args.output.format {
-        Format::Text => {
-            line(format_args!("  {index}  term {term}  {kind}  next offset {mark}  {} bytes", payload.len()))
-        }
-        Format::Json => {
-            let (topic, partition) = names(owner);
-            let (group, bytes) = (owner.group.get(), payload.len());
-            json(&Stored { topic, partition, group, index, term, kind, next_offset: mark, time_ms, bytes })
+    let Entry { index, term, time_ms, .. } = *entry;
+    let is_wanted = |part: &Part| part.partition.zip(args.partition).is_none_or(|(found, wanted)| found == wanted);
+    for Part { partition, next_offset, bytes } in parts_of(owner, entry).into_iter().filter(is_wanted) {
+        match args.output.format {
+            Format::Text => {
+                let section = partition.filter(|_| owner.sole_partition().is_none());
+                let section = section.map(|partition| format!("  partition {partition}")).unwrap_or_default();
+                let end = next_offset.map(|offset| format!("  next offset {offset}")).unwrap_or_default();
+                line(format_args!("  {index}  term {term}  {kind}{section}{end}  {bytes} bytes"))?;
+            }
+            Format::Json => {
+                let (topic, group) = (owner.topic.as_deref(), owner.group.get());
+                json(&Stored { topic, partition, group, index, term, kind, next_offset, time_ms, bytes })?;
+            }
         }
     }
+    Ok(())
 }

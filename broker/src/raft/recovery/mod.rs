@@ -8,4 +8,5 @@ pub mod repair;
 pub(crate) mod replay;
 pub mod replica_tombstone;
 pub(crate) mod rollback;
+pub(crate) mod sections;
 pub(crate) mod single_voter;

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::partition::{EntryHead, PartitionMachine};
+use busbar_machine::partition::{EntryHead, SetMachine};
 use busbar_peer::{append_reply, frame::Body};
 use busbar_proto::{GroupId, LogIndex, NodeId, Offset};
 use busbar_storage::{GroupLog, LogEngine, LogOptions, Position, Threading, sim::SimVfs};
@@ -52,7 +52,7 @@ impl Fixture {
         self.engine.group(busbar_storage::GroupId(7)).unwrap()
     }
 
-    pub(crate) async fn start(&self) -> Group<PartitionMachine> {
+    pub(crate) async fn start(&self) -> Group<SetMachine> {
         let identity = Arc::new(Identity::new("test".into(), String::new(), NODE));
         let (addresses, deadline) = (Arc::new(AddressBook::default()), Duration::from_secs(1));
         let options = GroupOptions {
@@ -66,17 +66,17 @@ impl Fixture {
             tasks: self.tasks.child(),
             lazy: self.lazy,
         };
-        Group::start(options, PartitionMachine::new()).await.unwrap()
+        Group::start(options, SetMachine::new()).await.unwrap()
     }
 
-    pub(crate) async fn shut_down(self, group: Group<PartitionMachine>) {
+    pub(crate) async fn shut_down(self, group: Group<SetMachine>) {
         group.stop().await;
         self.tasks.shutdown(Duration::from_secs(5)).await;
         self.engine.close();
     }
 }
 
-pub(crate) async fn wait_for_leadership(group: &Group<PartitionMachine>) {
+pub(crate) async fn wait_for_leadership(group: &Group<SetMachine>) {
     let mut leadership = group.watch_leadership();
     while !leadership.current().is_self {
         assert!(leadership.changed().await);
@@ -90,7 +90,7 @@ pub(crate) fn proposal() -> Proposal {
 
 /// Sends an append through an append stream. Returns the matched position, or `None` if the group refuses it.
 pub(crate) async fn send_append(
-    group: &Group<PartitionMachine>,
+    group: &Group<SetMachine>,
     request: AppendEntriesRequest<TypeConfig>,
 ) -> Option<Position> {
     let ((queue, requests), (output, mut responses)) = (channel(1), channel(1));
@@ -115,7 +115,7 @@ pub(crate) fn blank(term: u64, index: u64) -> RaftEntry {
 }
 
 /// Sends entries 0 to 5 as the first leader, and waits until the group has applied them.
-pub(crate) async fn follow(group: &Group<PartitionMachine>) {
+pub(crate) async fn follow(group: &Group<SetMachine>) {
     let nodes: BTreeMap<u64, EmptyNode> = [1, 2, 3].map(|id| (id, EmptyNode {})).into();
     let membership = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).unwrap();
     let mut entries = vec![RaftEntry::new(convert::log_id(1, 0), EntryPayload::Membership(membership))];

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use busbar_machine::partition::PartitionMachine;
+use busbar_machine::partition::SetMachine;
 use busbar_peer::{self as wire, frame::Body};
 use busbar_proto::{GroupId, NodeId, Term};
 use busbar_storage::{LogEngine, LogOptions, OpenError, Position, Vote, vfs::real::RealVfs};
@@ -54,7 +54,7 @@ struct Fixture {
     engine: LogEngine,
     tasks: Tasks,
     watch: PeerWatch,
-    group: Group<PartitionMachine>,
+    group: Group<SetMachine>,
 }
 
 impl Fixture {
@@ -110,7 +110,7 @@ impl Fixture {
             tasks: tasks.child(),
             lazy: false,
         };
-        let group = Group::start(options, PartitionMachine::new()).await.unwrap();
+        let group = Group::start(options, SetMachine::new()).await.unwrap();
         (Self { _dir: dir, engine, tasks, watch: PeerWatch { liveness, events, links, clock }, group }, failover)
     }
 

@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, pin::pin, time::Duration};
 
-use busbar_machine::partition::PartitionMachine;
+use busbar_machine::partition::SetMachine;
 use busbar_proto::{LogPosition, NodeId};
 use busbar_storage::Threading;
 use futures::{FutureExt as _, poll};
@@ -44,12 +44,12 @@ fn heartbeat(vote: RaftVote, previous: LogId) -> AppendEntriesRequest<TypeConfig
 }
 
 fn checkpoint(at: LogId) -> Checkpoint {
-    Checkpoint { at, membership: StoredMembership::default(), state: PartitionMachine::new().encode(), installed: true }
+    Checkpoint { at, membership: StoredMembership::default(), state: SetMachine::new().encode(), installed: true }
 }
 
 /// A follower that has entries up to 10 from the leader of the returned vote, and knows that those up to 5 are
 /// committed.
-async fn follower() -> (Fixture, Group<PartitionMachine>, RaftVote) {
+async fn follower() -> (Fixture, Group<SetMachine>, RaftVote) {
     let (fixture, vote) = (Fixture::new(Threading::Manual), RaftVote::new_committed(1, 2));
     let group = fixture.start().await;
     driven(&fixture, follow(&group)).await;

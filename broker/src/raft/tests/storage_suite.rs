@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, atomic::AtomicU64};
 
-use busbar_machine::partition::PartitionMachine;
+use busbar_machine::partition::SetMachine;
 use busbar_proto::GroupId;
 use busbar_storage::{LogEngine, LogOptions, vfs::real::RealVfs};
 use openraft::{
@@ -51,7 +51,7 @@ impl StoreBuilder<TypeConfig, LogStore, StateMachine, EngineGuard> for Builder {
             store: Arc::new(MemoryState::default()),
             log: log.clone(),
             tasks: Tasks::new(),
-            shared: Arc::new(Shared::new(PartitionMachine::new())),
+            shared: Arc::new(Shared::new(SetMachine::new())),
         };
         let machine = StateMachine::open(parts, floor.clone()).await.unwrap();
         let store = LogStore::new(log, floor, false, ReadRetry::disabled());

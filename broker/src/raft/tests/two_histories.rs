@@ -1,6 +1,6 @@
 //! A follower whose leader has other committed entries accepts nothing, also where terms and indexes are equal.
 
-use busbar_machine::partition::PartitionMachine;
+use busbar_machine::partition::SetMachine;
 use busbar_peer::{self as wire, append_reply::Status, frame::Body};
 use busbar_storage::Threading;
 use openraft::{EntryPayload, entry::RaftEntry as _, raft::AppendEntriesRequest};
@@ -39,7 +39,7 @@ async fn status_after(
     send_append(&group, AppendEntriesRequest { leader_commit: Some(convert::log_id(2, 8)), ..own }).await.unwrap();
     group.shared().watch().wait_for(|applied| applied.at.index.get() == 8).await.unwrap();
     group.stop().await;
-    let group: Group<PartitionMachine> = fixture.start().await;
+    let group: Group<SetMachine> = fixture.start().await;
     let (_, own_fingerprint) = fingerprint::last_to(&fixture.log(), 8).await.unwrap();
 
     let ((queue, requests), (output, mut responses)) = (channel(1), channel(1));

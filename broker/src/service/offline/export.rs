@@ -1,6 +1,8 @@
 //! Reads the record batches of a stopped node's replica, as a consumer would get them.
 
-use busbar_machine::partition::{EntryHead, PartitionMachine};
+use std::collections::BTreeSet;
+
+use busbar_machine::partition::{EntryHead, PartitionMachine, Section, SetHead, SetMachine, Slot};
 use busbar_proto::{LogIndex, Offset};
 use busbar_storage::{Entry, InspectedLog};
 use bytes::Bytes;
@@ -13,71 +15,103 @@ use crate::raft::adapter::convert;
 pub enum Exported {
     /// A stored batch. Its records below `from` are past their retention.
     Batch {
+        /// The partition.
+        partition: u32,
         /// The batch.
         batch: Bytes,
-        /// The log start.
+        /// The partition's log start.
         from: Offset,
     },
     /// The batches from this offset on are not marked as committed. They may or may not have been acknowledged.
-    Uncommitted(Offset),
+    Uncommitted {
+        /// The partition.
+        partition: u32,
+        /// The offset of the first such batch.
+        offset: Offset,
+    },
     /// The replica's state is unknown, so the batches may include some that were refused or are past their retention.
     Unfiltered,
     /// A part of the log can't be read; the export goes on after it.
     Unreadable(String),
 }
 
-/// Passes all batches of a partition's log to `each`. Blocks.
+/// Passes the batches of a group's log to `each`: those of the partition `only`, or else all. Blocks.
 ///
 /// # Errors
 /// The first error of `each`.
 pub fn export<E>(
     offline: &Offline,
     log: &InspectedLog,
+    only: Option<u32>,
     mut each: impl FnMut(Exported) -> Result<(), E>,
 ) -> Result<(), E> {
     let (Some(mut next), Some(last)) = (log.state().first, log.state().last) else { return Ok(()) };
-    let machine = offline.replay::<PartitionMachine>(log).ok();
+    let machine = offline.replay::<SetMachine>(log).ok();
     if machine.is_none() {
         each(Exported::Unfiltered)?;
     }
-    let from = machine.as_ref().map_or(Offset::ZERO, PartitionMachine::log_start);
-    let mut first_uncommitted = Some(log.committed().map_or(0, |at| at.index + 1));
+    let sole = offline.owner(log).sole_partition().unwrap_or(0);
+    let (first_uncommitted, mut announced) = (log.committed().map_or(0, |at| at.index + 1), BTreeSet::new());
     while next <= last.index {
         let entries = log.read(next, last.index + 1, READ_BYTES).or_else(|_| log.read(next, next + 1, 0));
         next += entries.as_ref().map_or(1, |entries| entries.len() as u64);
-        let is_stored = |entry: &&Entry| {
-            let is_rejected = |machine: &PartitionMachine| machine.is_rejected(LogIndex::new(entry.index));
-            convert::is_normal(entry.kind) && !machine.as_ref().is_some_and(is_rejected)
-        };
         if let Err(error) = &entries {
             each(Exported::Unreadable(error.to_string()))?;
         }
-        for entry in entries.iter().flatten().filter(is_stored) {
+        for entry in entries.iter().flatten().filter(|entry| convert::is_normal(entry.kind)) {
             let Some(batches) = batches_of(entry) else {
                 each(Exported::Unreadable(format!("entry {} is malformed", entry.index)))?;
                 continue;
             };
-            for (base_offset, batch) in batches {
-                if first_uncommitted.take_if(|first| entry.index >= *first).is_some() {
-                    each(Exported::Uncommitted(base_offset))?;
+            for (slot, offset, batch) in batches {
+                let partition = slot.map_or(sole, |partition| partition.get());
+                let state = machine.as_ref().map(|machine| machine.partition(slot));
+                let is_rejected = state.is_some_and(|state| state.is_rejected(LogIndex::new(entry.index)));
+                if is_rejected || only.is_some_and(|only| only != partition) {
+                    continue;
                 }
-                each(Exported::Batch { batch, from })?;
+                if entry.index >= first_uncommitted && announced.insert(partition) {
+                    each(Exported::Uncommitted { partition, offset })?;
+                }
+                each(Exported::Batch {
+                    partition,
+                    batch,
+                    from: state.map_or(Offset::ZERO, PartitionMachine::log_start),
+                })?;
             }
         }
     }
     Ok(())
 }
 
-/// The batches of an entry with their base offsets, except those that compaction has removed.
-fn batches_of(entry: &Entry) -> Option<Vec<(Offset, Bytes)>> {
-    let head = EntryHead::decode(entry.payload.get(..entry.head_len as usize)?).ok()?;
-    let mut body =
-        Some(entry.payload.slice(entry.head_len as usize..)).filter(|body| body.len() as u64 == head.body_bytes())?;
-    let batches = match head {
+/// The batches of an entry with their slots and base offsets, except those that are removed.
+fn batches_of(entry: &Entry) -> Option<Vec<(Slot, Offset, Bytes)>> {
+    let mut found = Vec::new();
+    for (slot, head, mut body) in sections_with_bodies(entry)? {
+        if body.len() as u64 != head.body_bytes() {
+            return None;
+        }
         // A leader that was deposed before the entry was appended has not acknowledged it.
-        EntryHead::Batches { epoch, batches, .. } if epoch.get() == entry.term => batches,
-        _ => Vec::new(),
-    };
-    let kept = batches.into_iter().filter(|batch| !batch.is_compacted());
-    Some(kept.map(|batch| (batch.base_offset, body.split_to(batch.bytes as usize))).collect())
+        if let EntryHead::Batches { epoch, batches, .. } = head
+            && epoch.get() == entry.term
+        {
+            let kept = batches.into_iter().filter(|batch| !batch.is_compacted());
+            found.extend(kept.map(|batch| (slot, batch.base_offset, body.split_to(batch.bytes as usize))));
+        }
+    }
+    Some(found)
+}
+
+fn sections_with_bodies(entry: &Entry) -> Option<Vec<(Slot, EntryHead, Bytes)>> {
+    let head = entry.payload.get(..entry.head_len as usize)?;
+    let body = entry.payload.slice(head.len()..);
+    if !SetHead::is_shared(head) {
+        return Some(vec![(None, EntryHead::decode(head).ok()?, body)]);
+    }
+    let head = SetHead::decode(head).ok()?;
+    let opened = head.ranges().filter(|(_, range)| !range.is_empty()).map(|(section, range)| {
+        let (_, body) = Section::open(body.slice_ref(body.get(range)?), section.crc)?;
+        Some((Some(section.partition), section.head.clone(), body))
+    });
+    opened.collect()
 }

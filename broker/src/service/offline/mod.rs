@@ -2,10 +2,12 @@
 //! offsets.
 
 mod export;
+mod findings;
+mod parts;
 mod recover;
 mod replay;
 
-use std::{fmt, ops::Range, path::Path, sync::Arc};
+use std::{fmt, path::Path, sync::Arc};
 
 use busbar_machine::catalog::{Catalog, TopicKind};
 use busbar_proto::GroupId;
@@ -21,39 +23,40 @@ use crate::{
     },
 };
 pub use export::{Exported, export};
+pub use findings::Finding;
+pub use parts::{Part, parts_of};
 pub use recover::{RecoveredPartition, Recovery, RecoveryReport};
 
 /// Bytes per read.
 const READ_BYTES: usize = 4 << 20;
-
-/// One damaged place in a data directory.
-#[derive(Clone, Debug)]
-pub struct Finding {
-    /// The group that a log belongs to.
-    pub owner: Owner,
-    /// The unreadable entries; empty if no data is lost.
-    pub entries: Range<u64>,
-    /// The offsets of their records.
-    pub offsets: Offsets,
-    /// File and position.
-    pub place: String,
-}
 
 /// The group that a log belongs to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Owner {
     /// The Raft group.
     pub group: GroupId,
-    /// Topic and partition. `None` for the catalog itself, and if the catalog is unreadable or lacks the group.
-    pub partition: Option<(String, u32)>,
+    /// The topic. `None` for the catalog itself, and if the catalog is unreadable or lacks the group.
+    pub topic: Option<String>,
+    /// The group's partitions, ascending; empty without a topic.
+    pub partitions: Vec<u32>,
+}
+
+impl Owner {
+    /// The group's partition, if it has only one.
+    pub fn sole_partition(&self) -> Option<u32> {
+        self.partitions.first().copied().filter(|_| self.partitions.len() == 1)
+    }
 }
 
 impl fmt::Display for Owner {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match &self.partition {
-            Some((topic, partition)) => write!(f, "{topic}/{partition}"),
-            None if self.group == GroupId::CATALOG => f.write_str("the catalog"),
-            None => write!(f, "group {}", self.group),
+        let numbers = |partitions: &[u32]| partitions.iter().map(u32::to_string).collect::<Vec<_>>().join(",");
+        match (&self.topic, &self.partitions[..]) {
+            // The partitions of a group are evenly spaced.
+            (Some(topic), [first, second, _, _, .., last]) => write!(f, "{topic}/{first},{second},..,{last}"),
+            (Some(topic), partitions) => write!(f, "{topic}/{}", numbers(partitions)),
+            (None, _) if self.group == GroupId::CATALOG => f.write_str("the catalog"),
+            (None, _) => write!(f, "group {}", self.group),
         }
     }
 }
@@ -112,25 +115,24 @@ impl Offline {
         &self.inspection
     }
 
-    /// The group, topic and partition of a log.
+    /// The group, topic and partitions of a log.
     pub fn owner(&self, log: &InspectedLog) -> Owner {
         let group = GroupId::new(log.id().0);
-        let partition = self.catalog.as_ref().ok().and_then(|catalog| {
+        let named = self.catalog.as_ref().ok().and_then(|catalog| {
             let found = catalog.partition(group)?;
-            Some((catalog.topic_by_id(found.topic)?.name.to_string(), found.partition.get()))
+            let partitions = found.members().map(|partition| partition.get()).collect::<Vec<_>>();
+            Some((catalog.topic_by_id(found.topic)?.name.to_string(), partitions))
         });
-        let archived = self.conflict.as_ref().map(|conflict| (conflict.topic.clone(), conflict.partition));
-        Owner { group, partition: partition.or(archived) }
+        let archived = self
+            .conflict
+            .as_ref()
+            .map(|conflict| (conflict.topic.clone(), conflict.partitions().iter().map(|own| own.partition).collect()));
+        let (topic, partitions) = named.or(archived).unzip();
+        Owner { group, topic, partitions: partitions.unwrap_or_default() }
     }
 
     /// Finds all damage in one log. Blocks while it reads the whole log.
     pub fn findings(&self, log: &InspectedLog) -> Vec<Finding> {
-        let peek = |index: u64| log.read(index, index + 1, 1).ok()?.pop();
-        let finding = |corruption: busbar_storage::Corruption| {
-            let before = corruption.entries.start.checked_sub(1).and_then(peek);
-            let offsets = Offsets::between(before.as_ref(), peek(corruption.entries.end).as_ref());
-            Finding { owner: self.owner(log), entries: corruption.entries, offsets, place: corruption.location }
-        };
-        log.corruptions().into_iter().map(finding).collect()
+        log.corruptions().into_iter().map(|corruption| Finding::new(self.owner(log), log, corruption)).collect()
     }
 }

@@ -3,12 +3,16 @@
 //! The node keeps its id and its cluster's id. The other nodes become removed nodes, so it refuses them if they return.
 //! Recovery only appends to logs, and can be repeated. The node does not start while a recovery is unfinished.
 
-use std::{collections::BTreeMap, io, sync::Arc};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io,
+    sync::Arc,
+};
 
 use busbar_machine::{
     catalog::{Catalog, Command, Partition, TopicKind},
     group::{self, GroupShard, PartitionKey, ResetEntry, TopicView},
-    partition::PartitionMachine,
+    partition::SetMachine,
 };
 use busbar_proto::{GroupId, NodeId, Offset};
 use busbar_storage::{
@@ -144,31 +148,39 @@ impl Planner<'_> {
         let mut takeovers = Vec::new();
         for kind in [TopicKind::Records, TopicKind::Groups] {
             for topic in catalog.topics().filter(|topic| topic.kind == kind) {
-                for partition in topic.partitions.iter().filter_map(|group| catalog.partition(*group)) {
+                let (groups, reported) =
+                    (BTreeSet::from_iter(topic.partitions.iter().copied()), self.report.partitions.len());
+                for set in groups.into_iter().filter_map(|group| catalog.partition(group)) {
                     takeovers.push(match kind {
-                        TopicKind::Records => self.plan_partition(topic.name.as_str(), partition),
-                        TopicKind::Groups => self.plan_shard(partition.group),
+                        TopicKind::Records => self.plan_set(topic.name.as_str(), set),
+                        TopicKind::Groups => self.plan_shard(set.group),
                     });
                 }
+                self.report.partitions[reported..].sort_by_key(|recovered| recovered.partition);
             }
         }
         takeovers
     }
 
-    fn plan_partition(&mut self, topic: &str, partition: &Partition) -> Takeover {
-        let log = self.logs.get(&partition.group);
-        let machine = log.map_or_else(|| Ok(PartitionMachine::new()), |log| self.offline.replay(log));
-        let end = machine.as_ref().ok().map(PartitionMachine::next_offset);
-        self.ends.extend(end.map(|end| (PartitionKey { topic: partition.topic, partition: partition.partition }, end)));
-        self.report.partitions.push(RecoveredPartition {
-            topic: topic.to_owned(),
-            partition: partition.partition.get(),
-            has_replica: log.is_some(),
-            may_lose_records: self.report.removed_nodes.iter().any(|node| partition.involves(*node)),
-            next_offset: end.map(Offset::get),
-            damage: machine.err(),
-        });
-        Takeover { group: partition.group, mark: end.map_or(0, Offset::get), commands: Vec::new() }
+    /// Plans the partitions of one Raft group.
+    fn plan_set(&mut self, topic: &str, set: &Partition) -> Takeover {
+        let log = self.logs.get(&set.group);
+        let machine = log.map_or_else(|| Ok(SetMachine::new()), |log| self.offline.replay(log));
+        let may_lose_records = self.report.removed_nodes.iter().any(|node| set.involves(*node));
+        for partition in set.members() {
+            let slot = set.is_shared().then_some(partition);
+            let end = machine.as_ref().ok().map(|machine| machine.partition(slot).next_offset());
+            self.ends.extend(end.map(|end| (PartitionKey { topic: set.topic, partition }, end)));
+            self.report.partitions.push(RecoveredPartition {
+                topic: topic.to_owned(),
+                partition: partition.get(),
+                has_replica: log.is_some(),
+                may_lose_records,
+                next_offset: end.map(Offset::get),
+                damage: machine.as_ref().err().cloned(),
+            });
+        }
+        Takeover { group: set.group, mark: machine.as_ref().map_or(0, SetMachine::mark), commands: Vec::new() }
     }
 
     /// A group whose offset lies beyond a partition's end would skip the records that take those offsets next.

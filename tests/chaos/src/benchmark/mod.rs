@@ -124,7 +124,7 @@ pub struct MemorySample {
 /// # Errors
 /// The cluster does not start, or a client fails. Lost records are not an error here: see [`Results::report`].
 pub async fn run(config: &Config, print: &mut (dyn FnMut(&str) + Send)) -> anyhow::Result<Results> {
-    let nodes = BusbarNodes::with_topic(start_cluster(config).await?, config.partitions).await?;
+    let nodes = BusbarNodes::with_topic(start_cluster(config).await?, config.partitions, None).await?;
     let clients = BusbarClients::new(nodes.cluster.servers(), config.size as usize);
     let recorder = Arc::new(Recorder::with_monitor());
     let mut members = Members::default();

@@ -11,6 +11,7 @@ mod injector;
 mod plan;
 mod restore;
 mod rot;
+mod single_node;
 
 use std::{fmt, time::Duration};
 

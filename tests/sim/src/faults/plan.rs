@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use super::{BlockFault, Fault, Kind, Victim, restore};
+use super::{BlockFault, Fault, Kind, Victim, restore, single_node};
 use crate::{
     net::{CLIENTS, MachineId},
     rng::SimRng,
@@ -52,6 +52,8 @@ pub struct FaultProfile {
     is_slow: bool,
     /// The one machine that loses state stores, disks and blocks.
     weak: MachineId,
+    /// All faults hit the weak machine.
+    is_confined: bool,
 }
 
 fn node(rng: &mut SimRng, nodes: u8) -> MachineId {
@@ -62,7 +64,13 @@ impl FaultProfile {
     /// Draws the profile of a run with `nodes` brokers and one topic.
     pub fn draw(rng: &mut SimRng, nodes: u8, partitions: u32) -> Self {
         let (damage, is_slow) = (*rng.pick(&DAMAGE_CHOICES), rng.percent(50));
-        Self { nodes, partitions, damage, is_slow, weak: node(rng, nodes) }
+        Self { nodes, partitions, damage, is_slow, weak: node(rng, nodes), is_confined: false }
+    }
+
+    /// Sets whether the topic acknowledges from memory, and so survives only the faults of one node.
+    #[must_use]
+    pub fn confined(self, is_confined: bool) -> Self {
+        Self { is_confined, ..self }
     }
 
     /// Draws a plan for a fault phase of length `lasts`. Times are relative to the start of the phase.
@@ -74,6 +82,9 @@ impl FaultProfile {
             at = self.add(&mut plan, rng, at) + rng.ms(pause_ms.clone());
         }
         plan.retain(|fault| fault.at < lasts);
+        if self.is_confined {
+            return plan.into_iter().map(|fault| single_node::confine(fault, self.weak)).collect();
+        }
         super::identity::vary(&mut plan, rng);
         if self.damage == Damage::Rot {
             // In runs with bit rot, power losses also damage synced data.

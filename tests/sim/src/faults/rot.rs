@@ -16,7 +16,7 @@ use busbar_storage::{
     sim::{Loss, SimVfs, entries::entries},
 };
 
-use crate::{machine::Machine, rng::SimRng};
+use crate::{machine::Machine, replicas, rng::SimRng};
 
 /// The most entries that one fault damages.
 const ENTRIES: u64 = 5;
@@ -74,7 +74,7 @@ pub(super) fn tear(machine: &Machine, machines: usize, ends: &[(GroupId, u64)], 
 fn logs(node: &Node) -> Vec<GroupLog> {
     let broker = node.broker();
     let catalog = broker.catalog().group().log().clone();
-    let partitions = broker.partitions().into_iter().map(|replica| replica.group().log().clone());
+    let partitions = replicas::sets(&broker.partitions()).into_iter().map(|set| set.group().log().clone());
     let shards = broker.shards().into_iter().map(|shard| shard.group().log().clone());
     partitions.chain(shards).chain([catalog]).collect()
 }

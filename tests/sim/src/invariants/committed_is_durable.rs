@@ -1,13 +1,13 @@
 //! A committed entry is durable on at least two nodes, and a node never loses one that it has on disk. This is what an
-//! acknowledgement promises, since the simulated topic has three replicas and fsync durability. A restore
-//! takes entries from one node, which must have them again before it counts as caught up.
+//! acknowledgement promises with three replicas and fsync durability; other groups are skipped. A restore takes entries
+//! from one node, which must have them again before it counts as caught up.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use busbar_proto::{GroupId, LogIndex, NodeId};
 use busbar_storage::LogEngine;
 
-use super::{GroupOnNode, GroupView, Invariant};
+use super::{GroupOnNode, GroupView, Invariant, NodeView};
 use crate::workload::REPLICAS;
 
 /// One group across all nodes.
@@ -34,6 +34,8 @@ pub(super) struct CommittedIsDurable {
     kept: BTreeMap<GroupOnNode, u64>,
     /// The restored replicas that may lack kept entries, and whether each was catching up at the last check.
     restored: BTreeMap<GroupOnNode, bool>,
+    /// The groups that acknowledge from memory.
+    lazy: BTreeSet<GroupId>,
 }
 
 impl Invariant for CommittedIsDurable {
@@ -45,8 +47,16 @@ impl Invariant for CommittedIsDurable {
         }
     }
 
+    fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
+        self.lazy.extend(seen.sets.iter().filter(|set| !set.is_fsynced()).map(|set| set.group_id()));
+        Ok(())
+    }
+
     fn group(&mut self, seen: &GroupView<'_>) -> Result<(), String> {
         let (id, node, log) = (seen.group.id(), seen.node, seen.group.log());
+        if self.lazy.contains(&id) {
+            return Ok(());
+        }
         let known = self.groups.entry(id).or_default();
         let agreed_at = seen.group.members_at();
         if seen.leadership.is_self && known.voters.as_ref().is_none_or(|(at, _)| *at < agreed_at) {

@@ -1,25 +1,25 @@
 //! Log matching: a term and an index identify one entry and its predecessor, on every node and whether committed or
 //! not. By induction, two logs that share an entry are equal up to it. From the Raft paper, figure 3.
 //!
-//! Only cached entries are checked, because disk reads would change the run. In a compacted topic only what
-//! compaction keeps of an entry is compared.
+//! Only cached entries are checked, because disk reads would change the run. Where compaction or retention
+//! can remove batches from an entry, only what they keep is compared.
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use busbar_machine::partition::EntryHead;
+use busbar_machine::partition::{EntryHead, Section, SetHead};
 use busbar_proto::GroupId;
 use busbar_storage::{Entry, ReadMode};
 use twox_hash::XxHash3_128;
 
 use super::{GroupOnNode, GroupView, Invariant, NodeView, forget_oldest};
-use crate::replicas::is_compacted;
 
 #[derive(Default)]
 pub(super) struct LogMatching {
     groups: BTreeMap<GroupId, Entries>,
     /// The commit index at the last check. Earlier entries cannot have been replaced since.
     checked_up_to: BTreeMap<GroupOnNode, u64>,
-    compacted: BTreeSet<GroupId>,
+    /// The groups whose entries may be rewritten.
+    rewritten: BTreeSet<GroupId>,
 }
 
 /// By index and term: a hash of the payload and, once seen, the term of the previous entry.
@@ -41,9 +41,10 @@ impl Entries {
 
 /// Replaces an entry's batches with their placeholders.
 fn remove_batches(entry: &mut Entry) {
-    if let Some(Ok(EntryHead::Batches { epoch, stamped_ms, batches })) =
-        entry.payload.get(..entry.head_len as usize).map(EntryHead::decode)
-    {
+    let Some(head) = entry.payload.get(..entry.head_len as usize) else { return };
+    if let Ok(SetHead { set_size, sections }) = SetHead::decode(head) {
+        entry.payload = SetHead { set_size, sections: sections.iter().map(Section::removed).collect() }.encode();
+    } else if let Ok(EntryHead::Batches { epoch, stamped_ms, batches }) = EntryHead::decode(head) {
         let batches = batches.into_iter().map(|batch| batch.compacted()).collect();
         entry.payload = EntryHead::Batches { epoch, stamped_ms, batches }.encode();
     }
@@ -51,8 +52,12 @@ fn remove_batches(entry: &mut Entry) {
 
 impl Invariant for LogMatching {
     fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
-        let compacted = seen.partitions.iter().filter(|replica| is_compacted(replica));
-        self.compacted.extend(compacted.map(|replica| replica.group_id()));
+        for set in seen.sets {
+            let config = set.config();
+            let has_retention = config.retention_bytes.is_some() || config.retention_ms.is_some();
+            self.rewritten
+                .extend((config.cleanup.compacts() || set.is_shared() && has_retention).then(|| set.group_id()));
+        }
         Ok(())
     }
 
@@ -63,7 +68,7 @@ impl Invariant for LogMatching {
         let end = log.state().last.map_or(0, |last| last.index + 1);
         let run = (from..end).find_map(|from| log.try_read_cached(from, end, usize::MAX, ReadMode::Full));
         let mut run = run.unwrap_or_default();
-        if self.compacted.contains(&group) {
+        if self.rewritten.contains(&group) {
             run.iter_mut().for_each(remove_batches);
         }
         match self.groups.entry(group).or_default().mismatch(&run) {

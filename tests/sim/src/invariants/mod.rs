@@ -20,13 +20,13 @@ use std::{collections::BTreeMap, sync::Arc};
 use busbar_broker::{
     groups::Shard,
     node::Node,
-    partition::Replica,
+    partition::{PartitionSet, Replica},
     raft::{GroupHandle, Leadership, Progress},
 };
 use busbar_proto::{GroupId, NodeId};
 use busbar_storage::LogEngine;
 
-use crate::{machine::Machine, net::MachineId};
+use crate::{machine::Machine, net::MachineId, replicas};
 
 /// The number of entries per group that an invariant remembers.
 const REMEMBERED: usize = 10_000;
@@ -53,6 +53,8 @@ pub struct NodeView<'a> {
     pub run: u32,
     /// Its replicas of partitions.
     pub partitions: &'a [Arc<Replica>],
+    /// The Raft groups of those partitions.
+    pub sets: &'a [Arc<PartitionSet>],
     /// Its replicas of consumer group shards.
     pub shards: &'a [Arc<Shard>],
 }
@@ -151,10 +153,11 @@ impl Invariants {
             if !last.upgrade().is_some_and(|last| Arc::ptr_eq(&last, &node)) {
                 (*run, *last) = (*run + 1, Arc::downgrade(&node));
             }
-            let (partitions, shards) = (&*partitions, &*shards);
-            let seen = NodeView { machine, node: &node, run: *run, partitions, shards };
+            let sets = replicas::sets(&partitions);
+            let (partitions, sets, shards) = (&*partitions, &*sets, &*shards);
+            let seen = NodeView { machine, node: &node, run: *run, partitions, sets, shards };
             self.all.iter_mut().try_for_each(|invariant| invariant.node(&seen))?;
-            let groups = partitions.iter().map(|replica| handle(replica.group()));
+            let groups = sets.iter().map(|set| handle(set.group()));
             let groups = groups.chain(shards.iter().map(|shard| handle(shard.group())));
             for group in groups.chain([handle(node.broker().catalog().group())]) {
                 let (leadership, progress) = (group.leadership(), group.progress());

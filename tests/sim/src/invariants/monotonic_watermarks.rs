@@ -3,24 +3,26 @@
 
 use std::collections::BTreeMap;
 
-use busbar_proto::{GroupId, NodeId, Offset};
+use busbar_proto::{GroupId, NodeId, Offset, PartitionId};
 
 use super::{Invariant, NodeView};
 
 #[derive(Default)]
-pub(super) struct MonotonicWatermarks(BTreeMap<(GroupId, NodeId, u32), (Offset, Offset)>);
+pub(super) struct MonotonicWatermarks(BTreeMap<(GroupId, PartitionId, NodeId, u32), (Offset, Offset)>);
 
 impl Invariant for MonotonicWatermarks {
     fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
         // A replica that is moved away and back without a restart starts from scratch.
-        let is_here = |group: &GroupId| seen.partitions.iter().any(|replica| replica.group_id() == *group);
-        self.0.retain(|(group, node, run), _| *node != seen.node.id() || (*run == seen.run && is_here(group)));
+        let is_here = |group: &GroupId| seen.sets.iter().any(|set| set.group_id() == *group);
+        self.0.retain(|(group, _, node, run), _| *node != seen.node.id() || (*run == seen.run && is_here(group)));
         for replica in seen.partitions {
+            let (group, partition, node) = (replica.group_id(), replica.partition(), seen.node.id());
             let now = replica.bounds();
-            let before = self.0.entry((replica.group_id(), seen.node.id(), seen.run)).or_insert(now);
+            let before = self.0.entry((group, partition, node, seen.run)).or_insert(now);
             if now.0 < before.0 || now.1 < before.1 {
-                let (group, node) = (replica.group_id(), seen.node.id());
-                return Err(format!("group {group} on node {node} went back from {before:?} to {now:?}"));
+                return Err(format!(
+                    "partition {partition} of group {group} on node {node} went back from {before:?} to {now:?}"
+                ));
             }
             *before = now;
         }

@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use busbar_broker::{partition::Replica, raft::Machine};
-use busbar_machine::partition::{PartitionMachine, Producer};
+use busbar_broker::partition::PartitionSet;
+use busbar_machine::partition::{Producer, SetMachine, Slot};
 use busbar_proto::{GroupId, LogIndex, LogPosition, ProducerId};
 use busbar_storage::ReadMode;
 use futures::FutureExt as _;
@@ -19,18 +19,18 @@ pub(super) struct ProducersAsReplayed(BTreeMap<GroupId, Replay>);
 
 #[derive(Default)]
 struct Replay {
-    machine: PartitionMachine,
-    /// The producer table after each entry.
-    tables: BTreeMap<LogIndex, Vec<(ProducerId, Producer)>>,
+    machine: SetMachine,
+    /// The producer tables after each entry.
+    tables: BTreeMap<LogIndex, Vec<(Slot, ProducerId, Producer)>>,
 }
 
-fn table(machine: &PartitionMachine) -> impl Iterator<Item = (ProducerId, Producer)> {
-    machine.producers().map(|(id, producer)| (id, *producer))
+fn table(machine: &SetMachine) -> impl Iterator<Item = (Slot, ProducerId, Producer)> {
+    machine.partitions().flat_map(|(slot, it)| it.producers().map(move |(id, producer)| (slot, id, *producer)))
 }
 
 impl Replay {
     /// Replays up to the position of a replica whose state is `applied`.
-    fn follow(&mut self, replica: &Replica, applied: &PartitionMachine) {
+    fn follow(&mut self, replica: &PartitionSet, applied: &SetMachine) {
         while self.machine.applied() < applied.applied() {
             if self.apply_next(replica).is_none() {
                 self.machine = applied.clone();
@@ -40,12 +40,12 @@ impl Replay {
         }
     }
 
-    fn apply_next(&mut self, replica: &Replica) -> Option<()> {
+    fn apply_next(&mut self, replica: &PartitionSet) -> Option<()> {
         let (group, index) = (replica.group(), self.machine.applied().map_or(0, |at| at.index.get() + 1));
         let term = group.log().try_read_cached(index, index + 1, 0, ReadMode::Full)?.first()?.term;
         let at = LogPosition::new(term, index);
         match group.head_at(at.index).now_or_never()?.ok()? {
-            Some(head) => drop(Machine::apply(&mut self.machine, at, &head).ok()?),
+            Some(head) => drop(self.machine.apply(at, &head).ok()?),
             None => self.machine.advance(at),
         }
         Some(())
@@ -54,7 +54,7 @@ impl Replay {
 
 impl Invariant for ProducersAsReplayed {
     fn node(&mut self, seen: &NodeView<'_>) -> Result<(), String> {
-        for replica in seen.partitions {
+        for replica in seen.sets {
             let (group, applied) = (replica.group_id(), replica.group().shared().read());
             let Some(at) = applied.applied() else { continue };
             let replay = self.0.entry(group).or_default();

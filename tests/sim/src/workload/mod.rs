@@ -24,7 +24,7 @@ use std::{
 
 use busbar_checker::Key;
 use busbar_client::{
-    Cleanup, Client, TopicOptions,
+    Cleanup, Client, Durability, TopicOptions,
     env::{Env, SeededEntropy, SystemClock},
 };
 use parking_lot::Mutex;
@@ -52,6 +52,10 @@ pub const REPLICAS: usize = 3;
 pub struct Load {
     /// Partitions of the topic.
     pub partitions: u32,
+    /// The Raft groups that they are spread over.
+    pub raft_groups: u32,
+    /// What an acknowledgement of the topic means.
+    pub durability: Durability,
     /// Producers, each with several records in flight.
     pub producers: u32,
     /// Plain consumers of the whole topic.
@@ -74,6 +78,11 @@ pub struct Load {
 }
 
 impl Load {
+    /// Whether the topic acknowledges from memory.
+    pub fn is_lazy(&self) -> bool {
+        self.durability != Durability::Fsync
+    }
+
     /// The topics that policies may write to.
     pub fn targets(&self) -> &'static [Target] {
         if self.has_policies { &topics::TARGETS } else { &[] }
@@ -195,17 +204,17 @@ impl Workload {
     /// Creates the topics once there are enough nodes, then starts all clients.
     pub async fn begin(self) {
         let client = self.client().await;
-        let Load { partitions, retention_bytes, retention_ms, .. } = self.load;
+        let Load { partitions, raft_groups, durability, retention_bytes, retention_ms, .. } = self.load;
         let replicas = REPLICAS as u32;
         let options = TopicOptions { partitions, retention_bytes, retention_ms, replicas, ..TopicOptions::default() };
-        create(&client, TOPIC, options).await;
+        create(&client, TOPIC, TopicOptions { durability, ..options }, raft_groups).await;
         for target in self.load.targets() {
-            target.created(&create(&client, target.name, TopicOptions { partitions: 1, ..options }).await.id);
+            target.created(&create(&client, target.name, TopicOptions { partitions: 1, ..options }, 1).await.id);
         }
         if self.load.has_compaction {
             let options =
                 TopicOptions { partitions: 1, replicas, cleanup: Cleanup::Compact, ..TopicOptions::default() };
-            STATES.created(&create(&client, STATES.name, options).await.id);
+            STATES.created(&create(&client, STATES.name, options, 1).await.id);
             tokio::spawn(states::write(self.clone()));
         }
         if self.load.has_policies {
@@ -223,9 +232,10 @@ impl Workload {
     }
 }
 
-async fn create(client: &Client, topic: &str, options: TopicOptions) -> busbar_proto::v1::Topic {
+/// Retries until the cluster has the nodes and the feature level for the topic.
+async fn create(client: &Client, topic: &str, options: TopicOptions, raft_groups: u32) -> busbar_proto::v1::Topic {
     loop {
-        match client.admin().create_topic(topic, options).await {
+        match client.admin().placement().create_topic(topic, options, raft_groups).await {
             Ok(created) => return created,
             Err(error) => tracing::debug!(%error, "the topic can't be created yet"),
         }

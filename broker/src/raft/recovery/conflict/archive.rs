@@ -1,7 +1,7 @@
 //! Keeps the history of a replica in conflict. The node never deletes or overwrites an archive.
 //!
 //! ```text
-//!   DATA/conflicts/group-ID-TIME/conflict.json   the topic, the partition and where the histories differ
+//!   DATA/conflicts/group-ID-TIME/conflict.json   the topic, the partitions and where the histories differ
 //!                                log/            an ordinary log with the entries from there on, all marked committed
 //!                                resolve         created by the operator: replace the replica with the leader's
 //!                                resolved        that file, once the replica is replaced
@@ -26,7 +26,8 @@ const ARCHIVES: &str = "conflicts";
 const DESCRIPTION: &str = "conflict.json";
 const RESOLVE: &str = "resolve";
 const RESOLVED: &str = "resolved";
-const DESCRIPTION_BYTES_MAX: usize = 4096;
+/// Enough for the partitions of the largest shared group.
+const DESCRIPTION_BYTES_MAX: usize = 64 << 10;
 /// Bytes per read, and the smallest journal file of an archive.
 const STEP_BYTES: usize = 1 << 20;
 
@@ -35,6 +36,7 @@ const STEP_BYTES: usize = 1 << 20;
 pub(crate) struct Description {
     pub(crate) group: u64,
     pub(crate) topic: String,
+    /// The partition that the offsets below belong to. In a shared group, it is the first.
     pub(crate) partition: u32,
     /// The leader with the other history.
     pub(crate) leader: u64,
@@ -44,6 +46,29 @@ pub(crate) struct Description {
     pub(crate) end_offset: u64,
     /// See [`super::Conflict::is_certain`].
     pub(crate) certain: bool,
+    /// All partitions of a shared group; otherwise empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub(crate) shared: Vec<OwnRecords>,
+}
+
+/// The records of one partition that the leader does not have. The names are a stored format.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct OwnRecords {
+    pub(crate) partition: u32,
+    pub(crate) first_offset: u64,
+    /// The offset after the last record; equal to the first if there is none.
+    pub(crate) end_offset: u64,
+}
+
+impl Description {
+    /// The records of each partition of the group.
+    pub(crate) fn partitions(&self) -> Vec<OwnRecords> {
+        let Self { partition, first_offset, end_offset, .. } = *self;
+        match self.shared.is_empty() {
+            true => vec![OwnRecords { partition, first_offset, end_offset }],
+            false => self.shared.clone(),
+        }
+    }
 }
 
 /// The directory of one conflict.
@@ -179,6 +204,18 @@ mod tests {
     };
 
     use super::*;
+
+    #[test]
+    fn the_description_of_the_largest_shared_group_is_read_back() {
+        let (vfs, data) = (Arc::new(SimVfs::new()), Path::new("/data"));
+        let json = r#"{"group":7,"topic":"t","partition":1,"leader":2,"first_index":3,"first_offset":0,"end_offset":0,
+            "certain":true,"shared":[{"partition":4000000000,"first_offset":9000000000000000000,
+            "end_offset":9100000000000000000}]}"#;
+        let mut description: Description = serde_json::from_str(json).unwrap();
+        description.shared = description.shared.repeat(busbar_proto::limits::PARTITIONS_PER_SET_MAX as usize);
+        let archive = Archive::create(vfs.clone(), data, description.clone(), 99).unwrap();
+        assert_eq!(Archive::open(vfs, archive.dir).unwrap().description.partitions(), description.shared);
+    }
 
     /// More than the archive's journal holds.
     #[tokio::test]

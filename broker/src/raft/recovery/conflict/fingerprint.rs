@@ -2,12 +2,13 @@
 //! a term and an index no longer identify an entry.
 //!
 //! A fingerprint covers the entry's time and head, which has the leader's clock and the producers' sequences. It is
-//! the same on all replicas, whatever compaction has removed. Blank and membership entries have none.
+//! the same on all replicas, whatever compaction or retention has removed. Blank and membership entries have none.
 
 use std::time::Duration;
 
-use busbar_machine::partition::EntryHead;
+use busbar_machine::partition::{EntryHead, Section, SetHead};
 use busbar_storage::{Entry, GroupLog, Position, ReadMode};
+use bytes::Bytes;
 
 use crate::raft::adapter::convert;
 
@@ -21,14 +22,18 @@ pub(super) fn compute(time_ms: i64, head_len: u32, payload: &[u8]) -> u32 {
     let head = payload.get(..head_len as usize).unwrap_or(payload);
     let mut hasher = crc32fast::Hasher::new();
     hasher.update(&time_ms.to_le_bytes());
-    match EntryHead::decode(head) {
-        Ok(EntryHead::Batches { epoch, stamped_ms, batches }) => {
-            let batches = batches.into_iter().map(|batch| batch.compacted()).collect();
-            hasher.update(&EntryHead::Batches { epoch, stamped_ms, batches }.encode());
-        }
-        _ => hasher.update(head),
-    }
+    hasher.update(with_placeholders(head).as_deref().unwrap_or(head));
     hasher.finalize()
+}
+
+/// The head that an entry has once all its batches are removed; `None` if it can't have batches.
+fn with_placeholders(head: &[u8]) -> Option<Bytes> {
+    if let Ok(SetHead { set_size, sections }) = SetHead::decode(head) {
+        return Some(SetHead { set_size, sections: sections.iter().map(Section::removed).collect() }.encode());
+    }
+    let EntryHead::Batches { epoch, stamped_ms, batches } = EntryHead::decode(head).ok()? else { return None };
+    let batches = batches.into_iter().map(|batch| batch.compacted()).collect();
+    Some(EntryHead::Batches { epoch, stamped_ms, batches }.encode())
 }
 
 pub(super) fn of(entry: &Entry) -> Option<u32> {
@@ -58,6 +63,7 @@ mod tests {
     use busbar_proto::{Offset, ProducerEpoch, ProducerId, Sequence, Term};
 
     use super::*;
+    use crate::raft::recovery::sections::tests::entry;
 
     #[test]
     fn compaction_keeps_the_fingerprint_and_another_batch_changes_it() {
@@ -79,5 +85,18 @@ mod tests {
         assert_eq!(of(60, batch), of(60, batch.compacted()));
         assert_ne!(of(60, batch), of(61, batch));
         assert_ne!(of(60, batch), of(60, BatchSummary { producer_id: ProducerId::new(8), ..batch }));
+    }
+
+    #[test]
+    fn removing_a_section_keeps_the_fingerprint_and_another_partition_changes_it() {
+        let whole = entry(&[(1, 4..6), (5, 0..1)]);
+        let (head, body) = whole.payload.split_at(whole.head_len as usize);
+        for removed in [&[1][..], &[5], &[1, 5]] {
+            let is_removed = |section: &Section| removed.contains(&section.partition.get());
+            let rest = SetHead::decode(head).unwrap().without(body, is_removed).unwrap();
+            assert_eq!(of(&Entry { head_len: rest.head_len, payload: rest.bytes, ..whole.clone() }), of(&whole));
+        }
+        assert_ne!(of(&entry(&[(1, 4..6), (6, 0..1)])), of(&whole));
+        assert_ne!(of(&entry(&[(1, 4..6), (5, 0..2)])), of(&whole));
     }
 }

@@ -20,7 +20,8 @@ pub(crate) struct Search<'a> {
     pub(crate) peer_address: &'a str,
 }
 
-/// The end of a local log that a peer does not share.
+/// The end of a local log that a peer does not share. The offsets mean nothing in a shared group: see
+/// [`crate::raft::recovery::sections::offsets_from`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Difference {
     pub(crate) first_index: u64,

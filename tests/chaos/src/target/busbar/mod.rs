@@ -78,15 +78,23 @@ impl BusbarNodes {
         let cluster = cluster.await?;
         let credentials = if options.secure { create_user(&cluster).await? } else { Credentials::default() };
         let clients = BusbarClients::new(cluster.servers(), options.size as usize).with(credentials);
-        let nodes = Self::with_topic(cluster, options.partitions).await?;
+        let nodes = Self::with_topic(cluster, options.partitions, options.raft_groups).await?;
         Ok((Self { net, disk: Some(disk), ..nodes }, clients))
     }
 
     /// Creates the topic on a running cluster that has no proxies.
-    pub(crate) async fn with_topic(cluster: ProcessCluster, partitions: u32) -> anyhow::Result<Self> {
+    pub(crate) async fn with_topic(
+        cluster: ProcessCluster,
+        partitions: u32,
+        raft_groups: Option<u32>,
+    ) -> anyhow::Result<Self> {
         let client = cluster.client().await?;
         let replicas = REPLICAS.min(u32::try_from(cluster.ids().len())?);
-        client.admin().create_topic(TOPIC, TopicOptions { partitions, replicas, ..TopicOptions::default() }).await?;
+        let options = TopicOptions { partitions, replicas, ..TopicOptions::default() };
+        match raft_groups {
+            Some(groups) => client.admin().placement().create_topic(TOPIC, options, groups).await?,
+            None => client.admin().create_topic(TOPIC, options).await?,
+        };
         Ok(Self { cluster, net: Net::new(), disk: None, client })
     }
 

@@ -1,0 +1,99 @@
+//! Tests the partitions of a shared group, and its section index.
+
+use std::path::PathBuf;
+
+use busbar_machine::{
+    catalog::TopicConfig,
+    partition::{self, BatchSummary, EntryHead, SetHead},
+};
+use busbar_proto::{Offset, PartitionId, Reason, Refusal, batch};
+use busbar_storage::sim::entries::entries;
+use bytes::{BufMut as _, Bytes};
+
+use super::{World, batch_of};
+use crate::{
+    env::StateStore as _,
+    raft::{Applied, Proposal},
+};
+
+/// Partition 0 is the world's replica.
+async fn two_partitions() -> World {
+    World::with_partitions(TopicConfig::default(), 64 << 10, 2).await
+}
+
+/// The value of the record at `offset`. Retries while the index is being built.
+async fn value_at(world: &World, partition: u32, offset: u64) -> Result<Bytes, Refusal> {
+    let replica = world.replica.set().replica(PartitionId::new(partition)).unwrap();
+    let read = async {
+        loop {
+            match replica.reader(Offset::new(offset))?.next(1).await {
+                Err(refusal) if refusal.reason == Reason::Internal => tokio::task::yield_now().await,
+                read => return read,
+            }
+        }
+    };
+    let read = tokio::time::timeout(std::time::Duration::from_secs(60), world.driven(read)).await;
+    let run = read.expect("the index is built")?.remove(0);
+    assert_eq!((run.first_offset, run.next_offset), (Offset::new(offset), Offset::new(offset + 1)));
+    Ok(batch::records(run.batches).unwrap().next().unwrap().unwrap().value.unwrap())
+}
+
+fn delete_index(world: &World) {
+    world.state.delete_range(b"ix".to_vec()..=b"iy".to_vec()).unwrap();
+}
+
+/// The rejected section has the offset that its partition gives out next but one.
+#[tokio::test]
+async fn a_rejected_section_is_never_read_and_its_neighbour_is_stored() {
+    let world = two_partitions().await;
+    let group = world.replica.group();
+    let batches = [(1, batch_of(b"rejected")), (0, batch_of(b"neighbour"))];
+    let heads = (0..).map(PartitionId::new).zip(batches.iter().map(|(offset, bytes)| {
+        let batches = vec![BatchSummary::of(&batch::verify(bytes, bytes.len()).unwrap(), Offset::new(*offset))];
+        EntryHead::Batches { epoch: group.leadership().term, stamped_ms: 0, batches }
+    }));
+    let entry = SetHead::new(2, heads).assemble(|at, out| out.put_slice(&batches[at].1));
+    let proposal = Proposal { mark: 2, time_ms: 1_000, head_len: entry.head_len, payload: entry.bytes };
+    let Applied::Partition(applied) = world.driven(group.propose(proposal)).await.unwrap() else { panic!() };
+    assert!(matches!(applied.sections[..], [partition::Applied::Rejected(_), partition::Applied::Stored { .. }]));
+
+    for value in ["first", "second"] {
+        world.store(1_000, value.as_bytes()).await;
+    }
+    for index in ["in memory", "stored", "built again"] {
+        for (partition, offset, want) in [(0, 0, "first"), (0, 1, "second"), (1, 0, "neighbour")] {
+            assert_eq!(value_at(&world, partition, offset).await.unwrap(), want, "the index is {index}");
+        }
+        match index {
+            "in memory" => world.fill_segments(1_000, 2).await,
+            _ => delete_index(&world),
+        }
+    }
+    world.stop().await;
+}
+
+#[tokio::test]
+async fn an_entry_without_an_intact_copy_costs_only_its_own_records_when_the_index_is_built_again() {
+    const LOST: u64 = 2;
+    let world = two_partitions().await;
+    let mut indexes = Vec::new();
+    for number in 0..5_u8 {
+        world.store(1_000, &[number; 100]).await;
+        indexes.push(world.replica.group().shared().applied().at.index.get());
+    }
+    world.fill_segments(1_000, 2).await;
+    let is_first = |path: &PathBuf| path.extension().is_some_and(|it| it == "log") && path.starts_with("/log/groups");
+    let segment = world.files.paths().into_iter().find(is_first).expect("segments are sealed");
+    let stored = entries(&segment, &world.files.content(&segment).unwrap());
+    let lost = stored.iter().find(|entry| entry.index == indexes[LOST as usize]).unwrap();
+    world.files.damage(&segment, lost.payload.start, vec![0xFF; (lost.payload.end - lost.payload.start) as usize]);
+    delete_index(&world);
+
+    for offset in 0..5 {
+        let want = if offset == LOST { Err(Reason::StorageCorrupt) } else { Ok(vec![offset as u8; 100].into()) };
+        assert_eq!(value_at(&world, 0, offset).await.map_err(|refusal| refusal.reason), want, "offset {offset}");
+    }
+    let newest = world.store(1_000, b"new").await.base_offset;
+    assert_eq!(value_at(&world, 0, newest.get()).await.unwrap(), "new");
+    world.stop().await;
+}

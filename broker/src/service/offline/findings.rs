@@ -1,0 +1,55 @@
+//! Translates the damage in a stopped node's log into partitions and offsets.
+
+use std::ops::Range;
+
+use busbar_machine::partition::SetHead;
+use busbar_proto::PartitionId;
+use busbar_storage::{Corruption, Entry, InspectedLog};
+
+use super::Owner;
+use crate::controller::offset_range::{NEIGHBOURS_MAX, Offsets, SharedOffsets};
+
+/// One damaged place in a data directory.
+#[derive(Clone, Debug)]
+pub struct Finding {
+    /// The group that a log belongs to.
+    pub owner: Owner,
+    /// The unreadable entries; empty if no data is lost.
+    pub entries: Range<u64>,
+    /// The offsets of their records, for each partition that may have some. Never empty: if no partition can be named,
+    /// one element has none.
+    pub offsets: Vec<(Option<u32>, Offsets)>,
+    /// File and position.
+    pub place: String,
+}
+
+impl Finding {
+    pub(super) fn new(owner: Owner, log: &InspectedLog, Corruption { entries, location, .. }: Corruption) -> Self {
+        let (before, after) = (entries.start.checked_sub(1).and_then(|index| peek(log, index)), peek(log, entries.end));
+        // Without a catalog, only the entries show that a group is shared.
+        let has_sections = |entry: &Entry| SetHead::decode(&entry.payload[..entry.head_len as usize]).is_ok();
+        let mut offsets = match owner.partitions.len() > 1 || before.iter().chain(&after).any(has_sections) {
+            true if entries.is_empty() => Vec::new(),
+            true => shared_offsets(&owner, log, &entries),
+            false => vec![(owner.sole_partition(), Offsets::between(before.as_ref(), after.as_ref()))],
+        };
+        if offsets.is_empty() {
+            offsets.push((None, Offsets::default()));
+        }
+        Self { owner, entries, offsets, place: location }
+    }
+}
+
+fn peek(log: &InspectedLog, index: u64) -> Option<Entry> {
+    log.read(index, index + 1, 1).ok()?.pop().filter(|entry| entry.head_len as usize <= entry.payload.len())
+}
+
+fn shared_offsets(owner: &Owner, log: &InspectedLog, entries: &Range<u64>) -> Vec<(Option<u32>, Offsets)> {
+    let mut found = SharedOffsets::new(owner.partitions.iter().copied().map(PartitionId::new));
+    let (state, may_have_more) = (log.state(), owner.partitions.is_empty());
+    let before = (state.first.unwrap_or(0)..entries.start).rev().take(NEIGHBOURS_MAX);
+    before.filter_map(|index| peek(log, index)).all(|entry| found.note_before(&entry) || may_have_more);
+    let after = (entries.end..state.last.map_or(0, |last| last.index + 1)).take(NEIGHBOURS_MAX);
+    after.filter_map(|index| peek(log, index)).all(|entry| found.note_after(&entry) || may_have_more);
+    found.affected().map(|(partition, offsets)| (Some(partition.get()), offsets)).collect()
+}

@@ -1,0 +1,140 @@
+//! Compares what the replicas hold at the end of a round.
+//!
+//! Invariant: a reader of a partition gets exactly the batches that a scan of the whole log finds for it. In a shared
+//! group the reader goes through the section index, and the scan does not.
+
+use std::{collections::BTreeMap, sync::Arc};
+
+use anyhow::{Context as _, ensure};
+use busbar_broker::partition::Replica;
+use busbar_machine::partition::{EntryHead, Section, SetHead};
+use busbar_proto::{LogIndex, Offset, batch};
+use bytes::Bytes;
+use twox_hash::XxHash3_128;
+
+use crate::{
+    replicas::is_compacted,
+    workload::{Workload, number_of},
+};
+
+/// Bytes read at once.
+const READ_BYTES: usize = 1 << 20;
+/// The number of offsets at which a reader is opened, besides the log start.
+const SEEKS: u64 = 4;
+
+/// What a replica holds: the last offset of each batch, and a hash over its bytes.
+pub type Content = Vec<(u64, u64)>;
+
+/// Reads the content of all replicas of a node that are not compacted. Must run as a task of that node.
+///
+/// # Errors
+/// A replica cannot read its log, or a reader and the log disagree.
+pub async fn read_own(node: u64, replicas: Vec<Arc<Replica>>) -> Result<Vec<(u32, Content)>, String> {
+    let mut held = Vec::new();
+    for replica in replicas.into_iter().filter(|replica| !is_compacted(replica)) {
+        let partition = number_of(&replica);
+        let content = loop {
+            let (start, end) = replica.bounds();
+            let content = checked(&replica, start, end).await;
+            // Otherwise retention has advanced the log start meanwhile.
+            if replica.bounds().0 == start {
+                break content;
+            }
+        };
+        held.push((
+            partition,
+            content.map_err(|error| format!("{} on node {node}: {error:#}", Workload::key(partition)))?,
+        ));
+    }
+    Ok(held)
+}
+
+/// Checks that each batch is the same on all replicas.
+///
+/// # Errors
+/// A batch differs.
+pub fn compare(held: &[(u32, Content)]) -> Result<(), String> {
+    let mut known = BTreeMap::new();
+    for (partition, content) in held {
+        for (offset, hash) in content {
+            if known.insert((partition, offset), hash).is_some_and(|other| other != hash) {
+                return Err(format!("replicas of {} differ at offset {offset}", Workload::key(*partition)));
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The batches between two offsets. Clients can't see what is wrong with a replica that does not lead.
+async fn checked(replica: &Arc<Replica>, start: Offset, end: Offset) -> anyhow::Result<Content> {
+    let scanned = scan(replica, start, end).await.context("its log can't be scanned")?;
+    let step = (end.distance_from(start) / (SEEKS + 1)).max(1);
+    for from in (start.get()..end.get()).step_by(step as usize) {
+        let read = read(replica, Offset::new(from), end).await.with_context(|| format!("a reader from {from}"))?;
+        let wanted = &scanned[scanned.partition_point(|(last, _)| *last < from)..];
+        let differing = read.iter().zip(wanted).find(|(read, wanted)| read != wanted);
+        ensure!(read == wanted, "a reader from {from} and the log differ: last offsets and hashes {differing:?}");
+    }
+    Ok(scanned)
+}
+
+async fn read(replica: &Arc<Replica>, from: Offset, end: Offset) -> anyhow::Result<Content> {
+    let (mut reader, mut found) = (replica.reader(from)?, Vec::new());
+    while reader.next_offset() < end {
+        let before = reader.next_offset();
+        for run in reader.next(READ_BYTES).await? {
+            for batch in batch::split(run.batches) {
+                let (header, bytes) = batch?;
+                found.extend((header.base_offset < end).then(|| hashed(header.next_offset(), &bytes)));
+            }
+        }
+        ensure!(reader.next_offset() > before, "it is stuck at {before}");
+    }
+    Ok(found)
+}
+
+/// Finds the partition's batches by reading every entry, and checks that they have all offsets from `start` to `end`.
+async fn scan(replica: &Replica, start: Offset, end: Offset) -> anyhow::Result<Content> {
+    let (group, mut found, mut next) = (replica.group(), Vec::new(), start);
+    // Skip the entries that may be purged. Other replicas may have deleted them, so damage there is never repaired.
+    let needed = replica.set().purgeable().await?.map(|last| last.next().get());
+    let mut from = LogIndex::new(needed.max(group.log().state().first).unwrap_or(0));
+    while next < end {
+        let (entries, after) = group.read_records(from, READ_BYTES).await?;
+        ensure!(std::mem::replace(&mut from, after) < after, "it ends at offset {next}, before {end}");
+        for entry in entries.into_iter().filter(|entry| !replica.read_state(|state| state.is_rejected(entry.index))) {
+            let Some((EntryHead::Batches { batches, .. }, mut body)) = own_part(replica, &entry.head, entry.body)?
+            else {
+                continue;
+            };
+            for batch in batches {
+                let bytes = body.split_to(batch.bytes as usize);
+                if batch.next_offset() > start && batch.base_offset < end {
+                    let is_next = batch.base_offset.max(start) == next && !batch.is_compacted();
+                    ensure!(is_next, "offset {next} is missing: entry {} has {batch:?}", entry.index);
+                    next = batch.next_offset();
+                    found.push(hashed(next, &bytes));
+                }
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// The head and the body that an entry has for the replica's partition.
+fn own_part(replica: &Replica, head: &[u8], body: Bytes) -> anyhow::Result<Option<(EntryHead, Bytes)>> {
+    let Some(partition) = replica.slot() else { return Ok(Some((EntryHead::decode(head)?, body))) };
+    let head = SetHead::decode(head)?;
+    let Some((section, range)) = head.ranges().find(|(section, _)| section.partition == partition) else {
+        return Ok(None);
+    };
+    let body = match range.is_empty() {
+        true => Bytes::new(),
+        false => Section::open(body.slice(range), section.crc).context("a section fails its checksum")?.1,
+    };
+    Ok(Some((section.head.clone(), body)))
+}
+
+fn hashed(next_offset: Offset, batch: &[u8]) -> (u64, u64) {
+    (next_offset.get() - 1, XxHash3_128::oneshot(batch) as u64)
+}
