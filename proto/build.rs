@@ -24,16 +24,18 @@ const EXTENSIBLE: &[&str] = &[
 
 fn main() -> Result<(), Box<dyn Error>> {
     write_descriptors()?;
-    compile(FROZEN, tonic_prost_build::configure())?;
     let extensible = tonic_prost_build::configure().type_attribute(".", "#[non_exhaustive]");
-    compile(EXTENSIBLE, extensible.generate_default_stubs(true))
+    compile(EXTENSIBLE, extensible.extern_path(".busbar.v1", "crate::v1").generate_default_stubs(true))?;
+    compile(FROZEN, tonic_prost_build::configure())
 }
 
 fn compile(files: &[&str], builder: Builder) -> Result<(), Box<dyn Error>> {
     for file in files {
         println!("cargo:rerun-if-changed=proto/{file}");
     }
-    let descriptors = protox::compile(files, ["proto"])?;
+    let mut descriptors = protox::compile(files, ["proto"])?;
+    // The services of an imported file are generated with that file.
+    descriptors.file.iter_mut().filter(|file| !files.contains(&file.name())).for_each(|file| file.service.clear());
     Ok(builder.bytes(".").codec_path("crate::codec::PreallocCodec").compile_fds(descriptors)?)
 }
 

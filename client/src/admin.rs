@@ -166,6 +166,24 @@ impl Default for TopicOptions {
     }
 }
 
+impl TopicOptions {
+    pub(crate) fn to_request(self, name: String) -> v1::CreateTopicRequest {
+        let durability = match self.durability {
+            Durability::Fsync => v1::Durability::Fsync,
+            Durability::Replicated => v1::Durability::Replicated,
+        };
+        let config = v1::TopicConfig {
+            replicas: self.replicas,
+            durability: durability.into(),
+            retention_bytes: self.retention_bytes.unwrap_or(0),
+            retention_ms: self.retention_ms.unwrap_or(0),
+            max_batch_bytes: self.max_batch_bytes.unwrap_or(0),
+            cleanup: self.cleanup.to_wire().into(),
+        };
+        v1::CreateTopicRequest { name, partitions: self.partitions, config: Some(config) }
+    }
+}
+
 /// Changes to an existing topic; `None` leaves a setting as it is. Durability and cleanup cannot be changed.
 /// [`Admin::grow_topic`] adds partitions, and [`Admin::move_partition`] moves replicas.
 ///
@@ -223,26 +241,13 @@ impl Admin {
         Self { cluster }
     }
 
-    /// Creates a topic. Returns once its replicas are placed, possibly before every partition has a leader.
+    /// Creates a topic. Returns once its replicas are placed, possibly before every partition has a leader. The broker
+    /// chooses how many Raft groups the partitions share; with [`Placement::create_topic`] the caller does.
     ///
     /// # Errors
     /// The name is taken or invalid, there are more replicas than nodes, or a number is out of range.
     pub async fn create_topic(&self, name: impl Into<String>, options: TopicOptions) -> Result<v1::Topic, ClientError> {
-        let TopicOptions { partitions, replicas, durability, retention_bytes, retention_ms, max_batch_bytes, .. } =
-            options;
-        let durability = match durability {
-            Durability::Fsync => v1::Durability::Fsync,
-            Durability::Replicated => v1::Durability::Replicated,
-        };
-        let config = v1::TopicConfig {
-            replicas,
-            durability: durability.into(),
-            retention_bytes: retention_bytes.unwrap_or(0),
-            retention_ms: retention_ms.unwrap_or(0),
-            max_batch_bytes: max_batch_bytes.unwrap_or(0),
-            cleanup: options.cleanup.to_wire().into(),
-        };
-        let request = v1::CreateTopicRequest { name: name.into(), partitions, config: Some(config) };
+        let request = options.to_request(name.into());
         let created = call!(self, "create the topic", Unsent, CHANGE_TIMEOUT, admin.create_topic, request)?;
         created
             .topic
@@ -280,7 +285,7 @@ impl Admin {
     /// The topic does not exist, is compacted or has more partitions; a limit is reached; a node is not upgraded.
     pub async fn grow_topic(&self, name: impl Into<String>, partitions: u32) -> Result<(), ClientError> {
         let call = Call { what: "grow the topic", repeat: Repeat::Unsent, timeout: CHANGE_TIMEOUT };
-        growth::grow_topic(&self.cluster, call, &name.into(), partitions).await
+        growth::grow_topic(&self.cluster, call, &name.into(), partitions, 0).await
     }
 
     /// All topics, sorted by name.
@@ -314,8 +319,8 @@ impl Admin {
         call!(self, "describe the cluster", Safe, timeout, admin.describe_cluster, v1::DescribeClusterRequest {})
     }
 
-    /// Moves a partition to other nodes. Returns when the move is recorded, not when it is complete. A move in progress
-    /// is redirected to these nodes.
+    /// Moves a partition to other nodes, with those that [share its Raft group](Placement::partition_sets). Returns when
+    /// the move is recorded, not when it is complete. A move in progress is redirected to these nodes.
     ///
     /// # Errors
     /// The topic, the partition or a node does not exist.
@@ -338,7 +343,7 @@ impl Admin {
         call!(self, "drain the node", Unsent, CHANGE_TIMEOUT, admin.drain_node, request).map(|done| done.moves)
     }
 
-    /// The calls that rebalance the cluster, cancel moves and end drains.
+    /// The calls that choose and list a topic's Raft groups, rebalance the cluster, cancel moves and end drains.
     pub fn placement(&self) -> Placement {
         Placement::new(self.cluster.clone())
     }

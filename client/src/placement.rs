@@ -1,15 +1,17 @@
-//! Administration of where replicas are: racks, rebalancing, and cancelling moves and drains.
+//! Administration of where replicas are: Raft groups, racks, rebalancing, and cancelling moves and drains.
 
 use std::{sync::Arc, time::Duration};
 
 use busbar_proto::{
     Reason, Refusal, limits,
-    ops::{self, placement_client::PlacementClient},
+    ops::{self, placement_client::PlacementClient, topics_client::TopicsClient},
+    v1,
 };
 use tonic::{Code, Response, Status};
 
 use crate::{
-    cluster::{Call, Cluster, Repeat, channel::Channel},
+    TopicOptions,
+    cluster::{Call, Cluster, Repeat, channel::Channel, growth},
     error::ClientError,
 };
 
@@ -48,6 +50,59 @@ impl Placement {
         let call = Call { what: "describe the placement", repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
         let request = ops::DescribePlacementRequest::default();
         self.call(call, |mut stub| async move { stub.describe_placement(request).await }).await
+    }
+
+    /// Like [`Admin::create_topic`](crate::Admin::create_topic), with the partitions spread over `raft_groups` Raft
+    /// groups; 0 = the broker chooses. Fewer groups make small publishes cheaper. More groups can be spread over more
+    /// nodes, and moved in smaller steps.
+    ///
+    /// # Errors
+    /// Also: a group would have no partition or more than 256, or a compacted topic would share groups.
+    pub async fn create_topic(
+        &self,
+        name: impl Into<String>,
+        options: TopicOptions,
+        raft_groups: u32,
+    ) -> Result<v1::Topic, ClientError> {
+        let mut request = ops::CreateTopicRequest::default();
+        (request.topic, request.raft_groups) = (Some(options.to_request(name.into())), raft_groups);
+        let (call, request) = (change("create a topic with a number of Raft groups"), &request);
+        let send = |channel| async move {
+            let created = TopicsClient::new(channel).create_topic(request.clone()).await;
+            created.map_err(|status| explain_old_broker(call, status))
+        };
+        let lacking = || ClientError::Protocol("the topic was created, but the response lacks it".to_owned());
+        self.cluster.call(call, send).await?.topic.ok_or_else(lacking)
+    }
+
+    /// Like [`Admin::grow_topic`](crate::Admin::grow_topic), with the new partitions spread over `raft_groups` new Raft
+    /// groups; 0 = the broker chooses.
+    ///
+    /// # Errors
+    /// Also: a group would have no partition or more than 256.
+    pub async fn grow_topic(
+        &self,
+        name: impl Into<String>,
+        partitions: u32,
+        raft_groups: u32,
+    ) -> Result<(), ClientError> {
+        growth::grow_topic(&self.cluster, change("grow the topic"), &name.into(), partitions, raft_groups).await
+    }
+
+    /// The partitions of each Raft group of a topic. Those of one group have the same replicas and move together. Empty
+    /// if the broker's version is too old to share groups.
+    ///
+    /// # Errors
+    /// The topic does not exist.
+    pub async fn partition_sets(&self, topic: impl Into<String>) -> Result<Vec<ops::PartitionSet>, ClientError> {
+        let mut request = ops::ListPartitionSetsRequest::default();
+        request.name = topic.into();
+        let call = Call { what: "list partition sets", repeat: Repeat::Safe, timeout: self.cluster.request_timeout };
+        let request = &request;
+        let send = |channel| async move {
+            growth::if_implemented(TopicsClient::new(channel).list_partition_sets(request.clone()).await)
+        };
+        Ok(self.cluster.call(call, send).await?.map(|listed| listed.sets).unwrap_or_default())
     }
 
     /// The moves that [`Self::rebalance`] would make now. Changes nothing.

@@ -5,6 +5,8 @@
 pub const TOPIC_NAME_BYTES_MAX: usize = 249;
 /// Partitions of one topic.
 pub const PARTITIONS_PER_TOPIC_MAX: u32 = 10_000;
+/// Partitions that share one Raft group.
+pub const PARTITIONS_PER_SET_MAX: u32 = 256;
 /// Topics of a cluster.
 pub const TOPICS_MAX: usize = 10_000;
 /// Replicas of one partition.

@@ -30,7 +30,7 @@ enum Command {
     Set(SetArgs),
     /// List the topics
     List(CommonArgs),
-    /// Show a topic's partitions: leader, replicas, offsets
+    /// Show a topic's partitions: leader, replicas, offsets, Raft group
     Describe(NameArgs),
     /// Permanently delete a topic and all its records
     Delete(NameArgs),
@@ -62,6 +62,10 @@ struct CreateArgs {
     /// Number of replicas of each partition, on different nodes
     #[arg(long, default_value_t = 3, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
     replicas: u32,
+    /// Number of Raft groups that the partitions share, with at most 256 in each. Fewer make small publishes cheaper;
+    /// the partitions of a group move together [default: see raft.share_above_partitions]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..))]
+    raft_groups: Option<u32>,
     /// When a record is acknowledged: once a quorum has it on stable storage (fsync) or in memory (replicated)
     #[arg(long, value_enum, default_value_t)]
     durability: DurabilityArg,
@@ -91,6 +95,9 @@ struct SetArgs {
     topic: TopicName,
     #[command(flatten)]
     changes: ChangeArgs,
+    /// Number of Raft groups that the new partitions share, as in `topic create`
+    #[arg(long, value_name = "N", requires = "partitions", value_parser = clap::value_parser!(u32).range(1..))]
+    raft_groups: Option<u32>,
     #[command(flatten)]
     _immutable: ImmutableArgs,
     #[command(flatten)]
@@ -200,7 +207,10 @@ async fn create(args: CreateArgs) -> anyhow::Result<()> {
         max_batch_bytes: args.max_batch_bytes,
         cleanup: args.cleanup.into(),
     };
-    let created = Topic::from(admin.create_topic(args.topic.as_str(), options).await?);
+    let created = Topic::from(match args.raft_groups {
+        Some(raft_groups) => admin.placement().create_topic(args.topic.as_str(), options, raft_groups).await?,
+        None => admin.create_topic(args.topic.as_str(), options).await?,
+    });
     args.common.output.print(&created, |topic| {
         let partitions = count(topic.partitions as u64, "partition");
         format!("created {}: {partitions}, {}", topic.name, settings_text(&topic.settings))
@@ -218,10 +228,12 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
     let ChangeArgs { partitions, retention, retention_ms, retention_bytes, max_batch_bytes } = args.changes;
     let changes = TopicChanges { retention_bytes, retention_ms: retention.or(retention_ms), max_batch_bytes };
     let changed = match partitions {
-        Some(partitions) if changes == TopicChanges::default() => grow(&admin, name, partitions).await?,
+        Some(partitions) if changes == TopicChanges::default() => {
+            grow(&admin, name, partitions, args.raft_groups).await?
+        }
         Some(partitions) => {
             // First, so that nothing has changed if it is refused.
-            grow(&admin, name, partitions).await?;
+            grow(&admin, name, partitions, args.raft_groups).await?;
             let altered = admin.alter_topic(name, changes).await;
             altered.context("the partition count is set, but the other settings are not")?.into()
         }
@@ -238,9 +250,9 @@ async fn set(args: SetArgs) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn grow(admin: &Admin, name: &str, partitions: u32) -> anyhow::Result<Topic> {
+async fn grow(admin: &Admin, name: &str, partitions: u32, raft_groups: Option<u32>) -> anyhow::Result<Topic> {
     let before = admin.describe_topic(name).await?;
-    admin.grow_topic(name, partitions).await?;
+    admin.placement().grow_topic(name, partitions, raft_groups.unwrap_or(0)).await?;
     if before.partitions.len() < partitions as usize {
         eprintln!("{GROWTH_NOTE}");
     }
@@ -279,15 +291,26 @@ struct Description {
 async fn describe(args: NameArgs) -> anyhow::Result<()> {
     let admin = args.common.server.connect().await?.admin();
     let topic = admin.describe_topic(args.topic.as_str()).await?;
+    let sets = admin.placement().partition_sets(args.topic.as_str()).await?;
     let description = Description {
         id: topic_id_text(&topic.id),
         name: topic.name,
         settings: topic.config.unwrap_or_default().into(),
-        partitions: topic.partitions.into_iter().map(Partition::from).collect(),
+        partitions: Partition::with_groups(topic.partitions, &sets),
     };
     args.common.output.print(&description, |topic| {
-        let mut table =
-            Table::new(["partition", "leader", "replicas", "in sync", "log start", "high watermark", "moving to"]);
+        let is_shared = topic.partitions.iter().any(|partition| partition.raft_group.is_some());
+        let group_head = if is_shared { "raft group" } else { "" };
+        let mut table = Table::new([
+            "partition",
+            "leader",
+            "replicas",
+            "in sync",
+            "log start",
+            "high watermark",
+            "moving to",
+            group_head,
+        ]);
         for partition in &topic.partitions {
             table.row([
                 partition.partition.to_string(),
@@ -297,6 +320,7 @@ async fn describe(args: NameArgs) -> anyhow::Result<()> {
                 partition.log_start.to_string(),
                 partition.high_watermark.to_string(),
                 list(&partition.moving_to),
+                partition.raft_group.map(|group| group.to_string()).unwrap_or_default(),
             ]);
         }
         format!("{} ({}): {}\n{table}", topic.name, topic.id, settings_text(&topic.settings))

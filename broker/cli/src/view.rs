@@ -28,6 +28,14 @@ pub(crate) fn replicas_with_lag(partition: &Partition) -> String {
     crate::output::list(&shown.collect::<Vec<_>>())
 }
 
+/// The partitions of one Raft group: `0,3,6`, or `0,3,6,...,297` for many.
+pub(crate) fn partitions_text(partitions: &[u32]) -> String {
+    match partitions {
+        [first, second, third, .., last] if partitions.len() > 8 => format!("{first},{second},{third},...,{last}"),
+        all => crate::output::list(all),
+    }
+}
+
 /// `10GiB`, or `1000 bytes` if no unit divides the size.
 fn bytes_text(bytes: u64) -> String {
     if bytes.is_multiple_of(1 << 10) { units::size_text(bytes) } else { count(bytes, "byte") }

@@ -7,8 +7,8 @@ use std::{
 };
 
 use busbar_machine::catalog::FeatureLevel;
-use busbar_peer::Leaders as LeaderReport;
-use busbar_proto::{GroupId, NodeId, Offset, Term};
+use busbar_peer::{Leaders as LeaderReport, leaders::Led};
+use busbar_proto::{GroupId, NodeId, Offset, PartitionId, Term};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, futures::Notified, watch};
 
@@ -25,6 +25,9 @@ const FREE_SPACE_STABLE_AFTER: Duration = Duration::from_secs(60);
 
 /// A reported version is cut to this length.
 const VERSION_CHARS_MAX: usize = 64;
+
+/// Log starts and high watermarks. Only the partitions of a shared group are reported with their numbers.
+type ReportedBounds = BTreeMap<(GroupId, Option<PartitionId>), (Offset, Offset)>;
 
 /// The leader of each group, and the liveness and disk state of each node.
 pub(crate) struct Leaders {
@@ -49,7 +52,7 @@ struct State {
     /// The nodes that serve Kafka clients, and where.
     kafka_addresses: BTreeMap<NodeId, HostPort>,
     /// The log start and high watermark of the partitions that each node leads.
-    bounds: BTreeMap<NodeId, BTreeMap<GroupId, (Offset, Offset)>>,
+    bounds: BTreeMap<NodeId, ReportedBounds>,
 }
 
 impl Default for Leaders {
@@ -90,10 +93,7 @@ impl Leaders {
     /// Records the parts of a report that do not affect leadership.
     pub(crate) fn record_details(&self, node: NodeId, report: &LeaderReport) {
         let version = report.version.chars().take(VERSION_CHARS_MAX).collect();
-        let with_records = report.led.iter().filter(|led| led.high_watermark > 0);
-        let bounds = with_records
-            .map(|led| (GroupId::new(led.group), (Offset::new(led.log_start), Offset::new(led.high_watermark))))
-            .collect();
+        let bounds = reported_bounds(&report.led);
         let mut state = self.state.lock();
         state.builds.insert(node, (version, report.feature_level.max(1)));
         state.bounds.insert(node, bounds);
@@ -115,9 +115,10 @@ impl Leaders {
 
     /// A partition's log start and high watermark, as its leader last reported them. `None` if it has never had a
     /// record.
-    pub(crate) fn bounds(&self, group: GroupId) -> Option<(Offset, Offset)> {
+    pub(crate) fn bounds(&self, group: GroupId, partition: PartitionId) -> Option<(Offset, Offset)> {
         let state = self.state.lock();
-        state.bounds.get(&state.led.get(&group)?.1)?.get(&group).copied()
+        let reported = state.bounds.get(&state.led.get(&group)?.1)?;
+        reported.get(&(group, None)).or_else(|| reported.get(&(group, Some(partition)))).copied()
     }
 
     /// Whether this node leads a group in which a quorum of the voters is not silent.
@@ -229,10 +230,41 @@ impl Leaders {
     }
 }
 
+fn reported_bounds(led: &[Led]) -> ReportedBounds {
+    let of_groups = led.iter().flat_map(|led| {
+        let group = GroupId::new(led.group);
+        let shared =
+            led.partitions.iter().map(|it| (Some(PartitionId::new(it.partition)), it.log_start, it.high_watermark));
+        let with_records = [(None, led.log_start, led.high_watermark)].into_iter().chain(shared).filter(|it| it.2 > 0);
+        with_records.map(move |(partition, start, end)| ((group, partition), (Offset::new(start), Offset::new(end))))
+    });
+    of_groups.collect()
+}
+
 #[cfg(test)]
 mod tests {
+    use busbar_peer::leaders::Bounds;
+
     use super::*;
     use crate::env::{Clock, SystemClock};
+
+    #[test]
+    fn each_partition_of_a_shared_group_has_its_own_bounds() {
+        let (leaders, one) = (Leaders::default(), NodeId::new(1));
+        let partitions = vec![Bounds { partition: 3, log_start: 4, high_watermark: 5 }];
+        let led = vec![
+            Led { group: 7, term: 1, log_start: 1, high_watermark: 2, ..Led::default() },
+            Led { group: 8, term: 1, partitions, ..Led::default() },
+        ];
+        leaders.record_details(one, &LeaderReport { led, ..LeaderReport::default() });
+        leaders.report(one, SystemClock.now(), [7, 8].map(|group| (GroupId::new(group), Term::new(1))));
+        let bounds = |group, partition| {
+            leaders
+                .bounds(GroupId::new(group), PartitionId::new(partition))
+                .map(|(start, end)| (start.get(), end.get()))
+        };
+        assert_eq!([bounds(7, 9), bounds(8, 3), bounds(8, 0)], [Some((1, 2)), Some((4, 5)), None]);
+    }
 
     #[test]
     fn a_higher_term_wins_and_silent_leaders_expire() {

@@ -1,8 +1,9 @@
-//! The input of a placement decision: which nodes can take replicas, and whether their racks are known.
+//! The input of a placement decision: which nodes can take replicas, whether their racks are known, and how many Raft
+//! groups new partitions get.
 
 use std::time::Duration;
 
-use busbar_machine::catalog::{FeatureLevel, Layout, PlannedMove};
+use busbar_machine::catalog::{FeatureLevel, Growth, Layout, PlannedMove, TopicConfig};
 use busbar_proto::{NodeId, Reason, Refusal};
 
 use super::LocalNode;
@@ -42,6 +43,34 @@ pub(crate) async fn plan_rebalance(local: &LocalNode, excluded: &Excluded) -> Re
     let layout = local.catalog.read(|catalog| Layout::new(catalog, &excluded.unreachable, &excluded.full));
     let planned = local.tasks.spawn_blocking(move || layout.plan()).await;
     planned.map_err(|error| Refusal::new(Reason::Internal, format!("the rebalance could not be planned: {error}")))
+}
+
+/// The number of Raft groups in the command that adds `added` partitions: that of `growth`, or the default. `None` = one
+/// for each partition, which needs no feature level.
+pub(crate) async fn raft_groups(local: &LocalNode, config: &TopicConfig, growth: &Growth, added: u32) -> Option<u32> {
+    let may_share =
+        added > local.config.raft.share_above_partitions && growth.assignments.is_empty() && !config.cleanup.compacts();
+    let groups = match growth.raft_groups {
+        None if may_share && reaches_level(local, FeatureLevel::V4).await => {
+            let unreachable = local.unreachable_nodes();
+            Some(local.catalog.read(|catalog| catalog.default_raft_groups(added, &unreachable)))
+        }
+        chosen => chosen,
+    };
+    groups.filter(|groups| *groups != added)
+}
+
+/// Whether the cluster has `level`. Waits briefly unless a node is known to hold the level down, so that the first topics
+/// of a new cluster are like later ones.
+async fn reaches_level(local: &LocalNode, level: FeatureLevel) -> bool {
+    let ((voters, learners), now) = (local.catalog.group().members(), local.clock.now());
+    let holds_level = |node: &NodeId| {
+        local.leaders.is_silent(*node, now) || local.leaders.supported_level(*node, now).is_some_and(|max| max < level)
+    };
+    if local.supported_level() < level || voters.union(&learners).any(holds_level) {
+        return local.catalog.read(|catalog| catalog.feature_level()) >= level;
+    }
+    local.catalog.require_level(level).await.is_ok()
 }
 
 /// Waits briefly for racks that are about to reach the catalog, as in a new cluster or after a join. Call it before a

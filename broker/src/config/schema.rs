@@ -131,7 +131,7 @@ schema! {
         flush_interval_ms: Millis = Millis::new(50), min Millis::new(1);
     }
 
-    /// Failure detection and leader election. Use the same values on all nodes.
+    /// Raft groups, failure detection and leader election. Use the same values on all nodes.
     raft: Raft {
         /// Interval between the heartbeats that a node sends to every other node.
         heartbeat_ms: Millis = Millis::new(100), min Millis::new(10);
@@ -144,6 +144,9 @@ schema! {
         /// Idle time after which a partition hibernates: its heartbeats and timers stop until it is used again. A node
         /// with thousands of awake replicas waits 1 s at most. 0 disables hibernation.
         hibernate_after_ms: Millis = Millis::new(10_000);
+        /// When more partitions than this are created at once, they share a few Raft groups, which makes small publishes
+        /// much cheaper. The partitions of a group move together. Compacted topics never share.
+        share_above_partitions: u32 = 8;
     }
 
     /// Limits on the resources that clients can use on this node.
@@ -166,8 +169,8 @@ schema! {
         streams_per_connection_max: u32 = 256, min 80;
         /// Maximum number of open subscriptions on one stream.
         subscriptions_per_stream_max: u32 = 10_000, min 1;
-        /// Maximum number of partition replicas per node, averaged over the nodes. A topic that would exceed it is
-        /// rejected.
+        /// Maximum number of replicas per node, averaged over the nodes. Partitions that share a Raft group count as
+        /// one. A topic that would exceed it is rejected.
         replicas_max: u32 = 5000, min 1;
     }
 
@@ -205,7 +208,7 @@ schema! {
 
     /// Moves of partitions, including those of drains and rebalances. Use the same values on all nodes.
     moves: Moves {
-        /// Maximum number of partitions that this node copies to new replicas at once. A rebalance also keeps at most
+        /// Maximum number of Raft groups that this node copies to new replicas at once. A rebalance also keeps at most
         /// this many moves in progress in the whole cluster.
         in_flight_max: u32 = 8, min 1;
         /// Maximum rate at which this node copies stored records to new replicas. Records that are published during a

@@ -10,7 +10,7 @@ use busbar_machine::catalog::FeatureLevel;
 use crate::{
     cluster::LocalNode,
     env::clock::Downtime,
-    partition::{Replica, compactor::CompactionOptions},
+    partition::{PartitionSet, compactor::CompactionOptions},
 };
 
 /// Delay before a failed compaction is retried.
@@ -51,7 +51,7 @@ impl CompactionController {
     }
 }
 
-pub(crate) fn compaction_options(local: &LocalNode, replica: &Replica) -> CompactionOptions {
+pub(crate) fn compaction_options(local: &LocalNode, replica: &PartitionSet) -> CompactionOptions {
     let config = &local.config.compaction;
     CompactionOptions {
         dirty_percent: config.dirty_percent,
@@ -69,6 +69,6 @@ pub(crate) fn tombstone_time_ms(local: &LocalNode, options: &CompactionOptions) 
 }
 
 /// The local replicas of compacted topics.
-pub(crate) fn compacted_replicas(local: &LocalNode) -> Vec<Arc<Replica>> {
-    local.replicas.partitions().into_iter().filter(|replica| replica.config().cleanup.compacts()).collect()
+pub(crate) fn compacted_replicas(local: &LocalNode) -> Vec<Arc<PartitionSet>> {
+    local.replicas.sets().into_iter().filter(|replica| replica.config().cleanup.compacts()).collect()
 }

@@ -19,7 +19,7 @@ use busbar_proto::{GroupId, NodeId};
 use parking_lot::Mutex;
 
 use super::lag::can_lead;
-use crate::{cluster::LocalNode, partition::Replica};
+use crate::{cluster::LocalNode, partition::PartitionSet};
 
 /// How long a node with a full disk keeps its leaderships. Other disks may fill at the same time, and their reports
 /// take a while.
@@ -150,7 +150,7 @@ impl DiskPressure {
             return;
         }
         let mut leaving = Vec::new();
-        for replica in self.node.replicas.partitions() {
+        for replica in self.node.replicas.sets() {
             let leads = !full.is_empty() && replica.group().leadership().is_self;
             let action = if leads { self.action(&replica, &full, now) } else { Action::Keep };
             replica.set_quorum_disk_low(action == Action::Refuse);
@@ -163,7 +163,7 @@ impl DiskPressure {
         }
     }
 
-    fn action(&self, replica: &Replica, full: &BTreeSet<NodeId>, now: Instant) -> Action {
+    fn action(&self, replica: &PartitionSet, full: &BTreeSet<NodeId>, now: Instant) -> Action {
         let (own, group) = (self.node.id(), replica.group());
         let ((members, _), lags) = (group.members(), group.lags());
         let voter = |node: NodeId| Voter {
@@ -179,7 +179,7 @@ impl DiskPressure {
     }
 
     /// Transfers awake partitions first.
-    async fn transfer(&self, mut leaving: Vec<(Arc<Replica>, NodeId)>, now: Instant) {
+    async fn transfer(&self, mut leaving: Vec<(Arc<PartitionSet>, NodeId)>, now: Instant) {
         {
             let state = self.state.lock();
             leaving.retain(|(replica, _)| !state.last_transfer.contains_key(&replica.group_id()));
@@ -192,10 +192,10 @@ impl DiskPressure {
         leaving.truncate(TRANSFERS_PER_SCAN);
         for (replica, new_leader) in leaving {
             self.state.lock().last_transfer.insert(replica.group_id(), now);
-            let (topic, partition) = (replica.topic(), replica.partition());
+            let name = self.node.display_name(replica.group_id());
             match replica.group().transfer_leader(new_leader).await {
                 Ok(()) => {
-                    tracing::info!(%topic, %partition, %new_leader, "the disk is nearly full: transferring leadership")
+                    tracing::info!(%new_leader, "{name}: the disk is nearly full: transferring leadership")
                 }
                 Err(error) => tracing::debug!(%error, "leadership transfer failed"),
             }

@@ -3,11 +3,15 @@
 
 use std::{sync::Arc, time::Duration};
 
-use busbar_peer::{Leaders as LeaderReport, frame::Body, leaders::Led};
+use busbar_peer::{
+    Leaders as LeaderReport,
+    frame::Body,
+    leaders::{Bounds, Led},
+};
 use busbar_proto::{GroupId, NodeId, Term};
 
 use crate::{
-    cluster::LocalNode,
+    cluster::{LocalNode, LocalReplica},
     raft::network::link::{Lane, Link},
     telemetry::VERSION,
 };
@@ -66,8 +70,8 @@ impl LeaderReporter {
         with_quorum
             .filter_map(|replica| {
                 let term = Some(replica.group().leadership()).filter(|leadership| leadership.is_self)?.term.get();
-                let (start, end) = if has_consumer_groups { replica.bounds() } else { Default::default() };
-                Some(Led { group: replica.group_id().get(), term, log_start: start.get(), high_watermark: end.get() })
+                let led = Led { group: replica.group_id().get(), term, ..Led::default() };
+                Some(if has_consumer_groups { with_bounds(led, replica) } else { led })
             })
             .collect()
     }
@@ -96,6 +100,22 @@ impl LeaderReporter {
             }
         }
         missed
+    }
+}
+
+/// Adds the offsets from which other nodes compute the lag of consumer groups.
+fn with_bounds(led: Led, replica: &LocalReplica) -> Led {
+    match replica.bounds()[..] {
+        [(_, start, end)] => Led { log_start: start.get(), high_watermark: end.get(), ..led },
+        ref shared => {
+            let with_records = shared.iter().filter(|(_, _, end)| end.get() > 0);
+            let partitions = with_records.map(|(partition, start, end)| Bounds {
+                partition: partition.get(),
+                log_start: start.get(),
+                high_watermark: end.get(),
+            });
+            Led { partitions: partitions.collect(), ..led }
+        }
     }
 }
 

@@ -95,11 +95,16 @@ impl RollbackController {
         let others = self.other_voters(group);
         let phase = group.catch_up(&others, &self.node.links).await;
         if phase == Some(Phase::Current) && others.is_empty() {
-            let (name, end) = (self.node.display_name(group.id()), group.log().state().last_mark.unwrap_or(0));
+            let name = self.node.display_name(group.id());
+            // The mark of a shared group counts the records of all its partitions.
+            let end = match self.node.catalog.read(|it| it.partition(group.id()).is_some_and(|set| set.is_shared())) {
+                true => "each partition's current end".to_owned(),
+                false => format!("offset {}", group.log().state().last_mark.unwrap_or(0)),
+            };
             tracing::error!(
                 group = %group.id(),
                 "{name}: this node has the only replica, and was restored from an older copy. Whatever it acknowledged \
-                 after that copy is lost: any records from offset {end} on, whose offsets will be used again"
+                 after that copy is lost: any records from {end} on, whose offsets will be used again"
             );
         }
         phase.is_some()

@@ -53,7 +53,7 @@ impl TombstoneController {
 
 /// Records the report of node `from` about its replica of a compacted partition.
 pub(crate) fn receive_report(local: &LocalNode, from: NodeId, group: GroupId, report: Cleaned) {
-    if let Some(replica) = local.replicas.get(group).and_then(LocalReplica::into_partition) {
+    if let Some(replica) = local.replicas.get(group).and_then(LocalReplica::into_set) {
         let blocked = report.blocked.into_iter().map(Offset::new).collect();
         replica.compactor().record_tombstone_report(
             from,

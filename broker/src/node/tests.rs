@@ -91,6 +91,7 @@ pub(crate) async fn create(broker: &Broker, id: TopicId) {
         node_replicas_max: None,
         properties: Default::default(),
         assignments: vec![],
+        raft_groups: None,
     };
     let _ = broker.catalog().submit(create).await.unwrap();
 }

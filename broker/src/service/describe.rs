@@ -2,8 +2,8 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use busbar_machine::catalog::Access;
-use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, TopicName, v1};
+use busbar_machine::catalog::{Access, Partition};
+use busbar_proto::{NodeId, PartitionId, Reason, Refusal, TopicId, TopicName, ops, v1};
 use bytes::Bytes;
 
 use super::{
@@ -49,14 +49,40 @@ impl DescribeHandler {
         Ok(replica_states::local_states(&self.node, topic))
     }
 
-    /// The size of each replica of a partition on this node, and the free space.
-    pub(crate) async fn disk_usage(&self, context: &RequestContext) -> Result<DiskUsage, Refusal> {
+    /// The size of each wanted partition's replica on this node, and the free space.
+    pub(crate) async fn disk_usage(
+        &self,
+        context: &RequestContext,
+        is_wanted: impl Fn(&TopicName, PartitionId) -> bool,
+    ) -> Result<DiskUsage, Refusal> {
         self.authorizer.require(context, Access::Monitor).await?;
-        let sizes = self.node.replicas.partitions().into_iter().filter_map(|replica| {
-            let name = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(replica.topic())?.name.clone()))?;
-            Some(((name, replica.partition()), replica.group().log().size_bytes()))
-        });
-        Ok(DiskUsage { replica_bytes: sizes.collect(), free_bytes: self.node.engine.free_disk_bytes() })
+        let mut replica_bytes = BTreeMap::new();
+        for set in self.node.replicas.sets() {
+            let name = self.node.catalog.read(|catalog| Some(catalog.topic_by_id(set.topic())?.name.clone()));
+            let Some(name) = name else { continue };
+            for replica in set.replicas() {
+                if is_wanted(&name, replica.partition()) {
+                    replica_bytes.insert((name.clone(), replica.partition()), replica.size_bytes().await);
+                }
+            }
+        }
+        Ok(DiskUsage { replica_bytes, free_bytes: self.node.engine.free_disk_bytes() })
+    }
+
+    /// Which partitions of a topic share a Raft group.
+    pub(crate) async fn partition_sets(
+        &self,
+        context: &RequestContext,
+        name: &str,
+    ) -> Result<Vec<ops::PartitionSet>, Refusal> {
+        self.authorizer.require(context, Access::DescribeTopic(name)).await?;
+        let view = |set: &Partition| {
+            let mut listed = ops::PartitionSet::default();
+            (listed.raft_group, listed.partitions) = (set.group.get(), set.members().map(PartitionId::get).collect());
+            listed
+        };
+        let sets = self.node.catalog.read(|it| Some(it.sets_of(it.topic_by_name(name)?).map(view).collect()));
+        sets.ok_or_else(|| unknown_topic(&self.authorizer, context, name))
     }
 
     /// Describes a topic and the state of its partitions.

@@ -83,7 +83,7 @@ impl MetadataHandler {
     pub(crate) async fn wait_for_leaders(&self, topic: &str) {
         let is_led = |catalog: &Catalog| {
             let topic = catalog.topic_by_name(topic);
-            topic.is_some_and(|topic| topic.partitions.iter().all(|group| self.node.leaders.leader(*group).is_some()))
+            topic.is_some_and(|topic| topic.groups().all(|group| self.node.leaders.leader(group).is_some()))
         };
         let mut versions = self.node.leaders.watch();
         while !self.node.catalog.read(is_led) && versions.changed().await.is_ok() {}

@@ -213,6 +213,7 @@ fn describe_plan(catalog: &Catalog, excluded: &Excluded, moves: &[PlannedMove]) 
             let mut listed = ops::PlannedMove::default();
             listed.topic = catalog.topic_by_id(partition.topic).map(|topic| topic.name.to_string()).unwrap_or_default();
             listed.partition = partition.partition.get();
+            listed.moves_along = partition.members().skip(1).map(PartitionId::get).collect();
             listed.from = partition.replicas.iter().map(|node| node.get()).collect();
             listed.to = planned.to.iter().map(|node| node.get()).collect();
             response.moves.push(listed);

@@ -31,22 +31,28 @@ pub(super) struct Gathered {
     pub(super) responded: BTreeSet<NodeId>,
 }
 
-/// The replicas on this node.
+/// The replicas on this node, one for each partition.
 pub(super) fn local_states(local: &LocalNode, topic: Option<TopicId>) -> Vec<v1::ReplicaState> {
-    let replicas = local.replicas.all();
-    replicas
-        .iter()
-        .filter(|replica| topic.is_none_or(|id| replica.topic() == id))
-        .map(|r| replica_state(local, r))
-        .collect()
+    let mut states = Vec::new();
+    for replica in local.replicas.all().iter().filter(|replica| topic.is_none_or(|id| replica.topic() == id)) {
+        // The offsets are read second, so that those of a leader are not from before it led.
+        let of_group = group_state(local, replica);
+        states.extend(replica.bounds().into_iter().map(|(partition, log_start, high_watermark)| v1::ReplicaState {
+            partition: partition.get(),
+            log_start: log_start.get(),
+            high_watermark: high_watermark.get(),
+            ..of_group.clone()
+        }));
+    }
+    states
 }
 
-pub(super) fn replica_state(local: &LocalNode, replica: &LocalReplica) -> v1::ReplicaState {
+/// What the partitions of a replica's Raft group have in common: everything but their numbers and offsets.
+pub(super) fn group_state(local: &LocalNode, replica: &LocalReplica) -> v1::ReplicaState {
     let now = local.clock.now();
     let leadership = replica.group().leadership();
     // A new leader counts only once it knows the commit index; until then its high watermark may be stale.
     let is_leader = replica.require_leading().is_ok() && local.leaders.leads_with_quorum(replica.group(), now);
-    let (log_start, high_watermark) = replica.bounds();
     let lags = if is_leader { replica.group().lags() } else { Vec::new() };
     // A live node is not enough: its replica may have failed to open.
     let is_responsive = |lag: &&Lag| lag.since_response.is_some_and(|since_response| since_response <= REPORT_TIMEOUT);
@@ -56,16 +62,14 @@ pub(super) fn replica_state(local: &LocalNode, replica: &LocalReplica) -> v1::Re
     let is_confirmed = |leader: &NodeId| is_leader || (!leadership.is_self && !local.leaders.is_silent(*leader, now));
     v1::ReplicaState {
         topic_id: Bytes::copy_from_slice(replica.topic().as_bytes()),
-        partition: replica.partition().get(),
         is_leader,
         leader: leadership.leader.filter(is_confirmed).map_or(0, NodeId::get),
         epoch: leadership.term.get(),
-        log_start: log_start.get(),
-        high_watermark: high_watermark.get(),
         in_sync: if is_leader { in_sync.into_iter().collect() } else { Vec::new() },
         lag: lags.iter().map(|lag| v1::ReplicaLag { node: lag.node.get(), entries: lag.entries }).collect(),
         last_index: replica.group().log().state().last.map_or(0, |last| last.index),
         asleep: replica.group().is_asleep(),
+        ..Default::default()
     }
 }
 
@@ -130,16 +134,15 @@ pub(super) fn partition_states(
 ) -> Vec<v1::TopicPartitionState> {
     local.catalog.read(|catalog| {
         let topics = catalog.topics().filter(|found| topic.is_none_or(|id| found.id == id));
-        let partitions = topics.flat_map(|topic| topic.partitions.iter().map(move |group| (topic, *group)));
+        let partitions = topics.flat_map(|topic| catalog.partitions_of(topic).map(move |found| (topic, found)));
         partitions
-            .filter_map(|(topic, group)| {
-                let partition = catalog.partition(group)?;
-                let state = gathered.states.get(&(topic.id, partition.partition.get()));
+            .map(|(topic, (number, partition))| {
+                let state = gathered.states.get(&(topic.id, number.get()));
                 let leading = state.filter(|state| state.is_leader);
-                Some(v1::TopicPartitionState {
+                v1::TopicPartitionState {
                     topic: topic.name.as_str().to_owned(),
                     state: Some(v1::PartitionState {
-                        partition: partition.partition.get(),
+                        partition: number.get(),
                         leader: leading.map_or(0, |state| state.leader),
                         epoch: state.map_or(0, |state| state.epoch),
                         replicas: partition.replicas.iter().map(|node| node.get()).collect(),
@@ -150,7 +153,7 @@ pub(super) fn partition_states(
                         moving_to: partition.moving_to.iter().flatten().map(|node| node.get()).collect(),
                         asleep: leading.is_some_and(|state| state.asleep),
                     }),
-                })
+                }
             })
             .collect()
     })

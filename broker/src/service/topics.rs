@@ -16,7 +16,11 @@ use super::{
     context::RequestContext,
     views,
 };
-use crate::cluster::{LocalNode, local_node::unknown_topic_id, placement::wait_for_racks};
+use crate::cluster::{
+    LocalNode,
+    local_node::unknown_topic_id,
+    placement::{raft_groups, wait_for_racks},
+};
 
 /// How long this node waits to apply a change that the catalog's leader has committed.
 const APPLIED_WAIT: Duration = Duration::from_secs(10);
@@ -49,7 +53,8 @@ impl TopicHandler {
         self.create_with(context, name, NewTopic { partitions, config, ..NewTopic::default() }).await
     }
 
-    /// Like [`Self::create`], with properties or assigned replicas.
+    /// Like [`Self::create`], with properties, assigned replicas or a number of Raft groups. Without that number, the
+    /// node chooses one.
     pub(crate) async fn create_with(
         &self,
         context: &RequestContext,
@@ -59,7 +64,7 @@ impl TopicHandler {
         self.authorize_creation(context, &name, &wanted).await?;
         wait_for_racks(&self.node).await;
         let id = TopicId::from_bytes(rand::random());
-        let NewTopic { partitions, config, properties, assignments } = wanted;
+        let NewTopic { partitions, config, properties, assignments, raft_groups } = self.with_groups(wanted).await;
         let command = Command::CreateTopic {
             name: name.as_str().to_owned(),
             id,
@@ -69,6 +74,7 @@ impl TopicHandler {
             node_replicas_max: Some(self.node.config.limits.replicas_max),
             properties,
             assignments,
+            raft_groups,
         };
         let _: Outcome = self.submit(context, "topic.create", name.as_str(), command).await?;
         self.node.catalog.wait_until(LEADERS_WAIT, |catalog| catalog.topic_by_id(id).is_some()).await;
@@ -87,19 +93,25 @@ impl TopicHandler {
         wanted: &NewTopic,
     ) -> Result<(), Refusal> {
         self.authorize_creation(context, name, wanted).await?;
+        let wanted = &self.with_groups(wanted.clone()).await;
         let (id, unreachable) = (TopicId::from_bytes(rand::random()), self.node.unreachable_nodes());
         let max = Some(self.node.config.limits.replicas_max);
         self.node.catalog.read(|catalog| catalog.check_creation(name, id, wanted, &unreachable, max).map(drop))
     }
 
-    /// A right that is only implied does not include the choice of nodes or properties.
+    async fn with_groups(&self, wanted: NewTopic) -> NewTopic {
+        let raft_groups = raft_groups(&self.node, &wanted.config, &wanted.growth(), wanted.partitions).await;
+        NewTopic { raft_groups, ..wanted }
+    }
+
+    /// A right that is only implied does not include the choice of nodes, Raft groups or properties.
     async fn authorize_creation(
         &self,
         context: &RequestContext,
         name: &TopicName,
         wanted: &NewTopic,
     ) -> Result<(), Refusal> {
-        if wanted.assignments.is_empty() && wanted.properties.is_empty() {
+        if wanted.assignments.is_empty() && wanted.properties.is_empty() && wanted.raft_groups.is_none() {
             return require_creation(&self.authorizer, context, name.as_str(), wanted.partitions, &wanted.config).await;
         }
         self.authorizer.require(context, Access::ManageTopic(name.as_str())).await
@@ -148,33 +160,40 @@ impl TopicHandler {
     }
 
     /// Checks the growth of a topic from [`Self::get`] against this node's catalog, and changes nothing.
-    pub(crate) fn check_growth(&self, topic: &Topic, growth: &Growth) -> Result<(), Refusal> {
+    pub(crate) async fn check_growth(&self, topic: &Topic, growth: Growth) -> Result<(), Refusal> {
+        let growth = Growth { raft_groups: self.groups_of_growth(topic, &growth).await, ..growth };
         let (unreachable, max) = (self.node.unreachable_nodes(), self.node.config.limits.replicas_max);
-        self.node.catalog.read(|catalog| catalog.check_growth(topic, growth, &unreachable, max))
+        self.node.catalog.read(|catalog| catalog.check_growth(topic, &growth, &unreachable, max))
     }
 
-    /// Adds partitions to the topic that currently has this name, and waits until they have leaders.
-    pub(crate) async fn grow(&self, context: &RequestContext, name: String, partitions: u32) -> Result<(), Refusal> {
-        self.grow_with(context, name, Growth { partitions, assignments: Vec::new() }).await
+    async fn groups_of_growth(&self, topic: &Topic, growth: &Growth) -> Option<u32> {
+        let added = growth.partitions.checked_sub(topic.partition_count()).filter(|added| *added > 0)?;
+        raft_groups(&self.node, &topic.config, growth, added).await
     }
 
-    /// Like [`Self::grow`], with assigned replicas.
-    pub(crate) async fn grow_with(
-        &self,
-        context: &RequestContext,
-        name: String,
-        growth: Growth,
-    ) -> Result<(), Refusal> {
-        let Growth { partitions, assignments } = growth;
+    /// Adds partitions to the topic that currently has this name, and waits until they have leaders. Without a number of
+    /// Raft groups, the node chooses one.
+    pub(crate) async fn grow(&self, context: &RequestContext, name: String, growth: Growth) -> Result<(), Refusal> {
         self.authorizer.require(context, Access::ManageTopic(&name)).await?;
         wait_for_racks(&self.node).await;
+        // The number of groups depends on the current number of partitions. Without a quorum the command fails too.
+        if growth.raft_groups.is_some() || growth.partitions > self.node.config.raft.share_above_partitions {
+            self.node.catalog.catch_up().await;
+        }
+        let known = self.node.catalog.read(|catalog| catalog.topic_by_name(&name).cloned());
+        let raft_groups = match &known {
+            Some(topic) => self.groups_of_growth(topic, &growth).await,
+            None => growth.raft_groups,
+        };
+        let Growth { partitions, assignments, .. } = growth;
         let command = Command::GrowTopic {
-            id: self.node.catalog.read(|catalog| catalog.topic_by_name(&name).map(|topic| topic.id)),
+            id: known.map(|topic| topic.id),
             name: name.clone(),
             partitions,
             unreachable: self.node.unreachable_nodes(),
             node_replicas_max: self.node.config.limits.replicas_max,
             assignments,
+            raft_groups,
         };
         let id = match self.submit(context, "topic.grow", &name, command).await? {
             Outcome::TopicGrown { id } => id,
@@ -219,7 +238,7 @@ impl TopicHandler {
     fn has_leaders(&self, topic: TopicId) -> bool {
         self.node.catalog.read(|catalog| {
             let found = catalog.topic_by_id(topic);
-            found.is_none_or(|topic| topic.partitions.iter().all(|group| self.node.leaders.leader(*group).is_some()))
+            found.is_none_or(|topic| topic.groups().all(|group| self.node.leaders.leader(group).is_some()))
         })
     }
 

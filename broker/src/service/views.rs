@@ -2,7 +2,7 @@
 //! protocol-neutral read model would only be a copy of these structs.
 
 use busbar_machine::catalog::{Catalog, Cleanup, Durability, Topic, TopicConfig};
-use busbar_proto::v1;
+use busbar_proto::{PartitionId, v1};
 use bytes::Bytes;
 
 use crate::cluster::LocalNode;
@@ -19,19 +19,18 @@ pub(crate) fn nodes(local: &LocalNode, catalog: &Catalog) -> Vec<v1::Node> {
 }
 
 pub(crate) fn topic(local: &LocalNode, catalog: &Catalog, topic: &Topic) -> v1::Topic {
-    let partitions = topic.partitions.iter().filter_map(|group| catalog.partition(*group)).map(|partition| {
-        let leader = local.leaders.leader(partition.group);
-        v1::Partition {
-            partition: partition.partition.get(),
-            leader: leader.map_or(0, |(node, _)| node.get()),
-            epoch: leader.map_or(0, |(_, term)| term.get()),
-            replicas: partition.replicas.iter().map(|node| node.get()).collect(),
+    let mut partitions = vec![v1::Partition::default(); topic.partitions.len()];
+    for set in catalog.sets_of(topic) {
+        let (leader, epoch) = local.leaders.leader(set.group).map_or((0, 0), |(node, term)| (node.get(), term.get()));
+        for partition in set.members().map(PartitionId::get) {
+            let replicas = set.replicas.iter().map(|node| node.get()).collect();
+            partitions[partition as usize] = v1::Partition { partition, leader, epoch, replicas };
         }
-    });
+    }
     v1::Topic {
         name: topic.name.as_str().to_owned(),
         id: Bytes::copy_from_slice(topic.id.as_bytes()),
-        partitions: partitions.collect(),
+        partitions,
         config: Some(topic_config(&topic.config)),
         changes: topic.changes.count(),
     }

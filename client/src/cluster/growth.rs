@@ -9,10 +9,16 @@ use tonic::{Code, Response, Status};
 
 use super::{Call, Cluster, Repeat, error::ClientError};
 
-/// Adds partitions to a topic until it has `partitions`.
-pub(crate) async fn grow_topic(cluster: &Cluster, call: Call, name: &str, partitions: u32) -> Result<(), ClientError> {
+/// Adds partitions to a topic until it has `partitions`. With 0 `raft_groups` the broker chooses their number.
+pub(crate) async fn grow_topic(
+    cluster: &Cluster,
+    call: Call,
+    name: &str,
+    partitions: u32,
+    raft_groups: u32,
+) -> Result<(), ClientError> {
     let mut request = GrowTopicRequest::default();
-    (request.name, request.partitions) = (name.to_owned(), partitions);
+    (request.name, request.partitions, request.raft_groups) = (name.to_owned(), partitions, raft_groups);
     let send = |channel| {
         let request = request.clone();
         async move { if_implemented(TopicsClient::new(channel).grow_topic(request).await) }
@@ -41,7 +47,8 @@ pub(crate) async fn partition_counts(cluster: &Cluster, topic: TopicId) -> Resul
     }
 }
 
-fn if_implemented<T>(result: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
+/// The response to a call, or `None` if the broker is too old to have the call.
+pub(crate) fn if_implemented<T>(result: Result<Response<T>, Status>) -> Result<Response<Option<T>>, Status> {
     match result {
         Err(status) if status.code() == Code::Unimplemented => Ok(Response::new(None)),
         result => result.map(|response| response.map(Some)),

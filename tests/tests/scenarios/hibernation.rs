@@ -21,7 +21,8 @@ const LEADER_LEASE: Duration = Duration::from_millis(8 * 1_300);
 async fn hibernated_cluster() -> anyhow::Result<(ProcessCluster, Client)> {
     let cluster = ProcessCluster::start_with(3, SETTINGS).await?;
     let client = cluster.client().await?;
-    client.admin().create_topic(TOPIC, TopicOptions { partitions: PARTITIONS, ..TopicOptions::default() }).await?;
+    let options = TopicOptions { partitions: PARTITIONS, ..TopicOptions::default() };
+    client.admin().placement().create_topic(TOPIC, options, PARTITIONS).await?;
     asleep(&client).await?;
     Ok((cluster, client))
 }
@@ -176,7 +177,7 @@ async fn partitions_hibernate_early_when_many_are_awake() -> anyhow::Result<()> 
     let cluster = ProcessCluster::start_with(1, &[("raft.hibernate_after_ms", "1h")]).await?;
     let client = cluster.client().await?;
     let options = TopicOptions { partitions: 1_500, replicas: 1, ..TopicOptions::default() };
-    client.admin().create_topic(TOPIC, options).await?;
+    client.admin().placement().create_topic(TOPIC, options, options.partitions).await?;
     let enough_sleep = || async {
         let states = partitions(&client).await?;
         let (leaderless, awake) = (states.iter().filter(|s| s.leader == 0), states.iter().filter(|s| !s.asleep));

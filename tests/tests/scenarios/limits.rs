@@ -179,7 +179,8 @@ async fn a_node_with_1024_open_files_keeps_some_for_the_log() -> anyhow::Result<
     (limit.current, limit.maximum) = (Some(1_024), Some(1_024));
     setrlimit(Resource::Nofile, limit)?;
     let options = TopicOptions { partitions: 300, ..single() };
-    let (cluster, client, address) = single_node(&[("log.segment_bytes", "1MiB")], options).await?;
+    let settings = [("log.segment_bytes", "1MiB"), ("raft.share_above_partitions", "300")];
+    let (cluster, client, address) = single_node(&settings, options).await?;
     ensure!(cluster.node(1)?.log().contains("raise the limit of open files"), "the low limit is not logged");
     // More data than the journal holds, so that each partition has segments.
     let producer = client.producer(TOPIC).build().await?;

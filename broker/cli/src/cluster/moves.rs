@@ -1,6 +1,6 @@
-//! `busbar cluster move`: starts, redirects or cancels the move of one partition.
+//! `busbar cluster move`: starts, redirects or cancels the move of one partition and those in its Raft group.
 
-use busbar_client::Reason;
+use busbar_client::{Admin, Reason};
 use busbar_proto::{TopicName, v1};
 use serde::Serialize;
 
@@ -8,11 +8,14 @@ use super::{
     CommonArgs,
     wait::{PROGRESS_HINT, State, WaitArgs},
 };
-use crate::output::list;
+use crate::{
+    output::{count, list},
+    view::partitions_text,
+};
 
 #[derive(clap::Args)]
 pub(super) struct MoveArgs {
-    /// The partition, such as orders/3
+    /// The partition, such as orders/3. The partitions that share its Raft group move along
     #[arg(value_name = "TOPIC/PARTITION", value_parser = topic_partition)]
     partition: (TopicName, u32),
     /// The target nodes, one for each replica; the first is the preferred leader
@@ -31,6 +34,9 @@ pub(super) struct MoveArgs {
 struct Moved {
     topic: String,
     partition: u32,
+    /// The other partitions of its Raft group.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    moves_along: Vec<u32>,
     to: Vec<u64>,
     done: bool,
     #[serde(skip_serializing_if = "std::ops::Not::not")]
@@ -44,6 +50,7 @@ pub(super) async fn run(args: MoveArgs) -> anyhow::Result<()> {
         true => admin.placement().cancel_move(topic.as_str(), partition).await?.replicas,
         false => admin.move_partition(topic.as_str(), partition, args.to.clone()).await.map(|()| args.to)?,
     };
+    let moves_along = others_in_group(&admin, &topic, partition).await;
     let mut lag_max = 0;
     let poll = async || match admin.describe_topic(topic.as_str()).await {
         Ok(described) => {
@@ -56,17 +63,34 @@ pub(super) async fn run(args: MoveArgs) -> anyhow::Result<()> {
         Err(error) => Err(error),
     };
     args.wait.until_done(format!("moving {topic}/{partition}"), poll).await?;
-    let moved = Moved { topic: topic.to_string(), partition, to, done: args.wait.wait, cancelled: args.cancel };
-    args.common.output.print(&moved, |moved| {
-        let (name, to) = (format!("{}/{}", moved.topic, moved.partition), list(&moved.to));
-        match (moved.cancelled, moved.done) {
-            (false, true) => format!("moved {name} to {to}"),
-            (false, false) => format!("moving {name} to {to}{PROGRESS_HINT}"),
-            (true, true) => format!("cancelled the move: {name} is on {to}"),
-            (true, false) => format!("cancelled the move: {name} returns to {to}{PROGRESS_HINT}"),
-        }
-    })?;
-    Ok(())
+    let (done, cancelled) = (args.wait.wait, args.cancel);
+    let moved = Moved { topic: topic.to_string(), partition, moves_along, to, done, cancelled };
+    Ok(args.common.output.print(&moved, moved_text)?)
+}
+
+/// The move is already recorded, so a failure here is only a warning.
+async fn others_in_group(admin: &Admin, topic: &TopicName, partition: u32) -> Vec<u32> {
+    let sets = admin.placement().partition_sets(topic.as_str()).await.unwrap_or_else(|error| {
+        eprintln!("warning: it is not known which partitions move along: {error}");
+        Vec::new()
+    });
+    let set = sets.into_iter().find(|set| set.partitions.contains(&partition));
+    set.into_iter().flat_map(|set| set.partitions).filter(|other| *other != partition).collect()
+}
+
+fn moved_text(moved: &Moved) -> String {
+    let (name, to) = (format!("{}/{}", moved.topic, moved.partition), list(&moved.to));
+    let text = match (moved.cancelled, moved.done) {
+        (false, true) => format!("moved {name} to {to}"),
+        (false, false) => format!("moving {name} to {to}{PROGRESS_HINT}"),
+        (true, true) => format!("cancelled the move: {name} is on {to}"),
+        (true, false) => format!("cancelled the move: {name} returns to {to}{PROGRESS_HINT}"),
+    };
+    if moved.moves_along.is_empty() {
+        return text;
+    }
+    let others = count(moved.moves_along.len() as u64, "other partition");
+    format!("{text}\nalong with {others} of its Raft group: {}", partitions_text(&moved.moves_along))
 }
 
 /// The state of a move to `to`. Its progress is how much of their largest lag so far the new replicas have made up.

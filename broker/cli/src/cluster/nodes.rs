@@ -40,10 +40,10 @@ pub(super) async fn drain(args: DrainArgs) -> anyhow::Result<()> {
     let poll = async || drain_state(&admin, node, &mut total).await;
     args.wait.until_done(format!("draining node {node}"), poll).await?;
     common.output.print(&Drained { node, moves, done: args.wait.wait }, |drained| {
-        let (node, partitions) = (drained.node, count(drained.moves, "partition"));
+        let (node, moves) = (drained.node, count(drained.moves, "move"));
         match drained.done {
-            true => format!("drained node {node}: {partitions} moved"),
-            false => format!("draining node {node}: {partitions} to move{PROGRESS_HINT}"),
+            true => format!("drained node {node}: {moves}"),
+            false => format!("draining node {node}: {moves}{PROGRESS_HINT}"),
         }
     })?;
     Ok(())

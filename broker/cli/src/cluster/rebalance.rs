@@ -8,7 +8,10 @@ use super::{
     CommonArgs,
     wait::{PROGRESS_HINT, State, WaitArgs},
 };
-use crate::output::{OutputArgs, Table, count, list};
+use crate::{
+    output::{OutputArgs, Table, count, list},
+    view::partitions_text,
+};
 
 /// The moves that the text of a dry run lists.
 const MOVES_SHOWN_MAX: usize = 64;
@@ -43,6 +46,9 @@ struct Plan {
 struct MoveView {
     topic: String,
     partition: u32,
+    /// The other partitions of its Raft group.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    moves_along: Vec<u32>,
     from: Vec<u64>,
     to: Vec<u64>,
 }
@@ -68,7 +74,13 @@ impl Plan {
             planned: response.planned,
             copies: response.copies,
             moves: moves
-                .map(|ops::PlannedMove { topic, partition, from, to, .. }| MoveView { topic, partition, from, to })
+                .map(|ops::PlannedMove { topic, partition, moves_along, from, to, .. }| MoveView {
+                    topic,
+                    partition,
+                    moves_along,
+                    from,
+                    to,
+                })
                 .collect(),
             nodes: response.nodes.into_iter().map(NodeView::from).collect(),
             done: response.number == 0 && response.planned == 0,
@@ -144,7 +156,8 @@ fn plan_text(plan: &Plan) -> String {
     }
     let mut moves = Table::new(["partition", "from", "to"]);
     for planned in plan.moves.iter().take(MOVES_SHOWN_MAX) {
-        moves.row([format!("{}/{}", planned.topic, planned.partition), list(&planned.from), list(&planned.to)]);
+        let partitions = partitions_text(&[&[planned.partition][..], &planned.moves_along].concat());
+        moves.row([format!("{}/{partitions}", planned.topic), list(&planned.from), list(&planned.to)]);
     }
     let more = if plan.moves.len() > MOVES_SHOWN_MAX { "\n(-o json lists more)" } else { "" };
     format!("{moves}{more}\n\n{nodes}\n\n{summary}")

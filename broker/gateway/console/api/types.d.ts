@@ -132,6 +132,7 @@ export interface Partition {
   log_start: Int | null;
   high_watermark: Int | null;
   asleep: boolean;
+  raft_group?: number;
 }
 
 export interface Position {

@@ -66,6 +66,9 @@ struct NewTopic {
     partitions: Option<u32>,
     #[schema(minimum = 1, maximum = 7, default = 3)]
     replicas: Option<u32>,
+    /// The number of Raft groups that the partitions share, with at most 256 in each; null = the node chooses.
+    #[schema(minimum = 1, maximum = 10_000)]
+    raft_groups: Option<u32>,
     durability: Option<DurabilityName>,
     cleanup: Option<CleanupName>,
     /// For each partition; null or 0 = no limit.
@@ -117,7 +120,15 @@ async fn create_topic(caller: Caller, Json(new): Json<NewTopic>) -> Result<(Stat
         retention_ms: new.retention_ms,
         max_batch_bytes: new.max_batch_bytes,
     };
-    Ok((StatusCode::CREATED, Json(caller.client().admin().create_topic(new.name, options).await?.into())))
+    let admin = caller.client().admin();
+    let created = match new.raft_groups {
+        Some(groups) => {
+            let groups = within("raft_groups", groups, 1, options.partitions)?;
+            admin.placement().create_topic(new.name, options, groups).await?
+        }
+        None => admin.create_topic(new.name, options).await?,
+    };
+    Ok((StatusCode::CREATED, Json(created.into())))
 }
 
 /// Get a topic's settings
@@ -204,9 +215,11 @@ async fn list_partitions(
     Path(path): Path<TopicPath>,
     Query(paging): Query<Paging>,
 ) -> Result<Json<PartitionList>, Problem> {
-    let described = caller.client().admin().describe_topic(path.topic).await?;
+    let admin = caller.client().admin();
+    let described = admin.describe_topic(&path.topic).await?;
+    let sets = admin.placement().partition_sets(path.topic).await?;
     let (partitions, page) = page(&paging, described.partitions, |state| number_key(state.partition))?;
-    Ok(Json(PartitionList { partitions: partitions.into_iter().map(Partition::from).collect(), page }))
+    Ok(Json(PartitionList { partitions: Partition::with_groups(partitions, &sets), page }))
 }
 
 #[derive(Deserialize, IntoParams)]

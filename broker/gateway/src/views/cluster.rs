@@ -24,7 +24,7 @@ pub struct Cluster {
     pub leaderless: u32,
     pub under_replicated: u32,
     pub nodes: Vec<Node>,
-    /// The number of moves in progress.
+    /// The number of partitions that are being moved.
     pub moving: u32,
     /// The first 100 of them.
     pub moves: Vec<Move>,

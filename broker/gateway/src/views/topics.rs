@@ -1,6 +1,8 @@
 //! Topics and their partitions.
 
-use busbar_proto::{TopicId, v1};
+use std::collections::BTreeMap;
+
+use busbar_proto::{TopicId, ops, v1};
 use serde::Serialize;
 use utoipa::ToSchema;
 
@@ -86,6 +88,9 @@ pub struct Partition {
     /// Empty unless a move is in progress.
     pub moving_to: Vec<u64>,
     pub asleep: bool,
+    /// Only in a topic whose partitions share Raft groups. Those of one group have the same replicas and move together.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub raft_group: Option<u64>,
 }
 
 #[derive(Debug, Serialize, ToSchema)]
@@ -108,11 +113,22 @@ impl From<v1::PartitionState> for Partition {
             lag: state.lag.into_iter().map(|lag| ReplicaLag { node: lag.node, entries: lag.entries }).collect(),
             moving_to: state.moving_to,
             asleep: state.asleep,
+            raft_group: None,
         }
     }
 }
 
 impl Partition {
+    /// Partitions of one topic, with their Raft groups if `sets` has a shared one.
+    pub fn with_groups(states: Vec<v1::PartitionState>, sets: &[ops::PartitionSet]) -> Vec<Self> {
+        let members = sets.iter().flat_map(|set| set.partitions.iter().map(|partition| (*partition, set.raft_group)));
+        let is_shared = sets.iter().any(|set| set.partitions.len() > 1);
+        let groups: BTreeMap<u32, u64> = members.filter(|_| is_shared).collect();
+        let view =
+            |state: v1::PartitionState| Self { raft_group: groups.get(&state.partition).copied(), ..state.into() };
+        states.into_iter().map(view).collect()
+    }
+
     pub fn is_under_replicated(&self) -> bool {
         self.in_sync.len() < self.replicas.len()
     }

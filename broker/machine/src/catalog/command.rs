@@ -75,6 +75,9 @@ pub enum Command {
         /// The replicas of each partition, preferred leader first. Empty = the catalog places them.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         assignments: Vec<Vec<NodeId>>,
+        /// The number of Raft groups that the partitions share; `None` = one for each partition.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        raft_groups: Option<u32>,
     },
     /// Creates the shards of consumer groups unless they exist.
     CreateGroupShards {
@@ -122,8 +125,11 @@ pub enum Command {
         /// The replicas of each new partition, as in [`Self::CreateTopic`].
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         assignments: Vec<Vec<NodeId>>,
+        /// The number of Raft groups that the new partitions share; `None` = one for each partition.
+        #[serde(default, skip_serializing_if = "Option::is_none")]
+        raft_groups: Option<u32>,
     },
-    /// Starts to move a partition.
+    /// Starts to move a partition, and the others of its set.
     MovePartition {
         /// The topic's name.
         topic: String,
@@ -366,6 +372,9 @@ impl Command {
     /// so that each new command states its level.
     pub fn required_level(&self) -> FeatureLevel {
         match self {
+            Self::CreateTopic { raft_groups: Some(_), .. } | Self::GrowTopic { raft_groups: Some(_), .. } => {
+                FeatureLevel::V4
+            }
             Self::CreateTopic { config, properties, assignments, .. }
                 if config.delete_retention_ms.is_some() || !properties.is_empty() || !assignments.is_empty() =>
             {

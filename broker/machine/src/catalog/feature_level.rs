@@ -22,11 +22,13 @@ pub enum FeatureLevel {
     V2 = 2,
     /// Users, ACLs, policies and canary consumers.
     V3 = 3,
+    /// Partitions that share a Raft group.
+    V4 = 4,
 }
 
 impl FeatureLevel {
     /// The highest level of this build.
-    pub const LATEST: Self = Self::V3;
+    pub const LATEST: Self = Self::V4;
 
     /// The highest level that this build shares with a node that reports `number`. A node that reports none sends 0.
     pub fn shared_with(number: u32) -> Self {
@@ -52,6 +54,7 @@ impl TryFrom<u32> for FeatureLevel {
             1 => Ok(Self::V1),
             2 => Ok(Self::V2),
             3 => Ok(Self::V3),
+            4 => Ok(Self::V4),
             _ => Err(format!(
                 "the cluster is at feature level {number}, and this version supports 1 to {}: upgrade this node",
                 Self::LATEST

@@ -31,6 +31,7 @@ mod racks;
 mod rebalance;
 mod recovery;
 mod replica_counts;
+mod sets;
 mod snapshot;
 mod topics;
 mod users;
@@ -63,6 +64,7 @@ pub use policies::{
 pub use properties::{Properties, Reconfiguration};
 pub use racks::{RACK_BYTES_MAX, Racks, check_rack};
 pub use rebalance::{MOVES_PER_COMMAND_MAX, PlannedMove, Rebalance, RebalanceState};
+pub use sets::Sharing;
 pub use topics::{Growth, NewTopic};
 pub use users::{USERS_MAX, User, UserChange, UserCommand, Users, check_user_name};
 pub use verifiers::{Octets, ScramKeys, TokenVerifiers};
@@ -138,22 +140,25 @@ pub struct Topic {
     pub properties: Properties,
     /// The change history of the settings.
     pub changes: Changes,
-    /// The raft groups of its partitions, from partition 0; never empty.
+    /// The Raft group of each partition, from partition 0; never empty. Partitions of one set repeat their group.
     pub partitions: Vec<GroupId>,
     /// The partition counts that it had before it grew, ascending.
     pub earlier_counts: Vec<u32>,
 }
 
-/// A partition: one raft group.
+/// A partition set: the partitions of a topic that share one Raft group. They have the same replicas and move together.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Partition {
-    /// The partition's Raft group. The id is never reused.
+    /// The Raft group. The id is never reused.
     pub group: GroupId,
     /// Its topic.
     pub topic: TopicId,
-    /// Its number in the topic.
+    /// The number of its first partition in the topic.
     pub partition: PartitionId,
+    /// Its further partitions; `None` = it has only one.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shared: Option<Sharing>,
     /// The nodes that have a replica. The first is the preferred leader.
     pub replicas: Vec<NodeId>,
     /// The target replicas of the move in progress.
@@ -173,6 +178,26 @@ pub struct Partition {
 }
 
 impl Partition {
+    /// The partitions of the set, ascending.
+    pub fn members(&self) -> impl ExactSizeIterator<Item = PartitionId> + Clone + use<> {
+        let (first, Sharing { partitions, step }) = (self.partition.get(), self.shared.unwrap_or(Sharing::NONE));
+        (0..partitions).map(move |rank| PartitionId::new(first + rank * step))
+    }
+
+    /// Whether the set has several partitions.
+    pub fn is_shared(&self) -> bool {
+        self.shared.is_some()
+    }
+
+    /// The numbers of its partitions for messages: `7`, `0,3,6` or `0,3,...,297`.
+    pub fn members_text(&self) -> String {
+        let members: Vec<String> = self.members().map(|member| member.to_string()).collect();
+        match &members[..] {
+            [first, second, _, _, .., last] => format!("{first},{second},...,{last}"),
+            all => all.join(","),
+        }
+    }
+
     /// Whether `node` has a replica, is getting one, or may have one left by a redirected move.
     pub fn involves(&self, node: NodeId) -> bool {
         self.replicas.iter().chain(self.moving_to.iter().flatten()).chain(&self.abandoned).any(|known| *known == node)
@@ -276,15 +301,17 @@ impl Catalog {
                 node_replicas_max,
                 properties,
                 assignments,
+                raft_groups,
             } => {
-                let wanted = NewTopic { partitions, config, properties, assignments };
+                let wanted = NewTopic { partitions, config, properties, assignments, raft_groups };
                 self.create_topic(&name, id, wanted, &unreachable, node_replicas_max)
             }
             Command::CreateGroupShards { id, shards, unreachable } => {
                 self.create_group_shards(id, shards, &unreachable)
             }
-            Command::GrowTopic { name, id, partitions, unreachable, node_replicas_max, assignments } => {
-                self.grow_topic(&name, id, Growth { partitions, assignments }, &unreachable, node_replicas_max)
+            Command::GrowTopic { name, id, partitions, unreachable, node_replicas_max, assignments, raft_groups } => {
+                let growth = Growth { partitions, assignments, raft_groups };
+                self.grow_topic(&name, id, growth, &unreachable, node_replicas_max)
             }
             Command::DeleteTopic { name, id } => self.delete_topic(&name, id),
             Command::AlterTopic { name, id, number, change } => self.alter_topic(&name, id, number, change),
@@ -376,23 +403,23 @@ impl Catalog {
         self.topics.get(&id)
     }
 
-    /// Every partition, by raft group.
+    /// Every partition set, by Raft group.
     pub fn partitions(&self) -> impl ExactSizeIterator<Item = &Partition> {
         self.partitions.values()
     }
 
-    /// The partition that a raft group replicates.
+    /// The partition set that a Raft group replicates.
     pub fn partition(&self, group: GroupId) -> Option<&Partition> {
         self.partitions.get(&group)
     }
 
-    /// A partition by its topic and number.
+    /// The set that a partition belongs to.
     pub fn partition_of_topic(&self, topic: TopicId, partition: PartitionId) -> Option<&Partition> {
         let group = self.topics.get(&topic)?.partitions.get(usize::try_from(partition.get()).ok()?)?;
         self.partition(*group)
     }
 
-    /// The partitions that have a replica on `node`, or are getting one.
+    /// The partition sets that have a replica on `node`, or are getting one.
     pub fn partitions_of_node(&self, node: NodeId) -> impl Iterator<Item = &Partition> {
         self.partitions.values().filter(move |partition| partition.involves(node))
     }

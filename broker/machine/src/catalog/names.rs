@@ -62,11 +62,11 @@ impl Catalog {
         found.ok_or_else(|| self.unknown_topic(name))
     }
 
-    /// `topic/partition`, for messages.
+    /// `topic/partition`, or `topic/0,3,6` for a shared group, for messages.
     pub fn partition_name(&self, partition: &Partition) -> String {
         match self.topics.get(&partition.topic) {
-            Some(topic) => format!("{}/{}", topic.name, partition.partition),
-            None => format!("{}/{}", partition.topic, partition.partition),
+            Some(topic) => format!("{}/{}", topic.name, partition.members_text()),
+            None => format!("{}/{}", partition.topic, partition.members_text()),
         }
     }
 }

@@ -4,7 +4,7 @@
 //! then the fewest replicas. The other replicas are placed likewise by replica counts. Each topic therefore uses all
 //! nodes evenly, even if a new node is emptier than the rest, and remainders even out across topics. Ties go to the
 //! lowest id, so placement is deterministic. Racks come before all counts: each further replica goes to a rack that has
-//! the fewest replicas of the partition.
+//! the fewest replicas of the partition. A partition set is placed and counted like one partition.
 //!
 //! This code runs in `apply`, so a change to its results needs a new feature level.
 
@@ -52,8 +52,7 @@ impl Load {
     /// Like [`Self::new`], for more partitions of `topic`. The per-topic counts start from those that it has.
     pub(super) fn for_topic(catalog: &Catalog, nodes: BTreeSet<NodeId>, topic: TopicId) -> Self {
         let mut load = Self::new(catalog, nodes);
-        let groups = catalog.topic_by_id(topic).into_iter().flat_map(|topic| &topic.partitions);
-        for partition in groups.filter_map(|group| catalog.partition(*group)) {
+        for partition in catalog.topic_by_id(topic).into_iter().flat_map(|topic| catalog.sets_of(topic)) {
             for (rank, node) in partition.target().iter().enumerate() {
                 if let Some(counts) = load.counts_by_node.get_mut(node) {
                     counts.topic_replicas += 1;

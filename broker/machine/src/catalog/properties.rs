@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use busbar_proto::{Reason, Refusal, TopicId};
 use serde::{Deserialize, Serialize};
 
-use super::{Catalog, Outcome, Topic, TopicConfig, refusal};
+use super::{Catalog, Outcome, Partition, Topic, TopicConfig, refusal};
 
 /// The bytes of one topic's properties.
 const TOPIC_BYTES_MAX: usize = 2 << 10;
@@ -73,6 +73,9 @@ impl Catalog {
         }
         if config.cleanup.compacts() && !topic.earlier_counts.is_empty() {
             return invalid("has grown and can't be compacted, because a key may have records in two partitions");
+        }
+        if config.cleanup.compacts() && self.sets_of(topic).any(Partition::is_shared) {
+            return invalid("can't be compacted, because its partitions share Raft groups: create a compacted topic");
         }
         config.validate()?;
         self.check_properties(properties, &topic.properties)

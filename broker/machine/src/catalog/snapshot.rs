@@ -12,8 +12,9 @@ use bytes::Bytes;
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 
 use super::{
-    Acls, Catalog, Changes, FeatureLevel, Identity, NamedProducer, Node, Partition, Properties, Rebalance, Topic,
-    TopicConfig, TopicKind, acls::ProducerOwners, claims::NamedProducers, properties, topics::DELETED_TOPICS_KEPT,
+    Acls, Catalog, Changes, FeatureLevel, Identity, NamedProducer, Node, PARTITIONS_MAX, Partition, Properties,
+    Rebalance, Topic, TopicConfig, TopicKind, acls::ProducerOwners, claims::NamedProducers, properties,
+    topics::DELETED_TOPICS_KEPT,
 };
 use crate::codec::DecodeError;
 
@@ -183,9 +184,7 @@ impl Catalog {
         let deleted = &catalog.deleted_topics;
         let are_gone = deleted.iter().all(|id| !catalog.topics.contains_key(id));
         ensure(are_gone && deleted.len() <= DELETED_TOPICS_KEPT, "deleted topics", deleted.len())?;
-        for partition in snapshot.partitions {
-            catalog.restore_partition(partition)?;
-        }
+        catalog.restore_partitions(snapshot.partitions)?;
         for producer in snapshot.named_producers {
             let (name, next_id) = (producer.name.clone(), catalog.next_producer_id);
             ensure(catalog.producers.restore(producer, next_id), "named producer", name)?;
@@ -203,8 +202,33 @@ impl Catalog {
         ensure(self.nodes.insert(id, node).is_none(), "node id", id)
     }
 
-    /// Partitions are stored in group order, and a topic's groups are numbered in partition order.
-    fn restore_partition(&mut self, partition: Partition) -> Result<(), DecodeError> {
+    /// Each partition of a topic must be in exactly one set, and a topic's groups ascend with their first partitions.
+    fn restore_partitions(&mut self, sets: Vec<Partition>) -> Result<(), DecodeError> {
+        let mut members: BTreeMap<TopicId, Vec<(PartitionId, GroupId)>> = BTreeMap::new();
+        let mut total = 0;
+        for set in sets {
+            self.check_set(&set)?;
+            total += set.members().len();
+            ensure(total <= PARTITIONS_MAX, "number of partitions", total)?;
+            let group = set.group;
+            members.entry(set.topic).or_default().extend(set.members().map(|member| (member, group)));
+            ensure(self.partitions.insert(group, set).is_none(), "group id", group)?;
+        }
+        for topic in self.topics.values_mut() {
+            let mut members = members.remove(&topic.id).unwrap_or_default();
+            members.sort_unstable();
+            let mut newest = GroupId::CATALOG;
+            for (number, (member, group)) in (0..).zip(members) {
+                let is_first = self.partitions.get(&group).is_some_and(|set| set.partition == member);
+                ensure(member.get() == number && is_first == (group > newest), "partition number of group", group)?;
+                newest = newest.max(group);
+                topic.partitions.push(group);
+            }
+        }
+        Ok(())
+    }
+
+    fn check_set(&self, partition: &Partition) -> Result<(), DecodeError> {
         let group = partition.group;
         ensure(group > GroupId::CATALOG && group < self.next_group_id, "group id", group)?;
         for replicas in [Some(&partition.replicas), partition.moving_to.as_ref()].into_iter().flatten() {
@@ -217,13 +241,10 @@ impl Catalog {
         ensure(are_known && is_moving, "abandoned replicas of group", group)?;
         let is_turned = partition.moving_to.is_some() && partition.move_id > 1;
         ensure(is_turned || !partition.first_move_turned, "first move of group", group)?;
-        let Some(topic) = self.topics.get_mut(&partition.topic) else {
-            return ensure(false, "topic of group", group);
-        };
-        let number = topic.partitions.len().try_into().map(PartitionId::new);
-        ensure(number == Ok(partition.partition), "partition number of group", group)?;
-        topic.partitions.push(group);
-        ensure(self.partitions.insert(group, partition).is_none(), "group id", group)
+        let Some(topic) = self.topics.get(&partition.topic) else { return ensure(false, "topic of group", group) };
+        let may_share = topic.kind == TopicKind::Records && !topic.config.cleanup.compacts();
+        let is_valid = partition.shared.is_none_or(|sharing| may_share && sharing.is_valid(partition.partition));
+        ensure(is_valid, "shared partitions of group", group)
     }
 }
 

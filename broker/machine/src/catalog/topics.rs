@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 use busbar_proto::{GroupId, NodeId, PartitionId, Reason, Refusal, TopicId, TopicName, limits};
 
 use super::{
-    Catalog, Changes, GROUPS_TOPIC, Outcome, PARTITIONS_MAX, Partition, Properties, RESERVED_PREFIX, Topic,
-    TopicConfig, TopicKind, count, list, placement::Load, refusal,
+    Catalog, Changes, GROUPS_TOPIC, Outcome, PARTITIONS_MAX, Partition, Properties, RESERVED_PREFIX, Sharing, Topic,
+    TopicConfig, TopicKind, count, list, placement::Load, refusal, sets::check_raft_groups,
 };
 
 /// The default replication factor, if there are enough nodes.
@@ -26,15 +26,26 @@ pub struct NewTopic {
     pub properties: Properties,
     /// The replicas of each partition, preferred leader first. Empty = the catalog places them.
     pub assignments: Vec<Vec<NodeId>>,
+    /// The number of Raft groups that the partitions share; `None` = one for each partition.
+    pub raft_groups: Option<u32>,
+}
+
+impl NewTopic {
+    /// The growth from no partitions to those of the new topic.
+    pub fn growth(&self) -> Growth {
+        Growth { partitions: self.partitions, assignments: self.assignments.clone(), raft_groups: self.raft_groups }
+    }
 }
 
 /// The parameters of a topic's growth.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Growth {
     /// The new total.
     pub partitions: u32,
     /// The replicas of each new partition, as in [`NewTopic`].
     pub assignments: Vec<Vec<NodeId>>,
+    /// The number of Raft groups that the new partitions share, as in [`NewTopic`].
+    pub raft_groups: Option<u32>,
 }
 
 impl Topic {
@@ -51,6 +62,16 @@ impl Topic {
     /// The number of partitions.
     pub fn partition_count(&self) -> u32 {
         self.partitions.len().try_into().unwrap_or(u32::MAX)
+    }
+
+    /// The topic's Raft groups, each once, ascending.
+    pub fn groups(&self) -> impl Iterator<Item = GroupId> {
+        let mut newest = GroupId::CATALOG;
+        self.partitions.iter().copied().filter(move |group| {
+            let is_new = *group > newest;
+            newest = newest.max(*group);
+            is_new
+        })
     }
 
     pub(super) fn has_valid_counts(&self) -> bool {
@@ -74,9 +95,9 @@ impl Catalog {
             return Ok(Outcome::TopicCreated { id });
         }
         let config = self.check_creation(&name, id, &wanted, unreachable, node_replicas_max)?;
-        let NewTopic { partitions, properties, assignments, .. } = wanted;
+        let (growth, properties) = (wanted.growth(), wanted.properties);
         let topic = Topic { properties, ..Topic::without_partitions(id, name, TopicKind::Records, config) };
-        self.place_topic(topic, Growth { partitions, assignments }, self.eligible_nodes(unreachable));
+        self.place_topic(topic, growth, self.eligible_nodes(unreachable));
         self.version += 1;
         Ok(Outcome::TopicCreated { id })
     }
@@ -103,8 +124,9 @@ impl Catalog {
         let eligible = self.eligible_nodes(unreachable);
         let replicas = self.replicas_of(name, &wanted.config, &eligible, unreachable)?;
         check_assignments(&wanted.assignments, wanted.partitions, replicas, &eligible)?;
+        let groups = check_raft_groups(name, &wanted.config, &wanted.growth(), wanted.partitions)?;
         if let Some(max) = node_replicas_max {
-            self.check_load(name, wanted.partitions as usize * replicas, &eligible, max)?;
+            self.check_load(name, groups as usize * replicas, &eligible, max)?;
         }
         Ok(TopicConfig { replicas: count(replicas), ..wanted.config })
     }
@@ -142,7 +164,7 @@ impl Catalog {
         let replicas = self.replicas_of(&name, &TopicConfig::default(), &eligible, &[])?;
         let config = TopicConfig { replicas: count(replicas), ..Default::default() };
         let topic = Topic::without_partitions(id, name, TopicKind::Groups, config);
-        self.place_topic(topic, Growth { partitions: shards, assignments: Vec::new() }, eligible);
+        self.place_topic(topic, Growth { partitions: shards, ..Growth::default() }, eligible);
         self.version += 1;
         Ok(Outcome::TopicCreated { id })
     }
@@ -186,7 +208,8 @@ impl Catalog {
         let eligible = self.eligible_nodes(unreachable);
         let replicas = self.replicas_of(&topic.name, &topic.config, &eligible, unreachable)?;
         check_assignments(&growth.assignments, added, replicas, &eligible)?;
-        self.check_load(&topic.name, added as usize * replicas, &eligible, node_replicas_max)
+        let groups = check_raft_groups(&topic.name, &topic.config, growth, added)?;
+        self.check_load(&topic.name, groups as usize * replicas, &eligible, node_replicas_max)
     }
 
     pub(super) fn delete_topic(&mut self, name: &str, expected: Option<TopicId>) -> Result<Outcome, Refusal> {
@@ -199,8 +222,8 @@ impl Catalog {
         self.policies.check_topic_deletion(name)?;
         if let Some(topic) = self.topics.remove(&id) {
             self.topic_ids.remove(&topic.name);
-            for group in &topic.partitions {
-                self.partitions.remove(group);
+            for group in topic.groups() {
+                self.partitions.remove(&group);
             }
         }
         self.deleted_topics.push_back(id);
@@ -249,7 +272,7 @@ impl Catalog {
     }
 
     fn check_partitions_left(&self, name: &TopicName, partitions: u32) -> Result<(), Refusal> {
-        let left = PARTITIONS_MAX.saturating_sub(self.partitions.len());
+        let left = PARTITIONS_MAX.saturating_sub(self.partition_count());
         if partitions as usize > left {
             let message = format!(
                 "topic '{name}' needs {partitions} partitions, but only {left} of the cluster's {PARTITIONS_MAX} are \
@@ -260,7 +283,7 @@ impl Catalog {
         Ok(())
     }
 
-    /// Each replica costs memory on its node, so the average number of replicas per node is limited.
+    /// Each replica of a Raft group costs memory on its node, so their average number per node is limited.
     fn check_load(&self, name: &TopicName, more: usize, eligible: &BTreeSet<NodeId>, max: u32) -> Result<(), Refusal> {
         let capacity = u64::from(max) * eligible.len() as u64;
         let taken = Load::new(self, eligible.clone()).replicas();
@@ -269,7 +292,8 @@ impl Catalog {
         }
         let message = format!(
             "topic '{name}' needs {more} replicas, but the nodes have {taken} of {capacity} already \
-             (limits.replicas_max is {max} a node): use fewer partitions, add nodes, or delete unneeded topics"
+             (limits.replicas_max is {max} a node): use fewer partitions or Raft groups, add nodes, or delete \
+             unneeded topics"
         );
         Err(refusal(Reason::LimitReached, message))
     }
@@ -299,14 +323,19 @@ impl Catalog {
     fn place_topic(&mut self, mut topic: Topic, growth: Growth, eligible: BTreeSet<NodeId>) {
         let mut assignments = growth.assignments.into_iter();
         let mut load = Load::for_topic(self, eligible, topic.id);
-        for number in topic.partition_count()..growth.partitions {
+        let before = topic.partition_count();
+        let added = growth.partitions - before;
+        let sets = growth.raft_groups.unwrap_or(added);
+        let mut groups = Vec::new();
+        for rank in 0..sets {
             let group = self.next_group_id;
             self.next_group_id = GroupId::new(group.get() + 1);
             let replicas = assignments.next().unwrap_or_else(|| load.place(topic.config.replicas as usize));
             let placed = Partition {
                 group,
                 topic: topic.id,
-                partition: PartitionId::new(number),
+                partition: PartitionId::new(before + rank),
+                shared: Sharing::dealt(added, sets, rank),
                 replicas,
                 moving_to: None,
                 move_id: 0,
@@ -314,10 +343,11 @@ impl Catalog {
                 first_move_turned: false,
                 replicas_wanted: None,
             };
-            let before = self.partitions.insert(group, placed);
-            assert!(before.is_none(), "group {group} was already allocated");
-            topic.partitions.push(group);
+            let replaced = self.partitions.insert(group, placed);
+            assert!(replaced.is_none(), "group {group} was already allocated");
+            groups.push(group);
         }
+        topic.partitions.extend(groups.iter().cycle().take(added as usize));
         self.topic_ids.insert(topic.name.clone(), topic.id);
         self.topics.insert(topic.id, topic);
     }

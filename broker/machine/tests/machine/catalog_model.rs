@@ -35,6 +35,10 @@ fn any_change() -> impl Strategy<Value = ConfigChange> {
     })
 }
 
+fn any_raft_groups() -> impl Strategy<Value = Option<u32>> {
+    proptest::option::of(0..4_u32)
+}
+
 fn any_command() -> impl Strategy<Value = Command> {
     let address = (0..4_u16).prop_map(|port| format!("a:{port}"));
     let unreachable = vec(any_node(), 0..2).boxed();
@@ -52,10 +56,15 @@ fn any_command() -> impl Strategy<Value = Command> {
             1 => (id.clone(), 0..4_u32, unreachable.clone()).prop_map(|(id, shards, unreachable)| {
                 Command::CreateGroupShards { id, shards, unreachable }
             }),
-            4 => (any_name(), id, 0..6_u32, config, unreachable.clone()).prop_map(
-                |(name, id, partitions, config, unreachable)| Command::CreateTopic {
+            4 => (any_name(), id, 0..6_u32, config, unreachable.clone(), any_raft_groups()).prop_map(
+                |(name, id, partitions, config, unreachable, raft_groups)| Command::CreateTopic {
                     name, id, partitions, config, unreachable, node_replicas_max: (partitions == 5).then_some(6),
-                    properties: Default::default(), assignments: vec![],
+                    properties: Default::default(), assignments: vec![], raft_groups,
+                }
+            ),
+            2 => (any_name(), 0..12_u32, unreachable.clone(), any_raft_groups()).prop_map(
+                |(name, partitions, unreachable, raft_groups)| Command::GrowTopic {
+                    name, id: None, partitions, unreachable, node_replicas_max: 50, assignments: vec![], raft_groups,
                 }
             ),
             1 => any_name().prop_map(|name| Command::DeleteTopic { name, id: None }),
@@ -166,6 +175,7 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
     }
     let unreachable: &[NodeId] = match command {
         Command::CreateTopic { unreachable, .. }
+        | Command::GrowTopic { unreachable, .. }
         | Command::DrainNode { unreachable, .. }
         | Command::AddReplicas { unreachable } => unreachable,
         _ => &[],
@@ -190,8 +200,18 @@ fn check(before: &Catalog, after: &Catalog, command: &Command, outcome: &Outcome
     assert!(seen.groups_gone.iter().all(|&group| after.partition(group).is_none()), "a group is back");
     assert!(seen.removed.iter().all(|&node| after.node(node).is_none() && after.is_removed(node)), "a node is back");
     assert!(after.topics().all(|topic| after.topic_by_name(topic.name.as_str()) == Some(topic)));
-    let of_topics: usize = after.topics().map(|topic| topic.partitions.len()).sum();
-    assert_eq!(of_topics, after.partitions().len(), "each partition has a topic");
+    check_sets(before, after);
+}
+
+/// Checks that each partition is in exactly one set, and stays there.
+fn check_sets(before: &Catalog, after: &Catalog) {
+    for set in after.partitions() {
+        assert!(set.members().all(|member| after.partition_of_topic(set.topic, member) == Some(set)));
+        assert!(before.partition(set.group).is_none_or(|was| was.members().eq(set.members())));
+        assert_eq!(set.is_shared(), set.members().len() > 1);
+    }
+    assert_eq!(after.partitions().map(|set| set.members().len()).sum::<usize>(), after.partition_count());
+    assert_eq!(after.topics().flat_map(|topic| after.sets_of(topic)).count(), after.partitions().len());
 }
 
 /// Checks that only the named settings changed.
@@ -276,9 +296,9 @@ proptest! {
         let _ = catalog.apply(Command::RegisterNode { node: None, address: "a:1".into(), peer_address: "a:2".into() });
         let config = TopicConfig::default();
         let _ = catalog.apply(Command::CreateTopic {
-            name: "a".into(), id: TopicId::from_bytes([1; 16]), partitions: 2, config, unreachable: vec![],
+            name: "a".into(), id: TopicId::from_bytes([1; 16]), partitions: 3, config, unreachable: vec![],
             node_replicas_max: None,
-            properties: Default::default(), assignments: vec![],
+            properties: Default::default(), assignments: vec![], raft_groups: Some(2),
         });
         let mut damaged = catalog.encode().to_vec();
         *at.get_mut(&mut damaged) = to;

@@ -57,6 +57,7 @@ impl Cluster {
             node_replicas_max: None,
             properties: Default::default(),
             assignments: vec![],
+            raft_groups: None,
         });
     }
 
@@ -132,6 +133,7 @@ fn a_growing_topic_evens_out_its_own_leaders_and_keeps_to_the_racks() {
             unreachable,
             node_replicas_max: 100,
             assignments: vec![],
+            raft_groups: None,
         });
     }
     let groups = &cluster.0.topic_by_name("t0").unwrap().partitions;

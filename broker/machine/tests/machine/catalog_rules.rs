@@ -30,6 +30,7 @@ fn create(name: &str, id: u8, partitions: u32) -> Command {
         node_replicas_max: None,
         properties: Default::default(),
         assignments: vec![],
+        raft_groups: None,
     }
 }
 

@@ -57,6 +57,7 @@ fn command(words: &[&str]) -> Command {
             node_replicas_max: None,
             properties: Default::default(),
             assignments: vec![],
+            raft_groups: None,
         },
         ["delete", name] => Command::DeleteTopic { name: (*name).to_owned(), id: None },
         ["alter", name, number, changes @ ..] => {

@@ -33,6 +33,7 @@ fn catalog() -> Catalog {
             node_replicas_max: None,
             properties: Default::default(),
             assignments: vec![],
+            raft_groups: None,
         });
     }
     apply(Command::CreateGroupShards { id: TopicId::from_bytes([9; 16]), shards: 1, unreachable: vec![] });
@@ -47,6 +48,7 @@ fn grow(name: &str, partitions: u32) -> Command {
         unreachable: vec![],
         node_replicas_max: 10,
         assignments: vec![],
+        raft_groups: None,
     }
 }
 
@@ -80,6 +82,7 @@ fn a_refused_growth_changes_nothing() {
         unreachable,
         node_replicas_max: 10,
         assignments: vec![],
+        raft_groups: None,
     };
     for (command, reason, text) in [
         (grow("orders", 1), Reason::InvalidArgument, "can't shrink"),

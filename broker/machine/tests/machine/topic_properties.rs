@@ -37,6 +37,7 @@ fn create(topic: u128, config: TopicConfig, properties: Properties, assignments:
         node_replicas_max: None,
         properties,
         assignments: nodes(assignments),
+        raft_groups: None,
     }
 }
 
@@ -75,6 +76,7 @@ fn assigned_replicas_are_checked_and_kept() {
         unreachable: vec![],
         node_replicas_max: 10,
         assignments: nodes(assignments),
+        raft_groups: None,
     };
     assert_refused(&mut catalog, grow(&[&[1, 2, 3]]), Reason::InvalidArgument);
     assert_eq!(grow(&[&[3, 1]]).required_level(), FeatureLevel::V3);

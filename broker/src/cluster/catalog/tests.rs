@@ -80,6 +80,7 @@ async fn an_oversized_command_does_not_stop_the_catalog() {
         node_replicas_max: Some(u32::MAX),
         properties: Default::default(),
         assignments: vec![],
+        raft_groups: None,
     };
     let _ = fixture.catalog.submit(topic).await.unwrap();
     fixture.stop().await;

@@ -1,5 +1,6 @@
 //! The metrics of nodes, partitions and replicas. Every node reports the nodes and leaders of the whole cluster as it
-//! sees them. Only a partition's leader knows which replicas are in sync, so only it reports that.
+//! sees them. Only a partition's leader knows which replicas are in sync, so only it reports that. The metrics of
+//! replicas count one for each Raft group, however many partitions share it.
 
 use std::collections::BTreeMap;
 
@@ -35,23 +36,27 @@ fn export_cluster(node: &LocalNode, out: &mut Exposition) {
 
 fn export_partitions(node: &LocalNode, out: &mut Exposition) {
     let mut moving = 0_usize;
-    let replica_counts: BTreeMap<GroupId, usize> = node.catalog.read(|catalog| {
-        moving = catalog.partitions().filter(|partition| partition.moving_to.is_some()).count();
-        catalog.partitions().map(|partition| (partition.group, partition.replicas.len())).collect()
+    // The number of partitions and of replicas of each group.
+    let sizes: BTreeMap<GroupId, (usize, usize)> = node.catalog.read(|catalog| {
+        moving = catalog.partitions().filter(|set| set.moving_to.is_some()).map(|set| set.members().len()).sum();
+        catalog.partitions().map(|set| (set.group, (set.members().len(), set.replicas.len()))).collect()
     });
-    let leaderless = replica_counts.keys().filter(|group| node.leaders.leader(**group).is_none()).count();
+    let total: usize = sizes.values().map(|(partitions, _)| partitions).sum();
+    let without_leader = sizes.iter().filter(|(group, _)| node.leaders.leader(**group).is_none());
+    let leaderless: usize = without_leader.map(|(_, (partitions, _))| partitions).sum();
     let replicas = node.replicas.all();
     let (mut led, mut under_replicated, mut lag_max) = (0_usize, 0_usize, 0);
     for replica in replicas.iter().filter(|replica| replica.group().leadership().is_self) {
-        let state = replica_states::replica_state(node, replica);
-        let Some(wanted) = replica_counts.get(&replica.group_id()) else { continue };
-        led += usize::from(state.is_leader);
+        let state = replica_states::group_state(node, replica);
+        let Some(&(partitions, wanted)) = sizes.get(&replica.group_id()) else { continue };
+        led += partitions * usize::from(state.is_leader);
         // A leader that has lost its quorum counts too: it has nobody in sync.
-        under_replicated += usize::from(state.in_sync.len() < *wanted);
+        under_replicated += partitions * usize::from(state.in_sync.len() < wanted);
         lag_max = state.lag.iter().map(|lag| lag.entries).fold(lag_max, u64::max);
     }
     let asleep = replicas.iter().filter(|replica| replica.group().is_asleep()).count();
-    out.gauge("busbar_partitions", "Partitions in the cluster.", replica_counts.len());
+    out.gauge("busbar_partitions", "Partitions in the cluster.", total);
+    out.gauge("busbar_raft_groups", "Raft groups that hold the cluster's partitions.", sizes.len());
     out.gauge("busbar_leaderless_partitions", "Partitions in the cluster without a leader with a quorum.", leaderless);
     out.gauge("busbar_moving_partitions", "Partitions in the cluster that are being moved.", moving);
     out.gauge("busbar_led_partitions", "Partitions that this node leads.", led);

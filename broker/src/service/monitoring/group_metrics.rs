@@ -123,7 +123,8 @@ fn lags(node: &LocalNode) -> BTreeMap<Key, Lag> {
 /// The newest known log start and high watermark of a partition.
 fn bounds(node: &LocalNode, key: PartitionKey) -> Option<(Offset, Offset)> {
     let group = node.catalog.read(|catalog| Some(catalog.partition_of_topic(key.topic, key.partition)?.group))?;
-    let known = node.replicas.get(group).map(|replica| replica.bounds()).into_iter().chain(node.leaders.bounds(group));
+    let local = node.replicas.get(group).and_then(|replica| replica.bounds_of(key.partition));
+    let known = local.into_iter().chain(node.leaders.bounds(group, key.partition));
     known.reduce(|local, reported| (local.0.max(reported.0), local.1.max(reported.1)))
 }
 

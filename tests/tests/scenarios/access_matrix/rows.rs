@@ -103,11 +103,15 @@ fn groups(fixture: &Fixture) -> Vec<Row> {
 
 fn administration(fixture: &Fixture) -> Vec<Row> {
     let id = || fixture.topic_id.clone();
+    let shared = v1::CreateTopicRequest { name: "v".into(), partitions: 2, config: None };
     rows! {
         "Admin/CreateTopic", "manage u", v1::CreateTopicRequest { name: "u".into(), partitions: 1 };
         "Admin/AlterTopic", "manage u", v1::AlterTopicRequest { name: "u".into(), retention_ms: Some(1) };
         "Topics/GrowTopic", "manage u", GrowTopicRequest { name: "u".into(), partitions: 1 };
         "Admin/DeleteTopic", "manage u", v1::DeleteTopicRequest { name: "u".into() };
+        "Topics/CreateTopic", "manage v", CreateTopicRequest { topic: Some(shared), raft_groups: 1 };
+        "Admin/DeleteTopic", "manage v", v1::DeleteTopicRequest { name: "v".into() };
+        "Topics/ListPartitionSets", "publish t", ListPartitionSetsRequest { name: "t".into() };
         "Admin/DescribeTopic", "manage t", v1::DescribeTopicRequest { name: "t".into() };
         "Admin/ListTopics", "", v1::ListTopicsRequest {};
         "Topics/GetPartitionCounts", "publish t", GetPartitionCountsRequest { topic_id: id() };

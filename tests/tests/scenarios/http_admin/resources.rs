@@ -32,6 +32,10 @@ async fn topics_are_created_paged_changed_described_and_deleted() -> anyhow::Res
     let partitions = api.pages("/v1/topics/a/partitions?limit=9", "partitions", "partition").await?;
     assert_eq!(partitions, [json!([0, 1, 2, 3, 4, 5, 6, 7, 8]), json!([9, 10])]);
 
+    api.expect(201, r#"POST /v1/topics {"name":"s","replicas":1,"partitions":2,"raft_groups":1}"#).await?;
+    let shared = api.get("/v1/topics/s/partitions").await?["partitions"].take();
+    assert!(shared[0]["raft_group"].is_u64() && shared[0]["raft_group"] == shared[1]["raft_group"], "{shared}");
+
     let document = api.get("/asyncapi.json").await?;
     assert_eq!(document["channels"]["a"]["bindings"]["kafka"]["partitions"], 11);
     for reference in document.to_string().split(r##""$ref":"#"##).skip(1).filter_map(|rest| rest.split('"').next()) {

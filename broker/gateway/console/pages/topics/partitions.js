@@ -35,19 +35,34 @@ export function createPartitions(topic, signal) {
       sortBy: (row) => Number(row.high_watermark),
     },
   ];
-  const table = createTable({
+  /** @type {import("../../ui/table.js").Column<Partition>} */
+  const groupColumn = {
+    title: "Raft group",
+    kind: "number",
+    cell: (row) => row.raft_group ?? UNKNOWN,
+    sortBy: (row) => row.raft_group ?? 0,
+  };
+  const [plainTable, sharedTable] = [tableOf(columns), tableOf([...columns, groupColumn])];
+  return () => {
+    const actions = segmented("Show", { all: "All", trouble: "In trouble" }, scope, (choice) => (scope = choice));
+    return card(
+      { title: "Partitions", actions },
+      loaded(poll, (partitions) => {
+        const table = partitions.some((row) => row.raft_group) ? sharedTable : plainTable;
+        return table(scope === "all" ? partitions : partitions.filter(isInTrouble));
+      }),
+    );
+  };
+}
+
+/** @param {import("../../ui/table.js").Column<Partition>[]} columns */
+function tableOf(columns) {
+  return createTable({
     label: "Partitions",
     key: (row) => row.partition,
     columns,
     none: "Every partition has a leader, and all its replicas in sync.",
   });
-  return () => {
-    const actions = segmented("Show", { all: "All", trouble: "In trouble" }, scope, (choice) => (scope = choice));
-    return card(
-      { title: "Partitions", actions },
-      loaded(poll, (partitions) => table(scope === "all" ? partitions : partitions.filter(isInTrouble))),
-    );
-  };
 }
 
 /** @param {Partition} partition */

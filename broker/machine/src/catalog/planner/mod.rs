@@ -5,6 +5,10 @@
 //! 2. the nodes have equally many replicas, overall and then in each topic;
 //! 3. the nodes have equally many preferred leaders, overall and then in each topic.
 //!
+//! A partition set counts as one partition, whatever its size. A node's cost grows with Raft entries and so with groups,
+//! and a topic's traffic doesn't depend on how finely it is partitioned. Each topic is evened out on its own too, and the
+//! sets that were created together differ by at most one partition.
+//!
 //! Invariant: once a plan is carried out, the next plan for the same nodes is empty.
 
 mod balancer;
@@ -62,8 +66,7 @@ impl Layout {
         };
         let mut partitions = Vec::with_capacity(catalog.partitions().len());
         for (topic, known) in catalog.topics().enumerate() {
-            let of_topic = known.partitions.iter().filter_map(|group| catalog.partition(*group));
-            partitions.extend(of_topic.map(|known| LayoutPartition {
+            partitions.extend(catalog.sets_of(known).map(|known| LayoutPartition {
                 group: known.group,
                 move_id: known.move_id,
                 topic,

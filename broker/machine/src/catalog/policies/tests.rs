@@ -25,6 +25,7 @@ fn catalog() -> Catalog {
             node_replicas_max: None,
             properties: Default::default(),
             assignments: vec![],
+            raft_groups: None,
         };
         assert!(catalog.apply(create).into_result().is_ok());
     }

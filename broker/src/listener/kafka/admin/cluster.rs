@@ -13,6 +13,7 @@ use busbar_kafka::{
     },
 };
 use busbar_machine::catalog::Access;
+use busbar_proto::{PartitionId, TopicName};
 
 use super::{Failure, Selection, acls::binding::operation};
 use crate::listener::kafka::Call;
@@ -66,22 +67,20 @@ pub(in crate::listener::kafka) async fn log_dirs(
     call: &Call,
     request: DescribeLogDirsRequest,
 ) -> DescribeLogDirsResponse {
-    let usage = match call.broker.describe.disk_usage(&call.context).await {
+    let wanted = Selection::new(request.topics.as_ref().map(|all| all.iter().map(|it| (&it.topic, &it.partitions))));
+    let is_wanted = |name: &TopicName, partition: PartitionId| wanted.contains(name.as_str(), partition.get() as i32);
+    let usage = match call.broker.describe.disk_usage(&call.context, is_wanted).await {
         Ok(usage) => usage,
         Err(refusal) => {
             return DescribeLogDirsResponse { error_code: Failure::of_cluster(refusal).code, ..Default::default() };
         }
     };
-    let wanted = Selection::new(request.topics.as_ref().map(|all| all.iter().map(|it| (&it.topic, &it.partitions))));
     let signed = |bytes: u64| i64::try_from(bytes).unwrap_or(i64::MAX);
     let mut topics: BTreeMap<&str, Vec<DescribeLogDirsPartition>> = BTreeMap::new();
     for ((name, partition), &bytes) in &usage.replica_bytes {
         let (name, partition_index) = (name.as_str(), partition.get() as i32);
-        if wanted.contains(name, partition_index) {
-            let size =
-                DescribeLogDirsPartition { partition_index, partition_size: signed(bytes), ..Default::default() };
-            topics.entry(name).or_default().push(size);
-        }
+        let size = DescribeLogDirsPartition { partition_index, partition_size: signed(bytes), ..Default::default() };
+        topics.entry(name).or_default().push(size);
     }
     let topics =
         topics.into_iter().map(|(name, partitions)| DescribeLogDirsTopic { name: name.to_owned(), partitions });

@@ -7,7 +7,7 @@ use busbar_kafka::{
     messages::{
         alter_partition_reassignments::{
             AlterPartitionReassignmentsRequest, AlterPartitionReassignmentsResponse, ReassignablePartition,
-            ReassignablePartitionResponse, ReassignableTopicResponse,
+            ReassignablePartitionResponse, ReassignableTopic, ReassignableTopicResponse,
         },
         elect_leaders::{ElectLeadersRequest, ElectLeadersResponse, PartitionResult, ReplicaElectionResult},
         list_partition_reassignments::{
@@ -17,7 +17,7 @@ use busbar_kafka::{
     },
 };
 use busbar_machine::catalog::{Access, Partition, TopicKind};
-use busbar_proto::{NodeId, PartitionId, Refusal, v1};
+use busbar_proto::{GroupId, NodeId, PartitionId, Refusal, v1};
 use futures::StreamExt as _;
 
 use super::{Failure, Selection, error_fields, for_each, nodes};
@@ -36,15 +36,13 @@ pub(in crate::listener::kafka) async fn reassign(
     let allow_replication_factor_change = request.allow_replication_factor_change;
     let allowed = call.broker.authorizer.require(&call.context, Access::Admin).await.map_err(Failure::of_cluster);
     let mut responses = Vec::new();
-    for topic in request.topics.into_iter().filter(|_| allowed.is_ok()) {
-        let name = topic.name.as_str();
-        let partitions = for_each(topic.partitions, |wanted| async move {
-            let (error_code, error_message) =
-                error_fields(reassign_one(call, name, &wanted, allow_replication_factor_change).await);
+    for (name, wanted) in by_name(request.topics).into_iter().filter(|_| allowed.is_ok()) {
+        let results = reassign_topic(call, &name, &wanted, allow_replication_factor_change).await;
+        let partitions = wanted.iter().zip(results).map(|(wanted, result)| {
+            let (error_code, error_message) = error_fields(result);
             ReassignablePartitionResponse { partition_index: wanted.partition_index, error_code, error_message }
         });
-        let partitions = partitions.await;
-        responses.push(ReassignableTopicResponse { name: topic.name, partitions });
+        responses.push(ReassignableTopicResponse { name, partitions: partitions.collect() });
     }
     let (error_code, error_message) = error_fields(allowed);
     AlterPartitionReassignmentsResponse {
@@ -56,18 +54,71 @@ pub(in crate::listener::kafka) async fn reassign(
     }
 }
 
-async fn reassign_one(
+/// The partitions of each topic, in the request's order. A request may name a topic more than once.
+fn by_name(topics: Vec<ReassignableTopic>) -> Vec<(String, Vec<ReassignablePartition>)> {
+    let (mut positions, mut merged) = (BTreeMap::new(), Vec::<(String, Vec<_>)>::new());
+    for topic in topics {
+        let position = *positions.entry(topic.name.clone()).or_insert(merged.len());
+        match merged.get_mut(position) {
+            Some((_, partitions)) => partitions.extend(topic.partitions),
+            None => merged.push((topic.name, topic.partitions)),
+        }
+    }
+    merged
+}
+
+/// Moves each Raft group once. Returns a result for each of `wanted`.
+async fn reassign_topic(
     call: &Call,
     name: &str,
-    wanted: &ReassignablePartition,
+    wanted: &[ReassignablePartition],
+    may_resize: bool,
+) -> Vec<Result<(), Failure>> {
+    let topic = match call.broker.topics.get(&call.context, name, |_| Access::Admin).await {
+        Ok(topic) => topic,
+        Err(refusal) => return vec![Err(Failure::of_cluster(refusal)); wanted.len()],
+    };
+    let group_of =
+        |it: &ReassignablePartition| topic.partitions.get(usize::try_from(it.partition_index).ok()?).copied();
+    let mut sets: BTreeMap<GroupId, Vec<ReassignablePartition>> = BTreeMap::new();
+    for partition in wanted {
+        let Some(group) = group_of(partition) else { continue };
+        sets.entry(group).or_default().push(partition.clone());
+    }
+    let results = for_each(sets.into_iter().collect(), |(group, members)| async move {
+        (group, reassign_set(call, name, group, &members, may_resize).await)
+    });
+    let results: BTreeMap<GroupId, Result<(), Failure>> = results.await.into_iter().collect();
+    wanted
+        .iter()
+        .map(|it| group_of(it).and_then(|group| results.get(&group)).ok_or_else(unknown_partition)?.clone())
+        .collect()
+}
+
+fn unknown_partition() -> Failure {
+    Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, "the topic has no such partition")
+}
+
+/// `members` are the entries of a request that name partitions of `group`. They must all ask for the same.
+async fn reassign_set(
+    call: &Call,
+    name: &str,
+    group: GroupId,
+    members: &[ReassignablePartition],
     may_resize: bool,
 ) -> Result<(), Failure> {
     let (broker, context) = (&call.broker, &call.context);
-    let id = broker.topics.get(context, name, |_| Access::Admin).await.map_err(Failure::of_cluster)?.id;
-    let partition = PartitionId::new(wanted.partition_index.try_into().unwrap_or(u32::MAX));
-    let replicas = broker.catalog().read(|catalog| Some(catalog.partition_of_topic(id, partition)?.target().len()));
-    let unknown = || Failure::new(ErrorCode::UNKNOWN_TOPIC_OR_PARTITION, "the topic has no such partition");
-    let replicas = replicas.ok_or_else(unknown)?;
+    let set = broker.catalog().read(|catalog| catalog.partition(group).cloned());
+    let (set, wanted) = set.zip(members.first()).ok_or_else(unknown_partition)?;
+    if members.iter().any(|other| other.replicas != wanted.replicas) {
+        let numbers = set.members_text();
+        let message = match set.is_shared() {
+            true => format!("partitions {numbers} share a Raft group and move together: give them the same replicas"),
+            false => format!("the request gives partition {numbers} different replicas"),
+        };
+        return Err(Failure::new(ErrorCode::INVALID_REPLICA_ASSIGNMENT, message));
+    }
+    let (partition, replicas) = (PartitionId::new(wanted.partition_index.cast_unsigned()), set.target().len());
     let (changed, invalid) = match &wanted.replicas {
         None => {
             let cancelled = broker.placement.cancel_move(context, name, partition).await;
@@ -106,7 +157,7 @@ pub(in crate::listener::kafka) async fn reassignments(
     let topics = call.broker.catalog().read(|catalog| {
         let topics = catalog.topics().filter(|topic| error_code.is_ok() && topic.kind == TopicKind::Records);
         let topics = topics.map(|topic| {
-            let moves = topic.partitions.iter().filter_map(|group| ongoing(catalog.partition(*group)?));
+            let moves = catalog.partitions_of(topic).filter_map(|(number, set)| ongoing(number, set));
             let partitions = moves.filter(|it| wanted.contains(topic.name.as_str(), it.partition_index)).collect();
             OngoingTopicReassignment { name: topic.name.as_str().to_owned(), partitions }
         });
@@ -115,12 +166,12 @@ pub(in crate::listener::kafka) async fn reassignments(
     ListPartitionReassignmentsResponse { error_code, error_message, topics, ..Default::default() }
 }
 
-fn ongoing(partition: &Partition) -> Option<OngoingPartitionReassignment> {
+fn ongoing(number: PartitionId, partition: &Partition) -> Option<OngoingPartitionReassignment> {
     let target = partition.moving_to.as_ref()?;
     let id = |node: NodeId| i32::try_from(node.get()).unwrap_or(-1);
     let removing: Vec<i32> = partition.replicas.iter().copied().filter(|node| !target.contains(node)).map(id).collect();
     Some(OngoingPartitionReassignment {
-        partition_index: partition.partition.get() as i32,
+        partition_index: number.get() as i32,
         replicas: target.iter().copied().map(id).chain(removing.iter().copied()).collect(),
         adding_replicas: partition.joining().map(id).collect(),
         removing_replicas: removing,

@@ -134,15 +134,15 @@ async fn grow_one(call: &Call, wanted: &CreatePartitionsTopic, validate_only: bo
         return Err(Failure::new(ErrorCode::INVALID_PARTITIONS, message));
     };
     let assignments = wanted.assignments.iter().flatten().map(|assignment| nodes(&assignment.broker_ids)).collect();
-    let growth = Growth { partitions, assignments };
+    let growth = Growth { partitions, assignments, raft_groups: None };
     let invalid = match (topic.config.cleanup.compacts(), growth.assignments.is_empty()) {
         (true, _) => ErrorCode::POLICY_VIOLATION,
         (false, true) => ErrorCode::INVALID_REPLICATION_FACTOR,
         (false, false) => ErrorCode::INVALID_REPLICA_ASSIGNMENT,
     };
     let grown = match validate_only {
-        true => topics.check_growth(&topic, &growth),
-        false => topics.grow_with(&call.context, wanted.name.clone(), growth).await,
+        true => topics.check_growth(&topic, growth).await,
+        false => topics.grow(&call.context, wanted.name.clone(), growth).await,
     };
     grown.map_err(|refusal| Failure::of_topic_or(invalid, refusal))
 }

@@ -44,7 +44,7 @@ pub(super) fn of_node(node: &LocalNode, readiness: &Readiness) -> ops::NodeStatu
     status.disk_low = node.admission.disk.is_low();
     let replicas = node.replicas.all();
     let led = replicas.iter().filter(|replica| replica.group().leadership().is_self);
-    let states = led.map(|replica| (replica.group_id(), replica_states::replica_state(node, replica)));
+    let states = led.map(|replica| (replica.group_id(), replica_states::group_state(node, replica)));
     // A partition whose leader has no quorum counts as leaderless.
     let in_sync = states.filter(|(_, state)| state.is_leader).map(|(group, state)| (group, state.in_sync));
     let in_sync: Vec<(GroupId, Vec<u64>)> = in_sync.collect();
@@ -60,22 +60,24 @@ pub(super) fn of_node(node: &LocalNode, readiness: &Readiness) -> ops::NodeStatu
 
 pub(super) fn of_cluster(node: &LocalNode) -> ops::ClusterSummary {
     let (mut summary, mut nodes) = (ops::ClusterSummary::default(), BTreeMap::<NodeId, ops::NodeSummary>::new());
-    let groups: Vec<GroupId> = node.catalog.read(|catalog| {
+    let groups: Vec<(GroupId, u32)> = node.catalog.read(|catalog| {
         describe_catalog(catalog, &mut summary);
         for known in catalog.nodes() {
             let listed = nodes.entry(known.id).or_default();
             (listed.node, listed.draining) = (known.id.get(), known.draining);
             listed.rack = known.rack.clone().unwrap_or_default();
         }
-        for replica in catalog.partitions().flat_map(|partition| &partition.replicas) {
-            nodes.entry(*replica).and_modify(|listed| listed.replicas += 1);
+        for set in catalog.partitions() {
+            for replica in &set.replicas {
+                nodes.entry(*replica).and_modify(|listed| listed.replicas += count(set.members().len()));
+            }
         }
-        catalog.partitions().map(|partition| partition.group).collect()
+        catalog.partitions().map(|set| (set.group, count(set.members().len()))).collect()
     });
     let mut leaderless = Vec::new();
-    for group in groups {
+    for (group, partitions) in groups {
         match node.leaders.leader(group).and_then(|(leader, _)| nodes.get_mut(&leader)) {
-            Some(leader) => leader.leaders += 1,
+            Some(leader) => leader.leaders += partitions,
             None => leaderless.push(group),
         }
     }
@@ -95,12 +97,13 @@ fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
     summary.id = catalog.incarnation().unwrap_or_default().to_owned();
     summary.feature_level = catalog.feature_level().into();
     summary.topics = count(catalog.topics().filter(|topic| topic.kind == TopicKind::Records).count());
-    summary.partitions = count(catalog.partitions().len());
+    summary.partitions = count(catalog.partition_count());
     let moving = || catalog.partitions().filter(|partition| partition.moving_to.is_some());
-    summary.moving = count(moving().count());
-    for partition in moving().take(MOVES_LISTED_MAX) {
+    summary.moving = count(moving().map(|set| set.members().len()).sum());
+    let members = moving().flat_map(|set| set.members().map(move |number| (number, set)));
+    for (number, partition) in members.take(MOVES_LISTED_MAX) {
         let mut listed = ops::MoveSummary::default();
-        (listed.topic, listed.partition) = (topic_name(catalog, partition).to_owned(), partition.partition.get());
+        (listed.topic, listed.partition) = (topic_name(catalog, partition).to_owned(), number.get());
         [listed.from, listed.to] =
             [&partition.replicas[..], partition.target()].map(|nodes| nodes.iter().map(|node| node.get()).collect());
         summary.moves.push(listed);
@@ -113,13 +116,12 @@ fn describe_catalog(catalog: &Catalog, summary: &mut ops::ClusterSummary) {
     });
 }
 
-fn partition_list<'a>(catalog: &Catalog, partitions: impl Iterator<Item = &'a Partition>) -> ops::PartitionList {
+fn partition_list<'a>(catalog: &Catalog, sets: impl Iterator<Item = &'a Partition>) -> ops::PartitionList {
     let mut list = ops::PartitionList::default();
-    for partition in partitions {
-        list.count += 1;
-        if list.first.len() < PARTITIONS_NAMED_MAX {
-            list.first.push(format!("{}/{}", topic_name(catalog, partition), partition.partition));
-        }
+    for set in sets {
+        list.count += count(set.members().len());
+        let named = set.members().take(PARTITIONS_NAMED_MAX - list.first.len());
+        list.first.extend(named.map(|number| format!("{}/{number}", topic_name(catalog, set))));
     }
     list
 }
